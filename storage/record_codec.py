@@ -50,7 +50,7 @@ from ringlog.storage.record_batch import (
     check_batch,
     pack_header,
 )
-from ringlog.storage.record_parts import Header, encode_parts, plain_parts
+from ringlog.storage.record_parts import Header, encode_parts, keyed_parts, plain_parts
 from ringlog.storage.record_reading import read_records
 from ringlog.storage.types import (
     NO_PRODUCER_ID,
@@ -214,10 +214,12 @@ def encode_body(
     _check_columns(count, headers, compression)
     base, newest, deltas = _time_columns(timestamps, count)
     parts: list[bytes]
-    if keys is None and headers is None and deltas is None and offset_deltas is None:
+    if deltas is not None or offset_deltas is not None:
+        parts = encode_parts(values, keys, headers, deltas, offset_deltas)
+    elif keys is None and headers is None:
         parts = plain_parts(values)
     else:
-        parts = encode_parts(values, keys, headers, deltas, offset_deltas)
+        parts = keyed_parts(values, keys, headers)
     data = b"".join(parts)
     codec = CODEC_NONE
     if compression is not None:

@@ -1,20 +1,24 @@
 """Columns of records to a list of byte parts, for one join.
 
-Owns the encoder's two paths: any records, and the plain ones (no key, no headers, the base
-timestamp) that make up most of a fast producer's batches. Must not know batches; limits are
-checked before (`storage.record_codec`).
+Owns the encoder's paths. Must not know batches; limits are checked before
+(`storage.record_codec`).
+
+    path            takes records that have
+    `plain_parts`   the base timestamp, no key, no headers: most of a fast producer's batches
+    `keyed_parts`   the base timestamp, and all a key or none, and all headers of the same names
+    `encode_parts`  anything; the others leave to it what is null or long
 
 Invariants:
-    RP1 Both paths give the same bytes for the same records.
-    RP2 The plain path calls no Python function per record: columns go through tables.
+    RP1 All paths give the same bytes for the same records.
+    RP2 The first two call no Python function per record: columns go through tables.
 
 Source: the record layout of `storage.record_codec`.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from itertools import repeat
-from operator import itemgetter
+from operator import add, itemgetter
 
 from ringlog.storage.varint import VARINTS, encode_varint
 
@@ -27,7 +31,7 @@ _NO_HEADERS = b"\x00"
 _TABLE_SIZE = len(VARINTS)
 SHORT = 2048
 """Values below this size take the encoder's fast path."""
-_ONE_BYTE = 64
+ONE_BYTE = 64
 """Integers from here on need two bytes as a varint; from `_TABLE_SIZE` on, three."""
 
 # The fast path writes a record as [length][attributes..key][value length][value], and the
@@ -38,8 +42,16 @@ _LENGTHS = tuple(
     )
     for offset_bytes in (1, 2)
 )
-PLAIN_HEADS = tuple(b"\x00\x00" + offset + _NULL for offset in VARINTS)
-"""By offset delta: attributes 0, time delta 0, the delta, no key."""
+HEADS = tuple(b"\x00\x00" + offset for offset in VARINTS)
+"""By offset delta: attributes 0, time delta 0, the delta."""
+PLAIN_HEADS = tuple(head + _NULL for head in HEADS)
+"""The same, and no key."""
+_FIELD_BYTES = tuple(size + len(varint) for size, varint in enumerate(VARINTS))
+"""By size of a key or value: what it takes with its length."""
+_FEWEST_ROWS = 16
+"""Fewer records are encoded sooner one by one."""
+
+_Column = Sequence[bytes | None]
 
 
 def plain_parts(values: Sequence[bytes | None]) -> list[bytes]:
@@ -67,7 +79,7 @@ def short_parts(values: Sequence[bytes | None]) -> list[bytes] | None:
         pick = itemgetter(*sizes)
         parts = [b""] * (4 * table_end)
         parts[0::4] = pick(far)
-        parts[0 : 4 * _ONE_BYTE : 4] = [near[size] for size in sizes[:_ONE_BYTE]]
+        parts[0 : 4 * ONE_BYTE : 4] = [near[size] for size in sizes[:ONE_BYTE]]
         parts[0] = parts[0][1:]
         parts[1::4] = PLAIN_HEADS[:table_end]
         parts[2::4] = pick(VARINTS)
@@ -84,9 +96,68 @@ def _alike(size: int, count: int) -> list[bytes]:
     """What stands before each of `count` values that are all `size` long: common, and cheaper."""
     near, far = _LENGTHS
     heads = PLAIN_HEADS[:count]
-    parts = [near[size] + head + VARINTS[size] for head in heads[:_ONE_BYTE]]
+    parts = [near[size] + head + VARINTS[size] for head in heads[:ONE_BYTE]]
     parts[0] = parts[0][1:]
-    return parts + [far[size] + head + VARINTS[size] for head in heads[_ONE_BYTE:]]
+    return parts + [far[size] + head + VARINTS[size] for head in heads[ONE_BYTE:]]
+
+
+def keyed_parts(
+    values: _Column, keys: _Column | None, headers: Sequence[Sequence[Header]] | None
+) -> list[bytes]:
+    """Parts of records that have the base timestamp. A column that is None is null, or empty."""
+    parts = None
+    if _FEWEST_ROWS <= len(values) <= _TABLE_SIZE:
+        tail = [_NO_HEADERS] if headers is None else _header_pieces(headers)
+        if tail is not None:
+            parts = _weave(len(values), [_NULL if keys is None else keys, values, *tail])
+    return parts or encode_parts(values, keys, headers, None, None)
+
+
+def _header_pieces(headers: Sequence[Sequence[Header]]) -> Sequence[bytes | _Column] | None:
+    """Headers as pieces for `_weave`; None: not all records have the same names."""
+    counts = set(map(len, headers))
+    if len(counts) != 1 or 0 in counts:
+        return None
+    pieces: list[bytes | _Column] = [encode_varint(len(headers[0]))]
+    for place, (name, _) in enumerate(headers[0]):
+        pairs = list(map(itemgetter(place), headers))
+        if set(map(itemgetter(0), pairs)) != {name}:
+            return None
+        raw_name = name.encode()
+        pieces += (encode_varint(len(raw_name)) + raw_name, list(map(itemgetter(1), pairs)))
+    return pieces
+
+
+def _weave(count: int, pieces: Sequence[bytes | _Column]) -> list[bytes] | None:
+    """Records out of bytes that all have, and columns; None: something is null or long."""
+    columns: list[_Column] = [HEADS[:count]]
+    common, common_bytes = b"", 0
+    lengths: Iterable[int] = map(len, HEADS[:count])
+    try:
+        for piece in pieces:
+            if isinstance(piece, bytes):
+                common, common_bytes = common + piece, common_bytes + len(piece)
+                continue
+            sizes = list(map(len, piece))  # type: ignore[arg-type]  # None: caught below
+            if len(sizes) != count:
+                return None
+            if sizes.count(sizes[0]) == count:
+                columns += ([common + VARINTS[sizes[0]]] * count, piece)
+                common_bytes += _FIELD_BYTES[sizes[0]]
+            else:
+                pick = itemgetter(*sizes)
+                columns += [[common] * count] if common else []
+                columns += (pick(VARINTS), piece)
+                lengths = map(add, lengths, pick(_FIELD_BYTES))
+            common = b""
+        columns.insert(0, itemgetter(*map(add, lengths, repeat(common_bytes)))(VARINTS))
+    except (TypeError, IndexError):
+        return None
+    width = len(columns) + bool(common)
+    parts = [common] * (width * count)
+    for place, column in enumerate(columns):
+        parts[place::width] = column  # type: ignore[assignment]  # no None among them
+    return parts
 
 
 def encode_parts(

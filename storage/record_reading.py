@@ -1,17 +1,21 @@
 """The records section of a batch to records.
 
-Owns the decoder's two paths, as `record_parts` owns the encoder's: any records, and the plain ones
-(no key, no headers, the base timestamp) that make up most of a fast producer's batches. Must not
+Owns the decoder's paths, as `record_parts` owns the encoder's, and the choice among them. Must not
 know compression, or what `make` makes of a record's fields.
 
+    path             takes records that have
+    `_alike`         the base timestamp, and all one shape (`storage.record_grid`)
+    `_plain`         the base timestamp, no key, no headers
+    `_read_any`      anything; it alone says what is wrong
+
 Invariants:
-    DP1 Both paths give the same records for the same bytes.
+    DP1 All paths give the same records for the same bytes.
     DP2 A length is compared with the bytes left before it is used; a record ends exactly where
         its length says, the last one exactly where the records end.
 
 The path for all records makes no call per record but `make`: it reads varints of one and two bytes
-in place. The plain path guesses where the values lie, first as if all were of one length, and then
-asks the encoder: if it makes the same bytes of them, they were plain and nothing was damaged.
+in place. The plain path guesses where the values lie, and then asks the encoder: if it makes the
+same bytes of them, they were plain and nothing was damaged.
 
 Source: the record layout of `storage.record_codec`.
 """
@@ -20,9 +24,13 @@ from collections.abc import Callable
 from itertools import chain, islice, repeat
 from typing import TypeVar
 
+from msgspec import structs
+
+from ringlog.storage import record_grid
 from ringlog.storage.errors import CorruptBatch, TooLarge
 from ringlog.storage.record_batch import LOG_APPEND_TIME_FLAG, BatchHeader
-from ringlog.storage.record_parts import PLAIN_HEADS, SHORT, Header, short_parts
+from ringlog.storage.record_grid import Columns
+from ringlog.storage.record_parts import HEADS, ONE_BYTE, PLAIN_HEADS, SHORT, Header, short_parts
 from ringlog.storage.varint import (
     MAX_VARINT32_BYTES,
     MAX_VARINT64_BYTES,
@@ -32,11 +40,7 @@ from ringlog.storage.varint import (
 
 _INT64_END = 2**63
 _TABLE_SIZE = len(VARINTS)
-_ONE_BYTE = 64
-"""Integers from here on need two bytes as a varint."""
 _NO_HEADERS = b"\x00"
-_USUAL_HEADS = tuple(b"\x00\x00" + offset for offset in VARINTS)
-"""By offset delta: attributes 0, time delta 0, the delta."""
 
 R = TypeVar("R")
 
@@ -56,52 +60,50 @@ def read_records(
         TooLarge: over `max_headers` headers.
         IndexError: `data` ends inside a record.
     """
-    values = _plain_values(data, header)
-    if values is None:
+    count, base = header.record_count, header.base_offset
+    columns = None
+    is_at_once = header.has_append_time or header.max_timestamp == header.base_timestamp
+    if is_at_once and header.last_offset_delta >= count - 1:
+        columns = _alike(data, header, max_headers) or _plain(data, count)
+    if columns is None:
         return _read_any(data, header, make, from_offset, max_headers)
-    first = max(from_offset, header.base_offset)
-    wanted = values[first - header.base_offset :]
-    time = _base_time(header)
-    return list(
-        map(make, range(first, first + len(wanted)), repeat(time), repeat(None), wanted, repeat(()))
-    )
+    records = list(map(make, range(base, base + count), repeat(_base_time(header)), *columns))
+    del records[: max(0, from_offset - base)]
+    return records
 
 
 def _base_time(header: BatchHeader) -> int:
     return header.max_timestamp if header.has_append_time else header.base_timestamp
 
 
-def _plain_values(data: bytes, header: BatchHeader) -> list[bytes] | None:
-    """The values of records that are all plain; None: they are not, or are damaged."""
+def _alike(data: bytes, header: BatchHeader, max_headers: int) -> Columns | None:
+    """The columns of records that all have the shape of the first; None: not so, or damaged."""
     count = header.record_count
+    size = record_grid.row_bytes(data, count)
+    if not size:
+        return None
+    alone = structs.replace(header, record_count=1)
+    try:
+        (first,) = _read_any(
+            data[:size], alone, lambda *fields: fields, header.base_offset, max_headers // count
+        )
+    except (CorruptBatch, TooLarge, IndexError):
+        return None
+    return record_grid.cut(data, count, *first[2:])
+
+
+def _plain(data: bytes, count: int) -> Columns | None:
+    """The columns of records that are all plain; None: they are not, or are damaged."""
     may_be_plain = (
         count <= _TABLE_SIZE
         and len(data) < count * SHORT
-        and header.last_offset_delta >= count - 1
-        and (header.has_append_time or header.max_timestamp == header.base_timestamp)
         and data.startswith(PLAIN_HEADS[0], 1 if data[0] < 128 else 2)
     )
-    for cut in (_cut_evenly, _cut_by_lengths) if may_be_plain else ():
-        values = cut(data, count)
-        parts = short_parts(values) if values else None
-        if parts is not None and b"".join(parts) == data:
-            return values
-    return None
-
-
-def _cut_evenly(data: bytes, count: int) -> list[bytes]:
-    """The values if all are as long as the first; empty where they cannot be."""
-    raw, step = data[0], 1
-    if raw > 127:
-        raw, step = raw & 127 | data[1] << 7, 2
-    step += raw >> 1
-    size = (raw >> 1) - (6 if raw >> 1 < _ONE_BYTE + 6 else 7)
-    # Each ends one byte before its record; from some record on the offset takes a byte more.
-    near = range(step - 1, min(len(data), _ONE_BYTE * step), step)
-    far = range((_ONE_BYTE + 1) * step, len(data), step + 1)
-    if len(near) + len(far) != count:
-        return []
-    return [data[end - size : end] for end in chain(near, far)]
+    values = _cut_by_lengths(data, count) if may_be_plain else []
+    parts = short_parts(values) if values else None
+    if parts is None or b"".join(parts) != data:
+        return None
+    return Columns(repeat(None), values, repeat(()))
 
 
 def _cut_by_lengths(data: bytes, count: int) -> list[bytes]:
@@ -109,7 +111,7 @@ def _cut_by_lengths(data: bytes, count: int) -> list[bytes]:
     values: list[bytes] = []
     position = 0
     try:
-        for head_bytes in islice(chain(repeat(4, _ONE_BYTE), repeat(5)), count):
+        for head_bytes in islice(chain(repeat(4, ONE_BYTE), repeat(5)), count):
             raw = data[position]
             if raw > 127:
                 position += 1
@@ -117,7 +119,7 @@ def _cut_by_lengths(data: bytes, count: int) -> list[bytes]:
             start = position + 1 + head_bytes
             position += 1 + (raw >> 1)
             # Before the value its length, behind it the number of headers.
-            start += 1 if position - start < _ONE_BYTE + 2 else 2
+            start += 1 if position - start < ONE_BYTE + 2 else 2
             values.append(data[start : position - 1])
     except IndexError:
         return []
@@ -144,9 +146,9 @@ def _read_any(  # noqa: C901, PLR0912, PLR0915
         end = position + (raw >> 1)
         if raw & 1 or end > len(data):
             raise CorruptBatch("a record passes the end of the records section")
-        if delta < _TABLE_SIZE - 1 and data.startswith(_USUAL_HEADS[delta + 1], position):
+        if delta < _TABLE_SIZE - 1 and data.startswith(HEADS[delta + 1], position):
             delta, timestamp = delta + 1, base_time
-            position += 3 if delta < _ONE_BYTE else 4
+            position += 3 if delta < ONE_BYTE else 4
         else:
             timestamp, delta, position = _read_head(data, position, delta, header)
         raw = data[position]

@@ -129,6 +129,37 @@ def test_decoder_and_model_agree_on_plain_records(
     assert outcome(bytes(section), header) == model_outcome(bytes(section), header)
 
 
+fields = st.sampled_from([None, *(b"\x02" * size for size in (0, 1, 2, 50, 57, 63, 64, 8190))])
+rows = st.tuples(
+    fields, fields, st.lists(st.tuples(st.sampled_from(["", "a", "ü"]), fields), max_size=2)
+)
+Row = tuple[bytes | None, bytes | None, list[tuple[str, bytes | None]]]
+
+
+@given(
+    usual=rows,
+    count=st.sampled_from([16, 32, 64, 65, 70]),
+    others=st.dictionaries(st.integers(0, 69), rows, max_size=2),
+    edits=st.lists(st.tuples(st.integers(0, 10**6), st.integers(0, 255)), max_size=2),
+)
+def test_codec_and_model_agree_on_records_that_are_mostly_alike(
+    usual: Row, count: int, others: dict[int, Row], edits: list[tuple[int, int]]
+) -> None:
+    written = [others.get(place, usual) for place in range(count)]
+    keys, values, headers = zip(*written, strict=True)
+    batch = encode_batch(
+        values,
+        keys=None if set(keys) == {None} else keys,
+        headers=headers if any(headers) else None,
+    )
+    header, section = read_header(batch), bytearray(batch[HEADER_SIZE:])
+    read = decode_plainly(bytes(section), header)
+    assert [(one.key, one.value, list(one.headers)) for one in read] == written
+    for place, byte in edits:
+        section[place % len(section)] = byte
+    assert outcome(bytes(section), header) == model_outcome(bytes(section), header)
+
+
 @given(counted=near_miss_sections(), more=st.integers(0, 2))
 def test_decoder_and_model_agree_on_sections_that_are_nearly_right(
     counted: tuple[int, bytes], more: int

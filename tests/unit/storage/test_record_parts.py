@@ -1,8 +1,9 @@
-"""The encoder's two paths give the same bytes."""
+"""The encoder's paths give the same bytes."""
 
 import pytest
 
-from ringlog.storage.record_parts import PLAIN_HEADS, encode_parts, plain_parts
+from ringlog.storage import record_parts
+from ringlog.storage.record_parts import PLAIN_HEADS, encode_parts, keyed_parts, plain_parts
 
 SIZES = [0, 1, 57, 58, 63, 64, 65, 127, 128, 2047, 2048, 8191, 8192, 70_000]
 
@@ -45,3 +46,14 @@ def test_a_plain_record_is_written_as_the_format_says() -> None:
 def test_plain_heads_are_attributes_time_offset_and_no_key() -> None:
     assert PLAIN_HEADS[0] == b"\x00\x00\x00\x01"
     assert PLAIN_HEADS[64] == b"\x00\x00\x80\x01\x01"
+
+
+@pytest.mark.parametrize("count", [16, 65, 8192])
+def test_keys_and_headers_go_by_columns(monkeypatch: pytest.MonkeyPatch, count: int) -> None:
+    values = [b"v" * (i % 130) for i in range(count)]
+    keys = [b"%d" % i for i in range(count)]
+    headers = [[("id", b"%8d" % i), ("ü", b"%d" % i)] for i in range(count)]
+    monkeypatch.delattr(record_parts, "encode_parts")
+    for its_keys, its_headers in ((keys, None), (None, headers), (keys, headers)):
+        one_by_one = encode_parts(values, its_keys, its_headers, None, None)
+        assert b"".join(keyed_parts(values, its_keys, its_headers)) == b"".join(one_by_one)

@@ -1,4 +1,4 @@
-"""The decoder's two paths give the same records."""
+"""The decoder's paths give the same records."""
 
 from collections.abc import Sequence
 
@@ -7,7 +7,7 @@ import pytest
 
 from ringlog.storage import record_reading
 from ringlog.storage.errors import CorruptBatch, TooLarge
-from ringlog.storage.record_batch import HEADER_SIZE, BatchHeader, read_header
+from ringlog.storage.record_batch import HEADER_SIZE, read_header
 from ringlog.storage.record_codec import Record, encode_batch
 from ringlog.storage.record_parts import Header
 from ringlog.storage.record_reading import read_records
@@ -24,14 +24,13 @@ def read(batch: bytes, from_offset: int = 0, max_headers: int = 10, **fields: in
 
 @pytest.fixture
 def without_plain_path(monkeypatch: pytest.MonkeyPatch) -> None:
-    def no_values(_data: bytes, _header: BatchHeader) -> None:
-        return None
-
-    monkeypatch.setattr(record_reading, "_plain_values", no_values)
+    monkeypatch.setattr(record_reading, "_alike", lambda *_: None)
+    monkeypatch.setattr(record_reading, "_plain", lambda *_: None)
 
 
 @pytest.fixture
 def plain_path_only(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(record_reading, "_alike", lambda *_: None)
     monkeypatch.delattr(record_reading, "_read_any")
 
 
@@ -61,13 +60,12 @@ def test_plain_records_take_the_plain_path(size: int, count: int) -> None:
 
 
 @pytest.mark.parametrize("size", [size for size in SIZES if size != 57])
-@pytest.mark.parametrize("count", COUNTS)
-@pytest.mark.usefixtures("plain_path_only")
+@pytest.mark.parametrize("count", COUNTS[1:])
 def test_values_of_one_length_are_cut_out_evenly(
     monkeypatch: pytest.MonkeyPatch, size: int, count: int
 ) -> None:
     # With 57 bytes the length of a record takes a byte more where its offset does.
-    monkeypatch.setattr(record_reading, "_cut_by_lengths", None)
+    monkeypatch.setattr(record_reading, "_plain", None)
     values = values_of(size, count)
     assert read(encode_batch(values, timestamps=NOW_MS, base_offset=100)) == as_read(values)
 
@@ -122,3 +120,10 @@ def test_headers_like_those_of_the_record_before_are_read_once() -> None:
     assert records[0].headers is records[2].headers
     with pytest.raises(TooLarge):
         read(batch, max_headers=4)
+
+
+def test_records_of_one_shape_keep_to_the_bound_on_headers() -> None:
+    batch = encode_batch([b"v"] * 40, headers=[[("a", bytes([number]))] for number in range(40)])
+    assert len(read(batch, max_headers=40)) == 40
+    with pytest.raises(TooLarge):
+        read(batch, max_headers=39)
