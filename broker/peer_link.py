@@ -26,6 +26,7 @@ from ringlog.broker.endpoint import Endpoint, parse_endpoint
 from ringlog.broker.peer_messages import MAX_MESSAGE_BYTES
 from ringlog.broker.reactor import ZERO_COPY_BYTES, Reactor, monitor_events
 from ringlog.broker.timers import HeapTimer
+from ringlog.client.wires import AT_ONCE, AT_ONCE_AND_MORE
 from ringlog.storage.types import Buffer
 
 MISSED_HEARTBEATS = 2
@@ -108,7 +109,7 @@ class PeerLink:
         try:
             for place, frame in enumerate(frames):
                 # The first frame is taken or refused with the whole message.
-                flags = zmq.NOBLOCK if place == last else zmq.NOBLOCK | zmq.SNDMORE
+                flags = AT_ONCE if place == last else AT_ONCE_AND_MORE
                 self._dealer.send(frame, flags, copy=len(frame) < ZERO_COPY_BYTES)
         except zmq.Again:
             return False

@@ -41,6 +41,7 @@ from ringlog.broker.reactor import (
     monitor_events,
 )
 from ringlog.broker.timers import HeapTimer
+from ringlog.client.wires import is_readable
 from ringlog.storage.types import Buffer
 
 MAX_PEER_CONNECTIONS = 128
@@ -209,10 +210,10 @@ class Peers:
 
     def _receive(self) -> int | None:
         """Read one message and hand it on; its size, or None: there is none."""
-        if not _is_readable(self._router):
+        if not is_readable(self._router):
             return None
         # Whoever speaks was accepted before, which may have been told since this turn began.
-        if _is_readable(self._monitor):
+        if is_readable(self._monitor):
             self._count_connections()
         connection = self._router.recv(zmq.NOBLOCK)
         # All frames of a message arrive together, so none of these calls waits.
@@ -277,9 +278,3 @@ class Peers:
     def _end_stranger(self, descriptor: int) -> None:
         del self._unproven[descriptor]
         self.connections.end_stranger(descriptor, self._reactor.monotonic_ms())
-
-
-def _is_readable(asked: "zmq.Socket[bytes]") -> bool:
-    events = asked.getsockopt(zmq.EVENTS)
-    assert isinstance(events, int)
-    return bool(events & zmq.POLLIN)

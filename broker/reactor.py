@@ -45,6 +45,7 @@ from ringlog.broker.sessions import PeerBlocked, PeerGone, Sessions, Transit
 from ringlog.broker.timers import HeapTimer, TimerHeap
 from ringlog.client.errors import RinglogError
 from ringlog.client.wire import MAX_HEADER_BYTES, MAX_PAYLOAD_FRAMES
+from ringlog.client.wires import AT_ONCE, AT_ONCE_AND_MORE, is_readable
 from ringlog.storage.types import Buffer
 
 MESSAGES_PER_TURN = 256
@@ -263,7 +264,7 @@ class Reactor:
         A ROUTER never says which peer can take more, but its descriptor is signalled when one can.
         """
         if self.sessions.hopeful:
-            self._events()  # takes in what was signalled
+            is_readable(self._socket)  # takes in what was signalled
             self.sessions.retry()
         self._poller.register(self._descriptor, zmq.POLLIN if self.sessions.hopeful else 0)
         return dict(self._poller.poll(self._timeout_ms()))
@@ -300,7 +301,7 @@ class Reactor:
     def _receive(self) -> bool:
         """Read one message and hand it on. False: there is none."""
         # Asking costs 1 us; the exception of a recv in vain 12 us, once each turn.
-        if not self._events() & zmq.POLLIN:
+        if not is_readable(self._socket):
             self._read_ahead.took_all()
             return False
         peer = self._socket.recv(zmq.NOBLOCK)
@@ -328,11 +329,6 @@ class Reactor:
         if self._read_ahead.took(peer, descriptor, taken_bytes, len(frames) + 1):
             self._deliver(peer, header, frames)
         return True
-
-    def _events(self) -> int:
-        events = self._socket.getsockopt(zmq.EVENTS)
-        assert isinstance(events, int)
-        return events
 
     def _deliver(self, peer: bytes, header: bytes | memoryview, frames: list[memoryview]) -> None:
         assert self._on_message is not None
@@ -373,7 +369,7 @@ class Reactor:
     def _transmit(self, peer: bytes, frames: Sequence[Buffer]) -> Transit | None:
         """Hand one reply to ZeroMQ (`sessions.Transmit`)."""
         try:
-            self._socket.send(peer, zmq.NOBLOCK | zmq.SNDMORE)
+            self._socket.send(peer, AT_ONCE_AND_MORE)
         except zmq.Again:
             raise PeerBlocked from None
         except zmq.ZMQError as error:
@@ -384,7 +380,7 @@ class Reactor:
         trackers: list[zmq.MessageTracker] = []
         last = len(frames) - 1
         for place, frame in enumerate(frames):
-            flags = zmq.NOBLOCK if place == last else zmq.NOBLOCK | zmq.SNDMORE
+            flags = AT_ONCE if place == last else AT_ONCE_AND_MORE
             if len(frame) >= ZERO_COPY_BYTES:
                 tracker = self._socket.send(frame, flags, copy=False, track=True)
                 trackers.append(tracker)

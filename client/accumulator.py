@@ -3,9 +3,8 @@
 Owns which batch a record joins, room by bytes, and the partition of records without a key. Must
 not know what becomes of a batch once it is open: the producer core closes and sends it.
 
-A record without key, headers, partition and timestamp that fits into a slot takes the fast path in
-`producer.send`: it needs only `sticky`. One with a key needs only `Topic.open` (`intake.keyed`).
-Everything else comes through `add`.
+A record that fits into a slot takes a fast path, which needs only `sticky` or `Topic.open`: bare
+bytes in `producer.send`, others in `intake.take`. Everything else comes through `add`.
 
 Room. A batch counts for what its records take, and for the slots that wait for the fast path: each
 for the largest record that may come that way, twice as large as the batch's first. How many such
@@ -426,17 +425,4 @@ def _fill(batch: Batch, index: int, record: Record) -> bool:
         batch.column("headers")
     if record.timestamp_ms != NO_TIMESTAMP:
         batch.column("timestamps")
-    keys, headers, timestamps = batch.keys, batch.headers, batch.timestamps
-    try:
-        if keys is not None:
-            keys[index] = record.key
-        if headers is not None:
-            headers[index] = record.headers
-        if timestamps is not None:
-            timestamps[index] = record.timestamp_ms
-        # The value comes last: with it the slot counts as written.
-        batch.values[index] = record.value
-    except IndexError:
-        # The thread was stopped for so long that the batch has left without it.
-        return False
-    return True
+    return batch.write(index, record.value, record.key, record.headers, record.timestamp_ms)

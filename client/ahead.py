@@ -44,10 +44,12 @@ class Turn(NamedTuple):
 class Ahead:
     """See the module."""
 
-    __slots__ = ("_aside", "_aside_count", "_passed", "_records", "_running")
+    __slots__ = ("_aside", "_aside_count", "_passed", "_records", "_running", "pop")
 
     def __init__(self) -> None:
         self._records: deque[Record] = deque()
+        self.pop = self._records.popleft
+        """Takes the next record out. Raises IndexError: there is none."""
         self._running: dict[object, Turn] = {}
         """By order key."""
         self._passed: list[Turn] = []
@@ -58,10 +60,6 @@ class Ahead:
 
     def __bool__(self) -> bool:
         return bool(self._records)
-
-    def pop(self) -> Record:
-        """Take the next record out. Raises IndexError: there is none."""
-        return self._records.popleft()
 
     def extend(self, records: list[Record]) -> None:
         """Put records behind the others."""
@@ -89,14 +87,14 @@ class Ahead:
     def drop(self, partitions: Collection[TopicPartition]) -> list[Record]:
         """Forget the records of `partitions`, and return them in their order."""
         gone: list[Record] = []
-        kept: deque[Record] = deque()
+        kept: list[Record] = []
         for record in self.take(len(self._records) + self._aside_count):
             where = TopicPartition(record.topic, record.partition)
             if where in partitions:
                 gone.append(record)
             else:
                 kept.append(record)
-        self._records = kept
+        self._records.extend(kept)
         return gone
 
     # -- In turn -------------------------------------------------------------------------------

@@ -11,7 +11,7 @@ becomes a hole, the columns are taken away, and should the thread come back, it 
 write to and gives the record to another batch.
 
 Slots are made when they are needed (`extend`): a batch of one record is as small as that. Whoever
-has a key and a value of `slot_bytes` together, at most, may take one without asking.
+has key, value and headers of `slot_bytes` together, at most, may take one without asking.
 
 Invariants:
     F1  After `close`, `count` is final and no index from `count` on was ever handed out.
@@ -31,7 +31,8 @@ import functools
 import sys
 from bisect import bisect_left
 from collections.abc import Iterator
-from itertools import repeat
+from itertools import chain
+from operator import itemgetter
 from typing import Literal, Protocol
 
 from msgspec import structs
@@ -49,12 +50,17 @@ NO_OFFSET = -1
 
 _BYTES_OVERHEAD = sys.getsizeof(b"") + 8
 """What a key or a value takes in memory beside its content: its object and its place in a list."""
-SLOT_OVERHEAD_BYTES = 2 * _BYTES_OVERHEAD + record_size_bound(None)
+_FRAME_BYTES = record_size_bound(None)
+_HEADER_BYTES = record_size_bound(None, headers=[("", None)]) - _FRAME_BYTES
+SLOT_OVERHEAD_BYTES = 2 * _BYTES_OVERHEAD + _FRAME_BYTES
 """What a record counts for beside key, value and headers, at most: see `weigh`."""
 
 
 class _Empty:
-    """Stands in a slot that nobody has written yet. Has no length, which is how it is found."""
+    """Stands in a slot that nobody has written yet. Is false and has no length: so it is found."""
+
+    def __bool__(self) -> bool:
+        return False
 
 
 EMPTY = _Empty()
@@ -206,6 +212,53 @@ class Batch(Completion):
         left: int = slots.__length_hint__()  # type: ignore[attr-defined]  # tuple iterator
         return made - left
 
+    def put(
+        self, value: bytes | None, key: bytes | None, headers: Headers, timestamp_ms: int
+    ) -> int | None:
+        """Write a record into a slot that waits; any thread, without a lock.
+
+        Returns:
+            Its index; None: there is no slot, the record is too large for one, or needs a column
+            that the batch has not.
+        """
+        size_bytes = len(value) if value else 0
+        if key is not None:
+            if self.keys is None:
+                return None
+            size_bytes += len(key)
+        if headers:
+            if self.headers is None:
+                return None
+            for name, content in headers:
+                size_bytes += _HEADER_BYTES + len(name.encode()) + len(content or b"")
+        if size_bytes > self.slot_bytes or (timestamp_ms >= 0 and self.timestamps is None):
+            return None
+        for index in self.slots:
+            return index if self.write(index, value, key, headers, timestamp_ms) else None
+        return None
+
+    def write(
+        self,
+        index: int,
+        value: bytes | None,
+        key: bytes | None,
+        headers: Headers,
+        timestamp_ms: int,
+    ) -> bool:
+        """Fill a slot that was taken; False: that came too late, the batch has left without it."""
+        try:
+            if (keys := self.keys) is not None:
+                keys[index] = key
+            if (all_headers := self.headers) is not None:
+                all_headers[index] = headers
+            if (timestamps := self.timestamps) is not None:
+                timestamps[index] = timestamp_ms
+            # The value comes last: with it the slot counts as written.
+            self.values[index] = value
+        except IndexError:
+            return False
+        return True
+
     def column(self, name: str) -> None:
         """Make the column `keys`, `headers` or `timestamps`; by one thread at a time."""
         if name == "keys" and self.keys is None:
@@ -271,7 +324,10 @@ class Batch(Completion):
         if keys is not None:
             size += sum(map(len, filter(None, keys[part]))) + len(values) * _BYTES_OVERHEAD
         if headers is not None:
-            size += sum(map(record_size_bound, repeat(None), repeat(None), headers[part]))
+            pairs = list(chain.from_iterable(headers[part]))
+            size += len(values) * _FRAME_BYTES + len(pairs) * _HEADER_BYTES
+            size += len("".join(map(itemgetter(0), pairs)).encode())
+            size += sum(map(len, filter(None, map(itemgetter(1), pairs))))
         return size
 
     def close(self) -> None:
@@ -291,11 +347,8 @@ class Batch(Completion):
         """
         self.close()
         values = self.values[: self.count]
-        try:
-            sum(map(len, values))  # type: ignore[arg-type]  # what has no length raises
-        except TypeError:
-            if any(value is EMPTY for value in values):
-                return None
+        if not all(values) and any(value is EMPTY for value in values):
+            return None
         self.timestamp = now_ms
         return self._columns(range(self.count), values, now_ms)
 

@@ -215,10 +215,10 @@ class Consumer(Reader):
         return self._iterate() if self._group is None else self._iterate_in_group()
 
     def _iterate(self) -> Iterator[Record]:
-        ahead = self._ahead
+        pop = self._ahead.pop
         while not self._closed:
             try:
-                record = ahead.pop()
+                record = pop()
             except IndexError:
                 if not self._run(self._do_fill()):
                     return
@@ -227,13 +227,13 @@ class Consumer(Reader):
 
     def _iterate_in_group(self) -> Iterator[Record]:
         assert self._group is not None, "in a group"
-        ahead, held, core = self._ahead, self._marks, self._group.core
+        pop, held, core = self._ahead.pop, self._marks, self._group.core
         acks = self._acks_after
         while not self._closed:
             if core.attention:
                 self._run(self._poller.report())
             try:
-                record = ahead.pop()
+                record = pop()
             except IndexError:
                 if not self._run(self._do_fill()):
                     return

@@ -5,6 +5,8 @@ accumulator, and how agent and accumulator belong together. Must not know who wa
 
 Invariants:
     IN1 What is refused was not taken: nothing here changes before the record has passed.
+    IN2 Once the accumulator refuses, no slot is taken here: in the child of a fork batches are
+        still open, and nobody sends them.
 """
 
 import random
@@ -43,7 +45,7 @@ INTERRUPTED_TIMEOUT_S = 5.0
 
 
 class _Never:
-    """No value has this type: serializers send everything past the fast path."""
+    """No value has this type: with serializers everything goes through `take`."""
 
 
 class Intake:
@@ -87,47 +89,42 @@ class Intake:
         self._key_serializer = key_serializer
         self._value_serializer = value_serializer
 
-    def keyed(self, topic: str, value: object, key: object) -> Delivery | None:
-        """The fast path of a record with a key; None: it needs the slow one."""
-        place = self.topics.get(topic)
-        plain = self.plain_type
-        if place is None or type(key) is not plain or type(value) is not plain:
-            return None
-        # A partition out of range has no open batch; the slow path names it.
-        batch = place.open.get(self.choose(key, place.partitions))  # type: ignore[arg-type]  # bytes
-        if (
-            batch is None
-            or (keys := batch.keys) is None
-            or len(key) + len(value) > batch.slot_bytes  # type: ignore[arg-type]  # both are bytes
-        ):
-            return None
-        for index in batch.slots:
-            try:
-                keys[index] = key  # type: ignore[call-overload]  # it is bytes
-                batch.values[index] = value  # type: ignore[call-overload]  # it is bytes
-            except IndexError:
-                break
-            return Delivery(batch, index)
-        return None
-
-    def record(
+    def take(
         self,
         topic: str,
         value: object,
         key: object,
         headers: HeadersLike | None,
+        partition: int | None,
         timestamp_ms: int | None,
-    ) -> Record:
-        """Serialized and measured. Raises what `send` raises."""
-        raw_value = to_bytes("value", value, self._value_serializer)
-        raw_key = to_bytes("key", key, self._key_serializer)
+    ) -> Delivery | Record:
+        """Serialize a record, and put it into a slot that waits. Raises what `send` raises.
+
+        Returns:
+            Its delivery; or, where there is no such slot, the record for `Accumulator.add`.
+        """
+        if type(value) is not bytes or self._value_serializer is not None:
+            value = to_bytes("value", value, self._value_serializer)
+        if (key is not None and type(key) is not bytes) or self._key_serializer is not None:
+            key = to_bytes("key", key, self._key_serializer)
         pairs = () if headers is None else to_headers(headers)
         moment = NO_TIMESTAMP
         if timestamp_ms is not None:
             moment = check_number("timestamp_ms", as_int(timestamp_ms), 0, MAX_TIMESTAMP)
-        size_bytes = record_size_bound(raw_value, raw_key, pairs)
+        place, batch = self.topics.get(topic), None
+        if place is not None and self.accumulator.refusal is None:
+            # What is no partition has no open batch; `place` names it.
+            if partition is not None:
+                batch = place.open.get(partition) if type(partition) is int else None
+            elif key is not None:
+                batch = place.open.get(self.choose(key, place.partitions))
+            else:
+                batch = self.accumulator.sticky.get(topic)
+        if batch is not None and (index := batch.put(value, key, pairs, moment)) is not None:
+            return Delivery(batch, index)
+        size_bytes = record_size_bound(value, key, pairs)
         self._check_size(topic, size_bytes)
-        return Record(raw_value, raw_key, pairs, moment, size_bytes)
+        return Record(value, key, pairs, moment, size_bytes)
 
     def place(self, topic: Topic, key: bytes | None, partition: int | None) -> int:
         """The partition a record goes to, ANY_PARTITION without key and partition."""

@@ -191,11 +191,9 @@ class BatchProducer:
         timestamp_ms: int | None,
     ) -> Delivery:
         intake = self._intake
-        if headers is None and timestamp_ms is None and partition is None:
-            delivery = intake.keyed(topic, value, key)
-            if delivery is not None:
-                return delivery
-        record = intake.record(topic, value, key, headers, timestamp_ms)
+        record = intake.take(topic, value, key, headers, partition, timestamp_ms)
+        if isinstance(record, Delivery):
+            return record
         place = intake.known(topic, partition) or self._look_up(topic)
         return self._accumulator.add(place, intake.place(place, record.key, partition), record)
 

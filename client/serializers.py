@@ -54,8 +54,16 @@ def to_headers(headers: HeadersLike) -> Headers:
         InvalidArgument: a name that is no text, or a value that is neither bytes, text nor None.
     """
     try:
-        pairs = headers.items() if isinstance(headers, Mapping) else map(_pair, headers)
-        return tuple([(_name(name), _header_value(name, value)) for name, value in pairs])
+        # `dict` first: to ask an abstract class takes ten times as long.
+        pairs = headers.items() if isinstance(headers, (dict, Mapping)) else map(_pair, headers)
+        made: list[tuple[str, bytes | None]] = []
+        for name, value in pairs:
+            text = name if type(name) is str and name.isascii() else _name(name)
+            if type(value) is str and value.isascii():
+                made.append((text, value.encode()))
+            else:
+                made.append((text, _header_value(name, value)))
+        return tuple(made)
     except (TypeError, ValueError) as error:
         if isinstance(error, InvalidArgument):
             raise

@@ -20,6 +20,11 @@ from ringlog.storage.types import Buffer
 COPY_BELOW_BYTES = 64 * 1024
 """Frames from this size on are handed to zmq without a copy."""
 
+# Plain integers: an operation on pyzmq's flags runs 1 us of Python, more than a send takes.
+AT_ONCE = int(zmq.NOBLOCK)
+AT_ONCE_AND_MORE = int(zmq.NOBLOCK | zmq.SNDMORE)
+READABLE = int(zmq.POLLIN)
+
 MAX_FRAME_BYTES = 256 * 1024 * 1024
 HEARTBEAT_MS = 5_000
 HEARTBEAT_TIMEOUT_MS = 15_000
@@ -62,7 +67,7 @@ class Wire:
         """Send one message."""
         last = len(frames) - 1
         for index, frame in enumerate(frames):
-            flags = zmq.NOBLOCK if index == last else zmq.NOBLOCK | zmq.SNDMORE
+            flags = AT_ONCE if index == last else AT_ONCE_AND_MORE
             self.dealer.send(frame, flags, copy=len(frame) < COPY_BELOW_BYTES)
 
     def has_message(self) -> bool:
@@ -70,15 +75,18 @@ class Wire:
 
         Asking also takes note of what made the descriptor readable.
         """
-        return _is_readable(self.dealer)
+        return is_readable(self.dealer)
 
     def receive(self) -> list[Buffer]:
         """The next message; there is one."""
-        return [frame.buffer for frame in self.dealer.recv_multipart(zmq.NOBLOCK, copy=False)]
+        frames = [self.dealer.recv(AT_ONCE, copy=False)]
+        while frames[-1].more:
+            frames.append(self.dealer.recv(AT_ONCE, copy=False))
+        return [frame.buffer for frame in frames]
 
     def ends(self) -> Iterator[str]:
         """Reasons for which the connection ended, each once, as far as they are known now."""
-        while not self.monitor.closed and _is_readable(self.monitor):
+        while not self.monitor.closed and is_readable(self.monitor):
             fact, _address = self.monitor.recv_multipart(zmq.NOBLOCK)
             # libzmq: the event's number in 16 bits, its value in 32, in the machine's byte order.
             reason = _FAILED_EVENTS.get(int.from_bytes(fact[:2], sys.byteorder))
@@ -136,7 +144,8 @@ class WireMaker:
             self._context.term()
 
 
-def _is_readable(socket: "zmq.Socket[bytes]") -> bool:
+def is_readable(socket: "zmq.Socket[bytes]") -> bool:
+    """Whether a message waits. Asking also takes in what made its descriptor readable."""
     events = socket.getsockopt(zmq.EVENTS)
     assert isinstance(events, int)
-    return bool(events & zmq.POLLIN)
+    return bool(events & READABLE)

@@ -196,10 +196,10 @@ class AsyncConsumer(Reader):
         return self._iterate() if self._config.group is None else self._iterate_in_group()
 
     async def _iterate(self) -> AsyncIterator[Record]:
-        ahead = self._ahead
+        pop = self._ahead.pop
         while not self._closed:
             try:
-                record = ahead.pop()
+                record = pop()
             except IndexError:
                 if not await self._fill():
                     return
@@ -208,13 +208,13 @@ class AsyncConsumer(Reader):
 
     async def _iterate_in_group(self) -> AsyncIterator[Record]:
         assert self._group is not None, "in a group"
-        ahead, held, core = self._ahead, self._marks, self._group.core
+        pop, held, core = self._ahead.pop, self._marks, self._group.core
         acks = self._acks_after
         while not self._closed:
             if core.attention:
                 await self._run(self._poller.report())
             try:
-                record = ahead.pop()
+                record = pop()
             except IndexError:
                 if not await self._fill():
                     return

@@ -202,11 +202,9 @@ class AsyncBatchProducer:
     ) -> AsyncDelivery:
         intake = self._intake
         self._client.check_loop()
-        if headers is None and timestamp_ms is None and partition is None:
-            delivery = intake.keyed(topic, value, key)
-            if delivery is not None:
-                return AsyncDelivery(delivery.batch, delivery.index)
-        record = intake.record(topic, value, key, headers, timestamp_ms)
+        record = intake.take(topic, value, key, headers, partition, timestamp_ms)
+        if isinstance(record, Delivery):
+            return AsyncDelivery(record.batch, record.index)
         if self._opened >= self._batches_a_turn:
             self._opened = 0
             await asyncio.sleep(0)

@@ -1,12 +1,15 @@
 """What a record goes through before it has its place."""
 
 import random
+from typing import Any
 
 import pytest
 
-from ringlog.client.accumulator import ANY_PARTITION, Topic
+from ringlog.client.accumulator import ANY_PARTITION, Record, Topic
 from ringlog.client.config import ClientConfig
 from ringlog.client.connection import Client
+from ringlog.client.delivery import Delivery
+from ringlog.client.engine import forked_error
 from ringlog.client.errors import (
     ClientClosed,
     DeadlineExceeded,
@@ -42,7 +45,8 @@ def intake_of(serializer: Serializer | None = None, **settings: int) -> Intake:
 
 
 def test_text_becomes_bytes_and_the_size_is_an_upper_bound() -> None:
-    record = intake_of().record("t", "ü", b"k", {"a": "b"}, 7)
+    record = intake_of().take("t", "ü", b"k", {"a": "b"}, None, 7)
+    assert isinstance(record, Record)
     assert (record.value, record.key, record.headers) == (b"\xc3\xbc", b"k", (("a", b"b"),))
     assert record.timestamp_ms == 7
     assert record.size_bytes > 5
@@ -51,10 +55,10 @@ def test_text_becomes_bytes_and_the_size_is_an_upper_bound() -> None:
 def test_a_record_that_no_batch_can_hold_is_refused() -> None:
     intake = intake_of(buffer_memory=1 << 20)
     with pytest.raises(RecordTooLarge, match="buffer_memory"):
-        intake.record("t", b"x" * (2 << 20), None, None, None)
+        intake.take("t", b"x" * (2 << 20), None, None, None, None)
     intake.agent.max_message_bytes = 500
     with pytest.raises(RecordTooLarge, match=r"max\.message\.bytes"):
-        intake.record("t", b"x" * 600, None, None, None)
+        intake.take("t", b"x" * 600, None, None, None, None)
 
 
 def test_the_partition_is_the_one_named_or_that_of_the_key() -> None:
@@ -69,19 +73,71 @@ def test_the_partition_is_the_one_named_or_that_of_the_key() -> None:
         intake.place(topic, None, True)
 
 
-def test_the_fast_path_of_a_key_needs_an_open_batch_with_keys() -> None:
+def take(intake: Intake, given: dict[str, Any]) -> Delivery | Record:
+    nothing = dict.fromkeys(("key", "headers", "partition", "timestamp_ms"))
+    return intake.take("t", **{**nothing, "value": b"v", **given})
+
+
+def opened(intake: Intake, given: dict[str, Any]) -> Delivery:
+    """The delivery of a first record, which has opened a batch."""
+    assert isinstance(take(intake, given), Record), "no such topic yet"
+    topic = intake.topics["t"] = Topic("t", 1, [0])
+    record = take(intake, given)
+    assert isinstance(record, Record), "no batch yet"
+    partition = intake.place(topic, record.key, given.get("partition"))
+    return intake.accumulator.add(topic, partition, record)
+
+
+WITH_COLUMNS = [{"key": b"kk"}, {"key": "kk"}, {"headers": {"a": "b"}}, {"timestamp_ms": 0}]
+KINDS = [*WITH_COLUMNS, {"value": "text"}, {"value": None}, {"partition": 0}]
+
+
+@pytest.mark.parametrize("given", KINDS, ids=str)
+def test_a_record_like_the_one_before_takes_a_slot_that_waits(given: dict[str, Any]) -> None:
     intake = intake_of()
-    assert intake.keyed("t", b"v", b"k") is None, "no such topic yet"
-    topic = intake.topics["t"] = Topic("t", 2, [0, 1])
-    assert intake.keyed("t", b"v", b"k") is None, "no batch yet"
-    first = intake.accumulator.add(topic, 1, intake.record("t", b"v", b"k", None, None))
-    second = intake.keyed("t", b"w", b"k")
-    assert second is not None
-    assert (second.batch, second.index) == (first.batch, 1)
-    assert intake.keyed("t", "text", b"k") is None
-    assert intake.keyed("t", b"x" * 5_000, b"k") is None
-    first.batch.slots, first.batch.keys = iter([5]), []
-    assert intake.keyed("t", b"late", b"k") is None
+    first, second = opened(intake, given), take(intake, given)
+    assert isinstance(second, Delivery)
+    batch = first.batch
+    assert (second.batch, second.index) == (batch, 1)
+    for column in (batch.values, batch.keys, batch.headers, batch.timestamps):
+        assert column is None or column[1] == column[0]
+    batch.values = []
+    assert isinstance(take(intake, given), Record), "the batch has left without it"
+
+
+@pytest.mark.parametrize("given", WITH_COLUMNS, ids=str)
+def test_no_slot_is_taken_for_what_the_batch_has_no_column_for(given: dict[str, Any]) -> None:
+    intake = intake_of()
+    batch = opened(intake, {}).batch
+    assert isinstance(take(intake, given), Record)
+    assert batch.taken() == 1
+
+
+@pytest.mark.parametrize(
+    "large",
+    [
+        {"value": b"x" * 1_000},
+        {"key": b"x" * 1_000},
+        {"headers": {"a": b"x" * 1_000}},
+        {"headers": {"ü" * 500: None}},
+        {"headers": [("", None)] * 100},
+        {"partition": False},
+    ],
+)
+def test_no_slot_is_taken_for_what_does_not_fit(large: dict[str, Any]) -> None:
+    intake = intake_of()
+    small = {"key": b"kk", "headers": {"a": "b"}}
+    opened(intake, small)
+    assert isinstance(take(intake, small | large), Record)
+
+
+@pytest.mark.parametrize("given", KINDS, ids=str)
+def test_the_child_of_a_fork_puts_nothing_into_the_parents_batch(given: dict[str, Any]) -> None:
+    intake = intake_of()
+    batch = opened(intake, given).batch
+    intake.accumulator.forked(forked_error())
+    assert isinstance(take(intake, given), Record)
+    assert batch.taken() == 1
 
 
 def test_serializers_leave_no_fast_path() -> None:
