@@ -386,9 +386,9 @@ def test_callbacks_may_call_the_consumer(broker: ScriptedBroker) -> None:
     def on_assign(partitions: list[TopicPartition]) -> None:
         consumer.seek(*partitions[0], 1)
 
+    broker.log_starts["two", 0] = 3
     with reading(broker, on_lost=on_lost) as consumer:
         consumer.subscribe("two", on_assign=on_assign)
-        broker.log_starts["two", 0] = 3
         consumer.pause(ONE)
         assert places(take(consumer, 1)) == [(0, 4)]
         assert positions == [3, 5]
