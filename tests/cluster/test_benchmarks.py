@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from ringlog.tools.bench import consume, ingest, latency, load, peers, plot, produce, replay
+from ringlog.tools.bench import consume, ingest, kinds, latency, load, peers, plot, produce, replay
 from ringlog.tools.bench.contest import Comparison
 
 SIZES = {"records": 4096, "value_bytes": 100, "runs": 1}
@@ -41,6 +41,12 @@ def test_large_values_go_in_batches_that_every_side_takes(tmp_path: Path) -> Non
     found = produce.measure(tmp_path, records=90, value_bytes=100_000, batch_records=1024, runs=1)
     assert found.records == 90
     assert "batches of 10," in found.what
+
+
+def test_each_kind_of_record_is_written_and_read(tmp_path: Path) -> None:
+    found = kinds.measure(tmp_path, **SIZES)
+    assert names_of(found["produce"]) == names_of(found["consume"]) == list(kinds.KINDS)
+    assert not list(tmp_path.iterdir())
 
 
 def test_ready_batches_are_taken(tmp_path: Path) -> None:

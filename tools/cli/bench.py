@@ -20,6 +20,7 @@ from ringlog.tools.bench import cluster as cluster_bench
 from ringlog.tools.bench import consume as consume_bench
 from ringlog.tools.bench import idle as idle_bench
 from ringlog.tools.bench import ingest as ingest_bench
+from ringlog.tools.bench import kinds as kinds_bench
 from ringlog.tools.bench import latency as latency_bench
 from ringlog.tools.bench import load as load_bench
 from ringlog.tools.bench import peers as peers_bench
@@ -174,6 +175,19 @@ def cluster(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:
 def ingest(data_dir: Path | None, *, flush: bool, as_json: bool, **sizes: int) -> None:
     """Ready batches into a broker, beside the same through the raw loop."""
     _show(ingest_bench.measure(data_dir, flush=flush, **sizes), as_json=as_json)
+
+
+@command.command()
+@_records(200_000)
+@_sizes
+def kinds(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:
+    """Mixed lengths, text, keys and headers, written and read beside bare values."""
+    found = kinds_bench.measure(data_dir, **sizes)
+    if as_json:
+        print_json({**_versions(), **msgspec.to_builtins(found)})
+        return
+    for one in found.values():
+        _print_comparison(one)
 
 
 @command.command()
