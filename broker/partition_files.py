@@ -27,7 +27,9 @@ from ringlog.storage.errors import (
     DamagedLog,
     DamagedState,
     FileMissing,
+    GivenUp,
     ReadFailed,
+    UncutLog,
 )
 from ringlog.storage.files import MAX_NAME_BYTES, Directory
 from ringlog.storage.log import PartitionLog
@@ -164,12 +166,12 @@ class Files:
         config: LogConfig,
         end: Position | None,
         *,
-        is_asked: bool,
+        cause: Exception,
         now_ms: int,
     ) -> Opened:
         """Give up what a replica has lost, which others hold too, and open it with the rest.
 
-        With `is_asked` all of it goes, whatever could be kept; `end`: as for
+        If its `cause` is GivenUp all of it goes, whatever could be kept; `end`: as for
         `quarantine_partition`.
 
         Raises:
@@ -181,8 +183,9 @@ class Files:
         reopen = partial(
             self.open, identity, config, in_memory=False, now_ms=now_ms, others_have=True
         )
-        if not is_asked:
-            opened = open_without_end(directory, self._marks, identity, reopen, end)
+        if not isinstance(cause, GivenUp):
+            uncut = cause.first_offset if isinstance(cause, UncutLog) else None
+            opened = open_without_end(directory, self._marks, identity, reopen, end, uncut)
             if opened is not None:
                 return opened
         quarantine_partition(directory, self._marks, identity, end)

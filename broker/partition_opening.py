@@ -42,7 +42,6 @@ from ringlog.storage.errors import (
     DamagedLog,
     DamagedState,
     FileMissing,
-    GivenUp,
     LogDirFailed,
     ReadFailed,
 )
@@ -222,12 +221,8 @@ class Opener:
         def done(_error: Exception | None) -> None:
             self._host.opened_late(topic.name)
 
-        is_asked = isinstance(error, GivenUp)
-
         def renew() -> Opened:
-            return self._files.renew(
-                slot.identity, settings.log, end, is_asked=is_asked, now_ms=now_ms
-            )
+            return self._files.renew(slot.identity, settings.log, end, cause=error, now_ms=now_ms)
 
         self._shell.run(renew, opened)
 

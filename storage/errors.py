@@ -104,6 +104,13 @@ class UnprovenLog(DamagedLog):
     """Nothing proves that a file is the one that this partition wrote."""
 
 
+class UncutLog(DamagedLog):
+    """A truncation ends in a damaged segment, which begins at `first_offset`.
+
+    Nobody can mend it: what it has behind the cut was never committed.
+    """
+
+
 class DamagedState(StorageError):
     """Both copies of a state file fail their check. `path` names it."""
 

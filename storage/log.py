@@ -35,7 +35,7 @@ from ringlog.storage.log_job import (
     WriteOwn,
 )
 from ringlog.storage.log_read import ReadPlan, ReadResult
-from ringlog.storage.log_tail import UnwrittenBatches, place_of
+from ringlog.storage.log_tail import UnwrittenBatches, shorten
 from ringlog.storage.partition_disk import PartitionDisk, mark_at
 from ringlog.storage.producer_history import ProducerHistory
 from ringlog.storage.producer_state import ProducerTable
@@ -400,7 +400,7 @@ class PartitionLog:
         """Cut the log back to `position`, which lies in it and not below the commit position.
 
         The one thing here that may read a file, for less than an index interval and a batch:
-        where the batches end that stay, when they are not the newest.
+        where the batches end that stay, when they are not the newest. Raises UncutLog.
         """
         assert self.base <= position <= self.end, f"{position} outside {self.base} to {self.end}"
         if position == self.end:
@@ -411,7 +411,8 @@ class PartitionLog:
         dropped = self._segments.cut(offset)
         active, shortened = self._segments.active, False
         if active.is_sealed or active.next_offset != offset:
-            active, shortened = self._shorten(active, offset), True
+            known, shortened = self._unwritten.find(offset), True
+            active = shorten(self._disk.place, active, offset, known, self.raft_log.epoch_at)
             self._segments.replace_active(active)
         # Not before: the batch behind the cut is read with the epoch that it has.
         self.raft_log.truncate(position.own)
@@ -428,15 +429,6 @@ class PartitionLog:
             mark_at(position, active), self._segments.snapshot(), dropped, own_size,
             shortened=shortened, epoch_at=self.raft_log.copy().epoch_at,
         ))  # fmt: skip
-
-    def _shorten(self, segment: Segment, offset: Offset) -> Segment:
-        place = self._unwritten.find(offset)
-        if place is None:
-            place = place_of(self._disk.place, segment, offset, self.raft_log.epoch_at)
-        index = segment.index(self._disk.place, self.raft_log.epoch_at)
-        return segment.shortened(
-            place.size_bytes, offset, place.max_before, index.prefix(place.size_bytes)
-        )
 
     # -- the begin of the log
 

@@ -32,6 +32,7 @@ from ringlog.storage.batch_scan import EpochAt
 from ringlog.storage.durable_marks import Mark
 from ringlog.storage.errors import DamagedLog, FileMissing, ReadFailed
 from ringlog.storage.files import File
+from ringlog.storage.log_tail import cutting
 from ringlog.storage.partition_disk import PartitionDisk
 from ringlog.storage.producer_replay import (
     ROLL_SNAPSHOT_NAME,
@@ -198,10 +199,12 @@ class Truncate:
         for segment in self._dropped:
             segment.close()
         active = self._segments[-1]
-        file = active.file(disk.place)
+        with cutting(disk.place, active):
+            file = active.file(disk.place)
+            if self._shortened:
+                # Afterwards nobody could tell whose bytes they were.
+                active.check(disk.place, self._epoch_at)
         if self._shortened:
-            # Afterwards nobody could tell whose bytes they were.
-            active.check(disk.place, self._epoch_at)
             disk.remove_caches(active.base_offset)
             file.truncate(self._mark.position_bytes)
         file.sync()

@@ -8,12 +8,15 @@ Invariants:
 """
 
 from bisect import bisect_left
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 import msgspec
 
 from ringlog.storage.batch_scan import BrokenChain, EpochAt, scan_batches
+from ringlog.storage.errors import DamagedLog, FileMissing, ReadFailed, UncutLog
 from ringlog.storage.producer_replay import damaged_log
-from ringlog.storage.segment import Place, Segment
+from ringlog.storage.segment import Place, Segment, segment_name
 from ringlog.storage.types import Offset
 
 
@@ -55,6 +58,35 @@ class UnwrittenBatches:
         """Everything from `offset` on is gone."""
         count = bisect_left(self._offsets, offset)
         del self._offsets[count:], self._places[count:]
+
+
+def shorten(
+    place: Place, segment: Segment, offset: Offset, known: BatchPlace | None, epoch_at: EpochAt
+) -> Segment:
+    """What is left of `segment` below `offset`, a batch edge that may be `known`.
+
+    Raises:
+        UncutLog: what tells where that is cannot be read.
+    """
+    with cutting(place, segment):
+        at = known or place_of(place, segment, offset, epoch_at)
+        index = segment.index(place, epoch_at)
+    return segment.shortened(at.size_bytes, offset, at.max_before, index.prefix(at.size_bytes))
+
+
+@contextmanager
+def cutting(place: Place, segment: Segment) -> Iterator[None]:
+    """Whatever damage is met meanwhile is raised as UncutLog."""
+    try:
+        yield
+    except (DamagedLog, FileMissing, ReadFailed) as error:
+        raise UncutLog(
+            f"it has to be cut back, and is damaged ({error})",
+            path=f"{place.directory.path}/{segment_name(segment.base_offset)}",
+            position=0,
+            first_offset=segment.base_offset,
+            end_offset=segment.next_offset,
+        ) from error
 
 
 def place_of(place: Place, segment: Segment, offset: Offset, epoch_at: EpochAt) -> BatchPlace:

@@ -12,6 +12,8 @@ Invariants:
     QU4 Closed segments stay where the log opens without its end: others may have lost what is
         whole here. Of the last one stays what stands before its damage, if it is proven to be this
         partition's.
+    QU5 A segment that could not be cut goes with all behind it: kept, it would stop the same
+        truncation again, for ever.
 
 Source: ringlog's raft-log rules, "Quarantine".
 """
@@ -24,6 +26,7 @@ from ringlog.storage.durable_marks import DurableMarks, Mark
 from ringlog.storage.errors import DamagedLog, DamagedState, FileMissing, ReadFailed
 from ringlog.storage.files import Directory, File
 from ringlog.storage.partition_identity import PARTITION_IDENTITY_NAME, PartitionIdentity
+from ringlog.storage.producer_replay import PRODUCER_CACHES
 from ringlog.storage.raft_log import RAFT_LOG_NAME, RaftLog, scan_entries
 from ringlog.storage.raft_state import (
     RAFT_STATE_NAME,
@@ -32,7 +35,7 @@ from ringlog.storage.raft_state import (
     save_raft_state,
     without_log,
 )
-from ringlog.storage.segment import read_whole, segment_name
+from ringlog.storage.segment import SEGMENT_SUFFIXES, read_whole, segment_base, segment_name
 from ringlog.storage.start_state import START_STATE_NAME, load_start_state
 from ringlog.storage.types import LOG_BEGIN, Offset, Position
 from ringlog.storage.whole_file import ExpectedBytes
@@ -46,26 +49,34 @@ def open_without_end(
     identity: PartitionIdentity,
     open_log: Callable[[], T],
     end: Position | None = None,
+    uncut: Offset | None = None,
 ) -> T | None:
     """Open a log that does not open, cut where its last segment is damaged.
 
     None: it does not open all the same, and nothing but `quarantine_partition` helps, whose args
-    all but `open_log` are.
+    the others are. `uncut`: base offset of a segment that could not be cut (QU5).
     """
     with contextlib.suppress(DamagedLog, DamagedState, FileMissing, ReadFailed):
-        if _let_go_of_end(directory, marks, identity, end):
+        if _let_go_of_end(directory, marks, identity, end, uncut):
             return open_log()
     return None
 
 
 def _let_go_of_end(
-    directory: Directory, marks: DurableMarks, identity: PartitionIdentity, end: Position | None
+    directory: Directory,
+    marks: DurableMarks,
+    identity: PartitionIdentity,
+    end: Position | None,
+    uncut: Offset | None,
 ) -> bool:
     """Let the next opening take the damaged end for a torn tail; False: nothing was changed."""
     seed = identity.checksum_seed
     state = without_log(load_raft_state(directory, seed=seed), end)
     mark, start = marks.get(identity.mark_key), load_start_state(directory, seed=seed)
-    if mark is None or start is None or mark.segment_base <= start.base_offset:
+    if mark is None or start is None:
+        return False
+    last = mark.segment_base if uncut is None else min(uncut, mark.segment_base)
+    if last <= start.base_offset:
         return False
     data = read_whole(directory, RAFT_LOG_NAME) or b""
     scanned, _good_size = scan_entries(data, first_n=None, seed=seed)
@@ -75,9 +86,20 @@ def _let_go_of_end(
     save_raft_state(directory, state, seed=seed)
     with contextlib.suppress(FileMissing):
         _drop_unproven(directory.open(segment_name(mark.segment_base)), mark, seed, raft_log)
-    begin = raft_log.highest_at(mark.segment_base)
-    marks.lower(identity.mark_key, Mark(begin, mark.segment_base, 0, clean=False))
+    marks.lower(identity.mark_key, Mark(raft_log.highest_at(last), last, 0, clean=False))
+    if uncut is not None:
+        _drop_from(directory, uncut)
     return True
+
+
+def _drop_from(directory: Directory, base: Offset) -> None:
+    """Remove the segments from `base` on, the last one first, and what tells of their producers."""
+    for name in sorted(directory.names(), reverse=True):
+        found = (segment_base(name, suffix) for suffix in SEGMENT_SUFFIXES)
+        if name in PRODUCER_CACHES or any(one is not None and one >= base for one in found):
+            directory.unlink(name)
+    directory.open(segment_name(base), create=True).close()
+    directory.sync()
 
 
 def _drop_unproven(last: File, mark: Mark, seed: int, raft_log: RaftLog) -> None:

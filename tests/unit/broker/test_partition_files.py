@@ -116,10 +116,10 @@ def test_a_replica_is_given_up_only_where_it_is_known_whose_it_is(place: Place) 
     kept.pwrite([b"?" * len(whole)], 0)
     before = directory.names()
     with pytest.raises(DamagedState):
-        place.files.renew(identity(), CONFIG, None, is_asked=False, now_ms=0)
+        place.files.renew(identity(), CONFIG, None, cause=FileMissing("gone"), now_ms=0)
     assert directory.names() == before
     kept.pwrite([whole], 0)
-    opened = place.files.renew(identity(), CONFIG, None, is_asked=False, now_ms=0)
+    opened = place.files.renew(identity(), CONFIG, None, cause=FileMissing("gone"), now_ms=0)
     assert opened.log.is_blank
     assert opened.state.life == 1
 

@@ -5,12 +5,27 @@ import random
 import pytest
 
 from ringlog.storage.durable_marks import DurableMarks
-from ringlog.storage.errors import DamagedState, FileMissing
-from ringlog.storage.quarantine import quarantine_partition
+from ringlog.storage.errors import DamagedState, FileMissing, UncutLog
+from ringlog.storage.log import PartitionLog
+from ringlog.storage.quarantine import open_without_end, quarantine_partition
 from ringlog.storage.raft_state import RaftState, load_raft_state, save_raft_state
+from ringlog.storage.recovery import open_partition_log
+from ringlog.storage.segment import segment_name
 from ringlog.storage.simulated_files import SimulatedCrash, SimulatedDisk
-from ringlog.storage.types import LeaderEpoch
-from tests.crash.log_harness import IDENTITY, KILL, LOSE_ALL, NAME, POWER_CUT, open_on
+from ringlog.storage.types import LeaderEpoch, Offset
+from tests.crash.log_harness import (
+    CONFIG,
+    IDENTITY,
+    KILL,
+    LOSE_ALL,
+    NAME,
+    POWER_CUT,
+    Harness,
+    open_on,
+    read_all,
+    replay,
+)
+from tests.unit.storage.test_log import bases, started
 from tests.unit.storage.test_recovery import stopped
 
 NOWHERE = random.Random(0)
@@ -78,3 +93,65 @@ def test_cut_off_anywhere_it_never_leaves_a_shorter_log() -> None:
             if opened.log.is_blank:
                 state = load_raft_state(image.directory().subdirectory(NAME), seed=SEED)
                 assert state.life >= 1
+
+
+def not_cut(loss: str) -> tuple[Harness, Offset]:
+    """A log whose truncation has met damage in its second segment, and where that begins."""
+    harness = started()
+    for number in range(30):
+        harness.append(2, 1, 1)
+        if number % 7 == 0:
+            harness.append_own()
+    harness.restart_cleanly()
+    base = Offset(bases(harness)[1])
+    if loss == "file":
+        harness.disk.directory().subdirectory(NAME).unlink(segment_name(base))
+    else:
+        at = {"batch": 70, "end": harness.log._segments.containing(base).size_bytes}[loss]
+        harness.disk.damage(f"{NAME}/{segment_name(base)}", max(70, at - 100), b"!" * 100)
+    harness.log._segments.containing(base).close()
+
+    def cut() -> None:
+        harness.truncate(next(edge for edge in harness.model.edges() if edge.offset > base))
+        harness.flush()
+
+    with pytest.raises(UncutLog) as caught:
+        cut()
+    assert caught.value.first_offset == base
+    harness.log.close()
+    return harness, base
+
+
+def reopen(harness: Harness, uncut: Offset) -> PartitionLog | None:
+    where = harness.disk.directory().subdirectory(NAME), harness.marks, IDENTITY
+    return open_without_end(
+        *where, lambda: open_partition_log(*where, CONFIG, now_ms=0).log, None, uncut
+    )
+
+
+@pytest.mark.parametrize("loss", ["batch", "end", "file"])
+def test_a_segment_that_cannot_be_cut_goes_and_those_before_it_stay(loss: str) -> None:
+    harness, base = not_cut(loss)
+    log = reopen(harness, base)
+    assert log is not None
+    assert log.end.offset == base
+    kept = [entry for entry in harness.model.entries if entry.end <= log.end]
+    assert read_all(log, Offset(0)) == b"".join(one.data for one in kept if one.own is None)
+    assert log.producers.snapshot() == replay(harness.model.origin, kept)
+
+
+def test_cut_off_amid_that_a_shorter_log_has_lost_its_vote() -> None:
+    spare, base = not_cut("batch")
+    begin, whole = spare.disk.call_count, spare.log.end
+    reopen(spare, base)
+    for call in range(begin + 1, spare.disk.call_count + 1):
+        harness, _ = not_cut("batch")
+        harness.disk.crash_at(call, after=False)
+        with pytest.raises(SimulatedCrash):
+            reopen(harness, base)
+        for mode in (KILL, LOSE_ALL, POWER_CUT):
+            root = harness.disk.crash(random.Random(call), mode).directory()
+            where = root.subdirectory(NAME), DurableMarks.open(root), IDENTITY
+            opened = open_partition_log(*where, CONFIG, now_ms=0, others_have=True)
+            assert opened.log.end.offset >= base
+            assert opened.log.end == whole or opened.raft_state.life == 1
