@@ -50,7 +50,7 @@ class ConsumerConfig:
     fetch_max_wait_ms: int = 500
     """Longest wait of a broker for `fetch_min_bytes`."""
     fetch_max_bytes: int = 50 * MIB
-    """Most bytes of one answer; one batch always fits."""
+    """Most bytes of one answer, fewer on a slow link; one batch always fits."""
     max_partition_fetch_bytes: int = MIB
     """Target for one partition in one answer; one batch always fits."""
     buffer_memory: int = 64 * MIB

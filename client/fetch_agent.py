@@ -9,13 +9,17 @@ Invariants:
         nothing that was written before it was noticed is passed over.
 """
 
+from collections import defaultdict
 from collections.abc import Callable
+
+from msgspec import structs
 
 from ringlog.client.engine import Host
 from ringlog.client.errors import RinglogError
 from ringlog.client.fetch_requests import Outgoing
 from ringlog.client.fetcher import Fetcher
-from ringlog.client.messages import EARLIEST, ListOffsetsRequest
+from ringlog.client.flow import Inflow
+from ringlog.client.messages import EARLIEST, FetchRequest, ListOffsetsRequest
 from ringlog.client.monitor import Monitor
 from ringlog.client.requests import ATTEMPTS_IN_TIME, Answer, AtBroker, Request
 from ringlog.client.waits import Changed
@@ -48,6 +52,7 @@ class FetchAgent:
         self._look_timeout_ms = client.config.request_timeout_ms // ATTEMPTS_IN_TIME
         self._fetch_timeout_ms = max_wait_ms + client.config.request_timeout_ms
         self._metadata_seen = -1
+        self._flows: dict[int, Inflow] = defaultdict(Inflow)
 
     def turn(self, now_ms: int) -> int | None:
         """Send what is due (`Agent.turn`)."""
@@ -60,7 +65,7 @@ class FetchAgent:
                     fetcher.on_metadata()
             fetchers = [self.fetcher, *self.finders]
             due = [
-                self._request(fetcher, outgoing)
+                self._request(fetcher, outgoing, now_ms)
                 for fetcher in fetchers
                 for outgoing in fetcher.turn(now_ms, session.metadata)
             ]
@@ -90,16 +95,24 @@ class FetchAgent:
             self.failure = error
             self.changed.notify_all()
 
-    def _request(self, fetcher: Fetcher, outgoing: Outgoing) -> Request:
+    def _request(self, fetcher: Fetcher, outgoing: Outgoing, asked_ms: int) -> Request:
+        body, flow = outgoing.body, self._flows[outgoing.broker_id]
+        if isinstance(body, FetchRequest):
+            most_bytes = min(body.max_bytes, max(body.min_bytes, flow.most_bytes))
+            body = structs.replace(body, max_bytes=most_bytes)
+
         def on_done(answer: Answer, now_ms: int) -> None:
+            if isinstance(body, FetchRequest):
+                size_bytes = sum(map(len, answer.frames))
+                flow.on_answer(size_bytes, now_ms - asked_ms, held_ms=body.max_wait_ms)
             with self.changed:
                 fetcher.on_answer(outgoing, answer, now_ms)
                 self.changed.notify_all()
 
-        is_look = isinstance(outgoing.body, ListOffsetsRequest)
+        is_look = isinstance(body, ListOffsetsRequest)
         return Request(
             AtBroker(outgoing.broker_id),
-            outgoing.body,
+            body,
             timeout_ms=self._look_timeout_ms if is_look else self._fetch_timeout_ms,
             on_done=on_done,
             retry=False,

@@ -11,6 +11,7 @@ Invariants:
     BP4 Callbacks run on the IO thread under no lock.
 """
 
+import contextlib
 import os
 import random
 import types
@@ -23,7 +24,7 @@ from ringlog.client.arguments import existing_topic, optional_timeout
 from ringlog.client.connection import Client, forked_error, monotonic_ms
 from ringlog.client.delivery import Delivery
 from ringlog.client.engine import wall_ms
-from ringlog.client.errors import ClientForked, DeadlineExceeded
+from ringlog.client.errors import ClientClosed, ClientForked, DeadlineExceeded
 from ringlog.client.health import Health
 from ringlog.client.intake import (
     INTERRUPTED_TIMEOUT_S,
@@ -238,6 +239,8 @@ class BatchProducer:
     def close(self, timeout: float | None = None) -> None:
         """Take no more records, flush, and give everything back. Idempotent.
 
+        While another thread closes it, this waits as `flush` does.
+
         Args:
             timeout: seconds; None: as long as deliveries take (`delivery_timeout_ms`).
 
@@ -247,6 +250,7 @@ class BatchProducer:
         """
         timeout = optional_timeout(timeout)
         if self._closed:
+            self._await_close(timeout)
             return
         self._closed = True
         self._accumulator.refuse(closed_error())
@@ -258,6 +262,13 @@ class BatchProducer:
             # The end of the client, below, ends them.
             raise DeadlineExceeded(error.cause, hint="they were given up") from error
         finally:
+            self._client.close(CLOSE_TIMEOUT_S)
+
+    def _await_close(self, timeout: float | None) -> None:
+        """Another thread may be at it, which the end of the program does not wait for."""
+        if not self._client.is_io_thread:
+            with contextlib.suppress(ClientClosed):
+                self.flush(timeout)
             self._client.close(CLOSE_TIMEOUT_S)
 
     def on_forked(self) -> None:

@@ -12,12 +12,17 @@ Invariants:
 
 import logging
 import random
+from collections import defaultdict
 from collections.abc import Callable
+from functools import partial
+
+from msgspec import structs
 
 from ringlog.client.accumulator import Accumulator, Topic
 from ringlog.client.batch import Batch
 from ringlog.client.engine import Host
 from ringlog.client.errors import RinglogError
+from ringlog.client.flow import Outflow
 from ringlog.client.health import Health
 from ringlog.client.messages import InitProducerIdRequest, InitProducerIdResponse
 from ringlog.client.metadata import NO_LEADER, TopicView
@@ -77,6 +82,7 @@ class ProducerAgent:
         self._wall_ms = wall_ms
         self._seen_answers = 0
         self._pace = Pace()
+        self._flows: dict[int, Outflow] = defaultdict(partial(Outflow, config.buffer_memory // 4))
         self._now_ms = 0
         """Of the last turn."""
         self._core = ProducerCore(
@@ -182,17 +188,26 @@ class ProducerAgent:
                 self._ended(effect.batch, effect.base_offset, effect.error)
 
     def _produce(self, produce: Produce, now_ms: int) -> None:
+        flow, body = self._flows[produce.broker_id], produce.body
+        payloads = [batch.payload for batch in produce.batches]
+        size_bytes = sum(map(len, payloads))
+        is_probe = body.acks == 0 and flow.wants_answer
+        left_ms = min(batch.deadline_ms for batch in produce.batches) - now_ms
+
         def on_done(answer: Answer, now_ms: int) -> None:
+            flow.on_ended(size_bytes, is_heard=answer.body is not None)
+            if is_probe and answer.sent:
+                answer = Answer()  # whatever became of it: with acks=0 nothing is sent twice
             self._core.on_produced(produce, answer, now_ms)
 
         request = Request(
             AtBroker(produce.broker_id),
-            produce.body,
-            [batch.payload for batch in produce.batches],
-            timeout_ms=produce.timeout_ms,
+            structs.replace(body, acks=1) if is_probe else body,
+            payloads,
+            timeout_ms=max(1, min(left_ms, produce.timeout_ms * flow.send(size_bytes))),
             on_done=on_done,
             retry=False,
-            silent=self._config.wire_acks == 0,
+            silent=body.acks == 0 and not is_probe,
         )
         for batch in produce.batches:
             batch.carrier = request

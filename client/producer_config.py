@@ -34,7 +34,8 @@ class ProducerConfig:
 
     acks: Acks = "all"
     """"all" (or -1): flushed on a majority; 1: on the leader, and gone with it if it dies before
-    others have it; 0: no answer, nothing promised."""
+    others have it; 0: nothing promised, and no answer but one for each quarter of `buffer_memory`,
+    which is waited for."""
     batch_size: int = 1024
     """Most records in a batch."""
     batch_bytes: int = MIB

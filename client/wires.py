@@ -7,6 +7,8 @@ Invariants:
     WI2 An end has a reason that a person can act on; it is told once, and the socket is never used
         again.
     WI3 No context exists before the first connection, so that what a fork copies holds none.
+    WI4 Frames are copied. pyzmq takes lent ones back by a thread of its own, which ends before the
+        last records of a program are sent, and whose lock a fork may copy while it is held.
 """
 
 import sys
@@ -16,9 +18,6 @@ import zmq
 
 from ringlog.client.links import ACCEPTS
 from ringlog.storage.types import Buffer
-
-COPY_BELOW_BYTES = 64 * 1024
-"""Frames from this size on are handed to zmq without a copy."""
 
 # Plain integers: an operation on pyzmq's flags runs 1 us of Python, more than a send takes.
 AT_ONCE = int(zmq.NOBLOCK)
@@ -68,7 +67,7 @@ class Wire:
         last = len(frames) - 1
         for index, frame in enumerate(frames):
             flags = AT_ONCE if index == last else AT_ONCE_AND_MORE
-            self.dealer.send(frame, flags, copy=len(frame) < COPY_BELOW_BYTES)
+            self.dealer.send(frame, flags)
 
     def has_message(self) -> bool:
         """Whether a message waits. Costs 1 us, the exception of a read in vain several times that.

@@ -141,8 +141,14 @@ class AsyncBatchProducer:
         error: BaseException | None,
         traceback: types.TracebackType | None,
     ) -> None:
-        interrupted = error is not None and not isinstance(error, Exception)
-        await self.close(INTERRUPTED_TIMEOUT_S if interrupted else None)
+        timeout: float | None = INTERRUPTED_TIMEOUT_S
+        try:
+            if error is None or isinstance(error, Exception):
+                # Not in `close`: cancelled here, as by the end of `asyncio.run`, it still has time.
+                await self.flush()
+                timeout = None
+        finally:
+            await self.close(timeout)
 
     # -- sending ------------------------------------------------------------------------------
 

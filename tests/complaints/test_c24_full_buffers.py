@@ -35,6 +35,22 @@ def test_c24_a_full_buffer_waits_for_room_and_then_says_so(
     proxy.restore()
 
 
+def test_c24_without_acks_the_buffer_is_as_bounded(
+    broker: str, proxy: CuttingProxy, clients: Clients
+) -> None:
+    topic = make_topic(broker, f"c24-acks-0-{clients.kind}")
+    settings = {"acks": 0, "buffer_memory": KIB * KIB, "batch_bytes": 256 * KIB}
+    with clients.producer(proxy.address, **settings) as producer:
+        send_4_mib(producer, topic)
+    producer = clients.producer(proxy.address, **settings, max_block_ms=300)
+    get_through(producer, topic)
+    proxy.pause()
+    with pytest.raises(BufferFull):
+        send_4_mib(producer, topic)
+    proxy.restore()
+    producer.close(PATIENCE_S)
+
+
 def test_c30_a_record_that_is_too_large_names_size_limit_and_setting(
     broker: str, clients: Clients
 ) -> None:

@@ -2,6 +2,9 @@
 
 import threading
 
+import pytest
+
+from ringlog.client import flow
 from ringlog.client.errors import (
     Busy,
     ClientClosed,
@@ -215,3 +218,18 @@ def test_a_child_of_a_fork_gets_a_lock_that_is_free() -> None:
     before = world.agent.changed
     world.agent.on_forked()
     assert world.agent.changed is not before
+
+
+def test_behind_a_late_answer_less_is_asked_for(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(flow, "LEAST_FETCH_BYTES", 7)
+    world = AgentWorld()
+    world.assign(0)
+    world.run(1)
+    world.turn()
+    (late,) = world.asked()
+    world.now_ms += 3_500
+    world.answer(late, Busy("late"))
+    world.turn()
+    (following,) = world.asked()
+    assert isinstance(following.body, FetchRequest)
+    assert following.body.max_bytes == 7

@@ -311,3 +311,14 @@ def test_a_leader_that_hangs_is_left_once_another_is_known() -> None:
     assert delivery.result(0).offset == 1
     world.reply(silent, ProduceResponse([ProduceResult(9, 0)]))
     assert delivery.result(0).offset == 1, "what comes late counts no more"
+
+
+@pytest.mark.parametrize(("mib", "timeout_ms"), [(0, 30_000), (2, 90_000), (8, 120_000)])
+def test_a_large_request_gets_more_time_within_its_deadline(mib: int, timeout_ms: int) -> None:
+    world = World()
+    world.act()
+    world.agent._core.max_message_bytes = None
+    delivery = world.send(bytes(mib << 20))
+    world.give_id()
+    assert delivery.batch.carrier is not None
+    assert delivery.batch.carrier.timeout_ms == timeout_ms

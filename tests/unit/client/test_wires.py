@@ -6,7 +6,7 @@ from collections.abc import Iterator
 import pytest
 import zmq
 
-from ringlog.client.wires import COPY_BELOW_BYTES, WireMaker
+from ringlog.client.wires import WireMaker
 
 
 class Peer:
@@ -39,7 +39,7 @@ def peer() -> Iterator[Peer]:
 
 def test_messages_go_and_come_whole(maker: WireMaker, peer: Peer) -> None:
     wire = maker.connect(f"tcp://127.0.0.1:{peer.port}")
-    large = b"y" * COPY_BELOW_BYTES
+    large = b"y" * 100_000
     wire.send([b"head", large, b""])
     who, *frames = peer.router.recv_multipart()
     assert frames == [b"head", large, b""]
