@@ -10,6 +10,7 @@ Invariants:
 """
 
 import collections
+import contextlib
 import os
 import threading
 from collections.abc import Callable
@@ -40,22 +41,20 @@ class Completions:
 
     def drain(self) -> None:
         """Run what was posted before this call; what a call posts runs next time."""
-        with self._lock:
-            if self._signalled:
-                os.eventfd_read(self._fd)
-                self._signalled = False
-            calls, self._calls = self._calls, collections.deque()
-        while calls:
-            call = calls.popleft()
-            try:
-                call()
-            except BaseException:
-                # The rest must not be lost when the caller decides to go on.
-                with self._lock:
-                    self._calls.extendleft(reversed(calls))
-                    if self._calls:
-                        self._signal()
-                raise
+        # Without the lock: who has just woken this thread still holds it. In this order, so that a
+        # call whose poster found it signalled is among those counted.
+        with contextlib.suppress(BlockingIOError):
+            os.eventfd_read(self._fd)
+        self._signalled = False
+        try:
+            for _ in range(len(self._calls)):
+                self._calls.popleft()()
+        except BaseException:
+            # The rest must not be lost when the caller decides to go on.
+            with self._lock:
+                if self._calls:
+                    self._signal()
+            raise
 
     def _signal(self) -> None:
         if not self._signalled:

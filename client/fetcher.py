@@ -98,6 +98,8 @@ class Fetcher:
         self.stale_topics: set[str] = set()
         """Topics whose metadata should be asked for again."""
         self.buffered_bytes = 0
+        self.finished = 0
+        """How many chunks were handed out to their end."""
         self.asked_bytes = 0
         """What the answers on their way may bring."""
         self._doubted: set[str] = set()
@@ -186,6 +188,7 @@ class Fetcher:
         """`chunk`, which is live, was handed out to its end: free its room."""
         slot = chunk.slot
         slot.chunks.popleft()
+        self.finished += 1
         self.buffered_bytes -= len(chunk.data)
         # The next chunk may begin behind a gap.
         slot.position = slot.chunks[0].offset if slot.chunks else slot.fetch_from

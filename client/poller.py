@@ -8,6 +8,8 @@ Invariants:
     PO2 Events are reported before a record is taken out, one by one and without a lock: what a
         callback raises comes out of the call, and loses no record and no other event.
     PO3 An error is raised only when nothing can be handed out before it.
+    PO4 Who takes records out wakes the IO thread if that made room, if none are left, or if the
+        group would not hear of it soon. Not else: a turn costs as much as 300 records.
 """
 
 import logging
@@ -48,6 +50,9 @@ class GroupSide(Protocol):
     @property
     def is_idle(self) -> bool:
         """Whether nothing can come of it."""
+
+    def turns_soon(self, now_ms: int) -> bool:
+        """Whether it takes note in good time, unasked, of what was taken out; the lock is held."""
 
     def attend(self, ahead: Ahead) -> Waits[None]:
         """Take one thing up, with the lock held; what is returned is gone through without it."""
@@ -169,13 +174,14 @@ class Poller:
             if not self._taking.acquire(timeout=left_ms / 1000):
                 return
             try:
+                finished = self._fetcher.finished
                 count = take()
             finally:
                 self._taking.release()
             if count:
                 self.last_record_ms = monotonic_ms()
-                # What was taken out made room for more.
-                self._agent.wake()
+                if self._fetcher.finished != finished or self._needs_turn():
+                    self._agent.wake()
                 return
             with self._agent.changed:
                 self._check_open()
@@ -190,6 +196,12 @@ class Poller:
                 if monotonic_ms() >= until_ms or is_over():
                     return
                 yield Until(until_ms)
+
+    def _needs_turn(self) -> bool:
+        """PO4, but for room."""
+        with self._agent.changed:
+            is_awaited = self.group is not None and not self.group.turns_soon(self.last_record_ms)
+            return is_awaited or not self._fetcher.has_records
 
     def _refuse_idle(self) -> None:
         """Not while waiting: another thread may be between two assignments."""

@@ -21,6 +21,7 @@ import msgspec
 from crc32c import crc32c
 
 from ringlog.client.errors import ErrorInfo, InvalidArgument
+from ringlog.storage.record_batch import KEEP_GIL
 from ringlog.storage.types import Buffer
 
 T = TypeVar("T")
@@ -38,8 +39,6 @@ MAX_PAYLOAD_FRAMES = 1024
 UNKNOWN_CORRELATION = -1
 """In the answer to a request whose own id cannot be believed."""
 
-_KEEP_GIL = 0
-"""To get it back may take longer than the checksum of the largest message."""
 _UINT32 = b"\xce"
 _CHECKSUM_BYTES = 4
 SEAL_BYTES = len(_UINT32) + _CHECKSUM_BYTES
@@ -111,9 +110,9 @@ def check_seal(header: Buffer, checksum: int | None, frames: Sequence[Buffer]) -
 
 
 def _checksum(header: Buffer, frames: Sequence[Buffer]) -> int:
-    value = crc32c(header, 0, _KEEP_GIL)
+    value = crc32c(header, 0, KEEP_GIL)
     for frame in frames:
-        value = crc32c(frame, value, _KEEP_GIL)
+        value = crc32c(frame, value, KEEP_GIL)
     return value
 
 

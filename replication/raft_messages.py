@@ -45,6 +45,7 @@ from crc32c import crc32c
 from msgspec import Meta
 
 from ringlog.storage.raft_log import EntryKind
+from ringlog.storage.record_batch import KEEP_GIL
 from ringlog.storage.start_state import StartState
 from ringlog.storage.types import Buffer, Position
 
@@ -259,7 +260,7 @@ def sealed(head: bytes | bytearray, payloads: Sequence[Buffer] = ()) -> list[Buf
 def _crc_of(head: Buffer, payloads: Sequence[Buffer]) -> bytes:
     crc = crc32c(head)
     for payload in payloads:
-        crc = crc32c(payload, crc)
+        crc = crc32c(payload, crc, KEEP_GIL)
     return crc.to_bytes(_CRC_BYTES, "big")
 
 

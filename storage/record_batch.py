@@ -74,6 +74,9 @@ _STORED = struct.Struct(">qiibIhi")
 """The first 27 bytes: all that a reader of a stored batch compares."""
 _PREFIX_SIZE = 12
 """Bytes that `length` does not count: base offset and `length` itself."""
+KEEP_GIL = 0
+"""For `crc32c`: a batch takes microseconds, getting the interpreter back up to 5 ms."""
+
 _CRC_START = 21
 _MAX_OFFSET = 2**63 - 1
 _MAX_SEQUENCE = 2**31 - 1
@@ -198,7 +201,7 @@ def check_batch(buffer: Buffer, position: int = 0, *, max_bytes: int) -> BatchHe
             f"the batch has {header.size_bytes} bytes, {left} are left", position=position
         )
     view = memoryview(buffer)[position + _CRC_START : position + header.size_bytes]
-    crc = crc32c(view)
+    crc = crc32c(view, 0, KEEP_GIL)
     if crc != header.crc:
         raise CorruptBatch(
             f"the CRC-32C is {crc:#010x}, the header says {header.crc:#010x}", position=position
@@ -352,7 +355,7 @@ def end_of_stored(
     if (
         size_bytes < HEADER_SIZE
         or end > len(view)
-        or crc32c(view[position + _CRC_START : end]) != crc
+        or crc32c(view[position + _CRC_START : end], 0, KEEP_GIL) != crc
     ):
         return None
     return size_bytes, Offset(base_offset + delta + 1)
@@ -392,6 +395,6 @@ def pack_header(header: BatchHeader, records: Buffer) -> bytes:
         header.max_timestamp, header.producer_id, header.producer_epoch,
         header.base_sequence, header.record_count,
     )  # fmt: skip
-    crc = crc32c(records, crc32c(under_crc))
+    crc = crc32c(records, crc32c(under_crc), KEEP_GIL)
     prefix = assign(header.base_offset, header.leader_epoch, header.size_bytes)
     return b"%b\x02%b%b" % (prefix, crc.to_bytes(4, "big"), under_crc)

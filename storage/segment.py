@@ -38,7 +38,7 @@ from ringlog.storage.errors import (
 )
 from ringlog.storage.files import Directory, File
 from ringlog.storage.index import Coverage, SparseIndex, decode_index, told_by_index
-from ringlog.storage.record_batch import BatchHeader
+from ringlog.storage.record_batch import KEEP_GIL, BatchHeader
 from ringlog.storage.seal import Seal, decode_seal, encode_seal
 from ringlog.storage.types import NO_TIMESTAMP, Buffer, Offset
 from ringlog.storage.whole_file import ExpectedBytes, crc_of
@@ -334,7 +334,7 @@ class Segment:
             return
         crc = self.written_crc
         for buffer in buffers:
-            crc = crc32c(buffer, crc)
+            crc = crc32c(buffer, crc, KEEP_GIL)
             self.written_crc_size += len(buffer)
         self.written_crc = crc
 

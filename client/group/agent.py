@@ -18,7 +18,7 @@ from ringlog.client.ahead import Ahead
 from ringlog.client.engine import Host, monotonic_ms
 from ringlog.client.errors import ClientClosed, RinglogError
 from ringlog.client.fetch_agent import Callback, FetchAgent
-from ringlog.client.group.core import GroupCore, Notice
+from ringlog.client.group.core import TICK_MS, GroupCore, Notice
 from ringlog.client.group.line import Ask
 from ringlog.client.requests import Answer, Request
 from ringlog.client.waits import Told, Until, Waits
@@ -33,6 +33,7 @@ class GroupAgent:
         self.on_revoke: Callback | None = None
         self._client = client
         self._agent = agent
+        self._next_turn_ms: int | None = None
 
     # -- The IO thread -----------------------------------------------------------------------
 
@@ -40,7 +41,7 @@ class GroupAgent:
         """Send what is due (`Agent.turn`)."""
         with self._agent.changed:
             asks = self.core.turn(now_ms)
-            deadline_ms = self.core.next_deadline_ms(now_ms)
+            deadline_ms = self._next_turn_ms = self.core.next_deadline_ms(now_ms)
             if self.core.woke:
                 self.core.woke = False
                 self._agent.changed.notify_all()
@@ -71,6 +72,12 @@ class GroupAgent:
     def is_idle(self) -> bool:
         """See `GroupSide`."""
         return self.core.is_idle
+
+    def turns_soon(self, now_ms: int) -> bool:
+        """See `GroupSide`."""
+        held, next_ms = self.core.held, self._next_turn_ms
+        is_urgent = held.hurried or held.wants_turn
+        return not is_urgent and next_ms is not None and next_ms <= now_ms + TICK_MS
 
     def nudge(self) -> None:
         """See `GroupSide`."""
