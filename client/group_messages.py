@@ -126,7 +126,7 @@ class LedgerView(Message):
 
 
 class Grant(Message):
-    """A partition that the member is to hold. `ledger` only where it is newly granted."""
+    """A partition that the member is to hold. `ledger` only where it may be new to it."""
 
     topic: str
     topic_uuid: bytes

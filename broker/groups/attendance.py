@@ -10,7 +10,7 @@ Invariants:
         it was to give back for longer than a record may take.
     AT3 A broker that stood still puts nobody out for its own silence.
     AT4 Whoever is granted a partition is told its ledger with it, until it has named the epoch of
-        the grant.
+        the grant; in mode `shared`, where no epoch grows, until it says that it holds all of it.
 """
 
 from collections.abc import Callable, Sequence
@@ -308,13 +308,18 @@ class Attendance:
     def _take_back(self, member_id: str, epoch: int, owned: set[PartitionKey]) -> None:
         group = self.group
         released = group.membership.returned(member_id, epoch, owned)
-        let_go: list[Command] = [
-            command
+        keys = [
+            key
             for row in released
             if isinstance(row, PartitionsReleased)
             for key in keys_of(row.topics)
-            for command in group.ledger(key).let_go(member_id)
         ]
+        if self._is_shared:
+            # Leases of what it wants stay: it may not have heard of the partition yet.
+            topics, names = self._desk.topics(), group.membership.members[member_id].topics
+            wanted = {topics[name].topic_uuid for name in names if name in topics}
+            keys = [key for key in group.ledgers if key not in owned and key[0] not in wanted]
+        let_go = [command for key in keys for command in group.ledger(key).let_go(member_id)]
         self._desk.change(self.group_id, [*let_go, *released])
 
     # -- answers ---------------------------------------------------------------------------
@@ -351,7 +356,7 @@ class Attendance:
             now_ms = self._desk.log.now_ms()
             for grant in assignment:
                 key = (grant.topic_uuid, grant.partition)
-                if grant.epoch > epoch:
+                if grant.epoch > epoch or self._is_shared:
                     grant.ledger = group.ledger(key).view(now_ms)
                 self._look_at_ends(key)
             reconciler.note_told(member_id)

@@ -45,6 +45,9 @@ from ringlog.client.group_messages import Grant, Hanging
 RETARGET_MS = 50
 """Targets are made at most this often: members that start together are taken together."""
 
+_Version = tuple[int, int, tuple[str, ...]]
+"""Of an assignment: epoch, targets that changed it, and in mode `shared` the subscription."""
+
 
 class _Debt(msgspec.Struct, frozen=True):
     """What a member was told to give back, and since when it has not."""
@@ -91,8 +94,8 @@ class Reconciler:
         self._overdue_ms: int | None = None
         self._turns: dict[str, int] = {}
         self._changed: set[str] = set()
-        self._told: dict[str, tuple[int, int]] = {}
-        self._confirmed: dict[str, tuple[int, int]] = {}
+        self._told: dict[str, _Version] = {}
+        self._confirmed: dict[str, _Version] = {}
 
     # -- A new target ----------------------------------------------------------------------
 
@@ -262,6 +265,9 @@ class Reconciler:
         One of an older epoch confirms nothing: it may have been under way for long.
         """
         member = self._membership.members[member_id]
+        if self._is_shared and owned is not None:
+            # It may have given back what it has come to want again meanwhile.
+            self._confirmed.pop(member_id, None)
         if epoch != member.epoch or self.is_confirmed(member_id):
             return
         if self._shown(member_id) == set(member.owned if owned is None else owned):
@@ -290,9 +296,9 @@ class Reconciler:
         """Time for a revocation: the longest a handler may take, and a session on top."""
         return self._settings.max_processing_ms + self._settings.session_timeout_ms
 
-    def _version(self, member_id: str) -> tuple[int, int]:
-        epoch = self._membership.members[member_id].epoch
-        return epoch, self._turns.get(member_id, 0)
+    def _version(self, member_id: str) -> _Version:
+        member = self._membership.members[member_id]
+        return member.epoch, self._turns.get(member_id, 0), member.topics if self._is_shared else ()
 
     def _exists(self, key: PartitionKey) -> bool:
         name = self._names.get(key[0])

@@ -303,13 +303,13 @@ class GroupCore:
         def on_answer(answer: Answer, now_ms: int) -> None:
             error = answer.error
             if isinstance(error, UnknownTopic):
+                # The topic of all groups is not there (any more): it is made again, and asked then.
                 self._preparation.again(now_ms)
-                return self.member.on_answer(number, _not_there(error), now_ms)
+                error = CoordinatorNotReady(error.cause, hint=error.hint)
             said = error or answer.body
             assert isinstance(said, RinglogError | GroupHeartbeatResponse), "what it is asked for"
             self.member.on_answer(number, said, now_ms)
             self.woke = True
-            return None
 
         asks.append(self.line.ask(body, on_answer, held_ms=body.wait_ms))
 
@@ -353,9 +353,11 @@ class GroupCore:
 
     def _on_granted(self, grant: Grant, now_ms: int) -> None:
         partition = TopicPartition(grant.topic, grant.partition)
-        if partition in self.holdings:
+        if (before := self.holdings.get(partition)) is not None:
             # Of the topic that was deleted before this one was made, or its offsets were reset.
-            self._drop(self.holdings[partition], "it is granted anew")
+            self._drop(before, "it is granted anew")
+            if before.key.topic_uuid != grant.topic_uuid:
+                self.member.release([before.key])
         self._gone.pop(partition, None)
         holding = self.holdings[partition] = Holding(
             grant, self.held.hold(partition), self.held, lambda: self.member.in_force
@@ -493,8 +495,3 @@ class GroupCore:
             self.woke = self.attention = True
             if holding.is_blocked:
                 holding.shut()
-
-
-def _not_there(error: UnknownTopic) -> RinglogError:
-    """The topic of all groups is not there (any more): it is made again, and asked then."""
-    return CoordinatorNotReady(error.cause, hint=error.hint)

@@ -87,5 +87,6 @@ class Leases:
             return
         for one in answer.body.ranges:
             holding = holdings.get(TopicPartition(one.topic, one.partition))
-            if holding is not None and holding.reading is not None:
-                holding.reading.want(Wanted(one.start, one.end, one.attempt))
+            reading = None if holding is None else holding.reading
+            if reading is not None and reading.topic_uuid == one.topic_uuid:
+                reading.want(Wanted(one.start, one.end, one.attempt))

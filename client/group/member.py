@@ -125,6 +125,8 @@ class Member:
 
     _awake_ms: int | None = None
     """When `due` was asked last, if it was to be asked again before the session ends."""
+    _named_in = 0
+    """Number of the last heartbeat that named the subscription."""
     is_deserted = False
     """Whether it left because nobody polls any more."""
 
@@ -281,6 +283,8 @@ class Member:
         if self.state is MemberState.LEAVING:
             self._goodbye = self._numbers
         request = self._request(0 if self._has_news else max(0, self._left_ms(now_ms)) // 2)
+        if self._names_topics:
+            self._named_in = self._numbers
         self._has_news = self._names_topics = False
         return self._numbers, request
 
@@ -377,6 +381,7 @@ class Member:
         self._not_before_ms = now_ms + self._backoff.pause_ms(self._failed, self._rng)
         # Whatever was to be told may not have arrived.
         self._has_news = True
+        self._names_topics |= number == self._named_in
 
     def _left_ms(self, now_ms: int) -> int:
         """Of the session, by its own count; there is none before it was let in."""

@@ -4,6 +4,7 @@ import pytest
 
 from ringlog.broker.groups.attendance import MAX_HEARTBEAT_MS
 from ringlog.client import group_messages as g
+from ringlog.client import messages as m
 from ringlog.client.errors import (
     GroupSettingsDiffer,
     GroupTaken,
@@ -206,3 +207,52 @@ def test_no_member_had_more_in_hand_than_there_is(handed_end: int) -> None:
     (grant,) = second.held.values()
     assert grant.ledger is not None
     assert grant.ledger.careful_until == 10
+
+
+def sharing(user: User, *topics: str) -> User:
+    """A member of mode `shared` that has begun, and has said what it holds."""
+    user.join(*topics, group_mode="shared")
+    user.begin()
+    user.beat(owned=user.owned())
+    return user
+
+
+@pytest.mark.parametrize("how", ["grown", "made again", "subscribed", "given back"])
+def test_in_mode_shared_what_comes_later_is_told_with_its_ledger(how: str) -> None:
+    bench, _, topic_uuid = office(1)
+    other = bench.create("other")
+    user = sharing(User(bench))
+    key = (topic_uuid, 0)
+    if how == "grown":
+        bench.ask(m.ApiKey.ADD_PARTITIONS, m.AddPartitionsRequest(TOPIC, 2, 10_000), m.Done)
+        key = (topic_uuid, 1)
+    elif how == "made again":
+        bench.delete(TOPIC)
+        key = (bench.create(TOPIC), 0)
+    elif how == "subscribed":
+        user.beat(topics=[TOPIC, "other"])
+        key = (other, 0)
+    else:
+        user.held.clear()
+    bench.advance(100)
+    user.beat(owned=user.owned() if how == "given back" else None)
+    assert user.held[key].ledger is not None
+
+
+def test_in_mode_shared_leases_go_back_with_a_topic_that_is_wanted_no_more() -> None:
+    bench, _, _ = office(1)
+    bench.create("other")
+    fill(bench, 3)
+    first, second = sharing(User(bench, "a")), sharing(User(bench, "b"))
+
+    def leased(user: User) -> list[tuple[int, int, int]]:
+        reply = user.acquire(held=[])
+        bench.settle()
+        return [(row.start, row.end, row.attempt) for row in reply.result(g.AcquireResponse).ranges]
+
+    bench.advance(100)
+    assert leased(first) == [(0, 3, 1)]
+    first.beat(topics=["other"], owned=first.owned())
+    assert leased(second) == [], "verdicts may still come"
+    first.beat(owned=first.owned())
+    assert (leased(first), leased(second)) == ([], [(0, 3, 1)])

@@ -4,7 +4,8 @@ from collections import Counter
 
 import pytest
 
-from ringlog.client.group_messages import LedgerView
+from ringlog.client.errors import Busy
+from ringlog.client.group_messages import Grant, LedgerView
 from tests.unit.client.group.group_world import ZERO, joined
 
 
@@ -46,3 +47,21 @@ def test_what_is_revoked_before_it_has_begun_is_never_told_to_be_assigned() -> N
     client.core._on_revoked(holding.key, world.now_ms)
     client.core._on_ledger(holding, LedgerView(2, -1, [], [], [], 0), world.now_ms)
     assert [notice.assigned for notice in client.attend()] == [[]]
+
+
+def test_a_topic_that_was_made_again_leaves_nothing_of_the_old_one_owned() -> None:
+    world, client = joined(5, group_mode="shared")
+    grant = Grant("t", b"n" * 16, 0, client.member.epoch, LedgerView(0, -1, [], [], [], 0))
+    client.member._reconcile([grant], world.now_ms)
+    client.core.turn(world.now_ms)
+    assert [key.topic_uuid for key in client.member.owned] == [grant.topic_uuid]
+
+
+def test_a_subscription_is_named_again_when_its_heartbeat_failed() -> None:
+    world, client = joined(0)
+    world.coordinator.refusal = Busy("full")
+    client.join("t", "u")
+    world.run(500)
+    world.coordinator.refusal = None
+    world.run(3_000)
+    assert world.coordinator.members[client.member.member_id].topics == ["t", "u"]

@@ -60,3 +60,10 @@ def test_who_has_more_in_hand_than_a_request_names_settles_some_first() -> None:
     del handed.acked[100:]
     leases.turn(asks, client.core.holdings, 0)
     assert len(asks) == 1
+
+
+def test_a_lease_of_another_topic_of_that_name_is_not_taken() -> None:
+    world, client = joined(0, group_mode="shared")
+    (ask,) = [one for one, _ in client.parked if isinstance(one.body, AcquireRequest)]
+    ask.on_answer(Answer(AcquireResponse([Acquired("t", b"o" * 16, 0, 0, 5, 1)])), world.now_ms)
+    assert client.core.holdings[ZERO].in_hand == []
