@@ -134,6 +134,8 @@ class Grant(Message):
     epoch: Int64
     """Member epoch of the grant: verdicts of older epochs are refused."""
     ledger: LedgerView | None = None
+    from_start: bool = False
+    """It came after the group began with a topic of this name: no record of it is too old."""
 
 
 class Hanging(Message):

@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 
 from ringlog.broker.groups.assignors import PartitionKey
 from ringlog.broker.groups.attendance import Attendance
-from ringlog.broker.groups.commands import Command, GroupAltered, TopicNamed
+from ringlog.broker.groups.commands import Command, GroupAltered
 from ringlog.broker.groups.condition import Health
 from ringlog.broker.groups.desk import Desk
 from ringlog.broker.groups.group import Group, Groups
@@ -210,7 +210,7 @@ def reset(
         raise StaleTopic(
             f"topic {request.topic!r} was deleted, or made anew", hint="look it up again"
         )
-    commands: list[Command] = [TopicNamed(request.topic_uuid, request.topic)]
+    commands = group.meet(request.topic, shape)
     keys: dict[PartitionKey, None] = {}
     for row in request.partitions:
         if not 0 <= row.partition < shape.partitions:

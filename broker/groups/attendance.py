@@ -358,6 +358,7 @@ class Attendance:
                 key = (grant.topic_uuid, grant.partition)
                 if grant.epoch > epoch or self._is_shared:
                     grant.ledger = group.ledger(key).view(now_ms)
+                    grant.from_start = group.came_later(grant.topic, key)
                 self._look_at_ends(key)
             reconciler.note_told(member_id)
         return GroupHeartbeatResponse(

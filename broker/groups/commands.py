@@ -249,7 +249,17 @@ class TopicForgotten(msgspec.Struct, frozen=True, gc=False, array_like=True, tag
     topic_uuid: bytes
 
 
-GroupCommand = GroupMade | GroupAltered | GroupEmptied | GroupDeleted | TopicNamed | TopicForgotten
+class TopicMet(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=66):
+    """What there was when the group first began with a topic of this name. Outlives the topic."""
+
+    name: str
+    topic_uuid: bytes
+    partitions: int
+
+
+GroupCommand = (
+    GroupMade | GroupAltered | GroupEmptied | GroupDeleted | TopicNamed | TopicForgotten | TopicMet
+)
 
 # -- All of them ---------------------------------------------------------------------------
 

@@ -19,7 +19,6 @@ from functools import partial
 from ringlog.broker.groups.administration import reset
 from ringlog.broker.groups.assignors import PartitionKey
 from ringlog.broker.groups.attendance import Attendance
-from ringlog.broker.groups.commands import TopicNamed
 from ringlog.broker.groups.desk import Desk
 from ringlog.broker.groups.ends import NewEnds
 from ringlog.broker.shell import Reply
@@ -147,11 +146,8 @@ class Commits:
                 commands = ledger.begin(row.offset, row.leader_epoch)
             else:
                 commands = ledger.commit(row.offset, row.leader_epoch, row.metadata)
-            if self._group.topics.get(row.topic_uuid) != row.topic:
-                self._desk.change(
-                    self._attendance.group_id, [TopicNamed(row.topic_uuid, row.topic)]
-                )
-            self._desk.change(self._attendance.group_id, commands)
+            first = self._group.meet(row.topic, self._desk.topics()[row.topic])
+            self._desk.change(self._attendance.group_id, [*first, *commands])
         except NotLeader:
             raise  # the client asks the next coordinator for all of it: to repeat a row is harmless
         except BrokerError as error:

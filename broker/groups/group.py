@@ -11,7 +11,7 @@ Invariants:
 
 from collections.abc import Callable, Iterator, Sequence
 
-from ringlog.broker.groups.assignors import PartitionKey
+from ringlog.broker.groups.assignors import PartitionKey, TopicShape
 from ringlog.broker.groups.commands import (
     AnyLedgerCommand,
     Command,
@@ -25,6 +25,7 @@ from ringlog.broker.groups.commands import (
     PartitionsGranted,
     Settled,
     TopicForgotten,
+    TopicMet,
     TopicNamed,
 )
 from ringlog.broker.groups.ledger import Ledger
@@ -40,7 +41,7 @@ _BOUND_BYTES = 10
 class Group:
     """One group. Attributes are for reading; only `apply` changes them."""
 
-    __slots__ = ("empty_since_ms", "ledgers", "membership", "settings", "topics")
+    __slots__ = ("empty_since_ms", "ledgers", "membership", "met", "settings", "topics")
 
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
@@ -48,6 +49,8 @@ class Group:
         self.ledgers: dict[PartitionKey, Ledger] = {}
         self.topics: dict[bytes, str] = {}
         """Names of the ledgers' topics, by UUID."""
+        self.met: dict[str, TopicMet] = {}
+        """By name."""
         self.empty_since_ms: int | None = None
         """When the last member left, wall clock; None: there are members, or never were."""
 
@@ -58,6 +61,20 @@ class Group:
     def name_of(self, key: PartitionKey) -> str:
         """What people call a partition."""
         return f"{self.topics.get(key[0], key[0].hex())}-{key[1]}"
+
+    def meet(self, name: str, shape: TopicShape) -> list[Command]:
+        """What is to be logged before an offset of a topic is."""
+        commands: list[Command] = []
+        if name not in self.met:
+            commands.append(TopicMet(name, shape.topic_uuid, shape.partitions))
+        if self.topics.get(shape.topic_uuid) != name:
+            commands.append(TopicNamed(shape.topic_uuid, name))
+        return commands
+
+    def came_later(self, name: str, key: PartitionKey) -> bool:
+        """Whether a partition was added, or its topic made again, since the group began there."""
+        met = self.met.get(name)
+        return met is not None and (key[0] != met.topic_uuid or key[1] >= met.partitions)
 
     def left_of(self, is_deleted: Callable[[bytes], bool]) -> list[bytes]:
         """Topics that were deleted and that no member holds any more."""
@@ -76,6 +93,8 @@ class Group:
                 self.empty_since_ms = at_ms
             case TopicNamed(topic_uuid, name):
                 self.topics[topic_uuid] = name
+            case TopicMet(name):
+                self.met[name] = command
             case TopicForgotten(topic_uuid):
                 self.topics.pop(topic_uuid, None)
                 for key in [key for key in self.ledgers if key[0] == topic_uuid]:
@@ -104,6 +123,7 @@ class Group:
             yield GroupEmptied(self.empty_since_ms)
         for topic_uuid, name in sorted(self.topics.items()):
             yield TopicNamed(topic_uuid, name)
+        yield from (self.met[name] for name in sorted(self.met))
         yield from self.membership.image()
         for key in sorted(self.ledgers):
             yield from self.ledgers[key].image()

@@ -373,7 +373,7 @@ class GroupCore:
             slot.start_at(holding.next_offset(holding.committed))
             self._on_begun(holding)
         else:
-            is_new = grant.partition >= self.known.get(grant.topic_uuid, 0)
+            is_new = grant.from_start or grant.partition >= self.known.get(grant.topic_uuid, 0)
             slot.look_for(EARLIEST if is_new else self._reset_ms)
 
     def _on_ledger(self, holding: Holding, ledger: LedgerView, now_ms: int) -> None:

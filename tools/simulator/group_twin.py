@@ -45,6 +45,7 @@ from ringlog.broker.groups.commands import (
     PartitionsReleased,
     Retried,
     Settled,
+    TopicMet,
     TopicNamed,
 )
 from ringlog.broker.groups.settings import Settings
@@ -158,6 +159,7 @@ class Twin:
             LetGo: self._let_go,
             GroupAltered: self._altered,
             GroupEmptied: lambda _command: None,
+            TopicMet: lambda _command: None,
             TopicNamed: lambda _command: None,
         }
 

@@ -3,6 +3,7 @@
 import pytest
 
 from ringlog.broker.groups.attendance import MAX_HEARTBEAT_MS
+from ringlog.broker.groups.coordinator import EXPIRY_EVERY_MS
 from ringlog.client import group_messages as g
 from ringlog.client import messages as m
 from ringlog.client.errors import (
@@ -14,6 +15,7 @@ from tests.unit.broker.groups.office_bench import (
     GROUP,
     TOPIC,
     User,
+    again,
     fill,
     office,
     records_of,
@@ -256,3 +258,28 @@ def test_in_mode_shared_leases_go_back_with_a_topic_that_is_wanted_no_more() -> 
     assert leased(second) == [], "verdicts may still come"
     first.beat(owned=first.owned())
     assert (leased(first), leased(second)) == ([], [(0, 3, 1)])
+
+
+@pytest.mark.parametrize("mode", ["ordered", "shared"])
+def test_what_came_after_a_group_began_with_a_topic_is_read_from_its_start(mode: str) -> None:
+    bench, courier, topic_uuid = office(2)
+    user = User(bench)
+    user.join(group_mode=mode)
+    del user.held[topic_uuid, 1]  # was there from the first, and nobody has begun with it
+    user.begin()
+    user.beat(epoch=g.LEAVING)
+
+    def next_member_is_told() -> list[bool]:
+        user.bench.advance(100)
+        user.join()
+        told = [grant.from_start for grant in user.held.values()]
+        user.beat(epoch=g.LEAVING)
+        return told
+
+    bench.ask(m.ApiKey.ADD_PARTITIONS, m.AddPartitionsRequest(TOPIC, 3, 10_000), m.Done)
+    assert next_member_is_told() == [False, False, True]
+    bench.delete(TOPIC)
+    bench.advance(EXPIRY_EVERY_MS)
+    user.bench = again(bench, courier)
+    user.bench.create(TOPIC, 2)
+    assert next_member_is_told() == [True, True]

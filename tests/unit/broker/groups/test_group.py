@@ -14,6 +14,7 @@ from ringlog.broker.groups.commands import (
     PartitionsGranted,
     Retried,
     Settled,
+    TopicMet,
     TopicNamed,
 )
 from ringlog.broker.groups.group import Groups
@@ -32,6 +33,7 @@ LIFE: list[Command] = [
     Settled(UUID, 0, [7, 9, 11, 12]),
     Retried(UUID, 0, [9, 10], 2, 99, "no"),
     GroupAltered(Settings(max_attempts=3)),
+    TopicMet("t", UUID, 3),
 ]
 
 
@@ -57,6 +59,7 @@ def test_an_image_makes_an_equal_state() -> None:
     assert group.settings.max_attempts == 3
     assert group.membership.members["a"].owned == {(UUID, 0): 2, (UUID, 1): 2, (UUID, 2): 3}
     assert group.membership.members["b"].epoch == 4
+    assert group.came_later("t", (UUID, 3))
     assert group.ledgers[UUID, 0].committed == 5
 
 

@@ -153,6 +153,8 @@ class Coordinator:
         """Said of explicit commits, by partition."""
         self.missing = False
         """Whether the topic of all groups is not made yet."""
+        self.newer: set[Place] = set()
+        """What came after the group began."""
         self.full: set[Place] = set()
         self.ends: dict[Place, int] = {}
         self.prepared: list[PrepareGroupRequest] = []
@@ -269,6 +271,7 @@ class Coordinator:
                     number,
                     member.epoch,
                     None if (topic, number) in member.owned else self.ledger(number, topic).view(),
+                    from_start=(topic, number) in self.newer,
                 )
                 for topic, number in sorted(given)
             ]

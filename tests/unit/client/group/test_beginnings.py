@@ -69,3 +69,13 @@ def test_a_failure_is_tried_again_and_nothing_is_handed_out_before() -> None:
     world.run(1_000)
     assert client.offsets() == [0, 1, 2]
     assert begins(client) == [(0, 0)] * 3
+
+
+def test_what_is_newer_than_its_group_begins_at_its_start() -> None:
+    world = GroupWorld(2)
+    for partition in range(2):
+        world.append(4, partition)
+    world.coordinator.newer = {("t", 1)}
+    client = world.client(reset_ms=LATEST)
+    client.join()
+    assert sorted(begins(client)) == [(0, 4), (1, 0)]
