@@ -265,6 +265,7 @@ class GroupCoordinator:
 
     def _forget(self, group_id: str) -> None:
         self.desk.change(group_id, [GroupDeleted()])
+        self.desk.parker.forget(group_id)
         seat = self._seats.pop(group_id, None)
         if seat is not None:
             seat.drop(UnknownGroup(f"group {group_id!r} was deleted"))

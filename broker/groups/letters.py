@@ -69,6 +69,8 @@ class Letters:
         """Log the numbers of a copy; `on_done` once that is committed, or never will be."""
         ledger = self._ledger(letter)
         if ledger is None:
+            gone = RinglogError(f"the group reads topic {letter.topic!r} no more")
+            self._desk.shell.post(lambda: on_done(gone))
             return
         try:
             commands = ledger.number_copy(letter.offset, *numbers)

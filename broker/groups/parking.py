@@ -154,6 +154,11 @@ class Parker:
             copier.stop()
         self._copiers.clear()
 
+    def forget(self, group_id: str) -> None:
+        """A group is deleted: what is under way for it is nothing to the next one of its name."""
+        for key in [key for key in self._copiers if key[0] == group_id]:
+            self._copiers.pop(key).stop()
+
     def ended(self, key: tuple[str, bytes, int]) -> None:
         """A ledger has nothing to copy any more."""
         self._copiers.pop(key, None)
@@ -167,8 +172,8 @@ class _Copier:
     """Copies of one ledger, one at a time."""
 
     __slots__ = (
-        "_is_packed", "_is_timeless", "_key", "_owner", "_parker", "_pause_ms", "_producer_id",
-        "_sequence", "_timer", "trouble",
+        "_is_packed", "_is_stopped", "_is_timeless", "_key", "_owner", "_parker", "_pause_ms",
+        "_producer_id", "_sequence", "_timer", "trouble",
     )  # fmt: skip
 
     def __init__(self, parker: Parker, owner: Owner, key: tuple[str, bytes, int]) -> None:
@@ -179,6 +184,7 @@ class _Copier:
         self._pause_ms = FIRST_PAUSE_MS
         self._producer_id = parker.new_producer_id()
         self._sequence = 0
+        self._is_stopped = False
         self._is_timeless = False
         self._is_packed = False
         """Whether copies are compressed: their records may have been."""
@@ -198,6 +204,7 @@ class _Copier:
 
     def stop(self) -> None:
         """Take no further step."""
+        self._is_stopped = True
         if self._timer is not None:
             self._timer.cancel()
 
@@ -270,7 +277,7 @@ class _Copier:
     def _on_numbered(
         self, letter: Letter, record: Record, numbers: Numbers, error: RinglogError | None
     ) -> None:
-        if self._parker.is_dropped:
+        if self._is_stopped:
             return
         if error is not None:
             self._failed(letter, error)
@@ -345,7 +352,7 @@ class _Copier:
     ) -> None:
         def answered(answer: Answer) -> None:
             patience.cancel()
-            if not self._parker.is_dropped:
+            if not self._is_stopped:
                 then(answer)
 
         clock = self._parker.clock

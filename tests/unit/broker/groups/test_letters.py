@@ -1,6 +1,8 @@
 """Dead letters: which records become some, and that each is stored once."""
 
 import random
+from collections.abc import Callable
+from typing import Any
 
 import pytest
 
@@ -400,3 +402,38 @@ def test_a_clock_that_was_set_back_puts_off_neither_retries_nor_copies() -> None
     assert user.settle(topic_uuid, [], [nack(1, 2)]).parking == [1, 2]
     after.advance(1_000)
     assert len(records_of(after, DLQ)) == 1
+
+
+@pytest.mark.parametrize("step", [m.FetchRequest, m.ProduceRequest])
+@pytest.mark.parametrize("is_answered", [True, False])
+def test_a_copy_for_a_group_that_is_deleted_holds_up_no_other_of_its_name(
+    monkeypatch: pytest.MonkeyPatch, step: type[m.Message], *, is_answered: bool
+) -> None:
+    bench, courier, topic_uuid = office(1)
+    fill(bench, 2)
+    ask = courier.ask
+    slow: list[Callable[[], None]] = []
+
+    def hold_back(*asked: Any, **named: Any) -> None:  # noqa: ANN401  as `ask` takes them
+        if isinstance(asked[1], step) and not slow:
+            slow.append(lambda: ask(*asked, **named))
+        else:
+            ask(*asked, **named)
+
+    def reject(offset: int) -> None:
+        user = User(bench)
+        user.join()
+        user.begin()
+        user.settle(topic_uuid, [], [nack(offset, 1, kind=g.REJECT)])
+        bench.advance(1_000)
+        user.beat(epoch=g.LEAVING)
+
+    monkeypatch.setattr(courier, "ask", hold_back)
+    reject(0)
+    bench.ask(m.ApiKey.DELETE_GROUP, g.DeleteGroupRequest(GROUP), m.Done)
+    if is_answered:
+        slow[0]()
+        bench.settle()
+    reject(1)
+    assert described(bench).partitions[0].parked == 1
+    assert records_of(bench, DLQ)[-1].value == b"1"
