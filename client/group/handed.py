@@ -127,6 +127,11 @@ class Block:
             yield from self._open_runs(start, end)
             start = end
 
+    def passed_over(self, serial: int, place: int) -> Iterator[tuple[int, int]]:
+        """Places [start, end) of those that were left open before a place of block `serial`."""
+        if self.serial <= serial:
+            yield from self._open_runs(0, place if self.serial == serial else self.size)
+
     def _open_runs(self, start: int, end: int) -> Iterator[tuple[int, int]]:
         """Places in [start, end) without a verdict, but for those with time of their own."""
         for run in OPEN_RUNS.finditer(bytes(self.marks), start, end):

@@ -200,7 +200,7 @@ class Held:
         handed = self.partitions[block.partition]
         handed.fail(block, place, place + 1, kind, sendable(reason), delay_ms)
         if block.listing is not None:
-            block.listing.goes_on = True
+            block.listing.note_verdict(block.serial, place)
         self.hurried = self._has_verdict = self._is_heard = True
         return True
 
@@ -271,11 +271,21 @@ class Held:
         self.listing = None
 
     def spoil(self, record: Record, why: str) -> None:
-        """A record that was handed out cannot be given to the application."""
+        """A record that was handed out cannot be given to the application.
+
+        Its verdict is not the application's, and says nothing of how far that is with a list.
+        """
+        found = self._open(record)
+        if found is None:
+            return
+        block, place = found
+        handed = self.partitions[block.partition]
         if self.rejects_spoiled:
-            self.fail(record, REJECT, -1, why)
+            handed.fail(block, place, place + 1, REJECT, sendable(why))
         else:
-            self.ack(record)
+            block.marks[place] = TAKEN
+            handed.add_acked(record.offset, record.offset + 1)
+        self.hurried |= self.rejects_spoiled or block.partition in self._careful
 
     def extend(self, record: Record, now_ms: int, time_ms: int) -> bool:
         """Give a record so much time: from now, or once it is in turn. False: as for `ack`."""
@@ -399,6 +409,11 @@ class Held:
                     handed.give_back(block)
             elif overdue is Overdue.RECORD and place >= 0:  # else it was acked just now
                 self._expire(handed, block, place, place + 1, time_ms)
+                listing.is_stuck = (block.serial, place) > listing.reached
+                # Others have their whole time, though this one asked for less.
+                for handed, block in blocks if time_ms >= timeout_ms else ():
+                    for start, end in block.passed_over(*listing.reached):
+                        self._expire(handed, block, start, end, timeout_ms)
         self._goes_on = False
 
     def _expire(self, handed: Handed, block: Block, start: int, end: int, timeout_ms: int) -> None:
@@ -415,7 +430,8 @@ def _late(time_ms: int) -> str:
 def _note_progress(block: Block, reached: tuple[int, int], now_ms: int) -> None:
     """How far the application is with a block, before its acks are collected."""
     if block.listing is not None:
-        block.listing.goes_on |= ACKED in block.marks
+        if (place := block.marks.rfind(ACKED)) >= 0:
+            block.listing.note_verdict(block.serial, place)
         return
     seen = _seen_of(block, reached)
     if seen > (block.seen[-1][0] if block.seen else 0):

@@ -5,14 +5,16 @@ marks, records, or what becomes of them.
 
 Nobody says which record of a list is being worked on: a verdict, or a call that comes too late for
 one, tells that the application goes on. In between one record is in turn, and nobody has begun with
-those behind it: however long that one takes, they have not failed.
+those behind it: however long that one takes, they have not failed. Those before one that has its
+verdict were passed over: they have had their turn, and it is not them that the list is stuck at.
 
     state      left when
     IN TURN    the application goes on: time begins anew. The record's time without that: STUCK
     STUCK      the application goes on: IN TURN. `longest_ms` without that: the list is given up
 
 Invariants:
-    LI1 Between two signs that the application goes on at most one record of a list fails by time.
+    LI1 Between two signs that the application goes on at most one record of a list fails by time,
+        beside those that were passed over.
     LI2 What is left of a list that is given up comes again, and no attempt counts.
     LI3 Time that is asked for a record counts when that is in turn: it is no sign, and moves no
         other's.
@@ -34,7 +36,7 @@ class Overdue(enum.Enum):
 class Listing:
     """See the module."""
 
-    __slots__ = ("goes_on", "is_single", "is_stuck", "since_ms")
+    __slots__ = ("goes_on", "is_single", "is_stuck", "reached", "since_ms")
 
     def __init__(self, since_ms: int) -> None:
         """The first record's time begins at `since_ms`."""
@@ -44,6 +46,13 @@ class Listing:
         self.goes_on = False
         """Set at each sign of it."""
         self.is_stuck = False
+        self.reached = (0, 0)
+        """The farthest verdict of the application: serial of a block, and place in it."""
+
+    def note_verdict(self, serial: int, place: int) -> None:
+        """The application has given one."""
+        self.goes_on = True
+        self.reached = max(self.reached, (serial, place))
 
     def overdue(self, now_ms: int, time_ms: int, longest_ms: int, until_ms: int = 0) -> Overdue:
         """What has taken too long by now; a record is told once.

@@ -392,3 +392,38 @@ def test_who_never_acks_is_told_of_the_setting_once(caplog: pytest.LogCaptureFix
         held.collect(300, 100, LONG_MS)
         held.collect(400, 100, LONG_MS)
         assert sum("ack_policy='after'" in one for one in caplog.messages) == warned
+
+
+def list_of_ten() -> Held:
+    held = Held()
+    held.listing = Listing(0)
+    held.hand(held.hold(ZERO), [record(one) for one in range(5)])
+    held.hand(held.partitions[ZERO], [record(one) for one in range(5, 10)])
+    return held
+
+
+def timed_out(held: Held, *times_ms: int) -> list[int]:
+    for now_ms in times_ms:
+        held.collect(now_ms, 100, LONG_MS)
+    late = [one for one in held.partitions[ZERO].failures if one.kind == ACK_TIMEOUT]
+    return [offset for one in late for offset in range(one.start, one.end)]
+
+
+@pytest.mark.parametrize("is_acked", [True, False])
+def test_all_that_was_passed_over_in_a_list_fails_by_its_time(*, is_acked: bool) -> None:
+    held = list_of_ten()
+    held.extend(record(3), 0, 500)
+    for offset in (0, 2, 5):
+        held.ack(record(offset))
+    assert held.ack(record(7)) if is_acked else held.fail(record(7), NACK, -1, "")
+    assert timed_out(held, 0, 99) == []
+    assert timed_out(held, 100, 499) == [1, 4, 6]
+    assert timed_out(held, 600, 700, 800, 900) == [1, 4, 6, 3, 8], "nobody got to the last"
+
+
+@pytest.mark.parametrize("rejects", [True, False])
+def test_what_no_deserializer_took_passes_over_nothing(*, rejects: bool) -> None:
+    held = list_of_ten()
+    held.rejects_spoiled = rejects
+    held.spoil(record(7), "bad")
+    assert timed_out(held, 0, 100, 200, 300) == [0]
