@@ -220,10 +220,12 @@ class Consumer(Reader):
             try:
                 record = pop()
             except IndexError:
-                if not self._run(self._do_fill()):
-                    return
+                pass  # no wait in here: this would be the context of whatever ends it
+            else:
+                yield record
                 continue
-            yield record
+            if not self._run(self._do_fill()):
+                return
 
     def _iterate_in_group(self) -> Iterator[Record]:
         assert self._group is not None, "in a group"
@@ -235,13 +237,15 @@ class Consumer(Reader):
             try:
                 record = pop()
             except IndexError:
-                if not self._run(self._do_fill()):
-                    return
+                pass  # no wait in here: this would be the context of whatever ends it
+            else:
+                held.current = record
+                yield record
+                if acks:
+                    self.ack(record)
                 continue
-            held.current = record
-            yield record
-            if acks:
-                self.ack(record)
+            if not self._run(self._do_fill()):
+                return
 
     def replay(
         self,

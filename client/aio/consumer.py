@@ -201,10 +201,12 @@ class AsyncConsumer(Reader):
             try:
                 record = pop()
             except IndexError:
-                if not await self._fill():
-                    return
+                pass  # no wait in here: this would be the context of whatever ends it
+            else:
+                yield record
                 continue
-            yield record
+            if not await self._fill():
+                return
 
     async def _iterate_in_group(self) -> AsyncIterator[Record]:
         assert self._group is not None, "in a group"
@@ -216,13 +218,15 @@ class AsyncConsumer(Reader):
             try:
                 record = pop()
             except IndexError:
-                if not await self._fill():
-                    return
+                pass  # no wait in here: this would be the context of whatever ends it
+            else:
+                held.current = record
+                yield record
+                if acks:
+                    self.ack(record)
                 continue
-            held.current = record
-            yield record
-            if acks:
-                self.ack(record)
+            if not await self._fill():
+                return
 
     async def _fill(self) -> bool:
         await asyncio.sleep(0)

@@ -10,6 +10,7 @@ import pytest
 
 from ringlog.client import AsyncConsumer, Consumer, at_exit
 from ringlog.client.group_messages import FAILING, LEAVING
+from ringlog.client.poller import Poller
 from ringlog.client.record import Record
 from tests.looped import looped
 from tests.unit.client.group.calls_world import FAR_S, World
@@ -140,3 +141,26 @@ async def test_what_a_cancelled_run_was_busy_with_comes_again_at_once(world: Wor
             records += await consumer.poll(FAR_S)
         again = [(one.offset, one.attempt) for one in records]
         assert again == [(at, 1) for at in range(10) if at != 1]
+
+
+@pytest.mark.parametrize("group_id", ["g", None])
+@pytest.mark.parametrize("is_async", [False, True])
+def test_what_ends_an_iteration_that_waits_has_no_error_behind_it(
+    world: World, monkeypatch: pytest.MonkeyPatch, group_id: str | None, *, is_async: bool
+) -> None:
+    """Else `sys.exit` in a signal handler is taken for one in an `except`: a failure."""
+
+    async def iterate() -> None:
+        servers = world.broker.address
+        async with AsyncConsumer("t", group_id=group_id, bootstrap_servers=servers) as consumer:
+            with pytest.raises(SystemExit) as ended:
+                await anext(aiter(consumer))
+        assert ended.value.__context__ is None
+
+    monkeypatch.setattr(Poller, "fill", lambda *_: sys.exit(0))
+    if is_async:
+        asyncio.run(iterate())
+        return
+    with world.consumer(group_id=group_id) as consumer, pytest.raises(SystemExit) as ended:
+        next(iter(consumer))
+    assert ended.value.__context__ is None
