@@ -6,7 +6,7 @@ where records come from.
 
     order key                     of
     topic and partition           each record, where a partition is handled in sequence
-    the record's key              the others that have one
+    the record's key, as stored   the others that have one
     topic, partition and offset   a record without a key: it waits for itself alone
 
 Invariants:
@@ -44,12 +44,14 @@ class Turn(NamedTuple):
 class Ahead:
     """See the module."""
 
-    __slots__ = ("_aside", "_aside_count", "_passed", "_records", "_running", "pop")
+    __slots__ = ("_aside", "_aside_count", "_passed", "_records", "_running", "key_of", "pop")
 
     def __init__(self) -> None:
         self._records: deque[Record] = deque()
         self.pop = self._records.popleft
         """Takes the next record out. Raises IndexError: there is none."""
+        self.key_of: Callable[[Record], bytes | None] = attrgetter("key")
+        """The key as it is stored: what a deserializer makes of equal ones need not be equal."""
         self._running: dict[object, Turn] = {}
         """By order key."""
         self._passed: list[Turn] = []
@@ -133,7 +135,7 @@ class Ahead:
                 record = self._records.popleft()
             except IndexError:
                 break
-            order = _order_of(record, in_sequence=in_sequence)
+            order = _order_of(record, self.key_of(record), in_sequence=in_sequence)
             running = self._running.get(order)
             if running is None:
                 if start(record):
@@ -199,14 +201,8 @@ def _place_of(record: Record) -> tuple[str, int, int]:
     return record.topic, record.partition, record.offset
 
 
-def _order_of(record: Record, *, in_sequence: bool) -> object:
+def _order_of(record: Record, key: bytes | None, *, in_sequence: bool) -> object:
     """See the module's table."""
     if in_sequence:
         return record.topic, record.partition
-    if record.key is None:
-        return _place_of(record)
-    try:
-        hash(record.key)
-    except Exception:  # noqa: BLE001  (whatever a deserializer made of it)
-        return record.topic, record.partition
-    return record.key
+    return _place_of(record) if key is None else key

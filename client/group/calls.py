@@ -349,6 +349,9 @@ class GroupCalls:
         )
         core.held.acks_lists = config.ack_policy == "after"
         core.held.rejects_spoiled = self._config.deserialization_errors == "dead-letter"
+        if self._config.key_deserializer is not None:
+            core.held.keeps_keys = True
+            self._ahead.key_of = core.held.stored_key
         self._marks = core.held
         self._agent.finders.append(ranges)
         self._group = GroupAgent(self._client, self._agent, core)

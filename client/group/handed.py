@@ -52,6 +52,7 @@ class Block:
         "base",
         "extended",
         "is_spoiled",
+        "keys",
         "listing",
         "marks",
         "number",
@@ -90,6 +91,8 @@ class Block:
         """(how many records were seen by then, ms): when the application got them."""
         self.extended: dict[int, Allowance] = {}
         """By place in the block."""
+        self.keys: list[bytes | None] = []
+        """As they are stored, where a deserializer makes others of them."""
         self.is_spoiled = False
         """Whether no deserializer took its only record: that failed, unless a verdict comes."""
 

@@ -61,6 +61,8 @@ class Held:
         """Whether the application gives one verdict for all that it has seen."""
         self.rejects_spoiled = False
         """Whether what cannot be deserialized goes to the dead letters; else it is passed over."""
+        self.keeps_keys = False
+        """Whether `stored_key` is asked."""
         self.heard_ms = 0
         """When the application was last found to have given a verdict."""
         self._is_heard = False
@@ -140,8 +142,15 @@ class Held:
                     of_ranges=of_ranges,
                 )
             )
+            if self.keeps_keys:
+                handed.blocks[-1].keys = [one.key for one in records[start:end]]
             start = end
         handed.end = max(handed.end, records[-1].offset + 1)
+
+    def stored_key(self, record: Record) -> bytes | None:
+        """The key of a record before it was deserialized; None too if it is held no more."""
+        block = self._find(record)
+        return None if block is None else block.keys[record.offset - block.base]
 
     # -- Verdicts ----------------------------------------------------------------------------
 

@@ -97,19 +97,6 @@ def test_in_sequence_a_partition_has_one_at_a_time() -> None:
     assert place(begin(ahead, first, in_sequence=True)) == (0, 2)
 
 
-class Odd:
-    def __hash__(self) -> int:
-        raise ValueError("no hash")
-
-
-def test_keys_without_a_hash_count_as_one_of_their_partition() -> None:
-    ahead = keyed([1], Odd(), b"b")
-    first = begin(ahead)
-    assert place(begin(ahead)) == (0, 2)
-    assert begin(ahead) is None
-    assert place(begin(ahead, first)) == (0, 1)
-
-
 def test_what_has_ended_is_passed_over_also_where_it_waited() -> None:
     ahead = keyed(b"a", b"a", b"a", b"b", b"c")
     first = begin(ahead)

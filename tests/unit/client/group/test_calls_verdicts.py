@@ -9,6 +9,7 @@ import weakref
 from collections.abc import Callable
 
 import pytest
+from msgspec import structs
 
 from ringlog.client import AsyncConsumer, Consumer, at_exit
 from ringlog.client.errors import DeserializationFailed
@@ -314,3 +315,16 @@ async def test_the_same_of_an_async_consumer_that_seeks_again_at_once(world: Wor
         await consumer.commit()
         ledger = world.coordinator.ledger()
         assert (ledger.committed, ledger.retries) == (5, {5: 2})
+
+
+@pytest.mark.parametrize("make", [lambda _: object(), lambda _: (object(),), lambda _: None, list])
+def test_turns_go_by_keys_as_they_are_stored(world: World, make: Callable[[bytes], object]) -> None:
+    log = world.broker.logs["t", 0]
+    log[:] = [structs.replace(one, key=b"%d" % (one.offset // 5)) for one in log]
+    with world.consumer(key_deserializer=make) as consumer:
+        consumer._run(consumer._do_fill())
+        with consumer._changed:
+            turns = [consumer._ahead.next(None, bool, 0, in_sequence=False) for _ in range(3)]
+            for turn in filter(None, turns):
+                consumer._ahead.done(turn)
+    assert [turn.record.offset for turn in filter(None, turns)] == [0, 5]
