@@ -16,7 +16,7 @@ from ringlog.client.ahead import Ahead
 from ringlog.client.arguments import one_partition, partition_numbers, several_partitions
 from ringlog.client.config import check_number
 from ringlog.client.engine import Driver
-from ringlog.client.errors import UnknownPartition
+from ringlog.client.errors import InvalidArgument, UnknownPartition
 from ringlog.client.fetch_agent import FetchAgent
 from ringlog.client.fetch_slot import NO_OFFSET, Slot
 from ringlog.client.fetcher import Fetcher
@@ -56,6 +56,7 @@ class Positions:
 
         In a group, going back to before its committed offset moves that, too: what comes from there
         on is the group's work again, with attempts and dead letters. So do the other seeks.
+        In mode `shared` all of them raise InvalidArgument.
         """
         check_number("offset", offset, 0, 2**63 - 1)
         with self._changed:
@@ -177,23 +178,28 @@ class Positions:
 
     def _slots(self, partitions: Sequence[TopicPartition]) -> list[Slot]:
         if not partitions:
+            self._refuse_shared()
             return list(self._fetcher.slots.values())
         return [self._slot(*one_partition(partition)) for partition in partitions]
 
     def _slot(self, topic: str, partition: int) -> Slot:
         self._check_open()
+        self._refuse_shared()
         slot = self._fetcher.slots.get(one_partition((topic, partition)))
         if slot is None:
             raise self._not_assigned(topic, partition)
         return slot
 
+    def _refuse_shared(self) -> None:
+        if self._group is not None and self._group.core.is_shared:
+            raise InvalidArgument(
+                "members of mode `shared` have no positions",
+                hint="`ringlog group reset` moves the group; replay() reads beside it",
+            )
+
     def _not_assigned(self, topic: str, partition: int) -> UnknownPartition:
         hint = "assign or subscribe to it first"
-        if self._group is not None and self._group.core.is_shared:
-            hint = (
-                "members of mode `shared` have no positions: `ringlog group reset` moves the group"
-            )
-        elif self._group is not None:
+        if self._group is not None:
             hint = "a group assigns it a moment after subscribe(), if at all: do this in on_assign"
         return UnknownPartition(f"{topic}-{partition} is not assigned to this consumer", hint=hint)
 

@@ -14,6 +14,7 @@ GROUP_APIS = {
     ApiKey.PREPARE_GROUP,
     ApiKey.GROUP_HEARTBEAT,
     ApiKey.SETTLE,
+    ApiKey.ACQUIRE,
     ApiKey.COMMIT_OFFSETS,
     ApiKey.FETCH_COMMITTED,
 }

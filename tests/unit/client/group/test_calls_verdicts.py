@@ -12,7 +12,7 @@ import pytest
 from msgspec import structs
 
 from ringlog.client import AsyncConsumer, Consumer, at_exit
-from ringlog.client.errors import DeserializationFailed
+from ringlog.client.errors import DeserializationFailed, InvalidArgument
 from ringlog.client.group_messages import FAILING, LEAVING
 from ringlog.client.record import Record
 from tests.looped import looped
@@ -328,3 +328,18 @@ def test_turns_go_by_keys_as_they_are_stored(world: World, make: Callable[[bytes
             for turn in filter(None, turns):
                 consumer._ahead.done(turn)
     assert [turn.record.offset for turn in filter(None, turns)] == [0, 5]
+
+
+def test_in_mode_shared_every_seek_is_refused_and_names_what_helps(world: World) -> None:
+    world.coordinator.settings.group_mode = "shared"
+    with world.consumer() as consumer:
+        seeks: list[Callable[[], object]] = [
+            consumer.seek_to_beginning,
+            consumer.seek_to_end,
+            lambda: consumer.seek_to_timestamp(0),
+            lambda: consumer.seek("t", 0, 0),
+            lambda: consumer.position("t", 0),
+        ]
+        for seek in seeks:
+            with pytest.raises(InvalidArgument, match="ringlog group reset"):
+                seek()
