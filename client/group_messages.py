@@ -278,10 +278,21 @@ class Acquired(Message):
     attempt: Int64
 
 
+class Gap(Message):
+    """Records [start, end) that were deleted while they were neither settled nor leased."""
+
+    topic: str
+    partition: Int64
+    start: Int64
+    end: Int64
+
+
 class AcquireResponse(Message):
     """What was taken."""
 
     ranges: list[Acquired]
+    gaps: tuple[Gap, ...] = ()
+    """Each is told to one member."""
 
 
 # -- Offsets -------------------------------------------------------------------------------

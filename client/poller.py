@@ -205,7 +205,15 @@ class Poller:
     def _has_events(self) -> bool:
         if self.group is not None and self.group.attention:
             return True
-        return bool(self._fetcher.lost or self._agent.gained)
+        return bool(self._lost or self._agent.gained)
+
+    @property
+    def _lost(self) -> list[Lost | BehindEnd] | None:
+        """Those of the first fetcher that has met gaps."""
+        for fetcher, _ in self._sources:
+            if fetcher.lost:
+                return fetcher.lost
+        return None
 
     def report(self) -> Waits[None]:
         """Tell of every event there is."""
@@ -213,8 +221,8 @@ class Poller:
             with self._agent.changed:
                 if self.group is not None and self.group.attention:
                     telling = self.group.attend(self.ahead)
-                elif self._fetcher.lost:
-                    event = self._fetcher.lost.pop(0)
+                elif lost := self._lost:
+                    event = lost.pop(0)
                     telling = tell(
                         partial(self._on_lost, event)
                         if isinstance(event, Lost)

@@ -12,6 +12,8 @@ Invariants:
         member is told so, and sends it again: an answer without an error means that all is taken.
     DV3 Who waits for records is answered when there are some, at its deadline, or when it is put
         out; at most one request of a member waits.
+    DV4 In mode `shared` nobody reads up to a gap: the next member that asks for records of that
+        topic is told of it, at most once.
 """
 
 from collections.abc import Callable, Iterable
@@ -42,6 +44,7 @@ from ringlog.client.group_messages import (
     Acquired,
     AcquireRequest,
     AcquireResponse,
+    Gap,
     Retry,
     SettlePartition,
     SettleRequest,
@@ -87,6 +90,8 @@ class Deliveries:
         self.group = attendance.group
         self._hungry: dict[str, _Hungry] = {}
         self._early: list[_Early] = []
+        self._gaps: dict[tuple[str, int], RangeSet] = {}
+        """Not told yet, by topic and partition."""
         self._lots = Lots()
         self._retry_timer: Timer | None = None
         self.on_topics_changed()
@@ -226,15 +231,23 @@ class Deliveries:
         if request.max_records < 1:
             raise InvalidRequest("max_records is below 1")
         self._stop_waiting(request.member_id)
-        ranges = self._acquire(request)
+        body = self._offer(request)
         wait_ms = min(max(request.wait_ms, 0), MAX_ACQUIRE_MS)
-        if ranges or wait_ms == 0:
-            self._desk.answer(reply, AcquireResponse(ranges))
+        if body.ranges or body.gaps or wait_ms == 0:
+            self._desk.answer(reply, body)
             return
         member_id, shell = request.member_id, self._desk.shell
         timer = shell.call_at(shell.monotonic_ms() + wait_ms, lambda: self._stop_waiting(member_id))
         self._hungry[member_id] = _Hungry(request, reply, timer)
         self._set_retry_timer()
+
+    def _offer(self, request: AcquireRequest) -> AcquireResponse:
+        """What there is for a member: it counts as told."""
+        ranges = self._acquire(request)
+        topics = self.group.membership.members[request.member_id].topics
+        places = [place for place in self._gaps if place[0] in topics]
+        gaps = tuple(Gap(*place, *gap) for place in places for gap in self._gaps.pop(place))
+        return AcquireResponse(ranges, gaps)
 
     def _acquire(self, request: AcquireRequest) -> list[Acquired]:
         """Lease what there is, taking turns between partitions."""
@@ -312,16 +325,16 @@ class Deliveries:
                 self._stop_waiting(member_id)
                 continue
             try:
-                ranges = self._acquire(hungry.request)
+                body = self._offer(hungry.request)
             except BrokerError as error:
                 del self._hungry[member_id]
                 hungry.timer.cancel()
                 hungry.reply.fail(error)
                 continue
-            if ranges:
+            if body.ranges or body.gaps:
                 del self._hungry[member_id]
                 hungry.timer.cancel()
-                self._desk.answer(hungry.reply, AcquireResponse(ranges))
+                self._desk.answer(hungry.reply, body)
         self._set_retry_timer()
 
     def _stop_waiting(self, member_id: str) -> None:
@@ -359,9 +372,15 @@ class Deliveries:
         ledger = self.group.ledgers.get(key)
         # Until an owner was told the offset it stays: a reader that begins there meets the gap.
         is_met = self._is_shared or self._attendance.is_told(key)
-        if ends is not None and ledger is not None and is_met:
-            with suppress(BrokerError):  # what cannot be logged now is noticed again later
-                self._change(ledger.gone(ends.log_start))
+        if ends is None or ledger is None or not is_met:
+            return
+        gone = ledger.gone(ends.log_start)
+        missed = ledger.unsettled(0, ends.log_start) if gone and self._is_shared else ()
+        gaps = [gap for start, end in missed for gap in ledger.leases.gaps(start, end)]
+        with suppress(BrokerError):  # what cannot be logged now is noticed again later
+            self._change(gone)
+            for gap in gaps:
+                self._gaps.setdefault((self.group.topics[key[0]], key[1]), RangeSet()).add(*gap)
 
     def on_topics_changed(self) -> None:
         """What is to be copied may have a topic again, as far as this broker sees."""

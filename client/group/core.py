@@ -101,7 +101,7 @@ class GroupCore:
         self.line = Line(member, request_timeout_ms)
         self._beginnings = Beginnings(self.line, self._on_ledger)
         self._settling = Settling(self.line, self._on_settled, self._on_late)
-        self._leases = Leases(self.line)
+        self._leases = Leases(self.line, ranges.lost.append)
         self._preparation = Preparation(member, request_timeout_ms)
         self._solo = Solo()
         self._notices: list[Notice] = []
@@ -484,7 +484,7 @@ class GroupCore:
                 waits = offset < holding.careful_until or holding.is_full or holding.is_blocked
             was_shut, slot.is_shut = slot.is_shut, is_still or waits
             self.woke |= was_shut and not slot.is_shut
-        self.woke |= self._ranges.has_records
+        self.woke |= self._ranges.has_records or bool(self._ranges.lost)
 
     def _note_failures(self, holding: Holding) -> None:
         if holding.retry_order != "continue" and holding.slot is not None:

@@ -10,8 +10,9 @@ Invariants:
         hand to name them in one request: it gets more when it has given verdicts.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
+from ringlog.client.fetcher import Lost
 from ringlog.client.group.holding import Holding
 from ringlog.client.group.line import Ask, Line
 from ringlog.client.group.ranges import Wanted
@@ -26,7 +27,9 @@ ACQUIRE_RECORDS = 500
 class Leases:
     """See the module."""
 
-    def __init__(self, line: Line) -> None:
+    def __init__(self, line: Line, on_lost: Callable[[Lost], None]) -> None:
+        """Ask by `line`; `on_lost` gets the gaps that the coordinator tells of."""
+        self._on_lost = on_lost
         self._line = line
         self._life = 0
         self._under_way = False
@@ -85,6 +88,8 @@ class Leases:
         if not isinstance(answer.body, AcquireResponse):
             self._line.on_error(answer, now_ms)
             return
+        for gap in answer.body.gaps:
+            self._on_lost(Lost(TopicPartition(gap.topic, gap.partition), gap.start, gap.end))
         for one in answer.body.ranges:
             holding = holdings.get(TopicPartition(one.topic, one.partition))
             reading = None if holding is None else holding.reading

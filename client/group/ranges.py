@@ -16,7 +16,7 @@ from msgspec import structs
 
 from ringlog.client.errors import OffsetOutOfRange
 from ringlog.client.fetch_slot import Slot, SlotState
-from ringlog.client.fetcher import Fetcher
+from ringlog.client.fetcher import Fetcher, Lost
 from ringlog.client.group.handed import Handed
 from ringlog.client.group.held import Held
 from ringlog.client.record import Record
@@ -157,7 +157,7 @@ class Reading:
             if not isinstance(slot.trouble, OffsetOutOfRange):
                 return
             slot.error = None
-            self._pass_what_is_gone(slot.log_start)
+            self._pass_what_is_gone(fetcher, slot)
             if not self.wanted:
                 slot.paused = True
                 return
@@ -169,13 +169,15 @@ class Reading:
         slot.paused = False
         slot.is_shut = self.is_held_back
 
-    def _pass_what_is_gone(self, log_start: int) -> None:
+    def _pass_what_is_gone(self, fetcher: Fetcher, slot: Slot) -> None:
         """Retention was faster: nobody gets what is below the log start."""
         start, end, attempt = self.wanted[0]
-        gone = min(end, log_start)
+        gone = min(end, slot.log_start)
         if gone > start:
             self.wanted.popleft()
             self.gone += (start, gone)
+            if attempt != LOOK:  # that is wanted once more, to be handed out
+                fetcher.lost.append(Lost(slot.partition, start, gone))
             if gone < end:
                 self.wanted.appendleft(Wanted(gone, end, attempt))
 

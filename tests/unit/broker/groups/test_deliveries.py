@@ -257,3 +257,24 @@ def test_leases_whose_answer_was_lost_are_told_again_and_no_others() -> None:
         assert [(row.start, row.end) for row in found] == ranges
     with pytest.raises(InvalidRequest, match="in hand"):
         user.acquire(4, held=[g.HeldRanges(topic_uuid, 0, [4, 1])]).result(g.AcquireResponse)
+
+
+@pytest.mark.parametrize("waits", [False, True])
+def test_in_mode_shared_a_gap_is_told_once(*, waits: bool) -> None:
+    """But for what is leased: who has that has read it, or meets the gap itself."""
+    bench, _, topic_uuid = office(1)
+    fill(bench, 5)
+    user = User(bench)
+    user.join(group_mode="shared", retry_order="block")
+    user.begin()
+    bench.advance(100)
+    user.acquire(3)
+    user.settle(topic_uuid, [1, 2], [nack(0, 1, delay_ms=60_000)])
+    waiting = user.acquire(wait_ms=20_000) if waits else None
+    body = m.DeleteRecordsRequest(TOPIC, topic_uuid, 0, 5, 10_000)
+    bench.ask(m.ApiKey.DELETE_RECORDS, body, m.DeleteRecordsResponse)
+    bench.advance(6_000)
+    replies = [waiting or user.acquire(wait_ms=20_000), user.acquire()]
+    bench.settle()
+    told = [reply.result(g.AcquireResponse).gaps for reply in replies]
+    assert told == [(g.Gap(TOPIC, 0, 0, 1), g.Gap(TOPIC, 0, 3, 5)), ()]

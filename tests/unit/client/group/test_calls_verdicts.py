@@ -13,10 +13,11 @@ from msgspec import structs
 
 from ringlog.client import AsyncConsumer, Consumer, at_exit
 from ringlog.client.errors import DeserializationFailed, InvalidArgument
-from ringlog.client.group_messages import FAILING, LEAVING
+from ringlog.client.group_messages import FAILING, LEAVING, Acquired, AcquireResponse, Gap
 from ringlog.client.record import Record
 from tests.looped import looped
 from tests.unit.client.group.calls_world import FAR_S, World
+from tests.unit.client.group.scripted_coordinator import UUID
 
 
 def leave_with(world: World) -> None:
@@ -343,3 +344,15 @@ def test_in_mode_shared_every_seek_is_refused_and_names_what_helps(world: World)
         for seek in seeks:
             with pytest.raises(InvalidArgument, match="ringlog group reset"):
                 seek()
+
+
+def test_a_gap_that_the_coordinator_tells_of_comes_to_on_lost(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    world.coordinator.settings.group_mode = "shared"
+    answers = iter([AcquireResponse([Acquired("t", UUID, 0, 8, 9, 1)], (Gap("t", 0, 3, 8),))])
+    monkeypatch.setattr(world.coordinator, "acquire", lambda _: next(answers, None))
+    lost: list[object] = []
+    with world.consumer(on_lost=lost.append) as consumer:
+        assert [one.offset for one in consumer.poll(FAR_S) + consumer.poll(0)] == [8]
+    assert lost == [(("t", 0), 3, 8)]

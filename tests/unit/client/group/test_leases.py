@@ -12,7 +12,7 @@ from tests.unit.client.group.scripted_coordinator import UUID
 
 def test_one_request_is_under_way_and_none_while_enough_is_leased() -> None:
     _, client = joined(0)
-    leases = Leases(client.core.line)
+    leases = Leases(client.core.line, client.ranges.lost.append)
     asks: list[Ask] = []
     leases.turn(asks, {}, 0)
     assert asks == []
@@ -35,7 +35,7 @@ def test_one_request_is_under_way_and_none_while_enough_is_leased() -> None:
 
 def test_a_failure_pauses_and_an_answer_to_an_older_life_is_not_taken() -> None:
     _, client = joined(0)
-    leases = Leases(client.core.line)
+    leases = Leases(client.core.line, client.ranges.lost.append)
     asks: list[Ask] = []
     leases.turn(asks, client.core.holdings, 0)
     asks.pop().on_answer(Answer(error=Busy("full")), 0)
@@ -51,7 +51,7 @@ def test_a_failure_pauses_and_an_answer_to_an_older_life_is_not_taken() -> None:
 
 def test_who_has_more_in_hand_than_a_request_names_settles_some_first() -> None:
     _, client = joined(0)
-    leases = Leases(client.core.line)
+    leases = Leases(client.core.line, client.ranges.lost.append)
     asks: list[Ask] = []
     handed = client.core.holdings[ZERO].handed
     handed.acked = [2**40 + edge for edge in range(PORTION_BYTES // 4)]

@@ -128,3 +128,10 @@ def test_nobody_waits_in_a_list_for_what_is_rejected(world: World) -> None:
         assert all(consumer.ack(one) for one in others)
     ledger = world.coordinator.ledger()
     assert (ledger.committed, ledger.parked) == (10, [0])
+
+
+@pytest.mark.parametrize("order", ["continue", "key", "block"])
+def test_a_retry_that_was_deleted_is_told_as_lost_once(order: str) -> None:
+    _, client = next_owner(order, {0: 2}, {}, log_start=1)
+    assert read_all(client, 9) == list(range(1, 10))
+    assert [*client.fetcher.lost, *client.ranges.lost] == [(("t", 0), 0, 1)]
