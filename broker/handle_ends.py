@@ -16,7 +16,7 @@ from ringlog.broker.partitions import Partitions, Sleeper
 from ringlog.broker.purgatory import ByteWait
 from ringlog.broker.shell import Reply, Shell, Timer
 from ringlog.client.errors import BrokerError, InvalidRequest
-from ringlog.client.group_messages import (
+from ringlog.client.replica_messages import (
     PartitionEnds,
     WatchedPartition,
     WatchEndsRequest,

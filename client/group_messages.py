@@ -475,38 +475,3 @@ class DeleteGroupRequest(Message):
     """Forget a group without members, its offsets and ledgers. Topics stay."""
 
     group_id: str
-
-
-# -- Between brokers -----------------------------------------------------------------------
-
-
-class WatchedPartition(Message):
-    """A partition whose ends a coordinator follows, and what it knows of them (-1: nothing)."""
-
-    topic: str
-    topic_uuid: bytes
-    partition: Int64
-    log_start: Int64
-    high_watermark: Int64
-
-
-class WatchEndsRequest(Message):
-    """Ends of partitions led by who is asked; held back up to `wait_ms` while nothing changes."""
-
-    partitions: list[WatchedPartition]
-    wait_ms: Int64
-
-
-class PartitionEnds(Message):
-    """Ends of `partitions[index]` of the request, which differ from what it knew."""
-
-    index: Int64
-    log_start: Int64
-    high_watermark: Int64
-    error: ErrorInfo | None = None
-
-
-class WatchEndsResponse(Message):
-    """Only what changed."""
-
-    changed: list[PartitionEnds]

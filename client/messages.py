@@ -47,8 +47,6 @@ from ringlog.client.group_messages import (
     ResetGroupRequest,
     SettleRequest,
     SettleResponse,
-    WatchEndsRequest,
-    WatchEndsResponse,
 )
 from ringlog.client.message import Int64
 from ringlog.client.message import Message as Message  # noqa: PLC0414  for users of this module
@@ -59,6 +57,8 @@ from ringlog.client.replica_messages import (
     ForceReplicaRequest,
     ForceReplicaResponse,
     RefetchReplicaRequest,
+    WatchEndsRequest,
+    WatchEndsResponse,
 )
 from ringlog.client.replica_messages import (
     TransferLeaderRequest as TransferLeaderRequest,  # noqa: PLC0414  likewise

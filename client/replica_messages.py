@@ -7,6 +7,7 @@ Invariants:
     RB1 A digest is of whole batches as they are stored, so equal logs have equal ones.
 """
 
+from ringlog.client.errors import ErrorInfo
 from ringlog.client.message import Int64, Message
 
 
@@ -101,3 +102,35 @@ class DamageMet(Message):
     time_ms: Int64
     partition: str
     cause: str
+
+
+class WatchedPartition(Message):
+    """A partition whose ends a coordinator follows, and what it knows of them (-1: nothing)."""
+
+    topic: str
+    topic_uuid: bytes
+    partition: Int64
+    log_start: Int64
+    high_watermark: Int64
+
+
+class WatchEndsRequest(Message):
+    """Ends of partitions led by who is asked; held back up to `wait_ms` while nothing changes."""
+
+    partitions: list[WatchedPartition]
+    wait_ms: Int64
+
+
+class PartitionEnds(Message):
+    """Ends of `partitions[index]` of the request, which differ from what it knew."""
+
+    index: Int64
+    log_start: Int64
+    high_watermark: Int64
+    error: ErrorInfo | None = None
+
+
+class WatchEndsResponse(Message):
+    """Only what changed."""
+
+    changed: list[PartitionEnds]

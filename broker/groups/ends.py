@@ -22,17 +22,13 @@ from typing import NamedTuple, Protocol
 from ringlog.broker.groups.courier import Courier
 from ringlog.broker.shell import Timer
 from ringlog.client.errors import ErrorInfo
-from ringlog.client.group_messages import (
-    WatchedPartition,
-    WatchEndsRequest,
-    WatchEndsResponse,
-)
 from ringlog.client.messages import (
     LATEST,
     ListOffsetsPartition,
     ListOffsetsRequest,
     ListOffsetsResponse,
 )
+from ringlog.client.replica_messages import WatchedPartition, WatchEndsRequest, WatchEndsResponse
 from ringlog.client.requests import Answer, AtBroker, AtLeader
 
 WAIT_MS = 5_000

@@ -1,19 +1,19 @@
 """WatchEnds: what differs is told at once, the rest when it changes."""
 
-from ringlog.client import group_messages as g
 from ringlog.client import messages as m
 from ringlog.client.errors import InvalidRequest, UnknownTopic, error_from
+from ringlog.client.replica_messages import WatchedPartition, WatchEndsRequest, WatchEndsResponse
 from ringlog.storage.record_codec import encode_batch
 from tests.unit.broker.core_bench import Bench, FakeReply
 
 
 def watch(bench: Bench, *rows: tuple[str, int, int], wait_ms: int = 5_000) -> FakeReply:
-    watched = [g.WatchedPartition(topic, b"", 0, start, end) for topic, start, end in rows]
-    return bench.send(m.ApiKey.WATCH_ENDS, g.WatchEndsRequest(watched, wait_ms))
+    watched = [WatchedPartition(topic, b"", 0, start, end) for topic, start, end in rows]
+    return bench.send(m.ApiKey.WATCH_ENDS, WatchEndsRequest(watched, wait_ms))
 
 
 def changed(reply: FakeReply) -> list[tuple[int, int, int]]:
-    rows = reply.result(g.WatchEndsResponse).changed
+    rows = reply.result(WatchEndsResponse).changed
     return [(row.index, row.log_start, row.high_watermark) for row in rows]
 
 
@@ -53,12 +53,12 @@ def test_a_wait_ends_at_its_deadline_and_tells_a_log_start_that_moved_meanwhile(
 def test_a_partition_that_is_not_here_says_so_and_one_that_goes_ends_the_wait() -> None:
     bench = Bench()
     bench.create("a")
-    (row,) = watch(bench, ("nope", 0, 0)).result(g.WatchEndsResponse).changed
+    (row,) = watch(bench, ("nope", 0, 0)).result(WatchEndsResponse).changed
     assert row.error is not None
     assert isinstance(error_from(row.error), UnknownTopic)
     reply = watch(bench, ("a", 0, 0))
     bench.delete("a")
-    assert reply.result(g.WatchEndsResponse).changed[0].error is not None
+    assert reply.result(WatchEndsResponse).changed[0].error is not None
 
 
 def test_too_many_at_once_are_refused() -> None:

@@ -22,6 +22,7 @@ from ringlog.client.errors import (
     UnknownPartition,
     error_from,
 )
+from ringlog.client.replica_messages import WatchEndsRequest
 from ringlog.client.requests import Answer
 from ringlog.storage.types import Position
 from tests.unit.broker.core_bench import Bench, FakeReply
@@ -95,7 +96,7 @@ def test_an_offset_behind_the_end_is_refused_with_both_and_the_others_are_stored
 
 def test_what_was_read_is_committed_though_the_coordinator_has_not_heard_of_it() -> None:
     bench, courier, user = with_member()
-    courier.refuse = deaf_to(g.WatchEndsRequest)
+    courier.refuse = deaf_to(WatchEndsRequest)
     bench.advance(WAIT_MS + 100)  # the question that waits
     fill(bench, 3)
     assert commit(user, {0: 8}) == [8]
@@ -104,7 +105,7 @@ def test_what_was_read_is_committed_though_the_coordinator_has_not_heard_of_it()
 
 def test_while_no_leader_tells_nothing_is_stored_and_the_client_asks_again() -> None:
     bench, courier, user = with_member()
-    courier.refuse = deaf_to(g.WatchEndsRequest, m.ListOffsetsRequest)
+    courier.refuse = deaf_to(WatchEndsRequest, m.ListOffsetsRequest)
     bench.advance(WAIT_MS + 100)  # the question that waits
     fill(bench, 3)
     with pytest.raises(Busy, match="orders-0 does not say how far") as error:
@@ -148,7 +149,7 @@ def test_a_reset_behind_the_end_is_refused_whoever_asks_and_moves_nothing() -> N
     with pytest.raises(OffsetOutOfRange, match="offset 6 of orders-1 lies behind its end, 5"):
         move(3, 6)
     assert committed(bench) == {0: 0, 1: 0}
-    courier.refuse = deaf_to(g.WatchEndsRequest, m.ListOffsetsRequest)
+    courier.refuse = deaf_to(WatchEndsRequest, m.ListOffsetsRequest)
     bench.advance(WAIT_MS + 100)  # the question that waits
     fill(bench, 3)
     with pytest.raises(Busy, match="orders-0 does not say how far"):

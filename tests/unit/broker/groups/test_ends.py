@@ -13,10 +13,10 @@ from ringlog.broker.groups.ends import (
     NewEnds,
 )
 from ringlog.broker.timers import HeapTimer, TimerHeap
-from ringlog.client import group_messages as g
 from ringlog.client import messages as m
 from ringlog.client.errors import ErrorInfo, NoBrokerReachable
 from ringlog.client.messages import Message
+from ringlog.client.replica_messages import PartitionEnds, WatchEndsRequest, WatchEndsResponse
 from ringlog.client.requests import Answer, AtBroker, AtLeader, Route
 from ringlog.storage.types import Buffer
 
@@ -30,7 +30,7 @@ class World:
         self.now_ms = 0
         self.timers = TimerHeap()
         self.refreshed: list[list[str]] = []
-        self.asked: list[tuple[int, g.WatchEndsRequest, OnAnswer]] = []
+        self.asked: list[tuple[int, WatchEndsRequest, OnAnswer]] = []
         self.questions: list[tuple[AtLeader, Message, OnAnswer]] = []
         """Asked anew, besides."""
         self.leaders: list[int | None] = [1, 1, 2]
@@ -57,7 +57,7 @@ class World:
             self.questions.append((route, body, on_done))
             return
         assert isinstance(route, AtBroker)
-        assert isinstance(body, g.WatchEndsRequest)
+        assert isinstance(body, WatchEndsRequest)
         self.asked.append((route.broker_id, body, on_done))
 
     def refresh(self, topics: Sequence[str]) -> None:
@@ -77,9 +77,9 @@ class World:
     def note(self, key: Key) -> None:
         self.news.append(key)
 
-    def answer(self, *changed: g.PartitionEnds) -> None:
+    def answer(self, *changed: PartitionEnds) -> None:
         _, _, on_done = self.asked.pop(0)
-        on_done(Answer(body=g.WatchEndsResponse(list(changed))))
+        on_done(Answer(body=WatchEndsResponse(list(changed))))
 
 
 def test_each_leader_is_asked_once_about_all_it_leads_and_at_once_where_nothing_is_known() -> None:
@@ -99,7 +99,7 @@ def test_what_a_leader_tells_is_known_and_who_follows_hears_of_it() -> None:
     world.watch(0)
     world.advance(1)
     assert world.book.known((UUID, 0)) is None
-    world.answer(g.PartitionEnds(0, 5, 9))
+    world.answer(PartitionEnds(0, 5, 9))
     assert world.book.known((UUID, 0)) == Ends(5, 9)
     assert world.news == [(UUID, 0)]
     world.advance(PAUSE_MS - 1)
@@ -119,9 +119,9 @@ def test_a_leader_that_was_replaced_takes_nothing_back() -> None:
     world = World()
     world.watch(0)
     world.advance(1)
-    world.answer(g.PartitionEnds(0, 5, 9))
+    world.answer(PartitionEnds(0, 5, 9))
     world.advance(PAUSE_MS)
-    world.answer(g.PartitionEnds(0, 4, 8))
+    world.answer(PartitionEnds(0, 4, 8))
     assert world.book.known((UUID, 0)) == Ends(5, 9)
     assert world.news == [(UUID, 0)]
 
@@ -131,13 +131,13 @@ def test_an_error_is_kept_until_the_leader_answers_again() -> None:
     world.watch(0, 1)
     world.advance(1)
     refusal = ErrorInfo(11, "not the leader", "look")
-    world.answer(g.PartitionEnds(0, -1, -1, refusal), g.PartitionEnds(1, 0, 4))
+    world.answer(PartitionEnds(0, -1, -1, refusal), PartitionEnds(1, 0, 4))
     assert world.book.trouble((UUID, 0)) == refusal
     assert world.book.trouble((UUID, 1)) is None
     world.advance(PAUSE_MS)
     assert world.asked == []
     world.advance(FAILED_PAUSE_MS)
-    world.answer(g.PartitionEnds(0, 0, 2))
+    world.answer(PartitionEnds(0, 0, 2))
     assert world.book.trouble((UUID, 0)) is None
 
 
@@ -168,7 +168,7 @@ def test_what_nobody_follows_any_more_is_forgotten() -> None:
     world.advance(1)
     ((_, body, _),) = world.asked
     assert [row.partition for row in body.partitions] == [1]
-    world.answer(g.PartitionEnds(0, 0, 2), g.PartitionEnds(5, 0, 2))
+    world.answer(PartitionEnds(0, 0, 2), PartitionEnds(5, 0, 2))
     assert (world.news, other) == ([], [(UUID, 1)])
 
 
@@ -223,5 +223,5 @@ def test_the_next_leader_is_asked_at_once_whatever_waits_at_one_that_hangs() -> 
     assert (leader, [row.partition for row in body.partitions]) == (2, [0])
     hung(Answer(error=NoBrokerReachable("away"), sent=True))
     assert world.book.trouble((UUID, 0)) is None, "another is asked"
-    world.answer(g.PartitionEnds(0, 5, 9))
+    world.answer(PartitionEnds(0, 5, 9))
     assert world.book.known((UUID, 0)) == Ends(5, 9)
