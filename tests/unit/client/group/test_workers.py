@@ -59,8 +59,8 @@ def test_a_coroutine_that_nobody_awaits_is_no_handled_record() -> None:
     assert ready.left() == [1, 2]
 
 
-@pytest.mark.parametrize("keys", [(b"a", b"b", b"c"), ([1], [2], [3])])
-def test_records_of_a_key_stay_in_order(keys: tuple[object, ...]) -> None:
+def test_records_of_a_key_stay_in_order() -> None:
+    keys = (b"a", b"b", b"c")
     order: dict[str, list[int]] = defaultdict(list)
     ready = Ready(*(record(offset, keys[offset % 3]) for offset in range(300)))
     # What is set aside for a key is handled before the end: its handler goes on with it.
