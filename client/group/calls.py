@@ -254,7 +254,10 @@ class GroupCalls:
         rows = []
         member = group.core.member
         for (topic, partition), offset in offsets.items():
-            key = group.core.held_key(TopicPartition(topic, partition))
+            place = TopicPartition(topic, partition)
+            with self._agent.changed:
+                key = group.core.held_key(place)
+                group.core.holdings[place].commits_to = offset
             rows.append(CommitPartition(topic, *key, offset, metadata=metadata))
         refusal = None
         for part in portions(rows):

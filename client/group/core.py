@@ -389,6 +389,8 @@ class GroupCore:
     def _on_settled(self, holding: Holding, lot: range) -> None:
         """Verdicts of a partition are stored, and what is to be handed out alone."""
         self._solo.on_named(holding, lot)
+        self._fetcher.lost += holding.lost
+        holding.lost.clear()
         self.woke = True
 
     def _on_late(self, holding: Holding) -> None:

@@ -21,6 +21,7 @@ from collections.abc import Callable, Iterable, Iterator
 from operator import attrgetter
 
 from ringlog.client.fetch_slot import Slot
+from ringlog.client.fetcher import Lost
 from ringlog.client.group.handed import Block, Handed
 from ringlog.client.group.held import Held
 from ringlog.client.group.key_lines import Due, KeyLines
@@ -51,6 +52,10 @@ class Holding:
 
     most = PORTION_BYTES
     """Verdicts that may go at once; beyond a request's size it says nothing."""
+    is_reported = False
+    """Whether the application knows of the revocation."""
+    commits_to = 0
+    """What a commit under way names: the application itself passes what lies below."""
 
     def __init__(
         self, grant: Grant, handed: Handed, held: Held, settings: Callable[[], GroupSettings]
@@ -70,6 +75,8 @@ class Holding:
         self.slot: Slot | None = None
         """In the main fetcher; None in mode `shared`."""
         self.committed = NO_OFFSET
+        self.lost: list[Lost] = []
+        """Fetched, and passed for being deleted; who tells of it empties it."""
         self.retries: list[Due] = []
         """What comes again, not yet asked for; ascending offsets."""
         self.reading: Reading | None = None
@@ -81,8 +88,6 @@ class Holding:
         """What may be handed out below `careful_until`."""
         self.is_revoked = False
         self.revoked_ms = 0
-        self.is_reported = False
-        """Whether the application knows of the revocation."""
         self.begun = False
         """Whether its ledger is known."""
         self.begin_asked = False
@@ -105,7 +110,7 @@ class Holding:
 
     def take_ledger(self, ledger: LedgerView, now_ms: int) -> None:
         """Know what became of the partition so far."""
-        self.committed = ledger.committed
+        self.committed, self.commits_to = ledger.committed, 0
         # What a commit by name passed has its verdict.
         self.handed.forget(0, ledger.committed)
         self.begun = ledger.committed != NO_OFFSET
@@ -317,6 +322,7 @@ class Holding:
         if self.sent.pass_part():
             self.sent = None
             self.rounds += 1
+        self._note_lost(result.committed)
         self.committed = result.committed
         self.is_full = result.is_full
         if not self.is_careful:
@@ -330,6 +336,17 @@ class Holding:
         skip = merged([*self._skip, *result.parking])
         self._skip = skip[2 * (bisect_right(skip, self.committed) // 2) :]
         self._release([*part.acked, *_ended(part.failed, result.retries)])
+
+    def _note_lost(self, committed: int) -> None:
+        """The group has gone on to there: past what nobody got only if that was deleted."""
+        if self.slot is None or self._has_sought:
+            return
+        # Of what was not fetched the fetcher tells.
+        at, end = max(self.slot.position, self.commits_to), min(committed, self.slot.fetch_from)
+        while (start := self.next_offset(at)) < end:
+            place = bisect_right(self._skip, start)
+            at = min([end, *self._skip[place : place + 1]])
+            self.lost.append(Lost(self.partition, start, at))
 
     def on_refused(self) -> None:
         """The verdicts on their way came too late; so does all that was handed out before."""

@@ -6,7 +6,7 @@ import pytest
 
 from ringlog.client.errors import Busy
 from ringlog.client.group_messages import Grant, LedgerView
-from tests.unit.client.group.group_world import ZERO, joined
+from tests.unit.client.group.group_world import ZERO, GroupWorld, joined
 
 
 @pytest.mark.parametrize("unsettled", [0, 2])
@@ -65,3 +65,23 @@ def test_a_subscription_is_named_again_when_its_heartbeat_failed() -> None:
     world.coordinator.refusal = None
     world.run(3_000)
     assert world.coordinator.members[client.member.member_id].topics == ["t", "u"]
+
+
+@pytest.mark.parametrize("is_named", [False, True])
+def test_what_was_fetched_and_is_passed_for_being_deleted_is_told(*, is_named: bool) -> None:
+    """Not so what the application passes by a commit whose answer it has not taken in yet."""
+    world = GroupWorld()
+    world.append(10)
+    ledger = world.coordinator.ledger()
+    ledger.committed, ledger.settled = 0, {4}
+    client = world.client()
+    client.join()
+    records = client.take(2)
+    if is_named:
+        client.core.holdings[ZERO].commits_to = 7
+    ledger.committed = 7
+    for record in records:
+        client.ack(record)
+        world.run(100)
+    assert client.offsets() == [7, 8, 9]
+    assert client.fetcher.lost == ([] if is_named else [(ZERO, 2, 4), (ZERO, 5, 7)])
