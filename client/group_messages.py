@@ -126,7 +126,7 @@ class LedgerView(Message):
 
 
 class Grant(Message):
-    """A partition that the member is to hold. `ledger` only where it is newly granted."""
+    """A partition that the member is to hold. `ledger` only where it may be new to it."""
 
     topic: str
     topic_uuid: bytes
@@ -134,6 +134,8 @@ class Grant(Message):
     epoch: Int64
     """Member epoch of the grant: verdicts of older epochs are refused."""
     ledger: LedgerView | None = None
+    from_start: bool = False
+    """It came after the group began with a topic of this name: no record of it is too old."""
 
 
 class Hanging(Message):
@@ -276,10 +278,21 @@ class Acquired(Message):
     attempt: Int64
 
 
+class Gap(Message):
+    """Records [start, end) that were deleted while they were neither settled nor leased."""
+
+    topic: str
+    partition: Int64
+    start: Int64
+    end: Int64
+
+
 class AcquireResponse(Message):
     """What was taken."""
 
     ranges: list[Acquired]
+    gaps: tuple[Gap, ...] = ()
+    """Each is told to one member."""
 
 
 # -- Offsets -------------------------------------------------------------------------------
@@ -462,38 +475,3 @@ class DeleteGroupRequest(Message):
     """Forget a group without members, its offsets and ledgers. Topics stay."""
 
     group_id: str
-
-
-# -- Between brokers -----------------------------------------------------------------------
-
-
-class WatchedPartition(Message):
-    """A partition whose ends a coordinator follows, and what it knows of them (-1: nothing)."""
-
-    topic: str
-    topic_uuid: bytes
-    partition: Int64
-    log_start: Int64
-    high_watermark: Int64
-
-
-class WatchEndsRequest(Message):
-    """Ends of partitions led by who is asked; held back up to `wait_ms` while nothing changes."""
-
-    partitions: list[WatchedPartition]
-    wait_ms: Int64
-
-
-class PartitionEnds(Message):
-    """Ends of `partitions[index]` of the request, which differ from what it knew."""
-
-    index: Int64
-    log_start: Int64
-    high_watermark: Int64
-    error: ErrorInfo | None = None
-
-
-class WatchEndsResponse(Message):
-    """Only what changed."""
-
-    changed: list[PartitionEnds]

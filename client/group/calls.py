@@ -254,7 +254,10 @@ class GroupCalls:
         rows = []
         member = group.core.member
         for (topic, partition), offset in offsets.items():
-            key = group.core.held_key(TopicPartition(topic, partition))
+            place = TopicPartition(topic, partition)
+            with self._agent.changed:
+                key = group.core.held_key(place)
+                group.core.holdings[place].commits_to = offset
             rows.append(CommitPartition(topic, *key, offset, metadata=metadata))
         refusal = None
         for part in portions(rows):
@@ -349,6 +352,9 @@ class GroupCalls:
         )
         core.held.acks_lists = config.ack_policy == "after"
         core.held.rejects_spoiled = self._config.deserialization_errors == "dead-letter"
+        if self._config.key_deserializer is not None:
+            core.held.keeps_keys = True
+            self._ahead.key_of = core.held.stored_key
         self._marks = core.held
         self._agent.finders.append(ranges)
         self._group = GroupAgent(self._client, self._agent, core)

@@ -101,7 +101,7 @@ class GroupCore:
         self.line = Line(member, request_timeout_ms)
         self._beginnings = Beginnings(self.line, self._on_ledger)
         self._settling = Settling(self.line, self._on_settled, self._on_late)
-        self._leases = Leases(self.line)
+        self._leases = Leases(self.line, ranges.lost.append)
         self._preparation = Preparation(member, request_timeout_ms)
         self._solo = Solo()
         self._notices: list[Notice] = []
@@ -303,13 +303,13 @@ class GroupCore:
         def on_answer(answer: Answer, now_ms: int) -> None:
             error = answer.error
             if isinstance(error, UnknownTopic):
+                # The topic of all groups is not there (any more): it is made again, and asked then.
                 self._preparation.again(now_ms)
-                return self.member.on_answer(number, _not_there(error), now_ms)
+                error = CoordinatorNotReady(error.cause, hint=error.hint)
             said = error or answer.body
             assert isinstance(said, RinglogError | GroupHeartbeatResponse), "what it is asked for"
             self.member.on_answer(number, said, now_ms)
             self.woke = True
-            return None
 
         asks.append(self.line.ask(body, on_answer, held_ms=body.wait_ms))
 
@@ -353,9 +353,11 @@ class GroupCore:
 
     def _on_granted(self, grant: Grant, now_ms: int) -> None:
         partition = TopicPartition(grant.topic, grant.partition)
-        if partition in self.holdings:
+        if (before := self.holdings.get(partition)) is not None:
             # Of the topic that was deleted before this one was made, or its offsets were reset.
-            self._drop(self.holdings[partition], "it is granted anew")
+            self._drop(before, "it is granted anew")
+            if before.key.topic_uuid != grant.topic_uuid:
+                self.member.release([before.key])
         self._gone.pop(partition, None)
         holding = self.holdings[partition] = Holding(
             grant, self.held.hold(partition), self.held, lambda: self.member.in_force
@@ -371,7 +373,7 @@ class GroupCore:
             slot.start_at(holding.next_offset(holding.committed))
             self._on_begun(holding)
         else:
-            is_new = grant.partition >= self.known.get(grant.topic_uuid, 0)
+            is_new = grant.from_start or grant.partition >= self.known.get(grant.topic_uuid, 0)
             slot.look_for(EARLIEST if is_new else self._reset_ms)
 
     def _on_ledger(self, holding: Holding, ledger: LedgerView, now_ms: int) -> None:
@@ -387,6 +389,8 @@ class GroupCore:
     def _on_settled(self, holding: Holding, lot: range) -> None:
         """Verdicts of a partition are stored, and what is to be handed out alone."""
         self._solo.on_named(holding, lot)
+        self._fetcher.lost += holding.lost
+        holding.lost.clear()
         self.woke = True
 
     def _on_late(self, holding: Holding) -> None:
@@ -482,7 +486,7 @@ class GroupCore:
                 waits = offset < holding.careful_until or holding.is_full or holding.is_blocked
             was_shut, slot.is_shut = slot.is_shut, is_still or waits
             self.woke |= was_shut and not slot.is_shut
-        self.woke |= self._ranges.has_records
+        self.woke |= self._ranges.has_records or bool(self._ranges.lost)
 
     def _note_failures(self, holding: Holding) -> None:
         if holding.retry_order != "continue" and holding.slot is not None:
@@ -493,8 +497,3 @@ class GroupCore:
             self.woke = self.attention = True
             if holding.is_blocked:
                 holding.shut()
-
-
-def _not_there(error: UnknownTopic) -> RinglogError:
-    """The topic of all groups is not there (any more): it is made again, and asked then."""
-    return CoordinatorNotReady(error.cause, hint=error.hint)

@@ -52,6 +52,7 @@ class Block:
         "base",
         "extended",
         "is_spoiled",
+        "keys",
         "listing",
         "marks",
         "number",
@@ -90,6 +91,8 @@ class Block:
         """(how many records were seen by then, ms): when the application got them."""
         self.extended: dict[int, Allowance] = {}
         """By place in the block."""
+        self.keys: list[bytes | None] = []
+        """As they are stored, where a deserializer makes others of them."""
         self.is_spoiled = False
         """Whether no deserializer took its only record: that failed, unless a verdict comes."""
 
@@ -126,6 +129,11 @@ class Block:
             end = self.seen.pop(0)[0]
             yield from self._open_runs(start, end)
             start = end
+
+    def passed_over(self, serial: int, place: int) -> Iterator[tuple[int, int]]:
+        """Places [start, end) of those that were left open before a place of block `serial`."""
+        if self.serial <= serial:
+            yield from self._open_runs(0, place if self.serial == serial else self.size)
 
     def _open_runs(self, start: int, end: int) -> Iterator[tuple[int, int]]:
         """Places in [start, end) without a verdict, but for those with time of their own."""

@@ -61,6 +61,8 @@ class Held:
         """Whether the application gives one verdict for all that it has seen."""
         self.rejects_spoiled = False
         """Whether what cannot be deserialized goes to the dead letters; else it is passed over."""
+        self.keeps_keys = False
+        """Whether `stored_key` is asked."""
         self.heard_ms = 0
         """When the application was last found to have given a verdict."""
         self._is_heard = False
@@ -140,8 +142,15 @@ class Held:
                     of_ranges=of_ranges,
                 )
             )
+            if self.keeps_keys:
+                handed.blocks[-1].keys = [one.key for one in records[start:end]]
             start = end
         handed.end = max(handed.end, records[-1].offset + 1)
+
+    def stored_key(self, record: Record) -> bytes | None:
+        """The key of a record before it was deserialized; None too if it is held no more."""
+        block = self._find(record)
+        return None if block is None else block.keys[record.offset - block.base]
 
     # -- Verdicts ----------------------------------------------------------------------------
 
@@ -200,7 +209,7 @@ class Held:
         handed = self.partitions[block.partition]
         handed.fail(block, place, place + 1, kind, sendable(reason), delay_ms)
         if block.listing is not None:
-            block.listing.goes_on = True
+            block.listing.note_verdict(block.serial, place)
         self.hurried = self._has_verdict = self._is_heard = True
         return True
 
@@ -271,11 +280,21 @@ class Held:
         self.listing = None
 
     def spoil(self, record: Record, why: str) -> None:
-        """A record that was handed out cannot be given to the application."""
+        """A record that was handed out cannot be given to the application.
+
+        Its verdict is not the application's, and says nothing of how far that is with a list.
+        """
+        found = self._open(record)
+        if found is None:
+            return
+        block, place = found
+        handed = self.partitions[block.partition]
         if self.rejects_spoiled:
-            self.fail(record, REJECT, -1, why)
+            handed.fail(block, place, place + 1, REJECT, sendable(why))
         else:
-            self.ack(record)
+            block.marks[place] = TAKEN
+            handed.add_acked(record.offset, record.offset + 1)
+        self.hurried |= self.rejects_spoiled or block.partition in self._careful
 
     def extend(self, record: Record, now_ms: int, time_ms: int) -> bool:
         """Give a record so much time: from now, or once it is in turn. False: as for `ack`."""
@@ -399,6 +418,11 @@ class Held:
                     handed.give_back(block)
             elif overdue is Overdue.RECORD and place >= 0:  # else it was acked just now
                 self._expire(handed, block, place, place + 1, time_ms)
+                listing.is_stuck = (block.serial, place) > listing.reached
+                # Others have their whole time, though this one asked for less.
+                for handed, block in blocks if time_ms >= timeout_ms else ():
+                    for start, end in block.passed_over(*listing.reached):
+                        self._expire(handed, block, start, end, timeout_ms)
         self._goes_on = False
 
     def _expire(self, handed: Handed, block: Block, start: int, end: int, timeout_ms: int) -> None:
@@ -415,7 +439,8 @@ def _late(time_ms: int) -> str:
 def _note_progress(block: Block, reached: tuple[int, int], now_ms: int) -> None:
     """How far the application is with a block, before its acks are collected."""
     if block.listing is not None:
-        block.listing.goes_on |= ACKED in block.marks
+        if (place := block.marks.rfind(ACKED)) >= 0:
+            block.listing.note_verdict(block.serial, place)
         return
     seen = _seen_of(block, reached)
     if seen > (block.seen[-1][0] if block.seen else 0):

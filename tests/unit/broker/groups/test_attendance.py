@@ -3,7 +3,9 @@
 import pytest
 
 from ringlog.broker.groups.attendance import MAX_HEARTBEAT_MS
+from ringlog.broker.groups.coordinator import EXPIRY_EVERY_MS
 from ringlog.client import group_messages as g
+from ringlog.client import messages as m
 from ringlog.client.errors import (
     GroupSettingsDiffer,
     GroupTaken,
@@ -13,6 +15,7 @@ from tests.unit.broker.groups.office_bench import (
     GROUP,
     TOPIC,
     User,
+    again,
     fill,
     office,
     records_of,
@@ -206,3 +209,77 @@ def test_no_member_had_more_in_hand_than_there_is(handed_end: int) -> None:
     (grant,) = second.held.values()
     assert grant.ledger is not None
     assert grant.ledger.careful_until == 10
+
+
+def sharing(user: User, *topics: str) -> User:
+    """A member of mode `shared` that has begun, and has said what it holds."""
+    user.join(*topics, group_mode="shared")
+    user.begin()
+    user.beat(owned=user.owned())
+    return user
+
+
+@pytest.mark.parametrize("how", ["grown", "made again", "subscribed", "given back"])
+def test_in_mode_shared_what_comes_later_is_told_with_its_ledger(how: str) -> None:
+    bench, _, topic_uuid = office(1)
+    other = bench.create("other")
+    user = sharing(User(bench))
+    key = (topic_uuid, 0)
+    if how == "grown":
+        bench.ask(m.ApiKey.ADD_PARTITIONS, m.AddPartitionsRequest(TOPIC, 2, 10_000), m.Done)
+        key = (topic_uuid, 1)
+    elif how == "made again":
+        bench.delete(TOPIC)
+        key = (bench.create(TOPIC), 0)
+    elif how == "subscribed":
+        user.beat(topics=[TOPIC, "other"])
+        key = (other, 0)
+    else:
+        user.held.clear()
+    bench.advance(100)
+    user.beat(owned=user.owned() if how == "given back" else None)
+    assert user.held[key].ledger is not None
+
+
+def test_in_mode_shared_leases_go_back_with_a_topic_that_is_wanted_no_more() -> None:
+    bench, _, _ = office(1)
+    bench.create("other")
+    fill(bench, 3)
+    first, second = sharing(User(bench, "a")), sharing(User(bench, "b"))
+
+    def leased(user: User) -> list[tuple[int, int, int]]:
+        reply = user.acquire(held=[])
+        bench.settle()
+        return [(row.start, row.end, row.attempt) for row in reply.result(g.AcquireResponse).ranges]
+
+    bench.advance(100)
+    assert leased(first) == [(0, 3, 1)]
+    first.beat(topics=["other"], owned=first.owned())
+    assert leased(second) == [], "verdicts may still come"
+    first.beat(owned=first.owned())
+    assert (leased(first), leased(second)) == ([], [(0, 3, 1)])
+
+
+@pytest.mark.parametrize("mode", ["ordered", "shared"])
+def test_what_came_after_a_group_began_with_a_topic_is_read_from_its_start(mode: str) -> None:
+    bench, courier, topic_uuid = office(2)
+    user = User(bench)
+    user.join(group_mode=mode)
+    del user.held[topic_uuid, 1]  # was there from the first, and nobody has begun with it
+    user.begin()
+    user.beat(epoch=g.LEAVING)
+
+    def next_member_is_told() -> list[bool]:
+        user.bench.advance(100)
+        user.join()
+        told = [grant.from_start for grant in user.held.values()]
+        user.beat(epoch=g.LEAVING)
+        return told
+
+    bench.ask(m.ApiKey.ADD_PARTITIONS, m.AddPartitionsRequest(TOPIC, 3, 10_000), m.Done)
+    assert next_member_is_told() == [False, False, True]
+    bench.delete(TOPIC)
+    bench.advance(EXPIRY_EVERY_MS)
+    user.bench = again(bench, courier)
+    user.bench.create(TOPIC, 2)
+    assert next_member_is_told() == [True, True]

@@ -9,13 +9,15 @@ import weakref
 from collections.abc import Callable
 
 import pytest
+from msgspec import structs
 
 from ringlog.client import AsyncConsumer, Consumer, at_exit
-from ringlog.client.errors import DeserializationFailed
-from ringlog.client.group_messages import FAILING, LEAVING
+from ringlog.client.errors import DeserializationFailed, InvalidArgument
+from ringlog.client.group_messages import FAILING, LEAVING, Acquired, AcquireResponse, Gap
 from ringlog.client.record import Record
 from tests.looped import looped
 from tests.unit.client.group.calls_world import FAR_S, World
+from tests.unit.client.group.scripted_coordinator import UUID
 
 
 def leave_with(world: World) -> None:
@@ -314,3 +316,43 @@ async def test_the_same_of_an_async_consumer_that_seeks_again_at_once(world: Wor
         await consumer.commit()
         ledger = world.coordinator.ledger()
         assert (ledger.committed, ledger.retries) == (5, {5: 2})
+
+
+@pytest.mark.parametrize("make", [lambda _: object(), lambda _: (object(),), lambda _: None, list])
+def test_turns_go_by_keys_as_they_are_stored(world: World, make: Callable[[bytes], object]) -> None:
+    log = world.broker.logs["t", 0]
+    log[:] = [structs.replace(one, key=b"%d" % (one.offset // 5)) for one in log]
+    with world.consumer(key_deserializer=make) as consumer:
+        consumer._run(consumer._do_fill())
+        with consumer._changed:
+            turns = [consumer._ahead.next(None, bool, 0, in_sequence=False) for _ in range(3)]
+            for turn in filter(None, turns):
+                consumer._ahead.done(turn)
+    assert [turn.record.offset for turn in filter(None, turns)] == [0, 5]
+
+
+def test_in_mode_shared_every_seek_is_refused_and_names_what_helps(world: World) -> None:
+    world.coordinator.settings.group_mode = "shared"
+    with world.consumer() as consumer:
+        seeks: list[Callable[[], object]] = [
+            consumer.seek_to_beginning,
+            consumer.seek_to_end,
+            lambda: consumer.seek_to_timestamp(0),
+            lambda: consumer.seek("t", 0, 0),
+            lambda: consumer.position("t", 0),
+        ]
+        for seek in seeks:
+            with pytest.raises(InvalidArgument, match="ringlog group reset"):
+                seek()
+
+
+def test_a_gap_that_the_coordinator_tells_of_comes_to_on_lost(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    world.coordinator.settings.group_mode = "shared"
+    answers = iter([AcquireResponse([Acquired("t", UUID, 0, 8, 9, 1)], (Gap("t", 0, 3, 8),))])
+    monkeypatch.setattr(world.coordinator, "acquire", lambda _: next(answers, None))
+    lost: list[object] = []
+    with world.consumer(on_lost=lost.append) as consumer:
+        assert [one.offset for one in consumer.poll(FAR_S) + consumer.poll(0)] == [8]
+    assert lost == [(("t", 0), 3, 8)]

@@ -4,8 +4,9 @@ from collections import Counter
 
 import pytest
 
-from ringlog.client.group_messages import LedgerView
-from tests.unit.client.group.group_world import ZERO, joined
+from ringlog.client.errors import Busy
+from ringlog.client.group_messages import Grant, LedgerView
+from tests.unit.client.group.group_world import ZERO, GroupWorld, joined
 
 
 @pytest.mark.parametrize("unsettled", [0, 2])
@@ -46,3 +47,41 @@ def test_what_is_revoked_before_it_has_begun_is_never_told_to_be_assigned() -> N
     client.core._on_revoked(holding.key, world.now_ms)
     client.core._on_ledger(holding, LedgerView(2, -1, [], [], [], 0), world.now_ms)
     assert [notice.assigned for notice in client.attend()] == [[]]
+
+
+def test_a_topic_that_was_made_again_leaves_nothing_of_the_old_one_owned() -> None:
+    world, client = joined(5, group_mode="shared")
+    grant = Grant("t", b"n" * 16, 0, client.member.epoch, LedgerView(0, -1, [], [], [], 0))
+    client.member._reconcile([grant], world.now_ms)
+    client.core.turn(world.now_ms)
+    assert [key.topic_uuid for key in client.member.owned] == [grant.topic_uuid]
+
+
+def test_a_subscription_is_named_again_when_its_heartbeat_failed() -> None:
+    world, client = joined(0)
+    world.coordinator.refusal = Busy("full")
+    client.join("t", "u")
+    world.run(500)
+    world.coordinator.refusal = None
+    world.run(3_000)
+    assert world.coordinator.members[client.member.member_id].topics == ["t", "u"]
+
+
+@pytest.mark.parametrize("is_named", [False, True])
+def test_what_was_fetched_and_is_passed_for_being_deleted_is_told(*, is_named: bool) -> None:
+    """Not so what the application passes by a commit whose answer it has not taken in yet."""
+    world = GroupWorld()
+    world.append(10)
+    ledger = world.coordinator.ledger()
+    ledger.committed, ledger.settled = 0, {4}
+    client = world.client()
+    client.join()
+    records = client.take(2)
+    if is_named:
+        client.core.holdings[ZERO].commits_to = 7
+    ledger.committed = 7
+    for record in records:
+        client.ack(record)
+        world.run(100)
+    assert client.offsets() == [7, 8, 9]
+    assert client.fetcher.lost == ([] if is_named else [(ZERO, 2, 4), (ZERO, 5, 7)])
