@@ -398,10 +398,9 @@ class Accumulator:
         batch.close()
         self._weigh(batch)
         # In one piece.
-        if batch in self._filling:
-            del self._filling[batch]
-            if batch.count == batch.capacity:
-                self._behind[batch] = None
+        if batch in self._filling and batch.count == batch.capacity:
+            self._behind[batch] = None
+        self._filling.pop(batch, None)
 
     def _weigh(self, batch: Batch) -> None:
         """Count what the batch holds, and what may still come by the fast path."""

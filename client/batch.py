@@ -463,3 +463,7 @@ class Batch(Completion):
         parent = self.parent
         if parent is not None and all(part.done for _, part in parent.parts):
             parent.finish(NO_OFFSET, None)
+
+
+NO_BATCH = Batch("", -1, 1, 0, ready=0)
+"""Has no slot, ever."""

@@ -21,6 +21,7 @@ from typing import Self
 from ringlog.client import at_exit
 from ringlog.client.accumulator import Topic
 from ringlog.client.arguments import existing_topic, optional_timeout
+from ringlog.client.batch import NO_BATCH
 from ringlog.client.connection import Client, forked_error, monotonic_ms
 from ringlog.client.delivery import Delivery
 from ringlog.client.engine import wall_ms
@@ -170,7 +171,7 @@ class BatchProducer:
                 # Not `get`: a call, and 6 % of all that a record costs here.
                 batch = self._sticky[topic]
             except KeyError:
-                return self._send(topic, value, key, headers, partition, timestamp_ms)
+                batch = NO_BATCH  # no send in here: this would be the context of what it raises
             if len(value) <= batch.slot_bytes:  # type: ignore[arg-type]  # it is bytes
                 # No lock: see `batch`. The loop takes at most one index, in one bytecode.
                 for index in batch.slots:

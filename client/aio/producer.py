@@ -26,6 +26,7 @@ from ringlog.client.aio.client import AsyncClient
 from ringlog.client.aio.delivery import AsyncDelivery
 from ringlog.client.aio.waiting import ended
 from ringlog.client.arguments import existing_topic, optional_timeout
+from ringlog.client.batch import NO_BATCH
 from ringlog.client.delivery import Delivery
 from ringlog.client.engine import forked_error, monotonic_ms, request_of, wall_ms
 from ringlog.client.errors import ClientForked, DeadlineExceeded
@@ -190,7 +191,7 @@ class AsyncBatchProducer:
             try:
                 batch = self._sticky[topic]
             except KeyError:
-                return await self._send(topic, value, key, headers, partition, timestamp_ms)
+                batch = NO_BATCH  # no send in here: this would be the context of what it raises
             if len(value) <= batch.slot_bytes:  # type: ignore[arg-type]  # it is bytes
                 for index in batch.slots:
                     batch.values[index] = value  # type: ignore[call-overload]  # it is bytes

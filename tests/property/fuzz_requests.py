@@ -104,6 +104,9 @@ class World:
         """What others undid: a topic with a record, and a group with two members and a place."""
         bench = self.bench
         if "t" not in bench.core.partitions.topics:
+            for name in list(bench.core.partitions.topics):
+                if not name.startswith("__"):
+                    bench.delete(name)  # others may have taken its room
             self._known["topic_uuid"] = [bench.create("t", 2)]
             bench.send_produce(batch(b"v"))
         (topic_uuid,) = self._known["topic_uuid"]

@@ -38,8 +38,14 @@ def interrupt_everywhere(
         begin()
         one = _Interruption(call, handler, number)
         thread = threading.Thread(target=one.run, daemon=True)
-        thread.start()
-        thread.join(PATIENCE_S)
+        # The trace function is Python: threads would change in it, where CPython changes none.
+        interval_s = sys.getswitchinterval()
+        sys.setswitchinterval(PATIENCE_S)
+        try:
+            thread.start()
+            thread.join(PATIENCE_S)
+        finally:
+            sys.setswitchinterval(interval_s)
         assert not thread.is_alive(), f"it hangs when it is interrupted {one.where}"
         if one.error is not one.raised and one.error is not None:
             raise AssertionError(f"interrupted {one.where}") from one.error

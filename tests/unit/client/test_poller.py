@@ -55,6 +55,17 @@ def test_what_is_taken_out_makes_room_for_more_at_once() -> None:
     assert world.fetcher.has_records
 
 
+def test_the_io_thread_is_woken_when_there_is_room_and_not_before() -> None:
+    world = PollerWorld()
+    world.leader.append(0, 5)
+    world.run()
+    last_turn_ms = world.now_ms
+    world.poll(9)
+    assert world.now_ms == last_turn_ms
+    world.poll(1)
+    assert world.now_ms > last_turn_ms
+
+
 def test_a_record_that_comes_later_ends_the_wait() -> None:
     world = PollerWorld()
     world.poll()

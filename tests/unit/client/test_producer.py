@@ -436,3 +436,9 @@ def test_a_partition_that_came_since_takes_records_at_once(broker: ScriptedBroke
         producer.send("t", b"x").result(5)
         broker.topics["t"] = 3
         assert producer.send("t", b"x", partition=2).result(5).partition == 2
+
+
+def test_an_error_of_send_has_nothing_of_ours_as_its_context(producer: BatchProducer) -> None:
+    with pytest.raises(UnknownTopic) as caught:
+        producer.send("none", b"")
+    assert caught.value.__context__ is None

@@ -159,3 +159,14 @@ def test_waiting_ends_when_it_is_so_or_nothing_runs() -> None:
     assert wait(0) is False
     world.core.woke = True
     assert wait(0) is True
+
+
+def test_a_turn_is_soon_if_it_is_due_within_a_tick_and_nobody_waits_for_it() -> None:
+    world = World()
+    world.core.held.wants_turn = False
+    assert not world.group.turns_soon(1_000), "none is due"
+    world.group.turn(1_000)
+    assert world.group.turns_soon(1_000)
+    assert not world.group.turns_soon(900)
+    world.core.held.wants_turn = True
+    assert not world.group.turns_soon(1_000)
