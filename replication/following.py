@@ -14,6 +14,9 @@ Invariants:
         included. What earlier terms committed is below that opening; what this term committed
         with an ack of an earlier life is below that commit, for the leader that knows of this
         life counts no such ack any more.
+    FO6 That something is committed here does not say that a leader behind a recovery by force has
+        it. All that cannot be taken back (base, log start, commit) has to be verified by its
+        terms; a log in which that fails, or cannot be done, is given up.
 
 Source: Raft section 5.3 and figure 2; ringlog's raft-log rules, "A log that is given up".
 """
@@ -149,7 +152,10 @@ class Follower(Role):
             self._refuse(sender, previous)
             return
         base = view.base
+        if replica.doubted > view.end:
+            self._contradicted(base)
         if previous < base:
+            self._check_undoubted(base)
             # All below the base is committed, so it is what the leader has.
             entries = [entry for entry in entries if entry.end > base]
             if entries and entries[0].begin != base:
@@ -174,13 +180,19 @@ class Follower(Role):
             if entry.begin < view.end:
                 if view.term_of_entry(entry.begin) == entry.term:
                     continue
-                if entry.begin < max(replica.commit, replica.verified):
+                if entry.begin < max(replica.commit, replica.verified, replica.doubted):
                     self._contradicted(entry.begin)
                 self._truncate(entry.begin)
             for new in entries[index:]:
                 self._append(new)
             return True
         return False
+
+    def _check_undoubted(self, position: Position) -> None:
+        """All below `position` is about to be taken for the leader's, unseen (FO6)."""
+        replica = self._replica
+        if replica.verified < min(position, replica.doubted):
+            self._contradicted(position)
 
     def _contradicted(self, begin: Position) -> NoReturn:
         """What is committed here from `begin` on is not what the leader has.
@@ -222,6 +234,8 @@ class Follower(Role):
             base <= replica.commit or view.matches(base, start.term_before)
         )
         if held:
+            if not view.matches(base, start.term_before):
+                self._check_undoubted(base)
             replica.verified = max(replica.verified, base)
             self._ack(even_if_known=True)
             return
@@ -229,6 +243,7 @@ class Follower(Role):
         replica.history = History(Configuration.at_base(start))
         replica.stored = self._told = None
         replica.verified = base
+        replica.doubted = LOG_BEGIN
         replica.perform(Cut(base, is_reset=True))
         replica.commit_to(base)
 

@@ -16,6 +16,7 @@ from typing import Final
 
 import msgspec
 
+from ringlog.replication.entries import decode_log_start
 from ringlog.replication.tail import Tail
 from ringlog.replication.tail_budget import TailBudget
 from ringlog.storage.log import PartitionLog
@@ -82,6 +83,19 @@ class RaftView:
     def own_entries(self) -> Sequence[OwnEntry]:
         """The own entries kept."""
         return self._log.raft_log.entries
+
+    def log_start_moved_at(self) -> Position:
+        """Where the entry ends that put the log start where it is.
+
+        Behind the log end if it has not come yet: a reset brings the log start before its entry.
+        """
+        log_start = self._log.log_start
+        if log_start == LOG_BEGIN.offset:
+            return LOG_BEGIN
+        for entry in self.own_entries():
+            if entry.kind is EntryKind.LOG_START and decode_log_start(entry.body) == log_start:
+                return Position(entry.offset, entry.n + 1)
+        return Position(self.end.offset, self.end.own + 1)
 
     def matches(self, position: Position, term: LeaderEpoch) -> bool:
         """Whether `position` is in this log, behind an entry of `term`."""

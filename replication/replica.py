@@ -101,14 +101,16 @@ class Replica:
         me: directory UUID.
         state: the newest one; perhaps not saved yet.
         stored: end of what is durable here; None while nothing may be acked.
+        doubted: up to here the log was taken for committed before a recovery by force, which the
+            leader has to bear out (FO6); the begin of the log where none was missed.
         leader_seen_ms: when the leader was last heard of; None when it is known to be gone.
         now_ms: time of the event under way, monotonic.
     """
 
     __slots__ = (
         "_contact_ms", "_effects", "_is_saved", "_late_ms", "_roles", "_timeout_ms", "commit",
-        "deadline_ms", "history", "leader", "leader_seen_ms", "me", "now_ms", "rng", "role",
-        "role_name", "settings", "state", "stored", "verified", "view",
+        "deadline_ms", "doubted", "history", "leader", "leader_seen_ms", "me", "now_ms", "rng",
+        "role", "role_name", "settings", "state", "stored", "verified", "view",
     )  # fmt: skip
 
     def __init__(
@@ -133,6 +135,7 @@ class Replica:
         self.commit = view.base
         self.stored: Position | None = None if view.is_blank else view.end
         self.verified = LOG_BEGIN
+        self.doubted = self._doubted()
         self.leader: str | None = None
         self.leader_seen_ms: int | None = None
         self.role_name = RoleName.FOLLOWER
@@ -182,6 +185,16 @@ class Replica:
         """The voters in force but this one."""
         return tuple(voter for voter in self.history.current.voters if voter != self.me)
 
+    def _ends_before_recovery(self, term: int) -> bool:
+        # Elections since may have taken some of a leap.
+        return term - self.view.last_term >= TERMS_AHEAD // 2 and not self.view.is_blank
+
+    def _doubted(self) -> Position:
+        if self.may_vote or not self._ends_before_recovery(self.term):
+            return LOG_BEGIN
+        # A start forgets the commit position, but not what was done because of it.
+        return max(self.commit, self.view.log_start_moved_at())
+
     # -- effects
 
     def perform(self, effect: Effect) -> None:
@@ -217,11 +230,11 @@ class Replica:
         term = LeaderEpoch(term)
         self.save(msgspec.structs.replace(self.state, term=term, voted_for=voted_for))
         self.verified = LOG_BEGIN
+        self.doubted = self._doubted()
 
     def adopt(self, term: int) -> None:
         """Enter the later term of somebody else, as a follower of nobody yet."""
-        # Elections since may have taken some of a leap.
-        if term - self.view.last_term >= TERMS_AHEAD // 2 and not self.view.is_blank:
+        if self._ends_before_recovery(term):
             self.state = msgspec.structs.replace(
                 self.state, no_vote_up_to=LeaderEpoch(term), given_up_end=None
             )

@@ -2,6 +2,7 @@
 
 import errno
 import json
+from functools import partial
 
 import pytest
 
@@ -175,3 +176,51 @@ def test_with_a_majority_damaged_at_once_the_whole_replica_fills_the_others() ->
     force(brokers)
     brokers.until(lambda: brokers.leaders() == [3] and brokers.serves(3))
     brokers.until(lambda: brokers.is_whole(1) and brokers.is_whole(2), patience_ms=2_000_000)
+
+
+@pytest.mark.parametrize("log_start", [1, 4, END + 1, END + 4])
+@pytest.mark.parametrize("written", [1, 8])
+def test_old_disks_whose_log_start_has_moved_since_are_filled_anew(
+    log_start: int, written: int
+) -> None:
+    """Within a segment or with the base, below or behind the end that was recovered."""
+    brokers = Brokers()
+    brokers.kill(3)
+    for value in VALUES[:6]:
+        brokers.produce(value)
+    brokers.delete_records(log_start)
+    brokers.advance(1_000)
+    brokers.kill(1)
+    brokers.kill(2)
+    brokers.start(3)
+    brokers.advance(10_000)
+    force(brokers)
+    brokers.until(lambda: brokers.leaders() == [3] and brokers.serves(3))
+    brokers.produce(*[b"next"] * written)
+    brokers.start(1)
+    brokers.start(2)
+    brokers.until(lambda: len(brokers.part_of(3).group.configuration.voters) == 3)
+    brokers.advance(1_000)
+    brokers.kill(3)
+    brokers.until(lambda: brokers.leaders() and brokers.part_of(brokers.leader).is_ready)
+    assert served(brokers.bench(brokers.leader)) == VALUES + [b"next"] * written
+
+
+@pytest.mark.parametrize("log_start", [1, 4])
+def test_old_disks_keep_a_log_that_begins_where_the_recovered_one_does(log_start: int) -> None:
+    brokers = Brokers()
+    brokers.delete_records(log_start)
+    brokers.advance(1_000)
+    brokers.kill(1)
+    brokers.kill(2)
+    brokers.advance(10_000)
+    force(brokers)
+    brokers.start(1)
+    brokers.start(2)
+    brokers.until(lambda: len(brokers.part_of(3).group.configuration.voters) == 3)
+    assert (brokers.renewed(1), brokers.renewed(2)) == (0, 0)
+    brokers.until(partial(brokers.leads, 3))
+    brokers.refetch(2)
+    brokers.advance(5_000)
+    assert brokers.is_whole(2)
+    assert brokers.renewed(2) == 1, "what this leader sends of the time before is not doubted"

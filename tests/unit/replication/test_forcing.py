@@ -3,10 +3,14 @@
 import pytest
 
 from ringlog.replication.configuration import ChangeRefused
+from ringlog.replication.raft_messages import Heartbeat, Payload, Reset, encode_start
 from ringlog.replication.replica import TERMS_AHEAD
 from ringlog.storage.errors import DamagedState
 from ringlog.storage.raft_state import MAY_VOTE, RaftState, save_raft_state
-from tests.unit.replication.raft_bench import IDENTITY, SETTINGS, Bench, change, led
+from ringlog.storage.start_state import StartState
+from ringlog.storage.types import LeaderEpoch, Offset
+from tests.unit.replication.follower_bench import Following, filled
+from tests.unit.replication.raft_bench import IDENTITY, SETTINGS, Bench, at, change, led
 
 
 def force(bench: Bench, name: str) -> None:
@@ -149,3 +153,32 @@ def test_two_that_were_recovered_apart_do_not_lead_in_one_term() -> None:
     change(bench, "add", "b")
     with pytest.raises(DamagedState, match="recovered by force"):
         bench.settle()
+
+
+def begins_at(offset: int, *, term_before: int, log_start: int) -> Payload:
+    return encode_start(
+        StartState(
+            base_offset=Offset(offset),
+            base_own=1,
+            term_before=LeaderEpoch(term_before),
+            configuration=("a",),
+            log_start=Offset(log_start),
+        )
+    )
+
+
+def test_a_reset_below_what_was_committed_before_a_recovery_is_not_taken_as_held() -> None:
+    one = filled()
+    one.append((3, 3), 2, (3, 3), commit=(3, 3))
+    with pytest.raises(DamagedState, match="recovered by force"):
+        one.hear(Reset(2 * TERMS_AHEAD), begins_at(2, term_before=TERMS_AHEAD, log_start=2))
+
+
+def test_a_log_start_that_came_with_a_reset_before_a_recovery_is_not_kept() -> None:
+    """It would hide the records that the recovered leader gives these offsets."""
+    one = Following(blank=True)
+    one.hear(Reset(3), begins_at(2, term_before=1, log_start=9))
+    one.hear(Heartbeat(TERMS_AHEAD, at(2, 1)))
+    one.one.open()
+    with pytest.raises(DamagedState, match="recovered by force"):
+        one.append((2, 1), 1, (2, 1), term=TERMS_AHEAD)
