@@ -11,18 +11,22 @@ back with an empty disk and a move to other brokers are one thing.
     |------------------------|-------------------------------------------------------------------|
     | stands                 | `replicas`                                                        |
     | moves                  | `target`                                                          |
-    | moves, was cancelled   | `replicas`, as long as each that was to leave has a vote; `target` |
+    | moves, was cancelled   | `replicas`; `target` once one that was to leave has no vote, and  |
+    |                        | one that was to come has, or learns and can be reached            |
 
 Invariants:
-    RH1 What is said to be committed is: the members in force, by their own entry, and nobody else.
+    RH1 What is said to be committed is: the members in force, by their own entry, and nobody else
+        but those of RH5.
     RH2 A leader goes by no older assignment than the members in force were asked for by.
     RH3 Where the directory of a wanted broker is not known, nothing changes.
     RH4 The others are told of brokers that cannot be reached and hold a move up, and of a move that
         comes no nearer to its end.
+    RH5 A broker of the assignment that has no vote and cannot be reached, as after a recovery by
+        force, holds nothing up: it stays named as it was, and joins when it is back.
 """
 
 import logging
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 
 from ringlog.broker.holdings import MembersNews
 from ringlog.broker.log_limits import LimitedLog
@@ -66,14 +70,20 @@ class Reshaper:
             return assignment.replicas
         if not moving.is_cancelled:
             return moving.target
-        voters = partition.group.configuration.voters
+        group = partition.group
+        voters, learners = group.configuration.voters, group.configuration.learners
         leaving = [broker for broker in assignment.replicas if broker not in moving.target]
         have_left = [broker for broker in leaving if not self._votes(assignment, broker, voters)]
-        return moving.target if have_left else assignment.replicas
+        # By members alone: the directory of a broker that is away may not be known.
+        have_come = {*voters, *filter(group.is_up, learners)}.difference(
+            assignment.directories, map(self._links.directory_of, assignment.replicas)
+        )
+        return moving.target if have_left and have_come else assignment.replicas
 
     def look(self, slot: Slot, partition: Partition) -> bool:
         """Make the next step, if there is one; False: the members are as the registry says."""
-        brokers = self.wanted(slot, partition)
+        wanted = self.wanted(slot, partition)
+        brokers = tuple(one for one in wanted if not self._is_left_out(slot, partition, one))
         found = [self._directory(slot.assignment, broker) for broker in brokers]
         directories = tuple(directory for directory in found if directory)
         if len(directories) < len(brokers):
@@ -87,8 +97,17 @@ class Reshaper:
             step = next_step(group.configuration, directories, group)
             if step is not None:
                 self._make(step, partition, slot.assignment.generation, directories)
-        slot.news = self._news(slot, partition, brokers, directories)
-        return slot.news is not None
+        slot.news = self._news(slot, partition, wanted, dict(zip(brokers, found, strict=True)))
+        return slot.news is not None or brokers != wanted
+
+    def _is_left_out(self, slot: Slot, partition: Partition, broker_id: int) -> bool:
+        """RH5."""
+        assignment, group = slot.assignment, partition.group
+        return (
+            bool(_named(assignment, broker_id))
+            and not self._votes(assignment, broker_id, group.configuration.voters)
+            and not group.is_up(self._directory(assignment, broker_id))
+        )
 
     def _make(
         self, step: Step, partition: Partition, generation: int, directories: Sequence[str]
@@ -125,21 +144,24 @@ class Reshaper:
         slot: Slot,
         partition: Partition,
         brokers: tuple[int, ...],
-        directories: tuple[str, ...],
+        taking_part: Mapping[int, str],
     ) -> MembersNews | None:
+        """`taking_part`: the directories of those of `brokers` that are not left out."""
         group, assignment = partition.group, slot.assignment
         members = group.configuration
-        is_named = assignment.moving is None and assignment.directories == directories
+        directories = tuple(taking_part.values())
+        named = tuple(taking_part.get(one) or _named(assignment, one) for one in brokers)
+        is_named = assignment.moving is None and assignment.directories == named
         if is_named and set(members.members) == set(directories) == set(members.voters):
             return None
         is_there = set(members.voters) == set(directories) and not members.learners
         if is_there and not group.is_changing and members.generation <= assignment.generation:
-            return MembersNews(assignment.generation, 100, brokers, directories)
+            return MembersNews(assignment.generation, 100, brokers, named)
         lacking = _lacking(partition, directories)
         return MembersNews(
             assignment.generation,
             _percent(partition, lacking),
-            missing=self._missing(slot, partition, brokers),
+            missing=self._missing(slot, partition, tuple(taking_part)),
             is_still=self._is_still(slot, partition, lacking),
         )
 

@@ -1,19 +1,24 @@
 """Members of a group follow what the registry wants, a step at a time."""
 
+from functools import partial
+
 import pytest
 
+from tests.faults.brokers import Brokers
 from tests.unit.broker.plans_bench import (
     apply,
     cancel,
     directories,
     four,
     held_by,
+    is_done,
     plan,
     row,
     state,
     voters,
 )
 from tests.unit.broker.replicated import Replicated
+from tests.unit.broker.test_handle_recovery import force
 
 
 @pytest.fixture
@@ -84,3 +89,42 @@ def test_a_plan_that_is_cancelled_after_a_replica_left_goes_on(cluster: Replicat
     cancel(cluster, plan_id)
     cluster.until(lambda: state(cluster, plan_id) in {"cancelled", "done"})
     assert row(cluster).replicas == (1, 4, 3)
+
+
+@pytest.fixture
+def recovered() -> Brokers:
+    """Broker 1 goes on without 2 and 3; 4 and 5 hold nothing."""
+    brokers = Brokers(spare=2)
+    brokers.kill(2)
+    brokers.kill(3)
+    brokers.advance(10_000)
+    force(brokers, number=1)
+    brokers.until(brokers.leaders)
+    return brokers
+
+
+def test_brokers_that_a_recovery_left_out_are_replaced_one_by_one(recovered: Brokers) -> None:
+    for old, new in ((2, 4), (3, 5)):
+        plan_id = plan(recovered, "replace", old, by=new)
+        apply(recovered, plan_id)
+        recovered.until(partial(is_done, recovered, plan_id))
+    assert voters(recovered) == row(recovered).directories == directories(recovered, 1, 4, 5)
+
+
+def test_a_plan_behind_a_recovery_is_cancelled_when_its_new_broker_dies(recovered: Brokers) -> None:
+    recovered.bench(4).hold_flushes = True
+    plan_id = plan(recovered, "replace", 2, by=4)
+    apply(recovered, plan_id)
+    recovered.advance(1_000)
+    recovered.kill(4)
+    cancel(recovered, plan_id)
+    recovered.until(lambda: state(recovered, plan_id) == "cancelled")
+    assert row(recovered).replicas == (1, 2, 3)
+    recovered.start(2)
+    recovered.until(lambda: voters(recovered) == directories(recovered, 1, 2))
+
+
+def test_an_empty_disk_is_named_while_another_broker_is_still_left_out(recovered: Brokers) -> None:
+    recovered.wipe(2)
+    recovered.start(2)
+    recovered.until(lambda: row(recovered).directories == directories(recovered, 1, 2, 3))
