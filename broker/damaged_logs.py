@@ -8,6 +8,8 @@ damage, how bytes come back (`broker.mending`), nor how a log is made blank
     open                      it is mended with what others hold, now or when they are back; until
                               then only reads of what is lost fail, and clients try them again
     open, lost on all         whoever reads it is told which offsets are lost, and goes on by hand
+    open, below the log start others may have removed it, and begin behind it: a leader that cannot
+                              fill a replica past it lets one of them lead
     open, and nobody has it   it was never committed. A leader is closed as soon as the others can
                               elect one of themselves, for they cannot get it either
     closed, another leads     what does not open of it is dropped, and fetched anew
@@ -87,7 +89,10 @@ class _Loss:
         self.error = error
         self.missing: Offset | None = None
         """An offset of that segment which no replica has any more; None: somebody may have all."""
+        self.stays = False
+        """Whether mending was tried `TRIES` times in vain."""
         self._truncations = partition.log.truncations
+        self._hand_overs = self._hand_over_ms = 0
 
     @property
     def place(self) -> tuple[Partition, str, int]:
@@ -111,6 +116,25 @@ class _Loss:
         log = self.partition.log
         return log.truncations != self._truncations and not log.closed_segment(error.first_offset)
 
+    def make_way(self, now_ms: int) -> None:
+        """Let another lead if a replica waits for deleted records that cannot be read here.
+
+        Where the others begin is not known: each gets its turn, one in `LOST_LOOK_MS`.
+        """
+        log, group, error = self.partition.log, self.partition.group, self.error
+        if self.is_over or not isinstance(error, DamagedLog) or now_ms < self._hand_over_ms:
+            return
+        first = error.first_offset if self.missing is None else self.missing
+        if first >= log.log_start or not group.knows_commit or group.is_handing_over:
+            return
+        others = [one for one in group.configuration.members if one != group.me]
+        heirs = [one for one in others if group.has_caught_up(one)]
+        ends = [group.match_of(one).offset for one in others if group.is_up(one)]
+        if heirs and min(ends) < max(error.end_offset, log.log_start + 1):
+            self._hand_over_ms = now_ms + LOST_LOOK_MS
+            self._hand_overs += 1
+            group.transfer(heirs[self._hand_overs % len(heirs)])
+
     def told(self) -> PartitionDamaged:
         """What to tell who looks after the broker."""
         answer, key = self.answer(), self.partition.key
@@ -123,12 +147,15 @@ class _Loss:
         if closed is None or not self.partition.is_leader:
             return answer
         # What a leader keeps begins with a segment of its own: others have other edges.
-        return PartitionDamaged(
-            answer.cause,
-            hint="no replica can be filled past them before ringlog topic delete-records "
-            f"{key.topic} --partition {key.partition} --before-offset "
-            f"{closed.segment.next_offset}; {answer.hint}",
+        delete = (
+            f"ringlog topic delete-records {key.topic} --partition {key.partition} "
+            f"--before-offset {closed.segment.next_offset}"
         )
+        if self.missing < self.partition.log.log_start:
+            hint = f"{answer.hint}; only if each says this, at the cost of valid records: {delete}"
+        else:
+            hint = f"no replica can be filled past them before {delete}; {answer.hint}"
+        return PartitionDamaged(answer.cause, hint=hint)
 
     def answer(self) -> PartitionDamaged | None:
         """What to tell who wants to read it; None: it may come back by itself."""
@@ -136,6 +163,15 @@ class _Loss:
         if self.missing is None or not isinstance(error, DamagedLog):
             return None
         begin, end = error.first_offset, error.end_offset
+        if self.missing < self.partition.log.log_start:
+            name = f"{key.topic} {key.partition}"
+            return PartitionDamaged(
+                f"offsets {begin} to {end} (exclusive) of partition {key} are damaged on this "
+                f"broker, and are not mended: that takes offset {self.missing}, which is below the "
+                "log start, and which no other replica has any more",
+                hint=f"others may have all that is valid: ringlog topic transfer {name} OTHER, "
+                f"then ringlog cluster refetch {name} BROKER",
+            )
         if isinstance(error, UnprovenLog):
             return PartitionDamaged(
                 f"nothing proves that offsets {begin} to {end} (exclusive) of partition {key} are "
@@ -205,6 +241,10 @@ class DamagedLogs:
             self._note(partition.key, error)
             self._losses.append(loss)
             self._mend(loss)
+        if loss.stays:
+            # A read for a replica that waits meets it again and again.
+            due_ms = self._shell.monotonic_ms() + LOOK_MS
+            self._shell.call_at(due_ms, partial(loss.make_way, due_ms))
         return loss.answer() or LeaderNotAvailable(
             f"what was asked for of partition {partition.key} is damaged on this broker, and comes "
             "back from others",
@@ -263,6 +303,7 @@ class DamagedLogs:
                 self._is_mended(loss, lost_bytes)
                 return
             if tries >= TRIES:
+                loss.stays = True
                 if self._holds_up(loss):
                     self.end(loss.partition, loss.error)
                 if missing is not None:

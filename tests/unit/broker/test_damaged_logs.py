@@ -4,7 +4,7 @@ from functools import partial
 
 import pytest
 
-from ringlog.broker.damaged_logs import LOOK_MS
+from ringlog.broker.damaged_logs import LOOK_MS, LOST_LOOK_MS
 from ringlog.broker.holdings import HoldingState
 from ringlog.client.errors import (
     BrokerError,
@@ -20,6 +20,8 @@ from ringlog.storage.repair import REPLICATED, apply_repair, plan_repair
 from ringlog.storage.segment import segment_name
 from ringlog.storage.types import Offset
 from tests.faults.brokers import FIRST, LAST, VALUES, Brokers, served
+from tests.unit.broker import plans_bench
+from tests.unit.broker.core_bench import NOW_MS
 from tests.unit.broker.test_handle_recovery import force
 
 DAMAGED_AT = 5_000
@@ -401,3 +403,47 @@ def test_what_was_lost_and_cut_off_since_costs_nothing(brokers: Brokers) -> None
     assert not logs.lacking()
     brokers.advance(30_000)
     assert brokers.renewed(1) == 0
+
+
+@pytest.fixture
+def damaged_below_start() -> Brokers:
+    """The log starts at 10. Only the leader has kept 8 and 9, in one segment with 10, damaged."""
+    brokers = Brokers(spare=1)
+    for closing, values in (((1, 2, 3), (b"a" * 9_000, b"b")), ((2, 3), (b"c",)), ((1,), (b"d",))):
+        for number in closing:
+            brokers.part_of(number).close_segment(NOW_MS)
+        brokers.produce(*values)
+    brokers.delete_records(10)
+    brokers.advance(1_000)
+    assert [brokers.part_of(number).log.base.offset for number in (1, 2, 3)] == [8, 10, 10]
+    damage_now(brokers, 1, f"t-0/{segment_name(Offset(8))}")
+    return brokers
+
+
+def test_damage_below_the_log_start_holds_up_no_empty_disk(damaged_below_start: Brokers) -> None:
+    brokers = damaged_below_start
+    brokers.kill(3)
+    brokers.wipe(3)
+    brokers.start(3)
+    brokers.until(lambda: brokers.directory_id(3) in brokers.part_of(2).group.configuration.voters)
+    brokers.until(partial(brokers.leads, 3))
+    assert served(brokers.bench(3), 10) == [b"c", b"d"]
+    assert brokers.renewed(1) == 0
+    (place,) = lost_places(brokers)
+    assert "are lost" not in place
+    assert "ringlog cluster refetch t 0" in place
+    brokers.until(partial(brokers.leads, 1))
+    brokers.advance(2 * LOST_LOOK_MS)
+    assert brokers.leaders() == [1], "it holds up nobody now"
+    brokers.refetch(3)
+    brokers.advance(5_000)
+    assert brokers.part_of(3).high_watermark == 12, "damage that is known is not waited for"
+
+
+def test_damage_below_the_log_start_holds_up_no_plan(damaged_below_start: Brokers) -> None:
+    """The broker that is replaced is dead, so that not everybody can be asked for the batch."""
+    brokers = damaged_below_start
+    brokers.kill(3)
+    plan_id = plans_bench.plan(brokers, "replace", 3, by=4)
+    plans_bench.apply(brokers, plan_id)
+    brokers.until(partial(plans_bench.is_done, brokers, plan_id))
