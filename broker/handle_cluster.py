@@ -75,6 +75,7 @@ class ClusterHandlers:
             *self._without_space(members),
             *self._out(view, members),
             *self._without_vote(view, members),
+            *self._fetched_anew(view),
             *self._unreadable(view, leaders),
             *(text for topic in view.topics.values() for text in warnings_of(topic)),
         ]
@@ -178,6 +179,23 @@ class ClusterHandlers:
             f"{_stopping(len(held), stopped[broker])}"
             for broker, held in sorted(names.items())
             if self._routing.is_alive(broker, members)
+        ]
+
+    def _fetched_anew(self, view: RegistryState) -> list[str]:
+        """Who has lost logs, and does not hold all of them again yet."""
+        names: dict[int, list[str]] = {}
+        for topic in view.topics.values():
+            rows = self._mesh.rows_of(topic.topic_uuid)
+            for number, assignment in enumerate(topic.partitions):
+                for broker, row in rows.get(number, {}).items():
+                    if row.is_being_filled and broker in assignment.replicas:
+                        names.setdefault(broker, []).append(f"{topic.name}-{number}")
+        return [
+            f"broker {broker} fetches {_partitions(len(held))} anew, {held[0]} for one: until it "
+            "holds all records there is a copy less, and the loss of another broker may stop "
+            f"{'it' if len(held) == 1 else 'them'}"
+            for broker, held in sorted(names.items())
+            if self._routing.is_linked(broker)
         ]
 
     def _unreadable(

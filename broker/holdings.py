@@ -96,6 +96,8 @@ class Holding(msgspec.Struct, array_like=True, frozen=True):
     """Of a leader."""
     size_bytes: Annotated[int, msgspec.Meta(ge=0, le=MAX_INT)] = 0
     """Of a leader: its log, `rounded_up`."""
+    is_being_filled: bool = False
+    """Of a follower: it lost its log, and does not hold all of it again yet."""
 
     @property
     def key(self) -> Key:
@@ -145,6 +147,8 @@ def row_hash(row: Holding) -> int:
     fields = [row.topic_uuid, row.partition, int(row.state), row.leader_epoch, told]
     if row.news is not None:
         fields.append(row.news)
+    if row.is_being_filled:
+        fields.append(True)
     digest = hashlib.blake2b(msgspec.msgpack.encode(fields), digest_size=8).digest()
     return int.from_bytes(digest, "little")
 

@@ -191,6 +191,7 @@ class Partitions:
         slot.partition = partition
         self._care.adopt(slot, partition)
         self.damaged_logs.mender.adopt(partition)
+        partition.group.on_filling = lambda: self.on_news(partition)
 
     def _on_news(self, partition: Partition) -> None:
         self.on_news(partition)

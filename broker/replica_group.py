@@ -69,7 +69,8 @@ class ReplicaGroup:
     """Of one open partition (`replication.driver.Group`, `broker.replica_links.Replica`)."""
 
     __slots__ = ("_driver", "_joined", "_key", "_left", "_links", "_member", "_raft", "_shell",
-                 "_timer", "_timer_ms", "_topic_uuid", "on_batches", "on_peer_up")  # fmt: skip
+                 "_timer", "_timer_ms", "_topic_uuid", "is_being_filled", "on_batches",
+                 "on_filling", "on_peer_up")  # fmt: skip
 
     def __init__(
         self, identity: PartitionIdentity, raft: Raft, *, links: Links, shell: Shell
@@ -84,6 +85,10 @@ class ReplicaGroup:
         self._timer: Timer | None = None
         self._timer_ms = 0
         self._joined = self._left = False
+        self.is_being_filled = raft.is_being_filled
+        """Whether the log is fetched anew, as of the last message or change of leaders."""
+        self.on_filling: Callable[[], None] | None = None
+        """Told when that has changed."""
         self.on_peer_up: Callable[[str], None] | None = None
         """Told of each directory whose broker can be reached, and has become reachable."""
         self.on_batches: Callable[[str, AboutBatches, Payload], None] | None = None
@@ -300,6 +305,7 @@ class ReplicaGroup:
             driver.perform(self._raft.on_message(sender, message, payload, now_ms, wall_ms=wall_ms))
         except DAMAGE as error:
             self._told().on_storage_failed(error)
+        self._note_filling()
 
     def on_peer(self, peer: str, *, is_up: bool) -> None:
         """The broker of a directory can be reached again, or is gone."""
@@ -318,6 +324,7 @@ class ReplicaGroup:
         """Pass it on."""
         del leader, term
         self._told().on_leader()
+        self._note_filling()
 
     def on_cut(self, end: Position) -> None:
         """Pass it on."""
@@ -343,6 +350,12 @@ class ReplicaGroup:
         self._timer = self._shell.call_at(deadline_ms, self._tick)
 
     # -- inside
+
+    def _note_filling(self) -> None:
+        if self._raft.is_being_filled != self.is_being_filled:
+            self.is_being_filled = not self.is_being_filled
+            if self.on_filling is not None:
+                self.on_filling()
 
     def _tick(self) -> None:
         self._timer = None

@@ -42,7 +42,7 @@ from ringlog.client.errors import (
     UnknownTopic,
     error_from,
 )
-from ringlog.client.topic_info import NOT_THERE
+from ringlog.client.topic_info import FETCHED_ANEW, NOT_THERE
 from ringlog.registry.model import BrokerInfo, TopicInfo, TopicState
 from ringlog.registry.registry import NOBODY, Membership, Registry
 from ringlog.storage.types import TopicPartition
@@ -362,7 +362,8 @@ class Routing:
             return "starting"
         if not self._has_vote(topic, number, broker, members):
             return NO_VOTE
-        return WAITING if leader == NOBODY else FOLLOWING
+        led = FETCHED_ANEW if row.is_being_filled else FOLLOWING
+        return WAITING if leader == NOBODY else led
 
     def _endpoint(self, broker_id: int, members: Membership) -> str:
         brokers = self._reachable(members)

@@ -117,6 +117,7 @@ class TopicShare:
         error = slot.failure
         info = error.info() if error is not None else None
         state, epoch, news, size_bytes = HoldingState.DOWN, NO_EPOCH, None, 0
+        filling = False
         if self.is_creating(number):
             state = HoldingState.READY
         elif slot.partition is not None and error is None:
@@ -126,7 +127,9 @@ class TopicShare:
                 info = None if loss is None else loss.info()
             elif slot.partition.group.holds_up_election:
                 info = _no_vote(self.topic.name).info()
-        return Holding(self.topic.topic_uuid, number, state, epoch, info, news, size_bytes)
+            else:
+                filling = slot.partition.group.is_being_filled
+        return Holding(self.topic.topic_uuid, number, state, epoch, info, news, size_bytes, filling)
 
     def failed_row(self, number: int, error: BrokerError) -> Holding:
         """What is announced of a partition that could not be made, or whose topic is no use."""

@@ -252,8 +252,8 @@ class PartitionDescription(Message):
     error: ErrorInfo | None = None
     conditions: tuple[str, ...] = ()
     """Of each of `replicas`, as the broker that answers sees it: `leading`, `following`,
-    `waiting` (nobody leads), `no link`, `not there`, `learner, does not vote`, or a few words on
-    why it does none of it. Empty: an older broker does not tell."""
+    `waiting` (nobody leads), `no link`, `not there`, `learner, does not vote`, `being fetched
+    anew`, or a few words on why it does none of it. Empty: an older broker does not tell."""
 
 
 class DescribeTopicResponse(Message):

@@ -15,6 +15,9 @@ import msgspec
 from ringlog.client.errors import RinglogError, error_from
 from ringlog.client.messages import DescribeTopicResponse
 
+FETCHED_ANEW = "being fetched anew"
+"""Condition of a replica that lost its log, and does not hold all of it again yet."""
+
 NOT_THERE = "not there"
 """Condition of a replica whose broker is away."""
 

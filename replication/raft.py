@@ -124,6 +124,11 @@ class Raft:
         return replica.leader, replica.state.term
 
     @property
+    def is_being_filled(self) -> bool:
+        """Whether its log was lost, or missed a recovery, and is not known to be whole yet."""
+        return not self._replica.may_vote
+
+    @property
     def gives_no_vote(self) -> bool:
         """Whether nobody can be elected with its help before a leader has filled it."""
         state = self._replica.state

@@ -79,8 +79,9 @@ def describe(name: str, bootstrap_servers: str | None, *, as_json: bool) -> None
     replicas that follow the leader; each of the others is in a second table, with the reason:
     `waiting` (nobody leads), `no link` (the broker that tells cannot reach it), `not there`,
     `starting`, `does not serve` (with the error), `gives no vote` (nobody leads, and its log was
-    lost), or `learner, does not vote` (its data directory is a new one: it is filled, and counts
-    for no majority). How many records a replica is behind is not told in this version.
+    lost), `being fetched anew` (its log was lost, and the leader fills it), or `learner, does not
+    vote` (its data directory is a new one: it is filled, and counts for no majority).
+    How many records a replica is behind is not told in this version.
     """
     with admin_of(bootstrap_servers) as admin:
         topic = admin.describe_topic(name)

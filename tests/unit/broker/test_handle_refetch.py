@@ -3,6 +3,7 @@
 import pytest
 
 from ringlog.client import messages as m
+from ringlog.client.cluster_messages import DescribeClusterRequest, DescribeClusterResponse
 from ringlog.client.errors import InvalidRequest, NotLeader, PartitionDamaged, RequestTimedOut
 from ringlog.client.replica_messages import RefetchReplicaRequest
 from ringlog.storage.errors import DamagedState
@@ -144,3 +145,30 @@ def test_who_was_told_and_is_not_heard_of_may_have_done_it(brokers: Brokers) -> 
 def is_told(brokers: Brokers) -> bool:
     """Whether the leader has told broker 3, and the word is under way."""
     return brokers.part_of(1).group.is_given_up("directory-uuid-3")
+
+
+def told_of(brokers: Brokers, number: int) -> tuple[str, list[str]]:
+    """The condition of a replica, and the warnings of the cluster, as broker 3 tells them."""
+    bench = brokers.bench(3)
+    status = bench.ask(m.ApiKey.DESCRIBE_CLUSTER, DescribeClusterRequest(), DescribeClusterResponse)
+    conditions = bench.core.cluster.routing.conditions(brokers.topic(), 0, brokers.leader)
+    return conditions[number - 1], status.warnings
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_a_replica_is_told_of_while_it_is_fetched_anew(
+    brokers: Brokers, *, is_damaged: bool
+) -> None:
+    if is_damaged:
+        brokers.kill(2)
+        brokers.flip(2, "t-0/raft-log", 3)
+        brokers.start(2)
+    brokers.bench(2).hold_flushes = True
+    if not is_damaged:
+        brokers.refetch(2)
+    brokers.advance(3_000)
+    condition, warnings = told_of(brokers, 2)
+    assert condition == "being fetched anew"
+    assert "broker 2 fetches 1 partition anew, t-0 for one" in warnings[0]
+    brokers.bench(2).hold_flushes = False
+    brokers.until(lambda: told_of(brokers, 2) == ("following", []), 3_000)

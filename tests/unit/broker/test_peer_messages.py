@@ -62,7 +62,7 @@ def test_the_bytes_are_those_written_down() -> None:
             2,
             3,
             True,
-            [[TOPIC, 3, 2, -1, [5, "cause", "hint", -1, "", -1], None, 0]],
+            [[TOPIC, 3, 2, -1, [5, "cause", "hint", -1, "", -1], None, 0, False]],
             [[TOPIC, -1]],
         ],
     ]
