@@ -20,8 +20,9 @@ from ringlog.tools.soak.run import Plan, Report, run
 HELP = """Send records that can be verified to TOPIC (default "soak") and read them, for a while.
 
 With --check every record is judged at the end: exit code 6 when one was lost, invented, doubled,
-reordered, changed or passed over, 0 when all is well. Nobody else may write to the topic. It is
-made if it is absent, and removed again when all is well. docs/soak.md has more.
+reordered, changed or passed over, 1 when none was judged or no --fault command ended well, 0 when
+all is well. Nobody else may write to the topic. It is made if it is absent, and removed again when
+all is well. docs/soak.md has more.
 
 Trouble is yours: --fault COMMAND runs every --fault-every seconds while records flow, several in
 turns.
@@ -158,7 +159,23 @@ def command(*, judged: Path | None, as_json: bool, **options: object) -> int:
         _print(report)
     if report.verdict is not None and report.verdict.anomalies:
         return Exit.DAMAGED
-    return Exit.FAILED if report.trouble else Exit.DONE
+    in_vain = _why_in_vain(report, has_faults=judged is None and bool(options["faults"]))
+    if in_vain:
+        say(f"this proves nothing: {in_vain}")
+    return Exit.FAILED if report.trouble or in_vain else Exit.DONE
+
+
+def _why_in_vain(report: Report, *, has_faults: bool) -> str:
+    """Why a verdict without anomalies says nothing; empty: it does, or none was asked for."""
+    if report.verdict is None:
+        return ""
+    if not report.verdict.judged:
+        return "no record was judged"
+    if not has_faults or report.failed_faults < report.faults:
+        return ""
+    if report.faults:
+        return "every --fault command failed"
+    return "no --fault command ran; --fault-every has to be less than --duration and --rest-every"
 
 
 def _plan(options: _Options) -> Plan:
@@ -226,7 +243,8 @@ def _print_anomalies(verdict: Verdict) -> None:
             "somebody may delete records."
         )
     if not verdict.anomalies:
-        click.echo(f"All {verdict.judged:,} records are as clients were told.")
+        if verdict.judged:
+            click.echo(f"All {verdict.judged:,} records are as clients were told.")
         return
     print_table(("wrong", "times"), sorted(verdict.anomalies.items()))
     for example in verdict.examples:

@@ -52,6 +52,8 @@ class Troubler:
         self._thread: threading.Thread | None = None
         self.faults = 0
         """How many were begun."""
+        self.failed_faults = 0
+        """How many of them did not end with 0."""
         self.failures: list[str] = []
         """Commands that did not end with 0, and how they ended."""
 
@@ -79,7 +81,7 @@ class Troubler:
         is_healed = True
         while not self._stop.wait(self._hooks.every_s):
             self.faults += 1
-            self._execute("fault", next(self._turns))
+            self.failed_faults += self._execute("fault", next(self._turns)) != 0
             is_healed = False
             if self._hooks.heal and not self._stop.wait(self._hooks.heal_after_s):
                 self._execute("heal", self._hooks.heal)
@@ -87,7 +89,7 @@ class Troubler:
         if self._hooks.heal and not is_healed:
             self._execute("heal", self._hooks.heal)
 
-    def _execute(self, kind: str, command: str) -> None:
+    def _execute(self, kind: str, command: str) -> int:
         self._journal.add("note", f"{kind}: {command}")
         self._running = command
         # The shell is what the user asked for: the command is theirs, as typed.
@@ -106,6 +108,7 @@ class Troubler:
         if code:
             self.failures.append(f"{command}: {_ended(code)}")
         self._journal.add("note", f"{kind} ended: {_ended(code)}")
+        return code
 
 
 def _ended(code: int) -> str:

@@ -61,6 +61,8 @@ class Report(msgspec.Struct):
     """The longest time from sending a record to its acknowledgement."""
     faults: int = 0
     """Commands that were begun."""
+    failed_faults: int = 0
+    """Those of them that did not end with 0."""
     failed_commands: list[str] = msgspec.field(default_factory=list)
     trouble: str = ""
     """Why the cluster did not come to rest; what came before that is judged."""
@@ -119,6 +121,7 @@ def _run_parts(plan: Plan, journal: Journal, report: Report, tell: Tell) -> None
         report.acknowledged = soak.acknowledged
         report.slowest_ms = round(soak.slowest_s * 1000)
         report.faults, report.failed_commands = troubler.faults, troubler.failures
+        report.failed_faults = troubler.failed_faults
 
 
 def _line(part: Part) -> str:

@@ -8,6 +8,8 @@ import pytest
 from ringlog.tools.cli import main
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.history.journal import Journal
+from ringlog.tools.history.verdict import judge_file
+from ringlog.tools.soak.run import Report
 
 
 def written(path: Path, *, end: int) -> str:
@@ -42,3 +44,24 @@ def test_what_is_no_history_is_a_wrong_use(
     (tmp_path / "h").write_text("no\n")
     assert main(["soak", "--judge", str(tmp_path / "h")]) == Exit.USAGE
     assert "no history" in capsys.readouterr().err
+
+
+def test_nothing_judged_is_no_success(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    with Journal(tmp_path / "h", "t", lambda: 0) as journal:
+        journal.add("send", "p1", 0, 0, 2)
+    assert main(["soak", "--judge", str(tmp_path / "h")]) == Exit.FAILED
+    told = capsys.readouterr()
+    assert "no record was judged" in told.err
+    assert "as clients were told" not in told.out
+
+
+@pytest.mark.parametrize(
+    ("begun", "failed", "code"), [(2, 2, Exit.FAILED), (0, 0, Exit.FAILED), (2, 1, Exit.DONE)]
+)
+def test_trouble_that_was_asked_for_has_to_be_made(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, begun: int, failed: int, code: Exit
+) -> None:
+    verdict = judge_file(Path(written(tmp_path / "h", end=2)))
+    report = Report(verdict, faults=begun, failed_faults=failed)
+    monkeypatch.setattr("ringlog.tools.cli.soak.run", lambda _plan, _tell: report)
+    assert main(["soak", "--check", "--fault", "harm"]) == code
