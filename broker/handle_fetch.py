@@ -269,8 +269,10 @@ def _check_epoch(partition: Partition, target: FetchPartition) -> None:
             f"partition {partition.key} was read up to offset {offset} (exclusive) with records of "
             f"epoch {epoch}; offset {offset - 1} is of epoch {present} now: records from offset "
             f"{part} on that were read are gone, others have their offsets",
-            hint=f"seek to offset {part} to read on; after a crash this is possible where "
-            "flush.policy is not majority, else it is a bug: report it",
+            hint=f"seek to offset {part} to read on; for a group: stop its members, then ringlog "
+            f"group reset to the lower of its committed offset and {part}; this is possible after "
+            "ringlog cluster recover, a repair, or a crash where flush.policy is not majority, "
+            "else it is a bug: report it",
         )
 
 

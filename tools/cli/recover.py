@@ -43,6 +43,15 @@ _NOTHING_LEFT = (
     "nothing is left to go on from: a damaged replica can be cut back to what is whole (stop its "
     "broker, then ringlog log verify --repair --replicated); else restore a data directory"
 )
+_STOP_CLIENTS = (
+    "before a recovery, stop the producers and consumers of these topics (for __groups: the "
+    "members of all groups): one that lives through it may stand still, or pass over records"
+)
+_RESET_GROUPS = (
+    "before clients start again, reset every group in each recovered partition to the lower of its "
+    "committed offset and the recovered end, also where that changes no number: ringlog group "
+    "describe GROUP; ringlog group reset GROUP TOPIC --offset PARTITION=OFFSET --force"
+)
 
 
 class Left(msgspec.Struct):
@@ -119,16 +128,14 @@ def recover(
         rows, unsure = _look(admin, topic, partition)
         with ThreadPoolExecutor(AT_ONCE) as pool:  # who does not answer is waited for
             found = list(pool.map(partial(_left, admin, {}), rows))
-        for line in unsure:
-            say(line)
-        for one in found:
-            for line in one.lines():
-                click.echo(visible(line))
+        _print(found, unsure)
         able = [one for one in found if one.best != NOBODY]
         if not found:
             if not unsure:
                 click.echo("every partition has a leader: there is nothing to recover")
             return Exit.FAILED if unsure else Exit.DONE
+        if able:
+            say(_STOP_CLIENTS)
         if not unsafe:
             go_on = "; ringlog cluster recover --unsafe goes on from what is left" if able else ""
             say(f"nothing was changed{go_on}")
@@ -137,9 +144,16 @@ def recover(
         if not able or not (yes or click.confirm(question, err=True)):
             say("nothing was changed")
             return Exit.FAILED
-        with ThreadPoolExecutor(AT_ONCE) as pool:  # a broker watches a partition for some seconds
-            done = list(pool.map(partial(_force, admin), able))
-    return Exit.DONE if all(done) and len(able) == len(found) and not unsure else Exit.FAILED
+        is_done = _force_all(admin, able)
+    return Exit.DONE if is_done and len(able) == len(found) and not unsure else Exit.FAILED
+
+
+def _print(found: list[Left], unsure: list[str]) -> None:
+    for line in unsure:
+        say(line)
+    for one in found:
+        for line in one.lines():
+            click.echo(visible(line))
 
 
 def _look(
@@ -199,6 +213,14 @@ def _left(admin: Admin, away: dict[int, str], one: tuple[str, PartitionInfo]) ->
     return found
 
 
+def _force_all(admin: Admin, able: list[Left]) -> bool:
+    with ThreadPoolExecutor(AT_ONCE) as pool:  # a broker watches a partition for some seconds
+        done = list(pool.map(partial(_force, admin), able))
+    if any(done):
+        say(_RESET_GROUPS)
+    return all(done)
+
+
 def _force(admin: Admin, one: Left) -> bool:
     name, best = f"{one.topic}-{one.partition}", one.best
     reason = f"ringlog cluster recover; silent: {sorted(one.silent) or 'nobody'}"
@@ -207,5 +229,8 @@ def _force(admin: Admin, one: Left) -> bool:
     except RinglogError as error:
         say(f"{name} is NOT recovered: {error}")
         return False
-    say(f"{name} goes on from broker {best}, from epoch {done.leader_epoch} on")
+    say(
+        f"{name} goes on from broker {best}, from epoch {done.leader_epoch} on; "
+        f"its recovered end is offset {one.replicas[best].log_end}"
+    )
     return True

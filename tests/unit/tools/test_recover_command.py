@@ -145,3 +145,15 @@ def test_a_broker_whose_replica_is_damaged_is_asked_about_the_others() -> None:
         row = PartitionInfo(0, -1, 1, (1, 2), 0, 0, 0, 0)
         recover._left(Damaged(), away, (topic, row))  # type: ignore[arg-type]  # all it calls
     assert asked == [("a", 1), ("a", 2), ("b", 2)]
+
+
+def test_what_to_do_about_clients_is_told_before_and_after(
+    brokers: Brokers, capsys: pytest.CaptureFixture[str]
+) -> None:
+    lose_the_majority(brokers)
+    run("t")
+    assert "stop the producers and consumers" in capsys.readouterr().err
+    run("t", "--unsafe", "--yes")
+    told = capsys.readouterr().err
+    assert f"its recovered end is offset {END + 1}" in told
+    assert "the lower of its committed offset and the recovered end" in told
