@@ -64,6 +64,7 @@ class Departures:
                 self._shell.fatal(error)
             else:
                 share.leftovers.difference_update(numbers)
+                share.left.update(numbers)
                 for number in numbers:
                     self._announcer.release(topic.topic_uuid, number)
                 told = ", ".join(map(str, numbers))
@@ -95,7 +96,7 @@ class Departures:
         """Put everything of a deleted topic aside, and say so; `share.gone` tells whether it is."""
         topic, files = share.topic, self._partitions.files
         in_memory = share.hosted.settings.in_memory
-        numbers = sorted({*share.numbers(), *share.slots, *share.leftovers})
+        numbers = sorted({*share.numbers(), *share.slots, *share.leftovers, *share.left})
         identities = [share.identity(number) for number in numbers]
 
         def put_aside() -> None:

@@ -31,13 +31,14 @@ class TopicShare:
         slots: made or open, or on the way there; served are those of them in `hosted.slots`.
         failed: partitions that could not be made.
         leftovers: partitions that were here at the start, and are assigned to others.
+        left: partitions that went to others; the files of a damaged one are still here.
         unreadable: what is wrong with the topic's settings, as this version reads them.
         is_missed: whether it was told that the registry does not list it.
     """
 
     __slots__ = (
-        "_broker_id", "_voter", "busy", "failed", "gone", "hosted", "is_missed", "leftovers",
-        "slots", "topic", "unreadable",
+        "_broker_id", "_voter", "busy", "failed", "gone", "hosted", "is_missed", "left",
+        "leftovers", "slots", "topic", "unreadable",
     )  # fmt: skip
 
     def __init__(self, topic: TopicInfo, broker_id: int, voter: str) -> None:
@@ -50,6 +51,7 @@ class TopicShare:
         self.slots: dict[int, Slot] = {}
         self.failed: dict[int, BrokerError] = {}
         self.leftovers: set[int] = set()
+        self.left: set[int] = set()
         self.busy = False
         self.gone = False
         self.is_missed = False
