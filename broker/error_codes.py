@@ -20,6 +20,7 @@ TABLE: dict[type[Exception], type[wire.BrokerError]] = {
     storage.DamagedLog: wire.PartitionDamaged,
     storage.RemovedFile: wire.PartitionDamaged,
     storage.UnprovenLog: wire.PartitionDamaged,
+    storage.UncutLog: wire.PartitionDamaged,
     storage.DamagedState: wire.PartitionDamaged,
     storage.GivenUp: wire.PartitionDamaged,
     storage.ReadFailed: wire.PartitionDamaged,
