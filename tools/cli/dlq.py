@@ -14,7 +14,7 @@ from ringlog.client.letter_box import DEAD_LETTER_OF
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.json_records import json_record
 from ringlog.tools.cli.options import admin_of, bootstrap_option, json_option
-from ringlog.tools.cli.output import bar, counted, print_json, print_table, say
+from ringlog.tools.cli.output import bar, counted, is_confirmed, print_json, print_table, say
 
 
 @click.group(name="dlq")
@@ -134,13 +134,15 @@ def redrive(
 @click.argument("group_id")
 @click.option("--yes", is_flag=True, help="Do not ask.")
 @bootstrap_option
-def purge(topic: str, group_id: str, bootstrap_servers: str | None, *, yes: bool) -> None:
+def purge(topic: str, group_id: str, bootstrap_servers: str | None, *, yes: bool) -> int:
     """Remove all dead letters of TOPIC and GROUP_ID, brought back or not."""
-    if not yes:
-        click.confirm(f"remove all dead letters of {topic} and {group_id}?", abort=True, err=True)
+    if not (yes or is_confirmed(f"remove all dead letters of {topic} and {group_id}?")):
+        say("nothing was changed")
+        return Exit.FAILED
     with admin_of(bootstrap_servers) as admin:
         count = admin.purge_dead_letters(topic, group_id)
     say(f"removed {counted(count, 'record')}")
+    return Exit.DONE
 
 
 class _Progress:
@@ -165,7 +167,7 @@ def _matching(pattern: str | None) -> Callable[[DeadLetter], object] | None:
     try:
         found = re.compile(pattern)
     except re.error as error:
-        raise click.UsageError(f"--match: {error}") from error
+        raise click.UsageError(f"--match is no regular expression: {error}") from error
     return lambda letter: found.search(letter.reason)
 
 

@@ -71,9 +71,9 @@ def describe(
     `lag` counts the records between the committed offset and the end. Where there are any,
     `waiting` counts the settled ranges and retries behind an older record that is not settled,
     `retrying` the records that wait for another attempt, `parking` those on their way to the dead
-    letters, `parked` those that are there, `rejected` those that were dropped because the group has
-    no dead letters, `lost` those that retention took first. With --watch the partitions are shown
-    again and again, until Ctrl-C.
+    letters, `parked` all that ever got there, `rejected` those that were dropped because the group
+    has no dead letters, `lost` those that retention took first. With --watch the partitions are
+    shown again and again, until Ctrl-C.
     """
     with admin_of(bootstrap_servers) as admin:
         if watch is not None and not as_json:

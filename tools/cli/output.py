@@ -17,6 +17,7 @@ from contextlib import contextmanager
 from datetime import UTC, datetime
 from typing import TypeVar
 
+import click
 from rich.console import Console
 from rich.table import Table
 from rich.text import Text
@@ -166,3 +167,13 @@ def visible_bytes(data: bytes) -> bytes:
         character if character.isprintable() or character == "\t" else repr(character)[1:-1]
         for character in text
     ).encode()
+
+
+def is_confirmed(question: str) -> bool:
+    """Ask on standard error. Raises click.UsageError where standard input ends unanswered."""
+    try:
+        return click.confirm(question, err=True)
+    except click.Abort as error:
+        if isinstance(error.__context__, EOFError):
+            raise click.UsageError("nobody answers: say --yes") from None
+        raise

@@ -161,6 +161,8 @@ def apply(
         say(f"plan {plan_id} {state}; ringlog cluster status shows how far it is")
         return Exit.DONE
     say(f"plan {plan_id} is {plan.state}")
+    if plan.state == "done" and plan.kind in {"decommission", "replace"}:
+        say(f"stop broker {plan.broker_id} now: while it runs, new topics are placed on it")
     return Exit.DONE if plan.state == "done" else Exit.FAILED
 
 

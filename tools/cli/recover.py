@@ -23,7 +23,7 @@ from ringlog.client.replica_messages import DigestReplicaResponse
 from ringlog.client.topic_info import FETCHED_ANEW, PartitionInfo
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import BOOTSTRAP_TIMEOUT_MS, bootstrap_option
-from ringlog.tools.cli.output import counted, say, visible
+from ringlog.tools.cli.output import counted, is_confirmed, say, visible
 from ringlog.tools.cli.replicas import chosen_partitions
 
 ANSWER_MS = 10_000
@@ -141,7 +141,7 @@ def recover(
             say(f"nothing was changed{go_on}")
             return Exit.FAILED
         question = f"Give up what only the others have, in {counted(len(able), 'partition')}?"
-        if not able or not (yes or click.confirm(question, err=True)):
+        if not able or not (yes or is_confirmed(question)):
             say("nothing was changed")
             return Exit.FAILED
         is_done = _force_all(admin, able)

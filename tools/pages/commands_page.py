@@ -53,6 +53,16 @@ def _command(words: str, command: click.Command) -> list[str]:
         lines += ["", "| option | meaning |", "|---|---|"]
     for option in options:
         names = ", ".join(f"`{name}`" for name in [*option.opts, *option.secondary_opts])
-        meaning = " ".join((option.help or "").split()).replace("|", r"\|")
-        lines.append(f"| {names} | {meaning} |")
+        meaning = " ".join((option.help or "").split())
+        if not option.is_flag:
+            names += f" `{_value(option)}`"
+        if option.show_default is True:
+            meaning += f" Default: {option.default}."
+        lines.append("| " + " | ".join(one.replace("|", r"\|") for one in (names, meaning)) + " |")
     return lines
+
+
+def _value(option: click.Option) -> str:
+    if isinstance(option.type, click.Choice):
+        return "|".join(option.type.choices)
+    return option.metavar or option.type.name.removesuffix(" range").upper()

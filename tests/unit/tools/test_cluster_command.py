@@ -334,7 +334,7 @@ def test_what_holds_a_plan_up_is_said_by_status_by_cancel_and_once_while_it_is_w
     assert why in capsys.readouterr().out
     admin.plans = [STUCK, STUCK, msgspec.structs.replace(RUNNING, state="done")]
     main(["cluster", "apply", "ab12", "--wait"])
-    assert capsys.readouterr().err == f"{why}plan ab12 is done\n"
+    assert capsys.readouterr().err.startswith(f"{why}plan ab12 is done\n")
     monkeypatch.setattr(admin, "cancel_plan", lambda _self, _plan_id: STUCK)
     main(["cluster", "cancel", "ab12"])
     assert capsys.readouterr().err == f"plan ab12 is running\n{why}"
@@ -355,7 +355,7 @@ def test_a_plan_is_waited_for_to_its_end(
 ) -> None:
     admin.plans = [RUNNING, msgspec.structs.replace(RUNNING, state=end)]
     assert main(["cluster", "apply", "ab12", "--wait"]) == code
-    assert capsys.readouterr().err == f"plan ab12 is {end}\n"
+    assert capsys.readouterr().err.startswith(f"plan ab12 is {end}\n")
     assert admin.plans == []
 
 
@@ -395,3 +395,11 @@ def test_republish_names_a_broker_by_id_or_address(
 def test_usage(admin: type[Admin], typed: str) -> None:
     assert main(["cluster", *typed.split()]) == Exit.USAGE
     assert admin.calls == []
+
+
+def test_who_has_emptied_a_broker_is_told_to_stop_it(
+    admin: type[Admin], capsys: pytest.CaptureFixture[str]
+) -> None:
+    admin.plans = [msgspec.structs.replace(RUNNING, state="done", kind="decommission", broker_id=2)]
+    main(["cluster", "apply", "ab12", "--wait"])
+    assert "stop broker 2 now" in capsys.readouterr().err

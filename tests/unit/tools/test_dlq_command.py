@@ -1,5 +1,6 @@
 """`ringlog dlq` as it is typed: what reaches `Admin`, what is printed, how it ends."""
 
+import io
 import json
 from collections.abc import Callable
 from types import SimpleNamespace
@@ -165,3 +166,11 @@ def test_a_purge_wants_a_yes(admin: type[Admin], capsys: pytest.CaptureFixture[s
     assert main(["dlq", "purge", "orders", "billing", "--yes"]) == Exit.DONE
     assert admin.calls == [("purge", "orders", "billing")]
     assert capsys.readouterr().err.endswith("removed 5 records\n")
+
+
+@pytest.mark.parametrize(("typed", "code"), [("", Exit.USAGE), ("n\n", Exit.FAILED)])
+def test_a_question_without_a_yes_is_no_interrupt(
+    monkeypatch: pytest.MonkeyPatch, typed: str, code: int
+) -> None:
+    monkeypatch.setattr("sys.stdin", io.StringIO(typed))
+    assert main(["dlq", "purge", "orders", "billing"]) == code
