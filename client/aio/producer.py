@@ -286,7 +286,8 @@ class AsyncBatchProducer:
     async def close(self, timeout: float | None = None) -> None:
         """Take no more records, flush, and give everything back. Idempotent.
 
-        A close that is cancelled counts as one whose time is up.
+        While another task closes it, this waits as `flush` does. A close that is cancelled counts
+        as one whose time is up; `async with` has 5 s more then.
 
         Args:
             timeout: seconds; None: as long as deliveries take (`delivery_timeout_ms`).
@@ -297,6 +298,7 @@ class AsyncBatchProducer:
         """
         timeout = optional_timeout(timeout)
         if self._closed:
+            await self.flush(timeout)
             return
         self._closed = True
         self._accumulator.refuse(closed_error())

@@ -389,6 +389,8 @@ class Holding:
         wanted = self.reading.wanted if self.reading is not None else ()
         for one in (*failed, *wanted):
             flat += (one.start, one.end)
+        if self.reading is not None and self.reading.gone_below:
+            flat += (0, self.reading.gone_below)  # else it is leased, and told as lost, again
         return merged(flat)
 
     # -- Order by key --------------------------------------------------------------------------

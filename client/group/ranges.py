@@ -43,6 +43,8 @@ class Reading:
         self.wanted: deque[Wanted] = deque()
         self.gone: list[int] = []
         """Flat ranges that were wanted and are not there any more; who wanted them empties it."""
+        self.gone_below = 0
+        """End of the last of those: a coordinator may learn of that log start later."""
         self.seen: list[Record] = []
         """Records that were to be looked at; who wanted that empties it."""
         self.is_held_back = False
@@ -176,6 +178,7 @@ class Reading:
         if gone > start:
             self.wanted.popleft()
             self.gone += (start, gone)
+            self.gone_below = max(self.gone_below, gone)
             if attempt != LOOK:  # that is wanted once more, to be handed out
                 fetcher.lost.append(Lost(slot.partition, start, gone))
             if gone < end:

@@ -30,6 +30,17 @@ threading.Thread(target=producer.close, daemon=True).start()
 while "closed" not in repr(producer):
     time.sleep(0.001)
 """,
+    "two-tasks-close": """
+async def main():
+    producer = AsyncBatchProducer(address, **one_by_one)
+    for value in values:
+        await producer.send(topic, value)
+    task = asyncio.create_task(producer.close())
+    await asyncio.sleep(0)
+    await producer.close()
+
+asyncio.run(main())
+""",
     "a-task-leaves-with": """
 async def job(sent):
     async with AsyncBatchProducer(address, **one_by_one) as producer:

@@ -67,3 +67,16 @@ def test_a_lease_of_another_topic_of_that_name_is_not_taken() -> None:
     (ask,) = [one for one, _ in client.parked if isinstance(one.body, AcquireRequest)]
     ask.on_answer(Answer(AcquireResponse([Acquired("t", b"o" * 16, 0, 0, 5, 1)])), world.now_ms)
     assert client.core.holdings[ZERO].in_hand == []
+
+
+def test_a_lease_whose_records_are_gone_stays_in_hand() -> None:
+    """Else the coordinator tells it again, and the application hears of the gap again."""
+    world, client = joined(0, group_mode="shared")
+    (ask,) = [one for one, _ in client.parked if isinstance(one.body, AcquireRequest)]
+    world.leader.append(0, 5)
+    world.leader.start[0] = 5
+    ask.on_answer(Answer(AcquireResponse([Acquired("t", UUID, 0, 0, 5, 1)])), world.now_ms)
+    world.coordinator.refusal = Busy("it hears nothing")
+    world.run(100)
+    assert client.ranges.lost == [(ZERO, 0, 5)]
+    assert client.core.holdings[ZERO].in_hand == [0, 5]
