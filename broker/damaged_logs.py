@@ -370,6 +370,8 @@ class DamagedLogs:
         """The disk is done with a partition that was closed."""
         if self._host.topics.get(topic.name) is not topic or self._host.closing is not None:
             return
+        if topic.slots.get(slot.identity.partition) is not slot:
+            return  # it has moved away meanwhile
         if slot.partition is not None:
             slot.given_up_end = slot.partition.log.end
         slot.partition, slot.error = None, _given_up(slot.identity.topic_partition)

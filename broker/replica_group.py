@@ -151,8 +151,12 @@ class ReplicaGroup:
 
     @property
     def is_alone(self) -> bool:
-        """Whether no other replica is needed for anything."""
-        return self._raft.configuration.voters == (self._raft.me,)
+        """Whether no other replica is needed for anything.
+
+        Not so while it is filled: its log may end in a time when it was alone.
+        """
+        raft = self._raft
+        return raft.configuration.voters == (raft.me,) and not raft.is_being_filled
 
     @property
     def knows_commit(self) -> bool:

@@ -173,7 +173,7 @@ class Driver:
         self._reset_queued = self._reset_in_flight = False
         self._queued_bytes = 0
         self._in_flight_bytes = 0
-        self._idle: Callable[[], None] | None = None
+        self._idle: list[Callable[[], None]] = []
         self._group = group
         self._deadline_ms: int | None = None
         # Log end when the replicator was last asked to send what is new.
@@ -288,12 +288,11 @@ class Driver:
         return self._waits_for_space
 
     def when_idle(self, callback: Callable[[], None]) -> None:
-        """Call back once nothing is in flight or pending (D8), perhaps at once. One at a time.
+        """Call back once nothing is in flight or pending (D8), perhaps at once; in order.
 
         After a failure pending entries stay where they are and do not count.
         """
-        assert self._idle is None, "one waits for idleness at a time"
-        self._idle = callback
+        self._idle.append(callback)
         self.pump()
         if self._failed:
             self._tell_idle()
@@ -451,9 +450,8 @@ class Driver:
     def _tell_idle(self) -> None:
         if self._job is not None or self._saving:
             return
-        callback, self._idle = self._idle, None
-        if callback is not None:
-            callback()
+        while self._idle:
+            self._idle.pop(0)()
 
     def _told_owner(self) -> Owner:
         assert self._owner is not None, "attach comes before start"

@@ -239,11 +239,11 @@ class Follower(Role):
             replica.verified = max(replica.verified, base)
             self._ack(even_if_known=True)
             return
+        replica.note_reset(start.term_before)
         view.reset(start)
         replica.history = History(Configuration.at_base(start))
         replica.stored = self._told = None
         replica.verified = base
-        replica.doubted = LOG_BEGIN
         replica.perform(Cut(base, is_reset=True))
         replica.commit_to(base)
 

@@ -190,7 +190,8 @@ class Replica:
         return term - self.view.last_term >= TERMS_AHEAD // 2 and not self.view.is_blank
 
     def _doubted(self) -> Position:
-        if self.may_vote or not self._ends_before_recovery(self.term):
+        is_new = self.term - self.state.begun_in < TERMS_AHEAD // 2
+        if self.may_vote or is_new or not self._ends_before_recovery(self.term):
             return LOG_BEGIN
         # A start forgets the commit position, but not what was done because of it.
         return max(self.commit, self.view.log_start_moved_at())
@@ -240,6 +241,13 @@ class Replica:
             )
         self.enter(term)
         self.follow(None)
+
+    def note_reset(self, term_before: int) -> None:
+        """The leader is about to begin this log anew, behind an entry of `term_before`."""
+        self.doubted = LOG_BEGIN
+        # Only of a blank one: a crash may keep this state and undo the reset.
+        if self.view.is_blank and self.term - term_before >= TERMS_AHEAD // 2:
+            self.save(msgspec.structs.replace(self.state, begun_in=self.term))
 
     def follow(self, leader: str | None) -> None:
         """Follow `leader`, or wait for one."""

@@ -29,7 +29,7 @@ MAY_VOTE = LeaderEpoch(-1)
 
 
 class RaftState(msgspec.Struct, frozen=True, kw_only=True):
-    """Term, vote and the two facts that a quarantine leaves behind."""
+    """Term, vote and what the loss of a log leaves behind."""
 
     term: LeaderEpoch = LeaderEpoch(0)
     """Newest term seen."""
@@ -43,6 +43,9 @@ class RaftState(msgspec.Struct, frozen=True, kw_only=True):
     given_up_end: Position | None = None
     """Where a log ended that was given up in the term `no_vote_up_to`: who holds that much gets a
     vote all the same. None: not known, so nobody does."""
+    begun_in: LeaderEpoch = LeaderEpoch(0)
+    """Term of the leader that began this log out of nothing, behind a recovery by force: old as
+    its entries are, it has not missed that."""
 
 
 def without_log(old: RaftState, end: Position | None = None) -> RaftState:

@@ -168,7 +168,8 @@ def _check_identity(directory: Directory, identity: PartitionIdentity) -> None:
             f"{directory.path} holds partition {found.partition} of topic {found.topic} "
             f"({found.topic_uuid}), not partition {identity.partition} of {identity.topic} "
             f"({identity.topic_uuid})",
-            hint="move the directory back to where it came from",
+            hint="move the directory back to where it came from; if its topic was deleted while "
+            "this broker was away, remove it",
         )
 
 
