@@ -368,7 +368,8 @@ class Leader(Role):
         if self._asked:
             self._answer_asked()
         if answer.stored == progress.match == self._replica.view.end and self.transfer is None:
-            # Nothing to send and nothing to learn: idle groups say no more.
+            # Idle groups say no more. It holds everything: that answers a probe that was lost.
+            progress.sending = Sending.PIPELINE
             return
         if progress.reading and progress.may_wait and not self._may_wait(peer, progress):
             progress.reading = None  # read once more, at once

@@ -64,6 +64,26 @@ def test_pitfall_19_a_learner_is_promoted_only_when_it_has_caught_up() -> None:
     assert bench["a"].raft.configuration == Configuration(("a", "b", "c", "d"))
 
 
+@pytest.mark.parametrize("lost", range(4))
+@pytest.mark.parametrize("broken", range(12))
+def test_a_learner_of_an_idle_log_gets_its_vote_whenever_the_link_broke(
+    broken: int, lost: int
+) -> None:
+    """The two directions of a link come back one by one: a round of messages is lost after it."""
+    bench = led("abc", "d")
+    change(bench, "add", "d")
+    for _ in range(broken):
+        bench.round()
+    bench.wires.clear()
+    bench["a"].peer("d", is_up=False)
+    bench["a"].peer("d", is_up=True)
+    for _ in range(lost):
+        bench.round()
+    bench.wires.clear()
+    bench.pass_time(3 * SETTINGS.election_max_ms)
+    assert bench["a"].raft.may_promote("d", bench.now_ms)
+
+
 def test_who_does_not_lead_changes_and_hands_over_nothing() -> None:
     bench = led()
     with pytest.raises(ChangeRefused, match="does not lead"):
