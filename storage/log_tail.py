@@ -79,7 +79,7 @@ def cutting(place: Place, segment: Segment) -> Iterator[None]:
     """Whatever damage is met meanwhile is raised as UncutLog."""
     try:
         yield
-    except (DamagedLog, FileMissing, ReadFailed) as error:
+    except (BrokenChain, DamagedLog, FileMissing, ReadFailed) as error:
         raise UncutLog(
             f"it has to be cut back, and is damaged ({error})",
             path=f"{place.directory.path}/{segment_name(segment.base_offset)}",

@@ -60,7 +60,11 @@ class Searched(msgspec.Struct, frozen=True):
     def _search_segment(self, segment: Segment, timestamp_ms: int) -> tuple[Offset, int] | None:
         segment.check(self.place, self.epoch_at)
         was_loaded = segment.index_if_loaded() is not None
-        index = segment.index(self.place, self.epoch_at)
+        try:
+            index = segment.index(self.place, self.epoch_at)
+        except BrokenChain:
+            # None can be built; the answer may well lie before the damage.
+            return self._search_whole(segment, timestamp_ms)
         if not was_loaded:
             # A search may pass through many segments; readers keep the indexes that they need.
             segment.replace_index(None)

@@ -107,8 +107,11 @@ def not_cut(loss: str) -> tuple[Harness, Offset]:
     if loss == "file":
         harness.disk.directory().subdirectory(NAME).unlink(segment_name(base))
     else:
-        at = {"batch": 70, "end": harness.log._segments.containing(base).size_bytes}[loss]
+        at = harness.log._segments.containing(base).size_bytes if loss == "end" else 70
         harness.disk.damage(f"{NAME}/{segment_name(base)}", max(70, at - 100), b"!" * 100)
+    if loss == "batch and index":
+        harness.disk.damage(f"{NAME}/{segment_name(base).replace('.log', '.index')}", 0, b"!" * 20)
+        harness.log._segments.containing(base).replace_index(None)
     harness.log._segments.containing(base).close()
 
     def cut() -> None:
@@ -129,7 +132,7 @@ def reopen(harness: Harness, uncut: Offset) -> PartitionLog | None:
     )
 
 
-@pytest.mark.parametrize("loss", ["batch", "end", "file"])
+@pytest.mark.parametrize("loss", ["batch", "batch and index", "end", "file"])
 def test_a_segment_that_cannot_be_cut_goes_and_those_before_it_stay(loss: str) -> None:
     harness, base = not_cut(loss)
     log = reopen(harness, base)

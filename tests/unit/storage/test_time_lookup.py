@@ -86,6 +86,17 @@ def test_damage_on_the_way_is_damage() -> None:
         look_up(harness, 1)
 
 
+def test_without_an_index_what_lies_before_damage_is_found() -> None:
+    harness = with_times(*range(1, 9))
+    harness.restart_cleanly()
+    segment = f"{NAME}/{segment_name(Offset(0))}"
+    harness.disk.damage(segment.replace(".log", ".index"), 0, b"!" * 20)
+    harness.disk.damage(segment, 150, b"!")
+    assert look_up(harness, 1) == (0, 1)
+    with pytest.raises(DamagedLog):
+        look_up(harness, 3)
+
+
 def test_a_batch_that_cannot_be_opened_is_answered_with_its_first_offset() -> None:
     harness = with_times(1, 2)
     payload = bytearray(encode_batch([b"a", b"b"], timestamps=[7, 9]))
