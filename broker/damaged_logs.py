@@ -64,6 +64,15 @@ LOST_REPLICA_HINT = (
     "data directory away and start it; it is filled again, and votes when it holds all records: "
     "until then the loss of another broker may stop the partition"
 )
+LOST_COPY_HINT = (
+    "a plan was filling it to be the only replica: while ringlog topic describe names another "
+    "leader, cancel the plan and make it anew"
+)
+LOST_OF_TWO_HINT = (
+    "start the other broker; if it runs and is following, it lacks them too, and they were never "
+    "acknowledged: stop this broker, ringlog cluster recover {0.topic} --partition {0.partition} "
+    "--unsafe, and start it again with its disk, which alone is no majority"
+)
 
 _log = logging.getLogger(__name__)
 
@@ -111,6 +120,12 @@ class _Loss:
             return False
         return error.end_offset <= partition.log.base.offset or self._was_cut_off(error)
 
+    @property
+    def is_committed(self) -> bool:
+        """Whether what is lost is known to be."""
+        error = self.error
+        return isinstance(error, DamagedLog) and error.first_offset < self.partition.high_watermark
+
     def _was_cut_off(self, error: DamagedLog) -> bool:
         """Other records may have its offsets by now. What is still there is met anew."""
         log = self.partition.log
@@ -139,10 +154,11 @@ class _Loss:
         """What to tell who looks after the broker."""
         answer, key = self.answer(), self.partition.key
         if answer is None or self.missing is None:
-            return PartitionDamaged(
-                f"partition {key}: {self.error}",
-                hint="the brokers of its other replicas may have them: start them",
-            )
+            hint = "the brokers of its other replicas may have them: start them"
+            is_of_two = len(self.partition.group.configuration.voters) == 2
+            if is_of_two and self.partition.is_leader and not self.is_committed:
+                hint = LOST_OF_TWO_HINT.format(key)
+            return PartitionDamaged(f"partition {key}: {self.error}", hint=hint)
         closed = self.partition.log.closed_segment(self.missing)
         if closed is None or not self.partition.is_leader:
             return answer
@@ -321,10 +337,7 @@ class DamagedLogs:
 
         The others lack it too, and can elect one of themselves.
         """
-        partition, error = loss.partition, loss.error
-        if isinstance(error, DamagedLog) and error.first_offset < partition.high_watermark:
-            return False
-        return partition.group.is_dispensable
+        return not loss.is_committed and loss.partition.group.is_dispensable
 
     def _is_mended(self, loss: _Loss, lost_bytes: int) -> None:
         """A segment is whole: nothing of it is lost any more."""
@@ -368,10 +381,8 @@ class DamagedLogs:
 
     def _idle(self, topic: HostedTopic, slot: Slot, error: Exception, *, is_led: bool) -> None:
         """The disk is done with a partition that was closed."""
-        if self._host.topics.get(topic.name) is not topic or self._host.closing is not None:
+        if slot.is_dropped or self._host.closing is not None:
             return
-        if topic.slots.get(slot.identity.partition) is not slot:
-            return  # it has moved away meanwhile
         if slot.partition is not None:
             slot.given_up_end = slot.partition.log.end
         slot.partition, slot.error = None, _given_up(slot.identity.topic_partition)
@@ -420,7 +431,9 @@ class DamagedLogs:
 
     def lost(self, slot: Slot, error: Exception) -> None:
         """What a slot holds can neither be opened nor given up."""
-        hint = LOST_REPLICA_HINT if slot.is_replicated else ""
+        hint = LOST_COPY_HINT if slot.is_joining else ""
+        if slot.is_replicated:
+            hint = LOST_REPLICA_HINT
         slot.error = self._damage_of(slot.identity.topic_partition, error, hint)
 
     def _note(self, key: TopicPartition, error: Exception) -> None:

@@ -13,6 +13,7 @@ Invariants:
         durable mark tells, of a data directory that the assignment does not name.
     OP3 What could not be opened for lack of space is opened later; the others do not wait.
     OP4 A broker that stops begins to open or make no partition; the next start goes on.
+    OP5 Nothing begins in a slot that was dropped, and who drops one waits for its worker.
 """
 
 import logging
@@ -81,9 +82,6 @@ class Host(Listener, Protocol):
     def damaged_logs(self) -> DamagedLogs:
         """Who knows what damage costs."""
 
-    def is_hosted(self, topic: HostedTopic) -> bool:
-        """Whether the topic is still served here."""
-
     def joins(self, slot: Slot, partition: Partition) -> None:
         """A partition that was opened is about to start."""
 
@@ -121,6 +119,8 @@ class Opener:
         self._space = space
         self._tail_budget = TailBudget()
         self._when_ready: dict[Partition, OnDone] = {}
+        self._working: dict[Slot, list[Callable[[], None]]] = {}
+        """Slots whose files a worker has, with who waits for it."""
         self.is_stopping = False
         """Set by the reactor, read by workers (OP4)."""
 
@@ -173,7 +173,35 @@ class Opener:
                 assert error is not None, "a worker gives a result or an error"
                 self._failed(topic, slot, error, create=create, on_done=on_done)
 
-        self._shell.run(work, opened)
+        self._run(slot, work, opened)
+
+    def _run(
+        self,
+        slot: Slot,
+        work: Callable[[], Opened],
+        opened: Callable[[Opened | None, Exception | None], None],
+    ) -> None:
+        """Have a worker open the files of a slot, unless it is dropped, now or meanwhile (OP5)."""
+
+        def done(result: Opened | None, error: Exception | None) -> None:
+            waiting = self._working.pop(slot)
+            if not slot.is_dropped or isinstance(error, LogDirFailed):
+                opened(result, error)
+            elif result is not None:
+                result.log.close()
+            for callback in waiting:
+                callback()
+
+        if not slot.is_dropped:
+            self._working[slot] = []
+            self._shell.run(work, done)
+
+    def when_idle(self, slot: Slot, callback: Callable[[], None]) -> None:
+        """Call back once no worker opens the files of a slot, perhaps at once."""
+        if slot in self._working:
+            self._working[slot].append(callback)
+        else:
+            callback()
 
     def _check_not_stopping(self) -> None:
         if self.is_stopping:
@@ -206,8 +234,6 @@ class Opener:
         end, slot.given_up_end = slot.given_up_end, None
 
         def opened(result: Opened | None, failure: Exception | None) -> None:
-            if not self._host.is_hosted(topic):
-                return
             if result is not None:
                 self._host.damaged_logs.given_up(slot, error, result.log.end.offset)
                 self._begin(topic, slot, result, create=False, is_told=True, on_done=done)
@@ -224,7 +250,7 @@ class Opener:
         def renew() -> Opened:
             return self._files.renew(slot.identity, settings.log, end, cause=error, now_ms=now_ms)
 
-        self._shell.run(renew, opened)
+        self._run(slot, renew, opened)
 
     def _failed(
         self, topic: HostedTopic, slot: Slot, error: Exception, *, create: bool, on_done: OnDone
@@ -241,13 +267,9 @@ class Opener:
 
     def _reopen_later(self, topic: HostedTopic, slot: Slot) -> None:
         def reopen() -> None:
-            if self._host.is_hosted(topic):
-                self.open(
-                    topic,
-                    slot,
-                    create=False,
-                    on_done=lambda _error: self._host.opened_late(topic.name),
-                )
+            self.open(
+                topic, slot, create=False, on_done=lambda _error: self._host.opened_late(topic.name)
+            )
 
         _log.warning("partition %s: %s", slot.identity.topic_partition, slot.error)
         self._shell.call_at(self._shell.monotonic_ms() + REOPEN_MS, reopen)

@@ -200,22 +200,9 @@ class Partitions:
         """The registry names other brokers for a partition that is here."""
         self._care.reassigned(slot)
 
-    def is_hosted(self, topic: HostedTopic) -> bool:
-        """Whether the topic is still served here."""
-        return self.topics.get(topic.name) is topic
-
-    def close_topic(self, name: str, error: BrokerError, on_done: Callable[[], None]) -> None:
-        """Serve a topic no more: its waits end with `error`, its readers look again.
-
-        `on_done` is called once the disk is done with all of its partitions.
-        """
-        topic = self.topics.pop(name, None)
-        self.drop(list(topic.slots.values()) if topic is not None else [], error, on_done)
-
     def drop(self, slots: Sequence[Slot], error: BrokerError, on_done: Callable[[], None]) -> None:
-        """Let go of the open ones of `slots`; `on_done` is called once the disk is done."""
-        open_slots = [slot for slot in slots if slot.partition is not None]
-        left = len(open_slots)
+        """Let go of `slots` for good; `on_done` is called once the disk is done with all."""
+        left = len(slots)
 
         def idle() -> None:
             nonlocal left
@@ -223,12 +210,15 @@ class Partitions:
             if left == 0:
                 on_done()
 
-        for slot in open_slots:
-            assert slot.partition is not None
-            self._shut(slot.partition, error)
-            slot.partition.abandon()
-            slot.partition.when_idle(idle)
-        if not open_slots:
+        for slot in slots:
+            slot.is_dropped = True
+            if slot.partition is None:
+                self._opener.when_idle(slot, idle)
+            else:
+                self._shut(slot.partition, error)
+                slot.partition.abandon()
+                slot.partition.when_idle(idle)
+        if not slots:
             on_done()
 
     def hand_over(self, on_done: Callable[[], None]) -> None:

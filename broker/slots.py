@@ -33,6 +33,7 @@ class Slot:
     Attributes:
         assignment: who holds it, as the registry says now.
         given_up_end: of a log that was open here, and is to be given up; else None.
+        is_dropped: whether this broker has let go of it; a replica that comes back gets another.
         news: what the leader here says of members that the registry does not name yet.
         nearest: how far new replicas have come, while this broker leads; see `broker.reshaping`.
     """
@@ -43,6 +44,7 @@ class Slot:
         "error",
         "given_up_end",
         "identity",
+        "is_dropped",
         "nearest",
         "news",
         "partition",
@@ -56,6 +58,7 @@ class Slot:
         self.assignment = assignment
         self._broker_id = broker_id
         self.given_up_end: Position | None = None
+        self.is_dropped = False
         self.news: MembersNews | None = None
         self.nearest: Nearest | None = None
         self.partition: Partition | None = None

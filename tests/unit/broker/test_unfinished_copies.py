@@ -1,11 +1,17 @@
 """A replica that is being given up or filled, and what else happens to it meanwhile."""
 
+from collections.abc import Callable
+from functools import partial
+
 import pytest
 
 from ringlog.client import messages as m
 from ringlog.client.replica_messages import RefetchReplicaRequest
-from tests.faults.brokers import Brokers
-from tests.unit.broker.plans_bench import apply, plan, send_apply, state
+from ringlog.storage.segment import segment_name
+from ringlog.storage.types import Offset
+from tests.faults.brokers import FIRST, VALUES, Brokers
+from tests.unit.broker.core_bench import batch
+from tests.unit.broker.plans_bench import apply, cancel, plan, send_apply, state
 from tests.unit.broker.test_handle_recovery import force
 
 SLOWLY = 65_536
@@ -75,3 +81,75 @@ def test_a_replica_may_end_while_it_waits_to_be_given_up(end: str) -> None:
     assert slow.failure is None
     assert brokers.renewed(2) == 0
     assert stopped or not slow.disk.directory().subdirectory("t-0").exists("start-state")
+
+
+@pytest.mark.parametrize("is_back_first", [False, True])
+def test_a_replica_may_move_away_and_back_while_a_worker_gives_it_up(
+    monkeypatch: pytest.MonkeyPatch, *, is_back_first: bool
+) -> None:
+    brokers = Brokers(spare=1)
+    slow = brokers.bench(2)
+    run = slow.run
+    held: list[Callable[[], None]] = []
+
+    def hold(work: Callable[[], object], done: Callable[[object, Exception | None], None]) -> None:
+        if getattr(work, "__name__", "") == "renew":
+            held.append(partial(done, work(), None))
+        else:
+            run(work, done)
+
+    monkeypatch.setattr(slow, "run", hold)
+    brokers.bench(1).send(m.ApiKey.REFETCH_REPLICA, RefetchReplicaRequest("t", b"", 0, 2, 10_000))
+    brokers.until(lambda: bool(held))
+    apply(brokers, plan(brokers, "replace", 2, 4))
+    brokers.advance(5_000)
+    assert slow.disk.directory().exists("t-0"), "files are not taken from under a worker"
+    if not is_back_first:
+        held.pop()()
+    plan_id = plan(brokers, "replace", 4, 2)
+    apply(brokers, plan_id)
+    brokers.advance(5_000)
+    if is_back_first:
+        held.pop()()
+    brokers.until(lambda: state(brokers, plan_id) == "done")
+    brokers.until(lambda: brokers.leads(2) and brokers.serves(2))
+
+
+def hint_of(brokers: Brokers, number: int) -> str:
+    ((_key, damage),) = brokers.bench(number).core.partitions.damaged()
+    return damage.hint
+
+
+def test_a_damaged_copy_of_an_only_replica_names_a_way_on_that_works() -> None:
+    brokers = filled(Brokers(1, spare=2))
+    plan_id = plan(brokers, "replace", 1, 2)
+    send_apply(brokers, plan_id, SLOWLY)
+    brokers.advance(300)
+    brokers.kill(2)
+    brokers.flip(2, FIRST, 100)
+    brokers.start(2)
+    brokers.advance(3_000)
+    assert "cancel the plan and make it anew" in hint_of(brokers, 2)
+    cancel(brokers, plan_id)
+    brokers.advance(9_000)
+    apply(brokers, plan(brokers, "replace", 1, 2))
+    brokers.until(lambda: brokers.leaders() == [2] and brokers.count_served(2) == len(VALUES) + 40)
+
+
+def test_one_of_two_that_lost_what_the_other_never_got_names_a_way_on_that_works() -> None:
+    brokers = Brokers(2)
+    brokers.part(1, 2)
+    for _ in range(4):
+        brokers.bench(1).send_produce(batch(b"u" * 25_000))
+        brokers.settle()
+    brokers.kill(1)
+    brokers.flip(1, f"t-0/{segment_name(Offset(len(VALUES)))}", 100)
+    brokers.cut.clear()
+    brokers.start(1)
+    brokers.advance(10_000)
+    assert "stop this broker, ringlog cluster recover t --partition 0" in hint_of(brokers, 1)
+    brokers.kill(1)
+    brokers.advance(10_000)
+    force(brokers, number=2)
+    brokers.come_back(1)
+    brokers.produce(b"x")
