@@ -188,6 +188,21 @@ def test_a_name_is_looked_up_without_waiting_and_anew_each_time(
         until(lambda: ear.events[-1] == (5, "up"))
 
 
+def test_a_numeric_address_is_dialled_without_a_look_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    asked: list[object] = []
+
+    def unknown(host: object, _port: int, **_options: int) -> object:
+        asked.append(host)
+        raise socket.gaierror(-2, "Name or service not known")
+
+    monkeypatch.setattr("socket.getaddrinfo", unknown)
+    with Ear() as ear, Ear() as other:
+        ear.do(lambda: ear.peers.dial(5, str(other.endpoint)))
+        until(lambda: all("resolve-5" not in thread.name for thread in threading.enumerate()))
+        assert asked == []
+        until(lambda: (5, "up") in ear.events)
+
+
 def test_an_address_that_is_none_is_said_and_a_link_given_up_is_not_heard_of_again() -> None:
     with Ear() as ear, Ear() as other:
         inside: list[tuple[int, str]] = []

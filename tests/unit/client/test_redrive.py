@@ -5,7 +5,7 @@ import random
 import pytest
 
 from ringlog.broker.groups.coordinator import EXPIRY_EVERY_MS
-from ringlog.client.errors import OutcomeUnknown, UnknownGroup
+from ringlog.client.errors import BatchTooLarge, OutcomeUnknown, UnknownGroup
 from ringlog.client.group_info import RedriveResult
 from ringlog.client.message import Message
 from ringlog.client.messages import ProduceRequest
@@ -109,6 +109,21 @@ def test_letters_that_came_behind_a_batch_of_which_nobody_knows_go_in_another() 
     assert redrive(desk) == (5, 0, 0)
     back = [record.value for record in records_of(desk.bench, TOPIC)]
     assert back == [b"0", b"1", b"2"] * 2 + [b"0", b"1"] * 2
+
+
+def test_a_run_whose_batch_was_refused_does_not_keep_the_next_one_out() -> None:
+    desk = Desk()
+    parked_values(desk, noise(30_000))
+
+    def lower_the_limit(_letter: object) -> bool:
+        desk.bench.alter(TOPIC, max_message_bytes="20000")
+        return True
+
+    with pytest.raises(BatchTooLarge):
+        redrive(desk, match=lower_the_limit)
+    desk.bench.alter(TOPIC, max_message_bytes="40000")
+    assert redrive(desk) == (1, 0, 0)
+    assert len(records_of(desk.bench, TOPIC)) == 2
 
 
 def test_an_interrupted_batch_is_sent_to_its_end_and_counts(

@@ -5,6 +5,7 @@ import random
 import pytest
 
 from ringlog.storage.findings import Finding, Severity
+from ringlog.storage.producer_replay import PRODUCER_CACHES
 from ringlog.storage.simulated_files import SimulatedDisk
 from ringlog.storage.types import Position
 from ringlog.storage.verify import verify_data_directory, verify_partition
@@ -53,6 +54,14 @@ def test_foreign_files_and_copies_of_a_repair_are_named() -> None:
     directory.open("x.log.damaged-5", create=True)
     assert {finding.path for finding in findings(disk)} == {"notes.txt", "x.log.damaged-5"}
     assert {finding.severity for finding in findings(disk)} == {Severity.HARMLESS}
+
+
+@pytest.mark.parametrize("name", PRODUCER_CACHES)
+def test_a_spoiled_cache_of_producers_is_named_and_harmless(name: str) -> None:
+    disk = stopped()
+    disk.damage(f"{NAME}/{name}", 0, b"spoiled")
+    found = [(finding.path, finding.severity) for finding in findings(disk)]
+    assert found == [(name, Severity.HARMLESS)]
 
 
 @pytest.mark.parametrize("name", ["partition.json", "raft-state", "start-state"])
