@@ -19,6 +19,8 @@ TOPIC, PARTITIONS = "many", 10_000
 LONGEST_S = 1_200
 """On a busy machine; what is judged is processor time."""
 MOST_TO_MAKE_S, MOST_TO_START_S = 120.0, 60.0
+MOST_DESCRIPTORS = 700
+"""`max_open_files` is 512; sockets and threads have some too."""
 
 
 def write(address: str, value: bytes) -> None:
@@ -31,7 +33,7 @@ def write(address: str, value: bytes) -> None:
 
 @contextmanager
 def told(broker: CliBroker, what: str, most_cpu_s: float, *, is_start: bool) -> Iterator[None]:
-    """Print what a step took, and hold its processor time to a bar."""
+    """Print what a step took, and hold its processor time and open files to a bar."""
     begun_s, before_s = time.monotonic(), 0.0 if is_start else usage_of(broker.pid).cpu_s
     yield
     used = usage_of(broker.pid)
@@ -39,6 +41,7 @@ def told(broker: CliBroker, what: str, most_cpu_s: float, *, is_start: bool) -> 
     took_s, mib = time.monotonic() - begun_s, used.rss_bytes >> 20
     print(f"{what}: {took_s:.1f} s, processor {cpu_s:.1f} s, {mib} MiB")  # noqa: T201  for -rP
     assert cpu_s < most_cpu_s
+    assert len(list(Path(f"/proc/{broker.pid}/fd").iterdir())) <= MOST_DESCRIPTORS
 
 
 @pytest.mark.long
