@@ -37,9 +37,7 @@ from ringlog.client.errors import (
     InternalError,
     OutOfOrderSequence,
     ProducerFenced,
-    RequestTimedOut,
     RinglogError,
-    StorageFailed,
     error_from,
 )
 from ringlog.client.lane import MAX_EPOCH, Lane
@@ -56,7 +54,7 @@ from ringlog.client.producer_effects import (
     WantProducerId,
     Withdraw,
 )
-from ringlog.client.requests import PATIENCE_MS, Answer
+from ringlog.client.requests import PATIENCE_MS, UNKNOWN_OUTCOME, Answer
 from ringlog.client.retry import Backoff
 from ringlog.client.split import split_batch, too_large
 from ringlog.client.timers import TimedCall, Timers
@@ -69,9 +67,6 @@ EMPTY_SLOT_GRACE_MS = 100
 TURN_BYTES = 256 * 1024
 """A partition that has given this much in one turn waits for the next: what is encoded leaves, and
 the broker works on it, while the rest is encoded."""
-
-_UNKNOWN_OUTCOME = (RequestTimedOut, StorageFailed, InternalError)
-"""Answers of a broker after which the batch may be stored all the same."""
 
 
 class ProducerCore:
@@ -390,7 +385,7 @@ class ProducerCore:
     def _failed(
         self, lane: Lane, batch: Batch, error: RinglogError, broker_id: int, now_ms: int
     ) -> None:
-        if isinstance(error, _UNKNOWN_OUTCOME):
+        if isinstance(error, UNKNOWN_OUTCOME):
             batch.unknown = True
         if isinstance(error, OutOfOrderSequence) and self._config.idempotent:
             # Before the first in flight nothing of ours is missing: the numbers themselves are

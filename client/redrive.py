@@ -36,7 +36,7 @@ from ringlog.client.messages import (
     ProduceResponse,
 )
 from ringlog.client.redrive_member import Kept, RedriveMember
-from ringlog.client.requests import AtLeader
+from ringlog.client.requests import UNKNOWN_OUTCOME, AtLeader
 from ringlog.client.steps import Ask, Steps
 from ringlog.storage.record_codec import encode_batch
 
@@ -243,7 +243,6 @@ class Redrive:
             return False
         yield from member.wait(self._due_ms)
         yield from member.settle(number, (), handed_end)
-        self.is_unsure = True
         try:
             is_full = yield from self._send(number, letters, batch, handed_end)
         except (GeneratorExit, RinglogError):
@@ -272,17 +271,18 @@ class Redrive:
         topic, member = self._box.topic, self._member
         assert member is not None, "no dry run"
         body = ProduceRequest(ACKS_ALL, self._timeout_ms, [ProducePartition(topic, b"", number)])
+        was_sent, self.is_unsure = self.is_unsure, True
         (answer,) = yield Ask([(AtLeader(topic, number), body, (batch,))], self._timeout_ms)
-        if answer.error is not None and answer.lost:
-            raise OutcomeUnknown(
-                f"{answer.error.cause}; letters from offset {letters[0].record.offset} of "
-                f"{self._box.name}-{number} may be back",
-                hint="run it again with the same options: they are not stored twice",
-            )
         refusal = answer.error
         if refusal is None and (info := answer.expect(ProduceResponse).results[0].error):
             refusal = error_from(info)
         if refusal is not None:
+            if was_sent or answer.lost or isinstance(refusal, UNKNOWN_OUTCOME):
+                raise OutcomeUnknown(
+                    f"{refusal.cause}; letters from offset {letters[0].record.offset} of "
+                    f"{self._box.name}-{number} may be back",
+                    hint="run it again with the same options: they are not stored twice",
+                )
             self.is_unsure = False
             raise refusal
         offsets = [letter.record.offset for letter in letters]

@@ -13,7 +13,14 @@ from typing import NamedTuple, TypeVar
 
 import msgspec
 
-from ringlog.client.errors import BrokerError, InternalError, RinglogError, error_from
+from ringlog.client.errors import (
+    BrokerError,
+    InternalError,
+    RequestTimedOut,
+    RinglogError,
+    StorageFailed,
+    error_from,
+)
 from ringlog.client.messages import (
     APIS,
     ApiKey,
@@ -74,6 +81,9 @@ Route = AnyBroker | AtAddress | AtBroker | AtLeader | AtController
 ANY_BROKER = AnyBroker()
 AT_CONTROLLER = AtController()
 
+UNKNOWN_OUTCOME = (RequestTimedOut, StorageFailed, InternalError)
+"""Answers of a broker after which a request may have been carried out all the same."""
+
 API_OF: dict[type[Message], ApiKey] = {api.request: key for key, api in APIS.items()}
 
 
@@ -87,7 +97,7 @@ class Answer(msgspec.Struct, frozen=True):
     sent: bool = True
     """Whether any attempt left this process."""
     lost: bool = False
-    """Whether an attempt got no answer, or RequestTimedOut: it may have been carried out."""
+    """Whether an attempt got no answer, or an `UNKNOWN_OUTCOME`: it may have been carried out."""
     address: str = ""
     """The broker that answered, or where it was tried last."""
 

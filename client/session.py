@@ -35,7 +35,6 @@ from ringlog.client.errors import (
     NoBrokerReachable,
     NotController,
     RegistryUnavailable,
-    RequestTimedOut,
     RinglogError,
     UnsupportedVersion,
     error_from,
@@ -49,6 +48,7 @@ from ringlog.client.redirects import MAX_HOPS, learn, place_of
 from ringlog.client.refresher import Refresher
 from ringlog.client.requests import (
     ANY_BROKER,
+    UNKNOWN_OUTCOME,
     Answer,
     AnyBroker,
     AtAddress,
@@ -421,6 +421,7 @@ class Session:
         now_ms: int,
     ) -> None:
         error = error or request.refusal_in(body)
+        request.lost |= isinstance(error, UNKNOWN_OUTCOME)
         if error is None:
             answer = Answer(body, frames, lost=request.lost, address=request.address)
             self._finish(request, answer)
@@ -437,7 +438,6 @@ class Session:
         else:
             if error.refresh_metadata:
                 self._look_again(request, now_ms)
-            request.lost |= isinstance(error, RequestTimedOut)  # it may have been carried out
             self._attempt_failed(request, error, now_ms)
 
     def _is_redirected(self, request: Request, error: BrokerError) -> bool:

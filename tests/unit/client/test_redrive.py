@@ -5,10 +5,11 @@ import random
 import pytest
 
 from ringlog.broker.groups.coordinator import EXPIRY_EVERY_MS
-from ringlog.client.errors import BatchTooLarge, OutcomeUnknown, UnknownGroup
+from ringlog.client.errors import BatchTooLarge, InternalError, OutcomeUnknown, UnknownGroup
 from ringlog.client.group_info import RedriveResult
 from ringlog.client.message import Message
-from ringlog.client.messages import ProduceRequest
+from ringlog.client.messages import ProduceRequest, ProduceResponse, ProduceResult
+from ringlog.client.requests import Answer
 from ringlog.storage.record_codec import encode_batch
 from tests.unit.broker.groups.office_bench import GROUP, TOPIC, described, fill, records_of
 from tests.unit.client.steps_bench import Desk, fail, parked
@@ -109,6 +110,50 @@ def test_letters_that_came_behind_a_batch_of_which_nobody_knows_go_in_another() 
     assert redrive(desk) == (5, 0, 0)
     back = [record.value for record in records_of(desk.bench, TOPIC)]
     assert back == [b"0", b"1", b"2"] * 2 + [b"0", b"1"] * 2
+
+
+@pytest.mark.parametrize("doubt", ["a broker's bug", "an attempt was lost", "interrupted"])
+def test_a_refusal_is_no_proof_that_a_batch_in_doubt_was_not_stored(
+    monkeypatch: pytest.MonkeyPatch, doubt: str
+) -> None:
+    desk = Desk()
+    parked(desk, 3)
+    honest, interrupts = desk._answer, [KeyboardInterrupt()] * (doubt == "interrupted")
+
+    def store_and_refuse(question: tuple[object, ...]) -> Answer:
+        answer = honest(question)
+        if not isinstance(answer.body, ProduceResponse):
+            return answer
+        if interrupts:
+            raise interrupts.pop()
+        error = InternalError("no") if doubt == "a broker's bug" else BatchTooLarge("no")
+        body = ProduceResponse([ProduceResult(-1, -1, error.info())])
+        return Answer(body, lost=doubt == "an attempt was lost")
+
+    monkeypatch.setattr(desk, "_answer", store_and_refuse)
+    with pytest.raises(OutcomeUnknown):
+        redrive(desk)
+    monkeypatch.undo()
+    fill(desk.bench, 2)
+    fail(desk, (6, 7))
+    desk.bench.advance(40_000)
+    assert redrive(desk) == (5, 0, 0)
+    assert len(records_of(desk.bench, TOPIC)) == 10
+
+
+def test_a_batch_in_doubt_stays_so_over_a_run_that_sends_nothing() -> None:
+    desk = Desk()
+    parked(desk, 3)
+    desk.lose = lambda body: isinstance(body, ProduceRequest)
+    with pytest.raises(OutcomeUnknown):
+        redrive(desk)
+    desk.lose = lambda _body: False
+    desk.bench.advance(40_000)
+    assert redrive(desk, match=lambda _letter: False) == (0, 3, 0)
+    fill(desk.bench, 2)
+    fail(desk, (6, 7))
+    assert redrive(desk) == (5, 0, 0)
+    assert len(records_of(desk.bench, TOPIC)) == 10
 
 
 def test_a_run_whose_batch_was_refused_does_not_keep_the_next_one_out() -> None:

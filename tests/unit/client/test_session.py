@@ -4,6 +4,7 @@ import pytest
 
 from ringlog.client import wire
 from ringlog.client.errors import (
+    BrokerError,
     Busy,
     ClientClosed,
     DeadlineExceeded,
@@ -13,6 +14,7 @@ from ringlog.client.errors import (
     NoBrokerReachable,
     NotLeader,
     RequestTimedOut,
+    StorageFailed,
     UnsupportedVersion,
 )
 from ringlog.client.messages import (
@@ -140,10 +142,11 @@ def test_a_lost_connection_is_retried_and_the_answer_says_that_one_was_lost() ->
     assert (answer.error, answer.lost) == (None, True)
 
 
-def test_an_answer_that_says_the_outcome_is_unknown_is_as_good_as_lost() -> None:
+@pytest.mark.parametrize("error", [RequestTimedOut("not in time"), StorageFailed("no flush")])
+def test_an_answer_that_says_the_outcome_is_unknown_is_as_good_as_lost(error: BrokerError) -> None:
     world = ready()
     request = world.ask(ANY_BROKER, ID)
-    world.reply(world.take(ApiKey.INIT_PRODUCER_ID), RequestTimedOut("not in time"))
+    world.reply(world.take(ApiKey.INIT_PRODUCER_ID), error)
     world.wait(200)
     world.reply(world.take(ApiKey.INIT_PRODUCER_ID), GIVEN)
     answer = world.answer_of(request) or pytest.fail("no answer")
