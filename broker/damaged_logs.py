@@ -68,10 +68,10 @@ LOST_COPY_HINT = (
     "a plan was filling it to be the only replica: while ringlog topic describe names another "
     "leader, cancel the plan and make it anew"
 )
-LOST_OF_TWO_HINT = (
-    "start the other broker; if it runs and is following, it lacks them too, and they were never "
-    "acknowledged: stop this broker, ringlog cluster recover {0.topic} --partition {0.partition} "
-    "--unsafe, and start it again with its disk, which alone is no majority"
+HOLDS_UP_HINT = (
+    "start the brokers of all its replicas; if it stays so, stop this broker until another leads; "
+    "where none comes to lead, ringlog cluster recover {0.topic} --partition {0.partition} says "
+    "what is left to go on from"
 )
 
 _log = logging.getLogger(__name__)
@@ -155,9 +155,8 @@ class _Loss:
         answer, key = self.answer(), self.partition.key
         if answer is None or self.missing is None:
             hint = "the brokers of its other replicas may have them: start them"
-            is_of_two = len(self.partition.group.configuration.voters) == 2
-            if is_of_two and self.partition.is_leader and not self.is_committed:
-                hint = LOST_OF_TWO_HINT.format(key)
+            if self.partition.is_leader and not self.is_committed:
+                hint = HOLDS_UP_HINT.format(key)
             return PartitionDamaged(f"partition {key}: {self.error}", hint=hint)
         closed = self.partition.log.closed_segment(self.missing)
         if closed is None or not self.partition.is_leader:
@@ -230,6 +229,16 @@ class DamagedLogs:
         self._metrics = metrics
         self._notes = notes
         self._losses: list[_Loss] = []
+        self._places: dict[Partition, tuple[HostedTopic, Slot]] = {}
+
+    def adopt(self, topic: HostedTopic, slot: Slot, partition: Partition) -> None:
+        """A partition is about to start; it may meet damage long before its topic is served."""
+        self._places[partition] = topic, slot
+        self.mender.adopt(partition)
+
+    def drop(self, partition: Partition) -> None:
+        """It was closed."""
+        self._places.pop(partition, None)
 
     def lacking(self) -> list[tuple[TopicPartition, BrokerError]]:
         """Open partitions that have lost bytes which nobody could bring back so far."""
@@ -372,10 +381,7 @@ class DamagedLogs:
 
     def _place(self, partition: Partition, error: Exception) -> tuple[HostedTopic, Slot] | None:
         """Whose place it is, if others can make good what it has lost."""
-        topic = self._host.topics.get(partition.key.topic)
-        slot = topic.slots.get(partition.key.partition) if topic is not None else None
-        if topic is None or slot is None or slot.partition is not partition:
-            return None
+        topic, slot = self._places[partition]
         can_be = slot.is_replicated and isinstance(error, LOST) and self._host.closing is None
         return (topic, slot) if can_be else None
 

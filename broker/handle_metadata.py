@@ -164,6 +164,7 @@ class MetadataHandlers:
         self, number: int, leader: Leader, slot: Slot | None, topic: TopicInfo
     ) -> PartitionDescription:
         replicas = list(topic.partitions[number].replicas)
+        adding = topic.partitions[number].holders[len(replicas) :]
         conditions = self._routing.conditions(topic, number, leader.broker_id)
         partition = slot.partition if slot is not None and slot.failure is None else None
         if partition is None or leader.broker_id != self._context.broker_id:
@@ -176,6 +177,7 @@ class MetadataHandlers:
                 *(-1, -1, -1, 0),
                 error=info,
                 conditions=conditions,
+                adding_replicas=adding,
             )
         log = partition.log
         return PartitionDescription(
@@ -188,6 +190,7 @@ class MetadataHandlers:
             log_end=log.end.offset,
             size_bytes=log.size_bytes,
             conditions=conditions,
+            adding_replicas=adding,
         )
 
 

@@ -82,7 +82,7 @@ class Host(Listener, Protocol):
     def damaged_logs(self) -> DamagedLogs:
         """Who knows what damage costs."""
 
-    def joins(self, slot: Slot, partition: Partition) -> None:
+    def joins(self, topic: HostedTopic, slot: Slot, partition: Partition) -> None:
         """A partition that was opened is about to start."""
 
     def shut(self, partition: Partition, error: Exception) -> None:
@@ -293,7 +293,7 @@ class Opener:
         if is_away and self._voter not in slot.directories:
             self._news.without_vote(slot.identity.topic_partition)
         partition = self._join(topic, slot, opened)
-        self._host.joins(slot, partition)
+        self._host.joins(topic, slot, partition)
 
         def ready(error: Exception | None) -> None:
             """It serves, or found no space for its first entry."""

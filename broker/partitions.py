@@ -186,11 +186,11 @@ class Partitions:
     def _renew(self, topic: HostedTopic, slot: Slot, error: Exception) -> None:
         self._opener.renew(topic, slot, error)
 
-    def joins(self, slot: Slot, partition: Partition) -> None:
+    def joins(self, topic: HostedTopic, slot: Slot, partition: Partition) -> None:
         """A partition that was opened is about to start."""
         slot.partition = partition
         self._care.adopt(slot, partition)
-        self.damaged_logs.mender.adopt(partition)
+        self.damaged_logs.adopt(topic, slot, partition)
         partition.group.on_filling = lambda: self.on_news(partition)
 
     def _on_news(self, partition: Partition) -> None:
@@ -278,6 +278,7 @@ class Partitions:
 
     def _shut(self, partition: Partition, error: BrokerError) -> None:
         self._care.drop(partition)
+        self.damaged_logs.drop(partition)
         partition.close(error)
         self._wake_readers(partition)
         self.on_term(partition)
@@ -320,6 +321,13 @@ class Partitions:
 
     def on_disk_full(self, partition: Partition, error: Exception) -> None:
         """Try again in a while; meanwhile measurements refuse new batches."""
+        if self._opener.is_awaited(partition) and not partition.group.is_leader:
+            # A sole voter without room for its vote is opened anew; till then it answers with why.
+            self._warn_full(f"partition {partition.key}: {error}")
+            self._shut(partition, broker_error(error))
+            partition.abandon()
+            self._opener.ready(partition, error)
+            return
         self.metrics.disk_full_retries += 1
         if not partition.settings.in_memory:
             self.space.refused(0)
@@ -339,10 +347,6 @@ class Partitions:
         """Damage costs the partition; anything else ends the broker (H3)."""
         if isinstance(error, DAMAGE):
             self.damaged_logs.end(partition, error)
-        elif isinstance(error, StorageFull) and self._opener.is_awaited(partition):
-            self._warn_full(f"partition {partition.key}: {error}")
-            self._shut(partition, broker_error(error))
-            self._opener.ready(partition, error)
         else:
             self.shell.fatal(error)
 

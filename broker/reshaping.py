@@ -93,7 +93,7 @@ class Reshaper:
             slot.news = MembersNews(slot.assignment.generation, 0, missing=missing)
             return True
         group = partition.group
-        if not group.is_changing and not group.is_handing_over:
+        if (group.is_lonely or not group.is_changing) and not group.is_handing_over:
             step = next_step(group.configuration, directories, group)
             if step is not None:
                 self._make(step, partition, slot.assignment.generation, directories)

@@ -254,6 +254,8 @@ class PartitionDescription(Message):
     """Of each of `replicas`, as the broker that answers sees it: `leading`, `following`,
     `waiting` (nobody leads), `no link`, `not there`, `learner, does not vote`, `being fetched
     anew`, or a few words on why it does none of it. Empty: an older broker does not tell."""
+    adding_replicas: tuple[Int64, ...] = ()
+    """Brokers that a plan is filling; they are not among `replicas` yet."""
 
 
 class DescribeTopicResponse(Message):

@@ -53,6 +53,8 @@ class PartitionInfo(msgspec.Struct, frozen=True):
     conditions: tuple[str, ...] = ()
     """Of each of `replicas`, as its leader's broker sees it: `leading`, `following`, or a few
     words on why it does neither (`not there`). Empty: an older broker does not tell."""
+    adding_replicas: tuple[int, ...] = ()
+    """Brokers that a plan is filling; they are not among `replicas` yet (KIP-455)."""
 
 
 class TopicInfo(msgspec.Struct, frozen=True):
@@ -92,6 +94,7 @@ class TopicInfo(msgspec.Struct, frozen=True):
                     row.size_bytes,
                     None if row.error is None else error_from(row.error),
                     row.conditions,
+                    row.adding_replicas,
                 )
                 for row in found.partitions
             ),

@@ -17,7 +17,8 @@ Invariants:
     D3  A log start moves only once its own entry is committed, and is told to the owner only
         once the job that stored it is done.
     D4  After a failed job nothing commits any more: what reached the disk is unknown.
-    D5  A job that found no space has lost nothing: it is stored again, before any other.
+    D5  A job that found no space has lost nothing: it is stored again, before any other. So is
+        a state; what was to be said behind that is lost, as it may be on a link.
     D6  A message leaves only once every state that was to be saved before it is durable.
     D7  The replicator is told of nothing stored while a reset is not durable.
     D8  Idle means that the disk is done with it: no job and no saved state is on its way, and
@@ -119,7 +120,7 @@ class Owner(Protocol):
         """
 
     def on_disk_full(self, error: Exception) -> None:
-        """A job found no space. Call `Driver.retry` when there may be some."""
+        """A job or a state found no space. Call `Driver.retry` when there may be some."""
 
     def on_storage_failed(self, error: Exception) -> None:
         """A write or flush failed. Nothing will commit any more."""
@@ -130,9 +131,9 @@ class Driver:
 
     __slots__ = (
         "_applied_own", "_deadline_ms", "_disk", "_failed", "_group", "_held", "_idle",
-        "_in_flight_bytes", "_job", "_log", "_move_in_flight", "_move_queued", "_offered", "_owner",
-        "_queued_bytes", "_replicator", "_reset_in_flight", "_reset_queued",
-        "_saves", "_saving", "_state", "_sync_asked", "_sync_in_flight", "_waits_for_space",
+        "_in_flight_bytes", "_job", "_job_waits", "_log", "_move_in_flight", "_move_queued",
+        "_offered", "_owner", "_queued_bytes", "_replicator", "_reset_in_flight", "_reset_queued",
+        "_saves", "_saving", "_state", "_state_waits", "_sync_asked", "_sync_in_flight",
         "committed", "flushed",
     )  # fmt: skip
 
@@ -166,7 +167,7 @@ class Driver:
         self._job: LogJob | None = None
         self._sync_asked = False
         self._sync_in_flight = False
-        self._waits_for_space = False
+        self._job_waits = self._state_waits = False
         self._failed = False
         self._move_queued = False
         self._move_in_flight = False
@@ -265,9 +266,12 @@ class Driver:
         self._disk.store(job, self._on_job_done, sync=self._sync_in_flight)
 
     def retry(self) -> None:
-        """Store the job that found no space once more; D5."""
-        if self._job is not None and self._waits_for_space:
-            self._waits_for_space = False
+        """Store once more what found no space; D5."""
+        if self._state_waits:
+            self._state_waits = False
+            self._save_newest()
+        if self._job is not None and self._job_waits:
+            self._job_waits = False
             self._disk.store(self._job, self._on_job_done, sync=self._sync_in_flight)
 
     def abandon(self) -> None:
@@ -276,16 +280,18 @@ class Driver:
         For a partition that goes, and for a stop that must not wait for space.
         """
         self._failed = True
-        if self._waits_for_space:
-            self._waits_for_space, self._job = False, None
+        if self._state_waits:
+            self._state_waits, self._saving = False, 0
+        if self._job_waits:
+            self._job_waits, self._job = False, None
             self._release(self._in_flight_bytes)
         self._release_queued()
         self._tell_idle()
 
     @property
     def waits_for_space(self) -> bool:
-        """Whether a job is kept until there is space."""
-        return self._waits_for_space
+        """Whether a job or a state is kept until there is space."""
+        return self._job_waits or self._state_waits
 
     def when_idle(self, callback: Callable[[], None]) -> None:
         """Call back once nothing is in flight or pending (D8), perhaps at once; in order.
@@ -306,8 +312,9 @@ class Driver:
 
     def _on_job_done(self, job: LogJob, error: Exception | None) -> None:
         if isinstance(error, DiskFull) and not self._failed:
-            self._waits_for_space = True
-            self._told_owner().on_disk_full(error)
+            self._job_waits = True
+            if not self._state_waits:  # one retry is for both
+                self._told_owner().on_disk_full(error)
             return
         self._job = None
         if error is not None:
@@ -333,7 +340,8 @@ class Driver:
         self._failed = True
         self._release(self._in_flight_bytes)
         self._release_queued()
-        self._told_owner().on_storage_failed(error)
+        if not isinstance(error, DiskFull):  # then it was abandoned, and the disk is sound
+            self._told_owner().on_storage_failed(error)
         self._tell_idle()
 
     def _release(self, size_bytes: int) -> None:
@@ -380,6 +388,12 @@ class Driver:
         assert state is not None
 
         def saved(error: Exception | None) -> None:
+            if isinstance(error, DiskFull) and not self._failed:
+                self._state_waits = True
+                self._held.clear()
+                if not self._job_waits:
+                    self._told_owner().on_disk_full(error)
+                return
             number, self._saving = self._saving, 0
             if error is not None:
                 self._fail(error)

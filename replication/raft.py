@@ -369,7 +369,10 @@ class Raft:
         new = step(old)
         if replica.commit < leader.opening_end:
             raise ChangeRefused("the leader has not committed its opening", hint="try again")
-        if replica.history.is_pending:
+        # What is pending between two voters is about learners, who count for no majority; and it
+        # stays pending for ever if the other one is lost.
+        is_left_alone = new.voters == (replica.me,) and replica.history.is_one_of_two(replica.me)
+        if replica.history.is_pending and not is_left_alone:
             raise ChangeRefused("another change is not committed yet", hint="try again")
         if leader.transfer is not None:
             raise ChangeRefused("leadership is being handed over", hint="ask the next leader")

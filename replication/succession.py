@@ -7,8 +7,8 @@ The first row that fits:
 
     | in force is                       | and                                     | then          |
     |-----------------------------------|-----------------------------------------|---------------|
-    | a learner that is not wanted      |                                         | it is removed |
     | one other voter, not wanted       | the leader has not heard of it for long | it is removed |
+    | a learner that is not wanted      |                                         | it is removed |
     | a wanted one is no member         | it can be reached                       | it learns     |
     | a wanted learner, caught up       | a voter not wanted cannot be reached    | that one goes |
     | a wanted learner, caught up       |                                         | it votes      |
@@ -80,12 +80,12 @@ class Standing(Protocol):
 
 def next_step(now: Configuration, wanted: Collection[str], leader: Standing) -> Step | None:
     """The step that comes next; None: there is none, or what it needs is not there yet."""
-    for learner in now.learners:
-        if learner not in wanted:
-            return Step(Deed.REMOVE, learner)
     parting = [voter for voter in now.voters if voter not in wanted and voter != leader.me]
     if leader.is_lonely and len(now.voters) == 2 and parting:
         return Step(Deed.REMOVE, parting[0])
+    for learner in now.learners:
+        if learner not in wanted:
+            return Step(Deed.REMOVE, learner)
     for member in wanted:
         if member not in now.members and leader.is_up(member):
             return Step(Deed.ADD, member)

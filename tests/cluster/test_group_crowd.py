@@ -69,9 +69,12 @@ def used_s(pids: Sequence[int]) -> float:
     return sum(usage_of(pid).cpu_s for pid in pids)
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """Its brokers take more connections than by default: each member has one of its own."""
+    """Its brokers take more connections than by default: each member has one of its own.
+
+    New for each crowd: the idle partitions of the one before would take a third of a core.
+    """
     folder = tmp_path_factory.mktemp("crowd")
     with (
         replicated_world(folder, RINGLOG_MAX_CONNECTIONS=str(3 * MEMBERS)) as world,

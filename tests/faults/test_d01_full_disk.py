@@ -2,10 +2,12 @@
 
 import pytest
 
+from ringlog.client import messages as m
 from ringlog.client.errors import DiskFull
 from ringlog.storage.simulated_files import SimulatedDisk
-from tests.faults.brokers import served
+from tests.faults.brokers import VALUES, Brokers, served
 from tests.unit.broker.core_bench import Bench, sized
+from tests.unit.broker.plans_bench import apply, plan
 
 CAPACITY_BYTES = 4 << 20
 RESERVE_BYTES = 1 << 20
@@ -37,3 +39,49 @@ def fill(bench: Bench) -> int:
         except DiskFull:
             return acked
     pytest.fail("nobody was refused")
+
+
+def leave_no_byte(disk: SimulatedDisk) -> None:
+    """As another program may, whatever the reserve."""
+    disk.capacity_bytes -= disk.free_bytes()
+
+
+def test_d01_who_has_no_room_for_a_vote_gives_none_and_lives_to_give_it_later() -> None:
+    brokers = Brokers()
+    full = brokers.bench(3)
+    leave_no_byte(full.disk)
+    brokers.kill(1)
+    brokers.advance(20_000)
+    assert (full.failure, brokers.leaders()) == (None, [])
+    full.disk.capacity_bytes += 1 << 40
+    brokers.advance(20_000)
+    assert brokers.produce(b"x") == [len(VALUES)]
+
+
+@pytest.mark.parametrize("end", ["deleted", "moved"])
+def test_d01_a_job_of_a_replica_that_has_gone_may_find_no_room(end: str) -> None:
+    brokers = Brokers(spare=1)
+    full = brokers.bench(3)
+    full.hold_flushes = True
+    brokers.produce(VALUES[0])
+    leave_no_byte(full.disk)
+    if end == "moved":
+        apply(brokers, plan(brokers, "replace", 3, 4))
+    else:
+        brokers.controller.send(m.ApiKey.DELETE_TOPIC, m.DeleteTopicRequest("t", b"", 10_000))
+    brokers.advance(2_000)
+    full.hold_flushes = False
+    brokers.advance(100)
+    assert full.failure is None
+
+
+def test_d01_a_stop_does_not_wait_for_room_for_a_term() -> None:
+    brokers = Brokers()
+    full, stopped = brokers.bench(3), list[bool]()
+    leave_no_byte(full.disk)
+    brokers.until(lambda: brokers.leads(2))
+    brokers.advance(5_000)
+    assert full.core.metrics.disk_full_retries <= 12, "one retry is for job and state"
+    full.core.stop(lambda: stopped.append(True))
+    brokers.until(lambda: stopped)
+    assert full.failure is None

@@ -159,7 +159,7 @@ MUTANTS = (
     Mutant(
         "two changes of members at once",
         RAFT,
-        "        if replica.history.is_pending:\n",
+        "        if replica.history.is_pending and not is_left_alone:\n",
         "        if False:\n",
     ),
     Mutant(

@@ -196,10 +196,10 @@ def _doubt(row: PartitionInfo) -> str:
 
 
 def _left(admin: Admin, away: dict[int, str], one: tuple[str, PartitionInfo]) -> Left:
-    """Ask every replica; brokers that are `away` are not asked again."""
+    """Ask every replica, also those that a plan adds; who is `away` is not asked again."""
     topic, row = one
     found = Left(topic, row.partition, {}, {})
-    for broker in row.replicas:
+    for broker in (*row.replicas, *row.adding_replicas):
         if broker in away:
             found.silent[broker] = away[broker]
             continue

@@ -11,7 +11,8 @@ Invariants judged:
         a log that a vote may be based on. Who gave its log up votes only where its end is known.
     JV4 While a leader lives, by the clock of the voter, neither a trial nor a vote is granted,
         unless the leader hands over.
-    JV5 A leader changes members only behind its own opening, committed, and one at a time.
+    JV5 A leader changes members only behind its own opening, committed, and one at a time; one of
+        two voters may remove the other behind a change of learners.
     JV6 A vote that is sent, also the one of a candidate for itself, is flushed.
     JV7 Who knows that it was removed leads no more.
 
@@ -92,7 +93,7 @@ class JudgeOfVotes:
         pending = [
             e for e in entries if e.kind is EntryKind.CONFIGURATION and e.n >= raft.committed.own
         ]
-        if len(pending) > 1:
+        if len(pending) > 1 and not _is_left_alone(replica):
             raise Broken("JV5", f"{replica.name} has {len(pending)} changes under way")
         if not pending:
             return
@@ -163,3 +164,13 @@ class JudgeOfVotes:
                     return True
         # While a job moves the base nobody can read the configuration there.
         return start is None or replica.name in at_commit.voters
+
+
+def _is_left_alone(replica: Replica) -> bool:
+    """Whether its last two changes kept two voters as they were, and then removed the other."""
+    log = replica.log
+    told = [e.body for e in log.raft_log.entries if e.kind is EntryKind.CONFIGURATION]
+    configurations = [Configuration.at_base(log.start_state), *map(Configuration.decode, told)]
+    before, between, now = (one.voters for one in configurations[-3:])
+    # While a job moves the base nobody can read the configuration there.
+    return before in {between, ()} and len(between) == 2 and now == (replica.name,)

@@ -5,13 +5,16 @@ from functools import partial
 
 import pytest
 
+from ringlog.broker.partition_opening import OnDone, Opener
+from ringlog.broker.slots import HostedTopic, Slot
 from ringlog.client import messages as m
 from ringlog.client.replica_messages import RefetchReplicaRequest
+from ringlog.registry.model import TopicInfo, TopicState
 from ringlog.storage.segment import segment_name
 from ringlog.storage.types import Offset
 from tests.faults.brokers import FIRST, VALUES, Brokers
 from tests.unit.broker.core_bench import batch
-from tests.unit.broker.plans_bench import apply, cancel, plan, send_apply, state
+from tests.unit.broker.plans_bench import apply, cancel, plan, row, send_apply, state
 from tests.unit.broker.test_handle_recovery import force
 
 SLOWLY = 65_536
@@ -147,9 +150,49 @@ def test_one_of_two_that_lost_what_the_other_never_got_names_a_way_on_that_works
     brokers.cut.clear()
     brokers.start(1)
     brokers.advance(10_000)
-    assert "stop this broker, ringlog cluster recover t --partition 0" in hint_of(brokers, 1)
+    assert "ringlog cluster recover t --partition 0" in hint_of(brokers, 1)
     brokers.kill(1)
     brokers.advance(10_000)
     force(brokers, number=2)
     brokers.come_back(1)
     brokers.produce(b"x")
+
+
+@pytest.mark.parametrize("away_ms", [0, 1_000, 4_000])
+def test_one_of_two_is_filled_however_soon_it_is_back_with_an_empty_disk(away_ms: int) -> None:
+    brokers = Brokers(2)
+    brokers.kill(2)
+    brokers.wipe(2)
+    brokers.advance(away_ms)
+    brokers.start(2)
+    brokers.advance(10_000)
+    brokers.until(lambda: brokers.leads(2) and brokers.serves(2))
+
+
+def test_a_replica_may_be_given_up_before_the_rest_of_its_topic_is_open(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    brokers = Brokers()
+    two = TopicInfo("u", b"u" * 16, TopicState.CREATING, {}, (row(brokers),) * 2, 1)
+    brokers.registries[brokers.shared.controller_id].create_topic(two)
+    brokers.advance(2_000)
+    brokers.kill(2)
+    held: list[Callable[[], None]] = []
+    at_once = Opener.open
+
+    def slowly(
+        me: Opener, topic: HostedTopic, slot: Slot, *, create: bool, on_done: OnDone
+    ) -> None:
+        held.append(partial(at_once, me, topic, slot, create=create, on_done=on_done))
+        if slot.identity.partition == 0:
+            held.pop()()
+
+    monkeypatch.setattr(Opener, "open", slowly)
+    brokers.start(2)
+    brokers.advance(1_000)
+    brokers.bench(1).core.partitions.find("u", b"", 0).group.give_up(brokers.directory_id(2), 0)
+    brokers.advance(1_000)
+    held.pop()()
+    brokers.advance(3_000)
+    assert brokers.renewed(2) == 1
+    assert not any(slot.failure for slot in brokers.bench(2).core.partitions.slots())

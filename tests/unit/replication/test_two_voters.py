@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
-from ringlog.replication.configuration import Configuration, History
+from ringlog.replication.configuration import ChangeRefused, Configuration, History
 from tests.unit.replication.raft_bench import SETTINGS, Bench, Replica, change, led
 
 LONG_MS = 5 * SETTINGS.election_max_ms
@@ -82,6 +82,24 @@ def test_a_learner_that_is_added_meanwhile_changes_nothing() -> None:
     change(bench, "add", "d")
     bench.pass_time(LONG_MS)
     assert bench["a"].role == "leader"
+
+
+def test_the_other_may_be_removed_behind_a_learner_that_it_never_heard_of() -> None:
+    bench = alone("ab", "de")
+    change(bench, "add", "d")
+    with pytest.raises(ChangeRefused, match="not committed"):
+        change(bench, "add", "e")
+    change(bench, "remove", "b")
+    bench.settle()
+    assert bench["a"].raft.committed == bench["a"].log.end
+
+
+def test_nobody_gets_alone_by_two_removals_at_once() -> None:
+    bench = led("abc")
+    bench.cut_off = {"b", "c"}
+    change(bench, "remove", "c")
+    with pytest.raises(ChangeRefused, match="not committed"):
+        change(bench, "remove", "b")
 
 
 def test_while_a_third_may_be_a_voter_it_needs_a_majority() -> None:

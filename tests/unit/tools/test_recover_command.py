@@ -11,6 +11,7 @@ from ringlog.tools.cli import main, recover
 from ringlog.tools.cli.exits import Exit
 from tests.faults.brokers import VALUES, Brokers
 from tests.unit.broker.core_bench import batch
+from tests.unit.broker.plans_bench import apply, plan
 from tests.unit.tools.bench_admin import BenchAdmin
 
 END = len(VALUES)
@@ -19,7 +20,7 @@ END = len(VALUES)
 @pytest.fixture
 def brokers(monkeypatch: pytest.MonkeyPatch) -> Brokers:
     """Five replicas would be better told apart; of three, broker 2 is behind and 1 is lost."""
-    made = Brokers()
+    made = Brokers(spare=1)
     made.part(1, 2)
     made.part(2, 3)
     assert made.send(batch(b"more")) == [END]
@@ -112,6 +113,18 @@ def test_it_goes_on_from_the_newest_replica(
     assert "t-0 goes on from broker 3" in capsys.readouterr().err
     brokers.until(lambda: brokers.leaders() == [3])
     assert brokers.count_served(3) == END + 1
+
+
+def test_a_replica_that_a_plan_has_filled_may_be_the_newest(brokers: Brokers) -> None:
+    apply(brokers, plan(brokers, "replace", 3, 4))
+    group = brokers.part_of(1).group
+    brokers.until(lambda: group.configuration.learners and not group.is_changing)
+    brokers.kill(3)
+    brokers.advance(1_500)
+    lose_the_majority(brokers)
+    assert run("t", "--unsafe", "--yes") == Exit.DONE
+    brokers.until(brokers.leaders)
+    assert brokers.count_served(brokers.leader) == END + 1
 
 
 @pytest.mark.parametrize("partition", ["1", "-1"])
