@@ -7,6 +7,7 @@ Invariants:
     HF1 It is refused while the partition has a leader, or gets one within `WATCH_MS`.
     HF2 It is refused for another log than the one that was looked at.
     HF3 What is about to be done is in a file of the data directory, flushed, before it is done.
+    HF4 It is said to be done once the replica leads alone, durably.
 """
 
 import json
@@ -21,7 +22,7 @@ from ringlog.broker.handle_refetch import RefetchHandler
 from ringlog.broker.partition import Partition
 from ringlog.broker.partitions import Partitions
 from ringlog.broker.shell import Handler, Reply
-from ringlog.client.errors import BrokerError, InvalidRequest
+from ringlog.client.errors import BrokerError, InvalidRequest, RequestTimedOut
 from ringlog.client.messages import ApiKey
 from ringlog.client.replica_messages import ForceReplicaRequest, ForceReplicaResponse
 from ringlog.replication.configuration import ChangeRefused
@@ -29,6 +30,9 @@ from ringlog.storage.errors import LogDirFailed, StorageError
 
 WATCH_MS = 4_000
 """Twice the longest election timeout: a majority that lives has elected somebody by then."""
+
+DURABLE_MS = 5_000
+"""So long the disk has for it; with `WATCH_MS` less than `ringlog cluster recover` waits."""
 
 LOOK_MS = 200
 RECORD_PREFIX = "recovered-"
@@ -131,9 +135,28 @@ class RecoveryHandler:
             except BrokerError as failure:
                 reply.fail(failure)
                 return
-            reply.send(ForceReplicaResponse(voters, found.leader_epoch))
+            self._answer_when_durable(found, voters, reply)
 
         self._shell.run(write, written)
+
+    def _answer_when_durable(self, found: Partition, voters: list[str], reply: Reply) -> None:
+        """HF4."""
+        end_ms = self._shell.monotonic_ms() + DURABLE_MS
+        forced = found.log.end
+
+        def look() -> None:
+            if found.log.durable >= forced and found.group.leader is not None:
+                reply.send(ForceReplicaResponse(voters, found.leader_epoch))
+            elif self._shell.monotonic_ms() < end_ms:
+                self._look_later(look, reply)
+            else:
+                raise RequestTimedOut(
+                    f"the recovery of partition {found.key} is not on disk yet; the outcome is "
+                    "unknown",
+                    hint="ringlog cluster recover tells whether it has a leader by now",
+                )
+
+        self._look_later(look, reply)
 
     def _force(self, request: ForceReplicaRequest, voters: list[str]) -> None:
         found = self._check(request)

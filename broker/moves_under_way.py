@@ -131,10 +131,9 @@ class MovesUnderWay:
 
 def _start_or_recover(topic: TopicInfo, row: Assignment, away: list[int]) -> str:
     """What helps a partition that nobody leads because brokers are away."""
+    lost = f"ringlog cluster recover {topic.name} goes on from what is left"
     if len(row.replicas) == 1:
-        lost = f"its records are too, and ringlog topic delete {topic.name} ends the move"
-    else:
-        lost = f"ringlog cluster recover {topic.name} goes on from what is left"
+        lost += f"; if nothing is, ringlog topic delete {topic.name} ends the move"
     return f"start {_brokers(away)}; if what was there is lost for good, {lost}"
 
 

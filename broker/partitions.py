@@ -191,7 +191,12 @@ class Partitions:
         slot.partition = partition
         self._care.adopt(slot, partition)
         self.damaged_logs.adopt(topic, slot, partition)
-        partition.group.on_filling = lambda: self.on_news(partition)
+        partition.group.on_filling = partial(self._on_filling, partition)
+
+    def _on_filling(self, partition: Partition) -> None:
+        # A sole voter that hears of a recovery never gets ready: no start waits for it.
+        self._opener.ready(partition, None)
+        self.on_news(partition)
 
     def _on_news(self, partition: Partition) -> None:
         self.on_news(partition)

@@ -424,7 +424,7 @@ MUTANTS = (
     Mutant(
         "a job that found no space is forgotten",
         DRIVER,
-        "        if self._job is not None and self._waits_for_space:\n",
+        "        if self._job is not None and self._job_waits:\n",
         "        if False:\n",
         is_quick=False,
     ),

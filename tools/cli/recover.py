@@ -63,6 +63,8 @@ class Left(msgspec.Struct):
     """By broker id: those that answer."""
     silent: dict[int, str]
     """The others, and why."""
+    adding: tuple[int, ...] = ()
+    """Brokers that only a plan names."""
 
     @property
     def best(self) -> int:
@@ -198,7 +200,7 @@ def _doubt(row: PartitionInfo) -> str:
 def _left(admin: Admin, away: dict[int, str], one: tuple[str, PartitionInfo]) -> Left:
     """Ask every replica, also those that a plan adds; who is `away` is not asked again."""
     topic, row = one
-    found = Left(topic, row.partition, {}, {})
+    found = Left(topic, row.partition, {}, {}, row.adding_replicas)
     for broker in (*row.replicas, *row.adding_replicas):
         if broker in away:
             found.silent[broker] = away[broker]
@@ -227,10 +229,15 @@ def _force(admin: Admin, one: Left) -> bool:
     try:
         done = admin.force_replica(one.topic, one.partition, best, one.replicas[best], reason)
     except RinglogError as error:
-        say(f"{name} is NOT recovered: {error}")
+        say(f"{name} is NOT known to be recovered: {error}")
         return False
     say(
         f"{name} goes on from broker {best}, from epoch {done.leader_epoch} on; "
         f"its recovered end is offset {one.replicas[best].log_end}"
     )
+    if best in one.adding:
+        say(
+            f"start no client of {name} and no old disk before ringlog topic describe names broker "
+            f"{best} among the replicas: until then old ones may take the partition back"
+        )
     return True

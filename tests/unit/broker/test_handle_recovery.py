@@ -8,7 +8,7 @@ import pytest
 
 from ringlog.broker.handle_recovery import RECORD_PREFIX, WATCH_MS
 from ringlog.client import messages as m
-from ringlog.client.errors import DiskFull, InvalidRequest
+from ringlog.client.errors import DiskFull, InvalidRequest, RequestTimedOut
 from ringlog.client.replica_messages import (
     DigestReplicaRequest,
     DigestReplicaResponse,
@@ -224,3 +224,17 @@ def test_old_disks_keep_a_log_that_begins_where_the_recovered_one_does(log_start
     brokers.advance(5_000)
     assert brokers.is_whole(2)
     assert brokers.renewed(2) == 1, "what this leader sends of the time before is not doubted"
+
+
+@pytest.mark.parametrize("is_in_time", [True, False])
+def test_it_is_said_to_be_done_only_once_it_is_durable(
+    brokers: Brokers, *, is_in_time: bool
+) -> None:
+    bench = brokers.bench(3)
+    bench.hold_flushes = True
+    reply = bench.send(m.ApiKey.FORCE_REPLICA, request_for(bench))
+    brokers.advance(WATCH_MS + 1_000)
+    assert not reply.done
+    bench.hold_flushes = not is_in_time
+    brokers.until(lambda: reply.done)
+    assert reply.error is None if is_in_time else isinstance(reply.error, RequestTimedOut)

@@ -122,7 +122,7 @@ def test_the_only_replica_is_started_or_its_topic_deleted() -> None:
     apply(cluster, plan(cluster, "decommission", 1))
     cluster.advance(5_000)
     (why,) = obstacles(cluster)
-    assert why.endswith("its records are too, and ringlog topic delete t ends the move")
+    assert "cluster recover t goes on from what is left; if nothing is, ringlog topic delete" in why
 
 
 @pytest.mark.parametrize("is_dead", [True, False])

@@ -196,3 +196,18 @@ def test_a_replica_may_be_given_up_before_the_rest_of_its_topic_is_open(
     brokers.advance(3_000)
     assert brokers.renewed(2) == 1
     assert not any(slot.failure for slot in brokers.bench(2).core.partitions.slots())
+
+
+def test_a_sole_voter_that_hears_of_a_recovery_while_it_starts_holds_up_no_start() -> None:
+    brokers = filled(Brokers(1, spare=2))
+    send_apply(brokers, plan(brokers, "replace", 1, 3), SLOWLY)
+    brokers.advance(3_000)
+    brokers.kill(1)
+    brokers.advance(10_000)
+    brokers.part(2, 3)  # the controller does not hear of it
+    force(brokers)
+    brokers.start(1)
+    brokers.bench(1).hold_flushes = True
+    brokers.advance(1_000)
+    brokers.bench(1).hold_flushes = False
+    brokers.until(lambda: brokers.bench(1).started)

@@ -115,7 +115,9 @@ def test_it_goes_on_from_the_newest_replica(
     assert brokers.count_served(3) == END + 1
 
 
-def test_a_replica_that_a_plan_has_filled_may_be_the_newest(brokers: Brokers) -> None:
+def test_a_replica_that_a_plan_has_filled_may_be_the_newest(
+    brokers: Brokers, capsys: pytest.CaptureFixture[str]
+) -> None:
     apply(brokers, plan(brokers, "replace", 3, 4))
     group = brokers.part_of(1).group
     brokers.until(lambda: group.configuration.learners and not group.is_changing)
@@ -123,6 +125,7 @@ def test_a_replica_that_a_plan_has_filled_may_be_the_newest(brokers: Brokers) ->
     brokers.advance(1_500)
     lose_the_majority(brokers)
     assert run("t", "--unsafe", "--yes") == Exit.DONE
+    assert "names broker 4 among the replicas" in capsys.readouterr().err
     brokers.until(brokers.leaders)
     assert brokers.count_served(brokers.leader) == END + 1
 
