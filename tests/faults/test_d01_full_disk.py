@@ -4,10 +4,12 @@ import pytest
 
 from ringlog.client import messages as m
 from ringlog.client.errors import DiskFull
+from ringlog.storage.errors import DiskFull as StorageFull
 from ringlog.storage.simulated_files import SimulatedDisk
 from tests.faults.brokers import VALUES, Brokers, served
 from tests.unit.broker.core_bench import Bench, sized
 from tests.unit.broker.plans_bench import apply, plan
+from tests.unit.replication.test_driver import World
 
 CAPACITY_BYTES = 4 << 20
 RESERVE_BYTES = 1 << 20
@@ -85,3 +87,15 @@ def test_d01_a_stop_does_not_wait_for_room_for_a_term() -> None:
     full.core.stop(lambda: stopped.append(True))
     brokers.until(lambda: stopped)
     assert full.failure is None
+
+
+def test_d01_an_abandoned_state_that_waits_for_space_is_given_up() -> None:
+    world = World()
+    idle: list[bool] = []
+    world.driver.start(0)
+    world.saves.pop()[1](StorageFull("full"))
+    world.driver.when_idle(lambda: idle.append(True))
+    assert not idle
+    world.driver.abandon()
+    world.driver.retry()
+    assert (idle, world.saves) == ([True], [])

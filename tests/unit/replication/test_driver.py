@@ -314,18 +314,6 @@ def test_an_abandoned_job_that_waits_for_space_is_given_up() -> None:
     assert world.jobs == []
 
 
-def test_an_abandoned_state_that_waits_for_space_is_given_up() -> None:
-    world = World()
-    idle: list[bool] = []
-    world.driver.start(0)
-    world.saves.pop()[1](DiskFull("full"))
-    world.driver.when_idle(lambda: idle.append(True))
-    assert not idle
-    world.driver.abandon()
-    world.driver.retry()
-    assert (idle, world.saves) == ([True], [])
-
-
 def test_idleness_is_told_once_nothing_is_pending() -> None:
     world = World().begin()
     idle: list[bool] = []
