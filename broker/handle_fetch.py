@@ -11,18 +11,30 @@ Invariants:
     G5  Whoever says of which epoch the records before its offset were is told when this log has
         others there, and is never given what follows those. With flushes on a majority it cannot
         be: what is read was committed, and stays.
+    G6  That an offset lies behind the end is said only once a majority has confirmed this leader:
+        its successor may have the record.
 
 Source: Kafka's delayed fetch (KIP-74: max bytes over all partitions), KIP-320 (G5).
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import NamedTuple
 
 from ringlog.broker.error_codes import DAMAGE, broker_error
 from ringlog.broker.partition import Partition
 from ringlog.broker.partitions import Partitions, Sleeper
 from ringlog.broker.purgatory import ByteWait
 from ringlog.broker.shell import Reply, Shell, Timer
-from ringlog.client.errors import BrokerError, Busy, InvalidRequest, LogDiverged, NotLeader
+from ringlog.client.errors import (
+    BrokerError,
+    Busy,
+    InvalidRequest,
+    LogDiverged,
+    NotLeader,
+    OffsetNotAvailable,
+    OffsetOutOfRange,
+)
 from ringlog.client.messages import FetchPartition, FetchRequest, FetchResponse, FetchResult
 from ringlog.client.wire import MAX_PAYLOAD_FRAMES
 from ringlog.storage.errors import StorageError
@@ -43,6 +55,16 @@ class _Read:
         self.error: BrokerError | None = None
         self.plan: ReadPlan | None = None
         self.data = b""
+
+
+class _Confirmation(NamedTuple):
+    """`broker.partition.Wait`."""
+
+    then: Callable[[BrokerError | None], None]
+
+    def ended(self, error: BrokerError | None) -> None:
+        """Without an error it leads."""
+        self.then(error)
 
 
 class FetchHandler:
@@ -83,7 +105,8 @@ class _Fetch:
     """One request under way (`broker.partitions.Sleeper`)."""
 
     __slots__ = ("_deadline_ms", "_entry", "_handler", "_max_bytes", "_min_bytes", "_reads",
-                 "_replans", "_reply", "_request", "_timer", "_was_cold", "_woken")  # fmt: skip
+                 "_replans", "_reply", "_request", "_sure", "_timer", "_was_cold",
+                 "_woken")  # fmt: skip
 
     def __init__(
         self,
@@ -104,6 +127,8 @@ class _Fetch:
         self._was_cold = False
         self._replans = 0
         self._reads: list[_Read] = []
+        self._sure: dict[Partition, bool] = {}
+        """Of those that were asked whether they still lead."""
         self._entry: ByteWait[Partition, Sleeper] | None = None
         self._timer: Timer | None = None
 
@@ -113,19 +138,52 @@ class _Fetch:
         """Read every partition from memory; send the rest to a worker."""
         self._reads = [_Read() for _ in self._request.partitions]
         cold: list[_Read] = []
+        doubted: list[Partition] = []
         left = self._max_bytes
         for target, read in zip(self._request.partitions, self._reads, strict=True):
             # With nothing left errors are still told, so that nobody waits for what is gone.
             self._read_one(target, read, left)
-            if read.plan is not None and read.error is None and not read.data:
+            if isinstance(read.error, OffsetOutOfRange):
+                self._doubt(target, read, doubted)
+            elif read.plan is not None and read.error is None and not read.data:
                 cold.append(read)
             left -= len(read.data)
         self._was_cold = bool(cold)
-        if cold:
+        if doubted:
+            self._confirm(dict.fromkeys(doubted))
+        elif cold:
             self._handler.partitions.metrics.cold_reads += 1
             self._handler.shell.run(lambda: _run_cold(cold, left), self._cold_done)
         else:
             self._conclude()
+
+    def _doubt(self, target: FetchPartition, read: _Read, doubted: list[Partition]) -> None:
+        """Add to `doubted` who says that the offset is behind its end, and was not asked (G6)."""
+        partition = read.partition
+        if partition is None or target.offset <= partition.log.end.offset:
+            return
+        if partition not in self._sure:
+            doubted.append(partition)
+        elif not self._sure[partition]:
+            read.error = OffsetNotAvailable(
+                f"partition {partition.key} may have another leader", hint="try again in a moment"
+            )
+
+    def _confirm(self, doubted: dict[Partition, None]) -> None:
+        """Read again once each of them knows whether it leads."""
+
+        def ended(partition: Partition, error: BrokerError | None) -> None:
+            self._sure[partition] = error is None
+            del doubted[partition]
+            if not doubted:
+                self.attempt()
+
+        self._reads = []
+        for partition in list(doubted):
+            try:
+                partition.confirm(_Confirmation(partial(ended, partition)))
+            except BrokerError as error:
+                ended(partition, error)
 
     def _read_one(self, target: FetchPartition, read: _Read, left: int) -> None:
         try:

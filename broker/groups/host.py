@@ -8,7 +8,7 @@ not know what a coordinator decides.
     | led elsewhere              | none                            | NotLeader, with where |
     | led here, not yet replayed | none                            | CoordinatorNotReady   |
     | led here, replayed         | one, of this term               | its answer            |
-    | cannot be replayed         | none; logged                    | why                   |
+    | cannot be replayed         | none; logged, and tried again   | why                   |
     | lost, closed, stopping     | dropped, with an error for all  | NotLeader, or why     |
 
 Invariants:
@@ -50,6 +50,9 @@ from ringlog.client.group_messages import (
 )
 from ringlog.client.messages import ApiKey
 from ringlog.storage.types import TopicPartition
+
+FIRST_PAUSE_MS, LONGEST_PAUSE_MS = 1_000, 60_000
+"""Between two tries of a replay; doubled each time."""
 
 S = TypeVar("S", bound=GroupState)
 
@@ -246,12 +249,17 @@ class GroupHost(Generic[S]):
             return error
         return NotLeader(f"partition {key} has a new coordinator", hint="look it up again")
 
-    def _take_seat(self, number: int, partition: Partition) -> None:
+    def _take_seat(self, number: int, partition: Partition, pause_ms: int = FIRST_PAUSE_MS) -> None:
         state = self._new_state()
         note_appended = self._partitions.note_appended
         log = GroupLog(partition, self._shell, state, note_appended, self._limits)
         seat = self._seats[number] = _Seat(partition, log)
         began_ms = self._shell.monotonic_ms()
+
+        def again(error: BrokerError) -> None:
+            if self._seats.get(number) is seat:
+                self._drop(number, error)
+                self._take_seat(number, partition, min(2 * pause_ms, LONGEST_PAUSE_MS))
 
         def replayed(error: BrokerError | None) -> None:
             if self._seats.get(number) is not seat:
@@ -259,6 +267,7 @@ class GroupHost(Generic[S]):
             if error is not None:
                 seat.failure = error
                 _log.error("partition %s has no coordinator: %s", partition.key, error)
+                self._shell.call_at(self._shell.monotonic_ms() + pause_ms, partial(again, error))
                 return
             seat.coordinator = self._appoint(number, log, state)
             _log.debug(

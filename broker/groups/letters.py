@@ -19,9 +19,6 @@ from ringlog.broker.groups.parking import Letter, Numbers
 from ringlog.client.errors import BrokerError, RinglogError
 from ringlog.client.letter_box import box_name
 
-AGAIN_MS = 200
-"""What could not be logged is tried again after this."""
-
 OnGroup = Callable[[str], None]
 """Gets the id of a group."""
 
@@ -82,27 +79,19 @@ class Letters:
         self._desk.log.when_committed(self._desk.log.end, on_done)
 
     def parked(self, letter: Letter) -> None:
-        """The copy is stored: the record is settled."""
+        """The copy is stored: the record is settled. Raises BrokerError: not now."""
         ledger = self._ledger(letter)
         if ledger is not None:
-            self._log(letter, ledger.copied(letter.offset), lambda: self.parked(letter))
+            self._log(letter, ledger.copied(letter.offset))
 
     def gone(self, letter: Letter, log_start: int) -> None:
-        """Retention took the record."""
+        """Retention took the record. Raises as `parked`."""
         ledger = self._ledger(letter)
         if ledger is not None:
-            self._log(letter, ledger.gone(log_start), lambda: self.gone(letter, log_start))
+            self._log(letter, ledger.gone(log_start))
 
-    def _log(self, letter: Letter, commands: Sequence[Command], again: Callable[[], None]) -> None:
-        if self._desk.is_dropped:
-            return
-        try:
-            self._desk.change(letter.group_id, commands)
-        except BrokerError:
-            # Copied already: it must not be copied anew only because the log is busy.
-            shell = self._desk.shell
-            shell.call_at(shell.monotonic_ms() + AGAIN_MS, again)
-            return
+    def _log(self, letter: Letter, commands: Sequence[Command]) -> None:
+        self._desk.change(letter.group_id, commands)
         self._on_settled(letter.group_id)
 
     def _ledger(self, letter: Letter) -> Ledger | None:

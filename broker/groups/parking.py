@@ -14,7 +14,7 @@ Invariants:
         behind them.
     PK4 A step that fails is tried again for ever, with a pause; meanwhile `trouble` says why, and
         so it does while nobody answers. A record that retention took is reported as gone, never as
-        parked.
+        parked; nothing is gone but what lies below a log start, for all before it goes with it.
     PK5 A dead-letter topic that is not there, or has fewer partitions than its source by now, is
         made or grown by the controller before the copy: the first dead letter makes it.
 
@@ -32,7 +32,6 @@ from ringlog.client.errors import (
     BatchTooLarge,
     BrokerError,
     InvalidTimestamp,
-    OffsetOutOfRange,
     OutOfOrderSequence,
     RinglogError,
     error_from,
@@ -102,10 +101,10 @@ class Owner(Protocol):
         """Log the numbers; `on_done` once that is committed, or never will be."""
 
     def parked(self, letter: Letter) -> None:
-        """The copy is stored."""
+        """The copy is stored. Raises BrokerError: it cannot be logged now."""
 
     def gone(self, letter: Letter, log_start: int) -> None:
-        """Retention took the record."""
+        """Retention took the record. Raises as `parked`."""
 
     def troubled(self, group_id: str) -> None:
         """Copies of a group do not get on, since now."""
@@ -236,16 +235,10 @@ class _Copier:
     def _on_read(self, letter: Letter, answer: Answer) -> None:
         try:
             result = answer.expect(FetchResponse).results[0]
-            if result.error is not None:
+            if result.error is not None and letter.offset >= result.log_start:
                 raise error_from(result.error)
             frame = answer.frames[result.frame] if result.frame >= 0 else b""
             record = _record_at(letter.offset, frame)
-        except OffsetOutOfRange:
-            if letter.numbers is not None:
-                self._take_new_producer()
-            self._owner.gone(letter, letter.offset + 1)
-            self._done()
-            return
         except RinglogError as error:
             self._failed(letter, error)
             return
@@ -254,11 +247,14 @@ class _Copier:
                 letter, RinglogError(f"the record cannot be read: {error}", hint=error.hint)
             )
             return
-        if record is None:
+        if record is None and letter.offset < result.log_start:
+            if letter.numbers is not None:
+                self._take_new_producer()
+            self._settle(partial(self._owner.gone, letter, letter.offset + 1))
+        elif record is None:
             # Compaction took it, or the leader does not know its high watermark yet.
             self._failed(letter, RinglogError(f"offset {letter.offset} could not be read"))
-            return
-        if letter.numbers is None:
+        elif letter.numbers is None:
             self._number(letter, record)
         else:
             self._write(letter, record, letter.numbers)
@@ -320,10 +316,16 @@ class _Copier:
         except RinglogError as failure:
             self._failed(letter, failure)
         else:
-            self._owner.parked(letter)
-            self._done()
+            self._settle(partial(self._owner.parked, letter))
 
-    def _done(self) -> None:
+    def _settle(self, log_it: Callable[[], None]) -> None:
+        try:
+            log_it()
+        except BrokerError as error:
+            # It must not be copied anew only because the log is busy.
+            self._tell(error)
+            self._pause(partial(self._settle, log_it))
+            return
         self.trouble = None
         self._pause_ms = FIRST_PAUSE_MS
         self.go_on()
@@ -333,9 +335,12 @@ class _Copier:
         if isinstance(error, BrokerError) and error.refresh_metadata:
             # Told of one partition, not of the request: the client has not followed it.
             self._parker.courier.refresh([letter.topic, letter.dead_letter_topic])
+        self._pause(self.go_on)
+
+    def _pause(self, then: Callable[[], None]) -> None:
         due_ms = self._parker.clock.monotonic_ms() + self._pause_ms
         self._pause_ms = min(2 * self._pause_ms, LONGEST_PAUSE_MS)
-        self._timer = self._parker.clock.call_at(due_ms, self.go_on)
+        self._timer = self._parker.clock.call_at(due_ms, then)
 
     def _tell(self, trouble: RinglogError) -> None:
         is_news = self.trouble is None

@@ -83,7 +83,19 @@ def test_a_leader_that_was_replaced_sends_readers_of_its_successor_away(
 def test_an_offset_behind_the_log_is_out_of_range_for_a_leader_that_knows(
     cluster: Replicated,
 ) -> None:
-    assert isinstance(error_of(cluster.bench(2).send_fetch(4, epoch=2)), OffsetOutOfRange)
+    reply = cluster.bench(2).send_fetch(4, epoch=2)
+    cluster.settle()
+    assert isinstance(error_of(reply), OffsetOutOfRange)
+
+
+def test_a_leader_that_may_have_been_replaced_says_of_no_offset_that_it_is_behind_the_end(
+    cluster: Replicated,
+) -> None:
+    for other in (1, 3):
+        cluster.part(2, other)
+    reply = cluster.bench(2).send_fetch(4)
+    cluster.until(lambda: reply.done)
+    assert error_of(reply).retriable
 
 
 def test_between_high_watermark_and_log_end_it_waits_through_a_change_of_leader(

@@ -5,6 +5,7 @@ from collections.abc import Mapping
 
 import pytest
 
+from ringlog.broker.groups import group_replay
 from ringlog.broker.groups.group_log import DEFAULT_LIMITS, Limits
 from ringlog.broker.groups.host import GroupHost
 from ringlog.broker.partition import Partition
@@ -22,6 +23,7 @@ from ringlog.client.errors import (
 )
 from ringlog.client.group_messages import GROUPS_TOPIC, coordinator_partition
 from ringlog.client.messages import ApiKey
+from ringlog.storage.errors import AccessRefused
 from ringlog.storage.record_codec import encode_batch
 from ringlog.storage.segment import segment_name
 from ringlog.storage.types import Offset
@@ -370,3 +372,20 @@ def test_no_acknowledged_command_is_lost_whoever_dies(seed: int) -> None:
     assert len(acknowledged) > 5
     assert not set(acknowledged) - set(found)
     assert len(found) == len(set(found))
+
+
+def test_a_replay_that_failed_is_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(*_what: object) -> None:
+        raise AccessRefused("too many open files")
+
+    cluster = Offices()
+    first = cluster.leader()
+    cluster.ask("a", first)
+    other = next(number for number in cluster.brokers if number != first)
+    monkeypatch.setattr(group_replay, "_read_slice", refuse)
+    cluster.brokers[first].partition(GROUPS_TOPIC, NUMBER).transfer(cluster.directory_id(other))
+    cluster.advance(500)
+    assert NUMBER not in cluster.hosts[other].coordinators()
+    monkeypatch.undo()
+    cluster.advance(1_500)
+    assert members(cluster.hosts[other]) == ["a"]

@@ -124,6 +124,11 @@ class World:
         _, _, on_done = self.asked.pop()
         on_done(Answer(error=error))
 
+    def out_of_range(self, log_start: int) -> None:
+        _, _, on_done = self.asked.pop()
+        row = m.FetchResult(log_start, log_start, -1, OffsetOutOfRange("not here").info())
+        on_done(Answer(body=m.FetchResponse([row])))
+
     def numbered(self, error: RinglogError | None = None) -> None:
         self.numbering.pop()(error)
 
@@ -293,7 +298,7 @@ def test_a_record_that_retention_took_is_gone_and_its_number_is_not_missed() -> 
     world = World(7, 8)
     world.numbers[7] = Numbers(77 << 20, 0, 0)
     world.look()
-    world.refuse_read(OffsetOutOfRange("gone"))
+    world.out_of_range(log_start=8)
     assert world.log == ["gone below 8"]
     world.read()
     world.numbered()
@@ -307,7 +312,7 @@ def test_a_number_that_was_used_up_without_a_copy_leaves_no_gap_before_the_next(
     world.numbered()
     world.write(DiskFull("no room").info())
     world.advance(FIRST_PAUSE_MS)
-    world.refuse_read(OffsetOutOfRange("gone"))
+    world.out_of_range(log_start=8)
     assert world.parker.trouble("g", UUID, 0) is None, "the next has had none yet"
     world.read()
     world.numbered()
@@ -368,3 +373,33 @@ def test_a_leader_whose_clock_is_far_behind_gets_a_copy_without_a_time() -> None
     world.read()
     (copied,) = decode_records(world.write())
     assert (copied.timestamp, world.log[-1]) == (-1, "parked 7")
+
+
+def test_a_record_behind_the_end_of_who_is_asked_is_not_gone() -> None:
+    world = World(7)
+    world.look()
+    world.out_of_range(log_start=3)
+    assert isinstance(world.parker.trouble("g", UUID, 0), OffsetOutOfRange)
+    world.advance(FIRST_PAUSE_MS)
+    world.read()
+    assert world.log == ["number 7"]
+
+
+def test_a_copy_that_cannot_be_settled_yet_is_not_made_again(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def refuse(letter: Letter) -> None:
+        if refusals:
+            raise refusals.pop()
+        World.parked(world, letter)
+
+    world, refusals = World(7), [NotLeader("the other of two is away")] * 2
+    monkeypatch.setattr(world, "parked", refuse)
+    world.look()
+    world.read()
+    world.numbered()
+    world.write()
+    world.advance(LONGEST_PAUSE_MS)
+    assert isinstance(world.parker.trouble("g", UUID, 0), NotLeader)
+    world.advance(LONGEST_PAUSE_MS)
+    assert (world.log, world.asked) == (["number 7", "parked 7"], [])
