@@ -172,33 +172,32 @@ class GroupAdminCalls:
                 check_number(f"offset of partition {number}", offset, 0, 2**63 - 1)
             return dict(to)
         target = WHOLE[to] if isinstance(to, str) else check_number("to", to, 0, 2**48 - 1)
-        numbers = range(len(topic.partitions))
-        found = yield from self._offsets(topic, dict.fromkeys(numbers, target))
-        missing = [number for number, offset in found.items() if offset < 0]
-        if missing:
-            # No record is that young: go on at the end.
-            found |= yield from self._offsets(topic, dict.fromkeys(missing, LATEST))
-        return found
+        # Where no record is that young it goes on at the end. One request names both as of one
+        # moment, and the end only where a leader is sure to be one.
+        return (yield from self._offsets(topic, [target] if target < 0 else [target, LATEST]))
 
-    def _offsets(self, topic: TopicMetadata, targets: Mapping[int, int]) -> Steps[dict[int, int]]:
+    def _offsets(self, topic: TopicMetadata, targets: Sequence[int]) -> Steps[dict[int, int]]:
+        """Of each partition: that of the first of `targets` that it has."""
+        name, topic_uuid = topic.name, topic.topic_uuid
         answers = yield Ask(
             [
                 (
-                    AtLeader(topic.name, number),
+                    AtLeader(name, number),
                     ListOffsetsRequest(
-                        [ListOffsetsPartition(topic.name, topic.topic_uuid, number, target)]
+                        [ListOffsetsPartition(name, topic_uuid, number, one) for one in targets]
                     ),
                 )
-                for number, target in targets.items()
+                for number in range(len(topic.partitions))
             ],
             self._timeout_ms,
         )
         found = {}
-        for number, answer in zip(targets, answers, strict=True):
-            row = answer.expect(ListOffsetsResponse).results[0]
-            if row.error is not None:
-                raise error_from(row.error)
-            found[number] = row.offset
+        for number, answer in enumerate(answers):
+            rows = answer.expect(ListOffsetsResponse).results
+            for row in rows:
+                if row.error is not None:
+                    raise error_from(row.error)
+            found[number] = rows[0].offset if rows[0].offset >= 0 else rows[-1].offset
         return found
 
 

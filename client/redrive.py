@@ -281,7 +281,7 @@ class Redrive:
                 raise OutcomeUnknown(
                     f"{refusal.cause}; letters from offset {letters[0].record.offset} of "
                     f"{self._box.name}-{number} may be back",
-                    hint="run it again with the same options: they are not stored twice",
+                    hint="run it again with the same options: the same batch is not stored twice",
                 )
             self.is_unsure = False
             raise refusal

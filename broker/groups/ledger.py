@@ -30,7 +30,7 @@ Source: KIP-932 (share-partition states), KIP-98 (numbers that make a copy store
 """
 
 from collections.abc import Iterable, Iterator
-from itertools import islice
+from itertools import chain, islice
 
 import msgspec
 
@@ -187,13 +187,22 @@ class Ledger:
         )
 
     def to_copy(self, most: int) -> list[Copy]:
-        """The first `most` records that wait for their copy."""
-        waiting = (
-            Copy(offset, why, self.copies.get(offset))
+        """The first `most` records that wait for their copy.
+
+        Numbered ones come first: a leader knows a copy again only while few have followed it.
+        """
+        numbered = (
+            Copy(offset, why, numbers)
+            for offset, numbers in sorted(self.copies.items())
+            for _start, _end, why in self.parking.within(offset, offset + 1)
+        )
+        others = (
+            Copy(offset, why, None)
             for start, end, why in self.parking
             for offset in range(start, end)
+            if offset not in self.copies
         )
-        return list(islice(waiting, most))
+        return list(islice(chain(numbered, others), most))
 
     def image(self) -> list[AnyLedgerCommand]:
         """Commands that make an equal ledger from a new one."""
@@ -271,8 +280,9 @@ class Ledger:
     def number_copy(
         self, offset: int, producer_id: int, producer_epoch: int, sequence: int
     ) -> list[AnyLedgerCommand]:
-        """Fix the numbers of a copy, before it is sent first."""
-        if offset in self.copies or offset not in self.parking:
+        """Fix the numbers of a copy, before it is sent with them; anew if those were refused."""
+        numbers = CopyNumbers(producer_id, producer_epoch, sequence)
+        if offset not in self.parking or self.copies.get(offset) == numbers:
             return []
         return [
             CopyNumbered(

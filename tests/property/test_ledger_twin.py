@@ -175,12 +175,12 @@ class LedgerMachine(RuleBasedStateMachine):
     @rule(data=st.data())
     def copies(self, data: st.DataObject) -> None:
         first = self.ledger.to_copy(1)[0]
-        assert first.offset == min(self.twin.out)
+        assert first.offset == min(self.twin.copies or self.twin.out)
         offset = data.draw(st.sampled_from(sorted(self.twin.out)))
         if data.draw(st.booleans()):
             self.write(self.ledger.number_copy(offset, 77, 0, offset))
             self.twin.copies.setdefault(offset, (77, 0, offset))
-            assert self.ledger.number_copy(offset, 78, 1, 1) == []
+            assert self.ledger.number_copy(offset, 77, 0, offset) == []
         else:
             self.write(self.ledger.copied(offset))
             self.twin.copied(offset)

@@ -4,6 +4,7 @@ import pytest
 
 from ringlog.client.errors import InvalidArgument, OffsetOutOfRange, OutcomeUnknown, UnknownGroup
 from ringlog.client.group_messages import DeleteGroupRequest, ResetGroupRequest
+from ringlog.client.messages import ListOffsetsRequest, Message
 from tests.unit.broker.groups.office_bench import GROUP, TOPIC, User, fill
 from tests.unit.client.steps_bench import Desk
 
@@ -82,3 +83,15 @@ def test_settings_are_altered_by_their_names() -> None:
     desk.go(desk.calls.alter_group(GROUP, {"max_attempts": 9, "dead_letter_topic": None}))
     settings = desk.go(desk.calls.describe_group(GROUP)).settings
     assert (settings["max_attempts"], settings["dead_letter_topic"]) == (9, "")
+
+
+def test_a_reset_to_a_time_passes_over_nothing_that_came_after_the_search() -> None:
+    desk, _user = with_group(1)
+
+    def write_behind_it(body: Message) -> bool:
+        if isinstance(body, ListOffsetsRequest):
+            fill(desk.bench, 3)
+        return False
+
+    desk.lose = write_behind_it
+    assert desk.go(desk.calls.reset_group(GROUP, TOPIC, 2**47, force=True)) == {0: 10}

@@ -122,14 +122,22 @@ def test_retention_below_everything_is_no_news() -> None:
     assert (unbegun.committed, unbegun.lost) == (-1, 0)
 
 
-def test_a_copy_has_one_number_for_ever() -> None:
+def test_a_copy_that_may_be_stored_is_overtaken_by_no_other() -> None:
+    steps = Steps()
+    steps.settle([], failure(4, None, REJECT))
+    steps.run(steps.ledger.number_copy(4, 70, 0, 0))
+    steps.settle([], failure(1, 3, REJECT))
+    assert [each.offset for each in steps.ledger.to_copy(9)] == [4, 1, 2]
+
+
+def test_a_copy_has_the_numbers_that_were_logged_last() -> None:
     steps = Steps()
     steps.settle([], failure(4, 6, REJECT))
     (first, second) = steps.ledger.to_copy(2)
     assert (first.offset, first.numbers, first.why.reason) == (4, None, "why")
     assert (second.offset, second.why.member_id) == (5, "m")
+    steps.run(steps.ledger.number_copy(4, 69, 1, 4))
     steps.run(steps.ledger.number_copy(4, 70, 1, 5))
-    assert steps.ledger.number_copy(4, 71, 2, 6) == []
     assert steps.ledger.to_copy(1)[0].numbers == CopyNumbers(70, 1, 5)
     assert steps.ledger.number_copy(9, 70, 1, 6) == [], "nothing is parking there"
     steps.run(steps.ledger.copied(4))
