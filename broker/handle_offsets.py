@@ -40,6 +40,7 @@ from ringlog.client.messages import (
     ListOffsetsResult,
 )
 from ringlog.storage.errors import StorageError
+from ringlog.storage.time_lookup import Searched
 from ringlog.storage.types import NO_TIMESTAMP, Offset
 
 MAX_TIMEOUT_MS = 600_000
@@ -75,7 +76,8 @@ class ListOffsetsHandler:
                 latest.setdefault(partition, []).append(place)
             else:
                 end = partition.high_watermark
-                lookups.append(_Lookup(place, partition, target.timestamp_ms, end))
+                searched = partition.log.plan_search(end=end)
+                lookups.append(_Lookup(place, partition, target.timestamp_ms, end, searched))
         # One question for all rows of a partition.
         for partition, places in latest.items():
             under_way.confirm(partition, places)
@@ -104,6 +106,7 @@ class _Lookup(NamedTuple):
     partition: Partition
     timestamp_ms: int
     end: Offset
+    searched: Searched
 
 
 class _Look:
@@ -273,11 +276,14 @@ class _DeleteWait:
 
 def _look_up(lookup: _Lookup) -> tuple[_Lookup, ListOffsetsResult | Exception]:
     """On a worker."""
-    log = lookup.partition.log
     try:
-        found = log.offset_for_timestamp(lookup.timestamp_ms, end=lookup.end)
+        found = lookup.searched.search(lookup.timestamp_ms)
     except StorageError as error:
         return lookup, error
+    if found is None and lookup.searched.end < lookup.end:
+        # Followers have committed what is not written here: it may be among that (Q2).
+        cause = f"the leader of partition {lookup.partition.key} has not written its last records"
+        return lookup, _failed(OffsetNotAvailable(cause, hint="try again in a moment"))
     if found is None:
         return lookup, ListOffsetsResult(-1, NO_TIMESTAMP)
     return lookup, ListOffsetsResult(*found)

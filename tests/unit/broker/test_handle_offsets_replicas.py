@@ -203,3 +203,19 @@ def test_after_a_change_of_leader_what_was_deleted_stays_deleted(cluster: Replic
     cluster.part_of(1).group.transfer("directory-uuid-2")
     cluster.until(lambda: cluster.leaders() == [2] and cluster.part_of(2).is_ready)
     assert ok(rows_of(ask(cluster, 2, m.EARLIEST))[0]).offset == 2
+
+
+def test_a_leader_whose_disk_lags_does_not_say_that_no_record_is_so_young(
+    cluster: Replicated,
+) -> None:
+    cluster.bench(1).hold_flushes = True
+    cluster.produce(b"d")
+    early = ask(cluster, 1, 0, 2 * NOW_MS)
+    cluster.settle()
+    cluster.bench(1).hold_flushes = False
+    cluster.settle()
+    late = ask(cluster, 1, 2 * NOW_MS)
+    cluster.settle()
+    assert ok(rows_of(early)[0]).offset == 0
+    assert isinstance(error_of(rows_of(early)[1]), OffsetNotAvailable)
+    assert ok(rows_of(late)[0]).offset == -1
