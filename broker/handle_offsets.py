@@ -40,7 +40,6 @@ from ringlog.client.messages import (
     ListOffsetsResult,
 )
 from ringlog.storage.errors import StorageError
-from ringlog.storage.time_lookup import Searched
 from ringlog.storage.types import NO_TIMESTAMP, Offset
 
 MAX_TIMEOUT_MS = 600_000
@@ -76,8 +75,7 @@ class ListOffsetsHandler:
                 latest.setdefault(partition, []).append(place)
             else:
                 end = partition.high_watermark
-                searched = partition.log.plan_search(end=end)
-                lookups.append(_Lookup(place, partition, target.timestamp_ms, end, searched))
+                lookups.append(_Lookup(place, partition, target.timestamp_ms, end))
         # One question for all rows of a partition.
         for partition, places in latest.items():
             under_way.confirm(partition, places)
@@ -106,7 +104,6 @@ class _Lookup(NamedTuple):
     partition: Partition
     timestamp_ms: int
     end: Offset
-    searched: Searched
 
 
 class _Look:
@@ -276,11 +273,14 @@ class _DeleteWait:
 
 def _look_up(lookup: _Lookup) -> tuple[_Lookup, ListOffsetsResult | Exception]:
     """On a worker."""
+    log = lookup.partition.log
+    changes, searched = log.changes, log.plan_search(end=lookup.end)
     try:
-        found = lookup.searched.search(lookup.timestamp_ms)
+        found = searched.search(lookup.timestamp_ms)
     except StorageError as error:
-        return lookup, error
-    if found is None and lookup.searched.end < lookup.end:
+        # What was removed meanwhile is not damaged (L5 of `storage.log`).
+        return (lookup, error) if log.changes == changes else _look_up(lookup)
+    if found is None and searched.end < lookup.end:
         # Followers have committed what is not written here: it may be among that (Q2).
         cause = f"the leader of partition {lookup.partition.key} has not written its last records"
         return lookup, _failed(OffsetNotAvailable(cause, hint="try again in a moment"))

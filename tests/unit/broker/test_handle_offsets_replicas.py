@@ -15,6 +15,8 @@ from ringlog.client.errors import (
     RequestTimedOut,
     error_from,
 )
+from ringlog.storage.time_lookup import Searched
+from tests.faults.brokers import Brokers
 from tests.unit.broker.core_bench import NOW_MS, FakeReply, batch, ok
 from tests.unit.broker.replicated import Replicated
 
@@ -219,3 +221,20 @@ def test_a_leader_whose_disk_lags_does_not_say_that_no_record_is_so_young(
     assert ok(rows_of(early)[0]).offset == 0
     assert isinstance(error_of(rows_of(early)[1]), OffsetNotAvailable)
     assert ok(rows_of(late)[0]).offset == -1
+
+
+def test_segments_that_are_deleted_under_a_search_are_no_damage(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    brokers = Brokers(1)
+
+    def delete_first(searched: Searched, timestamp_ms: int) -> object:
+        monkeypatch.undo()
+        brokers.delete_records(6)
+        return searched.search(timestamp_ms)
+
+    monkeypatch.setattr(Searched, "search", delete_first)
+    reply = ask(brokers, 1, 0)
+    brokers.settle()
+    assert brokers.bench(1).core.partitions.damaged() == []
+    assert ok(rows_of(reply)[0]).offset == 6
