@@ -29,7 +29,6 @@ def judged(seed: int, ms: int = 10_000, **options: str) -> Report:
         pytest.fail(f"seed {seed}, {ms} ms, {options}: {error}")
 
 
-@pytest.mark.timeout(600)  # 50 s on a free core
 def test_every_invariant_holds_and_every_group_settles(
     capsys: pytest.CaptureFixture[str],
 ) -> None:

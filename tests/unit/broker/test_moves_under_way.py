@@ -123,6 +123,7 @@ def test_the_only_replica_is_started_or_its_topic_deleted() -> None:
     cluster.advance(5_000)
     (why,) = obstacles(cluster)
     assert "cluster recover t goes on from what is left; if nothing is, ringlog topic delete" in why
+    assert why.endswith("ringlog topic delete t ends the move")
 
 
 @pytest.mark.parametrize("is_dead", [True, False])

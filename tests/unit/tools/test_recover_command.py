@@ -5,6 +5,7 @@ import time
 import click
 import pytest
 
+from ringlog.broker.handle_recovery import DURABLE_MS, LOOK_MS, WATCH_MS
 from ringlog.client.errors import DeadlineExceeded, LeaderNotAvailable
 from ringlog.client.topic_info import PartitionInfo
 from ringlog.tools.cli import main, recover
@@ -173,3 +174,7 @@ def test_what_to_do_about_clients_is_told_before_and_after(
     told = capsys.readouterr().err
     assert f"its recovered end is offset {END + 1}" in told
     assert "the lower of its committed offset and the recovered end" in told
+
+
+def test_it_waits_longer_than_a_broker_takes_to_answer() -> None:
+    assert recover.ANSWER_MS > WATCH_MS + DURABLE_MS + 2 * LOOK_MS

@@ -376,8 +376,10 @@ def test_no_acknowledged_command_is_lost_whoever_dies(seed: int) -> None:
 
 def test_a_replay_that_failed_is_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_what: object) -> None:
+        tries.append(None)
         raise AccessRefused("too many open files")
 
+    tries: list[None] = []
     cluster = Offices()
     first = cluster.leader()
     cluster.ask("a", first)
@@ -386,6 +388,8 @@ def test_a_replay_that_failed_is_tried_again(monkeypatch: pytest.MonkeyPatch) ->
     cluster.brokers[first].partition(GROUPS_TOPIC, NUMBER).transfer(cluster.directory_id(other))
     cluster.advance(500)
     assert NUMBER not in cluster.hosts[other].coordinators()
+    cluster.advance(2_000)
+    assert len(tries) == 2, "pauses double"
     monkeypatch.undo()
     cluster.advance(1_500)
     assert members(cluster.hosts[other]) == ["a"]
