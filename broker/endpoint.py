@@ -1,4 +1,4 @@
-"""`host:port` addresses: parsing, and who can reach them.
+"""`host:port` addresses: parsing, who can reach them, and why one cannot be listened on.
 
 Owns the spelling of listeners (`127.0.0.1:5555`, `[::1]:5555`, `localhost:5555`) and of
 ZooKeeper (`zk1:2181,zk2:2181/chroot`). Must not know sockets.
@@ -10,9 +10,12 @@ Invariants:
 Source: connection string, "ZooKeeper Programmer's Guide"; rules of paths, its "Data Model".
 """
 
+import errno
 import ipaddress
 import re
 from typing import NamedTuple
+
+from ringlog.client.errors import RinglogError
 
 LONGEST_HOST = 253
 """Characters of a name in DNS (RFC 1035)."""
@@ -138,3 +141,26 @@ def parse_zookeeper(text: str) -> ZooKeeperAddress:
     if len(set(servers)) < len(servers):
         raise ValueError(f"{text!r} names a server twice")
     return ZooKeeperAddress(tuple(servers), chroot)
+
+
+class ListenFailed(RinglogError):
+    """The address cannot be listened on."""
+
+    code = "LISTEN_FAILED"
+
+
+def listen_failed(
+    endpoint: Endpoint, number: int | None, reason: str, option: str = "--listen"
+) -> ListenFailed:
+    """What a bind means that failed with errno `number`; `option` is the flag that sets the address."""
+    hints = {
+        errno.EADDRINUSE: "another process listens there; stop it, or choose another port "
+        f"({option} HOST:PORT)",
+        errno.EADDRNOTAVAIL: "the address is not one of this machine's",
+        errno.ENODEV: "the address is not one of this machine's",
+        errno.EACCES: "ports below 1024 need privileges; choose a higher one",
+    }
+    return ListenFailed(
+        f"cannot listen on {endpoint}: {reason}",
+        hint=hints.get(number or 0, f"choose another address ({option} HOST:PORT)"),
+    )

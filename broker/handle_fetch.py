@@ -12,7 +12,7 @@ Invariants:
         others there, and is never given what follows those. With flushes on a majority it cannot
         be: what is read was committed, and stays.
     G6  That an offset lies behind the end is said only once a majority has confirmed this leader:
-        its successor may have the record.
+        its successor may have the record. It comes with the end of that moment: readers go on there.
 
 Source: Kafka's delayed fetch (KIP-74: max bytes over all partitions), KIP-320 (G5).
 """
@@ -48,11 +48,13 @@ MAX_REPLANS = 3
 class _Read:
     """One partition of one attempt."""
 
-    __slots__ = ("data", "error", "partition", "plan")
+    __slots__ = ("data", "error", "failed_at", "partition", "plan")
 
     def __init__(self) -> None:
         self.partition: Partition | None = None
         self.error: BrokerError | None = None
+        self.failed_at: int | None = None
+        """The high watermark that `error` was judged by."""
         self.plan: ReadPlan | None = None
         self.data = b""
 
@@ -212,6 +214,7 @@ class _Fetch:
 
     def _failed(self, read: _Read, error: Exception) -> None:
         partition = read.partition
+        read.failed_at = None if partition is None else partition.high_watermark
         if partition is not None and isinstance(error, DAMAGE):
             read.error = self._handler.partitions.damage(partition, error)
         else:
@@ -339,7 +342,8 @@ def _result(read: _Read, frame: int) -> FetchResult:
     error = read.error.info() if read.error is not None else None
     if partition is None:
         return FetchResult(-1, -1, frame, error)
-    return FetchResult(partition.high_watermark, partition.log.log_start, frame, error)
+    end = partition.high_watermark if read.failed_at is None else read.failed_at
+    return FetchResult(end, partition.log.log_start, frame, error)
 
 
 def _run_cold(

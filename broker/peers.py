@@ -30,14 +30,13 @@ import zmq
 
 from ringlog.broker.config import BrokerConfig
 from ringlog.broker.connections import Connections
-from ringlog.broker.endpoint import Endpoint
+from ringlog.broker.endpoint import Endpoint, listen_failed
 from ringlog.broker.links import PeerEvents
 from ringlog.broker.peer_link import LINGER_MS, MISSED_HEARTBEATS, PeerLink, set_options
 from ringlog.broker.reactor import (
     ZERO_COPY_BYTES,
     Reactor,
     descriptor_of,
-    listen_failed,
     monitor_events,
 )
 from ringlog.broker.timers import HeapTimer
@@ -117,7 +116,7 @@ class Peers:
         try:
             self._router.bind(f"tcp://{Endpoint(endpoint.address, endpoint.port)}")
         except zmq.ZMQError as error:
-            raise listen_failed(endpoint, error, "--peer-listen") from error
+            raise listen_failed(endpoint, error.errno, error.strerror, "--peer-listen") from error
         bound = self._router.getsockopt(zmq.LAST_ENDPOINT)
         assert isinstance(bound, bytes)
         port = int(bound.rstrip(b"\0").rpartition(b":")[2])

@@ -21,6 +21,8 @@ Invariants:
         what a client may have unanswered, one frame more and its header, it is ended
         (`broker.read_ahead`). While those that ended left more than `max_request_bytes` behind,
         new ones are turned away.
+    RX6 No request is begun after `CLIENTS_MS_PER_TURN` of a turn went to clients: however many
+        costly ones wait, Raft's heartbeats are sent and heard in between (decision 0061).
 
 Source: zmq_socket(7) on ROUTER_MANDATORY; zmq_setsockopt(3); libzmq issues 4364 and 4767 for RX5.
 Measured: without MANDATORY a ROUTER drops in silence towards a slow peer; unbinding ends
@@ -38,18 +40,18 @@ from zmq.utils.monitor import parse_monitor_message
 from ringlog.broker.completions import Completions
 from ringlog.broker.config import BrokerConfig
 from ringlog.broker.connections import Connections
-from ringlog.broker.endpoint import Endpoint
+from ringlog.broker.endpoint import Endpoint, listen_failed
 from ringlog.broker.log_limits import LimitedLog
 from ringlog.broker.read_ahead import ReadAhead, wire_bytes
 from ringlog.broker.sessions import PeerBlocked, PeerGone, Sessions, Transit
 from ringlog.broker.timers import HeapTimer, TimerHeap
-from ringlog.client.errors import RinglogError
 from ringlog.client.wire import MAX_HEADER_BYTES, MAX_PAYLOAD_FRAMES
 from ringlog.client.wires import AT_ONCE, AT_ONCE_AND_MORE, is_readable
 from ringlog.storage.types import Buffer
 
 MESSAGES_PER_TURN = 256
 BYTES_PER_TURN = 16 << 20
+CLIENTS_MS_PER_TURN = 100
 LOOK_MS = 50
 SKIPPED_FRAMES_PER_TURN = 10_000
 SWEEP_INTERVAL_MS = 5
@@ -68,12 +70,6 @@ LINGER_MS = 500
 """How long the end of the process waits for replies already handed to ZeroMQ."""
 
 _log = logging.getLogger(__name__)
-
-
-class ListenFailed(RinglogError):
-    """The address cannot be listened on."""
-
-    code = "LISTEN_FAILED"
 
 
 OnMessage = Callable[[bytes, bytes | memoryview, list[memoryview]], None]
@@ -126,6 +122,7 @@ class Reactor:
         self._skipping: _Skipped | None = None
         self._sweep_timer: HeapTimer | None = None
         self._running = True
+        self._behind_since_ms: int | None = None
         self._receiving = False
         self._on_message: OnMessage | None = None
         self._on_oversized: OnOversized | None = None
@@ -156,6 +153,10 @@ class Reactor:
         """Wall clock, milliseconds since 1970."""
         return time.time_ns() // 1_000_000
 
+    def behind_ms(self) -> int:
+        """For how long turns have ended with requests left to read; 0: the last one left none."""
+        return 0 if self._behind_since_ms is None else self.monotonic_ms() - self._behind_since_ms
+
     def call_at(self, monotonic_ms: int, callback: Callable[[], None]) -> HeapTimer:
         """Call back once the monotonic clock has reached `monotonic_ms`."""
         return self._timers.call_at(monotonic_ms, callback)
@@ -176,7 +177,7 @@ class Reactor:
         try:
             self._socket.bind(f"tcp://{Endpoint(endpoint.address, endpoint.port)}")
         except zmq.ZMQError as error:
-            raise listen_failed(endpoint, error) from error
+            raise listen_failed(endpoint, error.errno, error.strerror) from error
         bound = self._socket.getsockopt(zmq.LAST_ENDPOINT)
         assert isinstance(bound, bytes)
         port = int(bound.rstrip(b"\0").rpartition(b":")[2])
@@ -250,8 +251,11 @@ class Reactor:
             self._completions.drain()
         if self._monitor in ready:
             self._count_connections()
-        if self._socket in ready:
-            self._receive_some()
+        began_ms = self.monotonic_ms()
+        if self._socket not in ready or self._receive_some(began_ms + CLIENTS_MS_PER_TURN):
+            self._behind_since_ms = None
+        elif self._behind_since_ms is None:
+            self._behind_since_ms = began_ms
         if self._watched:
             self._call_watchers(ready)
         self._timers.run_due(self.monotonic_ms())
@@ -288,15 +292,17 @@ class Reactor:
 
     # -- Receiving -----------------------------------------------------------------------
 
-    def _receive_some(self) -> None:
+    def _receive_some(self, end_ms: int) -> bool:
+        """Read the share of one turn; whether that was all."""
         enough_bytes = self._read_ahead.taken_bytes + BYTES_PER_TURN
         for _ in range(MESSAGES_PER_TURN):
             if self._skipping is not None and not self._skip():
-                return
+                break
             if not self._receiving or not self._receive():
-                return
-            if self._read_ahead.taken_bytes >= enough_bytes:
-                return
+                return self._skipping is None
+            if self._read_ahead.taken_bytes >= enough_bytes or self.monotonic_ms() >= end_ms:
+                break
+        return False
 
     def _receive(self) -> bool:
         """Read one message and hand it on. False: there is none."""
@@ -475,20 +481,3 @@ def monitor_events(monitor: "zmq.Socket[bytes]") -> Iterator[tuple[int, int]]:
         except zmq.Again:
             return
         yield event["event"], event["value"]
-
-
-def listen_failed(
-    endpoint: Endpoint, error: zmq.ZMQError, option: str = "--listen"
-) -> ListenFailed:
-    """What a failed bind means; `option` is the flag that sets the address."""
-    hints = {
-        errno.EADDRINUSE: "another process listens there; stop it, or choose another port "
-        f"({option} HOST:PORT)",
-        errno.EADDRNOTAVAIL: "the address is not one of this machine's",
-        errno.ENODEV: "the address is not one of this machine's",
-        errno.EACCES: "ports below 1024 need privileges; choose a higher one",
-    }
-    return ListenFailed(
-        f"cannot listen on {endpoint}: {error.strerror}",
-        hint=hints.get(error.errno or 0, f"choose another address ({option} HOST:PORT)"),
-    )

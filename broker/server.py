@@ -113,6 +113,10 @@ class BrokerShell:
         """Call `fn` on a worker."""
         self._workers.run(fn, on_done)
 
+    def behind_ms(self) -> int:
+        """For how long requests have been waiting to be read."""
+        return self._reactor.behind_ms()
+
     def call_at(self, monotonic_ms: int, callback: Callable[[], None]) -> HeapTimer:
         """Call back once the monotonic clock has reached `monotonic_ms`."""
         return self._reactor.call_at(monotonic_ms, callback)

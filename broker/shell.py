@@ -104,6 +104,9 @@ class Shell(Protocol):
     ) -> None:
         """Call `fn` on a worker, then `on_done(result, None)` or `on_done(None, error)`."""
 
+    def behind_ms(self) -> int:
+        """For how long requests have been waiting to be read, without a break; 0: none is."""
+
     def call_at(self, monotonic_ms: int, callback: Callable[[], None]) -> Timer:
         """Call back once `monotonic_ms()` has reached the time given."""
 

@@ -164,7 +164,7 @@ class BrokerEndpoint(Message):
     rack: str = ""
 
 
-class PartitionMetadata(Message):
+class PartitionMetadata(Message, gc=False):
     """Who leads one partition. `leader` -1: nobody; then `error` says why."""
 
     partition: Int64

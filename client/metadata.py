@@ -20,6 +20,8 @@ Invariants:
 from operator import attrgetter
 from typing import NamedTuple
 
+import msgspec
+
 from ringlog.client.errors import BrokerError, ErrorCode, ErrorInfo, UnknownPartition, error_from
 from ringlog.client.messages import MetadataResponse, TopicMetadata
 
@@ -30,8 +32,11 @@ NO_EPOCH = -1
 _NUMBER = attrgetter("partition")
 
 
-class PartitionView(NamedTuple):
-    """One partition: `leader` is a broker id, or NO_LEADER with `error` saying why."""
+class PartitionView(msgspec.Struct, frozen=True, gc=False):
+    """One partition: `leader` is a broker id, or NO_LEADER with `error` saying why.
+
+    Kept from the garbage collector: each client of a process has one for each partition.
+    """
 
     leader: int
     leader_epoch: int

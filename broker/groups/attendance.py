@@ -8,7 +8,8 @@ Invariants:
         answers it.
     AT2 A member is put out only when nothing was heard of it for a session, or when it kept what
         it was to give back for longer than a record may take.
-    AT3 A broker that stood still puts nobody out for its own silence.
+    AT3 A broker that stood still puts nobody out for its own silence. One that is behind with its
+        requests waits for the heartbeat that may be among them, for one more session at most.
     AT4 Whoever is granted a partition is told its ledger with it, until it has named the epoch of
         the grant; in mode `shared`, where no epoch grows, until it says that it holds all of it.
 """
@@ -17,7 +18,7 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
-from ringlog.broker.groups.assignors import PartitionKey
+from ringlog.broker.groups.assignors import PartitionKey, Topics
 from ringlog.broker.groups.commands import (
     FAILED,
     LEFT,
@@ -60,7 +61,7 @@ UNKNOWN_HAND = 500
 
 HEALTH_AGE_MS = 1_000
 AGAIN_MS = 100
-"""What could not be appended is tried again after this."""
+"""What could not be appended, or judged yet, is tried again after this."""
 
 
 class _Waiting(msgspec.Struct):
@@ -97,12 +98,15 @@ class Attendance:
         self._on_ends = on_ends
         self._park = park
         self._watched: set[PartitionKey] = set()
+        self._watched_topics: Topics = {}
         self._health: tuple[int, Health] | None = None
         """(when it was looked at, what was found)."""
         self._telling: Timer | None = None
         self._is_changed = False
         self._timer: Timer | None = None
         self._timer_ms = 0
+        self._judged_ms = 0
+        """When sessions were looked at last: one that was over by then has been spared."""
         now_ms = desk.shell.monotonic_ms()
         for member_id in group.membership.members:
             self._touch(member_id, now_ms)
@@ -245,14 +249,14 @@ class Attendance:
     def _due(self) -> None:
         """A timer: sessions and revocations that are over, targets that are due."""
         self._timer = None
-        now_ms = self._desk.shell.monotonic_ms()
+        now_ms = self._judged_ms = self._desk.shell.monotonic_ms()
         late_ms = now_ms - self._timer_ms
         if late_ms > LATE_MS:
             # This broker stood still: heartbeats of that time still wait to be read.
             for member_id in self.group.membership.members:
                 self._touch(member_id, now_ms)
         try:
-            for member_id in self._sessions.expired(now_ms):
+            for member_id in self._sessions.expired(self._heard_until_ms(now_ms)):
                 self._lose(member_id, SESSION_ENDED)
             for member_id in self.reconciler.overdue(now_ms):
                 self._lose(member_id, REVOCATION_OVERDUE)
@@ -260,6 +264,10 @@ class Attendance:
         except BrokerError:
             # Not appended: too much waits for its commit, or this broker leads no more.
             self._set_timer(at_least_ms=now_ms + AGAIN_MS)
+
+    def _heard_until_ms(self, now_ms: int) -> int:
+        """The time by which sessions are judged (AT3)."""
+        return now_ms - min(self._desk.shell.behind_ms(), self.group.settings.session_timeout_ms)
 
     def _lose(self, member_id: str, reason: int) -> None:
         group = self.group
@@ -425,25 +433,30 @@ class Attendance:
 
     def _watch(self) -> None:
         """Follow the ends of what members read."""
-        wanted: dict[PartitionKey, str] = {}
         topics = self._desk.topics()
-        for name in sorted(self._subscribed()):
-            shape = topics.get(name)
-            if shape is not None:
-                wanted |= {(shape.topic_uuid, number): name for number in range(shape.partitions)}
-        if wanted.keys() != self._watched:
-            self._desk.ends.forget(self._watched - wanted.keys(), self._on_ends)
-            for key, name in wanted.items():
-                if key not in self._watched:
-                    self._desk.ends.watch(name, *key, self._on_ends)
-            self._watched = set(wanted)
+        read = {name: topics[name] for name in sorted(self._subscribed()) if name in topics}
+        if read == self._watched_topics:
+            return
+        wanted = {
+            (shape.topic_uuid, number): name
+            for name, shape in read.items()
+            for number in range(shape.partitions)
+        }
+        self._desk.ends.forget(self._watched - wanted.keys(), self._on_ends)
+        for key, name in wanted.items():
+            if key not in self._watched:
+                self._desk.ends.watch(name, *key, self._on_ends)
+        self._watched, self._watched_topics = set(wanted), read
 
     def _subscribed(self) -> set[str]:
         """Topics that members want."""
         return {name for member in self.group.membership.members.values() for name in member.topics}
 
     def _set_timer(self, at_least_ms: int = 0) -> None:
-        times = [self.reconciler.next_deadline_ms(), self._sessions.next_deadline_ms()]
+        ends_ms = self._sessions.next_deadline_ms()
+        if ends_ms is not None and ends_ms <= self._judged_ms:
+            ends_ms = self._judged_ms + AGAIN_MS
+        times = [self.reconciler.next_deadline_ms(), ends_ms]
         due_ms = min((time for time in times if time is not None), default=None)
         if due_ms is not None:
             due_ms = max(due_ms, at_least_ms)

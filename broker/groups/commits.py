@@ -13,7 +13,7 @@ Invariants:
         answer says what became of it. A request that is to be sent again is refused as a whole.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 
 from ringlog.broker.groups.administration import reset
@@ -43,8 +43,10 @@ from ringlog.client.messages import Done
 class Commits:
     """See the module."""
 
-    def __init__(self, desk: Desk, attendance: Attendance, on_moved: Callable[[], None]) -> None:
-        """`on_moved` is called when offsets have moved: there may be records to hand out."""
+    def __init__(
+        self, desk: Desk, attendance: Attendance, on_moved: Callable[[Iterable[PartitionKey]], None]
+    ) -> None:
+        """`on_moved` is told where offsets have moved: there may be records to hand out."""
         self._desk = desk
         self._attendance = attendance
         self._group = attendance.group
@@ -121,7 +123,7 @@ class Commits:
         commands, keys = reset(self._desk, request, self._group)
         self._attendance.change_ledgers(commands, keys)
         self._desk.answer(reply, Done())
-        self._on_moved()
+        self._on_moved(keys)
 
     def _commit(self, request: CommitOffsetsRequest, reply: Reply, ends: NewEnds) -> None:
         self._attendance.check(request.member_id, request.member_epoch)
@@ -132,7 +134,7 @@ class Commits:
                     raise _silent(row.topic, row.partition)
         results = [self._commit_one(request, row, ends) for row in request.partitions]
         self._desk.answer(reply, CommitOffsetsResponse(results))
-        self._on_moved()
+        self._on_moved((row.topic_uuid, row.partition) for row in request.partitions)
 
     def _commit_one(
         self, request: CommitOffsetsRequest, row: CommitPartition, ends: NewEnds

@@ -392,9 +392,9 @@ class Deliveries:
         """A dead letter was written: there may be more to hand out."""
         self._feed()
 
-    def on_moved(self) -> None:
+    def on_moved(self, keys: Iterable[PartitionKey]) -> None:
         """Offsets were moved, perhaps below what there is."""
-        for key in list(self.group.ledgers):
+        for key in keys:
             self._pass_gone(key)
         self._feed()
 

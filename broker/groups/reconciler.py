@@ -45,6 +45,10 @@ from ringlog.client.group_messages import Grant, Hanging
 RETARGET_MS = 50
 """Targets are made at most this often: members that start together are taken together."""
 
+ROWS_PER_MS = 5
+"""A large group pauses longer, a millisecond for so many members and partitions. A target looks at
+all of them: once that outlasts the pause, each join would find the next one due."""
+
 _Version = tuple[int, int, tuple[str, ...]]
 """Of an assignment: epoch, targets that changed it, and in mode `shared` the subscription."""
 
@@ -103,7 +107,9 @@ class Reconciler:
         """Members, subscriptions, topics or settings changed: a new target is due."""
         if self._due_ms is None:
             last_ms = self._targeted_ms
-            self._due_ms = now_ms if last_ms is None else max(now_ms, last_ms + RETARGET_MS)
+            rows = len(self._membership.members) + len(self._target or ())
+            pause_ms = max(RETARGET_MS, rows // ROWS_PER_MS)
+            self._due_ms = now_ms if last_ms is None else max(now_ms, last_ms + pause_ms)
 
     def forget(self, member_id: str) -> None:
         """A member is out: one that comes back under its id has been told nothing."""

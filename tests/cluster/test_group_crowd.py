@@ -13,6 +13,7 @@ import pytest
 
 from ringlog.tools.bench.process_usage import usage_of
 from ringlog.tools.local_cluster import LocalCluster
+from tests.cluster import cluster_clients as ask
 from tests.cluster.crowd_of_members import Crowd
 from tests.cluster.replicated_cluster import make_topic, replicated_world
 
@@ -69,6 +70,11 @@ def used_s(pids: Sequence[int]) -> float:
     return sum(usage_of(pid).cpu_s for pid in pids)
 
 
+def terms(cluster: LocalCluster, topic: str) -> int:
+    """Sum of the leader epochs of a topic: it grows by one with each election."""
+    return sum(row.leader_epoch for row in ask.led(cluster.addresses[0], topic))
+
+
 @pytest.fixture
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     """Its brokers take more connections than by default: each member has one of its own.
@@ -97,6 +103,7 @@ def test_a_crowd_settles(
             stack.enter_context(Crowd(name, name, cluster.addresses)) for _ in range(PROCESSES)
         ]
         members = [crowd.pid for crowd in crowds]
+        terms_before = terms(cluster, name)
         began_ns, began_s = time.monotonic_ns(), (used_s(brokers), used_s(members))
         joined_ns = join(crowds, MEMBERS)
         settled_ns = await_rest(crowds, MEMBERS)
@@ -107,6 +114,7 @@ def test_a_crowd_settles(
             "settled behind the last join s": round((settled_ns - joined_ns) / 1e9, 1),
             "processor s of brokers": round(used_s(brokers) - began_s[0], 1),
             "processor s of members": round(used_s(members) - began_s[1], 1),
+            "elections": terms(cluster, name) - terms_before,
             "load": round(os.getloadavg()[0]),
         }
     sys.stdout.write(json.dumps(row) + "\n")

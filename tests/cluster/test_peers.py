@@ -13,7 +13,7 @@ import pytest
 import zmq
 
 from ringlog.broker.config import BrokerConfig
-from ringlog.broker.endpoint import Endpoint
+from ringlog.broker.endpoint import Endpoint, ListenFailed
 from ringlog.broker.holdings import Leader
 from ringlog.broker.peer_messages import (
     MAX_MESSAGE_BYTES,
@@ -23,7 +23,7 @@ from ringlog.broker.peer_messages import (
     encode,
 )
 from ringlog.broker.peers import SEND_QUEUE, SKIPPED_FRAMES_PER_TURN, Peers, largest_frame
-from ringlog.broker.reactor import ListenFailed, Reactor
+from ringlog.broker.reactor import Reactor
 from ringlog.registry.model import BrokerInfo
 from ringlog.storage.types import Buffer
 from tests.cluster.mesh_node import LOOPBACK, TOPIC, MeshNode, leading, running

@@ -9,7 +9,7 @@ import zmq
 
 from ringlog.broker import reactor
 from ringlog.broker.config import ConfigError
-from ringlog.broker.reactor import ListenFailed
+from ringlog.broker.endpoint import ListenFailed
 from ringlog.broker.server import EXIT_FAILED, EXIT_OK
 from ringlog.client.errors import BrokerStopping, ErrorCode, StorageFailed
 from ringlog.client.messages import (

@@ -345,6 +345,10 @@ class ReplicaShell:
 
         self._node.later(self._node.disk_ms(), "work", work, self._replica)
 
+    def behind_ms(self) -> int:
+        """No requests wait here."""
+        return 0
+
     def call_at(self, monotonic_ms: int, callback: Callable[[], None]) -> ReplicaTimer:
         """See `Shell`."""
         node, replica, timer = self._node, self._replica, ReplicaTimer()

@@ -91,6 +91,10 @@ class VirtualShell:
 
     # -- the reactor -------------------------------------------------------------------------
 
+    def behind_ms(self) -> int:
+        """Requests take no time here: none waits behind another."""
+        return 0
+
     def call_at(self, monotonic_ms: int, callback: Callable[[], None]) -> HeapTimer:
         """See `Shell.call_at`."""
         return self._timers.call_at(monotonic_ms, callback)

@@ -96,6 +96,7 @@ class Bench:
         self.life = life
         self.wall_ms = NOW_MS
         self.clock_ms = 0
+        self.behind_since_ms: int | None = None
         self.timers = TimerHeap()
         self.calls: deque[Callable[[], object]] = deque()
         self.flushes: deque[Callable[[], None]] = deque()
@@ -181,6 +182,10 @@ class Bench:
                 on_done(result, None)
 
         self.calls.append(call)
+
+    def behind_ms(self) -> int:
+        """As the test says."""
+        return 0 if self.behind_since_ms is None else self.monotonic_ms() - self.behind_since_ms
 
     def call_at(self, monotonic_ms: int, callback: Callable[[], None]) -> HeapTimer:
         return self.timers.call_at(monotonic_ms, callback)

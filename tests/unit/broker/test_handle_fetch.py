@@ -300,3 +300,20 @@ def test_a_stop_wakes_who_waits(bench: Bench) -> None:
     error = reply.result(m.FetchResponse).results[0].error
     assert error is not None
     assert "shutting down" in error.cause
+
+
+def test_out_of_range_names_the_end_by_which_it_was_judged(bench: Bench) -> None:
+    bench.create("u")
+    bench.produce(batch(), topic="u")
+    bench.disk.cold = bench.hold_calls = True
+    reply = fetch_many(bench, ("t", 1), ("u", 0))
+    bench.settle()
+    read = bench.calls.popleft()
+    bench.hold_calls = False
+    bench.produce(batch(b"0", b"1", b"2"))
+    read()
+    bench.settle()
+    row = reply.result(m.FetchResponse).results[0]
+    with pytest.raises(OffsetOutOfRange):
+        ok(row)
+    assert row.high_watermark == 0

@@ -1,5 +1,7 @@
 """Members of a group: joins, heartbeats, sessions, goodbyes."""
 
+from contextlib import nullcontext
+
 import pytest
 
 from ringlog.broker.groups.attendance import MAX_HEARTBEAT_MS
@@ -283,3 +285,22 @@ def test_what_came_after_a_group_began_with_a_topic_is_read_from_its_start(mode:
     user.bench = again(bench, courier)
     user.bench.create(TOPIC, 2)
     assert next_member_is_told() == [True, True]
+
+
+@pytest.mark.parametrize(
+    ("behind_ms", "caught_up_ms", "is_in"),
+    [(2_900, 0, True), (3_200, 0, False), (1_500, 200, False)],
+)
+def test_a_broker_that_is_behind_waits_one_more_session_for_a_heartbeat(
+    behind_ms: int, caught_up_ms: int, *, is_in: bool
+) -> None:
+    bench, _, _ = office()
+    user = User(bench)
+    user.join(session_timeout_ms=2_000)
+    bench.advance(1_000)
+    bench.behind_since_ms = bench.monotonic_ms()
+    bench.advance(behind_ms)
+    bench.behind_since_ms = None
+    bench.advance(caught_up_ms)
+    with nullcontext() if is_in else pytest.raises(UnknownMember):
+        user.beat()

@@ -327,3 +327,11 @@ def test_where_all_hang_everything_stays_where_it_is() -> None:
         assert group.reconciler.note_hanging(member_id, Hanging("it waits", "look", []))
     group.change()
     assert (group.told("a"), group.told("b")) == before
+
+
+def test_a_large_group_pauses_longer_between_two_targets() -> None:
+    group = Group(*map(str, range(1_000)))
+    group.topics = {"orders": TopicShape(ORDERS, 1_000)}
+    group.change(1_000)
+    group.reconciler.note_change(group.now_ms)
+    assert group.reconciler.next_deadline_ms() == group.now_ms + 400
