@@ -152,7 +152,7 @@ class ListenFailed(RinglogError):
 def listen_failed(
     endpoint: Endpoint, number: int | None, reason: str, option: str = "--listen"
 ) -> ListenFailed:
-    """What a bind means that failed with errno `number`; `option` is the flag that sets the address."""
+    """What errno `number` of a bind means; `option` is the flag that sets the address."""
     hints = {
         errno.EADDRINUSE: "another process listens there; stop it, or choose another port "
         f"({option} HOST:PORT)",

@@ -12,7 +12,7 @@ Invariants:
         others there, and is never given what follows those. With flushes on a majority it cannot
         be: what is read was committed, and stays.
     G6  That an offset lies behind the end is said only once a majority has confirmed this leader:
-        its successor may have the record. It comes with the end of that moment: readers go on there.
+        its successor may have the record. It comes with the end of that moment.
 
 Source: Kafka's delayed fetch (KIP-74: max bytes over all partitions), KIP-320 (G5).
 """

@@ -347,9 +347,10 @@ class Consumer(Reader):
         """Without `offsets`: ack all that was handed out and has no verdict, and wait.
 
         It returns when every verdict given so far is stored. With `offsets`: everything below
-        them is settled, and nothing from them on, wherever that was before; what is read goes on
-        where it is. `metadata`: up to 4,096 bytes, kept with the offsets. If one partition is
-        refused, the offsets of the others are stored all the same.
+        them is settled, and verdicts on later records stand. An offset before the committed one
+        undoes all verdicts from there on, for the next owner: what is read goes on where it is.
+        `metadata`: up to 4,096 bytes, kept with the offsets. If one partition is refused, the
+        offsets of the others are stored all the same.
 
         Raises:
             InvalidArgument: no group, or an offset that cannot be.

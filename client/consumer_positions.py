@@ -56,6 +56,7 @@ class Positions:
 
         In a group, going back to before its committed offset moves that, too: what comes from there
         on is the group's work again, with attempts and dead letters. So do the other seeks.
+        Going forward settles nothing: `commit` that offset, or the next owner gets what was passed.
         In mode `shared` all of them raise InvalidArgument.
         """
         check_number("offset", offset, 0, 2**63 - 1)
@@ -99,13 +100,17 @@ class Positions:
         return {one: max(0, ends[one] - offset) for one, offset in positions.items()}
 
     def pause(self, *partitions: TopicPartition) -> None:
-        """Hand out nothing of `partitions` (none given: all) until `resume`."""
+        """Hand out nothing of `partitions` (none given: all) until `resume`.
+
+        In a group that outlasts a rebalance; in mode `shared` their records go to other members.
+        """
         with self._changed:
             if self._group is not None:
                 core = self._group.core
                 core.paused.update(self._held(partitions))
                 core.give_back(self._ahead.drop(core.paused))
                 core.shut()
+                self._group.wake()
                 return
             slots = self._slots(partitions)
             for slot in slots:
@@ -121,7 +126,10 @@ class Positions:
         """Undo `pause`."""
         with self._changed:
             if self._group is not None:
-                self._group.core.paused.difference_update(self._held(partitions))
+                # Those too that another member has at the moment: they may come back.
+                paused, named = self._group.core.paused, set(map(one_partition, partitions))
+                self._held(list(named - paused))
+                paused.difference_update(named or set(paused))
             else:
                 for slot in self._slots(partitions):
                     slot.paused = False
@@ -132,7 +140,7 @@ class Positions:
         """Partitions that `pause` holds back."""
         with self._changed:
             if self._group is not None:
-                return self._group.core.paused & self._group.core.holdings.keys()
+                return set(self._group.core.paused)
             return {one for one, slot in self._fetcher.slots.items() if slot.paused}
 
     # -- Within ------------------------------------------------------------------------------

@@ -107,6 +107,7 @@ class Slot:
         "fetching",
         "found",
         "gate",
+        "generation",
         "high_watermark",
         "hops",
         "is_fresh",
@@ -131,8 +132,7 @@ class Slot:
     def __init__(self, partition: TopicPartition) -> None:
         self.partition = partition
         self.state = SlotState.HALTED
-        self.position = NO_OFFSET
-        self.fetch_from = NO_OFFSET
+        self.position = self.fetch_from = NO_OFFSET
         self.target_ms = 0
         """What LOOKING looks for: EARLIEST, LATEST or a timestamp in ms."""
         self.found = NO_OFFSET
@@ -145,6 +145,8 @@ class Slot:
         self.version = 0
         self.paused = False
         self.gate: Gate | None = None
+        self.generation = 0
+        """See `Record`."""
         self.is_shut = False
         """Whether its gate lets nothing through just now; it is fetched from all the same."""
         self.fetching = False
@@ -169,8 +171,7 @@ class Slot:
         """Where what was fetched last ends, and the epoch of the batch that ends there."""
         self.hops = 0
         """Pauses in a row that were cut short because another broker leads now."""
-        self.high_watermark = NO_OFFSET
-        self.log_start = NO_OFFSET
+        self.high_watermark = self.log_start = NO_OFFSET
 
     @property
     def holds_back(self) -> bool:

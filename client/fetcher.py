@@ -220,8 +220,6 @@ class Fetcher:
         while self._doubted:
             metadata.forget(self._doubted.pop())
         self._follow(metadata)
-        if self._room_bytes <= 0:
-            self._evict_paused()
         looks: dict[int, list[Slot]] = {}
         fetches: dict[int, list[Slot]] = {}
         for slot in self._in_turn():
@@ -234,6 +232,8 @@ class Fetcher:
             group.setdefault(leader, []).append(slot)
         due = [look_request(leader, slots) for leader, slots in looks.items()]
         for leader, slots in fetches.items():
+            if self._room_bytes <= 0 and not all(slot.chunks for slot in slots):
+                self._evict_paused()
             if self._room_bytes > 0:
                 due.append(fetch_request(leader, slots, self._limits, self._room_bytes))
                 self.asked_bytes += due[-1].max_bytes
@@ -307,7 +307,7 @@ class Fetcher:
     def _evict_paused(self) -> None:
         for slot in self.slots.values():
             # One that halted has an error to raise behind what is buffered.
-            if slot.holds_back and slot.chunks and slot.state is SlotState.READY:
+            if slot.paused and slot.chunks and slot.state is SlotState.READY:
                 self._drop(slot)
                 slot.fetch_from = slot.position
 

@@ -202,6 +202,10 @@ class Failure(Message):
     """Number of the delivery that failed: a verdict that is sent twice counts once."""
 
 
+NO_LOT = -2
+"""As `SettlePartition.alone`: what is left of the last lot is not handed out."""
+
+
 class SettlePartition(Message):
     """Verdicts on records of one partition."""
 
@@ -213,7 +217,8 @@ class SettlePartition(Message):
     handed_end: Int64
     """As `Extent.end`."""
     alone: Int64 = NO_OFFSET
-    """Below `careful_until`: the first record of the next lot, handed out once this is answered."""
+    """Below `careful_until`: the first record of the next lot, handed out once this is answered.
+    -2 (`NO_LOT`): the last one is over."""
 
 
 class SettleRequest(Message):
@@ -265,6 +270,8 @@ class AcquireRequest(Message):
     wait_ms: Int64
     held: list[HeldRanges] | None = None
     """All that it has in hand; leases beside it are told again. None: it does not say."""
+    paused: tuple[tuple[bytes, Int64], ...] = ()
+    """(topic UUID, partition) of which it wants nothing."""
 
 
 class Acquired(Message):
@@ -299,7 +306,7 @@ class AcquireResponse(Message):
 
 
 class CommitPartition(Message):
-    """Everything below `offset` is settled, and nothing from it on."""
+    """Everything below `offset` is settled; if that goes back, nothing from it on."""
 
     topic: str
     topic_uuid: bytes

@@ -199,6 +199,10 @@ class HandOut:
             )
             problem.__cause__ = error
         else:
+            if slot.generation:
+                chunk.batch = [
+                    structs.replace(one, generation=slot.generation) for one in chunk.batch
+                ]
             chunk.index = 0
             chunk.position_bytes += header.size_bytes
             if chunk.batch:

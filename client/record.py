@@ -24,3 +24,5 @@ class Record(msgspec.Struct, gc=False, frozen=True):
     """(name, value) pairs in the order sent; a name may come twice."""
     attempt: int = 1
     """1 on the first delivery. Without a group there is no other."""
+    generation: int = 0
+    """In a group: how often this member saw the topic made again. Tells equal offsets apart."""

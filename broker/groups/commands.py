@@ -113,6 +113,8 @@ class OffsetCommitted(LedgerCommand, frozen=True, gc=False, array_like=True, tag
     offset: int
     leader_epoch: int
     metadata: str
+    keeps: bool = False
+    """Whether what is known from `offset` on stays instead."""
 
 
 class Settled(LedgerCommand, frozen=True, gc=False, array_like=True, tag=22):

@@ -40,6 +40,7 @@ from ringlog.broker.groups.verdicts import Judge, not_held, settle, verdicts_end
 from ringlog.broker.shell import Reply, Timer
 from ringlog.client.errors import BrokerError, Busy, FencedMember, InvalidRequest
 from ringlog.client.group_messages import (
+    NO_LOT,
     NO_OFFSET,
     Acquired,
     AcquireRequest,
@@ -164,7 +165,9 @@ class Deliveries:
                         f"{ledger.committed}, which is the most",
                         hint=f"settle the record at offset {ledger.committed}",
                     )
-            if row.alone != NO_OFFSET:
+            if row.alone == NO_LOT:
+                self._change(ledger.let_go(request.member_id))
+            elif row.alone != NO_OFFSET:
                 self._hold_alone(ledger, request.member_id, row.alone, ends.high_watermark)
             if ends.high_watermark < _end_of(row):
                 # The leader has died, say, and the next one has not told of its end yet.
@@ -260,7 +263,8 @@ class Deliveries:
         is_idle = not any(holds(ledger, member_id) for ledger in group.ledgers.values())
         left, now_ms = min(request.max_records, MAX_ACQUIRED), self._desk.shell.monotonic_ms()
         found: list[Acquired] = []
-        keys = self._keys_of(member_id)
+        paused = set(request.paused)
+        keys = [key for key in self._keys_of(member_id) if key not in paused]
         share = max(1, left // max(1, len(keys)))
         for portion in (share, left):
             for key in keys:

@@ -254,11 +254,14 @@ class Ledger:
             return []
         return [Begun(self.topic_uuid, self.partition, offset, leader_epoch)]
 
-    def commit(self, offset: int, leader_epoch: int, metadata: str) -> list[AnyLedgerCommand]:
+    def commit(
+        self, offset: int, leader_epoch: int, metadata: str, *, keeps: bool = False
+    ) -> list[AnyLedgerCommand]:
         """Go on at `offset`, below or above: attempts and what is settled above are forgotten.
 
         Records that are parking are copied all the same. Leases end: whoever has records is to
         be told (a new grant epoch), or its verdicts settle what was to be seen again.
+        `keeps`: unless it goes back, it settles what lies below and leaves all else as it is.
         Raises InvalidRequest: no offset, or longer metadata than a ledger keeps.
         """
         _check_offset(offset)
@@ -268,7 +271,10 @@ class Ledger:
                 f"metadata of a committed offset has {size_bytes} bytes",
                 hint=f"at most {MAX_METADATA_BYTES} are kept",
             )
-        return [OffsetCommitted(self.topic_uuid, self.partition, offset, leader_epoch, metadata)]
+        keeps = keeps and self.has_begun and offset >= self.committed
+        return [
+            OffsetCommitted(self.topic_uuid, self.partition, offset, leader_epoch, metadata, keeps)
+        ]
 
     def gone(self, log_start: int) -> list[AnyLedgerCommand]:
         """Retention took everything below `log_start`."""
@@ -348,9 +354,12 @@ class Ledger:
                 self._restored(command)
 
     def _offset_committed(self, command: OffsetCommitted) -> None:
-        self.committed = self.search_from = command.offset
         self.leader_epoch = command.leader_epoch
         self.metadata = command.metadata
+        if command.keeps:
+            self._settle(self.committed, command.offset)
+            return
+        self.committed = self.search_from = command.offset
         self.careful_until = 0
         self.settled.clear()
         self.retries.clear()

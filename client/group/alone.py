@@ -9,6 +9,8 @@ Invariants:
     AL2 The coordinator knows it before it is handed out: whoever dies with it is not held against
         its neighbours.
     AL3 A record that comes again is a lot of its own.
+    AL4 The coordinator hears that a lot is over before anything else is handed out: what is left of
+        it, paused or waiting for its key, would be blamed for whatever kills next.
 """
 
 from collections.abc import Collection, Iterable, Mapping
@@ -16,7 +18,7 @@ from collections.abc import Collection, Iterable, Mapping
 from ringlog.client.group.holding import Holding
 from ringlog.client.group.key_lines import Due
 from ringlog.client.group.ranges import Wanted
-from ringlog.client.group_messages import NO_OFFSET
+from ringlog.client.group_messages import NO_LOT, NO_OFFSET
 from ringlog.storage.types import TopicPartition
 
 
@@ -29,7 +31,11 @@ class Solo:
         self._due: Due | None = None
         """Set when it is a record that comes again."""
         self._offset = NO_OFFSET
-        """Where the lot begins."""
+        """Where the lot begins; NO_LOT: it is over, and that is to be told."""
+        self._is_told = False
+        """Whether the coordinator may know of it."""
+        self._known_end: int | None = None
+        """Where the coordinator says that it ends."""
 
     @property
     def is_active(self) -> bool:
@@ -43,6 +49,7 @@ class Solo:
         now_ms: int,
         *,
         is_open: bool,
+        waits: bool = False,
     ) -> dict[TopicPartition, int]:
         """The beginning of a lot to be named to the coordinator now, if any, by its partition.
 
@@ -51,30 +58,34 @@ class Solo:
             paused: those of which the application wants nothing now.
             now_ms: the time.
             is_open: whether anything may be handed out at all.
+            waits: whether the application has not asked yet: no lot is named for it then.
         """
         one = self.holding
-        if one is not None and (
-            holdings.get(one.partition) is not one
-            or one.is_revoked
-            or one.partition in paused
-            or self._is_through(one)
-        ):
-            self._end(one)
+        if one is not None and holdings.get(one.partition) is not one:
+            self.holding = None
+        elif one is not None and self._offset != NO_LOT:
+            stands = one.is_revoked or one.partition in paused
+            if (one.is_settled or not self._is_told) if stands else self._is_through(one):
+                self._end(one)
         if self.holding is None and is_open:
             self._choose([one for one in holdings.values() if one.partition not in paused], now_ms)
         one = self.holding
-        if one is None or one.lot:
+        if one is None or one.lot or (waits and self._offset != NO_LOT):
             return {}
         # What names it counts as not settled while it is under way; lost, it is named again.
         if not all(other.is_settled for other in holdings.values()):
             return {}
+        self._is_told = True
         return {one.partition: self._offset}
 
     def on_named(self, holding: Holding, lot: range) -> None:
         """The coordinator knows of a lot: it may be handed out."""
         if not lot or holding is not self.holding or lot.start != self._offset:
             return
-        if self._due is None:
+        self._known_end = lot.stop
+        if self._offset == NO_LOT:
+            self.holding = None
+        elif self._due is None:
             holding.lot = lot
         elif holding.reading is not None:
             # Records that waited for their key are new to the coordinator: its lot may be longer.
@@ -104,12 +115,14 @@ class Solo:
                 self._due, self._offset = None, offset
             else:
                 continue
-            self.holding = one
+            self.holding, self._is_told, self._known_end = one, False, None
             return
 
     def _is_through(self, one: Holding) -> bool:
         end = one.lot.stop if one.lot else self._offset + 1
-        if one.committed >= end:
+        at = NO_OFFSET if one.slot is None else one.next_offset(one.slot.position)
+        # After a seek the main path brings what is committed, too.
+        if one.committed >= end and not (self._due is None and self._offset <= at < end):
             # Retention may have taken it before its verdicts came.
             return one.is_settled
         if not (one.lot and one.is_settled):
@@ -117,13 +130,13 @@ class Solo:
         if self._due is not None:
             return one.reading is None or not one.reading.wanted
         # The application may have gone elsewhere, or what failed has to come through first.
-        is_at_end = one.slot is None or one.next_offset(one.slot.position) not in one.lot
-        return is_at_end or one.is_blocked
+        return at not in one.lot or one.is_blocked
 
     def _end(self, one: Holding) -> None:
         if self._due is not None and one.committed <= self._offset:
             was_named = bool(one.lot)
             if not was_named or (one.reading is not None and one.reading.drop(self._offset)):
                 one.come_again(self._due._replace(end=self._due.start + 1))
-        one.lot = range(0)
-        self.holding = self._due = None
+        if not self._is_told or (self._known_end is not None and one.committed >= self._known_end):
+            self.holding = None
+        one.lot, self._due, self._offset = range(0), None, NO_LOT

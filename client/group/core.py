@@ -28,6 +28,7 @@ from ringlog.client.errors import (
 from ringlog.client.fetcher import Fetcher
 from ringlog.client.group.alone import Solo
 from ringlog.client.group.beginnings import Beginnings
+from ringlog.client.group.gates import set_gate
 from ringlog.client.group.handed import Block
 from ringlog.client.group.hanging import MAX_PROCESSING_MS
 from ringlog.client.group.held import Held
@@ -177,10 +178,10 @@ class GroupCore:
 
     def sought(self, partition: TopicPartition, dropped: Iterable[Record]) -> None:
         """The application goes elsewhere in a partition; `dropped` was taken out for it."""
-        self.held.take_back(dropped)
-        self._overtaking.pop(partition, None)
+        back = [*self._overtaking.pop(partition, ()), *self.held.take_back(dropped)]
+        self._bring_again([one for one in back if one[0].of_ranges])
         if partition in self.holdings:
-            self.holdings[partition].sought()
+            self.holdings[partition].sought(at for block, at in back if not block.of_ranges)
 
     @property
     def ack_timeout_ms(self) -> int:
@@ -271,12 +272,12 @@ class GroupCore:
         for holding in self.holdings.values():
             self._read_again(holding, now_ms)
         is_open = not self._is_still(now_ms)
-        alone = self._solo.turn(self.holdings, self.paused, now_ms, is_open=is_open)
         waits = self.held.waits
-        self._settling.turn(asks, self.holdings, {} if waits else alone, now_ms, tells=is_due)
+        alone = self._solo.turn(self.holdings, self.paused, now_ms, is_open=is_open, waits=waits)
+        self._settling.turn(asks, self.holdings, alone, now_ms, tells=is_due)
         self._release(now_ms)
         if self.is_shared and is_open:
-            self._leases.turn(asks, self.holdings, now_ms, waits=waits)
+            self._leases.turn(asks, self.holdings, now_ms, waits=waits, paused=self.paused)
         self._open_and_shut(now_ms)
         return asks
 
@@ -285,7 +286,9 @@ class GroupCore:
         waits = [self.member.next_deadline_ms(now_ms), self.line.not_before_ms]
         for holding in self.holdings.values():
             if holding.retries:
-                waits.append(holding.next_due_ms)
+                waits.append(holding.next_due_ms(now_ms))
+            if holding.is_full:
+                waits.append(holding.look_ms)
             if not holding.handed.is_settled:
                 waits.append(self._tick_ms)
             if holding.is_revoked:
@@ -360,7 +363,10 @@ class GroupCore:
                 self.member.release([before.key])
         self._gone.pop(partition, None)
         holding = self.holdings[partition] = Holding(
-            grant, self.held.hold(partition), self.held, lambda: self.member.in_force
+            grant,
+            self.held.hold(partition, grant.topic_uuid),
+            self.held,
+            lambda: self.member.in_force,
         )
         holding.reading = Reading(holding.handed, self.held, grant.topic_uuid)
         assert grant.ledger is not None, "granted with its ledger"
@@ -368,7 +374,7 @@ class GroupCore:
         slot = self._fetcher.add(partition, grant.topic_uuid)
         slot.is_shut = True
         holding.slot = slot
-        slot.gate = holding
+        slot.gate, slot.generation = holding, holding.handed.generation
         if holding.begun:
             slot.start_at(holding.next_offset(holding.committed))
             self._on_begun(holding)
@@ -449,6 +455,8 @@ class GroupCore:
         if not holding.is_careful and holding.slot is not None:
             for due in holding.take_due(now_ms):
                 reading.want(Wanted(due.start, due.end, due.attempt))
+        if self.is_shared and holding.partition in self.paused:
+            reading.give_away()
         is_careful_one = self._solo.holding is holding
         reading.is_held_back = (
             self._is_still(now_ms)
@@ -466,26 +474,9 @@ class GroupCore:
     def _open_and_shut(self, now_ms: int) -> None:
         """Let through what may be handed out, and nothing else."""
         is_still = self._is_still(now_ms)
-        solo = self._solo
         for holding in self.holdings.values():
-            slot = holding.slot
-            if slot is None:
-                continue
-            offset = holding.next_offset(slot.position)
-            waits = (
-                holding.is_revoked
-                or not holding.begun
-                or holding.is_sought
-                or holding.partition in self.paused
-                or slot.position >= holding.told_end
-                or holding.is_behind
-            )
-            if not waits and solo.is_active:
-                waits = offset not in holding.lot or holding.is_blocked
-            elif not waits:
-                waits = offset < holding.careful_until or holding.is_full or holding.is_blocked
-            was_shut, slot.is_shut = slot.is_shut, is_still or waits
-            self.woke |= was_shut and not slot.is_shut
+            stands = is_still or holding.partition in self.paused
+            self.woke |= set_gate(holding, self._solo.holding, stands=stands)
         self.woke |= self._ranges.has_records or bool(self._ranges.lost)
 
     def _note_failures(self, holding: Holding) -> None:

@@ -37,7 +37,7 @@ def health_in_group(core: GroupCore, reading: Health, now_ms: int) -> Health:
     if reading.state != "ok":
         return reading
     for one in core.holdings.values():
-        if one.is_full:
+        if one.is_full or one.is_pinned:
             return _pause_of(one, reading, told)
     trouble = core.line.trouble
     if trouble is not None:
@@ -46,11 +46,14 @@ def health_in_group(core: GroupCore, reading: Health, now_ms: int) -> Health:
 
 
 def _pause_of(holding: Holding, reading: Health, told: Told) -> Health:
-    """The ledger of a partition is at its limit, and nothing new is handed out."""
+    """The oldest record of a partition was left behind, or holds up a ledger at its limit."""
     oldest = holding.committed
     why = f"{holding.partition}: too many settled ranges wait for offset {oldest}"
     hint = "it goes on by itself once that record is processed"
-    if holding.handed.is_open(oldest):
+    if holding.is_pinned:
+        why = f"{holding.partition}: a seek or a commit has left offset {oldest} behind, unsettled"
+        hint = "the group's offset stays there: commit({partition: offset}) passes it for good"
+    elif holding.handed.is_open(oldest):
         hint = "settle the oldest records: ack, nack or reject them"
     elif told.state == "waiting":
         why, hint = told.why, told.hint  # with the time until when

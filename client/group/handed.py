@@ -151,7 +151,7 @@ class Block:
 class Handed:
     """What is handed out of one partition, and the verdicts to be sent."""
 
-    __slots__ = ("acked", "blocks", "end", "failures", "partition")
+    __slots__ = ("acked", "blocks", "end", "failures", "generation", "partition", "stale_end")
 
     def __init__(self, partition: TopicPartition) -> None:
         self.partition = partition
@@ -161,6 +161,10 @@ class Handed:
         self.failures: list[Failure] = []
         self.end = 0
         """First offset behind all that was ever handed out."""
+        self.generation = 0
+        """See `Record`."""
+        self.stale_end = 0
+        """Below it the application may still have records of an older generation."""
 
     @property
     def has_open(self) -> bool:
@@ -248,7 +252,7 @@ class Handed:
 
     def find(self, record: Record) -> Block | None:
         """The block of this delivery of a record; None: it is through, or not from here."""
-        for block in reversed(self.blocks):
+        for block in reversed(self.blocks) if record.generation == self.generation else ():
             if block.place_of(record) >= 0:
                 # An older one has ended, by its time: what is said of it now is no word on this.
                 return block if block.attempt == record.attempt else None

@@ -6,13 +6,14 @@ Everything but a verdict on the last block is called with the lock of the consum
 
 Invariants:
     HL1 The first verdict on a delivery stands; a later one changes nothing, nor does one on a
-        delivery whose record has come again since.
+        delivery whose record has come again since, or whose topic was made again.
     HL2 The time of a record begins when the application gets it, not when it is taken out.
 """
 
 import logging
 from collections.abc import Iterable
 from itertools import groupby
+from typing import NamedTuple
 
 from ringlog.client.group.handed import (
     ACKED,
@@ -38,6 +39,16 @@ _NEVER_ACKS = (
 )
 _SPOILED = "no deserializer took it, and it got no verdict"
 _NOWHERE = Block(TopicPartition("", -1), 0, 0, attempt=1, serial=0, listing=None, of_ranges=False)
+
+
+class _Life(NamedTuple):
+    """What outlasts the grant of a partition."""
+
+    topic_uuid: bytes
+    generation: int = 0
+    stale_end: int = 0
+    end: int = 0
+    """Behind all that was handed out under earlier grants."""
 
 
 class Held:
@@ -71,21 +82,30 @@ class Held:
         self._goes_on = False
         """Whether a verdict came too late: the application is through with what took so long."""
         self._careful: set[TopicPartition] = set()
+        self._lives: dict[TopicPartition, _Life] = {}
         self._serial = 0
         self._reached_by: Record | None = None
         """The last record that the application got, as far as `_reached` knows."""
         self._reached = (0, 0)
         """Serial of a block, and how many of its records: how far the application got."""
 
-    def hold(self, partition: TopicPartition) -> Handed:
+    def hold(self, partition: TopicPartition, topic_uuid: bytes = b"") -> Handed:
         """Begin with a partition that was granted."""
+        life = self._lives.setdefault(partition, _Life(topic_uuid))
+        if life.topic_uuid != topic_uuid:
+            life = self._lives[partition] = _Life(
+                topic_uuid, life.generation + 1, life.end, life.end
+            )
         handed = self.partitions[partition] = Handed(partition)
+        handed.generation, handed.stale_end = life.generation, life.stale_end
         return handed
 
     def drop(self, partition: TopicPartition) -> None:
         """The partition is another's: verdicts on its records count no more."""
         self.reached()
-        self.partitions.pop(partition, None)
+        if (handed := self.partitions.pop(partition, None)) is not None:
+            life = self._lives[partition]
+            self._lives[partition] = life._replace(end=max(life.end, handed.end))
         self._careful.discard(partition)
         if self.last.partition == partition:
             self.last = _NOWHERE
@@ -120,8 +140,6 @@ class Held:
         """`records`, in order and at least one, are being handed out."""
         self.reached()
         self.is_asked = False
-        if of_ranges:
-            handed.forget(records[0].offset, records[-1].offset + 1)
         start, stop = 0, len(records)
         while start < stop:
             base = records[start].offset
@@ -130,6 +148,8 @@ class Held:
                 end = start + 1
                 while end < stop and records[end].offset - base == end - start:
                     end += 1
+            if base < handed.end:
+                handed.forget(base, base + end - start)
             self._serial += 1
             handed.blocks.append(
                 Block(
@@ -163,8 +183,10 @@ class Held:
         if self._is_over:
             return None
         block = self._find(record)
-        if block is not None and block.attempt == 1 and block.partition not in self._careful:
+        if block is None or block.attempt > 1 or block.partition in self._careful:
             # An ack in a careful partition comes this way each time: the last is sent at once.
+            return block
+        if block.base >= self.partitions[block.partition].stale_end:
             self.last = block
         return block
 

@@ -14,24 +14,26 @@ Invariants:
     HD5 Where order is kept, what comes again keeps it too, whoever had it before: with `block` the
         oldest comes alone, with `key` the oldest of each key. Keys that an earlier owner's
         failures have are looked up first.
+    HD6 No seek and no commit ends the wait of an unsettled record that the main path has passed.
 """
 
+import sys
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from operator import attrgetter
 
 from ringlog.client.fetch_slot import Slot
 from ringlog.client.fetcher import Lost
+from ringlog.client.group.flat import ended, holds, merged, pairs, without
 from ringlog.client.group.handed import Block, Handed
 from ringlog.client.group.held import Held
-from ringlog.client.group.key_lines import Due, KeyLines
+from ringlog.client.group.key_lines import Due, KeyLines, within
 from ringlog.client.group.member import Key
 from ringlog.client.group.ranges import LOOK, Reading, Wanted
 from ringlog.client.group.round import Round
 from ringlog.client.group_messages import (
     NO_OFFSET,
     REJECT,
-    Failure,
     Grant,
     GroupSettings,
     LedgerView,
@@ -46,6 +48,9 @@ from ringlog.storage.types import TopicPartition
 MAX_DEFERRED = 10_000
 """Records that wait for one of the same key, at which nothing more of a partition is read."""
 
+FULL_LOOK_MS = 500
+"""How often a full ledger is asked whether it still is: dead letters and retention empty it too."""
+
 
 class Holding:
     """See the module. Guarded by the lock of the consumer."""
@@ -56,6 +61,10 @@ class Holding:
     """Whether the application knows of the revocation."""
     commits_to = 0
     """What a commit under way names: the application itself passes what lies below."""
+    look_ms: int | None = None
+    """When to ask the coordinator, though there is nothing to tell."""
+    _left = range(0)
+    """What the last seek forward, or commit backward, has left behind the main path."""
 
     def __init__(
         self, grant: Grant, handed: Handed, held: Held, settings: Callable[[], GroupSettings]
@@ -110,25 +119,41 @@ class Holding:
 
     def take_ledger(self, ledger: LedgerView, now_ms: int) -> None:
         """Know what became of the partition so far."""
+        # A commit that went back leaves nothing above it; one that went on changed nothing there.
+        is_known = self.begun and bool(ledger.settled or ledger.retries or ledger.careful_until)
+        if ledger.committed < self.committed and self.slot is not None:
+            self._left = range(ledger.committed, self.slot.position)
         self.committed, self.commits_to = ledger.committed, 0
         # What a commit by name passed has its verdict.
         self.handed.forget(0, ledger.committed)
         self.begun = ledger.committed != NO_OFFSET
-        waited = self._lines.end()
-        self.retries = [_due(one, now_ms) for one in ledger.retries]
-        if self.retry_order == "key" and self.reading is not None:
-            self._unknown, self.retries = self.retries, []
-            for one in self._unknown:
+        self.careful_until = ledger.careful_until
+        self._held.be_careful(self.partition, self.is_careful)
+        self.stamp += 1
+        if is_known:
+            self._keep_before(sys.maxsize)
+            return
+        self._keep_before(0 if self.slot is None else self.slot.position)
+        inherited = [_due(one, now_ms) for one in ledger.retries]
+        # In mode `shared` they come by leases.
+        for one in inherited if self._settings().group_mode != "shared" else ():
+            if self.retry_order == "key" and self.reading is not None:
+                self._unknown.append(one)
                 self.reading.want(Wanted(one.start, one.end, LOOK))
-        for one in waited:
-            if one.start >= ledger.committed:
+            else:
                 self.come_again(one)
         waiting = [edge for one in ledger.retries for edge in (one.start, one.end)]
         self._skip = merged([*ledger.settled, *ledger.parking, *waiting])
         self._has_sought = False
-        self.careful_until = ledger.careful_until
-        self._held.be_careful(self.partition, self.is_careful)
-        self.stamp += 1
+
+    def _keep_before(self, end: int) -> None:
+        """Keep what waits and is not committed (HD6); from `end` on the main path brings it."""
+        kept = range(self.committed, end)
+        self.retries, self._unknown = within(self.retries, kept), within(self._unknown, kept)
+        coming = self._coming
+        for first in self._lines.keep(kept):
+            if not holds(coming, first.start):
+                self.come_again(first)
 
     @property
     def retry_order(self) -> str:
@@ -152,11 +177,27 @@ class Holding:
     @property
     def _is_before_retries(self) -> bool:
         """Whether the main path has something older than all that comes again."""
-        if not self.retries:
-            return True
-        return (
-            self.slot is not None and self.next_offset(self.slot.position) < self.retries[0].start
-        )
+        return not self.retries or self._is_before(self.retries[0])
+
+    def _is_before(self, due: Due) -> bool:
+        return self.slot is not None and self.next_offset(self.slot.position) < due.start
+
+    def is_at_limit(self, offset: int) -> bool:
+        """Whether a full ledger stops the main path there: not in a hole, which it waits for."""
+        return self.is_full and offset >= max([self.careful_until, *self._skip[-1:]])
+
+    @property
+    def is_pinned(self) -> bool:
+        """Whether a seek or a commit has left the oldest unsettled record behind the main path."""
+        oldest = self.committed
+        if oldest not in self._left or self.slot is None or oldest < self.slot.log_start:
+            return False
+        return not holds(self._coming, oldest)
+
+    @property
+    def _coming(self) -> list[int]:
+        """Flat ranges of what is in hand, or comes again."""
+        return merged([*self.in_hand, *(edge for one in self.retries for edge in one[:2])])
 
     @property
     def _has_failure_out(self) -> bool:
@@ -242,7 +283,7 @@ class Holding:
             return None
         fresh.sort()
         # What was taken back before was passed over since, or the path has not come there yet.
-        self._skip = _without(self._skip, fresh)
+        self._skip = without(self._skip, fresh)
         behind = [offset for offset in fresh if offset < self.slot.position]
         if not behind:
             self.stamp += 1
@@ -265,29 +306,37 @@ class Holding:
 
         What it gets there is the group's work again: else a failure of it would count for nothing.
         """
-        if self.is_sought and not (self.sent or self.handed.has_verdicts):
-            self.is_sought = self.slot is not None and self.slot.position < self.committed
+        if self.is_sought and self.slot is not None and not (self.sent or self.handed.has_verdicts):
+            self.is_sought = self.slot.position < self.committed
+            self._keep_before(self.slot.position)
+            self._left = range(self._left.start, self.slot.position)
             return self.is_sought
         return False
 
-    def sought(self) -> None:
-        """The application went elsewhere: it gets what lies there, whatever became of it."""
+    def sought(self, unseen: Iterable[int] = ()) -> None:
+        """The application goes elsewhere: it gets what lies there, whatever became of it.
+
+        `unseen`: offsets that the main path had taken out for it.
+        """
+        here = 0 if self.slot is None else self.slot.position
+        self._left = range(min([here, *unseen, *self._left[:1]]), 0)
         self.is_sought = self._held.hurried = True
         self.shut()
         self._skip.clear()
         self._has_sought = True
-        self._lines.end()
         self.stamp += 1
 
     # -- Verdicts ----------------------------------------------------------------------------
 
-    def request(self, *, tells: bool, alone: int = NO_OFFSET) -> SettlePartition | None:
+    def request(
+        self, *, tells: bool, alone: int = NO_OFFSET, now_ms: int = 0
+    ) -> SettlePartition | None:
         """The verdicts to be sent now; None: none, and nothing to tell."""
         handed = self.handed
         reach = self._reach()
         if self.sent is None:
-            grows = reach > self.told_end
-            if not (grows or alone != NO_OFFSET or (tells and handed.has_verdicts)):
+            is_due = reach > self.told_end or (self.look_ms is not None and self.look_ms <= now_ms)
+            if not (is_due or alone != NO_OFFSET or (tells and handed.has_verdicts)):
                 return None
             self.sent = Round(merged(handed.acked), handed.failures)
             handed.acked, handed.failures = [], []
@@ -325,6 +374,7 @@ class Holding:
         self._note_lost(result.committed)
         self.committed = result.committed
         self.is_full = result.is_full
+        self.look_ms = now_ms + FULL_LOOK_MS if result.is_full else None
         if not self.is_careful:
             # Retention may have taken the careful ones, and left some of them in the buffer.
             self.careful_until = 0
@@ -335,7 +385,7 @@ class Holding:
             self.come_again(_due(retry, now_ms))
         skip = merged([*self._skip, *result.parking])
         self._skip = skip[2 * (bisect_right(skip, self.committed) // 2) :]
-        self._release([*part.acked, *_ended(part.failed, result.retries)])
+        self._release([*part.acked, *ended(part.failed, result.retries)])
 
     def _note_lost(self, committed: int) -> None:
         """The group has gone on to there: past what nobody got only if that was deleted."""
@@ -350,7 +400,7 @@ class Holding:
 
     def on_refused(self) -> None:
         """The verdicts on their way came too late; so does all that was handed out before."""
-        self.sent = None
+        self.sent = self.look_ms = None
         self.rounds += 1
 
     def come_again(self, due: Due) -> None:
@@ -372,14 +422,16 @@ class Holding:
             del self.retries[0]
             return due
         due = [one for one in self.retries if one.due_ms <= now_ms]
-        if due:
-            self.retries = [one for one in self.retries if one.due_ms > now_ms]
+        if self.retry_order == "key":
+            # What the main path has not come to may have the same key.
+            due = [one for one in due if not self._is_before(one)]
+        if taken := set(due):
+            self.retries = [one for one in self.retries if one not in taken]
         return [one for one in due if self._lines.is_first(one.start)] if self._lines else due
 
-    @property
-    def next_due_ms(self) -> int | None:
-        """When the next of them is due."""
-        return min((one.due_ms for one in self.retries), default=None)
+    def next_due_ms(self, now_ms: int) -> int | None:
+        """When the next of them becomes due; one that is already may wait for its turn."""
+        return min((one.due_ms for one in self.retries if one.due_ms > now_ms), default=None)
 
     @property
     def in_hand(self) -> list[int]:
@@ -431,48 +483,6 @@ class Holding:
         """Flat ranges are through: who waited for them has its turn."""
         for due in self._lines.through(through):
             self.come_again(due)
-
-
-def pairs(flat: list[int]) -> Iterator[tuple[int, int]]:
-    """Flat ranges one by one."""
-    return zip(flat[::2], flat[1::2], strict=True)
-
-
-def merged(flat: list[int]) -> list[int]:
-    """Flat ranges in any order as sorted ones that do not touch."""
-    out: list[int] = []
-    for start, end in sorted(pairs(flat)):
-        if out and start <= out[-1]:
-            out[-1] = max(out[-1], end)
-        else:
-            out += (start, end)
-    return out
-
-
-def _without(flat: list[int], offsets: list[int]) -> list[int]:
-    """Flat ranges without some offsets, which ascend."""
-    out: list[int] = []
-    for start, end in pairs(flat):
-        at = start
-        for offset in offsets:
-            if at <= offset < end:
-                out += (at, offset)
-                at = offset + 1
-        out += (at, end)
-    return [edge for begin, end in pairs(out) if begin < end for edge in (begin, end)]
-
-
-def _ended(failed: Iterable[Failure], retries: Iterable[Retry]) -> list[int]:
-    """Flat ranges that failed and do not come again: parked, or dropped."""
-    flat: list[int] = []
-    for failure in failed:
-        at = failure.start
-        for retry in retries:
-            if at <= retry.start < failure.end:
-                flat += (at, retry.start)
-                at = retry.end
-        flat += (at, failure.end)
-    return [edge for start, end in pairs(flat) if start < end for edge in (start, end)]
 
 
 def _due(retry: Retry, now_ms: int) -> Due:

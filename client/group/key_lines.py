@@ -31,6 +31,12 @@ class Due(NamedTuple):
     due_ms: int
 
 
+def within(dues: Iterable[Due], offsets: range) -> list[Due]:
+    """What of them lies within some offsets."""
+    cut = ((one, max(one.start, offsets.start), min(one.end, offsets.stop)) for one in dues)
+    return [one._replace(start=start, end=end) for one, start, end in cut if start < end]
+
+
 class KeyLines:
     """See the module. Keys are bytes as they were stored."""
 
@@ -115,12 +121,13 @@ class KeyLines:
                         moved[key] = None
         return [self._lines[key][0] for key in moved if key in self._lines]
 
-    def end(self) -> list[Due]:
-        """Nobody waits any more; returns those that were never handed out."""
-        fresh = [one for line in self._lines.values() for one in line[1:] if one.attempt == 1]
-        self._lines.clear()
-        self.waiting = 0
-        return sorted(fresh)
+    def keep(self, offsets: range) -> list[Due]:
+        """Nobody stands in line outside of some offsets; returns the first of each line."""
+        lines = ((key, within(line, offsets)) for key, line in self._lines.items())
+        self._lines = {key: line for key, line in lines if line}
+        self._key_at = {at: key for at, key in self._key_at.items() if at >= offsets.start}
+        self.waiting = sum(len(line) - 1 for line in self._lines.values())
+        return [line[0] for line in self._lines.values()]
 
     def _place(self, key: object, offset: int) -> int | None:
         line = self._lines.get(key, ())

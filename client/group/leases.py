@@ -8,13 +8,16 @@ Invariants:
     LS2 Each request says what is in hand: leases whose answer was lost are told again.
     LS3 A member whose handlers hang asks for nothing, nor does one that has too many records in
         hand to name them in one request: it gets more when it has given verdicts.
+    LS4 Nothing is asked for of a paused partition. A request that waits without one that was
+        resumed since is replaced by another.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 
 from ringlog.client.fetcher import Lost
 from ringlog.client.group.holding import Holding
 from ringlog.client.group.line import Ask, Line
+from ringlog.client.group.member import Key
 from ringlog.client.group.ranges import Wanted
 from ringlog.client.group_messages import AcquireRequest, AcquireResponse, HeldRanges
 from ringlog.client.portions import PORTION_BYTES, size_of
@@ -32,10 +35,11 @@ class Leases:
         self._on_lost = on_lost
         self._line = line
         self._life = 0
+        self._without: set[Key] = set()
         self._under_way = False
 
     def forget(self) -> None:
-        """The member lost all it had: an answer that still comes is for its old life."""
+        """Leases that still come count no more: they are of an old life, or are told again."""
         self._life += 1
         self._under_way = False
 
@@ -46,12 +50,16 @@ class Leases:
         now_ms: int,
         *,
         waits: bool = False,
+        paused: Collection[TopicPartition] = (),
     ) -> None:
         """Ask for more, when there is little left.
 
         `waits`: the application has not asked. Once it has had something that holds up nothing: to
         wait between any two lots would cost a round trip for each.
         """
+        without = {holdings[one].key for one in paused if one in holdings}
+        if self._without - without:
+            self.forget()
         is_hanging = self._line.member.hanging is not None
         if self._under_way or is_hanging or not holdings or now_ms < self._line.not_before_ms:
             return
@@ -64,7 +72,7 @@ class Leases:
         held = [HeldRanges(*key, ranges) for key, ranges in hand if ranges]
         if sum(map(size_of, held)) > PORTION_BYTES:
             return
-        self._under_way = True
+        self._under_way, self._without = True, without
         member, life = self._line.member, self._life
         body = AcquireRequest(
             member.group_id,
@@ -73,9 +81,12 @@ class Leases:
             ACQUIRE_RECORDS,
             member.wait_ms,
             held,
+            tuple(sorted(without)),
         )
 
         def on_answer(answer: Answer, now_ms: int) -> None:
+            for gap in answer.body.gaps if isinstance(answer.body, AcquireResponse) else ():
+                self._on_lost(Lost(TopicPartition(gap.topic, gap.partition), gap.start, gap.end))
             if life == self._life:
                 self._under_way = False
                 self._on_answer(answer, holdings, now_ms)
@@ -88,8 +99,6 @@ class Leases:
         if not isinstance(answer.body, AcquireResponse):
             self._line.on_error(answer, now_ms)
             return
-        for gap in answer.body.gaps:
-            self._on_lost(Lost(TopicPartition(gap.topic, gap.partition), gap.start, gap.end))
         for one in answer.body.ranges:
             holding = holdings.get(TopicPartition(one.topic, one.partition))
             reading = None if holding is None else holding.reading

@@ -9,7 +9,9 @@ Invariants:
     RR2 A partition of which nothing is wanted is not fetched from.
 """
 
+from bisect import bisect_left
 from collections import deque
+from operator import attrgetter
 from typing import NamedTuple
 
 from msgspec import structs
@@ -24,6 +26,8 @@ from ringlog.storage.types import TopicPartition
 
 LOOK = 0
 """In the place of an attempt: the records are looked at, and not handed out."""
+
+_offset = attrgetter("offset")
 
 
 class Wanted(NamedTuple):
@@ -95,31 +99,24 @@ class Reading:
 
     def choose(self, records: list[Record]) -> tuple[int, list[Record]]:
         """See `fetch_slot.Gate`."""
-        passed = 0
-        while self.wanted:
+        # What lies behind the position was not read: the turn goes back there.
+        while (
+            self.wanted and self._slot is not None and self._slot.position <= self.wanted[0].start
+        ):
             start, end, attempt = self.wanted[0]
-            while passed < len(records) and records[passed].offset < start:
-                passed += 1
-            if passed == len(records):
-                return passed, []
-            first = passed
-            while passed < len(records) and records[passed].offset < end:
-                passed += 1
-            if passed == first:
-                # There are no such records; or they lie behind what was read: the turn looks.
-                if self._slot is not None and records[0].offset <= start:
-                    self.wanted.popleft()
-                    if attempt != LOOK:
-                        self._handed.add_acked(start, end)
-                    continue
-                break
-            chosen = records[first:passed]
+            first, last = (bisect_left(records, at, key=_offset) for at in (start, end))
+            if first == len(records):
+                return first, []
+            chosen = records[first:last]
             if attempt == LOOK:
                 self.seen += chosen
                 self._held.wants_turn = True
-                self._pass(chosen[-1].offset + 1)
-                continue
-            return passed, [structs.replace(one, attempt=attempt) for one in chosen]
+            elif chosen:
+                return last, [structs.replace(one, attempt=attempt) for one in chosen]
+            else:
+                self._handed.add_acked(start, end)  # the log has no such offsets
+            self._pass(chosen[-1].offset + 1 if chosen else end)
+        self._held.wants_turn = True
         self.shut()
         return 0, []
 
@@ -153,7 +150,7 @@ class Reading:
         slot = self._slot
         if slot is None:
             slot = self._slot = fetcher.add(partition, self.topic_uuid)
-            slot.gate = self
+            slot.gate, slot.generation = self, self._handed.generation
             slot.start_at(self.wanted[0].start)
         if slot.state is SlotState.HALTED:
             if not isinstance(slot.trouble, OffsetOutOfRange):
@@ -168,8 +165,7 @@ class Reading:
         start = self.wanted[0].start
         if not slot.position <= start <= slot.fetch_from:
             fetcher.rewind(slot, start)
-        slot.paused = False
-        slot.is_shut = self.is_held_back
+        slot.paused = slot.is_shut = self.is_held_back
 
     def _pass_what_is_gone(self, fetcher: Fetcher, slot: Slot) -> None:
         """Retention was faster: nobody gets what is below the log start."""

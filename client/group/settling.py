@@ -66,7 +66,7 @@ class Settling:
         asked = []
         for holding in holdings.values():
             named = alone.get(holding.partition, NO_OFFSET)
-            row = holding.request(tells=tells or holding.is_revoked, alone=named)
+            row = holding.request(tells=tells or holding.is_revoked, alone=named, now_ms=now_ms)
             if row is not None:
                 rows.append(row)
                 asked.append(holding)

@@ -236,6 +236,7 @@ class Twin:
 
     def _offset_committed(self, command: OffsetCommitted) -> None:
         key, ledger = _key(command), self.ledger(_key(command))
+        assert not command.keeps, "no application of this world commits by name"
         ledger.highest = max(ledger.highest, ledger.committed)
         if not self.is_shared:
             # There no epoch tells a verdict that is under way from a later one.

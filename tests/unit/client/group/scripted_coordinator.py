@@ -88,7 +88,7 @@ class Ledger:
                     retries.append(Retry(offset, offset + 1, attempt, wait_ms))
         self.handed_end = max(self.handed_end, row.handed_end)
         alone_end = NO_OFFSET
-        if row.alone != NO_OFFSET:
+        if row.alone >= 0:
             self.alone.append(row.alone)
             most = 1 if row.alone in self.retries else self.lot
             alone_end = min(row.alone + most, self.careful_until)

@@ -10,6 +10,7 @@ from ringlog.client.group.held import Held
 from ringlog.client.group.holding import Holding
 from ringlog.client.group.ranges import Reading, Wanted
 from ringlog.client.group_messages import (
+    NO_LOT,
     Grant,
     GroupSettings,
     LedgerView,
@@ -49,6 +50,12 @@ class World:
         self, now_ms: int = 0, *, is_open: bool = True, paused: Collection[TopicPartition] = ()
     ) -> dict[TopicPartition, int]:
         return self.solo.turn(self.holdings, paused, now_ms, is_open=is_open)
+
+    def end_lot(self, holding: Holding, paused: Collection[TopicPartition] = ()) -> None:
+        """The coordinator is told that it is over; nothing else goes on until it has answered."""
+        assert self.turn(paused=paused) == {holding.partition: NO_LOT}
+        assert self.solo.is_active
+        self.solo.on_named(holding, range(NO_LOT, NO_LOT + 1))
 
     def hand(self, holding: Holding, offset: int) -> Record:
         record = Record(*holding.partition, offset, -1, None, b"", ())
@@ -105,6 +112,7 @@ def test_a_retry_goes_first_when_it_is_due_with_its_attempt_and_one_record_of_it
     assert list(world.zero.reading.wanted) == [Wanted(0, 1, 3)]
     assert [(one.start, one.end) for one in world.zero.retries] == [(1, 2)]
     world.zero.reading.wanted.clear()
+    world.end_lot(world.zero)
     assert world.turn(50) == {ZERO: 1}
 
 
@@ -118,6 +126,7 @@ def test_a_partition_that_goes_away_ends_its_turn_and_keeps_what_was_to_come() -
     world = World(Retry(0, 1, 2, 0))
     assert world.turn() == {ZERO: 0}
     world.zero.is_revoked = True
+    world.end_lot(world.zero)
     assert world.turn() == {}
     assert not world.solo.is_active
     assert [(one.start, one.attempt) for one in world.zero.retries] == [(0, 2)]
@@ -144,9 +153,11 @@ def test_a_partition_that_is_paused_keeps_no_other_waiting(*, is_named: bool) ->
     assert world.turn() == {ZERO: 0}
     if is_named:
         world.solo.on_named(world.zero, range(1))
+    world.end_lot(world.zero, [ZERO])
     assert world.turn(paused=[ZERO]) == {ONE: 0}
     assert world.zero.reading is not None
     assert not world.zero.reading.wanted
+    world.end_lot(world.one, [ONE])
     assert world.turn(paused=[ONE]) == {ZERO: 0}
 
 
@@ -170,6 +181,7 @@ def test_who_seeks_elsewhere_leaves_the_lot() -> None:
     assert world.zero.slot is not None
     world.zero.slot.position = 0
     world.zero.sought()
+    world.end_lot(world.zero)
     assert world.turn() == {}
     world.zero.is_sought = False  # what that means is looked at
     assert world.turn() == {ZERO: 0}
@@ -190,5 +202,17 @@ def test_a_retry_that_retention_took_is_not_to_come_again() -> None:
     assert world.turn() == {ZERO: 0}
     world.zero.request(tells=False, alone=0)
     world.zero.on_stored(SettleResult(1, [], [], False), 0)
+    world.end_lot(world.zero)
     assert world.turn() == {ZERO: 1}
     assert world.zero.retries == []
+
+
+def test_who_pauses_with_a_lot_in_hand_still_answers_for_it() -> None:
+    world = World()
+    assert world.turn() == {ZERO: 0}
+    world.solo.on_named(world.zero, range(2))
+    record = world.hand(world.zero, 0)
+    assert world.turn(paused=[ZERO]) == {}
+    assert world.zero.lot
+    world.settle(world.zero, record, 1)
+    world.end_lot(world.zero, [ZERO])

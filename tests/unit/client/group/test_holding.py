@@ -4,7 +4,7 @@ import pytest
 
 from ringlog.client.fetch_slot import Slot
 from ringlog.client.group.held import Held
-from ringlog.client.group.holding import Holding, merged, pairs
+from ringlog.client.group.holding import Holding
 from ringlog.client.group.key_lines import Due
 from ringlog.client.group.ranges import Reading, Wanted
 from ringlog.client.group_messages import (
@@ -59,6 +59,13 @@ def hand(holding: Holding, *which: Record) -> None:
     passed, chosen = holding.choose(list(which))
     assert passed == len(which)
     holding.hand(chosen, [])
+
+
+def passing(holding: Holding, rows: list[Record]) -> tuple[int, list[int]]:
+    """The main path comes to `rows`, and goes on behind them."""
+    assert holding.slot is not None
+    holding.slot.position = rows[-1].offset + 1
+    return offsets(holding.choose(rows))
 
 
 def stored(holding: Holding, committed: int = 0, *retries: Retry) -> None:
@@ -149,7 +156,7 @@ def test_a_newer_word_of_a_failed_record_replaces_the_older() -> None:
     holding.come_again(Due(5, 9, 3, 77))
     holding.come_again(Due(1, 2, 2, 0))
     assert holding.retries == [Due(1, 2, 2, 0), Due(5, 9, 3, 77)]
-    assert holding.next_due_ms == 0
+    assert holding.next_due_ms(10) == 77, "what is due and waits hides no later one"
 
 
 @pytest.mark.parametrize("order", ["continue", "block"])
@@ -180,7 +187,7 @@ def test_with_key_later_records_of_the_key_follow_one_by_one_in_order() -> None:
     hand(holding, rows[0], rows[1])
     holding._held.fail(rows[0], NACK, -1, "")
     holding.note_failures()
-    assert offsets(holding.choose(rows[2:])) == (4, [3, 5])
+    assert passing(holding, rows[2:]) == (4, [3, 5])
     holding.request(tells=True)
     stored(holding, 0, Retry(0, 1, 2, 0))
     assert holding.take_due(1_000) == [Due(0, 1, 2, 1_000)]
@@ -209,7 +216,7 @@ def test_a_record_that_is_parked_or_dropped_holds_up_nobody_of_its_key(comes_aga
     holding._held.fail(rows[0], REJECT, -1, "")
     holding._held.fail(rows[1], NACK, -1, "")
     holding.note_failures()
-    assert offsets(holding.choose(rows[2:])) == (2, [])
+    assert passing(holding, rows[2:]) == (2, [])
     holding.request(tells=True)
     stored(holding, 1, *([Retry(1, 2, 2, 0)] if comes_again else []))
     assert [one.start for one in holding.take_due(1_000)] == [1 if comes_again else 2]
@@ -247,7 +254,7 @@ def test_a_failed_record_that_retention_took_holds_up_nobody_of_its_key() -> Non
     hand(holding, rows[0])
     holding._held.fail(rows[0], NACK, -1, "")
     holding.note_failures()
-    assert offsets(holding.choose(rows[1:])) == (2, [])
+    assert passing(holding, rows[1:]) == (2, [])
     holding.request(tells=True)
     stored(holding, 0, Retry(0, 1, 2, 0))
     assert holding.take_due(1_000)
@@ -299,9 +306,3 @@ def test_what_is_in_hand_is_all_that_has_no_stored_verdict() -> None:
     assert holding.in_hand == [0, 10, 40, 50]
     stored(holding, 2)
     assert holding.in_hand == [2, 10, 40, 50]
-
-
-def test_ranges_are_merged_in_any_order() -> None:
-    assert merged([5, 7, 0, 2, 2, 3, 6, 9]) == [0, 3, 5, 9]
-    assert merged([]) == []
-    assert list(pairs([1, 2, 5, 9])) == [(1, 2), (5, 9)]

@@ -87,10 +87,12 @@ def test_who_is_settled_in_line_is_passed(settled: list[int]) -> None:
     assert [one.start for one in lines.through([0, 1])] == settled[1:]
 
 
-def test_at_the_end_those_that_were_never_handed_out_are_told() -> None:
+def test_lines_close_up_where_only_some_offsets_are_kept() -> None:
     lines = lines_with(b"a", b"a")
     list(lines.sort(Due(0, 2, 3, 0)))
-    waits(lines, 5)
-    assert lines.end() == [Due(5, 6, 1, 0)]
+    waits(lines, 5, 6)
+    assert lines.keep(range(1, 6)) == [Due(1, 2, 3, 0)]
+    assert lines.waiting == 1
+    assert lines.keep(range(0)) == []
     assert not lines
     assert waits(lines, 6) == []

@@ -1,0 +1,31 @@
+"""What stands still takes no room, and goes on when its reason has ended."""
+
+from ringlog.client.group.holding import FULL_LOOK_MS
+from tests.unit.client.group.group_world import ZERO, GroupWorld, joined
+
+
+def test_a_paused_partition_is_not_fetched() -> None:
+    world, client = joined(0)
+    client.core.paused.add(ZERO)
+    world.append(3)  # the fetch that waited
+    world.append(3)
+    assert client.fetcher.slots[ZERO].fetch_from == 3
+    client.core.paused.clear()
+    assert client.offsets() == list(range(6))
+
+
+def test_a_full_ledger_gets_what_it_waits_for_and_is_asked_until_it_has_room() -> None:
+    world = GroupWorld()
+    world.append(4)
+    ledger = world.coordinator.ledger()
+    ledger.committed, ledger.settled = 0, {1, 2, 3}
+    world.coordinator.full.add(("t", 0))
+    client = world.client()
+    client.join()
+    (oldest,) = client.take()
+    client.ack(oldest)
+    world.append(2)
+    assert client.later(1_000) == []
+    assert (client.core.next_deadline_ms(world.now_ms) or 2**62) <= world.now_ms + FULL_LOOK_MS
+    world.coordinator.full.clear()
+    assert client.later(FULL_LOOK_MS) == [(4, 1), (5, 1)]
