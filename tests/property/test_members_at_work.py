@@ -92,6 +92,9 @@ def live(seed: int) -> None:
 
 
 @given(st.integers(0, 2**32))
+@example(1)  # ranges that are wanted out of order, and a full buffer
+@example(52)  # a commit below acknowledged records
+@example(135)  # a seek while records wait for their key
 @example(386)  # a seek, and then lots below the committed offset
 @example(289)  # a seek, and a record that is out twice
 def test_every_record_gets_through_in_its_order(seed: int) -> None:

@@ -278,3 +278,18 @@ def test_in_mode_shared_a_gap_is_told_once(*, waits: bool) -> None:
     bench.settle()
     told = [reply.result(g.AcquireResponse).gaps for reply in replies]
     assert told == [(g.Gap(TOPIC, 0, 0, 1), g.Gap(TOPIC, 0, 3, 5)), ()]
+
+
+@pytest.mark.parametrize(("alone", "offset"), [(g.NO_OFFSET, 1), (g.NO_LOT, 0)])
+def test_a_lot_that_is_said_to_be_over_is_not_parked_for_the_next_crash(
+    alone: int, offset: int
+) -> None:
+    bench, _, topic_uuid = office(1)
+    fill(bench, 3)
+    user = User(bench)
+    user.join(session_timeout_ms=1_000, max_attempts=1)
+    user.begin()
+    user.settle(topic_uuid, alone=0)
+    user.settle(topic_uuid, alone=alone)
+    bench.advance(5_000)
+    assert committed(bench) == {0: offset}

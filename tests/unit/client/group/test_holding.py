@@ -306,3 +306,10 @@ def test_what_is_in_hand_is_all_that_has_no_stored_verdict() -> None:
     assert holding.in_hand == [0, 10, 40, 50]
     stored(holding, 2)
     assert holding.in_hand == [2, 10, 40, 50]
+
+
+def test_with_key_a_retry_waits_for_older_records_that_nobody_has_looked_at() -> None:
+    holding = holding_of(retries=[Retry(2, 3, 2, 0)], order="key")
+    assert holding.take_due(1_000) == []
+    passing(holding, records(0, 1))
+    assert holding.take_due(1_000) == [Due(2, 3, 2, 1_000)]
