@@ -44,7 +44,16 @@ class Turn(NamedTuple):
 class Ahead:
     """See the module."""
 
-    __slots__ = ("_aside", "_aside_count", "_passed", "_records", "_running", "key_of", "pop")
+    __slots__ = (
+        "_aside",
+        "_aside_count",
+        "_is_mixed",
+        "_passed",
+        "_records",
+        "_running",
+        "key_of",
+        "pop",
+    )
 
     def __init__(self) -> None:
         self._records: deque[Record] = deque()
@@ -59,6 +68,8 @@ class Ahead:
         self._aside: dict[object, deque[Record]] = {}
         """Those that wait for a running one, by order key."""
         self._aside_count = 0
+        self._is_mixed = False
+        """Whether any record was ever set aside."""
 
     def __bool__(self) -> bool:
         return bool(self._records)
@@ -146,6 +157,7 @@ class Ahead:
                 start(record)
             self._aside.setdefault(order, deque()).append(record)
             self._aside_count += 1
+            self._is_mixed = True
         return None
 
     def done(self, turn: Turn) -> None:
@@ -167,6 +179,11 @@ class Ahead:
     def in_hand(self) -> list[Turn]:
         """What handlers have begun with and not ended."""
         return [*self._running.values(), *self._passed]
+
+    @property
+    def out_of_turn(self) -> list[Record]:
+        """What nobody has begun with, though later records may have left."""
+        return [*self._records.copy(), *chain(*self._aside.values())] if self._is_mixed else []
 
     @property
     def running(self) -> int:

@@ -64,6 +64,7 @@ class Positions:
             slot = self._slot(topic, partition)
             self._sought(slot)
             self._fetcher.seek(slot, offset)
+            self._landed([slot])
         self._agent.wake()
 
     def _do_position(self, topic: str, partition: int) -> Waits[int]:
@@ -183,6 +184,13 @@ class Positions:
                 self._fetcher.look_for(slot, target_ms)
         self._agent.wake()
         yield from self._await_positions([slot.partition for slot in slots], leave_errors=True)
+        with self._changed:
+            self._landed(slots)
+
+    def _landed(self, slots: Iterable[Slot]) -> None:
+        holdings = {} if self._group is None else self._group.core.holdings
+        for partition in {slot.partition for slot in slots} & holdings.keys():
+            holdings[partition].landed()
 
     def _slots(self, partitions: Sequence[TopicPartition]) -> list[Slot]:
         if not partitions:

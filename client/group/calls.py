@@ -216,7 +216,7 @@ class GroupCalls:
         until_ms = monotonic_ms() + self._client.config.request_timeout_ms
         with self._agent.changed:
             if offsets is None:
-                self._marks.ack_seen()
+                self._marks.ack_seen(self._ahead.out_of_turn)
             if not (yield from self._flush(group, until_ms)):
                 why = group.core.line.trouble
                 raise DeadlineExceeded(
@@ -224,7 +224,10 @@ class GroupCalls:
                     hint="they go on being sent; call commit() again to wait for them",
                 )
         if offsets:
-            yield from self._commit_at(group, offsets, metadata)
+            try:
+                yield from self._commit_at(group, offsets, metadata)
+            finally:
+                group.wake()  # what it has passed may have held others up
 
     def _do_committed(self, topic: str, partition: int) -> Waits[int | None]:
         group = self._in_group("committed")
@@ -266,10 +269,12 @@ class GroupCalls:
             results = answer.expect(CommitOffsetsResponse).results
             with self._agent.changed:
                 for row, result in zip(rows[part], results, strict=True):
+                    place = TopicPartition(row.topic, row.partition)
                     if result.error is not None:
                         refusal = refusal or error_from(result.error)
+                        if place in group.core.holdings:
+                            group.core.holdings[place].commits_to = 0
                     elif result.ledger is not None:
-                        place = TopicPartition(row.topic, row.partition)
                         group.core.take_ledger(place, result.ledger, monotonic_ms())
         if refusal is not None:
             raise refusal

@@ -453,6 +453,8 @@ class GroupCore:
         if reading is None or not (holding.retries or reading.is_used):
             return  # one of thousands, perhaps: most of them have nothing that comes again
         if not holding.is_careful and holding.slot is not None:
+            if (first := holding.end_lines()) is not None:
+                self._fetcher.rewind(holding.slot, first)
             for due in holding.take_due(now_ms):
                 reading.want(Wanted(due.start, due.end, due.attempt))
         if self.is_shared and holding.partition in self.paused:

@@ -6,7 +6,7 @@ Invariants:
     FT1 No list that is given is changed.
 """
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
 
 from ringlog.client.group_messages import Failure, Retry
@@ -33,10 +33,9 @@ def without(flat: list[int], offsets: list[int]) -> list[int]:
     out: list[int] = []
     for start, end in pairs(flat):
         at = start
-        for offset in offsets:
-            if at <= offset < end:
-                out += (at, offset)
-                at = offset + 1
+        for offset in offsets[bisect_left(offsets, start) : bisect_left(offsets, end)]:
+            out += (at, offset)
+            at = offset + 1
         out += (at, end)
     return [edge for begin, end in pairs(out) if begin < end for edge in (begin, end)]
 

@@ -243,6 +243,13 @@ class Handed:
                 open_marks = block.marks[first:last]
                 block.marks[first:last] = open_marks.replace(bytes((OPEN,)), bytes((TAKEN,)))
 
+    def tell_spoiled(self) -> None:
+        """The application hears of the record just handed out, which no deserializer took.
+
+        That says nothing of those before it: they may wait for a handler.
+        """
+        self.blocks[-1].is_spoiled = True
+
     def add_acked(self, start: int, end: int) -> None:
         """Offsets [start, end) are settled."""
         if self.acked and self.acked[-1] == start:

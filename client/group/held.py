@@ -235,11 +235,6 @@ class Held:
         self.hurried = self._has_verdict = self._is_heard = True
         return True
 
-    def tell(self, handed: Handed, record: Record) -> None:
-        """The application hears of a record, just handed out, that no deserializer took."""
-        handed.blocks[-1].is_spoiled = True
-        self.current = record
-
     def give_up(self, reason: str | None) -> bool:
         """The application ends, and says nothing more of what it has.
 
@@ -276,9 +271,9 @@ class Held:
         is_alone = block.listing is None or block.listing.is_single
         return is_alone and block.marks.find(OPEN) == block.place_of(current)
 
-    def ack_seen(self) -> None:
-        """Whatever the application got and has no verdict was processed."""
-        reached = self.reached()
+    def ack_seen(self, overtaken: Iterable[Record] = ()) -> None:
+        """Whatever the application got and has no verdict was processed, but for `overtaken`."""
+        reached, spared = self.reached(), self.take_back(overtaken)
         for handed in self.partitions.values():
             for block in handed.blocks:
                 seen = _seen_of(block, reached)
@@ -286,6 +281,8 @@ class Held:
                     self.acks_lists = True
                     start, end = run.span()
                     block.marks[start:end] = bytes((ACKED,)) * (end - start)
+        for block, offset in spared:
+            block.marks[offset - block.base] = OPEN
 
     def put_in(self, listing: Listing, records: list[Record]) -> None:
         """A `poll` returned `records`: what an iteration was ahead with is a list from now on."""
@@ -380,7 +377,8 @@ class Held:
             # Once: the same record may be handed out again, and nobody has got to that yet.
             self._reached_by = current
             block = self._find(current)
-            if block is not None:
+            # A list may be cut out of what an iteration is ahead with: it says nothing of the rest.
+            if block is not None and block.listing is None:
                 place = block.place_of(current)
                 self._reached = max(self._reached, (block.serial, place + 1))
         return self._reached
@@ -472,6 +470,6 @@ def _note_progress(block: Block, reached: tuple[int, int], now_ms: int) -> None:
 def _seen_of(block: Block, reached: tuple[int, int]) -> int:
     """How many records of a block the application got."""
     serial, count = reached
-    if block.listing is not None or block.serial < serial:
+    if block.listing is not None or block.is_spoiled or block.serial < serial:
         return block.size
     return count if block.serial == serial else 0

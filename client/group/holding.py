@@ -22,12 +22,11 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable
 from operator import attrgetter
 
-from ringlog.client.fetch_slot import Slot
-from ringlog.client.fetcher import Lost
-from ringlog.client.group.flat import ended, holds, merged, pairs, without
+from ringlog.client.group.flat import ended, holds, merged
 from ringlog.client.group.handed import Block, Handed
 from ringlog.client.group.held import Held
-from ringlog.client.group.key_lines import Due, KeyLines, within
+from ringlog.client.group.key_lines import Due, KeyLines, is_worth_going_back, within
+from ringlog.client.group.main_path import MainPath
 from ringlog.client.group.member import Key
 from ringlog.client.group.ranges import LOOK, Reading, Wanted
 from ringlog.client.group.round import Round
@@ -43,7 +42,6 @@ from ringlog.client.group_messages import (
 )
 from ringlog.client.portions import PORTION_BYTES
 from ringlog.client.record import Record
-from ringlog.storage.types import TopicPartition
 
 MAX_DEFERRED = 10_000
 """Records that wait for one of the same key, at which nothing more of a partition is read."""
@@ -52,15 +50,13 @@ FULL_LOOK_MS = 500
 """How often a full ledger is asked whether it still is: dead letters and retention empty it too."""
 
 
-class Holding:
+class Holding(MainPath):
     """See the module. Guarded by the lock of the consumer."""
 
     most = PORTION_BYTES
     """Verdicts that may go at once; beyond a request's size it says nothing."""
     is_reported = False
     """Whether the application knows of the revocation."""
-    commits_to = 0
-    """What a commit under way names: the application itself passes what lies below."""
     look_ms: int | None = None
     """When to ask the coordinator, though there is nothing to tell."""
     _left = range(0)
@@ -77,21 +73,12 @@ class Holding:
             held: what is handed out of all partitions.
             settings: gives those of the group that are in force.
         """
+        super().__init__(handed)
         self.key = Key(grant.topic_uuid, grant.partition)
-        self.partition = TopicPartition(grant.topic, grant.partition)
-        self.handed = handed
-        self.stamp = 0
-        self.slot: Slot | None = None
-        """In the main fetcher; None in mode `shared`."""
-        self.committed = NO_OFFSET
-        self.lost: list[Lost] = []
-        """Fetched, and passed for being deleted; who tells of it empties it."""
         self.retries: list[Due] = []
         """What comes again, not yet asked for; ascending offsets."""
         self.reading: Reading | None = None
         """What is read of it beside the main path."""
-        self.careful_until = 0
-        self.is_full = False
         self.told_end = 0
         self.lot = range(0)
         """What may be handed out below `careful_until`."""
@@ -108,10 +95,6 @@ class Holding:
         """How many were stored, or came too late."""
         self._held = held
         self._settings = settings
-        self._skip: list[int] = []
-        """Flat ranges above `committed` that the main path passes over."""
-        self._has_sought = False
-        """Whether the application went elsewhere, perhaps below the committed offset."""
         self._lines = KeyLines()
         """`retry_order` key: who waits for whom."""
         self._unknown: list[Due] = []
@@ -144,6 +127,7 @@ class Holding:
                 self.come_again(one)
         waiting = [edge for one in ledger.retries for edge in (one.start, one.end)]
         self._skip = merged([*ledger.settled, *ledger.parking, *waiting])
+        self._ledger_end = max(self._skip, default=0)
         self._has_sought = False
 
     def _keep_before(self, end: int) -> None:
@@ -182,10 +166,6 @@ class Holding:
     def _is_before(self, due: Due) -> bool:
         return self.slot is not None and self.next_offset(self.slot.position) < due.start
 
-    def is_at_limit(self, offset: int) -> bool:
-        """Whether a full ledger stops the main path there: not in a hole, which it waits for."""
-        return self.is_full and offset >= max([self.careful_until, *self._skip[-1:]])
-
     @property
     def is_pinned(self) -> bool:
         """Whether a seek or a commit has left the oldest unsettled record behind the main path."""
@@ -215,13 +195,6 @@ class Holding:
     def is_settled(self) -> bool:
         """Whether every verdict is stored, and nothing is open."""
         return self.sent is None and self.handed.is_settled
-
-    def next_offset(self, offset: int) -> int:
-        """The first offset from there on that the main path does not pass over."""
-        if not self._has_sought:
-            offset = max(offset, self.committed)
-        place = bisect_right(self._skip, offset)
-        return self._skip[place] if place % 2 else offset
 
     # -- The gate ----------------------------------------------------------------------------
 
@@ -262,12 +235,7 @@ class Holding:
     def tell(self, record: Record) -> None:
         """See `fetch_slot.Gate`."""
         self.hand([record], [])
-        self._held.tell(self.handed, record)
-
-    def shut(self) -> None:
-        """Hand out nothing until a turn finds that there is something again."""
-        if self.slot is not None:
-            self.slot.is_shut = True
+        self.handed.tell_spoiled()
 
     def bring_again(self, back: list[tuple[Block, int]]) -> int | None:
         """Records were taken back; returns where the main path is to go back to, if it has to."""
@@ -279,34 +247,21 @@ class Holding:
                 self.reading.want_again(Wanted(offset, offset + 1, block.attempt))
             else:
                 fresh.append(offset)
-        if not fresh or self.slot is None:
-            return None
-        fresh.sort()
-        # What was taken back before was passed over since, or the path has not come there yet.
-        self._skip = without(self._skip, fresh)
-        behind = [offset for offset in fresh if offset < self.slot.position]
-        if not behind:
-            self.stamp += 1
-            return None
-        self.rewound(behind, self.slot.position)
-        return behind[0]
+        return self._bring_back(fresh)
 
-    def rewound(self, back: list[int], end: int) -> None:
-        """The main path goes back from `end` to the first of `back`, ascending offsets.
-
-        They come again there; the others in between were begun, or wait for one of their key.
-        """
-        edges = [back[0], *(edge for at in back for edge in (at, at + 1)), end]
-        begun = [edge for pair in pairs(edges) if pair[0] < pair[1] for edge in pair]
-        self._skip = merged([*self._skip, *begun])
-        self.stamp += 1
+    def landed(self) -> None:
+        """A seek has found its place: deliveries from there on are over, for they come anew."""
+        if self.is_sought and self.slot is not None and self.slot.position != NO_OFFSET:
+            self.handed.forget(self.slot.position, sys.maxsize)
 
     def goes_back(self) -> bool:
         """Whether the application went to before the committed offset, its place being known.
 
         What it gets there is the group's work again: else a failure of it would count for nothing.
         """
-        if self.is_sought and self.slot is not None and not (self.sent or self.handed.has_verdicts):
+        self.landed()
+        is_stale = self.sent or self.handed.has_verdicts or self.look_ms == 0
+        if self.is_sought and self.slot is not None and not is_stale:
             self.is_sought = self.slot.position < self.committed
             self._keep_before(self.slot.position)
             self._left = range(self._left.start, self.slot.position)
@@ -322,6 +277,8 @@ class Holding:
         self._left = range(min([here, *unseen, *self._left[:1]]), 0)
         self.is_sought = self._held.hurried = True
         self.shut()
+        if holds(self._skip, self.committed):
+            self.look_ms = 0  # a dead letter may have been written since: nobody tells of that
         self._skip.clear()
         self._has_sought = True
         self.stamp += 1
@@ -345,14 +302,6 @@ class Holding:
         self.told_end = max(self.told_end, reach)
         end = max(self.told_end, handed.end)
         return self.sent.send(self.key, end, alone, most=self.most)
-
-    def _reach(self) -> int:
-        """How far records may be handed out before the next verdicts are sent."""
-        if self.slot is None:
-            return 0
-        if self.next_offset(self.slot.position) < self.careful_until:
-            return min(self.slot.fetch_from, self.careful_until)
-        return self.slot.fetch_from
 
     def on_lost(self) -> None:
         """What became of the verdicts on their way is not known: they are sent again."""
@@ -386,17 +335,11 @@ class Holding:
         skip = merged([*self._skip, *result.parking])
         self._skip = skip[2 * (bisect_right(skip, self.committed) // 2) :]
         self._release([*part.acked, *ended(part.failed, result.retries)])
-
-    def _note_lost(self, committed: int) -> None:
-        """The group has gone on to there: past what nobody got only if that was deleted."""
-        if self.slot is None or self._has_sought:
-            return
-        # Of what was not fetched the fetcher tells.
-        at, end = max(self.slot.position, self.commits_to), min(committed, self.slot.fetch_from)
-        while (start := self.next_offset(at)) < end:
-            place = bisect_right(self._skip, start)
-            at = min([end, *self._skip[place : place + 1]])
-            self.lost.append(Lost(self.partition, start, at))
+        if gone := [one for one in self._lines.firsts() if one.start < self.committed]:
+            coming = self._coming
+            self._release(
+                [edge for one in gone if not holds(coming, one.start) for edge in one[:2]]
+            )
 
     def on_refused(self) -> None:
         """The verdicts on their way came too late; so does all that was handed out before."""
@@ -406,6 +349,9 @@ class Holding:
     def come_again(self, due: Due) -> None:
         """Records failed, and are to be handed out once more, whatever was known of them before."""
         for one in self._lines.sort(due) if self.retry_order == "key" else (due,):
+            if one.is_new and self.brings(one.start):
+                self.stamp += 1  # it stood in line by a choice that was not handed out to its end
+                continue
             first = bisect_right(self.retries, one.start, key=attrgetter("end"))
             last = bisect_left(self.retries, one.end, key=attrgetter("start"))
             self.retries[first:last] = [one]
@@ -463,6 +409,23 @@ class Holding:
             if not is_key or self._lines.is_behind(offset)
             if block.take(offset)
         ]
+
+    def end_lines(self) -> int | None:
+        """Long lines in which nothing has failed any more go back to the main path: that is faster.
+
+        Returns where that is to go back to, if it has to.
+        """
+        if not self._lines or self.slot is None or self.is_sought:
+            return None
+        lines = [self._lines.new_from(one.start) for one in self.retries if one.is_new]
+        lines = [one for one in lines if is_worth_going_back(one, self.slot.position)]
+        if not lines:
+            return None
+        in_hand = self.in_hand
+        fresh = {at for one in lines if not any(holds(in_hand, at) for at in one) for at in one}
+        self._lines.through(edge for at in fresh for edge in (at, at + 1))
+        self.retries = [one for one in self.retries if one.start not in fresh]
+        return self._bring_back(list(fresh))
 
     def pass_gone(self) -> None:
         """What comes again and retention took waits no more, and nobody waits for it."""

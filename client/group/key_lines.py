@@ -19,6 +19,10 @@ from typing import NamedTuple
 
 from ringlog.client.record import Record
 
+LONG_LINE = 4
+RECORDS_PER_TICK = 10_000
+"""So many are read and passed over in less time than a verdict waits to be sent."""
+
 _start = attrgetter("start")
 
 
@@ -29,6 +33,16 @@ class Due(NamedTuple):
     end: int
     attempt: int
     due_ms: int
+
+    @property
+    def is_new(self) -> bool:
+        """Whether it waits for its key alone: no coordinator has given it a time."""
+        return self.attempt == 1 and self.due_ms == 0
+
+
+def is_worth_going_back(line: list[int], position: int) -> bool:
+    """Whether to read anew from the first offset of a line: one by one, each takes a tick."""
+    return len(line) >= LONG_LINE and position - line[0] <= len(line) * RECORDS_PER_TICK
 
 
 def within(dues: Iterable[Due], offsets: range) -> list[Due]:
@@ -127,7 +141,17 @@ class KeyLines:
         self._lines = {key: line for key, line in lines if line}
         self._key_at = {at: key for at, key in self._key_at.items() if at >= offsets.start}
         self.waiting = sum(len(line) - 1 for line in self._lines.values())
+        return self.firsts()
+
+    def firsts(self) -> list[Due]:
+        """Who has the turn in each line."""
         return [line[0] for line in self._lines.values()]
+
+    def new_from(self, offset: int) -> list[int]:
+        """Offsets of the line that begins there; none if a record of it is known to have failed."""
+        line = self._lines.get(self._key_at.get(offset), [])
+        is_new = line and line[0].start == offset and all(one.is_new for one in line)
+        return [one.start for one in line] if is_new else []
 
     def _place(self, key: object, offset: int) -> int | None:
         line = self._lines.get(key, ())

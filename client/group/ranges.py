@@ -139,7 +139,7 @@ class Reading:
     def tell(self, record: Record) -> None:
         """See `fetch_slot.Gate`."""
         self.hand([record], [])
-        self._held.tell(self._handed, record)
+        self._handed.tell_spoiled()
 
     def turn(self, fetcher: Fetcher, partition: TopicPartition) -> None:
         """Have the slot read what is wanted next."""

@@ -92,3 +92,20 @@ def test_health_tells_what_a_seek_or_a_commit_has_left_behind(tmp_path: Path) ->
         assert (consumer.committed(*ZERO), consumer.health().state) == (4, "ok")
         consumer.commit({ZERO: 2})
         assert "left offset 2 behind" in consumer.health().why
+
+
+def test_a_poll_behind_an_iteration_leaves_the_rest_unseen(tmp_path: Path) -> None:
+    with broker_with_topic(tmp_path, records=20) as address, member(address) as consumer:
+        records = iter(consumer)
+        assert [next(records).offset for _ in range(3)] == [0, 1, 2]
+        assert consumer.poll(60, max_records=1)[0].offset == 3
+        consumer.commit()
+        assert consumer.committed(*ZERO) == 4
+
+
+def test_a_commit_behind_a_seek_back_settles_nothing_from_there_on(tmp_path: Path) -> None:
+    with broker_with_topic(tmp_path, records=6) as address, member(address) as consumer:
+        take(consumer, 6)
+        consumer.seek(*ZERO, 3)
+        consumer.commit()
+        assert consumer.committed(*ZERO) == 3

@@ -18,7 +18,7 @@ from ringlog.broker.groups.ledger import Ledger
 from ringlog.client import group_messages as g
 from ringlog.client import messages as m
 from ringlog.client.ahead import Ahead
-from ringlog.client.errors import DeadlineExceeded
+from ringlog.client.errors import DeadlineExceeded, DeserializationFailed
 from ringlog.client.fetch_requests import FetchLimits
 from ringlog.client.fetcher import OWNER, Fetcher
 from ringlog.client.group.core import GroupCore
@@ -66,7 +66,10 @@ class Worker:
         )
         self.core.join([TOPIC], {shop.topic_uuid: PARTITIONS})
         lock = contextlib.nullcontext()
-        self._sources = [HandOut(one, lock, None, None) for one in (self.ranges, self.main)]
+        self._sources = [
+            HandOut(one, lock, None, lambda value: int(value or b""))
+            for one in (self.ranges, self.main)
+        ]
         self._ahead = Ahead()
         self._polls = rng.random() < 0.5
         self._list: deque[Record] = deque()
@@ -134,8 +137,12 @@ class Worker:
         if not self._ahead:
             core.held.listing = Listing(now_ms) if self._polls else None
             left = self.shop.rng.choice((1, 5, 500))
-            for source in self._sources:
-                left -= source.take(left, self._ahead.extend)
+            try:
+                for source in self._sources:
+                    left -= source.take(left, self._ahead.extend, raises=not self._ahead)
+            except DeserializationFailed as error:
+                self._list.append(error.record)
+                return
         if not self._ahead:
             core.held.ask()
         elif self._polls or core.may_begin(now_ms):
@@ -156,6 +163,7 @@ class Worker:
             offset = max(0, slot.position - self.shop.rng.randrange(8))
             self.core.sought(partition, ())
             self.main.seek(slot, offset)
+            self.core.holdings[partition].landed()
 
     def commit(self, partition: TopicPartition) -> None:
         """As `Consumer.commit`, of the first offset that is not through."""
@@ -199,6 +207,7 @@ class Shop:
             self.bench.ask(m.ApiKey.METADATA, m.MetadataRequest([TOPIC]), m.MetadataResponse)
         )
         self.keys: list[list[bytes]] = [[] for _ in range(PARTITIONS)]
+        self.may_repeat = True
         self.loses = 0.0
         """Share of answers."""
         self.suspects: set[Place] = set()
@@ -212,12 +221,13 @@ class Shop:
     def fill(self, partition: int) -> None:
         """One more batch."""
         keys = [b"%d" % self.rng.randrange(3) for _ in range(self.rng.randint(1, 8))]
+        values = self.rng.choices((b"1", b"no number"), (19, 1), k=len(keys))
         for key in keys:
             (times,) = self.rng.choices((0, 1, ALWAYS), (80, 15, 5))
             self._failures[partition, len(self.keys[partition])] = times
             self.keys[partition].append(key)
         self.bench.produce(
-            encode_batch(keys, keys=keys, timestamps=NOW_MS), topic=TOPIC, partition=partition
+            encode_batch(values, keys=keys, timestamps=NOW_MS), topic=TOPIC, partition=partition
         )
 
     def delete(self, partition: int) -> None:
@@ -268,6 +278,8 @@ class Shop:
 
     def begins(self, record: Record) -> None:
         """Nothing overtakes what it has to wait for."""
+        is_again = (record.partition, record.offset) in self._through
+        assert self.may_repeat or not is_again, f"{record} comes twice"
         for at in range(self.first_open(record.partition), record.offset):
             is_through = (record.partition, at) in self._through
             assert is_through or not self._follows(record, at), f"{record} overtakes {at}"

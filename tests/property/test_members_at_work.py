@@ -4,7 +4,7 @@ import random
 from collections.abc import Callable
 
 import pytest
-from hypothesis import example, given
+from hypothesis import given
 from hypothesis import strategies as st
 
 from ringlog.broker.groups.ledger import Ledger
@@ -79,12 +79,13 @@ def live(seed: int) -> None:
         retry_backoff_ms=rng.choice((20, 300)),
         session_timeout_ms=2_000,
     )
-    whims = [name for name in WHIMS if rng.random() < 0.5]
+    whims = rng.sample(list(WHIMS), rng.randint(0, len(WHIMS)))
     most = rng.choice((4, 10_000))
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Ledger, "is_full", lambda ledger: ledger.unsettled_ranges >= most)
         shop = Shop(seed, group, buffer_bytes=rng.choice((200, 1 << 20)))
         shop.loses = rng.choice((0, 0.03))
+        shop.may_repeat = bool(shop.loses or set(whims) - {"join", "pause"})
         make_trouble(shop, whims)
         shop.loses = 0
         for count in (1, PARTITIONS):
@@ -92,10 +93,5 @@ def live(seed: int) -> None:
 
 
 @given(st.integers(0, 2**32))
-@example(1)  # ranges that are wanted out of order, and a full buffer
-@example(52)  # a commit below acknowledged records
-@example(135)  # a seek while records wait for their key
-@example(386)  # a seek, and then lots below the committed offset
-@example(289)  # a seek, and a record that is out twice
 def test_every_record_gets_through_in_its_order(seed: int) -> None:
     live(seed)

@@ -13,6 +13,7 @@ from tests.unit.broker.groups.office_bench import (
     GROUP,
     TOPIC,
     User,
+    committed,
     described,
     fill,
     nack,

@@ -1,0 +1,78 @@
+"""Where the main path goes back to, and what it takes for seen."""
+
+from ringlog.client.ahead import Ahead
+from ringlog.client.group.holding import Holding
+from ringlog.client.group_messages import REJECT
+from tests.unit.client.group.group_world import ZERO, joined
+from tests.unit.client.group.test_holding import hand, holding_of, passing, record, stored
+
+
+def rejected_first() -> Holding:
+    """Offset 0, of key `a`, has failed for good; that is on its way to the coordinator."""
+    holding = holding_of(order="key")
+    hand(holding, record(0, b"a"))
+    holding._held.fail(record(0), REJECT, -1, "")
+    holding.note_failures()
+    holding.request(tells=True)
+    return holding
+
+
+def test_a_long_line_comes_all_at_once_when_its_failure_is_through() -> None:
+    holding = rejected_first()
+    rows = [record(at, b"a" if at % 2 else b"b") for at in range(1, 9)]
+    assert passing(holding, rows) == (8, [2, 4, 6, 8])
+    assert holding.end_lines() is None
+    stored(holding, 1)
+    assert holding.end_lines() == 1
+    assert passing(holding, rows) == (8, [1, 3, 5, 7])
+    assert holding.take_due(1_000) == []
+
+
+def test_who_stood_in_line_and_was_not_passed_comes_by_the_main_path_alone() -> None:
+    holding = rejected_first()
+    assert holding.choose([record(1, b"a")]) == (1, [])
+    stored(holding, 1)
+    assert passing(holding, [record(1, b"a")]) == (1, [1])
+    assert holding.take_due(1_000) == []
+
+
+def test_a_full_ledger_lets_through_what_a_seek_goes_back_to() -> None:
+    holding = holding_of(settled=[1, 5])
+    holding.is_full = True
+    holding.sought()
+    assert [holding.is_at_limit(at) for at in (0, 4, 5)] == [False, False, True]
+
+
+def test_a_seek_back_moves_a_group_that_dead_letters_have_moved_since() -> None:
+    world, client = joined(5)
+    client.ack(*client.take())
+    world.run(100)
+    holding = client.core.holdings[ZERO]
+    holding.committed, holding._skip = 0, [0, 1]  # as it heard last, while 0 was being parked
+    client.core.sought(ZERO, ())
+    client.fetcher.seek(client.fetcher.slots[ZERO], 2)
+    world.run(100)
+    assert world.coordinator.ledger().committed == 2
+
+
+def test_a_record_that_no_deserializer_took_says_nothing_of_those_before_it() -> None:
+    holding = holding_of()
+    hand(holding, record(0), record(1))
+    holding.tell(record(2))
+    holding._held.ack_seen()
+    holding.handed.collect()
+    assert holding.handed.acked == [2, 3]
+
+
+def test_what_was_set_aside_is_not_seen_for_a_later_record_that_is() -> None:
+    holding, ahead = holding_of(), Ahead()
+    rows = [record(0, b"a"), record(1, b"a"), record(2, b"b")]
+    hand(holding, *rows)
+    ahead.extend(rows)
+    for _ in range(2):
+        ahead.next(None, lambda _: True, 0, in_sequence=False)
+    holding._held.current = rows[2]
+    holding._held.ack_seen(ahead.out_of_turn)
+    holding.handed.collect()
+    assert holding.handed.acked == [0, 1, 2, 3]
+    assert holding.handed.is_open(1)
