@@ -191,7 +191,8 @@ class BrokerConfig:
     )
     max_outbound_bytes: int = setting(
         512 * MIB,
-        "Bytes of replies waiting for all slow connections; at the cap new requests get BUSY.",
+        "Bytes of replies waiting for all slow connections; these get BUSY at half of it, all at "
+        "the cap.",
         limits=(64 * KIB, 64 * GIB),
     )
     max_unflushed_bytes: int = setting(

@@ -14,6 +14,7 @@ Invariants:
         number of peers ever seen.
     K6  Replies that wait leave as soon as the network takes them (`retry`), but a peer that took
         none between two sweeps is tried by sweeps alone: who does not read costs little.
+    K7  The second half of `max_outbound_bytes` is for peers that have read all their replies.
 """
 
 import collections
@@ -210,7 +211,8 @@ class Sessions:
                 "max_session_outbound_bytes",
                 config,
             )
-        if self.outbound_bytes >= config.max_outbound_bytes:
+        shares = 2 if session.outbound_bytes else 1  # K7
+        if shares * self.outbound_bytes >= config.max_outbound_bytes:
             return _busy("bytes of replies not read by clients", "max_outbound_bytes", config)
         return None
 

@@ -14,6 +14,7 @@ Invariants:
 """
 
 import atexit
+import contextlib
 import functools
 import os
 import sys
@@ -21,7 +22,7 @@ import threading
 import types
 import warnings
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Protocol
 
 from ringlog.client import io_log
@@ -62,7 +63,11 @@ def abandoned(client: Closing, post: Callable[[Callable[[int], None]], None]) ->
     """The last reference to an open client goes (`__del__`): close it in the background."""
     if sys.is_finalizing():
         return
-    close_soon(client, post, DRAIN_S)
+    main = threading.main_thread()
+    if threading.current_thread() is main and not main.is_alive():
+        _close(client, DRAIN_S)  # in a function of `atexit`: nobody may wait behind it
+    else:
+        close_soon(client, post, DRAIN_S)
     text = f"{client!r} was not closed: use it in `with`, or call close()"
     warnings.warn(text, ResourceWarning, source=client, stacklevel=3)
 
@@ -94,6 +99,17 @@ def _close(client: Closing, timeout: float) -> None:
     except Exception:
         # Of a function of the application's.
         log.exception("%r", client)
+
+
+@contextlib.contextmanager
+def yielding_to(error: BaseException | None, client: object) -> Iterator[None]:
+    """A failure to close is only logged where it would replace Ctrl-C or a cancellation."""
+    try:
+        yield
+    except RinglogError as failure:
+        if error is None or isinstance(error, Exception | SystemExit | GeneratorExit):
+            raise
+        log.error("%r: %s", client, failure)
 
 
 def is_interrupted() -> bool:

@@ -129,7 +129,8 @@ class BatchProducer:
         traceback: types.TracebackType | None,
     ) -> None:
         interrupted = error is not None and not isinstance(error, Exception)
-        self.close(INTERRUPTED_TIMEOUT_S if interrupted else None)
+        with at_exit.yielding_to(error, self):
+            self.close(INTERRUPTED_TIMEOUT_S if interrupted else None)
 
     # -- sending ----------------------------------------------------------------------------
 

@@ -26,7 +26,7 @@ import hashlib
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
-from ringlog.client.errors import OutcomeUnknown, RinglogError, error_from
+from ringlog.client.errors import OffsetOutOfRange, OutcomeUnknown, RinglogError, error_from
 from ringlog.client.group_info import DeadLetter, RedriveResult
 from ringlog.client.letter_box import Brought, LetterBox, Piece, read_pieces
 from ringlog.client.messages import (
@@ -132,7 +132,12 @@ class Redrive:
     def run(self, ends: Sequence[tuple[int, int]], kept: Sequence[Kept]) -> Steps[None]:
         """Go through all partitions: their (start, end), and what is known of them."""
         for number, ((start, end), known) in enumerate(zip(ends, kept, strict=True)):
-            yield from self._partition(number, start, end, known)
+            try:
+                yield from self._partition(number, start, end, known)
+            except OffsetOutOfRange:
+                self._counts.stopped = (
+                    f"letters of {self._box.name}-{number} were deleted meanwhile; run it again"
+                )
 
     def _partition(self, number: int, start: int, end: int, known: Kept) -> Steps[None]:
         at = min(end, max(start, known.brought.committed))
@@ -258,6 +263,8 @@ class Redrive:
         if self._limits.rate is not None:
             due_ms = max(self._clock(), self._due_ms)
             self._due_ms = due_ms + round(1_000 * len(letters) / self._limits.rate)
+        # A run that leaves nothing out only closes gaps.
+        is_full &= bool(counts.unmatched or counts.strange or counts.refused)
         if is_full:
             counts.stopped = (
                 f"too many letters of {self._box.name}-{number} were left out between those that "
@@ -289,23 +296,24 @@ class Redrive:
         return (yield from member.settle(number, offsets, handed_end))
 
     def _batch(self, letters: list[DeadLetter], compression: str | None = None) -> bytes:
+        mark = "" if self._member is None else self._member.marks[letters[0].record.partition]
         return encode_batch(
             [letter.record.value for letter in letters],
             keys=[letter.record.key for letter in letters],
             headers=[redriven_headers(letter) for letter in letters],
             timestamps=self._wall_ms(),
             compression=compression,
-            producer_id=number_of(self._box, letters),
+            producer_id=number_of(self._box, letters, mark),
             producer_epoch=0,
             base_sequence=0,
         )
 
 
-def number_of(box: LetterBox, letters: Sequence[DeadLetter]) -> int:
-    """Producer id of a batch of letters: the same for the same letters, and for no others."""
+def number_of(box: LetterBox, letters: Sequence[DeadLetter], mark: str) -> int:
+    """Producer id of a batch of letters: the same for the same letters and `mark` of the ledger."""
     record = letters[0].record
     offsets = ",".join(str(letter.record.offset) for letter in letters)
-    what = f"{box.topic_uuid.hex()}:{record.partition}:{offsets}"
+    what = f"{box.topic_uuid.hex()}:{record.partition}:{offsets}:{mark}"
     digest = hashlib.blake2b(what.encode(), digest_size=8, person=b"redrive").digest()
     return int.from_bytes(digest, "big") >> 1
 

@@ -13,7 +13,7 @@ from itertools import pairwise
 
 import msgspec
 
-from ringlog.client.errors import DeadlineExceeded, error_from
+from ringlog.client.errors import DeadlineExceeded, RinglogError, error_from
 from ringlog.client.group_messages import (
     GROUPS_TOPIC,
     JOINING,
@@ -22,6 +22,8 @@ from ringlog.client.group_messages import (
     CommitOffsetsRequest,
     CommitOffsetsResponse,
     CommitPartition,
+    FetchCommittedRequest,
+    FetchCommittedResponse,
     GroupHeartbeatRequest,
     GroupHeartbeatResponse,
     GroupSettings,
@@ -66,6 +68,9 @@ class RedriveMember:
         self._timeout_ms = timeout_ms
         self._clock = clock
         self._epoch = JOINING
+        self._may_be_in = False
+        self.marks: dict[int, str] = {}
+        """By partition: tells this life of its ledger from those that were reset or deleted."""
         self._ledgers: dict[int, LedgerView] = {}
         self._heard_ms = clock()
 
@@ -80,7 +85,12 @@ class RedriveMember:
         settings = GroupSettings(
             group_mode="exclusive", session_timeout_ms=SESSION_MS, dead_letter_topic=""
         )
-        yield from self._beat(0, topics=[self._box.name], settings=settings)
+        self._may_be_in = True  # also if this is interrupted before its answer
+        try:
+            yield from self._beat(0, topics=[self._box.name], settings=settings)
+        except RinglogError:
+            self._may_be_in = False
+            raise
         while len(self._ledgers) < self._box.partitions:
             if self._clock() >= until_ms:
                 raise DeadlineExceeded(
@@ -94,6 +104,7 @@ class RedriveMember:
             0, owned=[PartitionSet(self._box.name, self._box.topic_uuid, numbers)]
         )
         yield from self._begin(starts)
+        yield from self._mark()
         return [_kept(self._ledgers[number]) for number in numbers]
 
     def settle(self, number: int, offsets: Sequence[int], handed_end: int) -> Steps[bool]:
@@ -121,7 +132,7 @@ class RedriveMember:
 
     def leave(self) -> Steps[None]:
         """Go. What does not reach the coordinator does not matter: the session ends by itself."""
-        if self._epoch != JOINING:
+        if self._may_be_in:
             self._epoch = LEAVING
             yield from self._ask(self._body(0))
 
@@ -131,10 +142,31 @@ class RedriveMember:
             for number, start in enumerate(starts)
             if self._ledgers[number].committed == NO_OFFSET
         ]
+        yield from self._commit(rows, only_first=True)
+
+    def _mark(self) -> Steps[None]:
+        """Learn `marks`. Each is the metadata of an offset: the id of who found none there."""
+        answer = yield from self._ask(FetchCommittedRequest(self._group_id, [self._box.name]))
+        found = [
+            row
+            for row in answer.expect(FetchCommittedResponse).partitions
+            if row.topic_uuid == self._box.topic_uuid
+        ]
+        self.marks = {row.partition: row.metadata or self._member_id for row in found}
+        rows = [
+            CommitPartition(
+                row.topic, row.topic_uuid, row.partition, row.offset, metadata=self._member_id
+            )
+            for row in found
+            if not row.metadata
+        ]
+        yield from self._commit(rows, only_first=False)
+
+    def _commit(self, rows: list[CommitPartition], *, only_first: bool) -> Steps[None]:
         if not rows:
             return
         body = CommitOffsetsRequest(
-            self._group_id, self._member_id, self._epoch, rows, only_first=True
+            self._group_id, self._member_id, self._epoch, rows, only_first=only_first
         )
         answer = yield from self._ask(body)
         results = answer.expect(CommitOffsetsResponse).results

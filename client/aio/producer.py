@@ -26,6 +26,7 @@ from ringlog.client.aio.client import AsyncClient
 from ringlog.client.aio.delivery import AsyncDelivery
 from ringlog.client.aio.waiting import ended
 from ringlog.client.arguments import existing_topic, optional_timeout
+from ringlog.client.at_exit import yielding_to
 from ringlog.client.batch import NO_BATCH
 from ringlog.client.delivery import Delivery
 from ringlog.client.engine import forked_error, monotonic_ms, request_of, wall_ms
@@ -148,8 +149,12 @@ class AsyncBatchProducer:
                 # Not in `close`: cancelled here, as by the end of `asyncio.run`, it still has time.
                 await self.flush()
                 timeout = None
+        except asyncio.CancelledError as cancelled:
+            error = cancelled
+            raise
         finally:
-            await self.close(timeout)
+            with yielding_to(error, self):
+                await self.close(timeout)
 
     # -- sending ------------------------------------------------------------------------------
 

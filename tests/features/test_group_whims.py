@@ -105,7 +105,8 @@ def test_a_poll_behind_an_iteration_leaves_the_rest_unseen(tmp_path: Path) -> No
 
 def test_a_commit_behind_a_seek_back_settles_nothing_from_there_on(tmp_path: Path) -> None:
     with broker_with_topic(tmp_path, records=6) as address, member(address) as consumer:
-        take(consumer, 6)
+        records = take(consumer, 6)
         consumer.seek(*ZERO, 3)
+        assert not consumer.ack(records[3])
         consumer.commit()
         assert consumer.committed(*ZERO) == 3

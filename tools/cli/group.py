@@ -157,7 +157,8 @@ def alter(group_id: str, pairs: tuple[str, ...], bootstrap_servers: str | None) 
     Example: ringlog group alter billing --config max_attempts=10
     """
     settings = {
-        name: int(text) if text.isdigit() else text for name, text in settings_from(pairs).items()
+        name: int(text) if text.isdecimal() and name != "dead_letter_topic" else text
+        for name, text in settings_from(pairs).items()
     }
     with admin_of(bootstrap_servers) as admin:
         admin.alter_group(group_id, **settings)
@@ -222,7 +223,12 @@ def _troubles(found: GroupInfo) -> list[str]:
 
 
 def _time_ms(text: str) -> int:
-    if text.isdigit():
+    if text.isdecimal():
+        if 0 < int(text) < 10**11:
+            raise click.UsageError(
+                f"{text} ms is a time before 1974: give milliseconds since 1970, a date as "
+                "2026-01-31, or --offset"
+            )
         return int(text)
     try:
         return int(datetime.fromisoformat(text).timestamp() * 1000)
@@ -233,6 +239,6 @@ def _time_ms(text: str) -> int:
 
 
 def _number(text: str, what: str) -> int:
-    if not text.isdigit():
+    if not text.isdecimal():
         raise click.UsageError(f"{text!r} is not {what}")
     return int(text)

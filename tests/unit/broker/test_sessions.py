@@ -240,3 +240,14 @@ def test_credit_given_back_twice_is_our_bug() -> None:
     sessions.finish(A, 10)
     with pytest.raises(AssertionError, match="K1"):
         sessions.finish(A, 11)
+
+
+def test_those_who_do_not_read_leave_room_for_those_who_do() -> None:
+    network = Network()
+    sessions = Sessions(BrokerConfig(), network.transmit)
+    reply = bytes(MIB)
+    for peer in (b"slow-%d" % number for number in range(12)):
+        network.blocked.add(peer)
+        while sessions.admit(peer, 1) is None and sessions.send(peer, [reply]):
+            sessions.finish(peer, 1)
+    assert sessions.admit(A, 1) is None

@@ -25,7 +25,10 @@ class Desk:
         """`settings`: of the broker."""
         self.bench, self.courier, self.topic_uuid = office(partitions, **settings)
         self.calls = AdminCalls(
-            30_000, lambda: self.bench.clock_ms, lambda: b"i" * 16, lambda: self.bench.wall_ms
+            30_000,
+            lambda: self.bench.clock_ms,
+            lambda: b"%016d" % len(self.asked),
+            lambda: self.bench.wall_ms,
         )
         self.asked: list[Message] = []
         self.lose: Callable[[Message], bool] = lambda _body: False

@@ -291,9 +291,8 @@ def test_leaving_the_block_by_ctrl_c_does_not_wait_for_two_minutes(
             producer.send("t", b"x")
             raise KeyboardInterrupt
 
-    with pytest.raises(DeadlineExceeded) as caught:
+    with pytest.raises(KeyboardInterrupt):
         interrupted()
-    assert isinstance(caught.value.__context__, BaseException)
     assert time.monotonic() - began < 5
 
 

@@ -5,8 +5,10 @@ import random
 import pytest
 
 from ringlog.broker.groups.coordinator import EXPIRY_EVERY_MS
+from ringlog.broker.groups.ledger import Ledger
 from ringlog.client.errors import BatchTooLarge, InternalError, OutcomeUnknown, UnknownGroup
 from ringlog.client.group_info import RedriveResult
+from ringlog.client.group_messages import FetchCommittedRequest
 from ringlog.client.message import Message
 from ringlog.client.messages import ProduceRequest, ProduceResponse, ProduceResult
 from ringlog.client.requests import Answer
@@ -284,3 +286,44 @@ def test_progress_is_told_and_ends_at_the_whole() -> None:
     told: list[tuple[int, int]] = []
     redrive(desk, on_progress=lambda done, total: told.append((done, total)))
     assert told[-1] == (3, 3)
+
+
+@pytest.mark.parametrize("is_reset", [False, True])
+def test_who_forgets_what_was_brought_back_gets_it_once_more(*, is_reset: bool) -> None:
+    desk = Desk()
+    parked(desk, 3)
+    redrive(desk)
+    if is_reset:
+        desk.go(
+            desk.calls.reset_group(
+                f"{GROUP}.redrive", f"{TOPIC}.{GROUP}.dlq", "earliest", force=False
+            )
+        )
+    else:
+        desk.go(desk.calls.delete_group(f"{GROUP}.redrive"))
+    assert redrive(desk) == (3, 0, 0)
+    assert len(records_of(desk.bench, TOPIC)) == 9
+
+
+def test_a_run_that_only_closes_gaps_does_not_stop_for_them(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    desk = Desk()
+    parked(desk, 8)
+    redrive(desk, match=lambda letter: letter.offset % 2)
+    monkeypatch.setattr(Ledger, "is_full", lambda ledger: ledger.unsettled_ranges > 1)
+    assert redrive(desk, rate=4) == (4, 0, 4)
+
+
+def test_letters_that_are_purged_under_a_run_end_it_with_a_word() -> None:
+    desk = Desk()
+    parked(desk, 3)
+
+    def purge(body: Message) -> bool:
+        if isinstance(body, FetchCommittedRequest):
+            desk.bench.delete_records(2, topic=f"{TOPIC}.{GROUP}.dlq")
+        return False
+
+    desk.lose = purge
+    assert "deleted meanwhile" in whole_result(desk).stopped
+    assert redrive(desk) == (1, 0, 0)

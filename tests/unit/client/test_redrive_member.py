@@ -36,3 +36,12 @@ def test_one_that_was_killed_leaves_behind_how_far_it_may_have_come() -> None:
     desk.go(first.settle(0, (), 3))
     desk.bench.advance(40_000)
     assert desk.go(second.join([0]))[0].careful_until == 3
+
+
+def test_one_that_is_interrupted_while_it_joins_says_goodbye() -> None:
+    desk = Desk()
+    parked(desk, 2)
+    first = member(desk, "a")
+    desk.call_all(next(first.join([0])).questions, timeout_ms=1)
+    desk.go(first.leave())
+    assert described(desk.bench, f"{GROUP}.redrive").state == "empty"

@@ -129,7 +129,7 @@ def test_what_was_rejected_and_what_is_on_its_way_is_shown(
     [
         ("--to earliest", "earliest"),
         ("--to latest", "latest"),
-        ("--to 17", 17),
+        ("--to 1700000000017", 1_700_000_000_017),
         ("--to 1970-01-01T00:01Z", 60_000),
         ("--to 1970-01-01T01:01:02.5+01:00", 62_500),
         ("--offset 0=5 --offset 2=9", {0: 5, 2: 9}),
@@ -167,3 +167,9 @@ def test_what_is_refused_is_one_line_and_exit_3(
     admin.error = error
     assert main(["group", "delete", "billing"]) == Exit.REFUSED
     assert len(capsys.readouterr().err.splitlines()) == 1
+
+
+@pytest.mark.parametrize("typed", ["--to 20270131", "--to 1798198191", "--offset 0=²"])
+def test_a_date_or_seconds_are_not_taken_for_a_time_in_1970(admin: type[Admin], typed: str) -> None:
+    assert main(["group", "reset", "billing", "orders", *typed.split()]) == Exit.USAGE
+    assert admin.calls == []

@@ -1,0 +1,70 @@
+"""A producer ends with records open: amid an interruption, and behind the end of the program."""
+
+import asyncio
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from ringlog.client import Admin, AsyncBatchProducer, BatchProducer
+from ringlog.client.errors import DeadlineExceeded
+from tests.features.group_on_loopback import TOPIC, broker_with_topic
+
+LAST_WORDS = """
+import atexit, sys
+
+@atexit.register
+def say():
+    producer = BatchProducer(sys.argv[1])
+    for _ in range(500):
+        producer.send(sys.argv[2], b"goodbye")
+
+from ringlog.client import BatchProducer
+"""
+
+
+def test_what_a_function_of_atexit_sends_is_delivered(tmp_path: Path) -> None:
+    with broker_with_topic(tmp_path) as address, Admin(address) as admin:
+        subprocess.run([sys.executable, "-c", LAST_WORDS, address, TOPIC], check=True)
+        assert admin.describe_topic(TOPIC).partitions[0].high_watermark == 500
+
+
+@pytest.mark.parametrize(
+    ("cause", "seen"), [(KeyboardInterrupt, KeyboardInterrupt), (SystemExit, DeadlineExceeded)]
+)
+def test_records_that_are_given_up_replace_an_exit_but_no_ctrl_c(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    cause: type[BaseException],
+    seen: type[BaseException],
+) -> None:
+    monkeypatch.setattr("ringlog.client.producer.INTERRUPTED_TIMEOUT_S", 0.05)
+    with broker_with_topic(tmp_path) as address:
+        producer = BatchProducer(address)
+        producer.send(TOPIC, b"stored").result()
+    producer.send(TOPIC, b"open")
+    with pytest.raises(seen), producer:
+        raise cause
+
+
+@pytest.mark.parametrize("is_leaving", [False, True])
+def test_nor_a_cancellation(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, is_leaving: bool
+) -> None:
+    monkeypatch.setattr("ringlog.client.aio.producer.INTERRUPTED_TIMEOUT_S", 0.05)
+
+    async def main() -> None:
+        with broker_with_topic(tmp_path) as address:
+            producer = AsyncBatchProducer(address)
+            await (await producer.send(TOPIC, b"stored"))
+        async with producer:
+            delivery = await producer.send(TOPIC, b"open")
+            task = asyncio.current_task()
+            assert task is not None
+            task.cancel()
+            if not is_leaving:
+                await delivery
+
+    with pytest.raises(asyncio.CancelledError):
+        asyncio.run(main())
