@@ -314,6 +314,8 @@ class CommitPartition(Message):
     offset: Int64
     leader_epoch: Int64 = -1
     metadata: str = ""
+    only_forward: bool = False
+    """It never goes back: sent again, it may meet the offset that it has led to."""
 
 
 class CommitOffsetsRequest(Message):

@@ -147,7 +147,8 @@ class Commits:
             if request.only_first:
                 commands = ledger.begin(row.offset, row.leader_epoch)
             else:
-                commands = ledger.commit(row.offset, row.leader_epoch, row.metadata, keeps=True)
+                offset = max(row.offset, ledger.committed) if row.only_forward else row.offset
+                commands = ledger.commit(offset, row.leader_epoch, row.metadata, keeps=True)
             first = self._group.meet(row.topic, self._desk.topics()[row.topic])
             self._desk.change(self._attendance.group_id, [*first, *commands])
         except NotLeader:

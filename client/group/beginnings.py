@@ -35,10 +35,10 @@ class Beginnings:
 
     def turn(
         self, asks: list[Ask], holdings: Mapping[TopicPartition, Holding], now_ms: int
-    ) -> None:
-        """Ask for what was found since."""
+    ) -> bool:
+        """Ask for what was found since; returns whether there was anything to look at."""
         if now_ms < self._line.not_before_ms:
-            return
+            return False
         placed = [
             one
             for one in holdings.values()
@@ -49,6 +49,7 @@ class Beginnings:
         if placed:
             self._ask(asks, [one for one in placed if not one.begun], only_first=True)
             self._ask(asks, [one for one in placed if one.begun and one.goes_back()])
+        return bool(placed)
 
     def _ask(self, asks: list[Ask], new: list[Holding], *, only_first: bool = False) -> None:
         if not new:

@@ -42,7 +42,6 @@ from ringlog.client.group_messages import (
     REJECT,
     CommitOffsetsRequest,
     CommitOffsetsResponse,
-    CommitPartition,
     FetchCommittedRequest,
     FetchCommittedResponse,
     coordinator_partition,
@@ -254,28 +253,28 @@ class GroupCalls:
     def _commit_at(
         self, group: GroupAgent, offsets: Mapping[TopicPartition, int], metadata: str
     ) -> Waits[None]:
-        rows = []
+        rows, held = [], []
         member = group.core.member
         for (topic, partition), offset in offsets.items():
             place = TopicPartition(topic, partition)
             with self._agent.changed:
-                key = group.core.held_key(place)
-                group.core.holdings[place].commits_to = offset
-            rows.append(CommitPartition(topic, *key, offset, metadata=metadata))
+                group.core.held_key(place)
+                held.append(group.core.holdings[place])
+                rows.append(held[-1].commit_row(offset, metadata))
         refusal = None
         for part in portions(rows):
             body = CommitOffsetsRequest(member.group_id, member.member_id, member.epoch, rows[part])
             answer = yield from self._ask_coordinator(body)
             results = answer.expect(CommitOffsetsResponse).results
             with self._agent.changed:
-                for row, result in zip(rows[part], results, strict=True):
-                    place = TopicPartition(row.topic, row.partition)
+                for one, row, result in zip(held[part], rows[part], results, strict=True):
+                    one.commits_to = 0
                     if result.error is not None:
                         refusal = refusal or error_from(result.error)
-                        if place in group.core.holdings:
-                            group.core.holdings[place].commits_to = 0
-                    elif result.ledger is not None:
-                        group.core.take_ledger(place, result.ledger, monotonic_ms())
+                    elif (
+                        result.ledger is not None and group.core.holdings.get(one.partition) is one
+                    ):
+                        one.on_committed(row, result.ledger, monotonic_ms())
         if refusal is not None:
             raise refusal
 

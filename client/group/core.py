@@ -195,14 +195,14 @@ class GroupCore:
         return {
             one.partition: one.rounds + (2 if one.sent is not None else 1)
             for one in self.holdings.values()
-            if one.sent is not None or one.handed.has_verdicts
+            if one.sent is not None or one.handed.has_verdicts or one.is_moving
         }
 
     def is_flushed(self, wanted: dict[TopicPartition, int]) -> bool:
         """Whether all of that is stored; what was lost meanwhile is not waited for."""
-        held = ((self.holdings.get(one), rounds) for one, rounds in wanted.items())
-        return all(
-            one is None or one.rounds >= rounds or not (one.sent or one.handed.has_verdicts)
+        held = ((self.holdings[one], wanted[one]) for one in wanted.keys() & self.holdings.keys())
+        return not any(
+            one.is_moving or (one.rounds < rounds and (one.sent or one.handed.has_verdicts))
             for one, rounds in held
         )
 
@@ -222,12 +222,6 @@ class GroupCore:
             first = holding.bring_again([one for one in back if one[0].partition == partition])
             if first is not None and holding.slot is not None:
                 self._fetcher.rewind(holding.slot, first)
-
-    def take_ledger(self, partition: TopicPartition, ledger: LedgerView, now_ms: int) -> None:
-        """An explicit commit changed what is settled; what is read goes on where it is."""
-        holding = self.holdings.get(partition)
-        if holding is not None:
-            holding.take_ledger(ledger, now_ms)
 
     # -- Notices -----------------------------------------------------------------------------
 
@@ -268,7 +262,7 @@ class GroupCore:
                     self._note_failures(holding)
         if self.member.state is not MemberState.IN:
             return asks
-        self._beginnings.turn(asks, self.holdings, now_ms)
+        self.woke |= self._beginnings.turn(asks, self.holdings, now_ms)
         for holding in self.holdings.values():
             self._read_again(holding, now_ms)
         is_open = not self._is_still(now_ms)
@@ -463,6 +457,7 @@ class GroupCore:
         reading.is_held_back = (
             self._is_still(now_ms)
             or holding.is_revoked
+            or holding.is_sought
             or holding.partition in self.paused
             or (self._solo.is_active and not is_careful_one)
         )

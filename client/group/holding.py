@@ -22,6 +22,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable
 from operator import attrgetter
 
+from ringlog.client.fetch_slot import SlotState
 from ringlog.client.group.flat import ended, holds, merged
 from ringlog.client.group.handed import Block, Handed
 from ringlog.client.group.held import Held
@@ -33,6 +34,7 @@ from ringlog.client.group.round import Round
 from ringlog.client.group_messages import (
     NO_OFFSET,
     REJECT,
+    CommitPartition,
     Grant,
     GroupSettings,
     LedgerView,
@@ -59,6 +61,8 @@ class Holding(MainPath):
     """Whether the application knows of the revocation."""
     look_ms: int | None = None
     """When to ask the coordinator, though there is nothing to tell."""
+    _named = NO_OFFSET, NO_OFFSET
+    """The last commit by name, and the committed offset that it led to."""
     _left = range(0)
     """What the last seek forward, or commit backward, has left behind the main path."""
 
@@ -100,6 +104,24 @@ class Holding(MainPath):
         self._unknown: list[Due] = []
         """`retry_order` key: what comes again from an earlier owner, until its keys are known."""
 
+    def commit_row(self, offset: int, metadata: str = "") -> CommitPartition:
+        """The application commits by name. Whether that goes back is decided here, and once."""
+        goes_on = offset >= self.committed or (offset, self.committed) == self._named
+        self.commits_to = offset
+        # In mode `shared` the others move the offset too: what is known of it here says nothing.
+        only_forward = goes_on and not self._is_shared
+        return CommitPartition(
+            self.partition.topic, *self.key, offset, metadata=metadata, only_forward=only_forward
+        )
+
+    def on_committed(self, row: CommitPartition, ledger: LedgerView, now_ms: int) -> None:
+        """That is stored; what is read goes on where it is."""
+        # The answer to later verdicts may have been taken in first.
+        if row.only_forward:
+            ledger.committed = max(ledger.committed, self.committed)
+        self.take_ledger(ledger, now_ms)
+        self._named = row.offset, self.committed
+
     def take_ledger(self, ledger: LedgerView, now_ms: int) -> None:
         """Know what became of the partition so far."""
         # A commit that went back leaves nothing above it; one that went on changed nothing there.
@@ -118,8 +140,7 @@ class Holding(MainPath):
             return
         self._keep_before(0 if self.slot is None else self.slot.position)
         inherited = [_due(one, now_ms) for one in ledger.retries]
-        # In mode `shared` they come by leases.
-        for one in inherited if self._settings().group_mode != "shared" else ():
+        for one in () if self._is_shared else inherited:
             if self.retry_order == "key" and self.reading is not None:
                 self._unknown.append(one)
                 self.reading.want(Wanted(one.start, one.end, LOOK))
@@ -134,10 +155,17 @@ class Holding(MainPath):
         """Keep what waits and is not committed (HD6); from `end` on the main path brings it."""
         kept = range(self.committed, end)
         self.retries, self._unknown = within(self.retries, kept), within(self._unknown, kept)
+        if self.reading is not None and not self._is_shared:
+            self.reading.keep(kept)
         coming = self._coming
         for first in self._lines.keep(kept):
             if not holds(coming, first.start):
                 self.come_again(first)
+
+    @property
+    def _is_shared(self) -> bool:
+        """Whether all records come by leases, those that have failed too."""
+        return self._settings().group_mode == "shared"
 
     @property
     def retry_order(self) -> str:
@@ -190,6 +218,12 @@ class Holding(MainPath):
     def is_behind(self) -> bool:
         """Whether there are more verdicts than one request takes: nothing adds to them then."""
         return self.sent is not None and self.sent.has_more
+
+    @property
+    def is_moving(self) -> bool:
+        """Whether a seek may yet move the committed offset."""
+        is_placed = self.slot is not None and self.slot.state is SlotState.READY
+        return self.is_sought and is_placed and not self.is_revoked
 
     @property
     def is_settled(self) -> bool:
@@ -263,13 +297,17 @@ class Holding(MainPath):
         is_stale = self.sent or self.handed.has_verdicts or self.look_ms == 0
         if self.is_sought and self.slot is not None and not is_stale:
             self.is_sought = self.slot.position < self.committed
-            self._keep_before(self.slot.position)
+            if not self.is_sought:
+                # The ledger stands: what has failed keeps its attempts, its time and its line.
+                waiting = (edge for one in (*self._unknown, *self._lines) for edge in one[:2])
+                self._skip = merged([*self._skip, *self._coming, *waiting])
+            self._keep_before(self.slot.position if self.is_sought else sys.maxsize)
             self._left = range(self._left.start, self.slot.position)
             return self.is_sought
         return False
 
     def sought(self, unseen: Iterable[int] = ()) -> None:
-        """The application goes elsewhere: it gets what lies there, whatever became of it.
+        """The application goes elsewhere: it gets what lies there, settled or not.
 
         `unseen`: offsets that the main path had taken out for it.
         """
@@ -277,6 +315,8 @@ class Holding(MainPath):
         self._left = range(min([here, *unseen, *self._left[:1]]), 0)
         self.is_sought = self._held.hurried = True
         self.shut()
+        if self.reading is not None:
+            self.reading.shut()
         if holds(self._skip, self.committed):
             self.look_ms = 0  # a dead letter may have been written since: nobody tells of that
         self._skip.clear()

@@ -65,6 +65,10 @@ class KeyLines:
         """Whether any record may have to wait."""
         return bool(self._lines)
 
+    def __iter__(self) -> Iterator[Due]:
+        """Everybody who stands in a line."""
+        return (one for line in self._lines.values() for one in line)
+
     def note(self, records: Iterable[Record]) -> None:
         """Records are handed out: should one fail, its key is known."""
         self._key_at.update((one.offset, one.key) for one in records if one.key is not None)

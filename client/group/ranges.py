@@ -75,6 +75,15 @@ class Reading:
             self.stamp += 1
         return bool(found)
 
+    def keep(self, offsets: range) -> None:
+        """Want nothing outside of some offsets."""
+        cut = (
+            Wanted(max(start, offsets.start), min(end, offsets.stop), attempt)
+            for start, end, attempt in self.wanted
+        )
+        self.wanted = deque(one for one in cut if one.start < one.end)
+        self.stamp += 1
+
     def give_away(self) -> None:
         """Want nothing more of it: another member is to have what was leased."""
         for one in self.wanted:

@@ -110,3 +110,12 @@ def test_a_commit_behind_a_seek_back_settles_nothing_from_there_on(tmp_path: Pat
         assert not consumer.ack(records[3])
         consumer.commit()
         assert consumer.committed(*ZERO) == 3
+
+
+def test_the_same_commit_twice_does_not_go_back(tmp_path: Path) -> None:
+    with broker_with_topic(tmp_path, records=3) as address, member(address) as consumer:
+        for record in take(consumer, 3)[1:]:
+            consumer.ack(record)
+        for _ in range(2):
+            consumer.commit({ZERO: 1})
+            assert consumer.committed(*ZERO) == 3

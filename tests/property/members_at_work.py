@@ -172,15 +172,16 @@ class Worker:
             return
 
         def ask() -> None:
-            holding.commits_to = offset = self.shop.first_open(partition.partition)
-            rows = [g.CommitPartition(TOPIC, *holding.key, offset)]
-            self._send(g.CommitOffsetsRequest(GROUP, member.member_id, member.epoch, rows), told)
+            row = holding.commit_row(self.shop.first_open(partition.partition))
+            body = g.CommitOffsetsRequest(GROUP, member.member_id, member.epoch, [row])
+            self._send(body, lambda *_: self._send(body, partial(told, row)))  # as after a failover
 
-        def told(answer: Answer, now_ms: int) -> None:
+        def told(row: g.CommitPartition, answer: Answer, now_ms: int) -> None:
             self.is_in_call = False
-            body = answer.body
+            is_held = self.core.holdings.get(partition) is holding
+            body = answer.body if is_held else None
             if isinstance(body, g.CommitOffsetsResponse) and body.results[0].ledger is not None:
-                self.core.take_ledger(partition, body.results[0].ledger, now_ms)
+                holding.on_committed(row, body.results[0].ledger, now_ms)
 
         self._flush(ask)
 

@@ -76,3 +76,27 @@ def test_what_was_set_aside_is_not_seen_for_a_later_record_that_is() -> None:
     holding.handed.collect()
     assert holding.handed.acked == [0, 1, 2, 3]
     assert holding.handed.is_open(1)
+
+
+def test_a_seek_to_what_has_just_failed_leaves_it_its_attempts_and_its_time() -> None:
+    _, client = joined(2)
+    client.fail(client.take()[0])
+    client.core.sought(ZERO, ())
+    client.fetcher.seek(client.fetcher.slots[ZERO], 0)
+    assert client.later(100) == [(1, 1)]
+    assert client.later(500) == [(0, 2)]
+
+
+def test_a_seek_back_ends_a_retry_that_is_being_read_and_a_flush_waits_for_it() -> None:
+    world, client = joined(2)
+    first, second = client.take()
+    client.ack(first)
+    client.fail(second)
+    world.run(600)
+    client.core.sought(ZERO, ())
+    client.fetcher.seek(client.fetcher.slots[ZERO], 0)
+    assert not client.ranges.has_records
+    wanted = client.core.flush(world.now_ms)
+    assert not client.core.is_flushed(wanted)
+    assert client.later(0) == [(0, 1), (1, 1)]
+    assert client.core.is_flushed(wanted)
