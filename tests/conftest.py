@@ -1,7 +1,7 @@
 """Shared pytest configuration: Hypothesis profiles, the marker of the cluster folder, ZooKeeper.
 
 `gate` keeps the property tests within their budget; `long` is the 20,000-example run of
-`tools/test --long`.
+`tools/test --long`; `unshrunk` is `gate` for `tests.mutation`, which needs no smallest example.
 """
 
 import os
@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from hypothesis import HealthCheck, settings
+from hypothesis import HealthCheck, Phase, settings
 
 from ringlog.tools.foreground import ASKED_TO_END
 from ringlog.tools.loopback import keep_to_share
@@ -25,6 +25,9 @@ settings.register_profile(
     suppress_health_check=[HealthCheck.too_slow],
 )
 settings.register_profile("long", max_examples=20_000, deadline=None)
+settings.register_profile(
+    "unshrunk", settings.get_profile("gate"), phases=[Phase.explicit, Phase.generate]
+)
 settings.load_profile("gate")
 
 # A shell without job control starts what stands before `&` with Ctrl-C ignored, and that is

@@ -2,121 +2,86 @@
 
     python -m tests.mutation --seed 1 --lines 40
 
-Owns the copies of the repository, the order of the checks and the report. What can be broken is in
+Owns the copy of the repository, the order of the checks and the report. What can be broken is in
 `breaks`. No cluster tests run: a line counts as noticed when types, unit tests, property tests or
 100 short simulations fail within the time. A line not noticed in time has survived.
 
 Invariants:
-1. The repository itself is never changed: each worker breaks a copy of its own.
-2. The checks pass on the unbroken copy first, or nothing is said.
+1. The repository itself is never changed: a copy is broken.
+2. All checks pass to their end in that copy first, or nothing is said.
 """
 
-import contextlib
 import os
-import queue
 import shutil
-import signal
-import subprocess
-import sys
 import tempfile
-import threading
 import time
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections import Counter
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import click
 
-from ringlog.tools.broker_process import PROGRAM
 from tests.mutation.breaks import Break, breaks_of, draw, source_files
+from tests.mutation.checks import Checks, Outcome, Verdict, rewrite
+from tests.mutation.nearness import Nearness, Order
 
 ROOT = Path(__file__).resolve().parents[2]
-PYTEST = ("-m", "pytest", "-q", "-x", "--no-header", "-p", "no:cacheprovider", "--timeout=60")
-
-SIMULATIONS = (
-    *PROGRAM[1:],
-    *("simulate", "--count", "100", "--steps", "400", "--quiet"),
-)
+CORES = len(os.sched_getaffinity(0))
+BASELINE_S = 1800.0
 
 
-@dataclass(frozen=True, slots=True)
-class Verdict:
-    """`check` is the name of what turned red, None when nothing did."""
-
-    broken: Break
-    check: str | None
-    took_s: float
-
-
-def _checks(broken: Break | None) -> Sequence[tuple[str, tuple[str, ...]]]:
-    """What runs, nearest first: the tests of the broken folder, then the others."""
-    every = ("not cluster and not long", "tests/unit")
-    near = f"tests/unit/{broken.path.parts[0]}" if broken else "tests/unit/storage"
-    return (
-        ("types", ("-m", "mypy")),
-        ("unit tests", (*PYTEST, "-m", every[0], near)),
-        (
-            "simulation",
-            SIMULATIONS,
-        ),
-        ("unit tests", (*PYTEST, "-m", every[0], every[1], f"--ignore={near}")),
-        ("property tests", (*PYTEST, "-m", every[0], "tests/property", "tests/crash")),
-    )
+def _verdicts(checks: Checks, order: Order, deadline_s: float) -> Iterator[Verdict]:
+    yield checks.types(deadline_s)
+    yield checks.tests(order.own, 1, deadline_s)
+    yield checks.tests(order.near, CORES, deadline_s)
+    yield checks.simulations(deadline_s)
+    yield checks.tests(order.rest, CORES, deadline_s)
 
 
-def _first_red(copy: Path, broken: Break | None, limit_s: float) -> str | None:
-    """The name of the first check that fails, None when all pass or the time is over."""
-    environment = {**os.environ, "PYTHONPATH": str(copy), "PYTHONDONTWRITEBYTECODE": "1"}
-    deadline_s = time.monotonic() + limit_s
-    for name, arguments in _checks(broken):
-        process = subprocess.Popen(
-            [sys.executable, *arguments],
-            cwd=copy,
-            env=environment,
-            stdout=subprocess.DEVNULL,
-            stderr=subprocess.DEVNULL,
-            start_new_session=True,
-        )
-        try:
-            if process.wait(max(0.0, deadline_s - time.monotonic())) != 0:
-                return name
-        except subprocess.TimeoutExpired:
-            return None
-        finally:
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
-            process.wait()
-    return None
+def _judge(checks: Checks, order: Order, limit_s: float) -> Verdict:
+    """The first check that is red; passed only when each one has."""
+    result = Verdict(Outcome.PASSED)
+    for verdict in _verdicts(checks, order, time.monotonic() + limit_s):
+        if verdict.outcome is Outcome.RED:
+            return verdict
+        if result.outcome is Outcome.PASSED:
+            result = verdict
+        if verdict.outcome is Outcome.TIME_OVER:
+            break
+    return result
 
 
-def _work(
-    todo: "queue.SimpleQueue[Break]", done: "queue.SimpleQueue[Verdict]", limit_s: float
-) -> None:
-    with tempfile.TemporaryDirectory() as folder:
-        copy = Path(folder) / "copy"
-        hidden = shutil.ignore_patterns(".venv", "__pycache__", "build", "*.egg-info")
-        shutil.copytree(ROOT, copy, symlinks=True, ignore=hidden)
-        while True:
-            try:
-                broken = todo.get_nowait()
-            except queue.Empty:
-                return
-            path = copy / broken.path
-            source = path.read_bytes()
-            path.write_bytes(broken.apply(source))
-            began_s = time.monotonic()
-            red = _first_red(copy, broken, limit_s)
-            path.write_bytes(source)
-            done.put(Verdict(broken, red, time.monotonic() - began_s))
+def _try_each(drawn: Sequence[Break], scratch: Path, limit_s: float) -> Iterator[Outcome]:
+    copy = scratch / "copy"
+    hidden = shutil.ignore_patterns(".venv", "__pycache__", ".*_cache", "build", "*.egg-info")
+    shutil.copytree(ROOT, copy, symlinks=True, ignore=hidden)
+    checks, nearness = Checks(copy, scratch), Nearness(copy)
+    began_s = time.monotonic()
+    outcome, detail = _judge(checks, Order([], [], nearness.files), BASELINE_S)
+    if outcome is not Outcome.PASSED:
+        raise click.ClickException(f"without any change: {outcome.value}: {detail}")
+    click.echo(f"without any change: all passed after {time.monotonic() - began_s:.0f} s")
+    seconds = dict(checks.seconds)
+    for broken in drawn:
+        path = copy / broken.path
+        source = path.read_bytes()
+        rewrite(path, broken.apply(source))
+        began_s = time.monotonic()
+        outcome, detail = _judge(checks, nearness.order(broken.path, seconds), limit_s)
+        rewrite(path, source)
+        word = "red" if outcome is Outcome.RED else f"SURVIVED ({outcome.value})"
+        click.echo(f"{word} after {time.monotonic() - began_s:.0f} s: {broken.describe(source)}")
+        if detail:
+            click.echo(f"    {detail}")
+        yield outcome
 
 
 @click.command()
 @click.option("--seed", type=int, required=True, help="Draws the lines.")
 @click.option("--lines", type=click.IntRange(min=1), default=40, show_default=True)
 @click.option("--limit", "limit_s", type=float, default=180.0, show_default=True, help="s per line")
-@click.option("--workers", type=click.IntRange(min=1), default=1, show_default=True)
 @click.option("--list", "is_listed", is_flag=True, help="Only print the lines drawn.")
-def main(*, seed: int, lines: int, limit_s: float, workers: int, is_listed: bool) -> None:
+def main(*, seed: int, lines: int, limit_s: float, is_listed: bool) -> None:
     """Break lines of the product one at a time, and list those that no test notices."""
     found = [
         each for path in source_files(ROOT) for each in breaks_of(path, (ROOT / path).read_bytes())
@@ -126,21 +91,11 @@ def main(*, seed: int, lines: int, limit_s: float, workers: int, is_listed: bool
         for each in drawn:
             click.echo(each.describe((ROOT / each.path).read_bytes()))
         return
-    if (check := _first_red(ROOT, None, limit_s * 3)) is not None:
-        raise click.ClickException(f"{check} fail without any change: mend that first")
-    todo: queue.SimpleQueue[Break] = queue.SimpleQueue()
-    done: queue.SimpleQueue[Verdict] = queue.SimpleQueue()
-    for each in drawn:
-        todo.put(each)
-    for _ in range(workers):
-        threading.Thread(target=_work, args=(todo, done, limit_s), daemon=True).start()
-    red = 0
-    for _ in drawn:
-        verdict = done.get()
-        red += verdict.check is not None
-        text = verdict.broken.describe((ROOT / verdict.broken.path).read_bytes())
-        click.echo(f"{verdict.check or 'SURVIVED'} after {verdict.took_s:.0f} s: {text}")
-    click.echo(f"seed {seed}: {red} of {lines} noticed")
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as scratch:
+        counts = Counter(_try_each(drawn, Path(scratch).resolve(), limit_s))
+    red = counts.pop(Outcome.RED, 0)
+    others = "".join(f"; {outcome.value}: {count}" for outcome, count in counts.items())
+    click.echo(f"seed {seed}: {red} of {lines} noticed{others}")
 
 
 if __name__ == "__main__":

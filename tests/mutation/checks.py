@@ -1,0 +1,130 @@
+"""Types, tests and simulations in a copy of the repository, and what came of each.
+
+Owns the processes. Must not know what is broken.
+
+Invariants:
+1. Red is a type error, a test or seed that failed, or a product that the tests cannot import. No
+   other exit code is, nor is the end of the time.
+2. Caches of bytecode and types stay, and never stand for another text.
+"""
+
+import contextlib
+import enum
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+import time
+from collections import defaultdict
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from ringlog.tools.broker_process import PROGRAM
+
+PYTEST = (
+    *("-m", "pytest", "-q", "--tb=line", "-p", "no:cacheprovider", "-p", "tests.mutation.plugin"),
+    *("--timeout=60", "--hypothesis-profile=unshrunk", "-m", "not cluster and not long", "tests"),
+)
+SIMULATIONS = (*PROGRAM[1:], "simulate", "--count", "100", "--steps", "400", "--quiet")
+
+
+class Outcome(enum.Enum):
+    RED = "red"
+    PASSED = "all passed"
+    TIME_OVER = "time over"
+    UNCLEAR = "no verdict"
+
+
+class Verdict(NamedTuple):
+    """`detail` says what went red, or what did not come to its end."""
+
+    outcome: Outcome
+    detail: str = ""
+
+
+def rewrite(path: Path, source: bytes) -> None:
+    """Change a file, to a second that it never had: caches go by size and whole seconds."""
+    later_s = path.stat().st_mtime + 2
+    path.write_bytes(source)
+    os.utime(path, (later_s, later_s))
+
+
+class Checks:
+    """Runs in `copy`, keeps its files in `scratch`. Deadlines are of `time.monotonic`."""
+
+    def __init__(self, copy: Path, scratch: Path) -> None:
+        self._copy = copy
+        self._scratch = scratch
+        self._journal = scratch / "journal"
+        self.seconds: dict[str, float] = defaultdict(float)
+        """What each test file has taken so far."""
+
+    def types(self, deadline_s: float) -> Verdict:
+        return self._run("types", ("-m", "mypy"), r"^\S+:\d+: error: .*", deadline_s)
+
+    def simulations(self, deadline_s: float) -> Verdict:
+        return self._run("simulations", SIMULATIONS, r"^FAILED: .*", deadline_s)
+
+    def tests(self, files: Sequence[str], cores: int, deadline_s: float) -> Verdict:
+        """Run `files` in their order, up to the first failure."""
+        if not files:
+            return Verdict(Outcome.PASSED)
+        listed = self._scratch / "files"
+        listed.write_text("\n".join(files))
+        arguments = [*PYTEST, f"--file-list={listed}", f"--journal={self._journal}"]
+        arguments.append(f"--basetemp={self._scratch / 'tests'}")
+        if cores > 1:
+            arguments += ["-n", str(cores), "--maxschedchunk=4"]
+        return self._run("tests", arguments, "^ImportError while loading conftest", deadline_s)
+
+    def _run(self, name: str, arguments: Sequence[str], red: str, deadline_s: float) -> Verdict:
+        """`red` matches the output of a process that has found something."""
+        environment = {**os.environ, "PYTHONPATH": str(self._copy), "PYTHONUNBUFFERED": "1"}
+        for inherited in ("PYTHONDONTWRITEBYTECODE", "PYTHONPYCACHEPREFIX", "MYPY_CACHE_DIR"):
+            environment.pop(inherited, None)
+        self._journal.write_text("")
+        output = self._scratch / "output"
+        with output.open("w") as sink:
+            process = subprocess.Popen(
+                [sys.executable, *arguments],
+                cwd=self._copy,
+                env=environment,
+                stdin=subprocess.DEVNULL,
+                stdout=sink,
+                stderr=sink,
+                start_new_session=True,
+            )
+        try:
+            failed = self._first_failure(process, deadline_s)
+            code = process.returncode
+        finally:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+            process.wait()
+        said = output.read_text(errors="replace").strip()
+        if failed is not None:
+            return Verdict(Outcome.RED, failed)
+        if code == 0:
+            return Verdict(Outcome.PASSED)
+        if found := re.search(red, said, re.MULTILINE):
+            return Verdict(Outcome.RED, f"{name}: {found[0]}")
+        if code is None:
+            return Verdict(Outcome.TIME_OVER, " ".join([name, *re.findall(r"\d+%", said)[-1:]]))
+        return Verdict(Outcome.UNCLEAR, f"{name} ended with {code}: {said[-200:]!r}")
+
+    def _first_failure(self, process: "subprocess.Popen[bytes]", deadline_s: float) -> str | None:
+        """Wait for a test that fails, the end of the process or that of the time."""
+        begun = ""
+        with self._journal.open() as journal:
+            while process.returncode is None and time.monotonic() < deadline_s:
+                with contextlib.suppress(subprocess.TimeoutExpired):
+                    process.wait(0.1)
+                *lines, begun = (begun + journal.read()).split("\n")
+                for test, has_failed, took_s in map(json.loads, lines):
+                    if has_failed:
+                        return str(test)
+                    self.seconds[test.partition("::")[0]] += took_s
+        return None

@@ -1,0 +1,82 @@
+"""Which test files judge a broken line, and which of them first.
+
+Owns the order only: every file is in it, whatever is broken. Must not know how tests are run.
+"""
+
+import ast
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import NamedTuple
+
+from tests.mutation.breaks import source_files
+
+FOLDERS = ("unit", "property", "crash", "faults", "interop", "features", "complaints")
+"""Those of the stages unit and property of `tools/test`, but for `repo`: it reads the text."""
+
+NEAR_S = 30.0
+"""What the near files may take together, on one core."""
+
+_FARTHEST = 4
+
+
+class Order(NamedTuple):
+    """Test files: those named after a module, those that come next, and all others."""
+
+    own: list[str]
+    near: list[str]
+    rest: list[str]
+
+
+def _imported(source: bytes) -> Iterator[str]:
+    """Paths that a file's imports may mean."""
+    for node in ast.walk(ast.parse(source)):
+        names = []
+        if isinstance(node, ast.Import):
+            names = [alias.name for alias in node.names]
+        elif isinstance(node, ast.ImportFrom) and node.module:
+            names = [node.module, *(f"{node.module}.{alias.name}" for alias in node.names)]
+        for name in names:
+            path = name.removeprefix("ringlog.").replace(".", "/")
+            yield from (f"{path}.py", f"{path}/__init__.py")
+
+
+class Nearness:
+    """Who imports whom in a repository."""
+
+    def __init__(self, root: Path) -> None:
+        tests = [
+            path.relative_to(root)
+            for folder in FOLDERS
+            for path in sorted((root / "tests" / folder).rglob("*.py"))
+        ]
+        self.files = [str(path) for path in tests if path.name.startswith("test_")]
+        self._imports = {
+            str(path): set(_imported((root / path).read_bytes()))
+            for path in (*source_files(root), *tests)
+        }
+
+    def order(self, module: Path, seconds: Mapping[str, float]) -> Order:
+        """The files of `seconds`, which says what each takes: the near and the quick first."""
+        steps = self._steps_to(str(module))
+        folder = f"tests/unit/{module.parent}/"
+        mirror = f"{folder}test_{module.stem}"
+
+        def cost(name: str) -> float:
+            away = steps.get(name, _FARTHEST) + (not name.startswith(folder))
+            return (seconds[name] + 0.1) * 3.0**away
+
+        order, spent_s = Order([], [], []), 0.0
+        for name in sorted(seconds, key=cost):
+            if name.startswith((f"{mirror}.", f"{mirror}_")):
+                order.own.append(name)
+            else:
+                spent_s += seconds[name]
+                (order.near if spent_s <= NEAR_S else order.rest).append(name)
+        return order
+
+    def _steps_to(self, module: str) -> dict[str, int]:
+        steps = {module: 0}
+        for step in range(1, _FARTHEST):
+            found = [name for name, uses in self._imports.items() if not uses.isdisjoint(steps)]
+            steps = dict.fromkeys(found, step) | steps
+        return steps

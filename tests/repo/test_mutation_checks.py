@@ -1,0 +1,71 @@
+"""What `tests/mutation` takes for red, and in which order it asks."""
+
+import math
+import re
+from pathlib import Path
+
+import pytest
+
+from tests.mutation import checks as checks_module
+from tests.mutation.checks import Checks, Outcome, Verdict, rewrite
+from tests.mutation.nearness import FOLDERS, NEAR_S, Nearness, Order
+from tests.repo.source_tree import ROOT
+
+FAILS_AND_HANGS = """
+import threading
+def test_it():
+    threading.Thread(target=threading.Event().wait).start()
+    assert False
+"""
+
+
+def write(root: Path, files: dict[str, str]) -> None:
+    for name, text in files.items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(text)
+
+
+@pytest.fixture
+def checks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Checks:
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    monkeypatch.setattr(checks_module, "PYTEST", ("-m", "pytest", "-p", "plugin"))
+    files = {"test_a.py": FAILS_AND_HANGS, "test_b.py": FAILS_AND_HANGS, "test_none.py": ""}
+    files["plugin.py"] = (ROOT / "tests/mutation/plugin.py").read_text()
+    write(tmp_path / "copy", {**files, "pytest.ini": ""})
+    return Checks(tmp_path / "copy", tmp_path)
+
+
+def test_the_first_failure_is_named_though_pytest_never_ends(checks: Checks) -> None:
+    verdict = checks.tests(["test_b.py", "test_a.py"], 1, math.inf)
+    assert verdict == Verdict(Outcome.RED, "test_b.py::test_it")
+
+
+def test_no_test_and_no_time_are_neither_red_nor_passed(checks: Checks) -> None:
+    assert checks.tests(["test_none.py"], 1, math.inf).outcome is Outcome.UNCLEAR
+    assert checks.tests(["test_a.py"], 1, 0).outcome is Outcome.TIME_OVER
+
+
+def test_no_two_texts_of_a_file_have_the_same_second(tmp_path: Path) -> None:
+    path, seconds = tmp_path / "a.py", set()
+    path.touch()
+    for text in (b"x = 0", b"x = 1", b"x = 0"):
+        rewrite(path, text)
+        seconds.add(int(path.stat().st_mtime))
+    assert len(seconds) == 3
+
+
+def test_near_and_quick_files_come_first_and_none_is_left_out(tmp_path: Path) -> None:
+    far, second, first, slow, own = names = [
+        f"tests/unit/storage/test_{name}.py" for name in ("logic", "b", "c", "d", "log")
+    ]
+    uses = "from ringlog.storage.log import Log"
+    write(tmp_path, {first: uses, "storage/b.py": uses, second: "from ringlog.storage import b"})
+    seconds = dict.fromkeys(names, 1.0) | {slow: NEAR_S}
+    order = Nearness(tmp_path).order(Path("storage/log.py"), seconds)
+    assert order == Order([own], [first, second, far], [slow])
+
+
+def test_the_folders_are_those_of_the_unit_and_property_stages() -> None:
+    stages = (ROOT / "tools/test").read_text().partition("run_unit()")[2]
+    named = re.findall(r"tests/(\w+)", stages.partition("run_simulation()")[0])
+    assert set(named) == {*FOLDERS, "repo"}
