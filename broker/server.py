@@ -405,8 +405,9 @@ class Server:
 
     def _take_apart(self) -> None:
         """Release everything, in the reverse order of `_open`. The lock goes last (SV1)."""
-        with contextlib.suppress(StorageError):
-            self._ready_file.withdraw()
+        if self._data is not None:  # else the file may be that of the broker that has the lock
+            with contextlib.suppress(StorageError):
+                self._ready_file.withdraw()
         self._workers.close()
         if self._registry is not None:
             self._registry.close()
