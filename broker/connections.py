@@ -159,9 +159,13 @@ class Connections:
     @contextlib.contextmanager
     def _copy_of(self, descriptor: int) -> Iterator[socket.socket | None]:
         """The connection behind a number, or None when it is none of this listener (CN3)."""
+        copy = None
         try:
-            connection = socket.socket(fileno=socket.dup(descriptor))
+            copy = socket.dup(descriptor)
+            connection = socket.socket(fileno=copy)
         except OSError:
+            if copy is not None:  # of a file or a pipe
+                socket.close(copy)
             yield None
             return
         with connection:
