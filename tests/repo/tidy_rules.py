@@ -21,11 +21,6 @@ SILENCED = re.compile(
 FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 
 UNMIRRORED: dict[str, str] = {
-    "broker/connections.py": "needs sockets: tests/cluster/test_connections.py",
-    "broker/peer_link.py": "needs sockets: tests/cluster/test_peers.py",
-    "broker/peers.py": "needs sockets: tests/cluster/test_peers.py",
-    "broker/reactor.py": "needs sockets: tests/cluster/test_hostile_peers.py",
-    "broker/server.py": "needs sockets: tests/cluster/test_server.py",
     "registry/zookeeper.py": "a real ZooKeeper: tests/cluster/test_zookeeper_registry_faults.py",
     "registry/zookeeper_follower.py": "as above: tests/cluster/test_zookeeper_registry_hostile.py",
     "registry/zookeeper_member.py": "as above: tests/cluster/test_zookeeper_registry.py",

@@ -1,0 +1,196 @@
+"""The order of start and stop, around a core that does what the test says."""
+
+import logging
+import signal
+import threading
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from unittest import mock
+
+import pytest
+
+from ringlog.broker import server as server_module
+from ringlog.broker.config import BrokerConfig
+from ringlog.broker.server import Server
+from ringlog.broker.shell import Core
+from ringlog.client.errors import BrokerStopping, StorageFailed
+from ringlog.storage.errors import StorageError
+from tests.unit.broker.socket_bench import PATIENCE_S
+
+
+class Life:
+    """A server that runs on the test's thread; `then` is called once it serves."""
+
+    def __init__(self, folder: Path, stop_timeout_ms: int = 20_000) -> None:
+        self.ready = folder / "ready"
+        self.config = BrokerConfig(
+            listen="127.0.0.1:0", data_dir=str(folder / "data"), ready_file=str(self.ready),
+            stop_timeout_ms=stop_timeout_ms,
+        )  # fmt: skip
+        self.lines: list[str] = []
+        self.core = mock.Mock(Core, handlers=dict)
+        self.core.start.side_effect = self._start
+        self.core.stop.side_effect = lambda on_done: on_done()
+        self.server = Server(
+            self.config, build_core=lambda _: self.core, announce=self.lines.append
+        )
+        self.then: Callable[[], object] = self.server.request_stop
+
+    def _start(self, on_done: Callable[[Exception | None], None]) -> None:
+        assert not self.ready.exists()
+        on_done(None)
+        self.then()
+
+
+def descriptors() -> set[Path]:
+    return {each.readlink() for each in Path("/proc/self/fd").iterdir() if each.is_symlink()}
+
+
+@pytest.fixture(autouse=True)
+def nothing_is_left() -> Iterator[None]:
+    threads, before = set(threading.enumerate()), descriptors()
+    yield
+    for thread in set(threading.enumerate()) - threads:
+        thread.join(PATIENCE_S)
+        assert not thread.is_alive()
+    assert descriptors() <= before
+
+
+def test_it_is_announced_while_it_serves_and_stopped_once(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    def serving() -> None:
+        assert life.ready.read_text() == f"{life.server.endpoint}\n"
+        life.server.request_stop()
+        life.server.request_stop()
+
+    def stop(on_done: Callable[[], None]) -> None:
+        assert not life.ready.exists()
+        assert life.server._dispatcher is not None
+        assert life.server._dispatcher.stopping
+        on_done()
+
+    caplog.set_level(logging.INFO, server_module.__name__)
+    life = Life(tmp_path)
+    life.ready.write_text("of a broker that was killed")
+    life.then, life.core.stop.side_effect = serving, stop
+    assert (life.server.serve(), life.server.failure) == (0, None)
+    directory, policy, address = life.lines
+    assert life.config.data_dir in directory
+    assert "flush policy" in policy
+    assert address == f"listening on {life.server.endpoint}"
+    assert caplog.messages[-2:] == ["stopping", "stopped"]
+    assert (life.core.stop.call_count, life.core.abandon.call_count) == (1, 0)
+
+
+def test_a_start_that_ends_during_the_stop_announces_nothing(tmp_path: Path) -> None:
+    life = Life(tmp_path)
+    life.core.start.side_effect = lambda _: life.server.request_stop()
+    life.core.stop.side_effect = lambda done: (life.core.start.call_args.args[0](None), done())
+    assert (life.server.serve(), life.lines) == (0, [])
+
+
+def test_a_core_that_cannot_start_is_the_failure_of_the_start(tmp_path: Path) -> None:
+    life = Life(tmp_path)
+    life.core.start.side_effect = lambda on_done: on_done(KeyError("bug"))
+    with pytest.raises(KeyError):
+        life.server.start()
+    assert (life.server.wait(), life.lines, life.core.abandon.call_count) == (1, [], 0)
+
+
+def test_the_directory_is_locked_until_the_end(tmp_path: Path) -> None:
+    life = Life(tmp_path)
+    life.then = lambda: None
+    assert life.server.start() == life.server.endpoint
+    try:
+        with pytest.raises(TimeoutError):
+            life.server.wait(0)
+        with pytest.raises(StorageError):
+            Life(tmp_path).server.start()
+        assert life.ready.exists(), "the file is the first one's"
+    finally:
+        assert life.server.stop() == 0
+    assert Life(tmp_path).server.serve() == 0
+
+
+@pytest.mark.parametrize("error", [KeyError("bug"), StorageFailed("no disk", hint="get one")])
+def test_the_first_fatal_error_is_told_to_all_who_wait(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, error: Exception
+) -> None:
+    def fail() -> None:
+        life.server.fatal(error)
+        life.server.fatal(ValueError("a second"))
+        life.server.request_stop()
+
+    life = Life(tmp_path)
+    life.then = fail
+    assert (life.server.serve(), life.server.failure) == (1, error)
+    (call,) = life.core.abandon.mock_calls
+    assert isinstance(call.args[0], StorageFailed)
+    assert (life.core.stop.call_count, life.ready.exists()) == (0, False)
+    assert ("please report it" in caplog.text) == isinstance(error, KeyError)
+
+
+def test_a_core_that_breaks_twice_still_ends(tmp_path: Path) -> None:
+    life = Life(tmp_path)
+    life.core.stop.side_effect, life.core.abandon.side_effect = None, KeyError("again")
+    life.then = lambda: life.server.fatal(ValueError("first"))
+    assert (life.server.serve(), str(life.server.failure)) == (1, "first")
+
+
+def test_a_stop_that_does_not_end_is_cut_short(tmp_path: Path) -> None:
+    life = Life(tmp_path, stop_timeout_ms=100)
+    life.core.stop.side_effect = None
+    assert life.server.serve() == 1
+    assert "stop_timeout_ms = 100" in str(life.server.failure)
+    assert isinstance(life.core.abandon.call_args.args[0], BrokerStopping)
+
+
+@pytest.fixture
+def process(monkeypatch: pytest.MonkeyPatch) -> mock.Mock:
+    """Stands for all that `run` does to its process."""
+    stand_in = mock.Mock()
+    for name in (
+        "os._exit", "gc.freeze", "sys.setswitchinterval", "logging.basicConfig", "threading.Timer",
+        "ringlog.broker.server.limit_arenas",
+    ):  # fmt: skip
+        monkeypatch.setattr(name, getattr(stand_in, name.rpartition(".")[2]))
+    signals = mock.Mock(**signal.Signals.__members__, SIG_IGN=signal.SIG_IGN)
+    stand_in.attach_mock(signals, "signals")
+    monkeypatch.setattr(server_module, "signal", signals)
+    return stand_in
+
+
+@pytest.mark.parametrize(("second", "exits"), [(signal.SIGHUP, []), (signal.SIGINT, [(130,)])])
+def test_a_signal_stops_it_and_a_second_ends_it_unless_that_is_the_terminal(
+    tmp_path: Path,
+    process: mock.Mock,
+    capsys: pytest.CaptureFixture[str],
+    second: int,
+    exits: list[tuple[int]],
+) -> None:
+    def send_signals(_address: str) -> None:
+        handlers = dict(call.args for call in process.signals.signal.mock_calls)
+        for number in (signal.SIGTERM, second):
+            handlers[number](number, None)
+
+    config = BrokerConfig(listen="127.0.0.1:0", data_dir=str(tmp_path))
+    with mock.patch("ringlog.broker.server.ReadyFile.announce", side_effect=send_signals):
+        assert server_module.run(config) == 0
+    assert [call.args for call in process._exit.mock_calls] == exits
+    assert "listening on 127.0.0.1:" in capsys.readouterr().out
+    assert process.basicConfig.call_args.kwargs["level"] == "INFO"
+    wait_s, give_up = process.Timer.call_args.args
+    assert wait_s * 1000 > config.stop_timeout_ms
+    assert process.Timer().daemon is process.Timer().start.called is True
+    give_up()
+    process._exit.assert_called_with(1)
+
+
+def test_a_run_that_fails_says_why_in_one_line(
+    tmp_path: Path, process: mock.Mock, capsys: pytest.CaptureFixture[str]
+) -> None:
+    error = StorageFailed("no disk", hint="get one")
+    with mock.patch.object(server_module, "open_data", side_effect=error):
+        assert server_module.run(BrokerConfig(data_dir=str(tmp_path))) == 1
+    assert capsys.readouterr().err == "ringlog broker: no disk; get one\n"
