@@ -87,3 +87,23 @@ def test_behind_a_damaged_segment_only_those_are_known_who_wrote_there() -> None
         table_at(harness, 12)
     rest = [one for one in harness.model.entries if one.begin.offset >= damaged.next_offset]
     assert table_at(harness, 12, is_past_damage=True) == replay(StartState(), rest)
+
+
+def test_a_segment_that_cannot_be_read_is_not_taken_for_an_empty_one() -> None:
+    harness = filled()
+    harness.disk.fail(Call.READ, name=segment_name(Offset(0)))
+    with pytest.raises(DamagedLog, match="cannot be read"):
+        table_at(harness, 2)
+
+
+def test_no_producers_are_learnt_from_the_good_batches_of_another_log() -> None:
+    harness, other = filled(), Harness(SimulatedDisk())
+    other.start()
+    for i in range(12):
+        other.append(1, (i + 1) % 3, 1, 150)
+    other.flush()
+    harness.restart_cleanly()
+    path = f"{NAME}/{segment_name(Offset(0))}"
+    harness.disk.damage(path, 0, other.disk.durable_bytes(path) or b"")
+    with pytest.raises(DamagedLog):
+        table_at(harness, 2)

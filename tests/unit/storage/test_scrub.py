@@ -5,7 +5,7 @@ import pytest
 from ringlog.storage.errors import DamagedLog
 from ringlog.storage.scrub import SegmentCheck
 from ringlog.storage.segment import SEAL_SUFFIX, segment_name
-from ringlog.storage.simulated_files import SimulatedDisk
+from ringlog.storage.simulated_files import Call, SimulatedDisk
 from ringlog.storage.types import Offset
 from tests.crash.log_harness import NAME, Harness
 
@@ -100,3 +100,19 @@ def test_an_open_segment_and_a_blank_log_are_left_alone() -> None:
     harness.append(1, None, 1)
     harness.flush()
     assert harness.log.closed_segment(Offset(0)) is None
+
+
+def test_a_segment_that_the_disk_does_not_give_back_is_damaged(harness: Harness) -> None:
+    harness.disk.fail(Call.READ, name=segment_name(Offset(0)))
+    with pytest.raises(DamagedLog, match="cannot be read"):
+        run(first(harness))
+
+
+@pytest.mark.parametrize("piece_bytes", [1, 1 << 20])
+def test_without_a_proof_each_byte_is_counted_once(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch, piece_bytes: int
+) -> None:
+    monkeypatch.setattr("ringlog.storage.scrub.PIECE_BYTES", piece_bytes)
+    segment = next(iter(harness.log._segments))
+    segment.proof = None
+    assert sum(size or 0 for size in iter(first(harness).run, 0)) == segment.size_bytes

@@ -95,3 +95,17 @@ def test_a_blank_replica_and_a_reset_under_way_are_no_damage() -> None:
     (verdict,) = verify_data_directory(disk.crash(NOWHERE, KILL).directory())
     assert not verdict.is_damaged
     assert any("reset" in finding.text for finding in verdict.findings)
+
+
+def test_own_entries_that_were_flushed_and_are_gone_are_the_first_finding() -> None:
+    disk = stopped()
+    disk.directory().subdirectory(NAME).open("raft-log").truncate(0)
+    first = findings(disk)[0]
+    assert (first.severity, first.path, first.position) == (Severity.DAMAGE, "raft-log", 0)
+    assert "2 were flushed" in first.text
+
+
+def test_one_damaged_copy_of_a_state_is_named_and_harmless() -> None:
+    disk = stopped()
+    disk.damage(f"{NAME}/start-state", 20, b"\xff")
+    assert [(f.severity, f.path) for f in findings(disk)] == [(Severity.HARMLESS, "start-state")]

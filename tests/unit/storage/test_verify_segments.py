@@ -2,9 +2,11 @@
 
 import random
 
+import pytest
+
 from ringlog.storage.findings import PartitionVerdict, Severity
 from ringlog.storage.log_config import LogConfig
-from ringlog.storage.segment import segment_name, whole_crc
+from ringlog.storage.segment import Place, Segment, save_seal, segment_name, whole_crc
 from ringlog.storage.simulated_files import SimulatedDisk
 from ringlog.storage.types import Offset
 from ringlog.storage.verify import verify_data_directory
@@ -102,3 +104,40 @@ def test_a_segment_behind_the_end_is_named_and_the_hole_before_it_is_no_torn_tai
     torn = [f for f in verdict_of(disk).findings if f.path == left and f.position == 0]
     assert torn[0].severity is Severity.TORN_TAIL
     assert torn[0].first_offset == torn[0].end_offset
+
+
+def damage_of(disk: SimulatedDisk) -> list[tuple[object, ...]]:
+    found = [f for f in verdict_of(disk).findings if f.severity is Severity.DAMAGE]
+    return [(f.path, f.position, f.first_offset, f.end_offset) for f in found]
+
+
+@pytest.mark.parametrize("place", [0, 1, -1])
+def test_a_missing_segment_is_named_with_its_offsets(place: int) -> None:
+    harness, disk = filled()
+    segments = list(harness.log._segments)
+    lost = segments[place]
+    disk.directory().subdirectory(NAME).unlink(segment_name(lost.base_offset))
+    # In the middle it cannot be told from a file before it that ends early.
+    named, position = (segments[0], segments[0].size_bytes) if place == 1 else (lost, 0)
+    name = segment_name(named.base_offset)
+    assert damage_of(disk) == [(name, position, lost.base_offset, lost.next_offset)]
+    assert verdict_of(disk).end.offset == lost.base_offset
+
+
+def test_damaged_neighbours_are_one_finding() -> None:
+    harness, disk = filled()
+    name = segment_name(Offset(0))
+    for position in (0, len(harness.model.entries[1].data)):
+        disk.damage(f"{NAME}/{name}", position + 70, b"\xff")
+    assert damage_of(disk) == [(name, 0, 0, 4)]
+
+
+def test_a_segment_that_only_the_seal_of_another_log_proves_is_damage() -> None:
+    harness, disk = filled()
+    directory = disk.directory().subdirectory(NAME)
+    ours = next(iter(harness.log._segments))
+    directory.unlink(segment_name(Offset(0), ".index"))
+    theirs = Segment(Offset(0), created_ms=0, index=None, size_bytes=ours.size_bytes)
+    theirs.next_offset, theirs.rolled_ms = ours.next_offset, 0
+    save_seal(Place(directory, harness.log._disk.place.seed ^ 1, 1), theirs)
+    assert damage_of(disk) == [(segment_name(Offset(0)), 0, 0, ours.next_offset)]
