@@ -1,13 +1,16 @@
 """Clients that nobody closed: told in order, and within one deadline for all."""
 
+import subprocess
 import sys
 import threading
 import weakref
 from collections.abc import Callable
+from unittest import mock
 
 import pytest
 
 from ringlog.client import at_exit
+from ringlog.client.errors import DeadlineExceeded
 
 PATIENCE_S = 30
 
@@ -94,3 +97,51 @@ def test_what_is_abandoned_is_closed_in_the_background_with_a_warning() -> None:
     assert not client.closed.is_set(), "no thread is started amid a collection of garbage"
     posted[0](0)
     assert client.closed.wait(PATIENCE_S)
+
+
+@pytest.mark.parametrize(
+    ("error", "told"), [(KeyboardInterrupt(), "given up"), (DeadlineExceeded("late"), "late")]
+)
+def test_what_cuts_a_close_short_is_told_without_a_trace(
+    caplog: pytest.LogCaptureFixture, error: BaseException, told: str
+) -> None:
+    producer = mock.Mock(close=mock.Mock(side_effect=error))
+    at_exit.producers.add(producer)
+    at_exit.close_all()
+    assert told in caplog.text
+    assert "Traceback" not in caplog.text
+
+
+CHILDREN = """
+import multiprocessing.util, threading
+
+class Client:
+    def close(self, timeout):
+        print("closed", flush=True)
+
+client = Client()
+
+def begin():
+    from ringlog.client import at_exit
+    at_exit.producers.add(client)
+
+def send_late():
+    threading.main_thread().join()
+    print("sent", flush=True)
+
+def begin_with_a_thread():
+    begin()
+    threading.Thread(target=send_late).start()
+
+multiprocessing.set_start_method("fork")
+for work in (begin, begin_with_a_thread):
+    child = multiprocessing.Process(target=work)
+    child.start()
+    child.join()
+    import ringlog.client.at_exit
+"""
+
+
+def test_a_child_closes_behind_its_threads_whoever_imported_the_client() -> None:
+    said = subprocess.check_output([sys.executable, "-c", CHILDREN], text=True, timeout=PATIENCE_S)
+    assert said.split() == ["closed", "sent", "closed"]

@@ -6,6 +6,7 @@ import pytest
 
 from ringlog.client import Consumer, TopicPartition
 from ringlog.client.errors import InvalidArgument, UnknownPartition
+from tests.unit.client.group.calls_world import FAR_S, World
 from tests.unit.client.scripted_broker import ScriptedBroker
 
 T = TopicPartition("t", 0)
@@ -50,3 +51,19 @@ def test_what_is_not_assigned_is_named(consumer: Consumer) -> None:
             call(TopicPartition("t", 5))
     with pytest.raises(InvalidArgument):
         consumer.seek("t", 0, -1)
+
+
+@pytest.mark.parametrize("named", [(), (T,)])
+def test_a_member_pauses_what_it_holds_and_goes_on_where_it_was(
+    named: tuple[TopicPartition, ...],
+) -> None:
+    world = World()
+    with world.broker, world.consumer() as member:
+        member.ack(next(iter(member)))
+        member.pause(*named)
+        assert (member.paused, member.poll(0.01)) == ({T}, [])
+        with pytest.raises(UnknownPartition):
+            member.pause(TopicPartition("t", 5))
+        member.resume(*named)
+        assert not member.paused
+        assert member.poll(FAR_S, 1)[0].offset == 1

@@ -5,8 +5,11 @@ import pytest
 from ringlog.client.errors import InvalidArgument, OffsetOutOfRange, OutcomeUnknown, UnknownGroup
 from ringlog.client.group_messages import DeleteGroupRequest, ResetGroupRequest
 from ringlog.client.messages import ListOffsetsRequest, Message
+from ringlog.client.requests import Answer
+from tests.unit.broker.core_bench import Bench
 from tests.unit.broker.groups.office_bench import GROUP, TOPIC, User, fill
 from tests.unit.client.steps_bench import Desk
+from tests.unit.client.test_admin_calls import CALLS, play
 
 
 def with_group(partitions: int = 2) -> tuple[Desk, User]:
@@ -95,3 +98,16 @@ def test_a_reset_to_a_time_passes_over_nothing_that_came_after_the_search() -> N
 
     desk.lose = write_behind_it
     assert desk.go(desk.calls.reset_group(GROUP, TOPIC, 2**47, force=True)) == {0: 10}
+
+
+def test_where_nobody_has_ever_joined_there_are_no_groups() -> None:
+    desk = Desk()
+    desk.bench = Bench()
+    assert desk.go(desk.calls.list_groups()) == []
+    with pytest.raises(UnknownGroup, match="nobody has ever joined"):
+        desk.go(desk.calls.describe_group(GROUP))
+
+
+def test_a_group_that_is_gone_behind_an_unanswered_attempt_was_deleted() -> None:
+    _, asked = play(CALLS.delete_group(GROUP), Answer(error=UnknownGroup("none"), lost=True))
+    assert [body for _, body in asked] == [DeleteGroupRequest(GROUP)]

@@ -2,7 +2,8 @@
 
 import pytest
 
-from ringlog.client.letter_box import Brought, box_name, read_pieces
+from ringlog.client.errors import OffsetNotAvailable, OffsetOutOfRange, StaleTopic
+from ringlog.client.letter_box import Brought, box_name, ends_of, read_pieces
 from tests.unit.broker.groups.office_bench import GROUP, TOPIC
 from tests.unit.client.steps_bench import Desk, parked
 
@@ -27,3 +28,14 @@ def test_pieces_begin_where_they_were_asked_for() -> None:
     (box,) = desk.go(desk.calls._letter_boxes(TOPIC, GROUP))
     pieces = desk.go(read_pieces(box, {0: 2}, 1_000))
     assert ([record.offset for record in pieces[0].records], pieces[0].end) == ([2, 3], 4)
+
+
+def test_where_no_letter_can_be_read_the_reason_is_raised() -> None:
+    desk = Desk()
+    parked(desk, 4)
+    (box,) = desk.go(desk.calls._letter_boxes(TOPIC, GROUP))
+    for offset, error in ((4, OffsetNotAvailable), (5, OffsetOutOfRange)):
+        with pytest.raises(error):
+            desk.go(read_pieces(box, {0: offset}, 1_000))
+    with pytest.raises(StaleTopic):
+        desk.go(ends_of(box._replace(topic_uuid=bytes(16)), 1_000))

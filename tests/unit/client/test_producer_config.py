@@ -55,3 +55,11 @@ def test_arguments_by_name_become_the_settings_of_both() -> None:
     assert (connections.bootstrap, connections.client_id) == (("a:1", "b:2"), "me")
     with pytest.raises(InvalidArgument):
         configure({**arguments, "batch_size": 0})
+
+
+def test_the_least_of_each_range_is_allowed() -> None:
+    config = ProducerConfig(
+        batch_size=1, batch_bytes=1024, linger_ms=0, buffer_memory=1024, max_block_ms=0,
+        delivery_timeout_ms=1, max_in_flight=1,
+    )  # fmt: skip
+    assert config.in_flight == 1

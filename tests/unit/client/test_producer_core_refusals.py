@@ -3,6 +3,7 @@
 import pytest
 
 from ringlog.client.errors import (
+    BatchTooLarge,
     BrokerStopping,
     Busy,
     DeadlineExceeded,
@@ -155,3 +156,18 @@ def test_a_batch_that_was_overtaken_gets_no_new_place_behind(is_unknown: bool) -
     assert header(third).producer_epoch == 1
     world.answer(last, 4)
     assert third.base_offset == 4
+
+
+@pytest.mark.parametrize("is_limit_known", [False, True])
+def test_the_halves_of_a_batch_end_at_its_deadline(is_limit_known: bool) -> None:
+    world = World()
+    world.proven()
+    if is_limit_known:
+        world.core.max_message_bytes = 1_500
+    whole = world.open(bytes(1_000), bytes(1_000))
+    if not is_limit_known:
+        world.answer(world.take(), BatchTooLarge("too large"))
+    world.wait(9_999)
+    assert world.ended == []
+    world.wait(1)
+    assert [one.batch for one in world.ended] == [part for _, part in whole.parts] != []

@@ -38,3 +38,11 @@ def test_one_record_is_not_divided() -> None:
     assert split_batch(batch, None) == ()
     assert batch.parts == ()
     assert batch.payload
+
+
+def test_the_bytes_are_held_by_the_halves_alone() -> None:
+    batch, _ = sealed(4)
+    batch.body = split_batch(sealed(8)[0], None)[0].body
+    batch.timestamp = 1000
+    assert [part.timestamp for part in split_batch(batch, None)] == [1000, 1000]
+    assert (batch.payload, batch.body) == (b"", None)

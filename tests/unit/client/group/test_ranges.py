@@ -6,7 +6,7 @@ import random
 from ringlog.client.fetch_slot import SlotState
 from ringlog.client.fetcher import OWNER, Fetcher
 from ringlog.client.group.held import Held
-from ringlog.client.group.ranges import Reading, Wanted
+from ringlog.client.group.ranges import LOOK, Reading, Wanted
 from ringlog.client.hand_out import HandOut
 from ringlog.client.retry import Backoff
 from ringlog.storage.types import TopicPartition
@@ -154,3 +154,21 @@ def test_a_leader_that_does_not_have_it_yet_is_asked_again() -> None:
     assert world.reading.gone == []
     world.leader.append(0, 10)
     assert world.take() == [(100, 2), (101, 2)]
+
+
+def test_what_is_looked_at_is_seen_whole_and_not_handed_out() -> None:
+    world = World()
+    world.want((5, 25, LOOK))
+    world.held.wants_turn = False
+    assert world.take() == []
+    assert [one.offset for one in world.reading.seen] == list(range(5, 25))
+    assert world.held.wants_turn
+
+
+def test_a_reading_that_was_stopped_can_begin_anew() -> None:
+    world = World()
+    for offset in (5, 50):
+        world.want((offset, offset + 2, 2))
+        assert world.take(1) == [(offset, 2)]
+        world.reading.stop(world.fetcher, ZERO)
+        assert not world.reading.is_used
