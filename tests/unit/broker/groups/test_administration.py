@@ -7,6 +7,7 @@ from ringlog.client import messages as m
 from ringlog.client.errors import (
     GroupNotEmpty,
     InvalidRequest,
+    StaleTopic,
     UnknownGroup,
 )
 from tests.unit.broker.groups.office_bench import (
@@ -118,3 +119,11 @@ def test_a_group_is_deleted_when_it_is_empty() -> None:
     bench.ask(m.ApiKey.DELETE_GROUP, body, m.Done)
     with pytest.raises(UnknownGroup, match="ringlog group list"):
         described(bench)
+
+
+def test_a_reset_for_a_topic_that_was_made_anew_is_refused() -> None:
+    bench, _, _ = office()
+    User(bench).join()
+    body = g.ResetGroupRequest(GROUP, TOPIC, bytes(16), [g.ResetPartition(0, 0)], force=True)
+    with pytest.raises(StaleTopic):
+        bench.ask(m.ApiKey.RESET_GROUP, body, m.Done)

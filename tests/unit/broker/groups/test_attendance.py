@@ -11,6 +11,8 @@ from ringlog.client import messages as m
 from ringlog.client.errors import (
     GroupSettingsDiffer,
     GroupTaken,
+    InvalidRequest,
+    LimitExceeded,
     UnknownMember,
 )
 from tests.unit.broker.groups.office_bench import (
@@ -18,6 +20,7 @@ from tests.unit.broker.groups.office_bench import (
     TOPIC,
     User,
     again,
+    described,
     fill,
     office,
     records_of,
@@ -304,3 +307,57 @@ def test_a_broker_that_is_behind_waits_one_more_session_for_a_heartbeat(
     bench.advance(caught_up_ms)
     with nullcontext() if is_in else pytest.raises(UnknownMember):
         user.beat()
+
+
+def test_verdicts_keep_a_member_in_as_heartbeats_do() -> None:
+    bench, _, topic_uuid = office(1)
+    fill(bench, 4)
+    user = User(bench)
+    user.join(session_timeout_ms=10_000)
+    user.begin()
+    for end in range(1, 5):
+        bench.advance(6_000)
+        assert user.settle(topic_uuid, [end - 1, end]).committed == end
+
+
+def test_a_join_needs_topics_and_room(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("ringlog.broker.groups.attendance.MAX_MEMBERS", 1)
+    bench, _, _ = office()
+    for _ in range(2):
+        User(bench, "a").join()
+    with pytest.raises(LimitExceeded):
+        User(bench, "b").join()
+    with pytest.raises(InvalidRequest, match="names the topics"):
+        User(bench, "a").beat(epoch=g.JOINING, topics=[], settings=g.GroupSettings())
+
+
+def test_a_group_waits_while_some_members_hang_and_is_stuck_when_all_do() -> None:
+    bench, _, _ = office()
+    users = [User(bench, "a"), User(bench, "b")]
+    for user in users:
+        user.join()
+    told = []
+    for user in users:
+        user.beat(hanging=g.Hanging("no end", "look at it", []))
+        found = described(bench)
+        told.append((found.health, found.why, found.hint))
+    assert told == [
+        ("waiting", "member client a: no end", "look at it"),
+        ("stuck", "member client a (and 1 more): no end", "look at it"),
+    ]
+
+
+def test_a_member_that_never_gives_back_is_put_out() -> None:
+    bench, _, _ = office()
+    first, second = User(bench, "a"), User(bench, "b")
+    first.join()
+    everything = first.owned()
+    second.join()
+    for _ in range(200):
+        reply = first.send_beat(0, owned=everything)
+        second.beat()
+        if reply.error is not None:
+            break
+        first.heard(reply)
+        bench.advance(5_000)
+    assert [member.member_id for member in described(bench).members] == ["b"]

@@ -393,3 +393,13 @@ def test_a_replay_that_failed_is_tried_again(monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.undo()
     cluster.advance(1_500)
     assert members(cluster.hosts[other]) == ["a"]
+
+
+def test_the_partitions_of_other_topics_are_nothing_to_coordinators() -> None:
+    bench = Bench()
+    host = host_of(bench)
+    prepared(bench)
+    before = dict(host.coordinators())
+    bench.create("t")
+    bench.delete("t")
+    assert host.coordinators() == before

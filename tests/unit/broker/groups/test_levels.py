@@ -1,5 +1,7 @@
 """Counts for classes of members."""
 
+import random
+
 import pytest
 
 from ringlog.broker.groups import levels
@@ -42,3 +44,22 @@ def test_of_equally_level_counts_the_exact_ones_move_least() -> None:
 def test_large_moves_need_no_chains() -> None:
     shares = [Share(1, ("x",), {"x": 100}), Share(1, ("x",), {})]
     assert nearly(shares, {"x": 100}) == [{"x": 50}, {"x": 50}]
+
+
+@pytest.mark.parametrize("rounds", [0, 1])
+def test_one_topic_is_levelled_without_chains(monkeypatch: pytest.MonkeyPatch, rounds: int) -> None:
+    """What is free by its handing out alone, what is held in one round."""
+    monkeypatch.setattr(levels, "MAX_CHAINS", 0)
+    monkeypatch.setattr(levels, "MAX_ROUNDS", rounds)
+    rng = random.Random(1)
+    for _ in range(100):
+        sizes = [rng.randint(1, 4) for _ in range(5)]
+        held = [rng.randint(0, 30 if rounds else size) for size in sizes]
+        shares = [Share(size, ("x",), {"x": n}) for size, n in zip(sizes, held, strict=True)]
+        counts = nearly(shares, {"x": sum(held) + 20})
+        loads = [
+            (row["x"] + member) // size
+            for row, size in zip(counts, sizes, strict=True)
+            for member in range(size)
+        ]
+        assert max(loads) - min(loads) <= 1, shares

@@ -1,0 +1,81 @@
+"""Requests that a coordinator holds back: each is answered once, whatever ends its wait."""
+
+import pytest
+
+from ringlog.client import group_messages as g
+from ringlog.client.errors import BrokerStopping, InvalidRequest, StorageFailed, UnknownMember
+from tests.unit.broker.groups.office_bench import User, fill, nack, office
+
+
+def sharing() -> tuple[User, bytes]:
+    """A member of mode `shared` that has leased the only record, and the topic's UUID."""
+    bench, _, topic_uuid = office(1)
+    fill(bench, 1)
+    user = User(bench)
+    user.join(group_mode="shared")
+    user.begin()
+    user.beat(owned=user.owned())
+    leased = user.acquire(1)
+    bench.settle()
+    assert leased.result(g.AcquireResponse).ranges
+    return user, topic_uuid
+
+
+def test_a_stop_answers_all_that_wait_and_leaves_nothing_to_do() -> None:
+    user, topic_uuid = sharing()
+    user.settle(topic_uuid, [], [nack(0, 1, delay_ms=60_000)])
+    waiting = [user.acquire(1, 3_000), user.send_settle(topic_uuid, [1, 5]), user.send_beat(3_000)]
+    user.bench.settle()
+    assert not any(reply.done for reply in waiting)
+    user.bench.stop()
+    assert [type(reply.error) for reply in waiting] == [BrokerStopping] * 3
+    user.bench.advance(2_999)
+    assert user.bench.timers.next_deadline_ms() is None
+
+
+def test_a_verdict_that_is_never_stored_is_answered_with_the_reason() -> None:
+    user, topic_uuid = sharing()
+    user.bench.hold_flushes = True
+    reply = user.send_settle(topic_uuid, [0, 1])
+    user.bench.settle()
+    user.bench.core.abandon(StorageFailed("a flush failed"))
+    user.bench.settle()
+    assert reply.error is not None
+
+
+def test_what_waits_of_a_member_that_has_left_gets_nothing() -> None:
+    user, topic_uuid = sharing()
+    hungry, early = user.acquire(1, 3_000), user.send_settle(topic_uuid, [1, 5])
+    user.beat(epoch=g.LEAVING)
+    fill(user.bench, 5)
+    user.bench.advance(3_100)
+    assert hungry.result(g.AcquireResponse).ranges == []
+    assert isinstance(early.error, UnknownMember)
+
+
+@pytest.mark.parametrize("records", [0, 1])
+def test_the_time_of_a_wait_that_is_over_does_not_end_the_next(records: int) -> None:
+    user, _ = sharing()
+    first = [user.acquire(1, 1_000), user.send_beat(1_000)]
+    if records:
+        fill(user.bench, records)
+    user.bench.advance(500)
+    second = [user.acquire(1, 2_000), user.send_beat(2_000)]
+    user.bench.advance(1_999)
+    assert [reply.done for reply in first + second] == [True, True, False, False]
+    user.bench.advance(1)
+    assert all(reply.done for reply in second)
+
+
+def test_a_wait_ends_when_a_retry_is_due() -> None:
+    user, topic_uuid = sharing()
+    user.settle(topic_uuid, [], [nack(0, 1, delay_ms=70)])
+    reply = user.acquire(1, 3_000)
+    user.bench.advance(71)
+    assert [row.attempt for row in reply.result(g.AcquireResponse).ranges] == [2]
+
+
+def test_nobody_waits_for_no_record_or_with_an_empty_range() -> None:
+    user, topic_uuid = sharing()
+    for reply in (user.acquire(0), user.acquire(held=[g.HeldRanges(topic_uuid, 0, [0, 0])])):
+        assert isinstance(reply.error, InvalidRequest)
