@@ -3,6 +3,7 @@
 import errno
 import random
 
+import msgspec
 import pytest
 
 from ringlog.broker.core import RETENTION_SLICE
@@ -254,3 +255,7 @@ def test_the_client_of_coordinators_ends_with_the_broker(
     else:
         bench.core.abandon(StorageFailed("planted"))
     assert closed == [True]
+
+
+def test_a_broker_that_has_done_nothing_has_counted_nothing() -> None:
+    assert not any(msgspec.structs.astuple(Bench().core.metrics))

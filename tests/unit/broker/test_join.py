@@ -1,11 +1,14 @@
 """The first steps of a broker: its data directory, its registry, alone or refused."""
 
+import contextlib
 import random
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
+from ringlog.broker import join
 from ringlog.broker.config import BrokerConfig, ConfigError
 from ringlog.broker.join import (
     open_data,
@@ -21,6 +24,7 @@ from ringlog.storage.errors import WrongDirectory
 from ringlog.storage.real_files import RealDirectory
 
 RNG = random.Random(1)
+CLUSTER_ID = "0f8fad5b-d9cb-469f-a165-70867728950e"
 NOBODY_LISTENS = "127.0.0.1:1"
 
 
@@ -97,3 +101,34 @@ def test_whether_others_are_told_what_is_bound(settings: dict[str, str], is_so: 
     places = {"listen": "127.0.0.1:7001", "peer_listen": "127.0.0.1:7002"}
     made = config(zookeeper=NOBODY_LISTENS, **{**places, **settings})
     assert tells_what_it_binds(made) is is_so
+
+
+@pytest.fixture
+def cluster(monkeypatch: pytest.MonkeyPatch) -> mock.Mock:
+    """Stands for all that asks ZooKeeper."""
+    stand_in = mock.Mock()
+    stand_in.fetch_cluster_id.return_value = CLUSTER_ID
+    for name in ("fetch_cluster_id", "ZooKeeperRegistry", "adopt", "forget_attempt"):
+        monkeypatch.setattr(join, name, getattr(stand_in, name))
+    return stand_in
+
+
+def test_only_a_new_directory_asks_whose_it_is(tmp_path: Path, cluster: mock.Mock) -> None:
+    settings = config(zookeeper=NOBODY_LISTENS)
+    for _ in range(2):
+        with contextlib.closing(open_data(settings, RealDirectory(tmp_path), RNG, never)) as data:
+            open_registry(settings, data, BrokerInfo(4, "h:1"), RNG, never)
+            assert data.identity.cluster_id == CLUSTER_ID
+    assert (cluster.fetch_cluster_id.call_count, cluster.adopt.call_count) == (1, 0)
+
+
+def test_an_adoption_that_fails_leaves_no_session(tmp_path: Path, cluster: mock.Mock) -> None:
+    open_data(config(), RealDirectory(tmp_path), RNG, never).close()
+    settings = config(zookeeper=NOBODY_LISTENS, adopt=True)
+    cluster.adopt.side_effect = RegistryAway("gone")
+    data = open_data(settings, RealDirectory(tmp_path), RNG, never)
+    with contextlib.closing(data), pytest.raises(RegistryAway):
+        open_registry(settings, data, BrokerInfo(4, "h:1"), RNG, never)
+    cluster.forget_attempt.assert_called_once_with(data)
+    assert cluster.adopt.call_args.kwargs == {"cluster_id": CLUSTER_ID, "broker_id": 4}
+    cluster.ZooKeeperRegistry.open().close.assert_called_once()

@@ -1,6 +1,7 @@
 """Plans carried out: what the registry says before, meanwhile and after, whoever is controller."""
 
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -8,6 +9,7 @@ from ringlog.broker.mover import RETRY_MS
 from ringlog.client import cluster_messages as c
 from ringlog.client import messages as m
 from ringlog.client.errors import InvalidRequest
+from ringlog.registry.errors import RegistryAway
 from ringlog.registry.model import Assignment, TopicInfo, TopicState
 from tests.unit.broker.core_bench import Bench
 from tests.unit.broker.plans_bench import (
@@ -181,3 +183,17 @@ def test_the_topic_of_groups_gains_replicas_when_brokers_join() -> None:
     (after,) = cluster.topic("__groups").partitions
     assert sorted(after.replicas) == [1, 2, 3]
     assert sorted(after.directories) == list(directories(cluster, 1, 2, 3))
+
+
+@pytest.mark.parametrize("step", ["reassign", "update_plan"])
+def test_a_plan_goes_on_once_the_registry_is_back(cluster: Replicated, step: str) -> None:
+    cluster.bench(4).hold_flushes = True
+    plan_id = plan(cluster, "replace", 2, by=4)
+    apply(cluster, plan_id)
+    cluster.bench(4).hold_flushes = False
+    registry = cluster.controller.registry
+    with mock.patch.object(registry, step, side_effect=RegistryAway("away")) as refused:
+        cluster.until(lambda: refused.call_count >= 8)
+    cluster.until(lambda: is_done(cluster, plan_id))
+    with pytest.raises(InvalidRequest, match="is done"):
+        cancel(cluster, plan_id)

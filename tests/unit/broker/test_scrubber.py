@@ -1,13 +1,17 @@
 """Rounds of reading: pace, order, what a restart does, and what damage leads to."""
 
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from ringlog.broker.scrubber import SETTLE_MS, STATE_NAME
 from ringlog.client import messages as m
 from ringlog.client.errors import PartitionDamaged
+from ringlog.storage.errors import AccessRefused, LogDirFailed
+from ringlog.storage.scrub import SegmentCheck
 from ringlog.storage.segment import segment_name
+from ringlog.storage.simulated_files import Call
 from ringlog.storage.types import Offset
 from tests.unit.broker.core_bench import NOW_MS, Bench, batch
 from tests.unit.broker.replicated import Replicated
@@ -128,3 +132,23 @@ def test_a_lost_place_begins_a_new_round() -> None:
     bench = bench.restarted()
     bench.advance(HOUR_MS)
     assert bench.core.metrics.scrub_rounds == 1
+
+
+def test_a_partition_that_cannot_be_checked_now_is_passed_over(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ringlog.broker.scrubber.PARTITIONS_AT_ONCE", 1)
+    bench = filled(scrub_interval_ms=HOUR_MS)
+    # Each has two closed segments: the second one of `a` is refused.
+    with mock.patch.object(SegmentCheck, "run", side_effect=[0, AccessRefused("no"), 0, 0]) as run:
+        bench.advance(HOUR_MS // 2)
+    metrics = bench.core.metrics
+    assert (run.call_count, metrics.scrub_rounds, metrics.scrub_damage) == (4, 1, 0)
+    assert "a-0 cannot be checked now" in caplog.text
+
+
+def test_a_disk_that_fails_under_the_place_ends_the_broker() -> None:
+    bench = filled(scrub_interval_ms=HOUR_MS)
+    bench.disk.fail(Call.SYNC, name=STATE_NAME)
+    bench.advance(HOUR_MS // 2)
+    assert isinstance(bench.failure, LogDirFailed)

@@ -1,0 +1,64 @@
+"""Each step of a topic that the registry does not take: tried again, taken back or told."""
+
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from ringlog.broker.controller import RETRY_MS
+from ringlog.client import messages as m
+from ringlog.client.errors import DiskFull
+from ringlog.registry.errors import ChangeUnknown, RegistryAway
+from ringlog.storage import errors as storage
+from tests.unit.broker.core_bench import Bench, batch
+from tests.unit.broker.test_controller import CHANGES, send_create, send_delete
+
+FULL = storage.DiskFull("no room")
+
+
+def refusing(bench: Bench, step: str, error: Exception) -> Any:  # noqa: ANN401  a patch
+    return mock.patch.object(bench.registry, step, side_effect=error)
+
+
+@pytest.mark.parametrize("error", [RegistryAway("away"), ChangeUnknown("who knows")])
+def test_a_step_is_tried_again_once_the_registry_is_back(error: Exception) -> None:
+    bench = Bench()
+    for step, send in (("set_online", send_create), ("remove_topic", send_delete)):
+        with refusing(bench, step, error):
+            reply = send(bench)
+            bench.settle()
+            bench.advance(3 * RETRY_MS)
+        assert not reply.done
+        bench.advance(RETRY_MS)
+        assert reply.body is not None
+
+
+def test_a_topic_that_can_be_neither_made_nor_taken_back_goes_once_there_is_room(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    bench = Bench()
+    with refusing(bench, "set_online", FULL), refusing(bench, "mark_deleting", FULL):
+        with pytest.raises(DiskFull):
+            bench.create()
+        bench.advance(3 * RETRY_MS)
+    assert "topic t is creating: no room" in caplog.text
+    bench.advance(RETRY_MS)
+    assert (list(bench.registry.view().topics), bench.failure) == ([], None)
+
+
+@pytest.mark.parametrize(
+    ("step", "change"),
+    list(
+        zip(
+            ("create_topic", "mark_deleting", "alter_topic", "add_partitions"), CHANGES, strict=True
+        )
+    ),
+)
+def test_a_change_without_room_is_refused_and_changes_nothing(
+    step: str, change: tuple[m.ApiKey, m.Message]
+) -> None:
+    bench = Bench()
+    bench.create()
+    with refusing(bench, step, FULL), pytest.raises(DiskFull):
+        bench.ask(*change, m.Done)
+    assert (bench.produce(batch()), bench.failure) == ([0], None)
