@@ -163,3 +163,23 @@ def test_a_start_state_that_contradicts_itself_is_refused(start: StartState) -> 
 def test_what_is_no_start_state_is_refused(payload: tuple[bytes, ...]) -> None:
     with pytest.raises(BadMessage):
         decode_start(payload)
+
+
+def test_what_another_broker_says_in_format_3_keeps_its_meaning() -> None:
+    said = [
+        [0, 3, [7, 1], 2, [9, 2], [5, 1], [[7, 3, 2, b"body"]]],
+        [1, 3, [9, 2], 1, True],
+        [2, 3, [7, 1], [5, 1], 2, 1, True, False],
+        [3, 3, [5, 1], 0],
+        [4, 3, [5, 1], 0, 1, False],
+        [5, 4, 3, [9, 1], True, False],
+        [6, 4, True, True],
+        [7, 3],
+        [8, 3],
+        [9, 3, [5, 1], 1],
+        [10, 3, 1],
+        [11, 3, 7, 9, True],
+        [12, 3, 7],
+    ]
+    frames = sealed(msgspec.msgpack.encode([3, [[UUID, 0, 0, row] for row in said]]))
+    assert [one.message for one in decode(frames)] == MESSAGES

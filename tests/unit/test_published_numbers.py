@@ -1,0 +1,58 @@
+"""Who goes by the tables of docs/ is understood as they say: limits, defaults and codes."""
+
+import re
+from pathlib import Path
+from typing import Any
+
+from ringlog.broker.config import BrokerConfig, ConfigError
+from ringlog.broker.groups.settings import Settings
+from ringlog.client.errors import ErrorInfo, InvalidGroup, error_from
+from ringlog.client.messages import APIS, ApiKey
+
+DOCS = Path(__file__).parents[2] / "docs"
+
+
+def rows(page: str, pattern: str) -> list[tuple[str, ...]]:
+    found = re.findall(pattern, (DOCS / page).read_text(encoding="utf-8"), re.MULTILINE)
+    assert found, f"{page} has no such table"
+    return found
+
+
+def refusal(settings: dict[str, Any], kind: type = BrokerConfig) -> str:
+    try:
+        kind(**settings)
+    except (ConfigError, InvalidGroup) as error:
+        return str(error)
+    return ""
+
+
+def test_a_broker_takes_each_number_up_to_its_limits_and_no_further() -> None:
+    table = rows("settings.md", r"^\| `(\w+)` \| `(\d+)` \| (\d+) to (\d+) \|")
+    for name, default, least, most in table:
+        assert getattr(BrokerConfig(), name) == int(default), name
+        for limit, step in ((int(least), -1), (int(most), 1)):
+            # At a limit it may contradict another setting, which is said in other words.
+            assert f"{least} to {most}" not in refusal({name: limit}), name
+            assert f"{least} to {most}" in refusal({name: limit + step}), name
+
+
+def test_each_code_on_the_wire_becomes_the_error_that_is_listed() -> None:
+    for number, name, again in rows("protocol.md", r"^\| ([1-9]\d*) \| ([A-Z_]+) \| (yes|no|) ?\|"):
+        error = error_from(ErrorInfo(int(number), "cause"))
+        assert (error.code, error.retriable) == (name, again == "yes")
+
+
+def test_each_key_on_the_wire_has_the_bodies_that_are_listed() -> None:
+    pattern = r"^\| (\d+) \| [A-Z_]+ \| \d+ to \d+ \| \[(\w+)\]\S+ \| \[(\w+)\]"
+    for number, request, response in rows("protocol.md", pattern):
+        api = APIS[ApiKey(int(number))]
+        assert (api.request.__name__, api.response.__name__) == (request, response)
+
+
+def test_a_group_takes_each_number_up_to_its_limits_and_no_further() -> None:
+    for name, *texts in rows("client.md", r"^\| `(\w+)` \| ([\d,]+) \| ([\d,]+) to ([\d,]+) \|"):
+        default, least, most = (int(text.replace(",", "")) for text in texts)
+        assert getattr(Settings(), name) == default, name
+        for limit, step in ((least, -1), (most, 1)):
+            assert f"{least} to {most}" not in refusal({name: limit}, Settings), name
+            assert f"{least} to {most}" in refusal({name: limit + step}, Settings), name

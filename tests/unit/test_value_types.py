@@ -1,0 +1,39 @@
+"""Values are shared between threads, logs and replies without a copy: none can be changed."""
+
+import dataclasses
+import importlib
+import pkgutil
+from collections.abc import Iterator
+
+import msgspec
+
+from ringlog.client.message import Message
+
+CHANGED_IN_PLACE = {
+    "AsyncDelivery", "CoreMetrics", "Delivery", "Drops", "FoundSegments", "Member",
+    "PartitionVerdict", "RecoveryReport",
+}  # fmt: skip
+"""Public structs that are state and no values. Bodies of the protocol are not frozen either."""
+
+
+def public_classes() -> Iterator[type]:
+    for layer in ("storage", "replication", "broker", "client"):
+        package = importlib.import_module(f"ringlog.{layer}")
+        for found in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
+            for name, value in vars(importlib.import_module(found.name)).items():
+                if isinstance(value, type) and value.__module__ == found.name and name[0] != "_":
+                    yield value
+
+
+def test_a_public_struct_is_frozen_unless_it_is_known_as_state() -> None:
+    structs = [one for one in public_classes() if issubclass(one, msgspec.Struct)]
+    thawed = [one for one in structs if not one.__struct_config__.frozen]
+    assert {one.__name__ for one in thawed if not issubclass(one, Message)} == CHANGED_IN_PLACE
+
+
+def test_a_public_dataclass_is_frozen_and_slotted() -> None:
+    found = [one for one in public_classes() if dataclasses.is_dataclass(one)]
+    assert found
+    for one in found:
+        assert vars(one)["__dataclass_params__"].frozen, one
+        assert "__slots__" in vars(one), one
