@@ -57,6 +57,8 @@ class SocketBench:
 
     def _close(self) -> None:
         assert all(made.closed for made in self.made), "the reactor would wait for it for ever"
+        assert not any(made in self.reactor._poller for made in self.made)
+        assert not self.reactor._watched
         self.reactor.close()
 
     def turn(self, after_ms: int = 0) -> None:

@@ -133,3 +133,11 @@ def test_only_a_broker_may_send_much(node: Node, greeting: bytes, ended: int) ->
     node.hear(1)
     node.bench.turn(peers.UNPROVEN_LOOK_MS)
     assert node.connections.strangers == ended
+
+
+def test_the_listener_has_heartbeats_and_no_bound_that_libzmq_aborts_at(node: Node) -> None:
+    (router,) = node.bench.made
+    assert (router.heartbeat_ivl, router.rcvhwm) == (
+        node.bench.config.peer_heartbeat_interval_ms,
+        0,
+    )

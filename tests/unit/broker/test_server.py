@@ -3,6 +3,7 @@
 import logging
 import signal
 import threading
+from collections import Counter
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from unittest import mock
@@ -14,6 +15,7 @@ from ringlog.broker.config import BrokerConfig
 from ringlog.broker.server import Server
 from ringlog.broker.shell import Core
 from ringlog.client.errors import BrokerStopping, StorageFailed
+from ringlog.registry.errors import RegistryAway
 from ringlog.storage.errors import StorageError
 from tests.unit.broker.socket_bench import PATIENCE_S
 
@@ -42,8 +44,8 @@ class Life:
         self.then()
 
 
-def descriptors() -> set[Path]:
-    return {each.readlink() for each in Path("/proc/self/fd").iterdir() if each.is_symlink()}
+def descriptors() -> Counter[Path]:
+    return Counter(each.readlink() for each in Path("/proc/self/fd").iterdir() if each.is_symlink())
 
 
 @pytest.fixture(autouse=True)
@@ -194,3 +196,23 @@ def test_a_run_that_fails_says_why_in_one_line(
     with mock.patch.object(server_module, "open_data", side_effect=error):
         assert server_module.run(BrokerConfig(data_dir=str(tmp_path))) == 1
     assert capsys.readouterr().err == "ringlog broker: no disk; get one\n"
+
+
+@pytest.mark.parametrize(("is_stopped", "code"), [(True, 0), (False, 1)])
+def test_a_registry_that_is_away_is_no_failure_of_who_was_asked_to_stop(
+    tmp_path: Path, is_stopped: bool, code: int
+) -> None:
+    life = Life(tmp_path)
+    if is_stopped:
+        life.server.request_stop()
+    with mock.patch.object(server_module, "open_registry", side_effect=RegistryAway("away")):
+        assert life.server.serve() == code
+
+
+def test_a_callback_that_raises_is_fatal_and_the_registry_is_left(tmp_path: Path) -> None:
+    life = Life(tmp_path)
+    life.core.stop.side_effect = KeyError("bug")
+    with mock.patch.object(server_module, "open_registry") as open_registry:
+        assert life.server.serve() == 1
+    life.core.abandon.assert_called_once()
+    open_registry().close.assert_called_once()
