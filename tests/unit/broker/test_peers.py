@@ -7,8 +7,8 @@ import pytest
 import zmq
 
 from ringlog.broker import peers
+from ringlog.broker.endpoint import ListenFailed
 from ringlog.broker.links import PeerEvents
-from ringlog.broker.reactor import ListenFailed
 from ringlog.storage.types import Buffer
 from tests.unit.broker.socket_bench import ANY_PORT, SocketBench, is_ended, socket_bench
 

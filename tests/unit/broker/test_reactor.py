@@ -6,12 +6,12 @@ from unittest import mock
 
 import pytest
 
+from ringlog.broker.endpoint import ListenFailed
 from ringlog.broker.reactor import (
     LOOK_MS,
     SKIPPED_FRAMES_PER_TURN,
     SWEEP_INTERVAL_MS,
     ZERO_COPY_BYTES,
-    ListenFailed,
     Reactor,
 )
 from ringlog.client.wire import MAX_HEADER_BYTES, MAX_PAYLOAD_FRAMES
