@@ -52,6 +52,21 @@ def rewrite(path: Path, source: bytes) -> None:
     os.utime(path, (later_s, later_s))
 
 
+def _kill_family(leader: int) -> None:
+    """End a process group and its descendants: brokers of tests have sessions of their own."""
+    children = defaultdict(list)
+    for pid in (int(one.name) for one in Path("/proc").iterdir() if one.name.isdecimal()):
+        with contextlib.suppress(OSError, IndexError):  # it has just ended
+            parent = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[1]
+            children[int(parent)].append(pid)
+    left = [leader]
+    while left:
+        pid = left.pop()
+        left += children[pid]
+        with contextlib.suppress(ProcessLookupError):  # it leads no group, and ends with its own
+            os.killpg(pid, signal.SIGKILL)
+
+
 class Checks:
     """Runs in `copy`, keeps its files in `scratch`. Deadlines are of `time.monotonic`."""
 
@@ -101,8 +116,7 @@ class Checks:
             failed = self._first_failure(process, deadline_s)
             code = process.returncode
         finally:
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
+            _kill_family(process.pid)
             process.wait()
         said = output.read_text(errors="replace").strip()
         if failed is not None:

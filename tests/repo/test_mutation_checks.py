@@ -1,5 +1,6 @@
 """What `tests/mutation` takes for red, and in which order it asks."""
 
+import fcntl
 import math
 import re
 from pathlib import Path
@@ -12,8 +13,11 @@ from tests.mutation.nearness import FOLDERS, NEAR_S, Nearness, Order
 from tests.repo.source_tree import ROOT
 
 FAILS_AND_HANGS = """
-import threading
+import fcntl, subprocess, threading
 def test_it():
+    held = open("held", "w")
+    fcntl.flock(held, fcntl.LOCK_SH)
+    subprocess.Popen(["sleep", "40"], stdout=held, start_new_session=True)
     threading.Thread(target=threading.Event().wait).start()
     assert False
 """
@@ -29,15 +33,24 @@ def write(root: Path, files: dict[str, str]) -> None:
 def checks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Checks:
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
     monkeypatch.setattr(checks_module, "PYTEST", ("-m", "pytest", "-p", "plugin"))
-    files = {"test_a.py": FAILS_AND_HANGS, "test_b.py": FAILS_AND_HANGS, "test_none.py": ""}
+    files = {
+        "test_a.py": "def test_it(): assert False",
+        "test_b.py": FAILS_AND_HANGS,
+        "test_none.py": "",
+    }
     files["plugin.py"] = (ROOT / "tests/mutation/plugin.py").read_text()
     write(tmp_path / "copy", {**files, "pytest.ini": ""})
     return Checks(tmp_path / "copy", tmp_path)
 
 
-def test_the_first_failure_is_named_though_pytest_never_ends(checks: Checks) -> None:
+@pytest.mark.timeout(30)
+def test_the_first_failure_is_named_though_pytest_never_ends(
+    checks: Checks, tmp_path: Path
+) -> None:
     verdict = checks.tests(["test_b.py", "test_a.py"], 1, math.inf)
     assert verdict == Verdict(Outcome.RED, "test_b.py::test_it")
+    with (tmp_path / "copy/held").open() as held:
+        fcntl.flock(held, fcntl.LOCK_EX)  # once all that the test started has ended
 
 
 def test_no_test_and_no_time_are_neither_red_nor_passed(checks: Checks) -> None:
