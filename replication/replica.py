@@ -72,6 +72,8 @@ class RoleName(enum.Enum):
 class Role:
     """What one role does with the events that mean something to it; by default nothing."""
 
+    __slots__ = ()
+
     def begin(self) -> None:
         """The replica has just taken this role."""
 

@@ -8,8 +8,8 @@ Invariants:
     LS2 Each request says what is in hand: leases whose answer was lost are told again.
     LS3 A member whose handlers hang asks for nothing, nor does one that has too many records in
         hand to name them in one request: it gets more when it has given verdicts.
-    LS4 Nothing is asked for of a paused partition. A request that waits without one that was
-        resumed since is replaced by another.
+    LS4 Nothing is asked for of a paused partition. A request that waits is replaced by another when
+        one is paused or resumed.
 """
 
 from collections.abc import Callable, Collection, Mapping
@@ -19,7 +19,7 @@ from ringlog.client.group.holding import Holding
 from ringlog.client.group.line import Ask, Line
 from ringlog.client.group.member import Key
 from ringlog.client.group.ranges import Wanted
-from ringlog.client.group_messages import AcquireRequest, AcquireResponse, HeldRanges
+from ringlog.client.group_messages import GIVEN_BACK, AcquireRequest, AcquireResponse, HeldRanges
 from ringlog.client.portions import PORTION_BYTES, size_of
 from ringlog.client.requests import Answer
 from ringlog.storage.types import TopicPartition
@@ -58,7 +58,11 @@ class Leases:
         wait between any two lots would cost a round trip for each.
         """
         without = {holdings[one].key for one in paused if one in holdings}
-        if self._without - without:
+        # What was given back is to come before what follows it.
+        without |= {
+            one.key for one in holdings.values() if one.key in self._without and _gives_back(one)
+        }
+        if self._without != without:
             self.forget()
         is_hanging = self._line.member.hanging is not None
         if self._under_way or is_hanging or not holdings or now_ms < self._line.not_before_ms:
@@ -104,3 +108,8 @@ class Leases:
             reading = None if holding is None else holding.reading
             if reading is not None and reading.topic_uuid == one.topic_uuid:
                 reading.want(Wanted(one.start, one.end, one.attempt))
+
+
+def _gives_back(holding: Holding) -> bool:
+    failed = [*holding.handed.failures, *(holding.sent.failed if holding.sent else ())]
+    return any(one.kind == GIVEN_BACK for one in failed)

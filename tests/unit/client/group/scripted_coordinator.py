@@ -6,6 +6,7 @@ What it decides, the real one decides elsewhere; members only have to get on wit
 from collections import Counter
 
 from ringlog.client.errors import BrokerError, FencedMember, UnknownMember
+from ringlog.client.group.flat import holds
 from ringlog.client.group_messages import (
     FAILING,
     GIVEN_BACK,
@@ -117,6 +118,7 @@ class Joined:
 
     def __init__(self, request: GroupHeartbeatRequest) -> None:
         self.epoch = 1
+        self.acquires: dict[int, AcquireRequest] = {}
         self.topics = request.topics or []
         self.owned: set[Place] = set()
         """As it says."""
@@ -310,15 +312,31 @@ class Coordinator:
             results.append(CommitResult(ledger.view()))
         return CommitOffsetsResponse(results)
 
+    def _is_newest(self, body: AcquireRequest) -> bool:
+        """A request replaces the one that waits; leases that it does not name are told again."""
+        asked = self.members[body.member_id].acquires
+        if id(body) not in asked:
+            asked[id(body)] = body
+            held = {row.partition: row.ranges for row in body.held or ()}
+            for (_, number), ledger in self.ledgers.items():
+                ledger.leased = {
+                    at: who
+                    for at, who in ledger.leased.items()
+                    if who != body.member_id or holds(held.get(number, []), at)
+                }
+        return next(reversed(asked)) == id(body)
+
     def acquire(self, body: AcquireRequest) -> Message | BrokerError | None:
         if body.member_id not in self.members:
             return UnknownMember("its session ended")
+        if not self._is_newest(body):
+            return AcquireResponse([])
         ranges: list[Acquired] = []
         left = body.max_records
         for (topic, number), end in self.ends.items():
             ledger = self.ledger(number, topic)
             for offset in range(max(0, ledger.committed), end):
-                if ledger.committed == NO_OFFSET or not left:
+                if ledger.committed == NO_OFFSET or not left or (UUID, number) in body.paused:
                     break
                 if offset in ledger.settled or offset in ledger.leased:
                     continue
