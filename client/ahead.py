@@ -78,6 +78,10 @@ class Ahead:
         """Put records behind the others."""
         self._records.extend(records)
 
+    def put_back(self, records: list[Record]) -> None:
+        """Put records before the others; one step, as `pop`."""
+        self._records.extendleft(reversed(records))
+
     def take(self, most: int) -> list[Record]:
         """Take up to `most` records out."""
         self._line_up()

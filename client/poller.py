@@ -119,7 +119,11 @@ class Poller:
             finally:
                 note(False)  # noqa: FBT003 ends
 
-        yield from self._wait_for(take, until_ms)
+        try:
+            yield from self._wait_for(take, until_ms)
+        except BaseException:
+            self.ahead.put_back(records)  # Ctrl-C comes at any moment
+            raise
         return records
 
     def join(

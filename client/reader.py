@@ -189,6 +189,7 @@ class Reader(GroupCalls, Positions):
         """Wait for records that an iteration can go on with; False: it is closed."""
         try:
             self._client.refuse_io_thread("an iteration")
+            self._ack_last_list()
             yield from self._poller.fill(monotonic_ms() + MAX_WAIT_S * 1000)
         except ClientClosed:
             return False
@@ -209,6 +210,7 @@ class Reader(GroupCalls, Positions):
         group = self._in_group("run")
         core = group.core
         self._client.refuse_io_thread("run()")
+        self._ack_last_list()
         with suppress(ClientClosed):
             while not crew.is_over:
                 with self._changed:

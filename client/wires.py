@@ -81,7 +81,8 @@ class Wire:
         frames = [self.dealer.recv(AT_ONCE, copy=False)]
         while frames[-1].more:
             frames.append(self.dealer.recv(AT_ONCE, copy=False))
-        return [frame.buffer for frame in frames]
+        # Copied: pyzmq swallows a Ctrl-C that comes while the main thread frees a frame.
+        return [memoryview(frame.bytes) for frame in frames]
 
     def ends(self) -> Iterator[str]:
         """Reasons for which the connection ended, each once, as far as they are known now."""

@@ -281,13 +281,26 @@ class GroupCalls:
     # -- Reading -----------------------------------------------------------------------------
 
     def _poll_in_group(self, max_records: int, wait_ms: int) -> Waits[list[Record]]:
-        group, held = self._in_group("poll"), self._marks
+        group, listing = self._in_group("poll"), Listing(FAR_MS)
         self._give()
-        if self._acks_after:
-            for record in self._unsettled:
-                self.ack(record)
-            self._unsettled = ()
-        listing = Listing(FAR_MS)
+        self._ack_last_list()
+        try:
+            return (yield from self._take_list(group, listing, max_records, wait_ms))
+        except (Exception, KeyboardInterrupt, SystemExit):
+            with self._agent.changed:
+                group.core.give_back_list(listing, self._ahead)
+            raise
+
+    def _ack_last_list(self) -> None:
+        """`ack_policy` after: before more is taken out, which may be the same records again."""
+        for record in self._unsettled:
+            self.ack(record)
+        self._unsettled = ()
+
+    def _take_list(
+        self, group: GroupAgent, listing: Listing, max_records: int, wait_ms: int
+    ) -> Waits[list[Record]]:
+        held = self._marks
 
         def note(begins: bool) -> None:  # noqa: FBT001 as the poller calls it
             held.listing = listing if begins else None

@@ -35,6 +35,7 @@ from ringlog.client.group.held import Held
 from ringlog.client.group.holding import Holding
 from ringlog.client.group.leases import Leases
 from ringlog.client.group.line import Ask, Line
+from ringlog.client.group.listing import Listing
 from ringlog.client.group.member import AllLost, Granted, Key, Member, MemberState, Revoked
 from ringlog.client.group.preparation import Preparation
 from ringlog.client.group.ranges import Reading, Wanted
@@ -216,6 +217,12 @@ class GroupCore:
         """Records were taken out and nobody saw them: they come again, in order."""
         self._bring_again(self.held.take_back(records))
 
+    def give_back_list(self, listing: Listing, ahead: Ahead) -> None:
+        """A `poll` was interrupted: the same with what it had taken out."""
+        if back := self.held.take_back_list(listing):
+            self._bring_again([*back, *self.held.take_back(ahead.drop(self.holdings))])
+            self.held.wants_turn = True
+
     def _bring_again(self, back: list[tuple[Block, int]]) -> None:
         for partition in {block.partition for block, _ in back}:
             holding = self.holdings[partition]
@@ -281,7 +288,7 @@ class GroupCore:
         for holding in self.holdings.values():
             if holding.retries:
                 waits.append(holding.next_due_ms(now_ms))
-            if holding.is_full:
+            if holding.look_ms is not None:
                 waits.append(holding.look_ms)
             if not holding.handed.is_settled:
                 waits.append(self._tick_ms)

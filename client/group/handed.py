@@ -183,12 +183,12 @@ class Handed:
                 for at in range(max(block.base, offset + 1), block.base + block.size):
                     yield block, at
 
-    def open_retries(self) -> Iterator[int]:
-        """Offsets that were read as ranges of their own and wait for their verdict."""
+    def open_retries(self) -> Iterator[tuple[int, int]]:
+        """(offset, attempt) of what was read as a range of its own and waits for its verdict."""
         for block in self.blocks:
             if block.of_ranges:
                 for run in OPEN_RUNS.finditer(bytes(block.marks)):
-                    yield from range(block.base + run.start(), block.base + run.end())
+                    yield from ((block.base + at, block.attempt) for at in range(*run.span()))
 
     @property
     def has_open_retry(self) -> bool:

@@ -363,6 +363,15 @@ class Held:
                 back.append((block, record.offset))
         return back
 
+    def take_back_list(self, listing: Listing) -> list[tuple[Block, int]]:
+        """The same with all that a `poll` has taken out, and never returned."""
+        listed = (one for handed in self.partitions.values() for one in handed.listed_behind(-1))
+        return [
+            (block, offset)
+            for block, offset in listed
+            if block.listing is listing and not block.is_spoiled and block.take(offset)
+        ]
+
     def give_away(self, records: Iterable[Record]) -> None:
         """The same, and another member is to have them."""
         for block, offset in self.take_back(records):

@@ -22,7 +22,6 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable
 from operator import attrgetter
 
-from ringlog.client.fetch_slot import SlotState
 from ringlog.client.group.flat import ended, holds, merged
 from ringlog.client.group.handed import Block, Handed
 from ringlog.client.group.held import Held
@@ -48,8 +47,8 @@ from ringlog.client.record import Record
 MAX_DEFERRED = 10_000
 """Records that wait for one of the same key, at which nothing more of a partition is read."""
 
-FULL_LOOK_MS = 500
-"""How often a full ledger is asked whether it still is: dead letters and retention empty it too."""
+LOOK_MS = 500
+"""How often a ledger that holds records up is asked: dead letters and retention move it too."""
 
 
 class Holding(MainPath):
@@ -86,13 +85,10 @@ class Holding(MainPath):
         self.told_end = 0
         self.lot = range(0)
         """What may be handed out below `careful_until`."""
-        self.is_revoked = False
         self.revoked_ms = 0
         self.begun = False
         """Whether its ledger is known."""
         self.begin_asked = False
-        self.is_sought = False
-        """Whether the application went elsewhere, and nobody has looked yet what that means."""
         self.sent: Round | None = None
         """Verdicts on their way."""
         self.rounds = 0
@@ -119,7 +115,11 @@ class Holding(MainPath):
         # The answer to later verdicts may have been taken in first.
         if row.only_forward:
             ledger.committed = max(ledger.committed, self.committed)
+        else:
+            self._hasten(sys.maxsize, now_ms)
+        has_sought = self._has_sought and self.slot is not None and row.offset <= self.slot.position
         self.take_ledger(ledger, now_ms)
+        self._has_sought = has_sought
         self._named = row.offset, self.committed
 
     def take_ledger(self, ledger: LedgerView, now_ms: int) -> None:
@@ -173,11 +173,6 @@ class Holding(MainPath):
         return self._settings().retry_order or "continue"
 
     @property
-    def is_careful(self) -> bool:
-        """Whether the next record may be one that kills its process."""
-        return self.committed < self.careful_until
-
-    @property
     def is_blocked(self) -> bool:
         """Whether what failed before has to come through first."""
         if self.retry_order == "continue":
@@ -189,10 +184,7 @@ class Holding(MainPath):
     @property
     def _is_before_retries(self) -> bool:
         """Whether the main path has something older than all that comes again."""
-        return not self.retries or self._is_before(self.retries[0])
-
-    def _is_before(self, due: Due) -> bool:
-        return self.slot is not None and self.next_offset(self.slot.position) < due.start
+        return not self.retries or self._is_before(self.retries[0].start)
 
     @property
     def is_pinned(self) -> bool:
@@ -218,12 +210,6 @@ class Holding(MainPath):
     def is_behind(self) -> bool:
         """Whether there are more verdicts than one request takes: nothing adds to them then."""
         return self.sent is not None and self.sent.has_more
-
-    @property
-    def is_moving(self) -> bool:
-        """Whether a seek may yet move the committed offset."""
-        is_placed = self.slot is not None and self.slot.state is SlotState.READY
-        return self.is_sought and is_placed and not self.is_revoked
 
     @property
     def is_settled(self) -> bool:
@@ -286,6 +272,9 @@ class Holding(MainPath):
     def landed(self) -> None:
         """A seek has found its place: deliveries from there on are over, for they come anew."""
         if self.is_sought and self.slot is not None and self.slot.position != NO_OFFSET:
+            for offset, attempt in self.handed.open_retries():
+                if offset >= self.slot.position:
+                    self.come_again(Due(offset, offset + 1, attempt, 0))
             self.handed.forget(self.slot.position, sys.maxsize)
 
     def goes_back(self) -> bool:
@@ -363,7 +352,7 @@ class Holding(MainPath):
         self._note_lost(result.committed)
         self.committed = result.committed
         self.is_full = result.is_full
-        self.look_ms = now_ms + FULL_LOOK_MS if result.is_full else None
+        self.look_ms = now_ms + LOOK_MS if result.is_full else None
         if not self.is_careful:
             # Retention may have taken the careful ones, and left some of them in the buffer.
             self.careful_until = 0
@@ -372,6 +361,9 @@ class Holding(MainPath):
             return
         for retry in result.retries:
             self.come_again(_due(retry, now_ms))
+        self._hasten(self.committed, now_ms)
+        if self.retries and self.retry_order != "continue":
+            self.look_ms = now_ms + LOOK_MS
         skip = merged([*self._skip, *result.parking])
         self._skip = skip[2 * (bisect_right(skip, self.committed) // 2) :]
         self._release([*part.acked, *ended(part.failed, result.retries)])
@@ -396,6 +388,13 @@ class Holding(MainPath):
             last = bisect_left(self.retries, one.end, key=attrgetter("start"))
             self.retries[first:last] = [one]
 
+    def _hasten(self, end: int, now_ms: int) -> None:
+        """The ledger has no retries below `end` any more: nothing waits for their time."""
+        count = bisect_left(self.retries, end, key=attrgetter("start"))
+        self.retries[:count] = [
+            one._replace(due_ms=min(one.due_ms, now_ms)) for one in self.retries[:count]
+        ]
+
     def take_due(self, now_ms: int) -> list[Due]:
         """What comes again, is due and has its turn, each told once."""
         self._learn()
@@ -410,7 +409,7 @@ class Holding(MainPath):
         due = [one for one in self.retries if one.due_ms <= now_ms]
         if self.retry_order == "key":
             # What the main path has not come to may have the same key.
-            due = [one for one in due if not self._is_before(one)]
+            due = [one for one in due if not self._is_before(one.start)]
         if taken := set(due):
             self.retries = [one for one in self.retries if one not in taken]
         return [one for one in due if self._lines.is_first(one.start)] if self._lines else due

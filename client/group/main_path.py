@@ -9,7 +9,7 @@ Invariants:
 
 from bisect import bisect_right
 
-from ringlog.client.fetch_slot import Slot
+from ringlog.client.fetch_slot import Slot, SlotState
 from ringlog.client.fetcher import Lost
 from ringlog.client.group.flat import merged, pairs, without
 from ringlog.client.group.handed import Handed
@@ -33,12 +33,29 @@ class MainPath:
         """Fetched, and passed for being deleted; who tells of it empties it."""
         self.careful_until = 0
         self.is_full = False
+        self.is_revoked = False
+        self.is_sought = False
+        """Whether the application went elsewhere, and nobody has looked yet what that means."""
         self._skip: list[int] = []
         """Flat ranges above `committed` that the main path passes over."""
         self._has_sought = False
         """Whether the application went elsewhere, perhaps below the committed offset."""
         self._ledger_end = 0
         """Behind all that earlier owners have left in the ledger."""
+
+    @property
+    def is_careful(self) -> bool:
+        """Whether the next record may be one that kills its process."""
+        return self.committed < self.careful_until
+
+    @property
+    def is_moving(self) -> bool:
+        """Whether a seek may yet move the committed offset."""
+        is_placed = self.slot is not None and self.slot.state is SlotState.READY
+        return self.is_sought and is_placed and not self.is_revoked
+
+    def _is_before(self, offset: int) -> bool:
+        return self.slot is not None and self.next_offset(self.slot.position) < offset
 
     def next_offset(self, offset: int) -> int:
         """The first offset from there on that the main path does not pass over."""

@@ -1,5 +1,6 @@
 """Pauses, seeks, commits and a topic that is made again, between real members and a real broker."""
 
+import itertools
 from pathlib import Path
 
 import pytest
@@ -119,3 +120,79 @@ def test_the_same_commit_twice_does_not_go_back(tmp_path: Path) -> None:
         for _ in range(2):
             consumer.commit({ZERO: 1})
             assert consumer.committed(*ZERO) == 3
+
+
+@pytest.mark.parametrize("mode", ["ordered", "shared", None])
+def test_what_an_interrupted_poll_had_taken_out_comes_again(
+    tmp_path: Path, mode: str | None
+) -> None:
+    calls = itertools.count()
+
+    def interrupting(value: bytes | None) -> bytes | None:
+        if next(calls) == 1:
+            raise KeyboardInterrupt
+        return value
+
+    with broker_with_topic(tmp_path, records=1) as address:
+        fill(address, 1)  # a second batch
+        with Consumer(
+            TOPIC,
+            bootstrap_servers=address,
+            group_id=mode,
+            group_mode=mode,
+            auto_offset_reset="earliest",
+            value_deserializer=interrupting,
+        ) as consumer:
+            with pytest.raises(KeyboardInterrupt):
+                consumer.poll(60)
+            if mode is not None:
+                consumer.commit()
+                assert consumer.committed(*ZERO) == 0
+            assert [one.offset for one in take(consumer, 2)] == [0, 1]
+
+
+def test_the_acks_of_a_list_do_not_fall_on_what_an_iteration_took_out_again(tmp_path: Path) -> None:
+    with (
+        broker_with_topic(tmp_path, records=9) as address,
+        member(address, ack_policy="after") as consumer,
+    ):
+        assert len(consumer.poll(60)) == 9
+        consumer.seek(*ZERO, 0)
+        assert next(iter(consumer)).offset == 0
+        assert consumer.poll(60, max_records=1)[0].offset == 1
+        consumer.commit()
+        assert consumer.committed(*ZERO) == 2
+
+
+@pytest.mark.parametrize("order", ["block", "continue"])
+def test_nobody_waits_for_the_time_of_a_retry_that_the_ledger_has_no_more(
+    tmp_path: Path, order: str
+) -> None:
+    with (
+        broker_with_topic(tmp_path, records=3) as address,
+        member(address, retry_order=order) as consumer,
+    ):
+        consumer.nack(take(consumer, 3)[1], delay_ms=600_000)
+        consumer.commit()
+        if order == "block":
+            with Admin(address) as admin:
+                admin.delete_records(*ZERO, 2)
+        else:
+            consumer.commit({ZERO: 0})
+        assert take(consumer, 1)[0].offset == (2 if order == "block" else 1)
+
+
+def test_a_seek_to_a_retry_in_hand_brings_the_same_attempt(tmp_path: Path) -> None:
+    with broker_with_topic(tmp_path, records=1) as address, member(address) as consumer:
+        consumer.nack(take(consumer, 1)[0])
+        assert take(consumer, 1)[0].attempt == 2
+        consumer.seek(*ZERO, 0)
+        assert [one.attempt for one in take(consumer, 1)] == [2]
+
+
+def test_a_commit_of_where_a_seek_went_leaves_the_position_there(tmp_path: Path) -> None:
+    with broker_with_topic(tmp_path, records=2) as address, member(address) as consumer:
+        consumer.ack(take(consumer, 2)[1])
+        consumer.seek(*ZERO, 1)
+        consumer.commit({ZERO: 1})
+        assert take(consumer, 1)[0].offset == 1

@@ -1,6 +1,6 @@
 """What stands still takes no room, and goes on when its reason has ended."""
 
-from ringlog.client.group.holding import FULL_LOOK_MS
+from ringlog.client.group.holding import LOOK_MS
 from tests.unit.client.group.group_world import ZERO, GroupWorld, joined
 
 
@@ -26,6 +26,6 @@ def test_a_full_ledger_gets_what_it_waits_for_and_is_asked_until_it_has_room() -
     client.ack(oldest)
     world.append(2)
     assert client.later(1_000) == []
-    assert (client.core.next_deadline_ms(world.now_ms) or 2**62) <= world.now_ms + FULL_LOOK_MS
+    assert (client.core.next_deadline_ms(world.now_ms) or 2**62) <= world.now_ms + LOOK_MS
     world.coordinator.full.clear()
-    assert client.later(FULL_LOOK_MS) == [(4, 1), (5, 1)]
+    assert client.later(LOOK_MS) == [(4, 1), (5, 1)]

@@ -265,7 +265,7 @@ def test_what_a_poll_takes_from_an_iteration_is_a_list_from_then_on() -> None:
     held.current = record(0)
     rest = [record(1), record(2), record(3), record(7, attempt=2)]
     held.put_in(Listing(50), rest)
-    assert list(held.partitions[ZERO].open_retries()) == [7]
+    assert list(held.partitions[ZERO].open_retries()) == [(7, 2)]
     held.current = rest[-1]
     for now_ms in range(0, 2_000, 50):
         held.collect(now_ms, 100, LONG_MS)
