@@ -1,9 +1,14 @@
 """Trials, votes and campaigns: who gets a vote, and what a candidate does with it."""
 
+from unittest import mock
+
 import pytest
 
 from ringlog.replication.raft_messages import Append, Heartbeat, Vote, VoteAnswer
-from ringlog.storage.raft_state import load_raft_state
+from ringlog.replication.replicator import SaveState, Send
+from ringlog.storage.errors import DiskFull
+from ringlog.storage.raft_state import RaftState, load_raft_state
+from ringlog.storage.types import LeaderEpoch
 from tests.unit.replication.raft_bench import IDENTITY, SETTINGS, Bench, Replica, Sent, at
 
 
@@ -393,3 +398,18 @@ def test_behind_a_slow_disk_others_get_the_time_for_theirs() -> None:
     assert deadline_ms - bench.now_ms >= 6 * SETTINGS.election_min_ms
     bench.settle()
     assert one.role == "leader"
+
+
+def test_a_vote_that_found_no_space_is_not_sent_with_a_later_state() -> None:
+    bench = Bench()
+    one = bench["a"]
+    vote = VoteAnswer(1, is_trial=False, granted=True)
+    with mock.patch.object(one, "save_state") as save, mock.patch.object(one, "on_disk_full"):
+        one.driver.perform([SaveState(RaftState(term=LeaderEpoch(1))), Send("b", vote)])
+        _state, on_done = save.call_args.args
+        on_done(DiskFull("no room"))
+    one.hold = True
+    one.driver.retry()
+    one.driver.perform([Send("c", vote)])
+    one.flush()
+    assert [sent.to for sent in bench.wires] == ["c"]

@@ -364,3 +364,17 @@ def test_a_cut_while_many_get_their_first_marks_damages_none() -> None:
         else:
             return
     raise AssertionError("it never ends")
+
+
+def test_a_file_made_anew_has_no_marks_of_an_earlier_attempt(disk: SimulatedDisk) -> None:
+    marks = opened(disk)
+    marks.put(KEY, mark(1))
+    marks.put(key(1), mark(2))
+    disk.fail(Call.READ)
+    disk.fail(Call.RENAME)
+    with pytest.raises(LogDirFailed):
+        opened(disk)
+    opened(disk).forget(key(1))
+    disk.lose_page(DURABLE_MARKS_NAME, 0)
+    opened(disk)
+    assert opened(disk).keys() == [KEY]

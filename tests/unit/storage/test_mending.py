@@ -4,6 +4,7 @@ import dataclasses
 import errno
 import random
 from collections.abc import Callable
+from unittest import mock
 
 import pytest
 
@@ -14,7 +15,7 @@ from ringlog.storage.mending import NEW_SEGMENT_NAME, SegmentMending
 from ringlog.storage.record_batch import iter_batches
 from ringlog.storage.scrub import SegmentCheck
 from ringlog.storage.segment import SEAL_SUFFIX, segment_name
-from ringlog.storage.simulated_files import Call, SimulatedCrash, SimulatedDisk
+from ringlog.storage.simulated_files import Call, SimulatedCrash, SimulatedDisk, SimulatedFile
 from ringlog.storage.types import Offset
 from tests.crash.log_harness import CONFIG, NAME, Harness, read_all
 
@@ -306,3 +307,22 @@ def test_of_a_log_that_was_trimmed_meanwhile_nothing_is_written(harness: Harness
     harness.flush()
     mended.run(whole)
     assert (mended.wanted, mended.is_whole, mended.mended_bytes) == (None, False, 0)
+
+
+def test_the_name_of_a_file_that_was_put_back_outlasts_a_power_cut(harness: Harness) -> None:
+    whole, closed = content(harness), harness.log.closed_segment(Offset(0))
+    assert closed is not None
+    directory, name = closed.place.directory, segment_name(Offset(0))
+    closed.segment.file(closed.place)
+    directory.unlink(name)
+    directory.sync()
+
+    def put_back(_file: SimulatedFile) -> None:
+        """As a real file does; a simulated one has no bytes once it is removed."""
+        copy = directory.open(name, create=True)
+        copy.pwrite([whole], 0)
+        copy.sync()
+
+    with mock.patch.object(SimulatedFile, "put_back", put_back):
+        closed.segment.put_back(closed.place)
+    assert harness.disk.crash(random.Random(0), CrashMode.LOSE_ALL).durable_bytes(FIRST) == whole

@@ -26,6 +26,7 @@ from tests.crash.log_harness import (
     replay,
 )
 from tests.unit.storage.test_log import bases, started
+from tests.unit.storage.test_mending import content, written
 from tests.unit.storage.test_recovery import stopped
 
 NOWHERE = random.Random(0)
@@ -158,3 +159,25 @@ def test_cut_off_amid_that_a_shorter_log_has_lost_its_vote() -> None:
             opened = open_partition_log(*where, CONFIG, now_ms=0, others_have=True)
             assert opened.log.end.offset >= base
             assert opened.log.end == whole or opened.raft_state.life == 1
+
+
+def test_the_end_of_another_log_does_not_come_back_with_a_power_cut() -> None:
+    """Once the mark is lowered, nothing tells its good batches from this log's own."""
+    harness = written(1)
+    harness.restart_cleanly()
+    base = Offset(bases(harness)[-1])
+    path = f"{NAME}/{segment_name(base)}"
+    harness.log.close()
+    harness.disk.damage(path, 0, content(written(2), path))
+    where = harness.disk.directory().subdirectory(NAME), harness.marks, IDENTITY
+    image = open_without_end(*where, lambda: harness.disk.crash(NOWHERE, LOSE_ALL))
+    assert image is not None
+    _marks, opened = open_on(image)
+    assert (opened.log.end.offset, opened.report.cut_bytes) == (base, 0)
+
+
+def test_a_log_that_has_lost_its_start_is_not_opened_without_its_end() -> None:
+    root = stopped().directory()
+    directory = root.subdirectory(NAME)
+    directory.unlink("start-state")
+    assert open_without_end(directory, DurableMarks.open(root), IDENTITY, lambda: "opened") is None

@@ -374,3 +374,12 @@ def test_a_file_of_another_partition_does_not_pass(name: str) -> None:
     file.pwrite([data], 0)
     with pytest.raises((DamagedLog, DamagedState)):
         open_partition_log(mine, marks, IDENTITY, LogConfig(), now_ms=0)
+
+
+def test_a_blank_replica_inherits_no_voters_from_a_making_that_failed() -> None:
+    disk, directory, marks = empty()
+    disk.fail(Call.WRITE, name=PARTITION_IDENTITY_NAME)
+    with pytest.raises(LogDirFailed):
+        create_partition(directory, marks, IDENTITY, configuration=["a"])
+    create_partition(directory, marks, IDENTITY, configuration=None)
+    assert open_partition_log(directory, marks, IDENTITY, LogConfig(), now_ms=0).log.is_blank

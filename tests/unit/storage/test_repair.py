@@ -290,3 +290,20 @@ def test_a_second_repair_leaves_the_copy_of_the_first_one_alone() -> None:
     plan = repair(disk)
     assert directory.open(name).pread(100, 0) == b"older"
     assert directory.open(f"{name}.2").size_bytes() == plan.cuts[0].size_bytes
+
+
+def test_own_entries_behind_the_damage_are_cut_and_kept_as_a_copy() -> None:
+    disk = stopped()
+    before = disk.durable_bytes(f"{NAME}/raft-log")
+    disk.damage(f"{NAME}/{segment_name(Offset(0))}", 70, b"damage")
+    (cut,) = (one for one in repair(disk).cuts if one.name == "raft-log")
+    kept, copy = (disk.durable_bytes(f"{NAME}/{name}") for name in (cut.name, cut.copy_name))
+    assert kept
+    assert copy
+    assert kept + copy == before
+
+
+def test_a_repair_that_costs_no_record_announces_no_loss() -> None:
+    disk = stopped()
+    disk.directory().subdirectory(NAME).unlink("raft-state")
+    assert "LOSES" not in " ".join(repair(disk).lines())

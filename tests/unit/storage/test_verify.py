@@ -4,12 +4,13 @@ import random
 
 import pytest
 
+from ringlog.storage.errors import LogDirFailed
 from ringlog.storage.findings import Finding, Severity
 from ringlog.storage.producer_replay import PRODUCER_CACHES
-from ringlog.storage.simulated_files import SimulatedDisk
+from ringlog.storage.simulated_files import Call, SimulatedDisk
 from ringlog.storage.types import Position
 from ringlog.storage.verify import verify_data_directory, verify_partition
-from tests.crash.log_harness import KILL, NAME, Harness
+from tests.crash.log_harness import KILL, NAME, Harness, open_on
 from tests.unit.storage.test_recovery import filled, stopped
 
 NOWHERE = random.Random(0)
@@ -109,3 +110,18 @@ def test_one_damaged_copy_of_a_state_is_named_and_harmless() -> None:
     disk = stopped()
     disk.damage(f"{NAME}/start-state", 20, b"\xff")
     assert [(f.severity, f.path) for f in findings(disk)] == [(Severity.HARMLESS, "start-state")]
+
+
+def test_a_log_amid_a_reset_ends_where_the_next_start_will_have_it_end() -> None:
+    harness = Harness(SimulatedDisk())
+    harness.start()
+    harness.append(1, None, 1)
+    harness.flush()
+    harness.reset(2, 0, 0)
+    harness.disk.fail(Call.UNLINK, name=".log")
+    with pytest.raises(LogDirFailed):
+        harness.flush()
+    disk = harness.disk.crash(NOWHERE, KILL)
+    (verdict,) = verify_data_directory(disk.directory())
+    assert [finding.path for finding in verdict.findings] == ["start-state"]
+    assert verdict.end == open_on(disk)[1].log.end
