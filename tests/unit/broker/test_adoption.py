@@ -385,3 +385,9 @@ def test_what_an_attempt_kept_of_a_cluster_is_forgotten_and_only_then(disk: Simu
     with adopting(root) as data:
         forget_attempt(data)
     assert root.exists("cluster.json")
+
+
+def test_the_old_registry_stays_put_away_after_a_power_cut(disk: SimulatedDisk) -> None:
+    run(disk.directory(), Cluster())
+    after = disk.crash(random.Random(0), CrashMode.LOSE_ALL).directory()
+    assert (after.exists(FILE_NAME), after.exists(ADOPTED_NAME)) == (False, True)

@@ -10,8 +10,9 @@ from ringlog.client import messages as m
 from ringlog.client.errors import DiskFull
 from ringlog.registry.errors import ChangeUnknown, RegistryAway
 from ringlog.storage import errors as storage
+from tests.unit.broker.cluster_bench import ClusterBench
 from tests.unit.broker.core_bench import Bench, batch
-from tests.unit.broker.test_controller import CHANGES, send_create, send_delete
+from tests.unit.broker.test_controller import CHANGES, create, delete, send_create, send_delete
 
 FULL = storage.DiskFull("no room")
 
@@ -62,3 +63,17 @@ def test_a_change_without_room_is_refused_and_changes_nothing(
     with refusing(bench, step, FULL), pytest.raises(DiskFull):
         bench.ask(*change, m.Done)
     assert (bench.produce(batch()), bench.failure) == ([0], None)
+
+
+def test_that_a_late_broker_has_cleared_up_is_noted_once_the_registry_is_back() -> None:
+    cluster = ClusterBench(3)
+    create(cluster)
+    cluster.kill(3)
+    cluster.settle()
+    delete(cluster)
+    with refusing(cluster.controller, "confirm_deleted", RegistryAway("away")) as confirm:
+        cluster.start(3)
+        cluster.advance(1_000)
+    assert confirm.called
+    cluster.advance(2 * RETRY_MS)
+    assert cluster.shared.state.deleted == {}

@@ -2,6 +2,7 @@
 
 import errno
 import random
+from unittest import mock
 
 import msgspec
 import pytest
@@ -19,7 +20,7 @@ from ringlog.client.group_messages import (
 )
 from ringlog.client.messages import APIS, ApiKey
 from ringlog.storage.crash_images import CrashMode
-from ringlog.storage.simulated_files import Call
+from ringlog.storage.simulated_files import Call, SimulatedDirectory
 from tests.unit.broker.cluster_bench import ClusterBench
 from tests.unit.broker.core_bench import Bench, batch, sized
 from tests.unit.broker.groups.group_bench import PREPARE, prepared
@@ -259,3 +260,21 @@ def test_the_client_of_coordinators_ends_with_the_broker(
 
 def test_a_broker_that_has_done_nothing_has_counted_nothing() -> None:
     assert not any(msgspec.structs.astuple(Bench().core.metrics))
+
+
+def test_an_abandoned_core_measures_its_disk_no_more() -> None:
+    bench = Bench()
+    bench.core.abandon(BrokerStopping("the disk failed"))
+    with mock.patch.object(SimulatedDirectory, "free_bytes", return_value=1 << 30) as measure:
+        bench.advance(60_000)
+    assert not measure.called
+
+
+def test_a_stream_of_batches_is_flushed_once_an_interval() -> None:
+    bench = Bench()
+    bench.create(flush_policy="interval", flush_interval_ms="1000")
+    with mock.patch.object(bench, "flush", wraps=bench.flush) as flush:
+        for _ in range(30):
+            bench.produce(batch())
+            bench.advance(100)
+    assert sum(call.kwargs["sync"] for call in flush.call_args_list) == 3

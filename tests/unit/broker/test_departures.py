@@ -1,9 +1,11 @@
 """A partition that others hold now goes from here, but for what it promised."""
 
 from functools import partial
+from unittest import mock
 
 import pytest
 
+from ringlog.storage.errors import DiskFull
 from tests.unit.broker.plans_bench import (
     apply,
     four,
@@ -40,3 +42,24 @@ def test_files_that_could_not_leave_go_with_their_topic(cluster: Replicated) -> 
     assert held_by(cluster) == [1, 2, 3, 4]
     delete(cluster)
     assert held_by(cluster) == []
+
+
+def test_files_that_found_no_room_to_leave_go_once_there_is_some(cluster: Replicated) -> None:
+    files = cluster.bench(2).core.partitions.files
+    plan_id = plan(cluster, "replace", 2, by=4)
+    with mock.patch.object(files, "leave", side_effect=DiskFull("no room")) as leave:
+        apply(cluster, plan_id)
+        cluster.until(lambda: leave.called)
+        cluster.advance(1_000)
+    assert held_by(cluster) == [1, 2, 3, 4]
+    cluster.advance(10_000)
+    assert held_by(cluster) == [1, 3, 4]
+
+
+def test_files_that_cannot_leave_are_named(
+    cluster: Replicated, caplog: pytest.LogCaptureFixture
+) -> None:
+    cluster.bench(2).disk.directory().subdirectory("t-0").unlink("raft-state")
+    apply(cluster, plan(cluster, "replace", 2, by=4))
+    cluster.until(lambda: "t-0 is held by others now; its files stay" in caplog.text)
+    assert "raft-state" in caplog.text

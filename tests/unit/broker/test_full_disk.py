@@ -159,3 +159,23 @@ def test_a_write_that_found_no_space_is_known_where_leaders_are_chosen(
     full = StorageFull("no space left on device")
     bench.core.partitions.on_disk_full(bench.partition(), full)
     assert bench.core._space.is_full is is_full
+
+
+def test_a_sole_voter_without_room_for_its_vote_says_why(caplog: pytest.LogCaptureFixture) -> None:
+    bench = Bench()
+    bench.create()
+    disk = bench.disk.crash(random.Random(0), CrashMode.KILL)
+    disk.fail(Call.WRITE, name="t-0/raft-state", code=errno.ENOSPC)
+    after = bench.next_life(disk)
+    with pytest.raises(DiskFull):
+        after.fetch()
+    assert "free some space" in caplog.text
+    assert after.core.partitions.metrics.disk_full_retries == 0, "it is opened anew instead"
+
+
+def test_refused_requests_are_one_warning(caplog: pytest.LogCaptureFixture) -> None:
+    partitions = Bench().core.partitions
+    for _ in range(3):
+        with pytest.raises(DiskFull):
+            partitions.check_space(1 << 60)
+    assert caplog.text.count("requests are refused") == 1

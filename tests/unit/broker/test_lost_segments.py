@@ -179,3 +179,20 @@ def test_a_log_that_was_open_and_cannot_go_on_keeps_its_closed_segments() -> Non
     for number in (1, 2, 3):
         brokers.until(partial(brokers.leads, number), 60_000)
         brokers.until(partial(brokers.serves, number), 60_000)
+
+
+def test_operators_hear_of_a_removed_file_though_it_is_put_back(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    brokers = Brokers(1)
+    closed = brokers.part_of(1).log.closed_segment(SECOND)
+    assert closed is not None
+    monkeypatch.setattr(SimulatedFile, "has_name", lambda _file: False)
+    with pytest.raises(RemovedFile) as met:
+        SegmentCheck(closed).run()
+    partitions = brokers.bench(1).core.partitions
+    partitions.damage(brokers.part_of(1), met.value)
+    brokers.settle()
+    assert len(partitions.damage_notes.rows()) == 1
+    assert segment_name(SECOND) in caplog.text
+    assert "there again" in caplog.text

@@ -130,3 +130,11 @@ def test_runs_long_gone_are_forgotten() -> None:
         take(runs, f"boot-{number}")
     assert take(runs, "boot-1") is None
     assert take(runs, "boot-0") is True
+
+
+def test_two_runs_that_take_turns_do_not_make_an_old_one_new() -> None:
+    runs = Runs()
+    for boot_id in ["old", *["a", "b"] * peer_speakers.RUNS_REMEMBERED]:
+        assert runs.take_over(hello(boot_id=boot_id), info(), is_hello=True, silent=True)
+    with pytest.raises(RefusedMessage):
+        runs.take_over(hello(boot_id="old"), info(), is_hello=True, silent=False)

@@ -320,3 +320,23 @@ def test_a_leader_without_space_passes_over_who_may_not_vote(
     bar(cluster, monkeypatch, 2)
     fill(cluster, 1)
     cluster.until(lambda: cluster.leaders() == [3], 2 * SPACE_MS)
+
+
+def test_making_way_goes_on_without_another_measurement(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(replica_care, "HAND_OVERS_AT_ONCE", 1)
+    cluster = Replicated(disk_check_interval_ms=10_000)
+    body = m.CreateTopicRequest("many", 18, 3, {}, b"", 60_000)
+    cluster.controller.send(m.ApiKey.CREATE_TOPIC, body)
+    cluster.settle()
+    cluster.advance(1_000)
+
+    def led() -> int:
+        slots = cluster.bench(1).core.partitions.slots()
+        return sum(slot.partition is not None and slot.partition.is_leader for slot in slots)
+
+    before = led()
+    assert before > 1, "the test wants several"
+    fill(cluster, 1)
+    cluster.until(lambda: led() < before)
+    cluster.advance(before * replica_care.MAKE_WAY_PAUSE_MS)
+    assert led() == 0

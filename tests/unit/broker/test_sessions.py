@@ -251,3 +251,32 @@ def test_those_who_do_not_read_leave_room_for_those_who_do() -> None:
         while sessions.admit(peer, 1) is None and sessions.send(peer, [reply]):
             sessions.finish(peer, 1)
     assert sessions.admit(A, 1) is None
+
+
+def test_a_reply_that_had_to_wait_counts_until_it_has_left() -> None:
+    sessions, network = make()
+    network.tracked, network.blocked = True, {A}
+    sessions.send(A, [bytes(100)])
+    network.blocked.clear()
+    sessions.sweep()
+    assert sessions.outbound_bytes == 100 + REPLY_OVERHEAD_BYTES
+    network.transits[0].finished = True
+    sessions.sweep()
+    assert sessions.outbound_bytes == 0
+
+
+def test_a_reply_may_take_all_the_room_that_another_has_just_left() -> None:
+    sessions, network = make(max_session_outbound_bytes=2 * (100 + REPLY_OVERHEAD_BYTES))
+    network.tracked = True
+    assert [sessions.send(A, [bytes(100)]) for _ in range(3)] == [True, True, False]
+    network.transits[0].finished = True
+    assert sessions.send(A, [bytes(100)])
+
+
+def test_a_peer_whose_replies_have_all_left_by_the_next_is_not_swept() -> None:
+    sessions, network = make(max_session_outbound_bytes=100 + REPLY_OVERHEAD_BYTES)
+    network.tracked = True
+    sessions.send(A, [bytes(100)])
+    network.transits[0].finished, network.tracked = True, False
+    assert sessions.send(A, [b"small"])
+    assert not sessions.unsettled

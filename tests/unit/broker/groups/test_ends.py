@@ -225,3 +225,14 @@ def test_the_next_leader_is_asked_at_once_whatever_waits_at_one_that_hangs() -> 
     assert world.book.trouble((UUID, 0)) is None, "another is asked"
     world.answer(PartitionEnds(0, 5, 9))
     assert world.book.known((UUID, 0)) == Ends(5, 9)
+
+
+def test_a_leader_is_looked_for_until_there_is_one_though_nothing_else_happens() -> None:
+    world = World()
+    world.leaders = [None]
+    world.watch(0)
+    for _ in range(3):
+        world.advance(FAILED_PAUSE_MS)
+    world.leaders = [2]
+    world.advance(FAILED_PAUSE_MS)
+    assert [leader for leader, _, _ in world.asked] == [2]

@@ -403,3 +403,17 @@ def test_a_copy_that_cannot_be_settled_yet_is_not_made_again(
     assert isinstance(world.parker.trouble("g", UUID, 0), NotLeader)
     world.advance(LONGEST_PAUSE_MS)
     assert (world.log, world.asked) == (["number 7", "parked 7"], [])
+
+
+def test_a_copy_whose_number_was_not_stored_is_begun_again() -> None:
+    world = World(7)
+    world.look()
+    world.read()
+    world.numbers.clear()
+    world.numbered(DiskFull("no room"))
+    assert not world.asked
+    world.advance(LONGEST_PAUSE_MS)
+    world.read()
+    world.numbered()
+    world.write()
+    assert world.log == ["number 7", "number 7", "parked 7"]
