@@ -2,6 +2,8 @@
 
 import random
 import threading
+from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
 
 import pytest
 
@@ -386,3 +388,28 @@ def test_threads_fill_batches_without_loss_and_each_in_its_own_order() -> None:
             value for value in stored if value is not None and value.startswith(b"%d:" % number)
         ]
         assert mine == sorted(mine)
+
+
+def test_a_record_sent_amid_another_is_flushed_and_holds_its_room_until_it_ends() -> None:
+    """As by a signal handler; the interrupted one has no room yet."""
+    world = World()
+    whole_buffer = Record(b"v", None, (), NO_TIMESTAMP, 8192)
+
+    def interrupt(_rng: random.Random, _partitions: object) -> int:
+        assert world.accumulator.offer(world.topic, 1, whole_buffer) is not None
+        return 0
+
+    with mock.patch.object(random.Random, "choice", interrupt):
+        world.end(world.add(partition=ANY_PARTITION).batch)
+    (aside,) = world.accumulator.live
+    assert world.accumulator.offer(world.topic, 2, whole_buffer) is None
+    world.end(aside)
+    assert world.accumulator.offer(world.topic, 2, whole_buffer) is not None
+
+
+def test_a_record_sent_by_a_callback_locks_no_other_thread_out() -> None:
+    world = World()
+    world.is_io_thread = True  # the second too, so that it cannot wait for ever
+    first = world.add()
+    with ThreadPoolExecutor(1) as other:
+        assert other.submit(world.add).result().batch is first.batch

@@ -159,3 +159,15 @@ def test_so_many_are_set_aside_and_no_more(monkeypatch: pytest.MonkeyPatch) -> N
     assert ahead, "the last one was not looked at"
     assert place(begin(ahead, first)) == (0, 1)
     assert place(begin(ahead)) == (0, 4)
+
+
+@pytest.mark.parametrize("is_looked_at", [False, True])
+def test_records_that_wait_no_more_leave_their_room_aside(is_looked_at: bool) -> None:
+    ahead = keyed(*[b"a"] * (ahead_module.MAX_ASIDE + 1))
+    first = begin(ahead)
+    assert first is not None
+    assert begin(ahead) is None
+    if is_looked_at:
+        assert ahead.first_of(ZERO) == 1
+    ahead.done(first)
+    assert place(begin(ahead)) == (0, 1)

@@ -461,3 +461,13 @@ def test_what_passes_is_waited_for_and_named() -> None:
         world.go_on(1)
     assert world.slot().state is SlotState.LOOKING
     assert isinstance(world.slot().trouble, Busy)
+
+
+def test_a_look_names_the_new_topic_after_a_pause() -> None:
+    world = FetchWorld()
+    world.assign(0)
+    world.refuse(world.one(), StaleTopic("made again"))
+    for _ in range(2):
+        assert world.fetcher.turn(world.now_ms, world.metadata) == []
+        world.metadata.apply(with_topic(b"n" * 16))
+    assert world.one().body.partitions[0].topic_uuid == b"n" * 16

@@ -153,3 +153,35 @@ def test_who_advertises_an_address_that_nobody_reaches_is_named() -> None:
         error = unreachable([link])
         assert ("broker 2 advertises this address" in error.cause) == is_told
         assert ("--advertise" in error.hint) == is_told
+
+
+def test_a_request_that_goes_elsewhere_waits_here_no_more() -> None:
+    made, _, dropped = pool()
+    link = made.link("a:1")
+    made.open(link, 0)
+    moved, stays = (
+        Request(ANY_BROKER, InitProducerIdRequest(), timeout_ms=1, on_done=lambda _a, _n: None)
+        for _ in range(2)
+    )
+    link.queue.extend([moved, stays])
+    assert made.take_waiting(lambda one: one is moved) == [moved]
+    made.drop(link, "gone", 50, close=True)
+    assert dropped == [("a:1", [stays], 50)]
+
+
+def test_a_link_that_was_told_as_slow_is_still_given_up_in_time() -> None:
+    timers, slow_ms, dropped_ms = Timers(), list[int](), list[int]()
+    made = LinkPool(
+        ClientConfig(("a:1",), connect_timeout_ms=10_000),
+        random.Random(1),
+        timers,
+        MetadataCache(),
+        client_version="0.1.0",
+        on_dropped=lambda _link, _waiting, now: dropped_ms.append(now),
+        on_slow=lambda _link, now: slow_ms.append(now),
+    )
+    made.open(made.link("a:1"), 0)
+    for now_ms in range(0, 11_000, 100):
+        timers.run(now_ms)
+    assert slow_ms
+    assert dropped_ms == [10_000]

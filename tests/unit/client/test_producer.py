@@ -9,6 +9,7 @@ import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -441,3 +442,20 @@ def test_an_error_of_send_has_nothing_of_ours_as_its_context(producer: BatchProd
     with pytest.raises(UnknownTopic) as caught:
         producer.send("none", b"")
     assert caught.value.__context__ is None
+
+
+def test_a_close_amid_another_waits_for_the_records_and_gives_none_up(
+    broker: ScriptedBroker, producer: BatchProducer
+) -> None:
+    broker.script = silent
+    delivery = producer.send("t", b"v")
+
+    def close_again(_producer: BatchProducer, _timeout: float | None) -> None:
+        with mock.patch.object(BatchProducer, "flush", flush), pytest.raises(DeadlineExceeded):
+            producer.close(0)
+        assert not delivery.done()
+
+    flush = BatchProducer.flush
+    with mock.patch.object(BatchProducer, "flush", close_again):
+        producer.close()
+    assert delivery.done()

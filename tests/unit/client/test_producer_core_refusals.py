@@ -2,10 +2,12 @@
 
 import pytest
 
+from ringlog.client.batch import Batch
 from ringlog.client.errors import (
     BatchTooLarge,
     BrokerStopping,
     Busy,
+    ClientClosed,
     DeadlineExceeded,
     DeliveryUnknown,
     OutOfOrderSequence,
@@ -171,3 +173,47 @@ def test_the_halves_of_a_batch_end_at_its_deadline(is_limit_known: bool) -> None
     assert world.ended == []
     world.wait(1)
     assert [one.batch for one in world.ended] == [part for _, part in whole.parts] != []
+
+
+def test_numbers_that_are_off_are_sent_anew_only_after_a_pause() -> None:
+    world = World()
+    world.proven()
+    batch = world.open()
+    world.answer(world.take(), OutOfOrderSequence("a gap"))
+    assert not world.sent
+    world.wait(1_000)
+    assert world.take().batches == [batch]
+
+
+def test_an_open_batch_that_is_given_up_takes_no_more_records() -> None:
+    world = World()
+    batch = world.open()
+    world.core.abandon(ClientClosed("closed"))
+    assert next(batch.slots, None) is None
+
+
+def test_a_batch_without_records_does_not_hold_up_the_next() -> None:
+    world = World()
+    world.proven()
+    empty = Batch("t", 0, 4, world.now_ms)
+    empty.deadline_ms = 10_000
+    world.core.on_opened(empty, world.now_ms)
+    batch = world.open()
+    assert world.take().batches == [batch]
+
+
+def test_halves_of_an_overtaken_batch_are_not_stored_behind_later_records() -> None:
+    world = World()
+    world.proven()
+    whole = world.open(b"a", b"b", b"c", b"d")
+    first = world.take()
+    world.open(b"e", b"f", b"g", b"h")
+    world.wait(100)
+    world.answer(world.take(), 1)
+    world.answer(first, BatchTooLarge("too large"))
+    while world.sent:
+        sent = world.sent.pop(0)
+        world.answer(sent, *(OutOfOrderSequence("too old") for _ in sent.batches))
+    world.wait(1_000)
+    assert not world.sent
+    assert [type(world.error_of(part)) for _, part in whole.parts] == [OutOfOrderSequence] * 2

@@ -481,3 +481,11 @@ async def test_growth_is_told(broker: ScriptedBroker, caplog: pytest.LogCaptureF
         while len(told) < 2:
             await consumer.poll(0.02)
         assert told == [T, TopicPartition("t", 1)]
+
+
+@looped
+async def test_a_closed_consumer_refuses_a_replay_at_the_call(broker: ScriptedBroker) -> None:
+    consumer = reading(broker)
+    await consumer.close()
+    with pytest.raises(ClientClosed):
+        consumer.replay("t")

@@ -451,3 +451,15 @@ async def test_a_delivery_is_not_awaited_in_another_loop(broker: ScriptedBroker)
 
         await asyncio.to_thread(asyncio.run, elsewhere())
         assert (await first).offset == 0
+
+
+@looped
+async def test_a_second_close_waits_for_what_the_first_still_sends(broker: ScriptedBroker) -> None:
+    producer = AsyncBatchProducer(broker.address)
+    delivery = await producer.send("t", b"v")
+
+    async def close() -> bool:
+        await producer.close()
+        return delivery.done()
+
+    assert all(await asyncio.gather(close(), close()))
