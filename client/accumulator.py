@@ -296,6 +296,9 @@ class Accumulator:
                 batch.finish(NO_OFFSET, error)
                 self.ended(batch)
                 raise
+        except BaseException:
+            self._on_opened(batch)  # Ctrl-C: later records will be added to it
+            raise
         return Delivery(batch, 0)
 
     def _add_aside(self, topic: Topic, partition: int, record: Record) -> Delivery | None:

@@ -51,12 +51,15 @@ class Ahead:
         "_passed",
         "_records",
         "_running",
+        "extend",
         "key_of",
         "pop",
     )
 
     def __init__(self) -> None:
         self._records: deque[Record] = deque()
+        self.extend = self._records.extend
+        """Puts records behind the others."""
         self.pop = self._records.popleft
         """Takes the next record out. Raises IndexError: there is none."""
         self.key_of: Callable[[Record], bytes | None] = attrgetter("key")
@@ -73,10 +76,6 @@ class Ahead:
 
     def __bool__(self) -> bool:
         return bool(self._records)
-
-    def extend(self, records: list[Record]) -> None:
-        """Put records behind the others."""
-        self._records.extend(records)
 
     def put_back(self, records: list[Record]) -> None:
         """Put records before the others; one step, as `pop`."""

@@ -93,8 +93,12 @@ class Client(Engine):
             self._start()
         self._inbox.append(fn)
         if self._asleep:
-            self._asleep = False
-            self._wake()
+            try:
+                self._asleep = False
+                self._wake()
+            except BaseException:
+                self._wake()  # Ctrl-C came in between, and nobody else would
+                raise
         elif self._failure is not None:
             # The thread ended between the check and the append; nobody else empties the inbox.
             self._refuse_inbox()

@@ -221,7 +221,9 @@ class Positions:
 
     def _position(self, slot: Slot) -> int:
         offset = self._ahead.first_of(slot.partition)
-        return slot.position if offset is None else offset
+        back = () if self._group is None else self._group.core.overtaking.get(slot.partition, ())
+        here = slot.position if offset is None else offset
+        return min([here, *(at for block, at in back if not block.of_ranges)])
 
     def _await_positions(
         self, partitions: Sequence[TopicPartition], *, leave_errors: bool = False

@@ -15,6 +15,7 @@ Invariants:
 
 import enum
 from collections import deque
+from collections.abc import Callable
 from typing import Protocol
 
 from ringlog.client.errors import RinglogError, StaleTopic, UnknownPartition, UnknownTopic
@@ -61,6 +62,9 @@ class Gate(Protocol):
 
     def hand(self, records: list[Record], spoiled: list[tuple[Record, str]]) -> None:
         """Records that were chosen are handed out; `spoiled` ones cannot be, each with why."""
+
+    def checkpoint(self) -> Callable[[], None]:
+        """What undoes the next `hand` or `tell`, however far that came."""
 
     def tell(self, record: Record) -> None:
         """The next one that was chosen cannot be, and the application is told by an error."""

@@ -187,9 +187,9 @@ class Fetcher:
     def finish(self, chunk: Chunk) -> None:
         """`chunk`, which is live, was handed out to its end: free its room."""
         slot = chunk.slot
-        slot.chunks.popleft()
-        self.finished += 1
         self.buffered_bytes -= len(chunk.data)
+        del slot.chunks[0]  # no call from here on, and so no Ctrl-C
+        self.finished += 1
         # The next chunk may begin behind a gap.
         slot.position = slot.chunks[0].offset if slot.chunks else slot.fetch_from
 

@@ -6,7 +6,8 @@ is decoded or a deserializer runs: one thread takes at a time.
 
 Invariants:
     HO1 A position moves past a record exactly when the record is handed out; both happen in one
-        step under the lock, so that a seek or pause comes before or after it.
+        step under the lock, so that a seek or pause comes before or after it. Ctrl-C amid that
+        step undoes it.
     HO2 A batch that fails a check halts its partition before any record of it is handed out.
     HO3 A record whose deserializer raises is not passed: the error comes again until a seek,
         and the other partitions have their turn in between. Unless errors are not to be raised:
@@ -37,7 +38,7 @@ from ringlog.storage.record_codec import decode_as
 log = logging.getLogger("ringlog.client")
 
 Sink = Callable[[list[Record]], object]
-"""Gets records, in order per partition, with the lock held."""
+"""Gets records, in order per partition, with the lock held; built in, so that it is one step."""
 
 
 class _Choice(NamedTuple):
@@ -157,27 +158,42 @@ class HandOut:
             slot, gate = chunk.slot, chunk.slot.gate
             if not chunk.is_live or slot.holds_back:
                 return False
-            raw = choice.raw
             if gate is not None and gate.stamp != choice.stamp:
                 return False
-            if made.error is not None:
-                failed = choice.records[made.passed]
-                raw = [one for one in raw if one.offset < failed.offset]
-                if gate is not None and tells:
-                    raw.append(failed)
-                    gate.tell(failed)
-            self._pass(chunk, raw)
-            if gate is not None and made.passed:
-                gate.hand(choice.records[: made.passed], made.spoiled)
-            sink(made.records)
+            index, position, sunk = chunk.index, slot.position, list[object]()
+            undo = None if gate is None else gate.checkpoint()
+            try:
+                self._hand(chunk, choice, made, tells=tells)
+                sunk.extend(map(sink, (made.records,)))  # one step: done, and known to be
+            except BaseException:
+                if not sunk:
+                    if chunk not in slot.chunks:
+                        slot.chunks.appendleft(chunk)
+                        self._fetcher.buffered_bytes += len(chunk.data)
+                    chunk.index, slot.position = index, position
+                    if undo is not None:
+                        undo()
+                raise
             return True
 
+    def _hand(self, chunk: Chunk, choice: _Choice, made: _Made, *, tells: bool) -> None:
+        raw, gate = choice.raw, chunk.slot.gate
+        if made.error is not None:
+            failed = choice.records[made.passed]
+            raw = [one for one in raw if one.offset < failed.offset]
+            if gate is not None and tells:
+                raw.append(failed)
+                gate.tell(failed)
+        self._pass(chunk, raw)
+        if gate is not None and made.passed:
+            gate.hand(choice.records[: made.passed], made.spoiled)
+
     def _pass(self, chunk: Chunk, records: list[Record]) -> None:
-        chunk.index += len(records)
-        if chunk.is_done:
+        index = chunk.index + len(records)
+        if index >= len(chunk.batch) and chunk.position_bytes >= len(chunk.data):
             self._fetcher.finish(chunk)
         elif records:
-            chunk.slot.position = records[-1].offset + 1
+            chunk.index, chunk.slot.position = index, records[-1].offset + 1
 
     def _decode_next(self, chunk: Chunk) -> bool:
         """Decode the chunk's next batch. False: nothing in it to hand out."""
@@ -185,7 +201,7 @@ class HandOut:
         problem: CorruptRecord | None = None
         try:
             header = check_batch(chunk.data, chunk.position_bytes, max_bytes=len(chunk.data))
-            chunk.batch = decode_as(
+            batch = decode_as(
                 partial(Record, *slot.partition),
                 chunk.data,
                 chunk.position_bytes,
@@ -200,11 +216,9 @@ class HandOut:
             problem.__cause__ = error
         else:
             if slot.generation:
-                chunk.batch = [
-                    structs.replace(one, generation=slot.generation) for one in chunk.batch
-                ]
-            chunk.index = 0
-            chunk.position_bytes += header.size_bytes
+                batch = [structs.replace(one, generation=slot.generation) for one in batch]
+            end_bytes = chunk.position_bytes + header.size_bytes
+            chunk.batch, chunk.index, chunk.position_bytes = batch, 0, end_bytes
             if chunk.batch:
                 return True
         with self._lock:

@@ -173,15 +173,10 @@ class Poller:
         while True:
             self._check_open()
             yield from self.report()
-            # Another thread that is slow to decode does not hold this one up beyond its time.
-            left_ms = max(0, until_ms - monotonic_ms())
-            if not self._taking.acquire(timeout=left_ms / 1000):
+            finished = self._fetcher.finished
+            count = self._in_turn(take, until_ms)
+            if count is None:
                 return
-            try:
-                finished = self._fetcher.finished
-                count = take()
-            finally:
-                self._taking.release()
             if count:
                 self.last_record_ms = monotonic_ms()
                 if self._fetcher.finished != finished or self._needs_turn():
@@ -200,6 +195,17 @@ class Poller:
                 if monotonic_ms() >= until_ms or is_over():
                     return
                 yield Until(until_ms)
+
+    def _in_turn(self, take: Callable[[], int], until_ms: int) -> int | None:
+        """PO1. None: another thread was slow to decode, and time is up."""
+        left_ms = max(0, until_ms - monotonic_ms())
+        try:
+            return take() if self._taking.acquire(timeout=left_ms / 1000) else None
+        finally:
+            try:  # noqa: SIM105 Ctrl-C could come in front of it then
+                self._taking.release()
+            except RuntimeError:
+                pass  # it was not taken
 
     def _needs_turn(self) -> bool:
         """PO4, but for room."""

@@ -14,7 +14,7 @@ Invariants:
 """
 
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 from ringlog.client.group.listing import Listing
@@ -242,6 +242,17 @@ class Handed:
                 first, last = max(0, start - block.base), end - block.base
                 open_marks = block.marks[first:last]
                 block.marks[first:last] = open_marks.replace(bytes((OPEN,)), bytes((TAKEN,)))
+
+    def checkpoint(self) -> Callable[[], None]:
+        """What takes back all that is handed out from now on, while the lock stays held."""
+        blocks, acked, failures = len(self.blocks), self.acked.copy(), len(self.failures)
+
+        def undo() -> None:
+            for block in self.blocks[blocks:]:
+                block.marks[:] = bytes((TAKEN,)) * block.size
+            self.acked, self.failures = acked, self.failures[:failures]
+
+        return undo
 
     def tell_spoiled(self) -> None:
         """The application hears of the record just handed out, which no deserializer took.

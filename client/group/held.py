@@ -276,7 +276,7 @@ class Held:
         reached, spared = self.reached(), self.take_back(overtaken)
         for handed in self.partitions.values():
             for block in handed.blocks:
-                seen = _seen_of(block, reached)
+                seen = 0 if block.is_spoiled else _seen_of(block, reached)
                 for run in list(OPEN_RUNS.finditer(bytes(block.marks), 0, seen)):
                     self.acks_lists = True
                     start, end = run.span()

@@ -192,7 +192,7 @@ class Holding(MainPath):
         oldest = self.committed
         if oldest not in self._left or self.slot is None or oldest < self.slot.log_start:
             return False
-        return not holds(self._coming, oldest)
+        return not (self.is_sought or holds(self._coming, oldest))
 
     @property
     def _coming(self) -> list[int]:
@@ -301,7 +301,7 @@ class Holding(MainPath):
         `unseen`: offsets that the main path had taken out for it.
         """
         here = 0 if self.slot is None else self.slot.position
-        self._left = range(min([here, *unseen, *self._left[:1]]), 0)
+        self._left = range(min([here, *unseen, *self._left[:1]]), sys.maxsize)
         self.is_sought = self._held.hurried = True
         self.shut()
         if self.reading is not None:

@@ -8,6 +8,7 @@ Invariants:
 """
 
 from bisect import bisect_right
+from collections.abc import Callable
 
 from ringlog.client.fetch_slot import Slot, SlotState
 from ringlog.client.fetcher import Lost
@@ -72,6 +73,10 @@ class MainPath:
     def is_at_limit(self, offset: int) -> bool:
         """Whether a full ledger stops the path there: not in a hole, which it waits for."""
         return self.is_full and offset >= max(self.careful_until, self._ledger_end, self.handed.end)
+
+    def checkpoint(self) -> Callable[[], None]:
+        """See `fetch_slot.Gate`."""
+        return self.handed.checkpoint()
 
     def shut(self) -> None:
         """Hand out nothing until a turn finds that there is something again."""

@@ -11,6 +11,7 @@ Invariants:
 
 from bisect import bisect_left
 from collections import deque
+from collections.abc import Callable
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -138,6 +139,19 @@ class Reading:
             self._held.spoil(record, why)
         if not self.wanted:
             self.shut()
+
+    def checkpoint(self) -> Callable[[], None]:
+        """See `fetch_slot.Gate`."""
+        first, count, take_back = self.wanted[0], len(self.wanted), self._handed.checkpoint()
+
+        def undo() -> None:
+            take_back()
+            if len(self.wanted) == count:
+                self.wanted.popleft()
+            self.want_again(first)
+            self._held.wants_turn = True
+
+        return undo
 
     def _pass(self, behind: int) -> None:
         """The next range is dealt with up to there."""

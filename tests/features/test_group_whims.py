@@ -196,3 +196,12 @@ def test_a_commit_of_where_a_seek_went_leaves_the_position_there(tmp_path: Path)
         consumer.seek(*ZERO, 1)
         consumer.commit({ZERO: 1})
         assert take(consumer, 1)[0].offset == 1
+
+
+def test_the_position_is_before_what_a_failure_has_taken_back(tmp_path: Path) -> None:
+    with (
+        broker_with_topic(tmp_path, records=4) as address,
+        member(address, retry_order="block") as consumer,
+    ):
+        consumer.nack(take(consumer, 4)[0])
+        assert consumer.position(*ZERO) == 1

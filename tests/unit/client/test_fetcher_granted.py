@@ -1,5 +1,7 @@
 """Partitions that a group's coordinator granted, while a broker does not know of them yet."""
 
+from collections.abc import Callable
+
 import pytest
 
 from ringlog.client.errors import (
@@ -31,6 +33,9 @@ class OpenGate:
 
     def hand(self, records: list[Record], spoiled: list[tuple[Record, str]]) -> None:
         pass
+
+    def checkpoint(self) -> Callable[[], None]:
+        return lambda: None
 
     def tell(self, record: Record) -> None:
         pass

@@ -61,7 +61,7 @@ def test_a_record_that_no_deserializer_took_says_nothing_of_those_before_it() ->
     holding.tell(record(2))
     holding._held.ack_seen()
     holding.handed.collect()
-    assert holding.handed.acked == [2, 3]
+    assert holding.handed.acked == [], "nor was it processed itself"
 
 
 def test_what_was_set_aside_is_not_seen_for_a_later_record_that_is() -> None:
