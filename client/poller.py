@@ -13,6 +13,7 @@ Invariants:
 """
 
 import logging
+import sys
 import threading
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
@@ -150,6 +151,7 @@ class Poller:
 
     def on_forked(self) -> None:
         """In the child of a fork: the lock may be held by nobody that lives."""
+        self.ahead.take(sys.maxsize)  # the parent's
         self._taking = threading.RLock()
 
     def _take(self, most: int, sink: Callable[[list[Record]], object]) -> int:

@@ -281,7 +281,7 @@ class GroupCalls:
     # -- Reading -----------------------------------------------------------------------------
 
     def _poll_in_group(self, max_records: int, wait_ms: int) -> Waits[list[Record]]:
-        group, listing = self._in_group("poll"), Listing(FAR_MS)
+        group, listing = self._in_group("poll"), Listing(FAR_MS, is_returned=False)
         self._give()
         self._ack_last_list()
         try:
@@ -315,10 +315,11 @@ class GroupCalls:
             listing.is_single = len(records) == 1
             held.current = records[-1]
             if self._acks_after:
-                self._unsettled = records
+                self._unsettled = tuple(records)  # the list is the application's
             if held.acks_lists:
                 # One verdict for all of them, when each has had its time.
                 listing.since_ms += (len(records) - 1) * group.core.ack_timeout_ms
+        listing.is_returned = True
         return records
 
     @property

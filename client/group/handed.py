@@ -227,8 +227,8 @@ class Handed:
                 found = True
                 for run in _ACKED_RUNS.finditer(bytes(marks)):
                     start, end = run.span()
-                    marks[start:end] = bytes((TAKEN,)) * (end - start)
                     self.add_acked(block.base + start, block.base + end)
+                    marks[start:end] = bytes((TAKEN,)) * (end - start)
             # Asked again: a verdict may have come in between.
             through |= OPEN not in marks and ACKED not in marks
         if through:
@@ -280,9 +280,11 @@ class Handed:
         self, block: Block, start: int, end: int, kind: int, reason: str, delay_ms: int = -1
     ) -> None:
         """Places [start, end) of a block, all open, failed."""
-        block.marks[start:end] = bytes((FAILED,)) * (end - start)
         first, last = block.base + start, block.base + end
-        self.failures.append(Failure(first, last, kind, delay_ms, reason, block.attempt))
+        failure = Failure(first, last, kind, delay_ms, reason, block.attempt)
+        # No call between these two, and so no Ctrl-C.
+        block.marks[start:end] = bytes((FAILED,)) * (end - start)
+        self.failures.append(failure)
 
     def pass_on(self, start: int, end: int, attempt: int) -> None:
         """Offsets [start, end) were never handed out here: another member may have them."""

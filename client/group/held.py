@@ -479,6 +479,8 @@ def _note_progress(block: Block, reached: tuple[int, int], now_ms: int) -> None:
 def _seen_of(block: Block, reached: tuple[int, int]) -> int:
     """How many records of a block the application got."""
     serial, count = reached
-    if block.listing is not None or block.is_spoiled or block.serial < serial:
+    if block.listing is not None:
+        return block.size if block.listing.is_returned else 0
+    if block.is_spoiled or block.serial < serial:
         return block.size
     return count if block.serial == serial else 0

@@ -12,7 +12,7 @@ Invariants:
         there is one nothing else is.
     HD4 A verdict stays until the coordinator said that it is stored, or that it came too late.
     HD5 Where order is kept, what comes again keeps it too, whoever had it before: with `block` the
-        oldest comes alone, with `key` the oldest of each key. Keys that an earlier owner's
+        oldest comes first, with `key` the oldest of each key. Keys that an earlier owner's
         failures have are looked up first.
     HD6 No seek and no commit ends the wait of an unsettled record that the main path has passed.
 """
@@ -37,7 +37,6 @@ from ringlog.client.group_messages import (
     Grant,
     GroupSettings,
     LedgerView,
-    Retry,
     SettlePartition,
     SettleResult,
 )
@@ -139,7 +138,7 @@ class Holding(MainPath):
             self._keep_before(sys.maxsize)
             return
         self._keep_before(0 if self.slot is None else self.slot.position)
-        inherited = [_due(one, now_ms) for one in ledger.retries]
+        inherited = [Due.of(one, now_ms) for one in ledger.retries]
         for one in () if self._is_shared else inherited:
             if self.retry_order == "key" and self.reading is not None:
                 self._unknown.append(one)
@@ -267,6 +266,7 @@ class Holding(MainPath):
                 self.reading.want_again(Wanted(offset, offset + 1, block.attempt))
             else:
                 fresh.append(offset)
+        self._line_up()
         return self._bring_back(fresh)
 
     def landed(self) -> None:
@@ -360,7 +360,7 @@ class Holding(MainPath):
         if self.slot is None or part is None:
             return
         for retry in result.retries:
-            self.come_again(_due(retry, now_ms))
+            self.come_again(Due.of(retry, now_ms))
         self._hasten(self.committed, now_ms)
         if self.retries and self.retry_order != "continue":
             self.look_ms = now_ms + LOOK_MS
@@ -436,6 +436,15 @@ class Holding(MainPath):
         """Later records of the keys that failed wait for them."""
         for failure in self.handed.failures if self.retry_order == "key" else ():
             self.stamp += self._lines.fail(failure.start, failure.end)
+        self._line_up()
+
+    def _line_up(self) -> None:
+        """What was about to come again may have lost its turn to an older record (HD5)."""
+        if self.reading is not None and self.retry_order != "continue" and not self._is_shared:
+            waits = self._lines.is_behind if self.retry_order == "key" else lambda _: True
+            for one in self.reading.withdraw(waits):
+                self.come_again(Due(*one, 0))
+                self._held.wants_turn = True
 
     def take_overtaking(self) -> list[tuple[Block, int]]:
         """Take back what the application has in a list behind an older record that comes again."""
@@ -485,7 +494,3 @@ class Holding(MainPath):
         """Flat ranges are through: who waited for them has its turn."""
         for due in self._lines.through(through):
             self.come_again(due)
-
-
-def _due(retry: Retry, now_ms: int) -> Due:
-    return Due(retry.start, retry.end, retry.attempt, now_ms + retry.wait_ms)

@@ -17,6 +17,7 @@ from collections.abc import Iterable, Iterator
 from operator import attrgetter
 from typing import NamedTuple
 
+from ringlog.client.group_messages import Retry
 from ringlog.client.record import Record
 
 LONG_LINE = 4
@@ -33,6 +34,11 @@ class Due(NamedTuple):
     end: int
     attempt: int
     due_ms: int
+
+    @classmethod
+    def of(cls, retry: Retry, now_ms: int) -> "Due":
+        """What a coordinator has just said."""
+        return cls(retry.start, retry.end, retry.attempt, now_ms + retry.wait_ms)
 
     @property
     def is_new(self) -> bool:

@@ -36,11 +36,13 @@ class Overdue(enum.Enum):
 class Listing:
     """See the module."""
 
-    __slots__ = ("goes_on", "is_single", "is_stuck", "reached", "since_ms")
+    __slots__ = ("goes_on", "is_returned", "is_single", "is_stuck", "reached", "since_ms")
 
-    def __init__(self, since_ms: int) -> None:
+    def __init__(self, since_ms: int, *, is_returned: bool = True) -> None:
         """The first record's time begins at `since_ms`."""
         self.since_ms = since_ms
+        self.is_returned = is_returned
+        """Whether the application has it: another thread may commit while it is made."""
         self.is_single = False
         """Whether it has one record."""
         self.goes_on = False

@@ -85,6 +85,14 @@ class Reading:
         self.wanted = deque(one for one in cut if one.start < one.end)
         self.stamp += 1
 
+    def withdraw(self, waits: Callable[[int], bool]) -> list[Wanted]:
+        """Give up the ranges whose first offset has to wait, and return them."""
+        found = {one for one in self.wanted if one.attempt != LOOK and waits(one.start)}
+        if found:
+            self.wanted = deque(one for one in self.wanted if one not in found)
+            self.stamp += 1
+        return sorted(found)
+
     def give_away(self) -> None:
         """Want nothing more of it: another member is to have what was leased."""
         for one in self.wanted:

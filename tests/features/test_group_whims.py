@@ -1,11 +1,15 @@
 """Pauses, seeks, commits and a topic that is made again, between real members and a real broker."""
 
 import itertools
+import os
+import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
 from ringlog.client import Admin, Consumer, Record, TopicPartition
+from ringlog.client.errors import ClientForked
 from tests.features.group_on_loopback import (
     TOPIC,
     broker_with_topic,
@@ -205,3 +209,38 @@ def test_the_position_is_before_what_a_failure_has_taken_back(tmp_path: Path) ->
     ):
         consumer.nack(take(consumer, 4)[0])
         assert consumer.position(*ZERO) == 1
+
+
+def test_a_list_that_the_application_empties_is_acknowledged_all_the_same(tmp_path: Path) -> None:
+    with (
+        broker_with_topic(tmp_path, records=1) as address,
+        member(address, ack_policy="after") as consumer,
+    ):
+        record = consumer.poll(60).pop()
+        consumer.poll(0)
+        assert not consumer.nack(record)
+
+
+def test_a_commit_beside_a_poll_settles_nothing_of_its_list(tmp_path: Path) -> None:
+    def commit_beside(value: bytes | None) -> bytes | None:
+        pool.submit(consumer.commit).result()
+        return value
+
+    with broker_with_topic(tmp_path, records=1) as address, ThreadPoolExecutor(1) as pool:
+        fill(address, 1)  # a second batch
+        with member(address, value_deserializer=commit_beside) as consumer:
+            assert len(consumer.poll(60)) == 2
+            assert consumer.committed(*ZERO) == 0
+
+
+def test_the_child_of_a_fork_gets_nothing_that_was_taken_out_for_its_parent(tmp_path: Path) -> None:
+    with broker_with_topic(tmp_path, records=9) as address, member(address) as consumer:
+        records = iter(consumer)
+        while not consumer._ahead:
+            next(records)
+        if (child := os.fork()) == 0:
+            try:
+                next(records)
+            finally:
+                os._exit(not isinstance(sys.exception(), ClientForked))
+        assert os.waitpid(child, 0)[1] == 0

@@ -6,7 +6,7 @@ import pytest
 from msgspec import structs
 
 from tests.unit.client.group.calls_world import FAR_S, World
-from tests.unit.client.group.group_world import Client, GroupWorld
+from tests.unit.client.group.group_world import Client, GroupWorld, joined
 
 
 def next_owner(
@@ -135,3 +135,25 @@ def test_a_retry_that_was_deleted_is_told_as_lost_once(order: str) -> None:
     _, client = next_owner(order, {0: 2}, {}, log_start=1)
     assert read_all(client, 9) == list(range(1, 10))
     assert [*client.fetcher.lost, *client.ranges.lost] == [(("t", 0), 0, 1)]
+
+
+@pytest.mark.parametrize("order", ["key", "block"])
+@pytest.mark.parametrize("is_taken_out", [False, True])
+def test_a_retry_that_is_due_loses_its_turn_to_an_older_failure(
+    order: str, *, is_taken_out: bool
+) -> None:
+    world, client = joined(0, retry_order=order)
+    world.leader.keys = 1
+    world.append(2)
+    first, second = client.take()
+    client.fail(second)
+    client.attend()
+    world.run(600)
+    if is_taken_out:
+        client.fill()
+    client.fail(first)
+    assert client.later(100) == []
+    world.run(500)
+    (again,) = client.take()
+    client.ack(again)
+    assert (again.offset, client.later(100)) == (0, [(1, 2)])
