@@ -191,8 +191,8 @@ class BrokerConfig:
     )
     max_outbound_bytes: int = setting(
         512 * MIB,
-        "Bytes of replies waiting for all slow connections; these get BUSY at half of it, all at "
-        "the cap.",
+        "Bytes of replies waiting for all slow connections; these get BUSY at half of it, and at "
+        "the cap nobody gets records.",
         limits=(64 * KIB, 64 * GIB),
     )
     max_unflushed_bytes: int = setting(

@@ -13,6 +13,7 @@ Invariants:
         be: what is read was committed, and stays.
     G6  That an offset lies behind the end is said only once a majority has confirmed this leader:
         its successor may have the record. It comes with the end of that moment.
+    G7  A fetch that waits holds no records, and none gets any while there is no room for replies.
 
 Source: Kafka's delayed fetch (KIP-74: max bytes over all partitions), KIP-320 (G5).
 """
@@ -141,7 +142,7 @@ class _Fetch:
         self._reads = [_Read() for _ in self._request.partitions]
         cold: list[_Read] = []
         doubted: list[Partition] = []
-        left = self._max_bytes
+        left = min(self._max_bytes, self._reply.room_bytes)
         for target, read in zip(self._request.partitions, self._reads, strict=True):
             # With nothing left errors are still told, so that nobody waits for what is gone.
             self._read_one(target, read, left)
@@ -265,10 +266,10 @@ class _Fetch:
             self._timer.cancel()
         frames: list[bytes] = []
         results = []
-        left = self._max_bytes
+        left = min(self._max_bytes, self._reply.room_bytes)
         for read in self._reads:
             frame = -1
-            fits = len(read.data) <= left or not frames
+            fits = len(read.data) <= left or (left > 0 and not frames)
             if read.data and read.error is None and fits and len(frames) < MAX_PAYLOAD_FRAMES:
                 frame = len(frames)
                 frames.append(read.data)
@@ -289,6 +290,7 @@ class _Fetch:
             )
             return
         keys = [read.partition for read in self._reads if read.partition is not None]
+        self._reads = []  # G7
         self._entry = readers.add(keys, missing_bytes, self)
         if self._timer is None:
             self._timer = self._handler.shell.call_at(self._deadline_ms, self._expired)

@@ -14,7 +14,8 @@ Invariants:
         number of peers ever seen.
     K6  Replies that wait leave as soon as the network takes them (`retry`), but a peer that took
         none between two sweeps is tried by sweeps alone: who does not read costs little.
-    K7  The second half of `max_outbound_bytes` is for peers that have read all their replies.
+    K7  The second half of `max_outbound_bytes` is for peers that have read all their replies. At
+        the cap these get no records, but answers to all else.
 """
 
 import collections
@@ -211,8 +212,11 @@ class Sessions:
                 "max_session_outbound_bytes",
                 config,
             )
-        shares = 2 if session.outbound_bytes else 1  # K7
-        if shares * self.outbound_bytes >= config.max_outbound_bytes:
+        cap = config.max_outbound_bytes
+        # K7. The last batch that fitted may have gone beyond the cap.
+        if self.outbound_bytes >= (
+            cap // 2 if session.outbound_bytes else cap + 2 * config.max_message_bytes
+        ):
             return _busy("bytes of replies not read by clients", "max_outbound_bytes", config)
         return None
 

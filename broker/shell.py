@@ -34,7 +34,7 @@ class Reply(Protocol):
     def room_bytes(self) -> int:
         """Payload bytes this peer may be sent now without being in danger of a drop.
 
-        A fetch answers with no more than this (one batch always fits).
+        A fetch answers with no more than this (one batch fits unless it is 0).
         """
 
     def send(self, body: Message, frames: Sequence[Buffer] = ()) -> None:

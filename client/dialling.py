@@ -27,13 +27,14 @@ class Dialled:
 
 
 def dial(address: str, timeout_s: float) -> Dialled:
-    """Resolve `host:port` and try each of its addresses; waits, each for `timeout_s` seconds."""
+    """Resolve `host:port` and try each of its addresses; waits, `timeout_s` seconds in all."""
     host, port = split_address(address)
     try:
         found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError) as error:
         return unresolved(host, error)
     reason = NO_ADDRESS
+    timeout_s /= max(1, len(found))
     for family, kind, protocol, _, place in found:
         try:
             with socket.socket(family, kind, protocol) as probe:

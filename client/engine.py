@@ -21,7 +21,7 @@ from typing import Protocol
 
 from ringlog import __version__
 from ringlog.client.config import ClientConfig
-from ringlog.client.dialling import Dialled
+from ringlog.client.dialling import Dialled, unconnected
 from ringlog.client.errors import ClientClosed, ClientForked, RinglogError
 from ringlog.client.messages import Message
 from ringlog.client.pool import Answered, Close, Effect, Open, Send
@@ -205,7 +205,11 @@ class Engine:
         if found.endpoint is None:
             self.session.on_closed(address, found.reason, now_ms)
             return
-        wire = self._wires[address] = self._maker.connect(found.endpoint)
+        try:
+            wire = self._wires[address] = self._maker.connect(found.endpoint)
+        except OSError as error:
+            self.session.on_closed(address, unconnected(error, 0), now_ms)
+            return
         self._watch(wire)
         self.session.on_opened(address)
 

@@ -241,7 +241,8 @@ class BatchProducer:
     def close(self, timeout: float | None = None) -> None:
         """Take no more records, flush, and give everything back. Idempotent.
 
-        While another thread closes it, this waits as `flush` does.
+        While another thread closes it, this waits as `flush` does. In a delivery's callback it
+        returns at once, and closes in the background: within 30 s unless `timeout` says otherwise.
 
         Args:
             timeout: seconds; None: as long as deliveries take (`delivery_timeout_ms`).
@@ -253,6 +254,11 @@ class BatchProducer:
         timeout = optional_timeout(timeout)
         if self._closed:
             self._await_close(timeout)
+            return
+        if self._client.is_io_thread:
+            at_exit.close_soon(
+                self, self._client.post, at_exit.DRAIN_S if timeout is None else timeout
+            )
             return
         self._closed = True
         self._accumulator.refuse(closed_error())

@@ -61,8 +61,8 @@ class Reader(GroupCalls, Positions):
         """Assemble it; `changed`: the lock and the word that something changed."""
         check_functions(awaited=self._awaits, on_lost=on_lost)
         self._config, io_config = config, client.config
-        # Jitter only: nothing secret depends on it.
-        rng = random.Random()  # noqa: S311 not for cryptography
+        # Without a state that a fork would copy: member ids are drawn from it.
+        rng = random.SystemRandom()
         self._fetcher = config.fetcher(io_config, rng)
         self._agent = FetchAgent(
             client, self._fetcher, max_wait_ms=config.fetch_max_wait_ms, changed=changed

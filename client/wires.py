@@ -11,6 +11,8 @@ Invariants:
         last records of a program are sent, and whose lock a fork may copy while it is held.
 """
 
+import contextlib
+import socket as sockets
 import sys
 from collections.abc import Iterator, Sequence
 
@@ -25,6 +27,8 @@ AT_ONCE_AND_MORE = int(zmq.NOBLOCK | zmq.SNDMORE)
 READABLE = int(zmq.POLLIN)
 
 MAX_FRAME_BYTES = 256 * 1024 * 1024
+SPARE_DESCRIPTORS = 10
+"""What a context and its first connection take."""
 HEARTBEAT_MS = 5_000
 HEARTBEAT_TIMEOUT_MS = 15_000
 
@@ -111,10 +115,24 @@ class WireMaker:
         self._context: zmq.Context[zmq.Socket[bytes]] | None = None
 
     def connect(self, endpoint: str) -> Wire:
-        """Begin a connection to `tcp://IP:PORT`."""
+        """Begin a connection to `tcp://IP:PORT`. Raises OSError: too few files can be opened."""
+        # libzmq aborts the process when it runs out of them at the wrong moment.
+        with contextlib.ExitStack() as spare:
+            for _ in range(SPARE_DESCRIPTORS):
+                spare.enter_context(sockets.socket())
+        with contextlib.ExitStack() as half_made:
+            try:
+                wire = self._make(endpoint, half_made)
+            except zmq.ZMQError as error:
+                raise OSError(error.errno, error.strerror) from error
+            half_made.pop_all()
+        return wire
+
+    def _make(self, endpoint: str, half_made: contextlib.ExitStack) -> Wire:
         if self._context is None:
             self._context = zmq.Context(io_threads=1)
         dealer: zmq.Socket[bytes] = self._context.socket(zmq.DEALER)
+        half_made.enter_context(dealer)
         dealer.setsockopt(zmq.LINGER, 0)
         dealer.setsockopt(zmq.IPV6, 1)
         dealer.setsockopt(zmq.RECONNECT_IVL, -1)
@@ -129,7 +147,7 @@ class WireMaker:
         mask = 0
         for event in _FAILED_EVENTS:
             mask |= event
-        monitor = dealer.get_monitor_socket(mask)
+        monitor = half_made.enter_context(dealer.get_monitor_socket(mask))
         dealer.connect(endpoint)
         return Wire(dealer, monitor)
 

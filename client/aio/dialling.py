@@ -16,7 +16,7 @@ from ringlog.client.dialling import NO_ADDRESS, Dialled, reached, unconnected, u
 
 
 async def dial(address: str, timeout_s: float) -> Dialled:
-    """Resolve `host:port` and try each of its addresses, each for `timeout_s` seconds."""
+    """Resolve `host:port` and try each of its addresses, `timeout_s` seconds in all."""
     loop = asyncio.get_running_loop()
     host, port = split_address(address)
     try:
@@ -25,6 +25,7 @@ async def dial(address: str, timeout_s: float) -> Dialled:
     except (OSError, UnicodeError) as error:
         return unresolved(host, error)
     reason = NO_ADDRESS
+    timeout_s /= max(1, len(found))
     for family, kind, protocol, _, place in found:
         try:
             with socket.socket(family, kind, protocol) as probe:

@@ -1,13 +1,14 @@
 """A producer ends with records open: amid an interruption, and behind the end of the program."""
 
 import asyncio
+import queue
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
-from ringlog.client import Admin, AsyncBatchProducer, BatchProducer
+from ringlog.client import Admin, AsyncBatchProducer, BatchProducer, Delivery
 from ringlog.client.errors import DeadlineExceeded
 from tests.features.group_on_loopback import TOPIC, broker_with_topic
 
@@ -68,3 +69,16 @@ def test_nor_a_cancellation(
 
     with pytest.raises(asyncio.CancelledError):
         asyncio.run(main())
+
+
+def test_a_close_in_a_callback_gives_up_nothing(tmp_path: Path) -> None:
+    with broker_with_topic(tmp_path) as address, BatchProducer(address) as producer:
+        producer.send(TOPIC, b"first").result()
+        sent: queue.SimpleQueue[Delivery] = queue.SimpleQueue()
+
+        def as_a_callback(_now_ms: int) -> None:
+            sent.put(producer.send(TOPIC, b"open"))
+            producer.close()
+
+        producer._client.post(as_a_callback)
+        assert sent.get(timeout=60).result().offset == 1

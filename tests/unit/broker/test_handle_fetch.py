@@ -1,6 +1,7 @@
 """Fetch: only what is committed and whole, within its bounds, waiting as asked."""
 
 import errno
+import tracemalloc
 
 import pytest
 
@@ -317,3 +318,29 @@ def test_out_of_range_names_the_end_by_which_it_was_judged(bench: Bench) -> None
     with pytest.raises(OffsetOutOfRange):
         ok(row)
     assert row.high_watermark == 0
+
+
+def test_a_fetch_that_waits_holds_no_records(bench: Bench) -> None:
+    bench.produce(sized(200_000))
+    tracemalloc.start()
+    try:
+        replies = [bench.send_fetch(max_wait_ms=1_000, min_bytes=1 << 20) for _ in range(20)]
+        held_bytes, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert held_bytes < 1_000_000
+    bench.advance(1_000)
+    assert all(fetched(reply) == [0] for reply in replies)
+
+
+@pytest.mark.parametrize("is_cold", [False, True])
+def test_a_fetch_gets_no_records_once_the_room_for_replies_is_gone(
+    bench: Bench, *, is_cold: bool
+) -> None:
+    bench.produce(batch())
+    bench.disk.cold = is_cold
+    reply = bench.send_fetch(max_wait_ms=1_000, min_bytes=1 << 20)
+    reply.room_bytes = 0
+    bench.settle()
+    bench.advance(1_000)
+    assert fetched(reply) == []

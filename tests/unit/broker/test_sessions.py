@@ -227,6 +227,9 @@ def test_all_waiting_replies_together_are_capped() -> None:
     network.tracked = True
     for peer in (A, B):
         assert sessions.send(peer, [bytes(2000)])
+    assert isinstance(sessions.admit(A, 10), Busy)
+    assert (sessions.admit(b"peer-c", 10), sessions.room_bytes(b"peer-c")) == (None, 0)
+    assert sessions.send(b"peer-d", [bytes(2 * BrokerConfig().max_message_bytes)])
     refusal = sessions.admit(b"peer-c", 10)
     assert isinstance(refusal, Busy)
     assert "max_outbound_bytes" in refusal.hint

@@ -1,0 +1,77 @@
+"""A client that was made before a fork, runs out of files, or meets an address that is silent."""
+
+import asyncio
+import socket
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from ringlog.client import dialling
+from ringlog.client.aio import dialling as aio_dialling
+from tests.features.group_on_loopback import TOPIC, broker_with_topic, group_when
+
+PRELOADED = """
+import os, sys
+from ringlog.client import Consumer
+
+consumer = Consumer(group_id="billing", bootstrap_servers=sys.argv[1], session_timeout_ms=60_000)
+for _ in range(2):
+    if os.fork() == 0:
+        consumer.subscribe(sys.argv[2])
+        os._exit(0)
+    os.wait()
+"""
+
+FEW_FILES = """
+import contextlib, os, resource, sys
+from ringlog.client import Admin
+from ringlog.client.errors import NoBrokerReachable
+
+with Admin(sys.argv[1]) as admin:
+    admin.list_topics()
+resource.setrlimit(resource.RLIMIT_NOFILE, (64, 64))
+for free in (3, 5, 8):
+    held = []
+    with contextlib.suppress(OSError):
+        while True:
+            held.append(os.dup(2))
+    for _ in range(free):
+        os.close(held.pop())
+    with Admin(sys.argv[1], bootstrap_timeout_ms=100) as admin:
+        while True:
+            with contextlib.suppress(NoBrokerReachable):
+                admin.list_topics()
+                break
+            while held:
+                os.close(held.pop())
+"""
+
+
+def test_children_of_one_consumer_are_members_of_their_own(tmp_path: Path) -> None:
+    with broker_with_topic(tmp_path) as address:
+        subprocess.run([sys.executable, "-c", PRELOADED, address, TOPIC], check=True)
+        assert len(group_when(address, bool).members) == 2
+
+
+def test_a_client_goes_on_once_files_can_be_opened_again(tmp_path: Path) -> None:
+    with broker_with_topic(tmp_path) as address:
+        subprocess.run([sys.executable, "-c", FEW_FILES, address], check=True, timeout=60)
+
+
+@pytest.mark.parametrize(
+    "dial", [dialling.dial, lambda *given: asyncio.run(aio_dialling.dial(*given))]
+)
+def test_the_addresses_of_a_name_share_the_time(
+    monkeypatch: pytest.MonkeyPatch, dial: Callable[[str, float], dialling.Dialled]
+) -> None:
+    # A listener whose backlog is full says nothing.
+    with (
+        socket.create_server(("127.0.0.1", 0), backlog=0) as silent,
+        socket.create_connection(silent.getsockname()),
+    ):
+        found = socket.getaddrinfo("127.0.0.1", silent.getsockname()[1], type=socket.SOCK_STREAM)
+        monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: found * 2)
+        assert dial("two:1", 0.1).reason == "no connection within 0.05 s"
