@@ -82,7 +82,7 @@ class Solo:
         """The coordinator knows of a lot: it may be handed out."""
         if not lot or holding is not self.holding or lot.start != self._offset:
             return
-        self._known_end = lot.stop
+        self._known_end, holding.chosen = lot.stop, ()
         if self._offset == NO_LOT:
             self.holding = None
         elif self._due is None:
@@ -111,6 +111,7 @@ class Solo:
                 for other in others:
                     one.come_again(other)
                 self._due, self._offset = first, first.start
+                one.chosen = first.start, first.start + 1
             elif slot.chunks and not one.is_blocked and offset < one.careful_until:
                 self._due, self._offset = None, offset
             else:
@@ -139,4 +140,4 @@ class Solo:
                 one.come_again(self._due._replace(end=self._due.start + 1))
         if not self._is_told or (self._known_end is not None and one.committed >= self._known_end):
             self.holding = None
-        one.lot, self._due, self._offset = range(0), None, NO_LOT
+        one.lot, one.chosen, self._due, self._offset = range(0), (), None, NO_LOT

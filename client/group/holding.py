@@ -34,6 +34,7 @@ from ringlog.client.group_messages import (
     NO_OFFSET,
     REJECT,
     CommitPartition,
+    Failure,
     Grant,
     GroupSettings,
     LedgerView,
@@ -57,12 +58,12 @@ class Holding(MainPath):
     """Verdicts that may go at once; beyond a request's size it says nothing."""
     is_reported = False
     """Whether the application knows of the revocation."""
+    chosen: tuple[int, ...] = ()
+    """Flat range of the retry that is to come alone next: it has left `retries`."""
     look_ms: int | None = None
     """When to ask the coordinator, though there is nothing to tell."""
     _named = NO_OFFSET, NO_OFFSET
     """The last commit by name, and the committed offset that it led to."""
-    _left = range(0)
-    """What the last seek forward, or commit backward, has left behind the main path."""
 
     def __init__(
         self, grant: Grant, handed: Handed, held: Held, settings: Callable[[], GroupSettings]
@@ -81,13 +82,7 @@ class Holding(MainPath):
         """What comes again, not yet asked for; ascending offsets."""
         self.reading: Reading | None = None
         """What is read of it beside the main path."""
-        self.told_end = 0
-        self.lot = range(0)
-        """What may be handed out below `careful_until`."""
         self.revoked_ms = 0
-        self.begun = False
-        """Whether its ledger is known."""
-        self.begin_asked = False
         self.sent: Round | None = None
         """Verdicts on their way."""
         self.rounds = 0
@@ -196,14 +191,20 @@ class Holding(MainPath):
     @property
     def _coming(self) -> list[int]:
         """Flat ranges of what is in hand, or comes again."""
-        return merged([*self.in_hand, *(edge for one in self.retries for edge in one[:2])])
+        return merged(
+            [*self.in_hand, *self.chosen, *(at for one in self.retries for at in one[:2])]
+        )
+
+    @property
+    def failing(self) -> list[Failure]:
+        """Failures that are not stored yet."""
+        return [*self.handed.failures, *(self.sent.failed if self.sent is not None else ())]
 
     @property
     def _has_failure_out(self) -> bool:
         """Whether something that failed is on its way to the coordinator, or handed out again."""
         comes = self.reading is not None and self.reading.wanted
-        fails = self.handed.failures or (self.sent is not None and self.sent.failed)
-        return bool(comes or fails or self.handed.has_open_retry)
+        return bool(comes or self.failing or self.handed.has_open_retry)
 
     @property
     def is_behind(self) -> bool:
@@ -290,6 +291,7 @@ class Holding(MainPath):
                 # The ledger stands: what has failed keeps its attempts, its time and its line.
                 waiting = (edge for one in (*self._unknown, *self._lines) for edge in one[:2])
                 self._skip = merged([*self._skip, *self._coming, *waiting])
+                self._line_up(is_all=True)
             self._keep_before(self.slot.position if self.is_sought else sys.maxsize)
             self._left = range(self._left.start, self.slot.position)
             return self.is_sought
@@ -422,9 +424,8 @@ class Holding(MainPath):
     def in_hand(self) -> list[int]:
         """Flat ranges of what was leased and has no verdict that is stored."""
         flat = [*self.handed.unsettled(), *(self.sent.acked if self.sent is not None else ())]
-        failed = [*self.handed.failures, *(self.sent.failed if self.sent is not None else ())]
         wanted = self.reading.wanted if self.reading is not None else ()
-        for one in (*failed, *wanted):
+        for one in (*self.failing, *wanted):
             flat += (one.start, one.end)
         if self.reading is not None and self.reading.gone_below:
             flat += (0, self.reading.gone_below)  # else it is leased, and told as lost, again
@@ -438,11 +439,11 @@ class Holding(MainPath):
             self.stamp += self._lines.fail(failure.start, failure.end)
         self._line_up()
 
-    def _line_up(self) -> None:
+    def _line_up(self, *, is_all: bool = False) -> None:
         """What was about to come again may have lost its turn to an older record (HD5)."""
         if self.reading is not None and self.retry_order != "continue" and not self._is_shared:
-            waits = self._lines.is_behind if self.retry_order == "key" else lambda _: True
-            for one in self.reading.withdraw(waits):
+            is_all |= self.retry_order == "block"
+            for one in self.reading.withdraw(lambda at: is_all or self._lines.is_behind(at)):
                 self.come_again(Due(*one, 0))
                 self._held.wants_turn = True
 
@@ -491,6 +492,8 @@ class Holding(MainPath):
                 self.come_again(due)
 
     def _release(self, through: list[int]) -> None:
-        """Flat ranges are through: who waited for them has its turn."""
+        """Flat ranges are through: who waited has its turn, unless its own verdict is under way."""
+        failing = merged([at for one in self.failing for at in (one.start, one.end)])
         for due in self._lines.through(through):
-            self.come_again(due)
+            if not holds(failing, due.start):
+                self.come_again(due)

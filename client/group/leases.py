@@ -111,5 +111,4 @@ class Leases:
 
 
 def _gives_back(holding: Holding) -> bool:
-    failed = [*holding.handed.failures, *(holding.sent.failed if holding.sent else ())]
-    return any(one.kind == GIVEN_BACK for one in failed)
+    return any(one.kind == GIVEN_BACK for one in holding.failing)

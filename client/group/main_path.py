@@ -22,6 +22,8 @@ class MainPath:
 
     commits_to = 0
     """What a commit under way names: the application itself passes what lies below."""
+    _left = range(0)
+    """What the last seek forward, or commit backward, has left behind the main path."""
 
     def __init__(self, handed: Handed) -> None:
         self.handed = handed
@@ -32,7 +34,13 @@ class MainPath:
         self.committed = NO_OFFSET
         self.lost: list[Lost] = []
         """Fetched, and passed for being deleted; who tells of it empties it."""
+        self.begun = False
+        """Whether its ledger is known."""
+        self.begin_asked = False
         self.careful_until = 0
+        self.told_end = 0
+        self.lot = range(0)
+        """What may be handed out below `careful_until`."""
         self.is_full = False
         self.is_revoked = False
         self.is_sought = False

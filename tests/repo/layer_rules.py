@@ -101,6 +101,8 @@ SHELLS: dict[str, tuple[str, str]] = {
     "client/consumer.py": ("*", "façade: blocks the caller up to a deadline"),
     "client/poller.py": ("threading", "one thread at a time takes records out"),
     "client/admin.py": ("*", "façade: blocks the caller up to a deadline"),
+    "client/reader.py": ("random", "makes the chance that no fork copies"),
+    "client/wires.py": ("socket", "sees that descriptors are free before libzmq needs them"),
     "broker/reactor.py": ("*", "the event loop"),
     "broker/peer_link.py": ("*", "dials another broker; names resolve on a thread of their own"),
     "broker/connections.py": ("*", "ends TCP connections that ZeroMQ cannot end"),

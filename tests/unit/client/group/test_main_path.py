@@ -1,5 +1,7 @@
 """Where the main path goes back to, and what it takes for seen."""
 
+import pytest
+
 from ringlog.client.ahead import Ahead
 from ringlog.client.group.holding import Holding
 from ringlog.client.group_messages import REJECT
@@ -100,3 +102,42 @@ def test_a_seek_back_ends_a_retry_that_is_being_read_and_a_flush_waits_for_it() 
     assert not client.core.is_flushed(wanted)
     assert client.later(0) == [(0, 1), (1, 1)]
     assert client.core.is_flushed(wanted)
+
+
+def test_who_has_failed_too_waits_for_its_own_verdict() -> None:
+    holding = holding_of(order="key")
+    rows = [record(0, b"a"), record(1, b"a")]
+    passing(holding, rows)
+    holding.hand(rows, [])
+    for row in rows:
+        holding._held.fail(row, REJECT, -1, "")
+        holding.note_failures()
+        holding.request(tells=True)
+    stored(holding, 1)
+    assert holding.take_due(1_000) == []
+
+
+@pytest.mark.parametrize("order", ["key", "block"])
+def test_after_a_seek_a_retry_that_is_due_waits_for_what_lies_before_it(order: str) -> None:
+    world, client = joined(0, retry_order=order)
+    world.leader.keys = 1
+    world.append(2)
+    client.fail(client.take()[1])
+    client.attend()
+    world.run(600)
+    client.core.sought(ZERO, ())
+    client.fetcher.seek(client.fetcher.slots[ZERO], 0)
+    assert client.offsets() == [0]
+
+
+def test_a_commit_does_not_double_a_retry_that_is_to_come_alone() -> None:
+    world, client = joined(0, retry_order="key")
+    world.leader.keys = 1
+    holding, ledger = client.core.holdings[ZERO], world.coordinator.ledger()
+    holding.careful_until = ledger.careful_until = 1
+    world.append(1)
+    client.fail(client.take()[0])
+    world.run(600)
+    holding.on_committed(holding.commit_row(0), ledger.view(), world.now_ms)
+    client.ack(*client.take())
+    assert client.later(600) == []
