@@ -14,10 +14,12 @@ Invariants:
     G6  That an offset lies behind the end is said only once a majority has confirmed this leader:
         its successor may have the record. It comes with the end of that moment.
     G7  A fetch that waits holds no records, and none gets any while there is no room for replies.
+    G8  Fetches that wake together get a share of each turn, as requests do (decision 0061).
 
 Source: Kafka's delayed fetch (KIP-74: max bytes over all partitions), KIP-320 (G5).
 """
 
+from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import NamedTuple
@@ -42,6 +44,8 @@ from ringlog.storage.errors import StorageError
 from ringlog.storage.log_read import ReadPlan, ReadResult
 from ringlog.storage.types import LeaderEpoch, Offset
 
+MAX_PARTITIONS = 4_096
+WOKEN_MS_PER_TURN = 100
 MAX_REPLANS = 3
 """A log that changes under a read is asked again this often, then answers nothing for now."""
 
@@ -87,6 +91,27 @@ class FetchHandler:
         self.max_waiting = max_waiting
         self._max_bytes = max_bytes
         self._max_wait_ms = max_wait_ms
+        self._woken: deque[Callable[[], None]] = deque()
+        self._spent_ms = 0
+        """On those, since the reactor had a turn for others."""
+
+    def resume(self, attempt: Callable[[], None]) -> None:
+        """Go on with a fetch that has waited: at once, unless many have been before it (G8)."""
+        self._woken.append(attempt)
+        self._go_on()
+
+    def _go_on(self) -> None:
+        while self._woken and self._spent_ms < WOKEN_MS_PER_TURN:
+            began_ms = self.shell.monotonic_ms()
+            self._woken.popleft()()
+            took_ms = self.shell.monotonic_ms() - began_ms
+            if took_ms and not self._spent_ms:
+                self.shell.post(self._next_turn)
+            self._spent_ms += took_ms
+
+    def _next_turn(self) -> None:
+        self._spent_ms = 0
+        self._go_on()
 
     def handle(
         self, request: FetchRequest, frames: list[memoryview], reply: Reply, now_ms: int
@@ -97,6 +122,10 @@ class FetchHandler:
             raise InvalidRequest("a fetch has no payload frames", hint="send the header alone")
         if not request.partitions:
             raise InvalidRequest("a fetch names at least one partition")
+        if len(request.partitions) > MAX_PARTITIONS:
+            raise InvalidRequest(
+                f"a fetch names {MAX_PARTITIONS} partitions at most", hint="send several"
+            )
         self.partitions.metrics.fetch_requests += 1
         wait_ms = min(max(request.max_wait_ms, 0), self._max_wait_ms)
         max_bytes = max(1, min(request.max_bytes, self._max_bytes, reply.room_bytes))
@@ -299,13 +328,13 @@ class _Fetch:
         """Enough has come, or a partition has gone."""
         self._entry = None
         self._woken = True
-        self.attempt()
+        self._handler.resume(self.attempt)
 
     def _expired(self) -> None:
         if self._entry is not None:
             self._handler.partitions.readers.remove(self._entry)
             self._entry = None
-            self.attempt()
+            self._handler.resume(self.attempt)
 
 
 def _check_epoch(partition: Partition, target: FetchPartition) -> None:

@@ -384,12 +384,13 @@ class Reactor:
             raise
         # The peer has taken the first frame; the rest cannot be refused any more.
         trackers: list[zmq.MessageTracker] = []
-        last = len(frames) - 1
+        last, is_large = len(frames) - 1, sum(map(len, frames)) >= ZERO_COPY_BYTES
         for place, frame in enumerate(frames):
             flags = AT_ONCE if place == last else AT_ONCE_AND_MORE
-            if len(frame) >= ZERO_COPY_BYTES:
-                tracker = self._socket.send(frame, flags, copy=False, track=True)
-                trackers.append(tracker)
+            # Of many small frames the last one tells when all have left.
+            if len(frame) >= ZERO_COPY_BYTES or (is_large and place == last):
+                lent = zmq.Frame(frame, copy=False, track=True)
+                trackers.append(self._socket.send(lent, flags, copy=False, track=True))
             else:
                 self._socket.send(frame, flags)
         return _Transits(trackers) if trackers else None

@@ -231,7 +231,7 @@ class Accumulator:
         self._is_busy = True
         try:
             if self.refusal is not None:
-                raise self.refusal
+                raise self.refusal.with_traceback(None)
             if not self._has_room(record.size_bytes):
                 return None
             delivery, wanted = None, partition
@@ -308,7 +308,7 @@ class Accumulator:
         stays behind.
         """
         if self.refusal is not None:
-            raise self.refusal
+            raise self.refusal.with_traceback(None)
         if record.size_bytes > self._free_bytes:
             self._ask_for_room(record.size_bytes)
             return None

@@ -91,6 +91,6 @@ class Completion:
             except BaseException as error:
                 # `sys.exit` ends a program in its main thread; elsewhere it would end the client.
                 is_main = threading.current_thread() is threading.main_thread()
-                if is_main and not isinstance(error, Exception):
+                if is_main and isinstance(error, KeyboardInterrupt | SystemExit):
                     raise
                 log.exception("a delivery callback raised")

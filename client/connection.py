@@ -217,7 +217,7 @@ class Client(Engine):
             ).start()
             begun.wait(None)
         if self._failure is not None:
-            raise self._failure
+            raise self._failure.with_traceback(None)
 
     def _wake(self) -> None:
         try:

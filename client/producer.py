@@ -256,9 +256,10 @@ class BatchProducer:
             self._await_close(timeout)
             return
         if self._client.is_io_thread:
-            at_exit.close_soon(
-                self, self._client.post, at_exit.DRAIN_S if timeout is None else timeout
-            )
+            if self._accumulator.refusal is None:
+                self._accumulator.refuse(closed_error())
+                left_s = at_exit.DRAIN_S if timeout is None else timeout
+                at_exit.close_soon(self, self._client.post, left_s)
             return
         self._closed = True
         self._accumulator.refuse(closed_error())

@@ -61,8 +61,8 @@ class Reader(GroupCalls, Positions):
         """Assemble it; `changed`: the lock and the word that something changed."""
         check_functions(awaited=self._awaits, on_lost=on_lost)
         self._config, io_config = config, client.config
-        # Without a state that a fork would copy: member ids are drawn from it.
-        rng = random.SystemRandom()
+        # Jitter and member ids: nothing secret depends on it.
+        rng = self._rng = random.Random()  # noqa: S311 not for cryptography
         self._fetcher = config.fetcher(io_config, rng)
         self._agent = FetchAgent(
             client, self._fetcher, max_wait_ms=config.fetch_max_wait_ms, changed=changed
@@ -102,6 +102,7 @@ class Reader(GroupCalls, Positions):
         check_functions(awaited=self._awaits, on_assign=on_assign, on_revoke=on_revoke)
         found = yield from self._learn(names)
         if self._group is not None:
+            self._rng.seed()  # a fork may have copied it since, and each child needs its own id
             yield from self._join_group(names, on_assign, on_revoke)
         else:
             yield from self._assign(found, names, on_assign, on_revoke)

@@ -195,7 +195,7 @@ class AsyncClient(Engine):
 
     def _start(self) -> None:
         if self._failure is not None and not self.forked:
-            raise self._failure
+            raise self._failure.with_traceback(None)
         self.check_loop()
         self._loop = asyncio.get_running_loop()
         at_loop_end.watch(self._loop)

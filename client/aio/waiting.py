@@ -9,6 +9,7 @@ Invariants:
 
 import asyncio
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
 
 from ringlog.client.completion import Completion
@@ -89,9 +90,13 @@ async def _released(waiter: LoopWaiter, timeout: float | None) -> None:
 
 def aside(loop: asyncio.AbstractEventLoop, call: Callable[[], T]) -> asyncio.Future[T]:
     """Run what may block on a thread; at the end of the program here: no thread takes it then."""
+    # Not the loop's own executor: the application may keep all its threads busy.
+    executor = ThreadPoolExecutor(1, "ringlog-aside")
     try:
-        return loop.run_in_executor(None, call)
+        return loop.run_in_executor(executor, call)
     except RuntimeError:
         future = loop.create_future()
         future.set_result(call())
         return future
+    finally:
+        executor.shutdown(wait=False)

@@ -492,8 +492,9 @@ class Holding(MainPath):
                 self.come_again(due)
 
     def _release(self, through: list[int]) -> None:
-        """Flat ranges are through: who waited has its turn, unless its own verdict is under way."""
-        failing = merged([at for one in self.failing for at in (one.start, one.end)])
-        for due in self._lines.through(through):
-            if not holds(failing, due.start):
+        """Flat ranges are through: who waited has its turn, unless it is out or being settled."""
+        firsts = self._lines.through(through)
+        out, gone = (self.in_hand if firsts else []), self.reading.gone_below if self.reading else 0
+        for due in firsts:
+            if due.start < gone or not holds(out, due.start):
                 self.come_again(due)

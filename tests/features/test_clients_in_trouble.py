@@ -4,12 +4,14 @@ import asyncio
 import socket
 import subprocess
 import sys
+import threading
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
-from ringlog.client import dialling
+from ringlog.client import AsyncBatchProducer, dialling
 from ringlog.client.aio import dialling as aio_dialling
 from tests.features.group_on_loopback import TOPIC, broker_with_topic, group_when
 
@@ -75,3 +77,25 @@ def test_the_addresses_of_a_name_share_the_time(
         found = socket.getaddrinfo("127.0.0.1", silent.getsockname()[1], type=socket.SOCK_STREAM)
         monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: found * 2)
         assert dial("two:1", 0.1).reason == "no connection within 0.05 s"
+
+
+def test_neither_a_full_executor_nor_a_cancelled_callback_holds_a_producer_up(
+    tmp_path: Path,
+) -> None:
+    def cancelled(_delivery: object) -> None:
+        raise asyncio.CancelledError
+
+    async def main(address: str) -> None:
+        loop, free = asyncio.get_running_loop(), threading.Event()
+        loop.set_default_executor(ThreadPoolExecutor(1))
+        busy = loop.run_in_executor(None, free.wait, 20)
+        async with AsyncBatchProducer(address) as producer:
+            sent = [await producer.send(TOPIC, b"x", partition=number) for number in (0, 1)]
+            for delivery in sent:
+                delivery.add_done_callback(cancelled)
+            await producer.flush(10)
+        free.set()
+        assert await busy
+
+    with broker_with_topic(tmp_path, partitions=2) as address:
+        asyncio.run(asyncio.wait_for(main(address), 30))

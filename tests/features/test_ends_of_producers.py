@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from ringlog.client import Admin, AsyncBatchProducer, BatchProducer, Delivery
-from ringlog.client.errors import DeadlineExceeded
+from ringlog.client.errors import ClientClosed, DeadlineExceeded
 from tests.features.group_on_loopback import TOPIC, broker_with_topic
 
 LAST_WORDS = """
@@ -79,6 +79,8 @@ def test_a_close_in_a_callback_gives_up_nothing(tmp_path: Path) -> None:
         def as_a_callback(_now_ms: int) -> None:
             sent.put(producer.send(TOPIC, b"open"))
             producer.close()
+            with pytest.raises(ClientClosed):
+                producer.send(TOPIC, b"late")
 
         producer._client.post(as_a_callback)
         assert sent.get(timeout=60).result().offset == 1

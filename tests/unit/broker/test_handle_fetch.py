@@ -5,6 +5,7 @@ import tracemalloc
 
 import pytest
 
+from ringlog.broker.handle_fetch import FetchHandler
 from ringlog.client import messages as m
 from ringlog.client.errors import (
     Busy,
@@ -344,3 +345,21 @@ def test_a_fetch_gets_no_records_once_the_room_for_replies_is_gone(
     bench.settle()
     bench.advance(1_000)
     assert fetched(reply) == []
+
+
+def test_costly_fetches_that_wake_together_leave_turns_to_others(bench: Bench) -> None:
+    handler = FetchHandler(bench, bench.core.partitions, max_bytes=1, max_wait_ms=1, max_waiting=1)
+    began_ms = bench.clock_ms
+
+    def attempt() -> None:
+        bench.clock_ms += 50
+
+    for _ in range(5):
+        handler.resume(attempt)
+    assert bench.clock_ms - began_ms == 100
+    bench.settle()
+    assert bench.clock_ms - began_ms == 250
+
+
+def test_a_fetch_of_too_many_rows_is_refused(bench: Bench) -> None:
+    assert isinstance(fetch_many(bench, *[("t", 0)] * 5_000).error, InvalidRequest)

@@ -28,3 +28,14 @@ def test_costly_requests_do_not_keep_timers_waiting(monkeypatch: pytest.MonkeyPa
         reactor.call_at(0, beat)
         reactor.run()
     assert turns == [(2, 100), (4, 200), (6, 300), (7, 0)]
+
+
+def test_a_reply_of_many_small_frames_counts_while_it_is_not_read() -> None:
+    with closing(Reactor(BrokerConfig())) as reactor, reactor.make_socket(zmq.DEALER) as client:
+        reactor._socket.bind("inproc://clients")
+        client.connect("inproc://clients")
+        client.send(b"request")
+        peer, _ = reactor._socket.recv_multipart()
+        reactor.sessions.send(peer, [bytes(1_000)] * 100)
+        reactor.sessions.sweep()
+        assert reactor.sessions.outbound_bytes > 100_000

@@ -121,8 +121,10 @@ async def test_a_wait_that_ended_leaves_no_timer(monkeypatch: pytest.MonkeyPatch
 
 
 @looped
-async def test_what_may_block_runs_on_a_thread_as_long_as_there_are_any() -> None:
+async def test_what_may_block_runs_on_a_thread_as_long_as_there_are_any(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     loop = asyncio.get_running_loop()
     assert await aside(loop, threading.get_ident) != threading.get_ident()
-    await loop.shutdown_default_executor()
+    monkeypatch.setattr("concurrent.futures.thread._shutdown", True)  # as at the end of a program
     assert await aside(loop, threading.get_ident) == threading.get_ident()

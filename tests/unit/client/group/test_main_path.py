@@ -141,3 +141,15 @@ def test_a_commit_does_not_double_a_retry_that_is_to_come_alone() -> None:
     holding.on_committed(holding.commit_row(0), ledger.view(), world.now_ms)
     client.ack(*client.take())
     assert client.later(600) == []
+
+
+def test_a_retry_in_hand_does_not_come_again_when_an_older_record_is_through() -> None:
+    world, client = joined(0, retry_order="key")
+    world.leader.keys = 1
+    world.append(2)
+    first, second = client.take()
+    client.fail(second)
+    client.attend()
+    assert client.later(600) == [(1, 2)]
+    client.fail(first, REJECT)
+    assert client.later(600) == []
