@@ -44,6 +44,10 @@ class EndsHandler:
             raise InvalidRequest(
                 f"{len(request.partitions)} partitions at once", hint=f"at most {MAX_WATCHED}"
             )
+        if len({(row.topic, row.topic_uuid, row.partition) for row in request.partitions}) < len(
+            request.partitions
+        ):
+            raise InvalidRequest("a partition is named twice", hint="name each once")
         wait_ms = min(max(request.wait_ms, 0), MAX_WAIT_MS)
         _Watch(self, request, reply, self.shell.monotonic_ms() + wait_ms).look()
 

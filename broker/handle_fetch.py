@@ -285,7 +285,12 @@ class _Fetch:
             or any(read.error is not None for read in self._reads)
             or self._handler.shell.monotonic_ms() >= self._deadline_ms
         )
-        if is_final:
+        if not total and self._reply.room_bytes <= 0:
+            if self._timer is not None:
+                self._timer.cancel()
+            hint = "fetch again; stop clients that do not read, or raise max_outbound_bytes"
+            self._reply.fail(Busy("too many bytes of replies are not read", hint=hint))
+        elif is_final:
             self._answer()
         else:
             self._wait(self._min_bytes - total)

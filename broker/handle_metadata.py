@@ -22,7 +22,7 @@ from ringlog.broker.replication_factor import warnings_of
 from ringlog.broker.routing import Leader, Routing
 from ringlog.broker.shell import Reply, Timer
 from ringlog.broker.slots import Slot
-from ringlog.client.errors import BrokerError
+from ringlog.client.errors import BrokerError, InvalidRequest
 from ringlog.client.messages import (
     BrokerEndpoint,
     DescribeTopicRequest,
@@ -40,6 +40,7 @@ MAX_AUTO_CREATED = 16
 """Unknown topics that one Metadata request may create."""
 
 AUTO_CREATE_MS = 5000
+MAX_NAMES = 20_000
 
 
 class Creator(Protocol):
@@ -76,14 +77,12 @@ class MetadataHandlers:
     ) -> None:
         """Metadata; with `auto_create_topics` unknown topics asked for by name are created."""
         del frames
-        names = request.topics
+        names = request.topics and list(dict.fromkeys(request.topics))
+        if names is not None and len(names) > MAX_NAMES:
+            raise InvalidRequest(f"{len(names)} topics at once", hint=f"at most {MAX_NAMES}")
         if names is not None and self._context.config.auto_create_topics:
             known = self._context.registry.view().topics
-            unknown = [
-                name
-                for name in dict.fromkeys(names)
-                if name not in known and is_made_on_demand(name)
-            ]
+            unknown = [name for name in names if name not in known and is_made_on_demand(name)]
             if unknown:
                 self._wait_for(unknown[:MAX_AUTO_CREATED], names, reply, now_ms)
                 return

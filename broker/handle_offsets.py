@@ -16,6 +16,7 @@ Invariants:
 Source: KIP-207 (OFFSET_NOT_AVAILABLE); Raft section 8, and read-index of its thesis, 6.4.
 """
 
+from collections import Counter
 from typing import NamedTuple
 
 from ringlog.broker.error_codes import DAMAGE, broker_error
@@ -43,6 +44,7 @@ from ringlog.storage.errors import StorageError
 from ringlog.storage.types import NO_TIMESTAMP, Offset
 
 MAX_TIMEOUT_MS = 600_000
+MAX_SEARCHES = 4
 
 CONFIRM_TIMEOUT_MS = 2_000
 """The longest election timeout: a leader that finds no majority for this long leads no more."""
@@ -60,6 +62,14 @@ class ListOffsetsHandler:
     ) -> None:
         """Answer from memory where possible; look times up on a worker, and LATEST confirmed."""
         del frames, now_ms
+        searched = Counter(
+            (row.topic, row.partition) for row in request.partitions if row.timestamp_ms >= 0
+        )
+        if max(searched.values(), default=0) > MAX_SEARCHES:
+            raise InvalidRequest(
+                f"more than {MAX_SEARCHES} times of one partition at once",
+                hint="send several requests",
+            )
         under_way = _Look(self._partitions, reply, len(request.partitions))
         latest: dict[Partition, list[int]] = {}
         lookups: list[_Lookup] = []

@@ -148,7 +148,7 @@ class Sessions:
         used = session.outbound_bytes if session is not None else 0
         room = min(
             self._config.max_session_outbound_bytes - used,
-            self._config.max_outbound_bytes - self.outbound_bytes,
+            self._config.max_outbound_bytes // (2 if used else 1) - self.outbound_bytes,
         )
         return max(0, room)
 

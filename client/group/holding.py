@@ -260,13 +260,13 @@ class Holding(MainPath):
     def bring_again(self, back: list[tuple[Block, int]]) -> int | None:
         """Records were taken back; returns where the main path is to go back to, if it has to."""
         fresh: list[int] = []
-        for block, offset in reversed(back):
-            if self.is_revoked:
-                continue
-            if block.of_ranges and self.reading is not None:
-                self.reading.want_again(Wanted(offset, offset + 1, block.attempt))
-            else:
+        # Since it was taken back, a retry may have got its turn anew, or been passed.
+        known = [] if self._is_shared else merged([0, self.committed, *self._coming])
+        for block, offset in () if self.is_revoked else reversed(back):
+            if not block.of_ranges or self.reading is None:
                 fresh.append(offset)
+            elif not holds(known, offset):
+                self.reading.want_again(Wanted(offset, offset + 1, block.attempt))
         self._line_up()
         return self._bring_back(fresh)
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from ringlog.client import Admin, Consumer, Record, TopicPartition
+from ringlog.client import Admin, BatchProducer, Consumer, Record, TopicPartition
 from ringlog.client.errors import ClientForked
 from tests.features.group_on_loopback import (
     TOPIC,
@@ -244,3 +244,20 @@ def test_the_child_of_a_fork_gets_nothing_that_was_taken_out_for_its_parent(tmp_
             finally:
                 os._exit(not isinstance(sys.exception(), ClientForked))
         assert os.waitpid(child, 0)[1] == 0
+
+
+@pytest.mark.parametrize("offset", [1, 2])
+def test_a_retry_that_was_taken_back_comes_once_unless_a_commit_passes_it(
+    tmp_path: Path, offset: int
+) -> None:
+    with broker_with_topic(tmp_path) as address, member(address, retry_order="key") as consumer:
+        with BatchProducer(address) as producer:
+            for _ in range(3):
+                producer.send(TOPIC, b"x", key=b"k")
+        first, second = take(consumer, 3)[:2]
+        consumer.nack(second)
+        assert take(consumer, 1)[0].offset == 1
+        consumer.nack(first, delay_ms=600_000)
+        consumer.commit({ZERO: offset})
+        for expected in range(offset, 3):
+            assert [one.offset for one in take(consumer, 1) if consumer.ack(one)] == [expected]

@@ -15,6 +15,8 @@ from ringlog.client.errors import (
     StaleTopic,
     UnknownTopic,
 )
+from ringlog.client.replica_messages import WatchedPartition, WatchEndsRequest
+from ringlog.client.requests import API_OF
 from ringlog.storage.record_batch import iter_batches
 from ringlog.storage.simulated_files import Call
 from tests.unit.broker.core_bench import Bench, FakeReply, batch, fetched, ok, sized
@@ -344,7 +346,7 @@ def test_a_fetch_gets_no_records_once_the_room_for_replies_is_gone(
     reply.room_bytes = 0
     bench.settle()
     bench.advance(1_000)
-    assert fetched(reply) == []
+    assert fetched(reply) == [] if is_cold else isinstance(reply.error, Busy)
 
 
 def test_costly_fetches_that_wake_together_leave_turns_to_others(bench: Bench) -> None:
@@ -363,3 +365,14 @@ def test_costly_fetches_that_wake_together_leave_turns_to_others(bench: Bench) -
 
 def test_a_fetch_of_too_many_rows_is_refused(bench: Bench) -> None:
     assert isinstance(fetch_many(bench, *[("t", 0)] * 5_000).error, InvalidRequest)
+
+
+def test_nor_do_rows_that_are_repeated_multiply_the_work_of_other_requests(bench: Bench) -> None:
+    told = bench.ask(m.ApiKey.METADATA, m.MetadataRequest(["t"] * 9), m.MetadataResponse)
+    assert len(told.topics) == 1
+    for body in (
+        m.MetadataRequest(list(map(str, range(30_000)))),
+        m.ListOffsetsRequest([m.ListOffsetsPartition("t", b"", 0, at) for at in range(5)]),
+        WatchEndsRequest(wait_ms=0, partitions=[WatchedPartition("t", b"", 0, 0, 0)] * 2),
+    ):
+        assert isinstance(bench.send(API_OF[type(body)], body).error, InvalidRequest)

@@ -254,6 +254,7 @@ def test_those_who_do_not_read_leave_room_for_those_who_do() -> None:
         while sessions.admit(peer, 1) is None and sessions.send(peer, [reply]):
             sessions.finish(peer, 1)
     assert sessions.admit(A, 1) is None
+    assert sessions.room_bytes(b"slow-4") == 0 < sessions.room_bytes(A)
 
 
 def test_a_reply_that_had_to_wait_counts_until_it_has_left() -> None:
