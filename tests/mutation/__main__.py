@@ -33,9 +33,9 @@ BASELINE_S = 1800.0
 def _verdicts(checks: Checks, order: Order, deadline_s: float) -> Iterator[Verdict]:
     yield checks.types(deadline_s)
     yield checks.tests(order.own, 1, deadline_s)
-    yield checks.tests(order.near, CORES, deadline_s)
+    yield checks.confirmed(checks.tests(order.near, CORES, deadline_s), deadline_s)
     yield checks.simulations(deadline_s)
-    yield checks.tests(order.rest, CORES, deadline_s)
+    yield checks.confirmed(checks.tests(order.rest, CORES, deadline_s), deadline_s)
 
 
 def _judge(checks: Checks, order: Order, limit_s: float) -> Verdict:

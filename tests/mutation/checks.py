@@ -83,6 +83,15 @@ class Checks:
     def simulations(self, deadline_s: float) -> Verdict:
         return self._run("simulations", SIMULATIONS, r"^FAILED: .*", deadline_s)
 
+    def confirmed(self, verdict: Verdict, deadline_s: float) -> Verdict:
+        """A test that failed among others counts if its file fails alone, too."""
+        file, is_test, _ = verdict.detail.partition("::")
+        if verdict.outcome is not Outcome.RED or not is_test:
+            return verdict
+        again = self.tests([file], 1, deadline_s)
+        is_red = again.outcome is Outcome.RED
+        return again if is_red else Verdict(Outcome.UNCLEAR, f"{verdict.detail} failed once only")
+
     def tests(self, files: Sequence[str], cores: int, deadline_s: float) -> Verdict:
         """Run `files` in their order, up to the first failure."""
         if not files:

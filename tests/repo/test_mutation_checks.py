@@ -82,3 +82,10 @@ def test_the_folders_are_those_of_the_unit_and_property_stages() -> None:
     stages = (ROOT / "tools/test").read_text().partition("run_unit()")[2]
     named = re.findall(r"tests/(\w+)", stages.partition("run_simulation()")[0])
     assert set(named) == {*FOLDERS, "repo"}
+
+
+def test_a_failure_that_does_not_come_again_is_no_verdict(checks: Checks, tmp_path: Path) -> None:
+    failed = Verdict(Outcome.RED, "test_a.py::test_it")
+    assert checks.confirmed(failed, math.inf) == failed
+    rewrite(tmp_path / "copy/test_a.py", b"def test_it(): pass")
+    assert checks.confirmed(failed, math.inf).outcome is Outcome.UNCLEAR

@@ -7,6 +7,7 @@ CHECK_EVAL_BREAKER). The garbage collector, and with it a `__del__`, runs where 
 """
 
 import dis
+import gc
 import itertools
 import sys
 import threading
@@ -66,12 +67,14 @@ class _Interruption:
 
     def run(self) -> None:
         try:
+            gc.disable()  # else what other tests have left behind is interrupted, in its `__del__`
             sys.settrace(self._trace)
             self._call()
         except BaseException as error:  # noqa: BLE001 raised by the thread that waits for this one
             self.error = error
         finally:
             sys.settrace(None)
+            gc.enable()
 
     def _trace(self, frame: types.FrameType, event: str, _: object) -> "TraceFunction":
         frame.f_trace_opcodes, frame.f_trace_lines = True, False

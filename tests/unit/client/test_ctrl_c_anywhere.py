@@ -1,6 +1,7 @@
 """Ctrl-C at each place where Python may run a signal handler, and a program that goes on."""
 
 import contextlib
+import gc
 import itertools
 import sys
 import threading
@@ -28,11 +29,13 @@ def is_cut(place: int, call: Callable[[], object]) -> bool:
             raise KeyboardInterrupt
 
     with contextlib.suppress(KeyboardInterrupt):
+        gc.disable()  # as in `interruptions`
         sys.setprofile(look)
         try:
             call()
         finally:
             sys.setprofile(None)
+            gc.enable()
     return next(places) > place
 
 

@@ -5,6 +5,7 @@ import os
 import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -449,7 +450,8 @@ async def test_a_delivery_is_not_awaited_in_another_loop(broker: ScriptedBroker)
             with pytest.raises(InvalidArgument, match="another event loop"):
                 await AsyncDelivery(batch, 0).result(timeout=5)
 
-        await asyncio.to_thread(asyncio.run, elsewhere())
+        with ThreadPoolExecutor(1) as pool:  # this loop stands still, so that it stays open
+            pool.submit(asyncio.run, elsewhere()).result()
         assert (await first).offset == 0
 
 
