@@ -24,6 +24,7 @@ Invariants:
         record gets a batch of its own (`_add_aside`).
 """
 
+import contextlib
 import random
 import threading
 from collections.abc import Callable, Sequence
@@ -297,7 +298,8 @@ class Accumulator:
                 self.ended(batch)
                 raise
         except BaseException:
-            self._on_opened(batch)  # Ctrl-C: later records will be added to it
+            with contextlib.suppress(RinglogError):  # its handler may have closed the producer
+                self._on_opened(batch)  # Ctrl-C: later records will be added to it
             raise
         return Delivery(batch, 0)
 

@@ -65,7 +65,8 @@ def abandoned(client: Closing, post: Callable[[Callable[[int], None]], None]) ->
         return
     main = threading.main_thread()
     if threading.current_thread() is main and not main.is_alive():
-        _close(client, DRAIN_S)  # in a function of `atexit`: nobody may wait behind it
+        # In a function of `atexit`: nobody may wait behind it, so it has a time of its own.
+        _close(client, INTERRUPTED_S if is_interrupted() else DRAIN_S)
     else:
         close_soon(client, post, DRAIN_S)
     text = f"{client!r} was not closed: use it in `with`, or call close()"

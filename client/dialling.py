@@ -14,6 +14,8 @@ import socket
 from ringlog.client.config import split_address
 
 NO_ADDRESS = "the name has no address"
+SHARES = 3
+"""The time is cut into no more: each has to be enough for a connection."""
 
 
 class Dialled:
@@ -27,14 +29,14 @@ class Dialled:
 
 
 def dial(address: str, timeout_s: float) -> Dialled:
-    """Resolve `host:port` and try each of its addresses; waits, `timeout_s` seconds in all."""
+    """Resolve `host:port` and try each of its addresses; waits, a share of `timeout_s` each."""
     host, port = split_address(address)
     try:
         found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError) as error:
         return unresolved(host, error)
     reason = NO_ADDRESS
-    timeout_s /= max(1, len(found))
+    timeout_s /= min(len(found), SHARES) or 1
     for family, kind, protocol, _, place in found:
         try:
             with socket.socket(family, kind, protocol) as probe:

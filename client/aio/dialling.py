@@ -12,11 +12,11 @@ from functools import partial
 
 from ringlog.client.aio.waiting import aside
 from ringlog.client.config import split_address
-from ringlog.client.dialling import NO_ADDRESS, Dialled, reached, unconnected, unresolved
+from ringlog.client.dialling import NO_ADDRESS, SHARES, Dialled, reached, unconnected, unresolved
 
 
 async def dial(address: str, timeout_s: float) -> Dialled:
-    """Resolve `host:port` and try each of its addresses, `timeout_s` seconds in all."""
+    """Resolve `host:port` and try each of its addresses, a share of `timeout_s` each."""
     loop = asyncio.get_running_loop()
     host, port = split_address(address)
     try:
@@ -25,7 +25,7 @@ async def dial(address: str, timeout_s: float) -> Dialled:
     except (OSError, UnicodeError) as error:
         return unresolved(host, error)
     reason = NO_ADDRESS
-    timeout_s /= max(1, len(found))
+    timeout_s /= min(len(found), SHARES) or 1
     for family, kind, protocol, _, place in found:
         try:
             with socket.socket(family, kind, protocol) as probe:

@@ -82,3 +82,19 @@ def test_an_interrupted_post_leaves_no_thread_asleep() -> None:
                 time.sleep(0.001)
             if not is_cut(place, partial(client.post, lambda _: None)):
                 break
+
+
+def test_a_handler_that_closes_and_exits_amid_a_send_keeps_its_exit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    with ScriptedBroker({"t": 1}) as broker, BatchProducer(broker.address) as producer:
+        producer.send("t", b"before").result(20)
+
+        def handler(_batch: object) -> None:
+            monkeypatch.undo()
+            producer.close()
+            sys.exit(0)
+
+        monkeypatch.setattr(producer._accumulator, "_on_opened", handler)
+        with pytest.raises(SystemExit):
+            producer.send("t", b"cut")
