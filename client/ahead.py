@@ -93,12 +93,12 @@ class Ahead:
         return taken
 
     def first_of(self, partition: TopicPartition) -> int | None:
-        """Offset of the next record of a partition; None: there is none."""
+        """Lowest offset of a partition; None: there is none."""
         self._line_up()
-        for record in self._records.copy():
-            if (record.topic, record.partition) == partition:
-                return record.offset
-        return None
+        found = (
+            one.offset for one in self._records.copy() if (one.topic, one.partition) == partition
+        )
+        return min(found, default=None)
 
     def drop(self, partitions: Collection[TopicPartition]) -> list[Record]:
         """Forget the records of `partitions`, and return them in their order."""

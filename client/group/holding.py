@@ -56,8 +56,6 @@ class Holding(MainPath):
 
     most = PORTION_BYTES
     """Verdicts that may go at once; beyond a request's size it says nothing."""
-    is_reported = False
-    """Whether the application knows of the revocation."""
     chosen: tuple[int, ...] = ()
     """Flat range of the retry that is to come alone next: it has left `retries`."""
     look_ms: int | None = None
@@ -89,7 +87,7 @@ class Holding(MainPath):
         """How many were stored, or came too late."""
         self._held = held
         self._settings = settings
-        self._lines = KeyLines()
+        self.lines = KeyLines()
         """`retry_order` key: who waits for whom."""
         self._unknown: list[Due] = []
         """`retry_order` key: what comes again from an earlier owner, until its keys are known."""
@@ -152,7 +150,7 @@ class Holding(MainPath):
         if self.reading is not None and not self._is_shared:
             self.reading.keep(kept)
         coming = self._coming
-        for first in self._lines.keep(kept):
+        for first in self.lines.keep(kept):
             if not holds(coming, first.start):
                 self.come_again(first)
 
@@ -171,7 +169,7 @@ class Holding(MainPath):
         """Whether what failed before has to come through first."""
         if self.retry_order == "continue":
             return False
-        if self.retry_order == "key" and self._lines.waiting < MAX_DEFERRED:
+        if self.retry_order == "key" and self.lines.waiting < MAX_DEFERRED:
             return bool(self._unknown)
         return self._has_failure_out or not self._is_before_retries
 
@@ -224,7 +222,7 @@ class Holding(MainPath):
         skip = self._skip
         is_free = (not skip or skip[-1] <= first) and self.next_offset(first) == first
         if is_free and last < self.told_end and first >= self.careful_until and not self.lot:
-            return len(records), self._lines.in_turn(records) if self._lines else records
+            return len(records), self.lines.in_turn(records) if self.lines else records
         passed, chosen = 0, []
         keeps_all = bool(self.retries) and self.retry_order == "block"
         barrier = self.retries[0].start if keeps_all else last + 1
@@ -242,13 +240,13 @@ class Holding(MainPath):
             passed += 1
         if not passed:
             self.shut()
-        return passed, self._lines.in_turn(chosen) if self._lines else chosen
+        return passed, self.lines.in_turn(chosen) if self.lines else chosen
 
     def hand(self, records: list[Record], spoiled: list[tuple[Record, str]]) -> None:
         """See `fetch_slot.Gate`."""
         self._held.hand(self.handed, records)
         if self.retry_order == "key":
-            self._lines.note(records)
+            self.lines.note(records)
         for record, why in spoiled:
             self._held.spoil(record, why)
 
@@ -260,8 +258,9 @@ class Holding(MainPath):
     def bring_again(self, back: list[tuple[Block, int]]) -> int | None:
         """Records were taken back; returns where the main path is to go back to, if it has to."""
         fresh: list[int] = []
-        # Since it was taken back, a retry may have got its turn anew, or been passed.
-        known = [] if self._is_shared else merged([0, self.committed, *self._coming])
+        # Since it was taken back, a retry may have got its turn anew, or been committed by name.
+        passed = -1, min(self._named[0], self.committed)
+        known = [] if self._is_shared else merged([*passed, *self._coming])
         for block, offset in () if self.is_revoked else reversed(back):
             if not block.of_ranges or self.reading is None:
                 fresh.append(offset)
@@ -289,7 +288,7 @@ class Holding(MainPath):
             self.is_sought = self.slot.position < self.committed
             if not self.is_sought:
                 # The ledger stands: what has failed keeps its attempts, its time and its line.
-                waiting = (edge for one in (*self._unknown, *self._lines) for edge in one[:2])
+                waiting = (edge for one in (*self._unknown, *self.lines) for edge in one[:2])
                 self._skip = merged([*self._skip, *self._coming, *waiting])
                 self._line_up(is_all=True)
             self._keep_before(self.slot.position if self.is_sought else sys.maxsize)
@@ -369,7 +368,7 @@ class Holding(MainPath):
         skip = merged([*self._skip, *result.parking])
         self._skip = skip[2 * (bisect_right(skip, self.committed) // 2) :]
         self._release([*part.acked, *ended(part.failed, result.retries)])
-        if gone := [one for one in self._lines.firsts() if one.start < self.committed]:
+        if gone := [one for one in self.lines.firsts() if one.start < self.committed]:
             coming = self._coming
             self._release(
                 [edge for one in gone if not holds(coming, one.start) for edge in one[:2]]
@@ -382,7 +381,7 @@ class Holding(MainPath):
 
     def come_again(self, due: Due) -> None:
         """Records failed, and are to be handed out once more, whatever was known of them before."""
-        for one in self._lines.sort(due) if self.retry_order == "key" else (due,):
+        for one in self.lines.sort(due) if self.retry_order == "key" else (due,):
             if one.is_new and self.brings(one.start):
                 self.stamp += 1  # it stood in line by a choice that was not handed out to its end
                 continue
@@ -414,7 +413,7 @@ class Holding(MainPath):
             due = [one for one in due if not self._is_before(one.start)]
         if taken := set(due):
             self.retries = [one for one in self.retries if one not in taken]
-        return [one for one in due if self._lines.is_first(one.start)] if self._lines else due
+        return [one for one in due if self.lines.is_first(one.start)] if self.lines else due
 
     def next_due_ms(self, now_ms: int) -> int | None:
         """When the next of them becomes due; one that is already may wait for its turn."""
@@ -436,14 +435,14 @@ class Holding(MainPath):
     def note_failures(self) -> None:
         """Later records of the keys that failed wait for them."""
         for failure in self.handed.failures if self.retry_order == "key" else ():
-            self.stamp += self._lines.fail(failure.start, failure.end)
+            self.stamp += self.lines.fail(failure.start, failure.end)
         self._line_up()
 
     def _line_up(self, *, is_all: bool = False) -> None:
         """What was about to come again may have lost its turn to an older record (HD5)."""
         if self.reading is not None and self.retry_order != "continue" and not self._is_shared:
             is_all |= self.retry_order == "block"
-            for one in self.reading.withdraw(lambda at: is_all or self._lines.is_behind(at)):
+            for one in self.reading.withdraw(lambda at: is_all or self.lines.is_behind(at)):
                 self.come_again(Due(*one, 0))
                 self._held.wants_turn = True
 
@@ -455,7 +454,7 @@ class Holding(MainPath):
         return [
             (block, offset)
             for block, offset in self.handed.listed_behind(oldest)
-            if not is_key or self._lines.is_behind(offset)
+            if not is_key or self.lines.is_behind(offset)
             if block.take(offset)
         ]
 
@@ -464,15 +463,15 @@ class Holding(MainPath):
 
         Returns where that is to go back to, if it has to.
         """
-        if not self._lines or self.slot is None or self.is_sought:
+        if not self.lines or self.slot is None or self.is_sought:
             return None
-        lines = [self._lines.new_from(one.start) for one in self.retries if one.is_new]
+        lines = [self.lines.new_from(one.start) for one in self.retries if one.is_new]
         lines = [one for one in lines if is_worth_going_back(one, self.slot.position)]
         if not lines:
             return None
         in_hand = self.in_hand
         fresh = {at for one in lines if not any(holds(in_hand, at) for at in one) for at in one}
-        self._lines.through(edge for at in fresh for edge in (at, at + 1))
+        self.lines.through(edge for at in fresh for edge in (at, at + 1))
         self.retries = [one for one in self.retries if one.start not in fresh]
         return self._bring_back(list(fresh))
 
@@ -486,14 +485,14 @@ class Holding(MainPath):
         """Once all keys of an earlier owner's failures are known, these come again in order."""
         if self._unknown and self.reading is not None and not self.reading.is_looking:
             seen, self.reading.seen = self.reading.seen, []
-            self._lines.note(seen)
+            self.lines.note(seen)
             unknown, self._unknown = self._unknown, []
             for due in unknown:
                 self.come_again(due)
 
     def _release(self, through: list[int]) -> None:
         """Flat ranges are through: who waited has its turn, unless it is out or being settled."""
-        firsts = self._lines.through(through)
+        firsts = self.lines.through(through)
         out, gone = (self.in_hand if firsts else []), self.reading.gone_below if self.reading else 0
         for due in firsts:
             if due.start < gone or not holds(out, due.start):

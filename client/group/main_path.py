@@ -20,6 +20,8 @@ from ringlog.client.group_messages import NO_OFFSET
 class MainPath:
     """See the module."""
 
+    is_reported = False
+    """Whether the application knows of the revocation."""
     commits_to = 0
     """What a commit under way names: the application itself passes what lies below."""
     _left = range(0)

@@ -261,3 +261,13 @@ def test_a_retry_that_was_taken_back_comes_once_unless_a_commit_passes_it(
         consumer.commit({ZERO: offset})
         for expected in range(offset, 3):
             assert [one.offset for one in take(consumer, 1) if consumer.ack(one)] == [expected]
+
+
+def test_nor_is_the_position_behind_what_waits_for_its_key(tmp_path: Path) -> None:
+    with broker_with_topic(tmp_path) as address, member(address, retry_order="key") as consumer:
+        with BatchProducer(address) as producer:
+            for key in (b"a", b"a", b"b"):
+                producer.send(TOPIC, b"x", key=key)
+        consumer.nack(consumer.poll(60, max_records=1)[0], delay_ms=600_000)
+        assert take(consumer, 1)[0].offset == 2
+        assert consumer.position(*ZERO) == 1

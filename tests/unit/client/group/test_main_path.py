@@ -153,3 +153,13 @@ def test_a_retry_in_hand_does_not_come_again_when_an_older_record_is_through() -
     assert client.later(600) == [(1, 2)]
     client.fail(first, REJECT)
     assert client.later(600) == []
+
+
+def test_a_retry_that_is_taken_back_is_looked_for_though_retention_has_passed_it() -> None:
+    world, client = joined(1)
+    client.fail(client.take()[0])
+    world.run(600)
+    client.fill()
+    client.core.holdings[ZERO].committed = 1
+    client.core.give_back(client.ahead.drop({ZERO}))
+    assert client.core.holdings[ZERO].in_hand == [0, 1], "so its loss is told, and its line ends"
