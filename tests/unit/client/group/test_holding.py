@@ -233,7 +233,7 @@ def test_what_waits_for_its_key_waits_once_when_the_path_goes_back() -> None:
     holding.rewound([1], 3)
     assert holding.stamp > stamp
     assert offsets(holding.choose(rows)) == (2, [1])
-    assert holding._lines.waiting == 1
+    assert holding.lines.waiting == 1
 
 
 def test_what_was_begun_is_passed_over_when_the_path_goes_back_before_it() -> None:
