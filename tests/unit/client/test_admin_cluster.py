@@ -75,6 +75,7 @@ def test_a_controller_that_is_none_any_more_says_who_is(
     cluster: ScriptedCluster, admin: Admin
 ) -> None:
     cluster.answers[2, ApiKey.CREATE_TOPIC] = not_controller(cluster)
+    admin.list_topics()  # else a second look may be under way, and name 2 once more
     admin.create_topic("new")
     assert cluster.asked(ApiKey.CREATE_TOPIC) == {1: 0, 2: 1, 3: 1}
 
