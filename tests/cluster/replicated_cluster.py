@@ -131,7 +131,10 @@ def await_equal_replicas(cluster: LocalCluster, topic: str, partition: int = 0) 
 
     def are_equal() -> bool:
         for broker_id in BROKERS:
-            found[broker_id] = segment_bytes(cluster, broker_id, topic, partition)
+            try:
+                found[broker_id] = segment_bytes(cluster, broker_id, topic, partition)
+            except FileNotFoundError:
+                return False  # a damaged one was set aside between listing and reading
         return len(set(found.values())) == 1
 
     try:
