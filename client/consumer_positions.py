@@ -20,7 +20,6 @@ from ringlog.client.errors import InvalidArgument, UnknownPartition
 from ringlog.client.fetch_agent import FetchAgent
 from ringlog.client.fetch_slot import NO_OFFSET, Slot
 from ringlog.client.fetcher import Fetcher
-from ringlog.client.group.flat import holds
 from ringlog.client.messages import LATEST
 from ringlog.client.offsets import await_positions, find_offsets
 from ringlog.client.waits import Changed, Waits
@@ -222,21 +221,10 @@ class Positions:
 
     def _position(self, slot: Slot) -> int:
         """Never behind a first delivery that is still to come: it may be committed."""
-        offset = self._ahead.first_of(slot.partition)
-        coming = [slot.position] if offset is None else [slot.position, offset]
-        if self._group is not None:
-            core = self._group.core
-            holding = core.holdings[slot.partition]
-            coming += (
-                at for block, at in core.overtaking.get(slot.partition, ()) if block.attempt == 1
-            )
-            wanted = () if holding.reading is None else holding.reading.wanted
-            coming += (one.start for one in (*holding.retries, *wanted) if one.attempt == 1)
-            out = holding.in_hand
-            coming += (
-                one.start for one in holding.lines if one.attempt == 1 and not holds(out, one.start)
-            )
-        return min(coming)
+        position, ahead = slot.position, self._ahead.first_of(slot.partition)
+        if self._group is not None and position != NO_OFFSET:
+            position = self._group.core.holdings[slot.partition].first_unseen(position)
+        return position if ahead is None else min(position, ahead)
 
     def _await_positions(
         self, partitions: Sequence[TopicPartition], *, leave_errors: bool = False

@@ -31,6 +31,8 @@ from ringlog.client.group_messages import GIVEN_BACK, REJECT, Failure
 MAX_DELAY_MS = MAX_ATTEMPT = 2**31 - 1
 GROUP_BACKOFF = -1
 """`Failure.delay_ms` that leaves the wait to the group's settings."""
+AT_ONCE_MS = 0
+"""A time that has come by the clock of any coordinator."""
 _MAX_DOUBLINGS = 40
 _JITTER = 0.2
 
@@ -98,14 +100,16 @@ def count_attempt(
 ) -> AnyLedgerCommand:
     """Count the delivery of records [start, end) that are out as failed.
 
-    All are out for the same time. Without `may_park` they come again.
+    All are out for the same time. Without `may_park` they come again. And at once, so that a crash
+    keeps the order; but for a killer that has had all its attempts and cannot be parked.
     """
     attempt = ledger.attempt_of(start)
     ranges = [start, end]
-    if may_park or attempt < judge.settings.max_attempts:
+    is_last = attempt >= judge.settings.max_attempts
+    if may_park and is_last:
         return _counted(ledger, ranges, attempt, reason, member_id, judge)
-    not_before_ms = judge.now_ms + backoff_ms(attempt, judge)
-    return Retried(ledger.topic_uuid, ledger.partition, ranges, attempt, not_before_ms, reason)
+    following = attempt if is_last else attempt + 1
+    return Retried(ledger.topic_uuid, ledger.partition, ranges, following, AT_ONCE_MS, reason)
 
 
 def backoff_ms(attempt: int, judge: Judge) -> int:

@@ -19,6 +19,7 @@ from collections.abc import Callable
 
 from ringlog.client.ahead import Turn
 from ringlog.client.engine import monotonic_ms
+from ringlog.client.errors import DeserializationFailed
 from ringlog.client.group.crew import Crew
 from ringlog.client.group.reasons import reason_of
 from ringlog.client.group.workers import Judge
@@ -61,6 +62,10 @@ class AsyncWorkers:
                     _, waiting = await asyncio.wait(
                         waiting, timeout=left_ms / 1000, return_when=asyncio.FIRST_COMPLETED
                     )
+        except asyncio.CancelledError:
+            if isinstance(error, DeserializationFailed):
+                self._crew.give_back(error.record)  # nobody hears of it: the next call does
+            raise
         finally:
             for task in self._tasks:
                 task.cancel()

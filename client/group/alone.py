@@ -16,8 +16,6 @@ Invariants:
 from collections.abc import Collection, Iterable, Mapping
 
 from ringlog.client.group.holding import Holding
-from ringlog.client.group.key_lines import Due
-from ringlog.client.group.ranges import Wanted
 from ringlog.client.group_messages import NO_LOT, NO_OFFSET
 from ringlog.storage.types import TopicPartition
 
@@ -28,8 +26,9 @@ class Solo:
     def __init__(self) -> None:
         self.holding: Holding | None = None
         """The partition whose lot has its turn."""
-        self._due: Due | None = None
-        """Set when it is a record that comes again."""
+        self._is_retry = False
+        """Whether it is a record that comes again."""
+        self._chosen_ms = 0
         self._offset = NO_OFFSET
         """Where the lot begins; NO_LOT: it is over, and that is to be told."""
         self._is_told = False
@@ -82,15 +81,15 @@ class Solo:
         """The coordinator knows of a lot: it may be handed out."""
         if not lot or holding is not self.holding or lot.start != self._offset:
             return
-        self._known_end, holding.chosen = lot.stop, ()
+        self._known_end = lot.stop
         if self._offset == NO_LOT:
             self.holding = None
-        elif self._due is None:
+        elif not self._is_retry:
             holding.lot = lot
-        elif holding.reading is not None:
+        else:
             # Records that waited for their key are new to the coordinator: its lot may be longer.
             holding.lot = lot[:1]
-            holding.reading.want(Wanted(lot.start, lot.start + 1, self._due.attempt))
+            holding.read_alone(lot.start, self._chosen_ms)
 
     def _choose(self, holdings: Iterable[Holding], now_ms: int) -> None:
         for one in holdings:
@@ -104,40 +103,32 @@ class Solo:
             ):
                 continue
             offset = one.next_offset(slot.position)
-            if due := one.take_due(now_ms):
-                first, *others = due
-                if first.end > first.start + 1:
-                    others.append(first._replace(start=first.start + 1))
-                for other in others:
-                    one.come_again(other)
-                self._due, self._offset = first, first.start
-                one.chosen = first.start, first.start + 1
+            if due := one.due(now_ms):
+                self._is_retry, self._offset, self._chosen_ms = True, due[0].start, now_ms
             elif slot.chunks and not one.is_blocked and offset < one.careful_until:
-                self._due, self._offset = None, offset
+                self._is_retry, self._offset = False, offset
             else:
                 continue
             self.holding, self._is_told, self._known_end = one, False, None
             return
 
     def _is_through(self, one: Holding) -> bool:
+        if self._is_retry:
+            # Also one that retention has taken is looked for: so its loss is told.
+            return bool(one.lot) and one.is_settled and not (one.reading and one.reading.wanted)
         end = one.lot.stop if one.lot else self._offset + 1
         at = NO_OFFSET if one.slot is None else one.next_offset(one.slot.position)
         # After a seek the main path brings what is committed, too.
-        if one.committed >= end and not (self._due is None and self._offset <= at < end):
+        if one.committed >= end and not self._offset <= at < end:
             # Retention may have taken it before its verdicts came.
             return one.is_settled
         if not (one.lot and one.is_settled):
             return False
-        if self._due is not None:
-            return one.reading is None or not one.reading.wanted
         # The application may have gone elsewhere, or what failed has to come through first.
         return at not in one.lot or one.is_blocked
 
     def _end(self, one: Holding) -> None:
-        if self._due is not None and one.committed <= self._offset:
-            was_named = bool(one.lot)
-            if not was_named or (one.reading is not None and one.reading.drop(self._offset)):
-                one.come_again(self._due._replace(end=self._due.start + 1))
+        one.unread(lambda offset: offset in one.lot)
         if not self._is_told or (self._known_end is not None and one.committed >= self._known_end):
             self.holding = None
-        one.lot, one.chosen, self._due, self._offset = range(0), (), None, NO_LOT
+        one.lot, self._offset = range(0), NO_LOT

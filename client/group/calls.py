@@ -58,10 +58,10 @@ from ringlog.storage.types import TopicPartition
 
 MAX_DELAY_MS = 7 * 86_400_000
 FAR_MS = 2**62
+"""When the time of a list begins that is not whole yet."""
 LAST_WORD_MS = 250
 """So long a member that leaves has to say so, however short its time: else the group waits for it
 until its session ends."""
-"""When the time of a list begins that is not whole yet."""
 
 
 class GroupCalls:

@@ -110,9 +110,7 @@ class GroupCore:
         self._stopped = False
         self._tick_ms = 0
         self._give_back: set[TopicPartition] = set()
-        self.overtaking: dict[TopicPartition, list[tuple[Block, int]]] = {}
-        """Taken back from lists behind a failure; the main path has not gone back to it yet."""
-        self._was_in = False
+        self._was_in = self._was_lapsed = False
 
     # -- Commands ----------------------------------------------------------------------------
 
@@ -180,7 +178,7 @@ class GroupCore:
 
     def sought(self, partition: TopicPartition, dropped: Iterable[Record]) -> None:
         """The application goes elsewhere in a partition; `dropped` was taken out for it."""
-        back = [*self.overtaking.pop(partition, ()), *self.held.take_back(dropped)]
+        back = self.held.take_back(dropped)
         self._bring_again([one for one in back if one[0].of_ranges])
         if partition in self.holdings:
             self.holdings[partition].sought(at for block, at in back if not block.of_ranges)
@@ -236,8 +234,7 @@ class GroupCore:
     def take_notice(self, ahead: Ahead) -> Notice | None:
         """The next thing to tell; what nobody saw of partitions that stand still goes back."""
         if self._give_back:
-            behind = [one for key in self._give_back for one in self.overtaking.pop(key, ())]
-            self._bring_again([*behind, *self.held.take_back(ahead.drop(self._give_back))])
+            self.give_back(ahead.drop(self._give_back))
             self._give_back.clear()
         notice = self._notices.pop(0) if self._notices else None
         self.attention = bool(self._notices)
@@ -354,7 +351,11 @@ class GroupCore:
         if self.member.failure is not None and self._was_in:
             self._notify(Notice([], [], self.member.failure))
         self.woke |= is_in != self._was_in or self.member.failure is not None
-        self._was_in = is_in
+        is_lapsed = self.member.is_lapsed(now_ms)
+        if is_lapsed and not self._was_lapsed and self.holdings:
+            self._give_back.update(self.holdings)  # GC4: an iteration looks at no clock
+            self.attention = True
+        self._was_in, self._was_lapsed = is_in, is_lapsed
 
     def _on_granted(self, grant: Grant, now_ms: int) -> None:
         partition = TopicPartition(grant.topic, grant.partition)
@@ -433,7 +434,6 @@ class GroupCore:
     def _drop(self, holding: Holding, why: str) -> None:
         del self.holdings[holding.partition]
         self._gone[holding.partition] = why
-        self.overtaking.pop(holding.partition, None)
         self.held.drop(holding.partition)
         self._fetcher.remove(holding.partition)
         if holding.reading is not None:
@@ -487,7 +487,7 @@ class GroupCore:
     def _note_failures(self, holding: Holding) -> None:
         if holding.retry_order != "continue" and holding.slot is not None:
             holding.note_failures()
-            self.overtaking.setdefault(holding.partition, []).extend(holding.take_overtaking())
+            self._bring_again(holding.take_overtaking())
             holding.stamp += 1
             self._give_back.add(holding.partition)
             self.woke = self.attention = True

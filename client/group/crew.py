@@ -21,6 +21,7 @@ from ringlog.client.ahead import Ahead, Turn
 from ringlog.client.group.core import GroupCore
 from ringlog.client.group.hanging import Limits, hanging, limits_of
 from ringlog.client.group_messages import REJECT, Hanging, PartitionSet
+from ringlog.client.record import Record
 from ringlog.client.waits import Changed
 from ringlog.storage.types import TopicPartition
 
@@ -95,15 +96,15 @@ class Crew:
             self.changed.notify_all()
 
     def let_go(self, before: Turn | None) -> None:
-        """The same, amid its record: that comes again, as if nobody had begun with it.
-
-        And before later ones of its partition, which nobody has begun with either.
-        """
+        """The same, amid its record: that comes again, as if nobody had begun with it."""
         self.leave(before)
         if before is not None:
-            record = before.record
-            behind = self._ahead.drop({TopicPartition(record.topic, record.partition)})
-            self._core.give_back([record, *behind])
+            self.give_back(before.record)
+
+    def give_back(self, record: Record) -> None:
+        """A record comes again, and before later ones of its partition that nobody has begun."""
+        behind = self._ahead.drop({TopicPartition(record.topic, record.partition)})
+        self._core.give_back([record, *behind])
 
     def look(self, now_ms: int) -> int:
         """Go round handlers that do not end; returns when to look again."""

@@ -24,7 +24,7 @@ from ringlog.client.group.handed import (
     Block,
     Handed,
 )
-from ringlog.client.group.hanging import Limits
+from ringlog.client.group.hanging import MAX_ATTEMPTS, Limits
 from ringlog.client.group.listing import Listing, Overdue
 from ringlog.client.group.reasons import sendable
 from ringlog.client.group_messages import ACK_TIMEOUT, NACK, REJECT
@@ -235,11 +235,12 @@ class Held:
         self.hurried = self._has_verdict = self._is_heard = True
         return True
 
-    def give_up(self, reason: str | None) -> bool:
+    def give_up(self, reason: str | None, max_attempts: int = MAX_ATTEMPTS) -> bool:
         """The application ends, and says nothing more of what it has.
 
         Args:
             reason: it ends because of this error, and so the record that it was busy with failed.
+            max_attempts: until it has had these, it comes again at once, as after a crash.
 
         Returns:
             False: it is not known which that was.
@@ -257,7 +258,8 @@ class Held:
             failed = blocks
         for handed, block in failed:
             place = block.marks.find(OPEN)
-            handed.fail(block, place, place + 1, NACK, sendable(reason or _SPOILED))
+            delay_ms = 0 if block.attempt < max_attempts else -1
+            handed.fail(block, place, place + 1, NACK, sendable(reason or _SPOILED), delay_ms)
         return True
 
     def _is_busy_with(self, blocks: list[Block]) -> bool:

@@ -11,30 +11,23 @@ Invariants:
     HD3 Below `careful_until` only `lot` is handed out, after the coordinator knows it, and while
         there is one nothing else is.
     HD4 A verdict stays until the coordinator said that it is stored, or that it came too late.
-    HD5 Where order is kept, what comes again keeps it too, whoever had it before: with `block` the
-        oldest comes first, with `key` the oldest of each key. Keys that an earlier owner's
-        failures have are looked up first.
-    HD6 No seek and no commit ends the wait of an unsettled record that the main path has passed.
 """
 
 import sys
-from bisect import bisect_left, bisect_right
+from bisect import bisect_right
 from collections.abc import Callable, Iterable
-from operator import attrgetter
 
 from ringlog.client.group.flat import ended, holds, merged
 from ringlog.client.group.handed import Block, Handed
 from ringlog.client.group.held import Held
-from ringlog.client.group.key_lines import Due, KeyLines, is_worth_going_back, within
-from ringlog.client.group.main_path import MainPath
+from ringlog.client.group.key_lines import Due
 from ringlog.client.group.member import Key
-from ringlog.client.group.ranges import LOOK, Reading, Wanted
+from ringlog.client.group.ranges import Wanted
 from ringlog.client.group.round import Round
+from ringlog.client.group.side_path import SidePath
 from ringlog.client.group_messages import (
     NO_OFFSET,
-    REJECT,
     CommitPartition,
-    Failure,
     Grant,
     GroupSettings,
     LedgerView,
@@ -44,20 +37,15 @@ from ringlog.client.group_messages import (
 from ringlog.client.portions import PORTION_BYTES
 from ringlog.client.record import Record
 
-MAX_DEFERRED = 10_000
-"""Records that wait for one of the same key, at which nothing more of a partition is read."""
-
 LOOK_MS = 500
 """How often a ledger that holds records up is asked: dead letters and retention move it too."""
 
 
-class Holding(MainPath):
+class Holding(SidePath):
     """See the module. Guarded by the lock of the consumer."""
 
     most = PORTION_BYTES
     """Verdicts that may go at once; beyond a request's size it says nothing."""
-    chosen: tuple[int, ...] = ()
-    """Flat range of the retry that is to come alone next: it has left `retries`."""
     look_ms: int | None = None
     """When to ask the coordinator, though there is nothing to tell."""
     _named = NO_OFFSET, NO_OFFSET
@@ -74,23 +62,11 @@ class Holding(MainPath):
             held: what is handed out of all partitions.
             settings: gives those of the group that are in force.
         """
-        super().__init__(handed)
+        super().__init__(handed, held, settings)
         self.key = Key(grant.topic_uuid, grant.partition)
-        self.retries: list[Due] = []
-        """What comes again, not yet asked for; ascending offsets."""
-        self.reading: Reading | None = None
-        """What is read of it beside the main path."""
         self.revoked_ms = 0
-        self.sent: Round | None = None
-        """Verdicts on their way."""
         self.rounds = 0
-        """How many were stored, or came too late."""
-        self._held = held
-        self._settings = settings
-        self.lines = KeyLines()
-        """`retry_order` key: who waits for whom."""
-        self._unknown: list[Due] = []
-        """`retry_order` key: what comes again from an earlier owner, until its keys are known."""
+        """How many rounds of verdicts were stored, or came too late."""
 
     def commit_row(self, offset: int, metadata: str = "") -> CommitPartition:
         """The application commits by name. Whether that goes back is decided here, and once."""
@@ -131,52 +107,12 @@ class Holding(MainPath):
             self._keep_before(sys.maxsize)
             return
         self._keep_before(0 if self.slot is None else self.slot.position)
-        inherited = [Due.of(one, now_ms) for one in ledger.retries]
-        for one in () if self._is_shared else inherited:
-            if self.retry_order == "key" and self.reading is not None:
-                self._unknown.append(one)
-                self.reading.want(Wanted(one.start, one.end, LOOK))
-            else:
-                self.come_again(one)
+        if not self._is_shared:
+            self._inherit([Due.of(one, now_ms) for one in ledger.retries], now_ms)
         waiting = [edge for one in ledger.retries for edge in (one.start, one.end)]
         self._skip = merged([*ledger.settled, *ledger.parking, *waiting])
         self._ledger_end = max(self._skip, default=0)
         self._has_sought = False
-
-    def _keep_before(self, end: int) -> None:
-        """Keep what waits and is not committed (HD6); from `end` on the main path brings it."""
-        kept = range(self.committed, end)
-        self.retries, self._unknown = within(self.retries, kept), within(self._unknown, kept)
-        if self.reading is not None and not self._is_shared:
-            self.reading.keep(kept)
-        coming = self._coming
-        for first in self.lines.keep(kept):
-            if not holds(coming, first.start):
-                self.come_again(first)
-
-    @property
-    def _is_shared(self) -> bool:
-        """Whether all records come by leases, those that have failed too."""
-        return self._settings().group_mode == "shared"
-
-    @property
-    def retry_order(self) -> str:
-        """`continue`, `key` or `block`: it may be altered while the partition is held."""
-        return self._settings().retry_order or "continue"
-
-    @property
-    def is_blocked(self) -> bool:
-        """Whether what failed before has to come through first."""
-        if self.retry_order == "continue":
-            return False
-        if self.retry_order == "key" and self.lines.waiting < MAX_DEFERRED:
-            return bool(self._unknown)
-        return self._has_failure_out or not self._is_before_retries
-
-    @property
-    def _is_before_retries(self) -> bool:
-        """Whether the main path has something older than all that comes again."""
-        return not self.retries or self._is_before(self.retries[0].start)
 
     @property
     def is_pinned(self) -> bool:
@@ -185,24 +121,6 @@ class Holding(MainPath):
         if oldest not in self._left or self.slot is None or oldest < self.slot.log_start:
             return False
         return not (self.is_sought or holds(self._coming, oldest))
-
-    @property
-    def _coming(self) -> list[int]:
-        """Flat ranges of what is in hand, or comes again."""
-        return merged(
-            [*self.in_hand, *self.chosen, *(at for one in self.retries for at in one[:2])]
-        )
-
-    @property
-    def failing(self) -> list[Failure]:
-        """Failures that are not stored yet."""
-        return [*self.handed.failures, *(self.sent.failed if self.sent is not None else ())]
-
-    @property
-    def _has_failure_out(self) -> bool:
-        """Whether something that failed is on its way to the coordinator, or handed out again."""
-        comes = self.reading is not None and self.reading.wanted
-        return bool(comes or self.failing or self.handed.has_open_retry)
 
     @property
     def is_behind(self) -> bool:
@@ -288,7 +206,7 @@ class Holding(MainPath):
             self.is_sought = self.slot.position < self.committed
             if not self.is_sought:
                 # The ledger stands: what has failed keeps its attempts, its time and its line.
-                waiting = (edge for one in (*self._unknown, *self.lines) for edge in one[:2])
+                waiting = (edge for one in self.lines for edge in one[:2])
                 self._skip = merged([*self._skip, *self._coming, *waiting])
                 self._line_up(is_all=True)
             self._keep_before(self.slot.position if self.is_sought else sys.maxsize)
@@ -366,7 +284,8 @@ class Holding(MainPath):
         if self.retries and self.retry_order != "continue":
             self.look_ms = now_ms + LOOK_MS
         skip = merged([*self._skip, *result.parking])
-        self._skip = skip[2 * (bisect_right(skip, self.committed) // 2) :]
+        passed = min(self.committed, self.slot.position)  # after a seek these differ
+        self._skip = skip[2 * (bisect_right(skip, passed) // 2) :]
         self._release([*part.acked, *ended(part.failed, result.retries)])
         if gone := [one for one in self.lines.firsts() if one.start < self.committed]:
             coming = self._coming
@@ -378,122 +297,3 @@ class Holding(MainPath):
         """The verdicts on their way came too late; so does all that was handed out before."""
         self.sent = self.look_ms = None
         self.rounds += 1
-
-    def come_again(self, due: Due) -> None:
-        """Records failed, and are to be handed out once more, whatever was known of them before."""
-        for one in self.lines.sort(due) if self.retry_order == "key" else (due,):
-            if one.is_new and self.brings(one.start):
-                self.stamp += 1  # it stood in line by a choice that was not handed out to its end
-                continue
-            first = bisect_right(self.retries, one.start, key=attrgetter("end"))
-            last = bisect_left(self.retries, one.end, key=attrgetter("start"))
-            self.retries[first:last] = [one]
-
-    def _hasten(self, end: int, now_ms: int) -> None:
-        """The ledger has no retries below `end` any more: nothing waits for their time."""
-        count = bisect_left(self.retries, end, key=attrgetter("start"))
-        self.retries[:count] = [
-            one._replace(due_ms=min(one.due_ms, now_ms)) for one in self.retries[:count]
-        ]
-
-    def take_due(self, now_ms: int) -> list[Due]:
-        """What comes again, is due and has its turn, each told once."""
-        self._learn()
-        if self.retry_order == "block":
-            due = self.retries[:1]
-            if not due or due[0].due_ms > now_ms:
-                return []
-            if self._has_failure_out or self._is_before_retries:
-                return []
-            del self.retries[0]
-            return due
-        due = [one for one in self.retries if one.due_ms <= now_ms]
-        if self.retry_order == "key":
-            # What the main path has not come to may have the same key.
-            due = [one for one in due if not self._is_before(one.start)]
-        if taken := set(due):
-            self.retries = [one for one in self.retries if one not in taken]
-        return [one for one in due if self.lines.is_first(one.start)] if self.lines else due
-
-    def next_due_ms(self, now_ms: int) -> int | None:
-        """When the next of them becomes due; one that is already may wait for its turn."""
-        return min((one.due_ms for one in self.retries if one.due_ms > now_ms), default=None)
-
-    @property
-    def in_hand(self) -> list[int]:
-        """Flat ranges of what was leased and has no verdict that is stored."""
-        flat = [*self.handed.unsettled(), *(self.sent.acked if self.sent is not None else ())]
-        wanted = self.reading.wanted if self.reading is not None else ()
-        for one in (*self.failing, *wanted):
-            flat += (one.start, one.end)
-        if self.reading is not None and self.reading.gone_below:
-            flat += (0, self.reading.gone_below)  # else it is leased, and told as lost, again
-        return merged(flat)
-
-    # -- Order by key --------------------------------------------------------------------------
-
-    def note_failures(self) -> None:
-        """Later records of the keys that failed wait for them."""
-        for failure in self.handed.failures if self.retry_order == "key" else ():
-            self.stamp += self.lines.fail(failure.start, failure.end)
-        self._line_up()
-
-    def _line_up(self, *, is_all: bool = False) -> None:
-        """What was about to come again may have lost its turn to an older record (HD5)."""
-        if self.reading is not None and self.retry_order != "continue" and not self._is_shared:
-            is_all |= self.retry_order == "block"
-            for one in self.reading.withdraw(lambda at: is_all or self.lines.is_behind(at)):
-                self.come_again(Due(*one, 0))
-                self._held.wants_turn = True
-
-    def take_overtaking(self) -> list[tuple[Block, int]]:
-        """Take back what the application has in a list behind an older record that comes again."""
-        again = (one.start for one in self.handed.failures if one.kind != REJECT)
-        oldest = min(again, default=self.handed.end)
-        is_key = self.retry_order == "key"
-        return [
-            (block, offset)
-            for block, offset in self.handed.listed_behind(oldest)
-            if not is_key or self.lines.is_behind(offset)
-            if block.take(offset)
-        ]
-
-    def end_lines(self) -> int | None:
-        """Long lines in which nothing has failed any more go back to the main path: that is faster.
-
-        Returns where that is to go back to, if it has to.
-        """
-        if not self.lines or self.slot is None or self.is_sought:
-            return None
-        lines = [self.lines.new_from(one.start) for one in self.retries if one.is_new]
-        lines = [one for one in lines if is_worth_going_back(one, self.slot.position)]
-        if not lines:
-            return None
-        in_hand = self.in_hand
-        fresh = {at for one in lines if not any(holds(in_hand, at) for at in one) for at in one}
-        self.lines.through(edge for at in fresh for edge in (at, at + 1))
-        self.retries = [one for one in self.retries if one.start not in fresh]
-        return self._bring_back(list(fresh))
-
-    def pass_gone(self) -> None:
-        """What comes again and retention took waits no more, and nobody waits for it."""
-        if self.reading is not None and self.reading.gone:
-            gone, self.reading.gone = self.reading.gone, []
-            self._release(gone)
-
-    def _learn(self) -> None:
-        """Once all keys of an earlier owner's failures are known, these come again in order."""
-        if self._unknown and self.reading is not None and not self.reading.is_looking:
-            seen, self.reading.seen = self.reading.seen, []
-            self.lines.note(seen)
-            unknown, self._unknown = self._unknown, []
-            for due in unknown:
-                self.come_again(due)
-
-    def _release(self, through: list[int]) -> None:
-        """Flat ranges are through: who waited has its turn, unless it is out or being settled."""
-        firsts = self.lines.through(through)
-        out, gone = (self.in_hand if firsts else []), self.reading.gone_below if self.reading else 0
-        for due in firsts:
-            if due.start < gone or not holds(out, due.start):
-                self.come_again(due)

@@ -75,6 +75,10 @@ class KeyLines:
         """Everybody who stands in a line."""
         return (one for line in self._lines.values() for one in line)
 
+    def followers(self) -> Iterator[Due]:
+        """Everybody who stands behind another."""
+        return (one for line in self._lines.values() for one in line[1:])
+
     def note(self, records: Iterable[Record]) -> None:
         """Records are handed out: should one fail, its key is known."""
         self._key_at.update((one.offset, one.key) for one in records if one.key is not None)

@@ -66,7 +66,8 @@ class Listing:
             until_ms: nothing has before that.
         """
         if self.goes_on:
-            self.since_ms, self.goes_on, self.is_stuck = now_ms, False, False
+            # A list with one verdict has the time of all its records, whatever fails among them.
+            self.since_ms, self.goes_on, self.is_stuck = max(self.since_ms, now_ms), False, False
         elif now_ms < until_ms:
             return Overdue.NOTHING
         elif self.is_stuck:

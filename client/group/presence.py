@@ -27,6 +27,7 @@ from ringlog.client.engine import monotonic_ms
 from ringlog.client.errors import RinglogError
 from ringlog.client.fetch_agent import FetchAgent
 from ringlog.client.group.core import GroupCore
+from ringlog.client.group.hanging import MAX_ATTEMPTS
 
 log = logging.getLogger("ringlog.client")
 
@@ -154,7 +155,7 @@ def give_up(core: GroupCore, ahead: Ahead, reason: str | None) -> bool:
         Whether it is known.
     """
     core.give_back(ahead.drop(core.holdings.keys()))
-    is_known = core.held.give_up(reason)
+    is_known = core.held.give_up(reason, core.member.in_force.max_attempts or MAX_ATTEMPTS)
     if not is_known:
         core.member.fail()
     return is_known

@@ -68,14 +68,6 @@ class Reading:
         self.wanted.appendleft(one)
         self.stamp += 1
 
-    def drop(self, offset: int) -> bool:
-        """Want the range that begins at `offset` no more; whether there is one."""
-        found = [one for one in self.wanted if one.start == offset and one.attempt != LOOK]
-        for one in found:
-            self.wanted.remove(one)
-            self.stamp += 1
-        return bool(found)
-
     def keep(self, offsets: range) -> None:
         """Want nothing outside of some offsets."""
         cut = (

@@ -18,10 +18,10 @@ GROUP = "billing"
 TOPIC = "orders"
 
 
-class _Replying(FakeReply):
+class Replying(FakeReply):
     """Tells when it was answered."""
 
-    def __init__(self, then: Callable[["_Replying"], None]) -> None:
+    def __init__(self, then: Callable[["Replying"], None]) -> None:
         super().__init__()
         self._then = then
 
@@ -63,12 +63,12 @@ class LoopCourier:
             bench.post(lambda: on_done(Answer(error=refusal)))
             return
 
-        def answered(reply: _Replying) -> None:
+        def answered(reply: Replying) -> None:
             answer = Answer(body=reply.body, frames=reply.frames, error=reply.error)
             bench.post(lambda: on_done(answer))
 
         def send() -> None:
-            bench.send(API_OF[type(body)], body, frames, _Replying(answered))
+            bench.send(API_OF[type(body)], body, frames, Replying(answered))
 
         bench.post(send)
 

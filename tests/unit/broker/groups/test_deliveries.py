@@ -147,7 +147,7 @@ def test_a_record_that_was_named_alone_is_blamed_and_not_the_one_before() -> Non
     third.join()
     (grant,) = third.held.values()
     assert grant.ledger is not None
-    assert [(row.start, row.attempt) for row in grant.ledger.retries] == [(2, 2), (3, 2)]
+    assert [(row.start, row.end, row.attempt) for row in grant.ledger.retries] == [(2, 4, 2)]
 
 
 def test_lots_of_a_lost_member_grow_and_one_that_is_named_again_stays() -> None:
@@ -182,13 +182,13 @@ def test_shared_members_get_lots_of_a_lost_one_and_nothing_beside_them() -> None
     bench.advance(1_100)
     second.join()
     lots = []
-    for _ in range(4):
+    for _ in range(5):
         got = second.acquire(50)
         bench.settle()
         (row,) = got.result(g.AcquireResponse).ranges
         lots.append((row.start, row.end))
         assert second.settle(topic_uuid, [row.start, row.end]).error is None
-    assert lots == [(1, 2), (2, 4), (4, 8), (8, 20)]
+    assert lots == [(0, 1), (1, 3), (3, 7), (7, 8), (8, 20)]
 
 
 def test_acquiring_is_for_shared_groups() -> None:

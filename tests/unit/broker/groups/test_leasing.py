@@ -80,14 +80,13 @@ def test_careful_records_go_out_alone_to_who_holds_nothing() -> None:
     steps.acquire(2, "busy")
     steps.lose(None, "lost")
     assert steps.acquire(9, "busy") == [], "it is to become idle"
-    assert steps.acquire(9) == [(1, 2, 1, True)]
-    assert held_alone(steps.ledger, "m") == [(1, 2)]
+    assert steps.acquire(9) == [(0, 1, 2, True)]
+    assert held_alone(steps.ledger, "m") == [(0, 1)]
     assert held_alone(steps.ledger, "busy") == []
+    assert steps.acquire(9, "n") == [(1, 2, 1, True)]
+    steps.settle([0, 2])
     assert steps.acquire(9, "n") == [(2, 3, 1, True)]
-    steps.settle([1, 3])
-    steps.now_ms += 60_000
-    assert steps.acquire(9, "n") == [(0, 1, 2, True)]
-    steps.settle([0, 1])
+    steps.settle([2, 3])
     assert steps.acquire(9, "m") == [(3, 4, 1, True)]
     assert steps.acquire(3, "busy") == [(6, 9, 1, False)], "no careful one is to be had"
 
@@ -97,10 +96,12 @@ def test_careful_records_that_wait_hold_nobody_up() -> None:
     steps.acquire(1, "lost")
     steps.lose(None, "lost")
     assert steps.ledger.careful_until == 1
+    assert steps.acquire(1) == [(0, 1, 2, True)]
+    steps.settle([], nack(0, attempt=2))
     assert steps.acquire(2) == [(1, 3, 1, False)]
     steps.now_ms += 60_000
     assert steps.acquire(2) == []
-    assert steps.acquire(2, "n") == [(0, 1, 2, True)]
+    assert steps.acquire(2, "n") == [(0, 1, 3, True)]
 
 
 def test_nothing_is_given_before_the_beginning() -> None:

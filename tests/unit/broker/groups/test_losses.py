@@ -7,6 +7,7 @@ from ringlog.broker.groups.leasing import hold_alone
 from ringlog.broker.groups.ledger import Ledger
 from ringlog.broker.groups.losses import REASON, Held, lose
 from ringlog.broker.groups.settings import Settings
+from ringlog.broker.groups.verdicts import AT_ONCE_MS
 from tests.unit.broker.groups.ledger_steps import UUID, Steps, nack
 
 
@@ -14,7 +15,7 @@ def test_the_first_unsettled_record_counts_an_attempt_and_the_rest_is_careful() 
     steps = Steps()
     steps.settle([0, 3, 5, 6])
     steps.lose(9)
-    assert steps.retries == [(3, 4, 2, steps.now_ms + 500)]
+    assert steps.retries == [(3, 4, 2, AT_ONCE_MS)]
     assert steps.ledger.careful_until == 9
     waiting = steps.ledger.retries.get(3)
     assert waiting is not None

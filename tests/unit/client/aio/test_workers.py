@@ -8,6 +8,7 @@ import pytest
 
 from ringlog.client.aio.waits import LoopChanged
 from ringlog.client.aio.workers import AsyncWorkers
+from ringlog.client.errors import DeserializationFailed
 from ringlog.client.record import Record
 from tests.looped import looped
 from tests.unit.client.group.crew_world import Ready, record
@@ -183,3 +184,23 @@ def test_what_is_no_exception_ends_all_of_it(error: BaseException, concurrency: 
     assert raised.value is error
     assert (world.notes.acked, world.notes.nacked) == ([0], {1: repr(error)})
     assert world.ready.left() == list(range(2, 9))
+
+
+@looped
+async def test_a_record_that_no_deserializer_took_comes_again_if_nobody_heard_of_it() -> None:
+    world, begun = World(1), asyncio.Event()
+
+    async def handle(_record: Record) -> None:
+        begun.set()
+        await asyncio.Event().wait()
+
+    async def run() -> None:
+        async with world.workers(handle):
+            await begun.wait()
+            asyncio.get_running_loop().call_soon(running.cancel)
+            raise DeserializationFailed("no number", record=record(1))
+
+    running = asyncio.create_task(run())
+    await asyncio.wait([running])
+    assert running.cancelled()
+    assert sorted(one.offset for one in world.ready.back) == [0, 1]

@@ -197,12 +197,15 @@ def test_a_record_that_retention_took_ends_its_turn() -> None:
     assert not world.solo.is_active
 
 
-def test_a_retry_that_retention_took_is_not_to_come_again() -> None:
+def test_a_retry_that_retention_took_is_looked_for_once() -> None:
     world = World(Retry(0, 1, 2, 0))
     assert world.turn() == {ZERO: 0}
     world.zero.request(tells=False, alone=0)
     world.zero.on_stored(SettleResult(1, [], [], False), 0)
-    world.end_lot(world.zero)
+    world.solo.on_named(world.zero, range(1))
+    assert world.turn() == {}
+    assert world.zero.reading is not None
+    assert world.zero.reading.wanted.pop() == Wanted(0, 1, 2), "read, and found to be gone"
     assert world.turn() == {ZERO: 1}
     assert world.zero.retries == []
 

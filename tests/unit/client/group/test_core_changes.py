@@ -85,3 +85,14 @@ def test_what_was_fetched_and_is_passed_for_being_deleted_is_told(*, is_named: b
         world.run(100)
     assert client.offsets() == [7, 8, 9]
     assert client.fetcher.lost == ([] if is_named else [(ZERO, 2, 4), (ZERO, 5, 7)])
+
+
+def test_an_iteration_loses_what_it_is_ahead_with_once_the_session_may_have_ended() -> None:
+    world, client = joined(5, session_timeout_ms=1_000)
+    client.attend()
+    client.fill()
+    client.lost = True
+    world.run(1_100)
+    assert client.core.attention
+    client.attend()
+    assert not client.ahead

@@ -26,6 +26,12 @@ def test_time_begins_anew_when_the_application_goes_on() -> None:
     assert overdue(listing, 900, 999, 1_000) == [Overdue.NOTHING, Overdue.NOTHING, Overdue.RECORD]
 
 
+def test_a_failure_takes_no_time_from_a_list_that_gets_one_verdict() -> None:
+    listing = Listing(900)  # ten records
+    listing.note_verdict(1, 1)
+    assert overdue(listing, 200, 999, 1_000) == [Overdue.NOTHING, Overdue.NOTHING, Overdue.RECORD]
+
+
 def test_nothing_is_overdue_while_the_record_in_turn_has_time_that_was_asked_for() -> None:
     listing = Listing(0)
     said = [listing.overdue(now_ms, 100, 1_000, 600) for now_ms in (599, 600)]

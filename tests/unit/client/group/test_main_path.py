@@ -4,23 +4,23 @@ import pytest
 
 from ringlog.client.ahead import Ahead
 from ringlog.client.group.holding import Holding
-from ringlog.client.group_messages import REJECT
+from ringlog.client.group_messages import NACK, REJECT
 from tests.unit.client.group.group_world import ZERO, joined
 from tests.unit.client.group.test_holding import hand, holding_of, passing, record, stored
 
 
-def rejected_first() -> Holding:
-    """Offset 0, of key `a`, has failed for good; that is on its way to the coordinator."""
+def parked_first() -> Holding:
+    """Offset 0, of key `a`, has failed for the last time; that is on its way to the coordinator."""
     holding = holding_of(order="key")
     hand(holding, record(0, b"a"))
-    holding._held.fail(record(0), REJECT, -1, "")
+    holding._held.fail(record(0), NACK, -1, "")
     holding.note_failures()
     holding.request(tells=True)
     return holding
 
 
 def test_a_long_line_comes_all_at_once_when_its_failure_is_through() -> None:
-    holding = rejected_first()
+    holding = parked_first()
     rows = [record(at, b"a" if at % 2 else b"b") for at in range(1, 9)]
     assert passing(holding, rows) == (8, [2, 4, 6, 8])
     assert holding.end_lines() is None
@@ -31,11 +31,23 @@ def test_a_long_line_comes_all_at_once_when_its_failure_is_through() -> None:
 
 
 def test_who_stood_in_line_and_was_not_passed_comes_by_the_main_path_alone() -> None:
-    holding = rejected_first()
+    holding = parked_first()
     assert holding.choose([record(1, b"a")]) == (1, [])
     stored(holding, 1)
     assert passing(holding, [record(1, b"a")]) == (1, [1])
     assert holding.take_due(1_000) == []
+
+
+def test_what_was_begun_stays_passed_over_after_a_seek_when_the_group_is_ahead() -> None:
+    holding = holding_of()
+    holding.sought()
+    assert holding.slot is not None
+    holding.slot.position = 1
+    holding.rewound([0], 3)
+    holding.handed.add_acked(0, 3)
+    holding.request(tells=True)
+    stored(holding, 3)
+    assert holding.next_offset(1) == 3
 
 
 def test_a_full_ledger_lets_through_what_a_seek_goes_back_to() -> None:
@@ -110,7 +122,7 @@ def test_who_has_failed_too_waits_for_its_own_verdict() -> None:
     passing(holding, rows)
     holding.hand(rows, [])
     for row in rows:
-        holding._held.fail(row, REJECT, -1, "")
+        holding._held.fail(row, NACK, -1, "")
         holding.note_failures()
         holding.request(tells=True)
     stored(holding, 1)

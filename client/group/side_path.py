@@ -1,0 +1,285 @@
+"""The side path through a partition that is held: what comes again, and what waits behind that.
+
+Owns where such a record is, and when it moves on; it is a base of `Holding` and nothing of its own.
+Must not know requests, or other partitions.
+
+    a record is in     while it waits for               and goes on
+    `lines`            an older one of its key          to `retries`, when that one is through
+    `retries`          its time, or its turn            to `reading.wanted`, by `take_due`
+    `reading.wanted`   its bytes, and the application   to `handed`; back if an older one fails
+
+There is no other place: `waiting` lists them all. The first of a line keeps its place there, too,
+wherever it is, until it is through.
+
+Invariants:
+    SPA1 Where order is kept, what comes again keeps it too, whoever had it before: with `block` the
+        oldest comes first, with `key` the oldest of each key. Keys that an earlier owner's
+        failures have are looked up first.
+    SPA2 No seek and no commit ends the wait of an unsettled record that the main path has passed.
+    SPA3 A new owner begins with the oldest unsettled record if that is due, whatever the order: who
+        commits behind the last record that it got passes none that a crash has left.
+"""
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterator
+from operator import attrgetter
+
+from ringlog.client.group.flat import holds, merged
+from ringlog.client.group.handed import Block, Handed
+from ringlog.client.group.held import Held
+from ringlog.client.group.key_lines import Due, KeyLines, is_worth_going_back, within
+from ringlog.client.group.main_path import MainPath
+from ringlog.client.group.ranges import LOOK, Reading, Wanted
+from ringlog.client.group.round import Round
+from ringlog.client.group_messages import REJECT, Failure, GroupSettings
+
+MAX_DEFERRED = 10_000
+"""Records that wait for one of the same key, at which nothing more of a partition is read."""
+
+
+class SidePath(MainPath):
+    """See the module."""
+
+    def __init__(self, handed: Handed, held: Held, settings: Callable[[], GroupSettings]) -> None:
+        super().__init__(handed)
+        self.lines = KeyLines()
+        """`retry_order` key: who waits for whom."""
+        self.retries: list[Due] = []
+        """What comes again, not yet asked for; ascending offsets."""
+        self.reading: Reading | None = None
+        """What is read of it beside the main path."""
+        self.sent: Round | None = None
+        """Verdicts on their way."""
+        self._held = held
+        self._settings = settings
+        self._lacks_keys = False
+        """`retry_order` key: whether those of an earlier owner's failures are being looked up."""
+        self._opener: Due | None = None
+        """What this owner has to begin with (SPA3)."""
+
+    @property
+    def _is_shared(self) -> bool:
+        """Whether all records come by leases, those that have failed too."""
+        return self._settings().group_mode == "shared"
+
+    @property
+    def retry_order(self) -> str:
+        """`continue`, `key` or `block`: it may be altered while the partition is held."""
+        return self._settings().retry_order or "continue"
+
+    # -- Where records are ---------------------------------------------------------------------
+
+    def waiting(self) -> Iterator[Due | Wanted]:
+        """All that is to come this way."""
+        yield from self.retries
+        if self.reading is not None:
+            yield from (one for one in self.reading.wanted if one.attempt != LOOK)
+        yield from self.lines.followers()
+
+    def first_unseen(self, position: int) -> int:
+        """The lowest offset that is still to come, with the main path at `position`.
+
+        A commit is not meant to pass that. Retries behind the main path do not count.
+        """
+        unseen = (
+            one.start
+            for one in self.waiting()
+            if one.start >= position or one.attempt == 1 or self._is_opener(one)
+        )
+        return min([self.next_offset(position), *unseen])
+
+    def _is_opener(self, one: Due | Wanted) -> bool:
+        opener = self._opener
+        return opener is not None and one.start < opener.end and one.attempt == opener.attempt
+
+    @property
+    def in_hand(self) -> list[int]:
+        """Flat ranges of what was leased and has no verdict that is stored."""
+        flat = [*self.handed.unsettled(), *(self.sent.acked if self.sent is not None else ())]
+        wanted = self.reading.wanted if self.reading is not None else ()
+        for one in (*self.failing, *wanted):
+            flat += (one.start, one.end)
+        if self.reading is not None and self.reading.gone_below:
+            flat += (0, self.reading.gone_below)  # else it is leased, and told as lost, again
+        return merged(flat)
+
+    @property
+    def failing(self) -> list[Failure]:
+        """Failures that are not stored yet."""
+        return [*self.handed.failures, *(self.sent.failed if self.sent is not None else ())]
+
+    @property
+    def _coming(self) -> list[int]:
+        """Flat ranges of what is in hand, or comes again."""
+        return merged([*self.in_hand, *(at for one in self.retries for at in one[:2])])
+
+    # -- What holds the main path up -----------------------------------------------------------
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether what failed before has to come through first."""
+        is_opening = self._opener is not None and self.committed < self._opener.end
+        if is_opening and any(map(self._is_opener, self.waiting())):
+            return True
+        if self.retry_order == "continue":
+            return False
+        if self.retry_order == "key" and self.lines.waiting < MAX_DEFERRED:
+            return self._lacks_keys
+        return self._has_failure_out or not self._is_before_retries
+
+    @property
+    def _is_before_retries(self) -> bool:
+        """Whether the main path has something older than all that comes again."""
+        return not self.retries or self._is_before(self.retries[0].start)
+
+    @property
+    def _has_failure_out(self) -> bool:
+        """Whether something that failed is on its way to the coordinator, or handed out again."""
+        comes = self.reading is not None and self.reading.wanted
+        return bool(comes or self.failing or self.handed.has_open_retry)
+
+    # -- Moving on -----------------------------------------------------------------------------
+
+    def _inherit(self, retries: list[Due], now_ms: int) -> None:
+        """Take over what failed under an earlier owner."""
+        is_due = retries and retries[0].start == self.committed and retries[0].due_ms <= now_ms
+        self._opener = retries[0] if is_due else None
+        for one in retries:
+            self.come_again(one)
+            if self.retry_order == "key" and self.reading is not None:
+                self._lacks_keys = True
+                self.reading.want(Wanted(one.start, one.end, LOOK))
+
+    def come_again(self, due: Due) -> None:
+        """Records failed, and are to be handed out once more, whatever was known of them before."""
+        for one in self.lines.sort(due) if self.retry_order == "key" else (due,):
+            if one.is_new and self.brings(one.start):
+                self.stamp += 1  # it stood in line by a choice that was not handed out to its end
+                continue
+            first = bisect_right(self.retries, one.start, key=attrgetter("end"))
+            last = bisect_left(self.retries, one.end, key=attrgetter("start"))
+            self.retries[first:last] = [one]
+
+    def due(self, now_ms: int) -> list[Due]:
+        """What comes again, is due and has its turn."""
+        self._learn()
+        if self._lacks_keys:
+            return []
+        if self.retry_order == "block":
+            due = [one for one in self.retries[:1] if one.due_ms <= now_ms]
+            return [] if not due or self._has_failure_out or self._is_before_retries else due
+        due = [one for one in self.retries if one.due_ms <= now_ms]
+        if self.retry_order == "key":
+            # What the main path has not come to may have the same key.
+            due = [one for one in due if not self._is_before(one.start)]
+        return [one for one in due if self.lines.is_first(one.start)] if self.lines else due
+
+    def take_due(self, now_ms: int) -> list[Due]:
+        """The same, to be read: each is told once."""
+        due = self.due(now_ms)
+        if taken := set(due):
+            self.retries = [one for one in self.retries if one not in taken]
+        return due
+
+    def read_alone(self, offset: int, now_ms: int) -> None:
+        """Have one record of it read, if that is still due."""
+        for one in self.due(now_ms):
+            if one.start == offset and self.reading is not None:
+                place = self.retries.index(one)
+                self.retries[place : place + 1] = within([one], range(offset + 1, one.end))
+                self.reading.want(Wanted(offset, offset + 1, one.attempt))
+
+    def unread(self, waits: Callable[[int], bool]) -> None:
+        """Ranges that were about to be read, and whose first offset `waits`, do so again."""
+        for one in () if self.reading is None else self.reading.withdraw(waits):
+            self.come_again(Due(*one, 0))
+            self._held.wants_turn = True
+
+    def next_due_ms(self, now_ms: int) -> int | None:
+        """When the next of them becomes due; one that is already may wait for its turn."""
+        return min((one.due_ms for one in self.retries if one.due_ms > now_ms), default=None)
+
+    def _hasten(self, end: int, now_ms: int) -> None:
+        """The ledger has no retries below `end` any more: nothing waits for their time."""
+        count = bisect_left(self.retries, end, key=attrgetter("start"))
+        self.retries[:count] = [
+            one._replace(due_ms=min(one.due_ms, now_ms)) for one in self.retries[:count]
+        ]
+
+    def _keep_before(self, end: int) -> None:
+        """Keep what waits and is not committed (SPA2); from `end` on the main path brings it."""
+        kept = range(self.committed, end)
+        self.retries = within(self.retries, kept)
+        if self.reading is not None and not self._is_shared:
+            self.reading.keep(kept)
+        coming = self._coming
+        for first in self.lines.keep(kept):
+            if not holds(coming, first.start):
+                self.come_again(first)
+
+    def pass_gone(self) -> None:
+        """What comes again and retention took waits no more, and nobody waits for it."""
+        if self.reading is not None and self.reading.gone:
+            gone, self.reading.gone = self.reading.gone, []
+            self._release(gone)
+
+    # -- Order by key --------------------------------------------------------------------------
+
+    def note_failures(self) -> None:
+        """Later records of the keys that failed wait for them."""
+        for failure in self.handed.failures if self.retry_order == "key" else ():
+            if failure.kind != REJECT:
+                self.stamp += self.lines.fail(failure.start, failure.end)
+        self._line_up()
+
+    def _line_up(self, *, is_all: bool = False) -> None:
+        """What was about to come again may have lost its turn to an older record (SPA1)."""
+        if self.retry_order != "continue" and not self._is_shared:
+            is_all |= self.retry_order == "block"
+            self.unread(lambda at: is_all or self.lines.is_behind(at))
+
+    def take_overtaking(self) -> list[tuple[Block, int]]:
+        """Take back what the application has in a list behind an older record that comes again."""
+        again = (one.start for one in self.handed.failures if one.kind != REJECT)
+        oldest = min(again, default=self.handed.end)
+        is_key = self.retry_order == "key"
+        return [
+            (block, offset)
+            for block, offset in self.handed.listed_behind(oldest)
+            if not is_key or self.lines.is_behind(offset)
+            if block.take(offset)
+        ]
+
+    def end_lines(self) -> int | None:
+        """Long lines in which nothing has failed any more go back to the main path: that is faster.
+
+        Returns where that is to go back to, if it has to.
+        """
+        if not self.lines or self.slot is None or self.is_sought:
+            return None
+        lines = [self.lines.new_from(one.start) for one in self.retries if one.is_new]
+        lines = [one for one in lines if is_worth_going_back(one, self.slot.position)]
+        if not lines:
+            return None
+        in_hand = self.in_hand
+        fresh = {at for one in lines if not any(holds(in_hand, at) for at in one) for at in one}
+        self.lines.through(edge for at in fresh for edge in (at, at + 1))
+        self.retries = [one for one in self.retries if one.start not in fresh]
+        return self._bring_back(list(fresh))
+
+    def _learn(self) -> None:
+        """Once all keys of an earlier owner's failures are known, these come again in order."""
+        if self._lacks_keys and self.reading is not None and not self.reading.is_looking:
+            seen, self.reading.seen = self.reading.seen, []
+            self.lines.note(seen)
+            unsorted, self.retries, self._lacks_keys = self.retries, [], False
+            for due in unsorted:
+                self.come_again(due)
+
+    def _release(self, through: list[int]) -> None:
+        """Flat ranges are through: who waited has its turn, unless it is out or being settled."""
+        firsts = self.lines.through(through)
+        out, gone = (self.in_hand if firsts else []), self.reading.gone_below if self.reading else 0
+        for due in firsts:
+            if due.start < gone or not holds(out, due.start):
+                self.come_again(due)

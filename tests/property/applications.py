@@ -1,0 +1,232 @@
+"""Programs around an `AsyncConsumer`, in each way that there is to write one.
+
+They use its public calls alone, and keep to docs/groups.md.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import cast
+
+from ringlog.client import AsyncConsumer, Record, TopicPartition, errors
+from tests.property.group_witness import Place, Witness, place_of
+from tests.property.virtual_loop import LineClient
+from tests.unit.broker.groups.office_bench import GROUP, TOPIC
+
+TOO_LATE = errors.FencedMember, errors.UnknownMember, errors.UnknownPartition
+"""What a call on a partition raises that has changed hands."""
+
+
+class Uncaught(Exception):
+    """Ends a program amid a record."""
+
+
+class Application:
+    """One process."""
+
+    def __init__(self, name: str, witness: Witness, styles: list[str]) -> None:
+        self.name, self.witness, self.rng = name, witness, witness.loop.rng
+        self._styles = styles
+        acks_after = self.rng.random() < 0.25
+        self._acks_after = acks_after and set(styles) <= {"polls", "iterates"}
+        self.consumer = AsyncConsumer(
+            bootstrap_servers="127.0.0.1:5555",
+            group_id=GROUP,
+            ack_policy="after" if self._acks_after else "manual",
+            value_deserializer=lambda value: int(value or b""),
+            on_lost=lambda lost: self._on_lost(*lost),
+            **witness.settings,
+        )
+        self.client = cast("LineClient", self.consumer._client)
+        self.busy: list[Record] = []
+        self.touched: set[Place] = set()
+        self.owed: set[Place] = set()
+        """What a seek of it has asked for."""
+        self.chores: list[Callable[[], Awaitable[object]]] = []
+        """To be done between two lists, or two records."""
+        self.is_unsure = False
+        """Whether its verdicts may be lost."""
+        self.is_closed = self.raises = False
+        self.task = asyncio.create_task(self._live())
+
+    def tell(self, *words: object) -> None:
+        self.witness.tell(self.name, *words)
+
+    def doubt(self) -> None:
+        """Its session may end."""
+        self.is_unsure = self.witness.has_losses = True
+        self.witness.repeatable |= self.touched
+
+    async def subscribe(self) -> None:
+        await self.consumer.subscribe(TOPIC, on_revoke=self._on_revoke)
+
+    async def close(self) -> None:
+        self.is_closed = True
+        await self.consumer.close(30)
+
+    async def _live(self) -> None:
+        await self.subscribe()
+        try:
+            await self._work()
+        except Uncaught:
+            await self.close()
+
+    async def _work(self) -> None:
+        while not self.is_closed:
+            try:
+                await getattr(self, self.rng.choice(self._styles))()
+            except errors.DeserializationFailed as error:
+                if await self._succeeds(error.record, at_once=True):
+                    self.consumer.ack(error.record)
+            while self.chores and not self.is_closed:
+                with suppress(*TOO_LATE):
+                    await self.chores.pop(0)()
+
+    def _on_revoke(self, partitions: list[TopicPartition]) -> None:
+        self.tell("gives up", *(f"p{one.partition}" for one in partitions))
+        self.owed = {one for one in self.owed if (TOPIC, one[0]) not in partitions}
+
+    def _on_lost(self, partition: TopicPartition, start: int, end: int) -> None:
+        there = {(partition.partition, at) for at in range(start, end)} - self.witness.deleted
+        assert not there, f"told as lost: {there}"
+
+    async def _succeeds(self, record: Record, *, at_once: bool = False) -> bool:
+        """Work on a record; one that fails gets its verdict."""
+        witness, place = self.witness, place_of(record)
+        self.tell(f"p{record.partition} begins", record.offset, record.key, record.attempt)
+        self.touched.add(place)
+        self.owed.discard(place)
+        if self.is_unsure:
+            witness.repeatable.add(place)
+        # `run` tells of a spoiled record while older ones may wait for a handler.
+        witness.begins(record, in_order=not (at_once and "runs" in self._styles))
+        if not at_once:
+            await self._take_time(record)
+        if self.raises and asyncio.current_task() is self.task:
+            self.tell("raises")
+            witness.guilt[place] += 1
+            self.doubt()
+            raise Uncaught
+        witness.will_fail[place] -= 1
+        if witness.will_fail[place] < 0:
+            witness.processed.add(place)
+            witness.through.add(place)
+            return True
+        witness.guilt[place] += 1
+        if self.rng.random() < 0.15:
+            witness.give_up(place)
+            self.tell(f"p{record.partition} rejects", record.offset, self.consumer.reject(record))
+            return True
+        delay_ms = self.rng.choice((None, None, 0, 400))
+        counts = self.consumer.nack(record, delay_ms)
+        self.tell(f"p{record.partition} nacks", record.offset, delay_ms, counts)
+        if counts and delay_ms:
+            witness.not_before_ms[place] = witness.loop.bench.clock_ms + delay_ms
+        return False
+
+    async def _take_time(self, record: Record) -> None:
+        time_ms = self.rng.choice((0, 0, 0, 5, 30, 100))
+        timeout_ms = self.witness.settings.get("ack_timeout_ms")
+        if timeout_ms and self.rng.random() < 0.02:
+            time_ms = timeout_ms + 300
+            self.tell(f"p{record.partition} is slow", record.offset)
+            if self.rng.random() < 0.5 or not self.consumer.extend(record, time_ms + 200):
+                self.witness.guilt[place_of(record)] += 1
+                # Where order is kept, the rest of its list is taken back.
+                self.witness.repeatable |= self.witness.places(record.partition, record.offset)
+        if time_ms:
+            self.busy.append(record)
+            try:
+                await asyncio.sleep(time_ms / 1000)
+            finally:
+                self.busy.remove(record)
+
+    async def _poll(self) -> list[Record]:
+        records = await self.consumer.poll(0.3, self.rng.choice((1, 5, 500)))
+        if records:
+            self.tell("got", *(f"p{one.partition}:{one.offset}" for one in records))
+        return records
+
+    async def _go_through(self, records: list[Record], *, acks: bool) -> None:
+        failed: list[Place] = []
+        for record in records:
+            if any(self.witness.waits(record, one) for one in failed):
+                continue
+            if not await self._succeeds(record):
+                failed.append(place_of(record))
+            elif acks:
+                self.consumer.ack(record)
+
+    # -- Styles: each goes on until there may be a chore ---------------------------------------
+
+    async def polls(self) -> None:
+        """A list, record by record."""
+        records = await self._poll()
+        if self._acks_after:
+            self.witness.repeatable.update(map(place_of, records))  # it may close before it asks
+        await self._go_through(records, acks=not self._acks_after)
+
+    async def sorts(self) -> None:
+        """A list in another order, as far as the group's lets it."""
+        records = await self._poll()
+        by_key = self.witness.order != "block"
+        records.sort(key=lambda one: (str(one.key) * by_key, -one.partition))
+        await self._go_through(records, acks=True)
+
+    async def commits(self) -> None:
+        """One word for all of a list that has not failed."""
+        await self._go_through(await self._poll(), acks=False)
+        await self.consumer.commit()
+
+    async def commits_offsets(self) -> None:
+        """As with Kafka: behind the last record of each partition. Nothing may fail."""
+        records = await self._poll()
+        await self._go_through(records, acks=False)
+        for partition, offset in dict(map(place_of, records)).items():
+            with suppress(*TOO_LATE):
+                self.tell(f"p{partition} commits", offset + 1)
+                await self.consumer.commit({TopicPartition(TOPIC, partition): offset + 1})
+
+    async def commits_positions(self) -> None:
+        """The same, by what `position` says."""
+        records = await self._poll()
+        await self._go_through(records, acks=False)
+        for partition in sorted({one.partition for one in records}):
+            with suppress(*TOO_LATE):
+                offset = await self.consumer.position(TOPIC, partition)
+                self.tell(f"p{partition} commits", offset)
+                await self.consumer.commit({TopicPartition(TOPIC, partition): offset})
+
+    async def iterates(self) -> None:
+        """And is cancelled when it has waited for a while."""
+        records = aiter(self.consumer)
+        with suppress(TimeoutError):
+            while not self.chores:
+                async with asyncio.timeout(0.3):
+                    record = await anext(records)
+                if await self._succeeds(record) and (self.chores or not self._acks_after):
+                    self.consumer.ack(record)
+
+    async def runs(self) -> None:
+        """Handlers side by side, which are cancelled for a chore."""
+
+        async def handle(record: Record) -> None:
+            try:
+                keys = [
+                    one.key for one in self.busy if one.key and one.partition == record.partition
+                ]
+                assert record.key not in keys, f"beside one of its key: {place_of(record)}"
+                await self._succeeds(record)
+            except AssertionError as error:  # else it would be a nack
+                self.witness.loop.call_exception_handler({"exception": error})
+
+        self.tell("runs")
+        running = asyncio.create_task(self.consumer.run(handle, self.rng.choice((1, 4))))
+        try:
+            while not (self.chores or running.done()):
+                await asyncio.wait([running], timeout=0.1)
+        finally:
+            running.cancel()
+            await asyncio.wait([running])
+        if not running.cancelled():
+            running.result()

@@ -1,0 +1,148 @@
+"""What a group promises, judged by what applications saw and what the coordinator has stored."""
+
+from collections import Counter
+from collections.abc import Iterator
+from typing import Any
+
+from ringlog.broker.groups.coordinator import GroupCoordinator
+from ringlog.broker.groups.ledger import Ledger
+from ringlog.client import messages as m
+from ringlog.client.group.flat import pairs
+from ringlog.client.group_messages import coordinator_partition
+from ringlog.client.record import Record
+from ringlog.storage.record_codec import encode_batch
+from tests.property.virtual_loop import VirtualLoop
+from tests.unit.broker.core_bench import NOW_MS
+from tests.unit.broker.groups.office_bench import GROUP, TOPIC, records_of
+
+PARTITIONS = 3
+ALWAYS = 1_000
+
+Place = tuple[int, int]
+"""Partition and offset."""
+
+
+def place_of(record: Record) -> Place:
+    return record.partition, record.offset
+
+
+class Witness:
+    """Writes the records, and knows what became of each."""
+
+    def __init__(self, loop: VirtualLoop, settings: dict[str, Any]) -> None:
+        self.loop, self.settings = loop, settings
+        self.is_shared = settings["group_mode"] == "shared"
+        self.order = "continue" if self.is_shared else settings["retry_order"]
+        self.keys: list[list[bytes | None]] = [[] for _ in range(PARTITIONS)]
+        self.story: list[str] = []
+        self.through: set[Place] = set()
+        """Processed, deleted, rejected, or on its way to the dead letters."""
+        self.processed: set[Place] = set()
+        self.repeatable: set[Place] = set()
+        """What may come at any time: its verdict can be lost, or somebody went back."""
+        self.deleted: set[Place] = set()
+        self.parked: set[Place] = set()
+        self.will_fail: Counter[Place] = Counter()
+        self.guilt: Counter[Place] = Counter()
+        """How often it failed, took too long, or was being worked on when its process died."""
+        self.not_before_ms: dict[Place, int] = {}
+        self.has_losses = False
+        """Whether a member was lost: that may cost any record one attempt."""
+        self.is_fair = True
+        """Whether members are lost only while they work."""
+        self._letters = [0] * PARTITIONS
+
+    def tell(self, *words: object) -> None:
+        """One line of what is shown with a failure."""
+        self.story.append(" ".join(map(str, (self.loop.bench.clock_ms, *words))))
+
+    def places(self, partition: int, start: int = 0) -> set[Place]:
+        """Those of all records from an offset on."""
+        return {(partition, at) for at in range(start, len(self.keys[partition]))}
+
+    def fill(self, partition: int, *, spoils: bool, fails: bool) -> None:
+        """One more batch."""
+        rng = self.loop.rng
+        keys = rng.choices((b"a", b"b", b"c", None), (5, 3, 2, 1), k=rng.randint(1, 8))
+        values = rng.choices((b"1", b"no number"), (19, spoils), k=len(keys))
+        for key, value in zip(keys, values, strict=True):
+            place = partition, len(self.keys[partition])
+            (self.will_fail[place],) = rng.choices((0, 1, ALWAYS), (16, 3 * fails, fails))
+            if value != b"1" and self.settings["deserialization_errors"] != "fail":
+                self.give_up(place)
+            self.keys[partition].append(key)
+        batch = encode_batch(values, keys=keys, timestamps=NOW_MS)
+        self.loop.bench.produce(batch, topic=TOPIC, partition=partition)
+
+    def delete(self, partition: int) -> None:
+        """Retention takes a few records that are not through."""
+        offset = self.first_open(partition) + self.loop.rng.randrange(4)
+        offset = min(len(self.keys[partition]), offset)
+        self.tell(f"p{partition} deleted below", offset)
+        body = m.DeleteRecordsRequest(TOPIC, b"", partition, offset, 10_000)
+        self.loop.bench.ask(m.ApiKey.DELETE_RECORDS, body, m.DeleteRecordsResponse)
+        self.deleted.update((partition, at) for at in range(offset))
+        self.through |= self.deleted
+
+    def give_up(self, place: Place) -> None:
+        """Nobody wants a record."""
+        self.through.add(place)
+        self.guilt[place] += ALWAYS
+
+    def ledgers(self) -> list[Ledger]:
+        """As the coordinator has them."""
+        host = self.loop.bench.core._groups._host
+        coordinator = host.coordinators().get(coordinator_partition(GROUP))
+        is_there = isinstance(coordinator, GroupCoordinator)
+        group = coordinator.desk.groups.get(GROUP) if is_there else None  # type: ignore[union-attr]  # see above
+        return [] if group is None else list(group.ledgers.values())
+
+    def check_ledgers(self) -> None:
+        """Nothing is settled that is not through."""
+        self._read_letters()
+        for ledger in self.ledgers():
+            for start, end in pairs([0, ledger.committed, *ledger.settled.flat()]):
+                passed = {(ledger.partition, at) for at in range(start, end)} - self.through
+                assert not passed, f"passed over: {passed}"
+
+    def first_open(self, partition: int) -> int:
+        """The oldest offset that is not through."""
+        return next(self._open(partition), len(self.keys[partition]))
+
+    def waits(self, record: Record, older: Place) -> bool:
+        """Whether the group's order has a record wait for another."""
+        partition, offset = older
+        if partition != record.partition or offset >= record.offset:
+            return False
+        has_key = record.key is not None and self.keys[partition][offset] == record.key
+        return self.order == "block" or (self.order == "key" and has_key)
+
+    def begins(self, record: Record, *, in_order: bool) -> None:
+        """Nothing comes twice or early without a cause, or before what it has to wait for."""
+        place = place_of(record)
+        if place not in self.repeatable and place not in self.deleted:
+            assert place not in self.processed, f"comes twice: {place}"
+            now_ms = self.loop.bench.clock_ms
+            assert now_ms >= self.not_before_ms.get(place, 0), f"comes early: {place}"
+        for at in self._open(record.partition) if in_order else ():
+            assert not self.waits(record, (record.partition, at)), f"overtakes {at}: {place}"
+
+    def _open(self, partition: int) -> Iterator[int]:
+        self._read_letters()
+        offsets = range(len(self.keys[partition]))
+        return (at for at in offsets if (partition, at) not in self.through)
+
+    def _read_letters(self) -> None:
+        """No record is parked before it has had its attempts."""
+        least = max(1, self.settings["max_attempts"] - self.has_losses) if self.is_fair else 0
+        for ledger in self.ledgers():
+            number = ledger.partition
+            parked = {at for start, end, _ in ledger.parking for at in range(start, end)}
+            if ledger.parked > self._letters[number]:
+                self._letters[number] = ledger.parked
+                letters = records_of(self.loop.bench, f"{TOPIC}.{GROUP}.dlq", number)
+                parked |= {int(dict(one.headers)["ringlog.dlq.offset"] or b"") for one in letters}
+            for place in {(number, at) for at in parked} - self.parked:
+                assert self.guilt[place] >= least, f"parked too soon: {place}"
+                self.parked.add(place)
+                self.through.add(place)

@@ -1,0 +1,183 @@
+"""An event loop whose time is a broker core's, and connections between the two.
+
+All of an asyncio client is real but its sockets: it takes a round only when something wakes it, so
+a wake-up that is missing shows as a stand-still, and one too many as time that does not pass.
+"""
+
+import asyncio
+import math
+import random
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from types import SimpleNamespace
+from typing import cast
+
+import msgspec
+import pytest
+
+from ringlog.client import messages as m
+from ringlog.client import wire
+from ringlog.client.aio.client import AsyncClient
+from ringlog.client.config import ClientConfig
+from ringlog.client.wires import Wire
+from ringlog.storage.crash_images import CrashMode
+from ringlog.storage.types import Buffer
+from tests.unit.broker.core_bench import Bench, FakeReply
+from tests.unit.broker.groups.office_bench import LoopCourier, Replying
+
+MAX_ROUNDS_AT_ONCE = 5_000
+
+
+class VirtualLoop(asyncio.BaseEventLoop):
+    """See the module."""
+
+    def __init__(self, bench: Bench, rng: random.Random) -> None:
+        super().__init__()
+        self.bench, self.rng = bench, rng
+        self.delays_ms = rng.choice(((1,), (1, 2, 10), (1, 20, 80)))
+        self.lines: list[Line] = []
+        self._selector = self
+        self._clock_resolution = 1e-6
+        self._rounds = 0
+
+    def install(self, patch: pytest.MonkeyPatch) -> None:
+        """Consumers that are made from now on have this clock, these lines and this chance."""
+
+        def seeded() -> random.Random:
+            rng = random.Random(self.rng.random())
+            patch.setattr(rng, "seed", lambda: None)
+            return rng
+
+        clock = SimpleNamespace(
+            monotonic_ns=lambda: self.bench.clock_ms * 10**6,
+            time_ns=lambda: self.bench.wall_ms * 10**6,
+        )
+        patch.setattr("ringlog.client.engine.time", clock)
+        patch.setattr("ringlog.client.reader.random", SimpleNamespace(Random=seeded))
+        patch.setattr("ringlog.client.aio.consumer.AsyncClient", partial(LineClient, self))
+
+    def time(self) -> float:
+        return self.bench.clock_ms / 1000
+
+    def select(self, timeout: float) -> None:
+        """In the place of a wait for sockets: the broker works, and time passes."""
+        bench = self.bench
+        self._rounds = 0 if timeout else self._rounds + 1
+        assert self._rounds < MAX_ROUNDS_AT_ONCE, "somebody spins"
+        if bench.waits:
+            bench.settle()
+        elif timeout:
+            until_ms = bench.clock_ms + max(1, math.floor(timeout * 1000 + 0.5))
+            due_ms = bench.timers.next_deadline_ms()
+            bench.advance(min(until_ms, due_ms or until_ms) - bench.clock_ms)
+
+    def crash_broker(self) -> None:
+        """It loses what was not flushed, and is back at once."""
+        for line in list(self.lines):
+            line.cut()
+        old, courier = self.bench, LoopCourier()
+        disk = old.disk.crash(self.rng, CrashMode.LOSE_ALL)
+        self.bench = courier.bench = Bench(disk, start=False, life=old.life + 1, courier=courier)
+        self.bench.clock_ms, self.bench.wall_ms = old.clock_ms, old.wall_ms
+        self.bench.start()
+
+    def _process_events(self, _events: None) -> None:
+        """There are no sockets."""
+
+    def _write_to_self(self) -> None:
+        """There are no threads."""
+
+
+class Line:
+    """One connection, as `client.wires.Wire`: messages take their time, and keep their order."""
+
+    def __init__(self, loop: VirtualLoop, wake: Callable[[], None]) -> None:
+        self._loop, self._wake = loop, wake
+        self._up: deque[Sequence[Buffer]] = deque()
+        self._down: deque[list[Buffer]] = deque()
+        self._arrived = 0
+        self._is_cut = False
+        loop.lines.append(self)
+
+    def send(self, frames: Sequence[Buffer]) -> None:
+        self._up.append(frames)
+        self._later(self._reach_broker)
+
+    def has_message(self) -> bool:
+        return self._arrived > 0
+
+    def receive(self) -> list[Buffer]:
+        self._arrived -= 1
+        return self._down.popleft()
+
+    def ends(self) -> Iterator[str]:
+        return iter(["it was cut"] if self._is_cut else [])
+
+    def close(self, _linger_ms: int) -> None:
+        self._loop.lines.remove(self)
+
+    def cut(self) -> None:
+        """What is on its way is lost."""
+        self._is_cut = True
+        self._wake()
+
+    def _later(self, arrive: Callable[[], None]) -> None:
+        delay_ms = self._loop.rng.choice(self._loop.delays_ms)
+        self._loop.call_later(delay_ms / 1000, lambda: None if self._is_cut else arrive())
+
+    def _reach_broker(self) -> None:
+        first, *frames = self._up.popleft()
+        header = wire.decode_request(bytes(first))
+        key = m.ApiKey(header.api_key)
+        body = msgspec.msgpack.decode(header.body, type=m.APIS[key].request)
+        reply = Replying(partial(self._answer, header.correlation_id))
+        if key is m.ApiKey.VERSIONS:
+            apis = [
+                m.ApiVersions(at, api.min_version, api.max_version) for at, api in m.APIS.items()
+            ]
+            reply.send(
+                m.VersionsResponse("cluster", 7, "", apis, 1 << 24, 1024, self._loop.bench.wall_ms)
+            )
+        else:
+            self._loop.bench.send(key, body, frames, reply)
+
+    def _answer(self, correlation_id: int, reply: FakeReply) -> None:
+        error = None if reply.error is None else reply.error.info()
+        header = wire.encode_response(correlation_id, error, reply.body)
+        self._down.append([wire.seal(header, reply.frames), *reply.frames])
+        self._later(self._reach_client)
+
+    def _reach_client(self) -> None:
+        self._arrived += 1
+        self._wake()
+
+
+class LineClient(AsyncClient):
+    """A client whose connections are lines."""
+
+    def __init__(self, loop: VirtualLoop, config: ClientConfig) -> None:
+        super().__init__(config, random.Random(loop.rng.random()))
+        self._world = loop
+        self._back_ms = 0
+
+    def cut_off(self, time_ms: int) -> None:
+        """Its connections end, and there is no new one for so long."""
+        self._back_ms = self._world.bench.clock_ms + time_ms
+        for line in self._wires.values():
+            cast("Line", line).cut()
+
+    def _dial(self, address: str, token: object) -> None:
+        def dialled(now_ms: int) -> None:
+            if self._probes.pop(address, None) is not token:
+                return
+            if now_ms < self._back_ms:
+                self.session.on_closed(address, "no route", now_ms)
+            else:
+                self._wires[address] = cast("Wire", Line(self._world, self._soon))
+                self.session.on_opened(address)
+
+        self.post(dialled)
+
+    def _unwatch(self, wire: Wire) -> None:
+        """Lines wake it themselves."""

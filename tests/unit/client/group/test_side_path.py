@@ -1,0 +1,60 @@
+"""What comes again: who opens under a new owner, and what a position may pass."""
+
+import pytest
+
+from ringlog.client.group_messages import REJECT, Retry
+from tests.unit.client.group.group_world import ZERO
+from tests.unit.client.group.test_holding import hand, holding_of, passing, record
+from tests.unit.client.group.test_order import next_owner, read_all
+
+
+@pytest.mark.parametrize("order", ["continue", "key", "block"])
+@pytest.mark.parametrize("careful_until", [0, 7])
+def test_a_new_owner_begins_with_what_a_crash_has_left(order: str, careful_until: int) -> None:
+    _, client = next_owner(order, {0: 2}, {}, careful_until=careful_until)
+    assert read_all(client) == list(range(10))
+
+
+def test_the_main_path_waits_for_the_opener_and_for_no_other_retry() -> None:
+    assert holding_of(retries=[Retry(0, 1, 2, 0)]).is_blocked
+    assert not holding_of(retries=[Retry(0, 1, 2, 500)]).is_blocked
+    assert not holding_of(retries=[Retry(1, 2, 2, 0)]).is_blocked
+
+
+@pytest.mark.parametrize(
+    ("retry", "position", "unseen"),
+    [(Retry(0, 1, 2, 0), 5, 0), (Retry(0, 1, 2, 500), 5, 5), (Retry(0, 1, 2, 500), 0, 0)],
+    ids=["the opener", "one that failed", "one that a seek went to"],
+)
+def test_a_position_lies_before_what_is_still_to_come(
+    retry: Retry, position: int, unseen: int
+) -> None:
+    assert holding_of(retries=[retry]).first_unseen(position) == unseen
+
+
+def test_a_position_lies_behind_a_retry_that_has_come_where_a_seek_went() -> None:
+    world, client = next_owner("continue", {0: 2}, {})
+    client.core.sought(ZERO, ())
+    client.fetcher.seek(client.fetcher.slots[ZERO], 0)
+    world.run(100)
+    assert client.offsets(1) == [0]
+    assert client.core.holdings[ZERO].first_unseen(client.fetcher.slots[ZERO].position) == 1
+
+
+def test_nobody_stands_in_line_behind_what_is_rejected() -> None:
+    holding = holding_of(order="key")
+    hand(holding, record(0, b"a"))
+    holding._held.fail(record(0), REJECT, -1, "")
+    holding.note_failures()
+    assert passing(holding, [record(1, b"a")]) == (1, [1])
+
+
+@pytest.mark.parametrize(("max_attempts", "delay_ms"), [(2, 0), (1, -1)])
+def test_what_ended_its_program_comes_again_at_once_while_it_has_attempts(
+    max_attempts: int, delay_ms: int
+) -> None:
+    holding = holding_of()
+    hand(holding, record(0))
+    holding._held.current = record(0)
+    assert holding._held.give_up("boom", max_attempts)
+    assert [one.delay_ms for one in holding.handed.failures] == [delay_ms]
