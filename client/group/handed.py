@@ -108,6 +108,8 @@ class Block:
         is_open = self.marks[place] == OPEN
         if is_open:
             self.marks[place] = TAKEN
+            if self.listing is not None:
+                self.listing.has_gaps = True
         return is_open
 
     def overrun(self, now_ms: int) -> Iterator[tuple[int, Allowance]]:

@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 from ringlog.client.group.handed import (
     ACKED,
+    NOT_SEEN,
     OPEN,
     OPEN_RUNS,
     TAKEN,
@@ -27,7 +28,7 @@ from ringlog.client.group.handed import (
 from ringlog.client.group.hanging import MAX_ATTEMPTS, Limits
 from ringlog.client.group.listing import Listing, Overdue
 from ringlog.client.group.reasons import sendable
-from ringlog.client.group_messages import ACK_TIMEOUT, NACK, REJECT
+from ringlog.client.group_messages import ACK_TIMEOUT, GIVEN_BACK, NACK, REJECT
 from ringlog.client.record import Record
 from ringlog.storage.types import TopicPartition
 
@@ -448,13 +449,19 @@ class Held:
                 for handed, block in blocks:
                     handed.give_back(block)
             elif overdue is Overdue.RECORD and place >= 0:  # else it was acked just now
-                self._expire(handed, block, place, place + 1, time_ms)
+                self._end_turn(handed, block, place, time_ms)
                 listing.is_stuck = (block.serial, place) > listing.reached
                 # Others have their whole time, though this one asked for less.
                 for handed, block in blocks if time_ms >= timeout_ms else ():
                     for start, end in block.passed_over(*listing.reached):
                         self._expire(handed, block, start, end, timeout_ms)
         self._goes_on = False
+
+    def _end_turn(self, handed: Handed, block: Block, place: int, time_ms: int) -> None:
+        if block.listing is not None and block.listing.has_gaps:
+            handed.fail(block, place, place + 1, GIVEN_BACK, NOT_SEEN)  # LI4
+        else:
+            self._expire(handed, block, place, place + 1, time_ms)
 
     def _expire(self, handed: Handed, block: Block, start: int, end: int, timeout_ms: int) -> None:
         if not self._has_verdict:

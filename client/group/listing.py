@@ -18,6 +18,8 @@ Invariants:
     LI2 What is left of a list that is given up comes again, and no attempt counts.
     LI3 Time that is asked for a record counts when that is in turn: it is no sign, and moves no
         other's.
+    LI4 Where it may be a record that was taken back which takes so long, the one in turn comes
+        again, and no attempt counts.
 """
 
 import enum
@@ -36,7 +38,15 @@ class Overdue(enum.Enum):
 class Listing:
     """See the module."""
 
-    __slots__ = ("goes_on", "is_returned", "is_single", "is_stuck", "reached", "since_ms")
+    __slots__ = (
+        "goes_on",
+        "has_gaps",
+        "is_returned",
+        "is_single",
+        "is_stuck",
+        "reached",
+        "since_ms",
+    )
 
     def __init__(self, since_ms: int, *, is_returned: bool = True) -> None:
         """The first record's time begins at `since_ms`."""
@@ -45,6 +55,8 @@ class Listing:
         """Whether the application has it: another thread may commit while it is made."""
         self.is_single = False
         """Whether it has one record."""
+        self.has_gaps = False
+        """Whether records of it were taken back: the application may work on those all the same."""
         self.goes_on = False
         """Set at each sign of it."""
         self.is_stuck = False

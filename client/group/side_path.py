@@ -54,8 +54,10 @@ class SidePath(MainPath):
         self._settings = settings
         self._lacks_keys = False
         """`retry_order` key: whether those of an earlier owner's failures are being looked up."""
-        self._opener: Due | None = None
-        """What this owner has to begin with (SPA3)."""
+        self._inherited: list[Due] = []
+        """What had failed when this owner began; ascending offsets."""
+        self._opens_until = 0
+        """End of what it has to begin with (SPA3)."""
 
     @property
     def _is_shared(self) -> bool:
@@ -79,18 +81,20 @@ class SidePath(MainPath):
     def first_unseen(self, position: int) -> int:
         """The lowest offset that is still to come, with the main path at `position`.
 
-        A commit is not meant to pass that. Retries behind the main path do not count.
+        A commit is not meant to pass that. What failed here, behind the main path, does not count.
         """
         unseen = (
             one.start
             for one in self.waiting()
-            if one.start >= position or one.attempt == 1 or self._is_opener(one)
+            if one.start >= position or one.attempt == 1 or self._is_inherited(one)
         )
         return min([self.next_offset(position), *unseen])
 
-    def _is_opener(self, one: Due | Wanted) -> bool:
-        opener = self._opener
-        return opener is not None and one.start < opener.end and one.attempt == opener.attempt
+    def _is_inherited(self, one: Due | Wanted) -> bool:
+        """Whether its last delivery was another owner's."""
+        place = bisect_right(self._inherited, one.start, key=attrgetter("end"))
+        found = self._inherited[place : place + 1]
+        return any(old.start <= one.start and old.attempt == one.attempt for old in found)
 
     @property
     def in_hand(self) -> list[int]:
@@ -118,8 +122,9 @@ class SidePath(MainPath):
     @property
     def is_blocked(self) -> bool:
         """Whether what failed before has to come through first."""
-        is_opening = self._opener is not None and self.committed < self._opener.end
-        if is_opening and any(map(self._is_opener, self.waiting())):
+        if 0 <= self.committed < self._opens_until and any(
+            one.start < self._opens_until and self._is_inherited(one) for one in self.waiting()
+        ):
             return True
         if self.retry_order == "continue":
             return False
@@ -143,7 +148,7 @@ class SidePath(MainPath):
     def _inherit(self, retries: list[Due], now_ms: int) -> None:
         """Take over what failed under an earlier owner."""
         is_due = retries and retries[0].start == self.committed and retries[0].due_ms <= now_ms
-        self._opener = retries[0] if is_due else None
+        self._inherited, self._opens_until = retries, retries[0].end if is_due else 0
         for one in retries:
             self.come_again(one)
             if self.retry_order == "key" and self.reading is not None:

@@ -165,6 +165,8 @@ class Application:
         if self._acks_after:
             self.witness.repeatable.update(map(place_of, records))  # it may close before it asks
         await self._go_through(records, acks=not self._acks_after)
+        if self._acks_after and self.chores and "ack_timeout_ms" in self.witness.settings:
+            self.witness.guilt.update(map(place_of, records))  # their time runs during the chores
 
     async def sorts(self) -> None:
         """A list in another order, as far as the group's lets it."""

@@ -70,6 +70,8 @@ class Witness:
             (self.will_fail[place],) = rng.choices((0, 1, ALWAYS), (16, 3 * fails, fails))
             if value != b"1" and self.settings["deserialization_errors"] != "fail":
                 self.give_up(place)
+            elif value != b"1" and "ack_timeout_ms" in self.settings:
+                self.guilt[place] += ALWAYS  # its time runs while `run` waits for other handlers
             self.keys[partition].append(key)
         batch = encode_batch(values, keys=keys, timestamps=NOW_MS)
         self.loop.bench.produce(batch, topic=TOPIC, partition=partition)

@@ -28,6 +28,8 @@ STEPS = 50
 PATIENCE_STEPS = 200
 """Without a committed offset that moves: less than an ack timeout, which mends much by itself."""
 SESSION_MS = 3_000
+MAX_CHORES = 5
+"""Look-ups of topics are paced: more would look like a stand-still."""
 
 WHIMS = (
     *("die", "err", "close", "join", "pause", "seek", "rewind", "commit", "subscribe"),
@@ -76,7 +78,7 @@ class Life:
                 self.witness.fill(partition, spoils=self._spoils, fails=self._fails)
             if rng.random() < 0.15 and not one.is_closed:
                 one.consumer.resume()
-            if rng.random() < 0.4 and not one.is_closed:
+            if rng.random() < 0.4 and not one.is_closed and len(one.chores) < MAX_CHORES:
                 with suppress(*TOO_LATE):
                     getattr(self, rng.choice(self.whims))(one, TopicPartition(TOPIC, partition))
         for count in (1, PARTITIONS):

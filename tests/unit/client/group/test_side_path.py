@@ -2,7 +2,9 @@
 
 import pytest
 
-from ringlog.client.group_messages import REJECT, Retry
+from ringlog.client.group.key_lines import Due
+from ringlog.client.group.listing import Listing
+from ringlog.client.group_messages import GIVEN_BACK, NACK, REJECT, Retry
 from tests.unit.client.group.group_world import ZERO
 from tests.unit.client.group.test_holding import hand, holding_of, passing, record
 from tests.unit.client.group.test_order import next_owner, read_all
@@ -21,15 +23,12 @@ def test_the_main_path_waits_for_the_opener_and_for_no_other_retry() -> None:
     assert not holding_of(retries=[Retry(1, 2, 2, 0)]).is_blocked
 
 
-@pytest.mark.parametrize(
-    ("retry", "position", "unseen"),
-    [(Retry(0, 1, 2, 0), 5, 0), (Retry(0, 1, 2, 500), 5, 5), (Retry(0, 1, 2, 500), 0, 0)],
-    ids=["the opener", "one that failed", "one that a seek went to"],
-)
-def test_a_position_lies_before_what_is_still_to_come(
-    retry: Retry, position: int, unseen: int
-) -> None:
-    assert holding_of(retries=[retry]).first_unseen(position) == unseen
+def test_a_position_passes_no_retry_but_those_that_failed_here() -> None:
+    holding = holding_of(retries=[Retry(0, 1, 3, 0), Retry(1, 4, 2, 500)])
+    assert holding.first_unseen(5) == 0
+    holding.come_again(Due(0, 1, 4, 9_000))
+    assert holding.first_unseen(5) == 1
+    assert holding.first_unseen(0) == 0, "where a seek went"
 
 
 def test_a_position_lies_behind_a_retry_that_has_come_where_a_seek_went() -> None:
@@ -58,3 +57,15 @@ def test_what_ended_its_program_comes_again_at_once_while_it_has_attempts(
     holding._held.current = record(0)
     assert holding._held.give_up("boom", max_attempts)
     assert [one.delay_ms for one in holding.handed.failures] == [delay_ms]
+
+
+def test_no_attempt_counts_for_the_time_that_a_record_takes_which_was_taken_back() -> None:
+    holding, rows = holding_of(order="key"), [record(0, b"a"), record(1, b"a"), record(2, b"b")]
+    holding._held.listing = Listing(0)
+    hand(holding, *rows)
+    holding._held.fail(rows[0], NACK, -1, "")
+    holding.note_failures()
+    assert [offset for _, offset in holding.take_overtaking()] == [1]
+    for now_ms in (0, 100):
+        holding._held.collect(now_ms, 100, 10_000)
+    assert [(one.start, one.kind) for one in holding.failing] == [(0, NACK), (2, GIVEN_BACK)]
