@@ -15,11 +15,13 @@ Invariants:
     AH2 `extend` is called only when nothing is left but what was set aside, so that order holds
         per partition.
     AH3 Of the records that `next` gives, those of one order key run one at a time, in order.
-    AH4 At most `MAX_ASIDE` records are set aside; beyond that nothing passes them.
+    AH4 At most `MAX_ASIDE` records are set aside, and no more once they may have
+        `max_aside_bytes`; beyond that nothing passes them.
     AH5 A record whose handler still runs is not begun again, unless nobody waits for that handler
         any more (`let_by`). The time of its next delivery runs meanwhile.
 """
 
+import sys
 from collections import deque
 from collections.abc import Callable, Collection
 from contextlib import suppress
@@ -48,12 +50,15 @@ class Ahead:
         "_aside",
         "_aside_count",
         "_is_mixed",
+        "_largest_bytes",
         "_passed",
         "_records",
         "_running",
         "extend",
         "key_of",
+        "max_aside_bytes",
         "pop",
+        "size_of",
     )
 
     def __init__(self) -> None:
@@ -64,6 +69,9 @@ class Ahead:
         """Takes the next record out. Raises IndexError: there is none."""
         self.key_of: Callable[[Record], bytes | None] = attrgetter("key")
         """The key as it is stored: what a deserializer makes of equal ones need not be equal."""
+        self.size_of: Callable[[Record], int] = lambda _: 0
+        """Likewise its size."""
+        self.max_aside_bytes = sys.maxsize
         self._running: dict[object, Turn] = {}
         """By order key."""
         self._passed: list[Turn] = []
@@ -71,6 +79,8 @@ class Ahead:
         self._aside: dict[object, deque[Record]] = {}
         """Those that wait for a running one, by order key."""
         self._aside_count = 0
+        self._largest_bytes = 0
+        """Of those, since there were none."""
         self._is_mixed = False
         """Whether any record was ever set aside."""
 
@@ -144,7 +154,7 @@ class Ahead:
                 del self._aside[order]
             if start(record):
                 return self._begin(order, record, now_ms)
-        while self._records and self._aside_count < MAX_ASIDE:
+        while self._records and not (self._aside_count and self._is_full):
             try:
                 record = self._records.popleft()
             except IndexError:
@@ -158,10 +168,20 @@ class Ahead:
             if _place_of(running.record) == _place_of(record):
                 # Its handler took too long, and still runs: that goes on counting (AH5).
                 start(record)
-            self._aside.setdefault(order, deque()).append(record)
-            self._aside_count += 1
-            self._is_mixed = True
+            self._set_aside(order, record)
         return None
+
+    def _set_aside(self, order: object, record: Record) -> None:
+        before = self._largest_bytes if self._aside_count else 0
+        self._largest_bytes = max(before, self.size_of(record))
+        self._aside.setdefault(order, deque()).append(record)
+        self._aside_count += 1
+        self._is_mixed = True
+
+    @property
+    def _is_full(self) -> bool:
+        count = self._aside_count
+        return count >= MAX_ASIDE or count * self._largest_bytes >= self.max_aside_bytes
 
     def done(self, turn: Turn) -> None:
         """A handler has ended, and begins with nothing now: who waited for it waits no more."""
@@ -215,6 +235,14 @@ class Ahead:
             while True:
                 records.append(self._records.popleft())
         self._records.extend(sorted(records, key=attrgetter("offset")))
+
+
+def stored_bytes(record: Record) -> int:
+    """What key, value and headers have of a record that no deserializer has seen."""
+    size = len(record.key or b"") + len(record.value or b"")
+    for name, value in record.headers:
+        size += len(name) + len(value or b"")
+    return size
 
 
 def _place_of(record: Record) -> tuple[str, int, int]:

@@ -346,7 +346,8 @@ class Consumer(Reader):
     ) -> None:
         """Without `offsets`: ack all that was handed out and has no verdict, and wait.
 
-        It returns when every verdict given so far is stored. With `offsets`: everything below
+        It returns when every verdict given so far is stored; but for those on a partition that this
+        member has lost meanwhile, of which the log warns. With `offsets`: everything below
         them is settled, and verdicts on later records stand. An offset before the committed one
         undoes all verdicts from there on, for the next owner: what is read goes on where it is.
         `metadata`: up to 4,096 bytes, kept with the offsets. If one partition is refused, the

@@ -228,6 +228,8 @@ class SettleRequest(Message):
     member_id: str
     member_epoch: Int64
     partitions: list[SettlePartition]
+    handlers: Int64 = 1
+    """How many records the member works on at once."""
 
 
 class SettleResult(Message):

@@ -10,12 +10,14 @@ Invariants:
         consumer. What one raises comes out of the call, and loses nothing.
 """
 
+import logging
 import random
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
+from ringlog.client.ahead import stored_bytes
 from ringlog.client.arguments import check_timeout, several_partitions, topic_names
 from ringlog.client.config import check_functions, check_number
 from ringlog.client.consumer_config import ConsumerConfig
@@ -28,7 +30,7 @@ from ringlog.client.group.calls import GroupCalls
 from ringlog.client.group.crew import Bell, Crew, serving
 from ringlog.client.group.group_health import health_in_group
 from ringlog.client.health import Health, dated, health_of
-from ringlog.client.messages import EARLIEST, MetadataRequest, MetadataResponse
+from ringlog.client.messages import EARLIEST, LATEST, MetadataRequest, MetadataResponse
 from ringlog.client.offsets import refuse_unknown, unknown_topics
 from ringlog.client.poller import Poller
 from ringlog.client.record import Record
@@ -36,6 +38,8 @@ from ringlog.client.requests import ANY_BROKER, PATIENCE_MS
 from ringlog.client.steps import ask
 from ringlog.client.waits import Changed, Told, Until, Waits
 from ringlog.storage.types import TopicPartition
+
+log = logging.getLogger("ringlog.client")
 
 MAX_WAIT_S = 86_400
 """Longest `poll`."""
@@ -104,8 +108,26 @@ class Reader(GroupCalls, Positions):
         if self._group is not None:
             self._rng.seed()  # a fork may have copied it since, and each child needs its own id
             yield from self._join_group(names, on_assign, on_revoke)
+            if RESETS[self._config.auto_offset_reset] == LATEST:
+                yield from self._await_beginnings(found)
         else:
             yield from self._assign(found, names, on_assign, on_revoke)
+
+    def _await_beginnings(self, partitions: list[TopicPartition]) -> Waits[None]:
+        """Until the group has stored where it begins: what is sent from then on is not passed.
+
+        The IO thread of whoever owns a partition sees to that; it needs no poll.
+        """
+        until_ms, pause_ms = monotonic_ms() + self._client.config.request_timeout_ms, 10
+        topics = {one.topic for one in partitions}
+        while missing := set(partitions).difference((yield from self._committed_in(topics))):
+            if monotonic_ms() >= until_ms:
+                log.warning("%s: its group has not begun yet, and may pass records", min(missing))
+                return
+            with self._changed:
+                self._check_open()
+                yield Until(min(until_ms, monotonic_ms() + pause_ms))
+            pause_ms = min(2 * pause_ms, PATIENCE_MS)
 
     def _do_assign(self, partitions: Iterable[TopicPartition]) -> Waits[None]:
         wanted = several_partitions(partitions)
@@ -203,7 +225,11 @@ class Reader(GroupCalls, Positions):
                 hint="return from the handler: run() goes on with the next record",
             )
         core = self._in_group("run").core
+        config = self._config
         with self._changed:
+            self._ahead.max_aside_bytes, self._ahead.size_of = config.buffer_memory, stored_bytes
+            if config.key_deserializer is not None or config.value_deserializer is not None:
+                core.held.keeps_sizes, self._ahead.size_of = size > 1, core.held.stored_size
             return Crew(core, self._ahead, self._changed, bell, size)
 
     def _do_feed(self, crew: Crew) -> Waits[None]:

@@ -432,9 +432,14 @@ class Attendance:
             self.handed[member_id, key] = end
 
     def _watch(self) -> None:
-        """Follow the ends of what members read."""
-        topics = self._desk.topics()
-        read = {name: topics[name] for name in sorted(self._subscribed()) if name in topics}
+        """Follow the ends of what members read, or may still give verdicts on."""
+        topics, group = self._desk.topics(), self.group
+        names = self._subscribed()
+        held = {key[0] for key in group.membership.owners}
+        held.update(key[0] for key, ledger in group.ledgers.items() if len(ledger.leases))
+        if left := held - {topics[name].topic_uuid for name in names if name in topics}:
+            names.update(name for name, shape in topics.items() if shape.topic_uuid in left)
+        read = {name: topics[name] for name in sorted(names) if name in topics}
         if read == self._watched_topics:
             return
         wanted = {

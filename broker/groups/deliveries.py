@@ -168,7 +168,7 @@ class Deliveries:
             if row.alone == NO_LOT:
                 self._change(ledger.let_go(request.member_id))
             elif row.alone != NO_OFFSET:
-                self._hold_alone(ledger, request.member_id, row.alone, ends.high_watermark)
+                self._hold_alone(ledger, request, row.alone, ends.high_watermark)
             if ends.high_watermark < _end_of(row):
                 # The leader has died, say, and the next one has not told of its end yet.
                 raise Busy(
@@ -180,10 +180,14 @@ class Deliveries:
             return SettleResult(ledger.committed, [], [], ledger.is_full(), error.info())
         return self._result(ledger, request.member_id, row)
 
-    def _hold_alone(self, ledger: Ledger, member_id: str, offset: int, high_watermark: int) -> None:
+    def _hold_alone(
+        self, ledger: Ledger, request: SettleRequest, offset: int, high_watermark: int
+    ) -> None:
         key, now_ms = (ledger.topic_uuid, ledger.partition), self._desk.shell.monotonic_ms()
-        most = self._lots.size(key, now_ms)
-        hold = hold_alone(ledger, member_id, offset, high_watermark=high_watermark, most=most)
+        most = self._lots.size(key, now_ms, request.handlers)
+        hold = hold_alone(
+            ledger, request.member_id, offset, high_watermark=high_watermark, most=most
+        )
         if hold:
             self._lots.given(key, now_ms)
             self._change(hold)

@@ -9,6 +9,7 @@ these would take minutes. A killer among them costs one loss more than alone: it
 Invariants:
     LZ1 The first lot is one record, and so is the one behind a lot that took longer than
         `QUICK_MS`: while it is out, its member does nothing else.
+    LZ2 But no lot is too small to keep all handlers of a member at work.
 """
 
 from typing import NamedTuple
@@ -32,12 +33,12 @@ class Lots:
     def __init__(self) -> None:
         self._last: dict[PartitionKey, _Given] = {}
 
-    def size(self, key: PartitionKey, now_ms: int) -> int:
-        """How many records the next lot of a partition may have."""
+    def size(self, key: PartitionKey, now_ms: int, handlers: int = 1) -> int:
+        """How many records the next lot of a partition may have, for so many at once."""
         last = self._last.get(key)
-        if last is None or now_ms - last.at_ms > QUICK_MS:
-            return 1
-        return min(2 * last.size, MAX_LOT)
+        grown = 1 if last is None or now_ms - last.at_ms > QUICK_MS else 2 * last.size
+        # Nearly two for each: some wait for their key, or end sooner than others.
+        return min(max(grown, 2 * handlers - 1), MAX_LOT)
 
     def given(self, key: PartitionKey, now_ms: int) -> None:
         """A lot of that size is out: the one before is settled."""

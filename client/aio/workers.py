@@ -22,7 +22,7 @@ from ringlog.client.engine import monotonic_ms
 from ringlog.client.errors import DeserializationFailed
 from ringlog.client.group.crew import Crew
 from ringlog.client.group.reasons import reason_of
-from ringlog.client.group.workers import Judge
+from ringlog.client.group.workers import Judge, ack_if_run
 from ringlog.client.record import Record
 
 
@@ -100,7 +100,7 @@ class AsyncWorkers:
         try:
             done = self._handler(record)
             if inspect.isawaitable(done):
-                await done
+                done = await done
                 if _is_cancelled():
                     # It returned from amid its work, and kept the cancellation to itself.
                     raise asyncio.CancelledError
@@ -117,7 +117,7 @@ class AsyncWorkers:
             if not isinstance(error, Exception):
                 raise
         else:
-            self._judge.ack(record)
+            ack_if_run(self._judge, record, done)
 
 
 def _is_cancelled() -> bool:

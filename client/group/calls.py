@@ -15,7 +15,7 @@ Invariants:
 import contextlib
 import random
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 
 from ringlog.client import at_exit
@@ -229,26 +229,25 @@ class GroupCalls:
                 group.wake()  # what it has passed may have held others up
 
     def _do_committed(self, topic: str, partition: int) -> Waits[int | None]:
-        group = self._in_group("committed")
-        body = FetchCommittedRequest(group.core.member.group_id, [existing_topic(topic)])
-        answer = yield from self._ask_coordinator(body)
-        for row in answer.expect(FetchCommittedResponse).partitions:
-            if row.topic == topic and row.partition == partition and row.offset >= 0:
-                return row.offset
-        return None
+        found = yield from self._committed_in([existing_topic(topic)])
+        return found.get(TopicPartition(topic, partition))
 
     def _committed_here(self) -> Waits[dict[TopicPartition, int]]:
         """First offset that is not settled, of each partition that is held and has one."""
-        group = self._in_group("lag")
         with self._agent.changed:
-            held = group.core.assignment
-        body = FetchCommittedRequest(
-            group.core.member.group_id, sorted({one.topic for one in held})
-        )
-        answer = yield from self._ask_coordinator(body)
-        rows = answer.expect(FetchCommittedResponse).partitions
-        found = {TopicPartition(row.topic, row.partition): row.offset for row in rows}
+            held = self._in_group("lag").core.assignment
+        found = yield from self._committed_in({one.topic for one in held})
         return {one: offset for one, offset in found.items() if one in held}
+
+    def _committed_in(self, topics: Iterable[str]) -> Waits[dict[TopicPartition, int]]:
+        """The same of all partitions of some topics."""
+        body = FetchCommittedRequest(
+            self._in_group("committed").core.member.group_id, sorted(topics)
+        )
+        rows = (yield from self._ask_coordinator(body)).expect(FetchCommittedResponse).partitions
+        return {
+            TopicPartition(row.topic, row.partition): row.offset for row in rows if row.offset >= 0
+        }
 
     def _commit_at(
         self, group: GroupAgent, offsets: Mapping[TopicPartition, int], metadata: str

@@ -436,8 +436,7 @@ class GroupCore:
         self._gone[holding.partition] = why
         self.held.drop(holding.partition)
         self._fetcher.remove(holding.partition)
-        if holding.reading is not None:
-            holding.reading.stop(self._ranges, holding.partition)
+        holding.end(self._ranges, why)
 
     def _release(self, now_ms: int) -> None:
         for holding in list(self.holdings.values()):

@@ -53,7 +53,7 @@ class Crew:
         self._core = core
         self._ahead = ahead
         self._bell = bell
-        self._size = size
+        self._size = core.member.handlers = size
         self._settings = core.member.in_force
         self._limits = limits_of(self._settings)
         self._idle = 0
@@ -184,6 +184,7 @@ class Crew:
         self.is_over = True
         self.error = self.error or error
         self._core.member.hangs(None)
+        self._core.member.handlers = 1
         while self._idle:
             self.wake_one()
         self.changed.notify_all()

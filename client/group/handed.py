@@ -61,6 +61,7 @@ class Block:
         "seen",
         "serial",
         "size",
+        "sizes",
         "topic",
     )
 
@@ -93,6 +94,8 @@ class Block:
         """By place in the block."""
         self.keys: list[bytes | None] = []
         """As they are stored, where a deserializer makes others of them."""
+        self.sizes: list[int] = []
+        """Likewise the bytes of each record."""
         self.is_spoiled = False
         """Whether no deserializer took its only record: that failed, unless a verdict comes."""
 
@@ -111,6 +114,25 @@ class Block:
             if self.listing is not None:
                 self.listing.has_gaps = True
         return is_open
+
+    def note_progress(self, reached: tuple[int, int], now_ms: int) -> None:
+        """How far the application is with it, before its acks are collected."""
+        if self.listing is not None:
+            if (place := self.marks.rfind(ACKED)) >= 0:
+                self.listing.note_verdict(self.serial, place)
+            return
+        seen = self.count_seen(reached)
+        if seen > (self.seen[-1][0] if self.seen else 0):
+            self.seen.append((seen, now_ms))
+
+    def count_seen(self, reached: tuple[int, int]) -> int:
+        """How many of its records the application got, that has `reached` (serial, count)."""
+        serial, count = reached
+        if self.listing is not None:
+            return self.size if self.listing.is_returned else 0
+        if self.is_spoiled or self.serial < serial:
+            return self.size
+        return count if self.serial == serial else 0
 
     def overrun(self, now_ms: int) -> Iterator[tuple[int, Allowance]]:
         """(place, what it was given) of records whose own time is over; each is told once.

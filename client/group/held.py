@@ -15,6 +15,7 @@ from collections.abc import Iterable
 from itertools import groupby
 from typing import NamedTuple
 
+from ringlog.client.ahead import stored_bytes
 from ringlog.client.group.handed import (
     ACKED,
     NOT_SEEN,
@@ -75,6 +76,8 @@ class Held:
         """Whether what cannot be deserialized goes to the dead letters; else it is passed over."""
         self.keeps_keys = False
         """Whether `stored_key` is asked."""
+        self.keeps_sizes = False
+        """Whether `stored_size` is: never of a list."""
         self.heard_ms = 0
         """When the application was last found to have given a verdict."""
         self._is_heard = False
@@ -165,6 +168,8 @@ class Held:
             )
             if self.keeps_keys:
                 handed.blocks[-1].keys = [one.key for one in records[start:end]]
+            if self.keeps_sizes and self.listing is None:
+                handed.blocks[-1].sizes = list(map(stored_bytes, records[start:end]))
             start = end
         handed.end = max(handed.end, records[-1].offset + 1)
 
@@ -172,6 +177,11 @@ class Held:
         """The key of a record before it was deserialized; None too if it is held no more."""
         block = self._find(record)
         return None if block is None else block.keys[record.offset - block.base]
+
+    def stored_size(self, record: Record) -> int:
+        """Likewise its bytes; 0 if it is held no more."""
+        block = self._find(record)
+        return 0 if block is None or not block.sizes else block.sizes[record.offset - block.base]
 
     # -- Verdicts ----------------------------------------------------------------------------
 
@@ -279,7 +289,7 @@ class Held:
         reached, spared = self.reached(), self.take_back(overtaken)
         for handed in self.partitions.values():
             for block in handed.blocks:
-                seen = 0 if block.is_spoiled else _seen_of(block, reached)
+                seen = 0 if block.is_spoiled else block.count_seen(reached)
                 for run in list(OPEN_RUNS.finditer(bytes(block.marks), 0, seen)):
                     self.acks_lists = True
                     start, end = run.span()
@@ -408,7 +418,7 @@ class Held:
             if not handed.blocks:
                 continue
             for block in handed.blocks:
-                _note_progress(block, reached, now_ms)
+                block.note_progress(reached, now_ms)
             if handed.collect():
                 self._has_verdict = self._is_heard = True
             for block in handed.blocks:
@@ -472,24 +482,3 @@ class Held:
 
 def _late(time_ms: int) -> str:
     return f"no verdict within {time_ms} ms"
-
-
-def _note_progress(block: Block, reached: tuple[int, int], now_ms: int) -> None:
-    """How far the application is with a block, before its acks are collected."""
-    if block.listing is not None:
-        if (place := block.marks.rfind(ACKED)) >= 0:
-            block.listing.note_verdict(block.serial, place)
-        return
-    seen = _seen_of(block, reached)
-    if seen > (block.seen[-1][0] if block.seen else 0):
-        block.seen.append((seen, now_ms))
-
-
-def _seen_of(block: Block, reached: tuple[int, int]) -> int:
-    """How many records of a block the application got."""
-    serial, count = reached
-    if block.listing is not None:
-        return block.size if block.listing.is_returned else 0
-    if block.is_spoiled or block.serial < serial:
-        return block.size
-    return count if block.serial == serial else 0

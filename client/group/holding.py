@@ -13,10 +13,12 @@ Invariants:
     HD4 A verdict stays until the coordinator said that it is stored, or that it came too late.
 """
 
+import logging
 import sys
 from bisect import bisect_right
 from collections.abc import Callable, Iterable
 
+from ringlog.client.fetcher import Fetcher
 from ringlog.client.group.flat import ended, holds, merged
 from ringlog.client.group.handed import Block, Handed
 from ringlog.client.group.held import Held
@@ -36,6 +38,8 @@ from ringlog.client.group_messages import (
 )
 from ringlog.client.portions import PORTION_BYTES
 from ringlog.client.record import Record
+
+log = logging.getLogger("ringlog.client")
 
 LOOK_MS = 500
 """How often a ledger that holds records up is asked: dead letters and retention move it too."""
@@ -292,6 +296,15 @@ class Holding(SidePath):
             self._release(
                 [edge for one in gone if not holds(coming, one.start) for edge in one[:2]]
             )
+
+    def end(self, ranges: Fetcher, why: str) -> None:
+        """It is held no more; `ranges` has read what came again."""
+        if self.handed.acked or self.failing or (self.sent is not None and self.sent.acked):
+            log.warning(
+                "%s: records may come again despite their verdicts: %s", self.partition, why
+            )
+        if self.reading is not None:
+            self.reading.stop(ranges, self.partition)
 
     def on_refused(self) -> None:
         """The verdicts on their way came too late; so does all that was handed out before."""

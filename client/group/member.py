@@ -127,6 +127,8 @@ class Member:
     """When `due` was asked last, if it was to be asked again before the session ends."""
     _named_in = 0
     """Number of the last heartbeat that named the subscription."""
+    handlers = 1
+    """How many records its application works on at once."""
     is_deserted = False
     """Whether it left because nobody polls any more."""
 

@@ -72,7 +72,9 @@ class Settling:
                 asked.append(holding)
         member = self._line.member
         for part in portions(rows):
-            body = SettleRequest(member.group_id, member.member_id, member.epoch, rows[part])
+            body = SettleRequest(
+                member.group_id, member.member_id, member.epoch, rows[part], member.handlers
+            )
             asks.append(self._line.ask(body, partial(self._on_answer, asked[part], holdings)))
 
     def _on_answer(

@@ -26,6 +26,18 @@ from ringlog.client.record import Record
 
 log = logging.getLogger("ringlog.client")
 
+_GENERATOR = "a generator", "nobody runs it", "use a handler without `yield`"
+_UNRUN: dict[type, tuple[str, str, str]] = {
+    types.CoroutineType: (
+        "a coroutine",
+        "nobody awaits it",
+        "await it; a handler with `async` needs AsyncConsumer",
+    ),
+    types.GeneratorType: _GENERATOR,
+    types.AsyncGeneratorType: _GENERATOR,
+}
+"""What a function gives whose body has not run: what it is, why that is wrong, and the hint."""
+
 
 class Judge(Protocol):
     """What a worker needs of a consumer."""
@@ -118,11 +130,20 @@ class Workers:
             if not isinstance(error, Exception):
                 raise
         else:
-            if isinstance(done, types.CoroutineType):
-                done.close()
-                self._judge.nack(record, reason="the handler gave a coroutine")
-                raise InvalidArgument(
-                    "the handler gave a coroutine, and nobody awaits it",
-                    hint="use AsyncConsumer, or a handler without `async`",
-                )
-            self._judge.ack(record)
+            ack_if_run(self._judge, record, done)
+
+
+def ack_if_run(judge: Judge, record: Record, done: object) -> None:
+    """A handler has returned `done`: its record is processed, unless that is its unrun body.
+
+    Raises:
+        InvalidArgument: it is; the record has failed then.
+    """
+    if (mistake := _UNRUN.get(type(done))) is None:
+        judge.ack(record)
+        return
+    if isinstance(done, types.CoroutineType):
+        done.close()
+    what, why, hint = mistake
+    judge.nack(record, reason=f"the handler gave {what}")
+    raise InvalidArgument(f"the handler gave {what}, and {why}", hint=hint)

@@ -2,13 +2,13 @@
 
 import asyncio
 import contextlib
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 
 import pytest
 
 from ringlog.client.aio.waits import LoopChanged
 from ringlog.client.aio.workers import AsyncWorkers
-from ringlog.client.errors import DeserializationFailed
+from ringlog.client.errors import DeserializationFailed, InvalidArgument
 from ringlog.client.record import Record
 from tests.looped import looped
 from tests.unit.client.group.crew_world import Ready, record
@@ -204,3 +204,15 @@ async def test_a_record_that_no_deserializer_took_comes_again_if_nobody_heard_of
     await asyncio.wait([running])
     assert running.cancelled()
     assert sorted(one.offset for one in world.ready.back) == [0, 1]
+
+
+@looped
+async def test_a_handler_with_yield_has_handled_nothing() -> None:
+    world = World(2)
+
+    async def handle(one: Record) -> AsyncIterator[Record]:
+        yield one
+
+    with pytest.raises(InvalidArgument, match="without `yield`"):
+        await world.handle(handle)
+    assert (world.notes.acked, list(world.notes.nacked)) == ([], [0])

@@ -59,6 +59,13 @@ def test_a_coroutine_that_nobody_awaits_is_no_handled_record() -> None:
     assert ready.left() == [1, 2]
 
 
+def test_nor_is_a_generator_that_nobody_runs() -> None:
+    judge = Judge()
+    with pytest.raises(InvalidArgument, match="nobody runs it"):
+        handle_all(Ready(record(0)), judge, lambda one: (one for _ in range(1)))
+    assert judge.said == [("nack", 0, "the handler gave a generator")]
+
+
 def test_records_of_a_key_stay_in_order() -> None:
     keys = (b"a", b"b", b"c")
     order: dict[str, list[int]] = defaultdict(list)

@@ -1,0 +1,78 @@
+"""Members that subscribe anew, begin at the end, or work on many records at once."""
+
+import threading
+import time
+from pathlib import Path
+
+import pytest
+
+from ringlog.client import Admin, BatchProducer, Record
+from tests.features.group_on_loopback import PATIENCE_S, TOPIC, broker_with_topic, fill, member
+from tests.features.test_group_whims import take
+
+
+@pytest.mark.parametrize("mode", ["ordered", "shared"])
+def test_verdicts_on_a_topic_count_when_another_is_subscribed_to(tmp_path: Path, mode: str) -> None:
+    with (
+        broker_with_topic(tmp_path, records=3) as address,
+        member(address, group_mode=mode) as consumer,
+        Admin(address) as admin,
+    ):
+        admin.create_topic("other")
+        records = take(consumer, 3)
+        consumer.subscribe("other")
+        while consumer.assignment != {("other", 0)}:
+            time.sleep(0.01)
+        assert all(map(consumer.ack, records))
+        consumer.commit()
+        assert consumer.committed(TOPIC, 0) == 3
+
+
+def test_a_group_that_begins_at_the_end_has_begun_when_its_member_is_made(tmp_path: Path) -> None:
+    with broker_with_topic(tmp_path, partitions=3, records=3) as address:
+        member(address, auto_offset_reset="latest").close()
+        fill(address, 3, 3)
+        with member(address, auto_offset_reset="latest") as consumer:
+            assert [one.offset for one in take(consumer, 3)] == [1, 1, 1]
+
+
+@pytest.mark.parametrize("deserializer", [None, len])
+def test_what_waits_for_its_key_is_held_to_buffer_memory(
+    tmp_path: Path, deserializer: object
+) -> None:
+    """Else the record of another key, behind 2 MB of the first, would be begun beside them."""
+    begun: list[int] = []
+    overtaken = threading.Event()
+
+    def handle(record: Record) -> None:
+        begun.append(record.offset)
+        if record.offset == 0:
+            overtaken.wait(0.5)
+        elif record.key == b"other":
+            overtaken.set()
+            consumer.close()
+
+    with broker_with_topic(tmp_path) as address:
+        with BatchProducer(address, batch_size=1) as producer:
+            for key in (*[b"one"] * 20, b"other"):
+                producer.send(TOPIC, bytes(100_000), key=key)
+        settings = {"buffer_memory": 300_000, "value_deserializer": deserializer}
+        with member(address, **settings) as consumer:
+            consumer.run(handle, concurrency=2)
+    assert begun.index(20) > 15
+
+
+def test_all_handlers_are_at_work_behind_a_member_that_was_lost(tmp_path: Path) -> None:
+    together = threading.Barrier(4, timeout=PATIENCE_S)
+
+    def handle(record: Record) -> None:
+        if record.attempt == 1:
+            together.wait()
+            consumer.close()
+
+    with broker_with_topic(tmp_path, records=5) as address:
+        with pytest.raises(ZeroDivisionError), member(address) as consumer:
+            _ = len(take(consumer, 5)) / 0
+        with member(address) as consumer:
+            consumer.run(handle, concurrency=4)
+    assert not together.broken
