@@ -10,6 +10,8 @@ Invariants:
         client, passes for a ZMTP/1.0 peer, which has neither handshake nor heartbeats.
     CN3 A number that meanwhile belongs to something else is left alone, unless that is a
         connection of the same listener.
+    CN4 A peer counts as connected until the connection it was heard on ends. One that is heard
+        only after its number has gone to another connection lasts as long as that one.
 
 Source: linux/tcp.h, struct tcp_info; security advisory GHSA-25wp-cf8g-938m on ZMTP/1.0 peers.
 """
@@ -46,7 +48,9 @@ class Connections:
         self.strangers = 0
         self.flooders = 0
         self._silent_ms = silent_ms
-        self._open: set[int] = set()
+        self._open: dict[int, list[bytes]] = {}
+        """Who was heard on each."""
+        self._descriptors: dict[bytes, int] = {}
         self._limited = LimitedLog(_log)
 
     def __len__(self) -> int:
@@ -55,7 +59,7 @@ class Connections:
 
     def opened(self, descriptor: int, now_ms: int) -> None:
         """A connection was accepted; over the cap it is ended at once."""
-        self._open.add(descriptor)
+        self._open.setdefault(descriptor, [])
         if len(self._open) > self.most and self._hang_up(descriptor):
             self.refused += 1
             self._limited.log(
@@ -69,7 +73,18 @@ class Connections:
 
     def closed(self, descriptor: int) -> None:
         """A connection has ended."""
-        self._open.discard(descriptor)
+        for peer in self._open.pop(descriptor, ()):
+            del self._descriptors[peer]
+
+    def heard(self, peer: bytes, descriptor: int) -> None:
+        """A message of `peer` has come on a connection, which may have ended since (CN4)."""
+        if peer not in self._descriptors and descriptor in self._open:
+            self._descriptors[peer] = descriptor
+            self._open[descriptor].append(peer)
+
+    def is_connected(self, peer: bytes) -> bool:
+        """Whether it was heard on a connection that is open."""
+        return peer in self._descriptors
 
     def received_bytes(self, descriptor: int) -> int:
         """How much has come on a connection; 0 where the number is no connection's.

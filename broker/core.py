@@ -37,6 +37,7 @@ from ringlog.broker.replica_links import ReplicaLinks
 from ringlog.broker.retention_clock import RetentionClock
 from ringlog.broker.scrubber import Scrubber
 from ringlog.broker.shell import Handler, Timer
+from ringlog.broker.worker_turns import WorkerTurns
 from ringlog.client.errors import BrokerError, BrokerStopping, RequestTimedOut
 from ringlog.client.messages import ApiKey
 
@@ -73,14 +74,9 @@ class BrokerCore:
         self._produce = ProduceHandler(
             shell, self.partitions, max_unstored_bytes=config.max_unflushed_bytes
         )
-        self._fetch = FetchHandler(
-            shell,
-            self.partitions,
-            max_bytes=config.fetch_max_bytes,
-            max_wait_ms=config.fetch_max_wait_ms,
-            max_waiting=config.max_waiting_fetches,
-        )
-        self._list_offsets = ListOffsetsHandler(shell, self.partitions)
+        self._turns = WorkerTurns(shell, threads=config.worker_threads)
+        self._fetch = self._make_fetch()
+        self._list_offsets = ListOffsetsHandler(shell, self.partitions, self._turns)
         self._delete_records = DeleteRecordsHandler(shell, self.partitions)
         self._transfer_leader = TransferLeaderHandler(
             shell,
@@ -129,6 +125,17 @@ class BrokerCore:
             metrics=self.metrics,
         )
 
+    def _make_fetch(self) -> FetchHandler:
+        config = self._context.config
+        return FetchHandler(
+            self._shell,
+            self.partitions,
+            self._turns,
+            max_bytes=config.fetch_max_bytes,
+            max_wait_ms=config.fetch_max_wait_ms,
+            max_waiting=config.max_waiting_fetches,
+        )
+
     def _make_scrubber(self) -> Scrubber:
         context = self._context
         return Scrubber(
@@ -167,7 +174,7 @@ class BrokerCore:
             ApiKey.REPUBLISH: cluster.republish,
             ApiKey.TRANSFER_LEADER: self._transfer_leader.handle,
             ApiKey.PREPARE_GROUP: topics.prepare_group,
-            **replica_handlers(self._context, self.partitions, self.cluster),
+            **replica_handlers(self._context, self.partitions, self.cluster, self._turns),
             **self._groups.handlers(),
         }
 

@@ -96,6 +96,16 @@ class PeerReply:
         return self._done
 
     @property
+    def sender(self) -> bytes:
+        """The peer's routing id."""
+        return self._peer
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether the peer is still connected, as far as is known."""
+        return self._dispatcher.is_connected(self._peer)
+
+    @property
     def room_bytes(self) -> int:
         """Bytes of payload this peer may be sent now without being in danger of a drop."""
         return self._dispatcher.sessions.room_bytes(self._peer)
@@ -130,8 +140,10 @@ class Dispatcher:
         *,
         now_ms: Callable[[], int],
         monotonic_ms: Callable[[], int],
+        is_connected: Callable[[bytes], bool] = lambda _peer: True,
     ) -> None:
         self.sessions = sessions
+        self.is_connected = is_connected
         self.stopping = False
         self.internal_errors = 0
         self._now_ms = now_ms

@@ -18,8 +18,9 @@ from functools import partial
 from ringlog.broker.error_codes import DAMAGE, broker_error
 from ringlog.broker.partition import Partition
 from ringlog.broker.partitions import Partitions
-from ringlog.broker.shell import Reply, Shell
+from ringlog.broker.shell import Reply
 from ringlog.broker.slots import Slot
+from ringlog.broker.worker_turns import WorkerTurns
 from ringlog.client.errors import BrokerError, InvalidRequest, LeaderNotAvailable
 from ringlog.client.replica_messages import (
     DigestReplicaRequest,
@@ -37,8 +38,8 @@ PIECE_BYTES = 1 << 20
 class DigestHandlers:
     """One method per request. One per broker, on the reactor thread."""
 
-    def __init__(self, shell: Shell, partitions: Partitions, broker_id: int) -> None:
-        self._shell = shell
+    def __init__(self, turns: WorkerTurns, partitions: Partitions, broker_id: int) -> None:
+        self._turns = turns
         self._partitions = partitions
         self._broker_id = broker_id
 
@@ -90,7 +91,7 @@ class DigestHandlers:
             except (BrokerError, StorageError) as failure:
                 reply.fail(_told_of_it(broker_error(failure)))
 
-        self._shell.run(partial(digest.add, plan), read)
+        self._turns.run(reply, lambda: partial(digest.add, plan), read)
 
 
 Named = DigestReplicaRequest | ForceReplicaRequest

@@ -13,14 +13,15 @@ Invariants:
         be: what is read was committed, and stays.
     G6  That an offset lies behind the end is said only once a majority has confirmed this leader:
         its successor may have the record. It comes with the end of that moment.
-    G7  A fetch that waits holds no records, and none gets any while there is no room for replies.
+    G7  A fetch that waits, for records or for its turn at the workers, holds no records, and none
+        gets any while there is no room for replies.
     G8  Fetches that wake together get a share of each turn, as requests do (decision 0061).
 
 Source: Kafka's delayed fetch (KIP-74: max bytes over all partitions), KIP-320 (G5).
 """
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
@@ -29,6 +30,7 @@ from ringlog.broker.partition import Partition
 from ringlog.broker.partitions import Partitions, Sleeper
 from ringlog.broker.purgatory import ByteWait
 from ringlog.broker.shell import Reply, Shell, Timer
+from ringlog.broker.worker_turns import WorkerTurns
 from ringlog.client.errors import (
     BrokerError,
     Busy,
@@ -64,6 +66,9 @@ class _Read:
         self.data = b""
 
 
+_Outcomes = list[tuple[_Read, ReadResult | Exception | None]]
+
+
 class _Confirmation(NamedTuple):
     """`broker.partition.Wait`."""
 
@@ -81,6 +86,7 @@ class FetchHandler:
         self,
         shell: Shell,
         partitions: Partitions,
+        turns: WorkerTurns,
         *,
         max_bytes: int,
         max_wait_ms: int,
@@ -88,6 +94,7 @@ class FetchHandler:
     ) -> None:
         self.shell = shell
         self.partitions = partitions
+        self.turns = turns
         self.max_waiting = max_waiting
         self._max_bytes = max_bytes
         self._max_wait_ms = max_wait_ms
@@ -136,8 +143,8 @@ class FetchHandler:
 class _Fetch:
     """One request under way (`broker.partitions.Sleeper`)."""
 
-    __slots__ = ("_deadline_ms", "_entry", "_handler", "_max_bytes", "_min_bytes", "_reads",
-                 "_replans", "_reply", "_request", "_sure", "_timer", "_was_cold",
+    __slots__ = ("_deadline_ms", "_doubted", "_entry", "_handler", "_max_bytes", "_min_bytes",
+                 "_reads", "_replans", "_reply", "_request", "_sure", "_timer", "_was_cold",
                  "_woken")  # fmt: skip
 
     def __init__(
@@ -159,6 +166,7 @@ class _Fetch:
         self._was_cold = False
         self._replans = 0
         self._reads: list[_Read] = []
+        self._doubted: list[Partition] = []
         self._sure: dict[Partition, bool] = {}
         """Of those that were asked whether they still lead."""
         self._entry: ByteWait[Partition, Sleeper] | None = None
@@ -168,34 +176,48 @@ class _Fetch:
 
     def attempt(self) -> None:
         """Read every partition from memory; send the rest to a worker."""
-        self._reads = [_Read() for _ in self._request.partitions]
-        cold: list[_Read] = []
-        doubted: list[Partition] = []
-        left = min(self._max_bytes, self._reply.room_bytes)
-        for target, read in zip(self._request.partitions, self._reads, strict=True):
-            # With nothing left errors are still told, so that nobody waits for what is gone.
-            self._read_one(target, read, left)
-            if isinstance(read.error, OffsetOutOfRange):
-                self._doubt(target, read, doubted)
-            elif read.plan is not None and read.error is None and not read.data:
-                cold.append(read)
-            left -= len(read.data)
+        cold, left = self._plan(reads_memory=True)
         self._was_cold = bool(cold)
-        if doubted:
-            self._confirm(dict.fromkeys(doubted))
+        if self._doubted:
+            self._confirm(dict.fromkeys(self._doubted))
         elif cold:
             self._handler.partitions.metrics.cold_reads += 1
-            self._handler.shell.run(lambda: _run_cold(cold, left), self._cold_done)
+            turns = self._handler.turns
+            if turns.must_wait(self._reply):
+                self._reads = []  # G7
+                turns.run(self._reply, self._plan_for_worker, self._cold_done)
+            else:
+                turns.run(self._reply, lambda: partial(_run_cold, cold, left), self._cold_done)
         else:
             self._conclude()
 
-    def _doubt(self, target: FetchPartition, read: _Read, doubted: list[Partition]) -> None:
-        """Add to `doubted` who says that the offset is behind its end, and was not asked (G6)."""
+    def _plan_for_worker(self) -> Callable[[], _Outcomes]:
+        """Its turn has come: the worker reads what is in memory, too."""
+        return partial(_run_cold, *self._plan(reads_memory=False))
+
+    def _plan(self, *, reads_memory: bool) -> tuple[list[_Read], int]:
+        """Begin anew; gives what is left to a worker, and how many bytes that may be."""
+        self._reads = [_Read() for _ in self._request.partitions]
+        self._doubted = []
+        cold: list[_Read] = []
+        left = min(self._max_bytes, self._reply.room_bytes)
+        for target, read in zip(self._request.partitions, self._reads, strict=True):
+            # With nothing left errors are still told, so that nobody waits for what is gone.
+            self._read_one(target, read, left, reads_memory=reads_memory)
+            if isinstance(read.error, OffsetOutOfRange):
+                self._doubt(target, read)
+            elif read.plan is not None and read.error is None and not read.data:
+                cold.append(read)
+            left -= len(read.data)
+        return cold, left
+
+    def _doubt(self, target: FetchPartition, read: _Read) -> None:
+        """Note who says that the offset is behind its end, and was not asked (G6)."""
         partition = read.partition
         if partition is None or target.offset <= partition.log.end.offset:
             return
         if partition not in self._sure:
-            doubted.append(partition)
+            self._doubted.append(partition)
         elif not self._sure[partition]:
             read.error = OffsetNotAvailable(
                 f"partition {partition.key} may have another leader", hint="try again in a moment"
@@ -217,7 +239,9 @@ class _Fetch:
             except BrokerError as error:
                 ended(partition, error)
 
-    def _read_one(self, target: FetchPartition, read: _Read, left: int) -> None:
+    def _read_one(
+        self, target: FetchPartition, read: _Read, left: int, *, reads_memory: bool
+    ) -> None:
         try:
             partition = self._handler.partitions.find(
                 target.topic, target.topic_uuid, target.partition
@@ -231,7 +255,7 @@ class _Fetch:
             read.plan = partition.log.plan_read(
                 Offset(target.offset), max_bytes, end=partition.high_watermark
             )
-            if read.plan is not None:
+            if read.plan is not None and reads_memory:
                 self._take(read, read.plan.run(cached_only=True))
         except (BrokerError, StorageError) as error:
             self._failed(read, error)
@@ -250,14 +274,10 @@ class _Fetch:
         else:
             read.error = broker_error(error)
 
-    def _cold_done(
-        self,
-        outcomes: Sequence[tuple[_Read, ReadResult | Exception | None]] | None,
-        error: Exception | None,
-    ) -> None:
+    def _cold_done(self, outcomes: _Outcomes | None, error: Exception | None) -> None:
         if outcomes is None:
             assert error is not None, "a worker gives a result or an error"
-            self._reply.fail(broker_error(error))
+            self._fail(broker_error(error))
             return
         stale = False
         for read, outcome in outcomes:
@@ -267,11 +287,13 @@ class _Fetch:
                 stale = True
             else:
                 read.data = outcome.data
-        if stale and self._replans < MAX_REPLANS:
+        if self._doubted:
+            self._confirm(dict.fromkeys(self._doubted))
+        elif stale and self._replans < MAX_REPLANS:
             self._replans += 1
             self.attempt()
-            return
-        self._conclude()
+        else:
+            self._conclude()
 
     # -- answering or waiting --------------------------------------------------------------
 
@@ -286,14 +308,17 @@ class _Fetch:
             or self._handler.shell.monotonic_ms() >= self._deadline_ms
         )
         if not total and self._reply.room_bytes <= 0:
-            if self._timer is not None:
-                self._timer.cancel()
             hint = "fetch again; stop clients that do not read, or raise max_outbound_bytes"
-            self._reply.fail(Busy("too many bytes of replies are not read", hint=hint))
+            self._fail(Busy("too many bytes of replies are not read", hint=hint))
         elif is_final:
             self._answer()
         else:
             self._wait(self._min_bytes - total)
+
+    def _fail(self, error: BrokerError) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._reply.fail(error)
 
     def _answer(self) -> None:
         if self._timer is not None:
@@ -382,11 +407,9 @@ def _result(read: _Read, frame: int) -> FetchResult:
     return FetchResult(end, partition.log.log_start, frame, error)
 
 
-def _run_cold(
-    cold: list[_Read], max_bytes: int
-) -> list[tuple[_Read, ReadResult | Exception | None]]:
+def _run_cold(cold: list[_Read], max_bytes: int) -> _Outcomes:
     """Read on a worker until `max_bytes` have come; each read gets its own outcome."""
-    outcomes: list[tuple[_Read, ReadResult | Exception | None]] = []
+    outcomes: _Outcomes = []
     for read in cold:
         if max_bytes <= 0:
             break

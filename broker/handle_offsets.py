@@ -12,11 +12,13 @@ Invariants:
     Q3  A leader whose opening is not committed answers nothing: it does not know yet what is.
     Q4  A delete of records is answered after its move of the log start is committed, applied
         and durable.
+    Q5  A request has a worker for `SEARCHES_PER_JOB` searches at a time, however many it names.
 
 Source: KIP-207 (OFFSET_NOT_AVAILABLE); Raft section 8, and read-index of its thesis, 6.4.
 """
 
 from collections import Counter
+from functools import partial
 from typing import NamedTuple
 
 from ringlog.broker.error_codes import DAMAGE, broker_error
@@ -24,6 +26,7 @@ from ringlog.broker.groups.internal_topics import refuse_internal
 from ringlog.broker.partition import Partition
 from ringlog.broker.partitions import Partitions
 from ringlog.broker.shell import Reply, Shell, Timer
+from ringlog.broker.worker_turns import WorkerTurns
 from ringlog.client.errors import (
     BrokerError,
     InvalidRequest,
@@ -45,6 +48,7 @@ from ringlog.storage.types import NO_TIMESTAMP, Offset
 
 MAX_TIMEOUT_MS = 600_000
 MAX_SEARCHES = 4
+SEARCHES_PER_JOB = 16
 
 CONFIRM_TIMEOUT_MS = 2_000
 """The longest election timeout: a leader that finds no majority for this long leads no more."""
@@ -53,9 +57,10 @@ CONFIRM_TIMEOUT_MS = 2_000
 class ListOffsetsHandler:
     """`handle` is the handler. One per broker."""
 
-    def __init__(self, shell: Shell, partitions: Partitions) -> None:
+    def __init__(self, shell: Shell, partitions: Partitions, turns: WorkerTurns) -> None:
         self._shell = shell
         self._partitions = partitions
+        self._turns = turns
 
     def handle(
         self, request: ListOffsetsRequest, frames: list[memoryview], reply: Reply, now_ms: int
@@ -89,11 +94,14 @@ class ListOffsetsHandler:
         # One question for all rows of a partition.
         for partition, places in latest.items():
             under_way.confirm(partition, places)
-        if lookups:
-            self._shell.run(lambda: [_look_up(one) for one in lookups], under_way.looked_up)
+        for first in range(0, len(lookups), SEARCHES_PER_JOB):
+            self._search(lookups[first : first + SEARCHES_PER_JOB], reply, under_way)
         if under_way.open > 1:
             under_way.expire_at(self._shell, self._shell.monotonic_ms() + CONFIRM_TIMEOUT_MS)
         under_way.close_one()
+
+    def _search(self, lookups: list["_Lookup"], reply: Reply, under_way: "_Look") -> None:
+        self._turns.run(reply, lambda: partial(_look_up_all, lookups), under_way.looked_up)
 
     def _find(self, target: ListOffsetsPartition) -> Partition:
         partition = self._partitions.find(target.topic, target.topic_uuid, target.partition)
@@ -172,7 +180,7 @@ class _Look:
         found: list[tuple[_Lookup, ListOffsetsResult | Exception]] | None,
         error: Exception | None,
     ) -> None:
-        """A worker has looked every time up."""
+        """A worker has looked some times up."""
         if found is None:
             assert error is not None, "a worker gives a result or an error"
             if not self._reply.done:
@@ -279,6 +287,10 @@ class _DeleteWait:
                 hint="send the request again: it is the same move",
             )
         )
+
+
+def _look_up_all(lookups: list[_Lookup]) -> list[tuple[_Lookup, ListOffsetsResult | Exception]]:
+    return [_look_up(one) for one in lookups]
 
 
 def _look_up(lookup: _Lookup) -> tuple[_Lookup, ListOffsetsResult | Exception]:

@@ -22,6 +22,7 @@ from ringlog.broker.handle_refetch import RefetchHandler
 from ringlog.broker.partition import Partition
 from ringlog.broker.partitions import Partitions
 from ringlog.broker.shell import Handler, Reply
+from ringlog.broker.worker_turns import WorkerTurns
 from ringlog.client.errors import BrokerError, InvalidRequest, RequestTimedOut
 from ringlog.client.messages import ApiKey
 from ringlog.client.replica_messages import ForceReplicaRequest, ForceReplicaResponse
@@ -41,10 +42,10 @@ _log = logging.getLogger(__name__)
 
 
 def replica_handlers(
-    context: Context, partitions: Partitions, cluster: Cluster
+    context: Context, partitions: Partitions, cluster: Cluster, turns: WorkerTurns
 ) -> Mapping[ApiKey, Handler]:
     """Handlers of all requests that go to one broker's own replica."""
-    digests = DigestHandlers(context.shell, partitions, context.broker_id)
+    digests = DigestHandlers(turns, partitions, context.broker_id)
     return {
         ApiKey.DIGEST_REPLICA: digests.digest,
         ApiKey.REFETCH_REPLICA: RefetchHandler(context, partitions, cluster).handle,

@@ -315,6 +315,9 @@ class Reactor:
         # together: none of these calls waits.
         first = self._socket.recv(copy=False)
         descriptor = descriptor_of(first)
+        if not self.connections.is_connected(peer):
+            self._count_connections()  # its beginning may be told since the poll
+            self.connections.heard(peer, descriptor)
         header = _kept(first) if len(first.buffer) <= MAX_HEADER_BYTES else first.buffer
         frames: list[memoryview] = []
         size_bytes, taken_bytes = 0, wire_bytes(len(first.buffer))

@@ -307,6 +307,7 @@ class Server:
             self._reactor.sessions,
             now_ms=self._reactor.now_ms,
             monotonic_ms=self._reactor.monotonic_ms,
+            is_connected=self._reactor.connections.is_connected,
         )
 
     def _core_started(self, error: Exception | None) -> None:

@@ -31,6 +31,14 @@ class Reply(Protocol):
         """Whether it was answered or discarded."""
 
     @property
+    def sender(self) -> bytes:
+        """The same for all requests of one connection."""
+
+    @property
+    def is_awaited(self) -> bool:
+        """False once that connection is known to have ended."""
+
+    @property
     def room_bytes(self) -> int:
         """Payload bytes this peer may be sent now without being in danger of a drop.
 

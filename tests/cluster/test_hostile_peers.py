@@ -239,6 +239,21 @@ def test_replies_to_a_vanished_client_are_dropped_and_counted(tmp_path: Path) ->
         until(lambda: len(sessions) == 0)
 
 
+def test_a_handler_can_tell_whose_connection_has_ended(tmp_path: Path) -> None:
+    with serving(tmp_path) as broker, broker.client() as staying:
+        with broker.client() as leaving:
+            for client in (staying, leaving):
+                client.request(ApiKey.FETCH, FetchRequest(600_000, 1, 1, []))
+                client.call(ApiKey.VERSIONS, HELLO, VersionsResponse)
+            first, second = (reply for reply, _ in broker.core.waiting.values())
+            assert first.sender != second.sender
+            assert (first.is_awaited, second.is_awaited) == (True, True)
+        until(lambda: not second.is_awaited)
+        assert first.is_awaited
+        broker.core.answer_soon()
+        staying.receive()
+
+
 def test_a_second_client_with_the_same_routing_id_gets_nobody_s_replies(tmp_path: Path) -> None:
     with serving(tmp_path) as broker, broker.client() as first:
         first.close()

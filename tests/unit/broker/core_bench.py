@@ -41,12 +41,14 @@ NOW_MS = 1_700_000_000_000
 class FakeReply:
     """Collects the one answer."""
 
-    def __init__(self) -> None:
+    def __init__(self, sender: bytes = b"client") -> None:
         self.body: m.Message | None = None
         self.frames: list[bytes] = []
         self.error: BrokerError | None = None
         self.discarded = False
         self.room_bytes = 1 << 30
+        self.sender = sender
+        self.is_awaited = True
 
     @property
     def done(self) -> bool:

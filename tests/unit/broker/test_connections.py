@@ -39,6 +39,21 @@ def listener(caplog: pytest.LogCaptureFixture) -> Iterator[Listener]:
         yield Listener(stack)
 
 
+def test_who_is_heard_late_takes_nobody_s_place_and_is_not_kept(listener: Listener) -> None:
+    connections, number = listener.connections, listener.accept().fileno()
+    connections.heard(b"old", number)
+    connections.closed(number)
+    connections.heard(b"old", number)
+    assert not connections.is_connected(b"old")
+    connections.opened(number, 0)
+    for peer in (b"new", b"old", b"new"):
+        connections.heard(peer, number)
+    assert connections.is_connected(b"new")
+    connections.closed(number)
+    assert not connections.is_connected(b"new")
+    assert not connections.is_connected(b"old")
+
+
 def test_a_connection_over_the_cap_is_ended_and_a_closed_one_makes_room(
     listener: Listener, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -5,7 +5,6 @@ import tracemalloc
 
 import pytest
 
-from ringlog.broker.handle_fetch import FetchHandler
 from ringlog.client import messages as m
 from ringlog.client.errors import (
     Busy,
@@ -350,7 +349,7 @@ def test_a_fetch_gets_no_records_once_the_room_for_replies_is_gone(
 
 
 def test_costly_fetches_that_wake_together_leave_turns_to_others(bench: Bench) -> None:
-    handler = FetchHandler(bench, bench.core.partitions, max_bytes=1, max_wait_ms=1, max_waiting=1)
+    handler = bench.core._fetch
     began_ms = bench.clock_ms
 
     def attempt() -> None:

@@ -59,6 +59,13 @@ def loop() -> Iterator[Loop]:
         yield Loop(bench)
 
 
+def test_a_peer_whose_message_comes_before_word_of_its_connection_is_connected(loop: Loop) -> None:
+    loop.reactor._poller.unregister(loop.reactor._monitor)
+    loop.bench.dealer(loop.endpoint).send(b"hello")
+    loop.hear(1)
+    assert loop.connections.is_connected(loop.peer)
+
+
 def test_both_clocks_count_milliseconds() -> None:
     for ours, theirs in ((Reactor.now_ms, time.time), (Reactor.monotonic_ms, time.monotonic)):
         assert theirs() * 1000 - 2 < ours() < theirs() * 1000 + 1
