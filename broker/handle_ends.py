@@ -6,11 +6,13 @@ Invariants:
     HE1 What is told of a partition is of this broker's own time as its leader.
     HE2 A wait ends at its deadline, at a change of a high watermark, or because a partition went
         away. A log start that moves is told with the next answer.
+    HE3 A wait takes the place of a waiting fetch, and is refused where that would be.
 """
 
 from typing import NamedTuple
 
 from ringlog.broker.error_codes import broker_error
+from ringlog.broker.handle_fetch import too_many_wait
 from ringlog.broker.partition import Partition
 from ringlog.broker.partitions import Partitions, Sleeper
 from ringlog.broker.purgatory import ByteWait
@@ -31,9 +33,10 @@ MAX_WAIT_MS = 30_000
 class EndsHandler:
     """`handle` is the handler. One per broker."""
 
-    def __init__(self, shell: Shell, partitions: Partitions) -> None:
+    def __init__(self, shell: Shell, partitions: Partitions, *, max_waiting: int) -> None:
         self.shell = shell
         self.partitions = partitions
+        self.max_waiting = max_waiting
 
     def handle(
         self, request: WatchEndsRequest, frames: list[memoryview], reply: Reply, now_ms: int
@@ -75,15 +78,18 @@ class _Watch:
     def look(self) -> None:
         """Answer, or wait."""
         found = self._look()
-        shell = self._handler.shell
+        shell, readers = self._handler.shell, self._handler.partitions.readers
         if found.changed or not found.watched or shell.monotonic_ms() >= self._deadline_ms:
-            if self._timer is not None:
-                self._timer.cancel()
             self._reply.send(WatchEndsResponse(found.changed))
+        elif len(readers) >= self._handler.max_waiting:
+            self._reply.fail(too_many_wait(self._handler.max_waiting))
+        else:
+            self._entry = readers.add(found.watched, 1, self)
+            if self._timer is None:
+                self._timer = shell.call_at(self._deadline_ms, self._expired)
             return
-        self._entry = self._handler.partitions.readers.add(found.watched, 1, self)
-        if self._timer is None:
-            self._timer = shell.call_at(self._deadline_ms, self._expired)
+        if self._timer is not None:
+            self._timer.cancel()
 
     def _look(self) -> _Found:
         changed: list[PartitionEnds] = []

@@ -340,13 +340,7 @@ class _Fetch:
     def _wait(self, missing_bytes: int) -> None:
         readers = self._handler.partitions.readers
         if len(readers) >= self._handler.max_waiting:
-            self._reply.fail(
-                Busy(
-                    f"{len(readers)} fetches wait for records, max_waiting_fetches is "
-                    f"{self._handler.max_waiting}",
-                    hint="fetch again in a moment, with fewer connections or a smaller max_wait_ms",
-                )
-            )
+            self._fail(too_many_wait(self._handler.max_waiting))
             return
         keys = [read.partition for read in self._reads if read.partition is not None]
         self._reads = []  # G7
@@ -365,6 +359,14 @@ class _Fetch:
             self._handler.partitions.readers.remove(self._entry)
             self._entry = None
             self._handler.resume(self.attempt)
+
+
+def too_many_wait(max_waiting: int) -> Busy:
+    """The refusal of one more wait for records."""
+    return Busy(
+        f"{max_waiting} fetches wait for records, max_waiting_fetches is {max_waiting}",
+        hint="fetch again in a moment, with fewer connections or a smaller max_wait_ms",
+    )
 
 
 def _check_epoch(partition: Partition, target: FetchPartition) -> None:

@@ -44,7 +44,9 @@ class GroupOffice:
         self._retention_clock = retention_clock
         self._routing = routing
         self._ends = EndsBook(context.shell, context.courier, self._leaders_of)
-        self._ends_handler = EndsHandler(context.shell, partitions)
+        self._ends_handler = EndsHandler(
+            context.shell, partitions, max_waiting=context.config.max_waiting_fetches
+        )
         self._seen: RegistryState | None = None
         self._topics: Mapping[str, TopicShape] = {}
         self._uuids: frozenset[bytes] = frozenset()

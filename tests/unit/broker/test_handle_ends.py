@@ -1,7 +1,7 @@
 """WatchEnds: what differs is told at once, the rest when it changes."""
 
 from ringlog.client import messages as m
-from ringlog.client.errors import InvalidRequest, UnknownTopic, error_from
+from ringlog.client.errors import Busy, InvalidRequest, UnknownTopic, error_from
 from ringlog.client.replica_messages import WatchedPartition, WatchEndsRequest, WatchEndsResponse
 from ringlog.storage.record_codec import encode_batch
 from tests.unit.broker.core_bench import Bench, FakeReply
@@ -24,6 +24,17 @@ def test_what_differs_is_told_at_once() -> None:
     bench.produce(encode_batch([b"1", b"2"]), topic="b")
     reply = watch(bench, ("a", 0, 0), ("b", -1, -1))
     assert changed(reply) == [(1, 0, 2)]
+
+
+def test_no_more_wait_than_fetches_may_and_what_differs_is_told_still() -> None:
+    bench = Bench(max_waiting_fetches=2)
+    bench.create("a")
+    waiting = [watch(bench, ("a", 0, 0)), bench.send_fetch(topic="a", max_wait_ms=1_000)]
+    refusal = watch(bench, ("a", 0, 0)).error
+    assert isinstance(refusal, Busy)
+    assert "max_waiting_fetches" in refusal.cause
+    assert not any(reply.done for reply in waiting)
+    assert changed(watch(bench, ("a", -1, -1))) == [(0, 0, 0)]
 
 
 def test_a_change_ends_the_wait() -> None:
