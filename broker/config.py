@@ -185,14 +185,14 @@ class BrokerConfig:
     )
     max_session_outbound_bytes: int = setting(
         64 * MIB,
-        "Bytes of replies waiting for one slow connection. At the cap new requests get BUSY, and "
-        "a reply that does not fit is dropped and counted.",
+        "Bytes of replies waiting for one slow connection. At the cap new requests get BUSY; twice "
+        "max_message_bytes beyond it a reply is dropped and counted.",
         limits=(64 * KIB, 2 * GIB),
     )
     max_outbound_bytes: int = setting(
         512 * MIB,
-        "Bytes of replies waiting for all slow connections; these get BUSY at half of it, and at "
-        "the cap nobody gets records.",
+        "Bytes of replies waiting for all slow connections; these get BUSY at half of it, and are "
+        "closed if they take nothing for two heartbeats. At the cap nobody gets records.",
         limits=(64 * KIB, 64 * GIB),
     )
     max_unflushed_bytes: int = setting(
@@ -201,7 +201,7 @@ class BrokerConfig:
         limits=(MIB, 64 * GIB),
     )
     max_waiting_fetches: int = setting(
-        10_000, "Fetches that wait for records; more get BUSY.", limits=(1, 1_000_000)
+        10_000, "Fetches and watches that wait for records; more get BUSY.", limits=(1, 1_000_000)
     )
     fetch_max_bytes: int = setting(
         50 * MIB, "Most bytes one fetch answers with (one batch always fits).", limits=(MIB, GIB)

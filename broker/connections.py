@@ -12,6 +12,7 @@ Invariants:
         connection of the same listener.
     CN4 A peer counts as connected until the connection it was heard on ends. One that is heard
         only after its number has gone to another connection lasts as long as that one.
+    CN5 `end_deaf` ends no connection on which bytes still leave, however few.
 
 Source: linux/tcp.h, struct tcp_info; security advisory GHSA-25wp-cf8g-938m on ZMTP/1.0 peers.
 """
@@ -20,9 +21,12 @@ import contextlib
 import logging
 import socket
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from ringlog.broker.log_limits import LimitedLog
+
+_LAST_DATA_SENT = struct.Struct("=44xI")
+"""`tcpi_last_data_sent` of struct tcp_info: milliseconds since the last byte left."""
 
 _LAST_DATA_RECEIVED = struct.Struct("=52xI")
 """`tcpi_last_data_recv` of struct tcp_info: milliseconds since the last byte came."""
@@ -106,7 +110,8 @@ class Connections:
     def end_silent(self, now_ms: int) -> None:
         """End connections that have sent nothing for too long (CN2)."""
         for descriptor in list(self._open):
-            if self._silence_ms(descriptor) >= self._silent_ms and self._hang_up(descriptor):
+            silence_ms = self._since_ms(descriptor, _LAST_DATA_RECEIVED)
+            if silence_ms >= self._silent_ms and self._hang_up(descriptor):
                 self.strangers += 1
                 self._limited.log(
                     "silent connections",
@@ -114,6 +119,22 @@ class Connections:
                     now_ms,
                     "closed a connection that sent nothing for %d ms: no ringlog client",
                     self._silent_ms,
+                )
+
+    def end_deaf(self, peers: Iterable[bytes], now_ms: int) -> None:
+        """End the connections of those of `peers`, for whom replies wait, that take nothing."""
+        # Two heartbeats: on a connection that is only idle one leaves in that time.
+        deaf_ms = self._silent_ms // 2
+        for peer in peers:
+            descriptor = self._descriptors.get(peer, -1)
+            if self._since_ms(descriptor, _LAST_DATA_SENT) >= deaf_ms and self._hang_up(descriptor):
+                self._limited.log(
+                    "deaf connections",
+                    logging.WARNING,
+                    now_ms,
+                    "closed a connection that took nothing of its replies for %d ms, while half "
+                    "of max_outbound_bytes is in use",
+                    deaf_ms,
                 )
 
     def end_stranger(self, descriptor: int, now_ms: int) -> None:
@@ -159,9 +180,9 @@ class Connections:
                 "wait to be read",
             )
 
-    def _silence_ms(self, descriptor: int) -> int:
+    def _since_ms(self, descriptor: int, field: struct.Struct) -> int:
         with self._copy_of(descriptor) as connection:
-            return 0 if connection is None else _tcp_info(connection, _LAST_DATA_RECEIVED)
+            return 0 if connection is None else _tcp_info(connection, field)
 
     def _hang_up(self, descriptor: int) -> bool:
         with self._copy_of(descriptor) as connection:

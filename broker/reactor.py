@@ -437,6 +437,7 @@ class Reactor:
     def _end_silent_connections(self) -> None:
         now_ms = self.monotonic_ms()
         self.connections.end_silent(now_ms)
+        self.connections.end_deaf(self.sessions.in_the_way(), now_ms)
         self.call_at(now_ms + self._config.heartbeat_interval_ms, self._end_silent_connections)
 
     def _set_options(self, endpoint: Endpoint) -> None:

@@ -6,16 +6,18 @@ ZeroMQ's own limits count messages and drop in silence, so the broker keeps its 
 Invariants:
     K1  A session holds at most `max_session_requests` unanswered requests and
         `max_session_bytes` of them; all together at most `max_request_bytes`.
-    K2  Replies not yet taken by the network are at most `max_session_outbound_bytes` for each
-        session, or one reply where that is larger.
+    K2  A session with `max_session_outbound_bytes` of replies that the network has not taken gets
+        no records and no request in. Twice `max_message_bytes` more are kept, for the last batch
+        that fitted and the answers behind it; or one reply where that is larger.
     K3  Replies to one peer leave in the order they were given.
     K4  Every reply that is not sent is counted, with the reason.
     K5  A session without requests and replies is forgotten: memory follows work, not the
         number of peers ever seen.
     K6  Replies that wait leave as soon as the network takes them (`retry`), but a peer that took
         none between two sweeps is tried by sweeps alone: who does not read costs little.
-    K7  The second half of `max_outbound_bytes` is for peers that have read all their replies. At
-        the cap these get no records, but answers to all else.
+    K7  The second half of `max_outbound_bytes` is for peers that have read all their replies, in
+        shares so small that only larger batches fill it. At the cap these get no records, but
+        answers to all else.
 """
 
 import collections
@@ -93,6 +95,9 @@ class Sessions:
     def __init__(self, config: BrokerConfig, transmit: Transmit) -> None:
         self._config = config
         self._transmit = transmit
+        self._kept_bytes = config.max_session_outbound_bytes + 2 * config.max_message_bytes
+        # All shares together are a quarter: headers, and batches beyond a share, have the last.
+        self._share_bytes = max(1, config.max_outbound_bytes // 4 // config.max_connections)
         self._sessions: dict[bytes, Session] = {}
         self._unsettled: set[bytes] = set()
         self._taking: set[bytes] = set()
@@ -146,11 +151,16 @@ class Sessions:
         """Bytes a reply to `peer` may have without being in danger of a drop; at least 0."""
         session = self._sessions.get(peer)
         used = session.outbound_bytes if session is not None else 0
-        room = min(
-            self._config.max_session_outbound_bytes - used,
-            self._config.max_outbound_bytes // (2 if used else 1) - self.outbound_bytes,
-        )
-        return max(0, room)
+        cap = self._config.max_outbound_bytes
+        room = cap // 2 - self.outbound_bytes
+        if not used:
+            room = max(room, min(self._share_bytes, cap - self.outbound_bytes))
+        return max(0, min(room, self._config.max_session_outbound_bytes - used))
+
+    def in_the_way(self) -> list[bytes]:
+        """Peers with replies that they have not read, while that costs others room (K7)."""
+        is_short = self.outbound_bytes >= self._config.max_outbound_bytes // 2
+        return list(self._unsettled) if is_short else []
 
     def send(self, peer: bytes, frames: Sequence[Buffer]) -> bool:
         """Send a reply now, or keep it until the peer takes it. False: dropped and counted."""
@@ -158,10 +168,10 @@ class Sessions:
         session = self._sessions.get(peer)
         if session is None:
             session = self._sessions[peer] = Session()
-        over = session.outbound_bytes + size_bytes > self._config.max_session_outbound_bytes
+        over = session.outbound_bytes + size_bytes > self._kept_bytes
         if session.outbound_bytes and over:
             self._release(peer, session)
-            over = session.outbound_bytes + size_bytes > self._config.max_session_outbound_bytes
+            over = session.outbound_bytes + size_bytes > self._kept_bytes
         if session.outbound_bytes and over:
             self.drops.outbound_full += 1
             return False

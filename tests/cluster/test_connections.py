@@ -162,3 +162,28 @@ def test_flooders_and_who_comes_too_late_are_ended_counted_and_told_why(
     assert "1234 bytes that it sent wait to be read, the limit is 1000" in caplog.text
     assert "raise max_session_bytes" in caplog.text
     assert "max_request_bytes" in caplog.text
+
+
+def test_taking_nothing_ends_a_connection_and_taking_little_keeps_it(
+    listener: socket.socket,
+) -> None:
+    # A stall of this machine between a byte and the look makes the slow one deaf, too.
+    assert any(is_only_the_deaf_one_ended(listener) for _ in range(ATTEMPTS))
+
+
+def is_only_the_deaf_one_ended(listener: socket.socket) -> bool:
+    connections = guard(listener, silent_ms=400)
+    tick = threading.Event()
+    with dialled(listener) as (deaf, ours_1), dialled(listener) as (slow, ours_2):
+        for peer, ours in ((b"deaf", ours_1), (b"slow", ours_2)):
+            connections.opened(ours.fileno(), NOW_MS)
+            connections.heard(peer, ours.fileno())
+        for _ in range(300):
+            deaf.sendall(b"x")
+            ours_2.sendall(b"x")
+            assert slow.recv(1) == b"x"
+            connections.end_deaf([b"deaf", b"slow", b"gone"], NOW_MS)
+            if not is_open(deaf):
+                return is_open(slow)
+            tick.wait(0.01)
+    return False

@@ -24,6 +24,7 @@ from ringlog.client.messages import (
     VersionsRequest,
     VersionsResponse,
 )
+from tests.cluster.peer_strangers import PING, shaken_hands, zmtp
 from tests.cluster.raw_client import Broker, RawClient, until
 
 HELLO = VersionsRequest("test", "0")
@@ -207,7 +208,9 @@ def slow_reader_options() -> dict[int, int]:
 
 def test_a_slow_reader_is_bounded_and_others_are_served(tmp_path: Path) -> None:
     reply_bytes = 1 << 20
-    settings = {"send_queue": 1, "max_session_outbound_bytes": 11 << 20}
+    settings = {
+        "send_queue": 1, "max_session_outbound_bytes": 9 << 20, "max_message_bytes": reply_bytes,
+    }  # fmt: skip
     with serving(tmp_path, **settings) as broker:
         sessions = broker.server._reactor.sessions
         with broker.client(slow_reader_options()) as slow, broker.client() as honest:
@@ -224,6 +227,31 @@ def test_a_slow_reader_is_bounded_and_others_are_served(tmp_path: Path) -> None:
             assert len(set(correlations)) == len(correlations)
             assert sessions.drops.outbound_full + sessions.refused > 0
         assert sessions.drops.vanished == 0
+
+
+def test_those_who_fill_the_room_for_replies_and_take_nothing_lose_their_connections(
+    tmp_path: Path,
+) -> None:
+    reply_bytes = 10 << 20
+    settings = {"max_outbound_bytes": 3 * reply_bytes, "heartbeat_interval_ms": 250}
+    with serving(tmp_path, **settings) as broker, contextlib.ExitStack() as stack:
+        sessions = broker.server._reactor.sessions
+        honest = stack.enter_context(broker.client())
+        request = wire.encode_request(int(ApiKey.FETCH), 0, 1, FetchRequest(0, 1, reply_bytes, []))
+        deaf = [stack.enter_context(shaken_hands(str(broker.endpoint))) for _ in range(3)]
+        for connection in deaf:
+            connection.sendall(zmtp(request, more=False))
+
+        def has_room_again() -> bool:
+            for connection in deaf:
+                with contextlib.suppress(ConnectionError):
+                    connection.sendall(PING)  # they are not silent
+            is_one_ended = len(broker.server._reactor.connections) <= len(deaf)
+            return is_one_ended and sessions.room_bytes(b"anybody") > 0
+
+        honest.call(ApiKey.VERSIONS, HELLO, VersionsResponse)
+        until(has_room_again)
+        honest.call(ApiKey.VERSIONS, HELLO, VersionsResponse)
 
 
 def test_replies_to_a_vanished_client_are_dropped_and_counted(tmp_path: Path) -> None:

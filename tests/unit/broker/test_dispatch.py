@@ -300,6 +300,6 @@ def test_a_reply_dropped_because_its_peer_reads_nothing_is_a_warning(
     for correlation in (1, 2):
         bench.send(encoded(ApiKey.METADATA, METADATA, correlation=correlation))
     for call in bench.calls:
-        call[2].send(Done(), [bytes(60_000)])
+        call[2].send(Done(), [bytes(100_000)])
     assert bench.sessions.drops.outbound_full == 1
     assert "does not read its replies" in caplog.text

@@ -66,6 +66,11 @@ def make(**settings: int) -> tuple[Sessions, Network]:
     return Sessions(config, network.transmit), network
 
 
+def make_exact(outbound_bytes: int) -> tuple[Sessions, Network]:
+    """Nothing is kept beyond the cap of a session."""
+    return make(max_session_outbound_bytes=outbound_bytes, max_message_bytes=0)
+
+
 def test_requests_of_one_session_are_capped_by_number() -> None:
     sessions, _ = make(max_session_requests=2)
     assert sessions.admit(A, 10) is None
@@ -163,7 +168,7 @@ def test_a_peer_that_takes_nothing_is_tried_by_sweeps_alone() -> None:
 
 def test_a_reply_over_the_cap_is_dropped_and_counted() -> None:
     size = 100 + REPLY_OVERHEAD_BYTES
-    sessions, network = make(max_session_outbound_bytes=2 * size)
+    sessions, network = make_exact(2 * size)
     network.blocked.add(A)
     assert sessions.send(A, [bytes(100)])
     assert sessions.send(A, [bytes(100)])
@@ -173,7 +178,7 @@ def test_a_reply_over_the_cap_is_dropped_and_counted() -> None:
 
 
 def test_one_reply_larger_than_the_cap_is_still_sent() -> None:
-    sessions, network = make(max_session_outbound_bytes=100)
+    sessions, network = make_exact(100)
     assert sessions.send(A, [bytes(5000)])
     network.blocked.add(A)
     assert sessions.send(A, [bytes(5000)])
@@ -181,7 +186,7 @@ def test_one_reply_larger_than_the_cap_is_still_sent() -> None:
 
 
 def test_empty_replies_are_not_free() -> None:
-    sessions, network = make(max_session_outbound_bytes=10 * REPLY_OVERHEAD_BYTES)
+    sessions, network = make_exact(10 * REPLY_OVERHEAD_BYTES)
     network.blocked.add(A)
     kept = [sessions.send(A, [b""]) for _ in range(100)]
     assert sum(kept) == 10
@@ -200,7 +205,7 @@ def test_a_peer_that_vanishes_loses_what_waits_and_it_is_counted() -> None:
 
 
 def test_moving_replies_count_until_they_have_left() -> None:
-    sessions, network = make(max_session_outbound_bytes=1000)
+    sessions, network = make_exact(1000)
     network.tracked = True
     assert sessions.send(A, [bytes(2000)])
     assert sessions.room_bytes(A) == 0
@@ -215,7 +220,7 @@ def test_moving_replies_count_until_they_have_left() -> None:
 
 
 def test_a_full_session_makes_room_from_what_has_left_meanwhile() -> None:
-    sessions, network = make(max_session_outbound_bytes=1000)
+    sessions, network = make_exact(1000)
     network.tracked = True
     assert sessions.send(A, [bytes(900)])
     network.transits[0].finished = True
@@ -270,7 +275,7 @@ def test_a_reply_that_had_to_wait_counts_until_it_has_left() -> None:
 
 
 def test_a_reply_may_take_all_the_room_that_another_has_just_left() -> None:
-    sessions, network = make(max_session_outbound_bytes=2 * (100 + REPLY_OVERHEAD_BYTES))
+    sessions, network = make_exact(2 * (100 + REPLY_OVERHEAD_BYTES))
     network.tracked = True
     assert [sessions.send(A, [bytes(100)]) for _ in range(3)] == [True, True, False]
     network.transits[0].finished = True
@@ -278,9 +283,42 @@ def test_a_reply_may_take_all_the_room_that_another_has_just_left() -> None:
 
 
 def test_a_peer_whose_replies_have_all_left_by_the_next_is_not_swept() -> None:
-    sessions, network = make(max_session_outbound_bytes=100 + REPLY_OVERHEAD_BYTES)
+    sessions, network = make_exact(100 + REPLY_OVERHEAD_BYTES)
     network.tracked = True
     sessions.send(A, [bytes(100)])
     network.transits[0].finished, network.tracked = True, False
     assert sessions.send(A, [b"small"])
     assert not sessions.unsettled
+
+
+def test_all_connections_together_cannot_take_the_share_of_one_that_reads() -> None:
+    network, config = Network(), BrokerConfig(max_connections=50)
+    network.blocked = {b"%d" % number for number in range(config.max_connections - 1)}
+    sessions = Sessions(config, network.transmit)
+    records = memoryview(bytes(config.fetch_max_bytes))
+    for peer in network.blocked:
+        for _ in range(3):
+            if room_bytes := sessions.room_bytes(peer):
+                sessions.send(peer, [records[:room_bytes]])
+    assert sessions.room_bytes(A) > MIB
+
+
+def test_who_has_not_read_is_named_only_while_room_is_short() -> None:
+    sessions, network = make(max_outbound_bytes=4000)
+    network.blocked = {A, B}
+    sessions.send(A, [bytes(1000)])
+    assert sessions.in_the_way() == []
+    sessions.send(B, [bytes(1000)])
+    sessions.send(b"reads", [bytes(1000)])
+    assert sorted(sessions.in_the_way()) == [A, B]
+
+
+def test_neither_the_batch_that_always_fits_nor_the_answers_behind_it_are_dropped() -> None:
+    sessions, network = make(max_outbound_bytes=8 * MIB)
+    network.tracked = True
+    for size_bytes in (MIB - 1000, MIB):
+        assert sessions.room_bytes(A) > 0
+        assert sessions.send(A, [b"header", bytes(size_bytes)])
+    assert isinstance(sessions.admit(A, 10), Busy)
+    assert sessions.send(A, [b"busy"])
+    assert not sessions.send(A, [bytes(MIB)])
