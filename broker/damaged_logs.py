@@ -45,6 +45,7 @@ from ringlog.client.errors import (
     UnknownPartition,
     UnknownTopic,
 )
+from ringlog.client.group_messages import GROUPS_TOPIC
 from ringlog.storage.errors import DamagedLog, GivenUp, LogDirFailed, RemovedFile, UnprovenLog
 from ringlog.storage.types import Offset, TopicPartition
 
@@ -67,6 +68,10 @@ LOST_REPLICA_HINT = (
 LOST_COPY_HINT = (
     "a plan was filling it to be the only replica: while ringlog topic describe names another "
     "leader, cancel the plan and make it anew"
+)
+LOST_GROUPS_HINT = (
+    "the state of its groups cannot be read past them: stop the brokers, ringlog log verify "
+    "DATA_DIR --repair --replicated on each, and go on as docs/damage.md says for __groups"
 )
 HOLDS_UP_HINT = (
     "start the brokers of all its replicas; if it stays so, stop this broker until another leads; "
@@ -159,7 +164,7 @@ class _Loss:
                 hint = HOLDS_UP_HINT.format(key)
             return PartitionDamaged(f"partition {key}: {self.error}", hint=hint)
         closed = self.partition.log.closed_segment(self.missing)
-        if closed is None or not self.partition.is_leader:
+        if closed is None or not self.partition.is_leader or key.topic == GROUPS_TOPIC:
             return answer
         # What a leader keeps begins with a segment of its own: others have other edges.
         delete = (
@@ -195,11 +200,14 @@ class _Loss:
                 "DATA_DIR --repair --replicated takes them as they are",
             )
         if begin <= self.missing < end:
+            hint = (
+                f"seek to offset {end} to go on behind them; for a group: ringlog group reset "
+                f"GROUP {key.topic} --offset {key.partition}={end} --force"
+            )
             return PartitionDamaged(
                 f"records of partition {key} are lost, within offsets {begin} to {end} "
                 f"(exclusive): no replica can read offset {self.missing} any more",
-                hint=f"seek to offset {end} to go on behind them; for a group: ringlog group reset "
-                f"GROUP {key.topic} --offset {key.partition}={end} --force",
+                hint=LOST_GROUPS_HINT if key.topic == GROUPS_TOPIC else hint,
             )
         return PartitionDamaged(
             f"offsets {begin} to {end} (exclusive) of partition {key} are damaged on this broker, "

@@ -7,6 +7,7 @@ Invariants:
         says so.
     HC3 A partition whose leader this broker has no link to is a trouble: it may have died.
     HC4 So is one that takes no records, because no broker that could lead it has space.
+    HC5 So is one of `__groups` whose leader could not replay it: its groups stand still.
 """
 
 from collections import Counter
@@ -27,7 +28,7 @@ from ringlog.client.cluster_messages import (
     RepublishRequest,
     TopicTrouble,
 )
-from ringlog.client.errors import ErrorInfo, error_from
+from ringlog.client.errors import BrokerError, CoordinatorNotReady, ErrorInfo, error_from
 from ringlog.client.messages import Done
 from ringlog.registry.model import BrokerInfo, RegistryState, TopicInfo, TopicState
 from ringlog.registry.plan import Move, MoveState
@@ -203,14 +204,20 @@ class ClusterHandlers:
     ) -> Iterator[str]:
         """Partitions that are served but for what their leaders have lost."""
         for name, rows in leaders.items():
-            words = self._mesh.rows_of(view.topics[name].topic_uuid)
             for number, leader in enumerate(rows):
-                word = words.get(number, {}).get(leader.broker_id)
-                if word and word.state is HoldingState.LEADING and word.error is not None:
+                loss = self._loss(view.topics[name], number, leader)
+                if loss is not None and not isinstance(loss, CoordinatorNotReady):
                     yield (
                         f"broker {leader.broker_id} leads partition {name}-{number} and cannot "
-                        f"read all of it: {word.error.cause}; {word.error.hint}"
+                        f"read all of it: {loss.cause}; {loss.hint}"
                     )
+
+    def _loss(self, topic: TopicInfo, number: int, leader: Leader) -> BrokerError | None:
+        """What a leader says that it cannot do."""
+        word = self._mesh.rows_of(topic.topic_uuid).get(number, {}).get(leader.broker_id)
+        if word and word.state is HoldingState.LEADING and word.error is not None:
+            return error_from(word.error)
+        return None
 
     def _troubles(
         self, view: RegistryState, members: Membership, leaders: Mapping[str, Sequence[Leader]]
@@ -227,12 +234,18 @@ class ClusterHandlers:
                     yield TopicTrouble(topic.name, number, "is creating")
 
     def _trouble(self, topic: TopicInfo, number: int, leader: Leader, members: Membership) -> str:
-        """What keeps a partition from taking records (HC3, HC4); empty: nothing."""
+        """What keeps a partition from taking records (HC3 to HC5); empty: nothing."""
         if leader.error is not None:
             return leader.error.cause
         if not self._routing.is_linked(leader.broker_id):
             me = self._context.broker_id
             return f"led by broker {leader.broker_id}, to which broker {me} has no link"
+        loss = self._loss(topic, number, leader) if topic.is_internal else None
+        if isinstance(loss, CoordinatorNotReady):
+            return (
+                f"its groups have no coordinator: broker {leader.broker_id} cannot read their "
+                f"state: {loss.cause}; {loss.hint}"
+            )
         is_full = self._cluster.space.is_full
         if not is_full(leader.broker_id) or topic.is_internal or _is_in_memory(topic):
             return ""

@@ -377,7 +377,9 @@ class Hosting:
             self._tell(share, number, slot)
 
     def _tell(self, share: TopicShare, number: int, slot: Slot) -> None:
-        loss = self._partitions.damaged_logs.loss_of(slot.partition)
+        partitions = self._partitions
+        loss = slot.partition and partitions.unserved.get(slot.partition)
+        loss = loss or partitions.damaged_logs.loss_of(slot.partition)
         self._announcer.hold(share.row(number, slot, loss))
 
     def slots_of(self, topic_uuid: bytes) -> Mapping[int, Slot]:

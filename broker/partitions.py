@@ -89,6 +89,8 @@ class Partitions:
         """Called when who leads a partition may be another, or its members, size or losses."""
         self.on_term: Callable[[Partition], None] = _pass_over_partition
         """Called when somebody else leads it, or it was shut: who counts on it lets go."""
+        self.unserved: dict[Partition, BrokerError] = {}
+        """Partitions of `__groups` that are led here and could not be replayed, and why."""
         self.readers: ByteWaits[Partition, Sleeper] = ByteWaits()
         self._care = care
         care.on_news = self._on_news

@@ -8,13 +8,14 @@ not know what a coordinator decides.
     | led elsewhere              | none                            | NotLeader, with where |
     | led here, not yet replayed | none                            | CoordinatorNotReady   |
     | led here, replayed         | one, of this term               | its answer            |
-    | cannot be replayed         | none; logged, and tried again   | why                   |
+    | cannot be replayed         | none; told, and tried again     | why                   |
     | lost, closed, stopping     | dropped, with an error for all  | NotLeader, or why     |
 
 Invariants:
     GH1 A coordinator serves one term of one partition; state never outlives that term.
     GH2 A coordinator gets requests only for groups of its partition, after a whole replay.
     GH3 Whoever waits at a coordinator that is dropped is answered.
+    GH4 A replay that failed is announced, until one succeeds or the term ends.
 """
 
 import logging
@@ -238,6 +239,7 @@ class GroupHost(Generic[S]):
             if leads and seat.partition is partition and seat.term == partition.leader_epoch:
                 return
             self._drop(number, partition.closed_by or self._elsewhere(partition.key))
+            self._announce(seat.partition, None)
         if leads:
             self._take_seat(number, partition)
 
@@ -264,6 +266,7 @@ class GroupHost(Generic[S]):
         def replayed(error: BrokerError | None) -> None:
             if self._seats.get(number) is not seat:
                 return
+            self._announce(partition, error)
             if error is not None:
                 seat.failure = error
                 _log.error("partition %s has no coordinator: %s", partition.key, error)
@@ -278,6 +281,15 @@ class GroupHost(Generic[S]):
             )
 
         log.replay(replayed)
+
+    def _announce(self, partition: Partition, failure: BrokerError | None) -> None:
+        """Let all brokers know why a replay has failed, or that this is over (GH4)."""
+        unserved = self._partitions.unserved
+        if failure is not None:
+            unserved[partition] = CoordinatorNotReady(failure.cause, hint=failure.hint)
+        elif unserved.pop(partition, None) is None:
+            return
+        self._partitions.on_news(partition)
 
     def _drop(self, number: int, error: BrokerError) -> None:
         seat = self._seats.pop(number)
