@@ -161,6 +161,7 @@ class Server:
         self._stop_asked = threading.Event()
         self._exit_code = EXIT_OK
         self._expiry: HeapTimer | None = None
+        self._directory: RealDirectory | None = None
         self._data: DataDirectory | None = None
         self._registry: Registry | None = None
         self._peers: Peers | None = None
@@ -242,6 +243,7 @@ class Server:
         self._reactor.on_broken = self._begin_fatal
         rng = random.SystemRandom()
         directory = RealDirectory(config.data_dir, handle_limit=config.max_open_files)
+        self._directory = directory
         data = self._data = open_data(config, directory, rng, self._stop_asked.is_set)
         self._ready_file.withdraw()
         self._reactor.limit_connections(connection_cap(config, raise_file_limit()))
@@ -421,6 +423,8 @@ class Server:
         self._reactor.close()
         if self._marks is not None:
             self._marks.close()
+        if self._directory is not None:
+            self._directory.close_files()  # only now is no worker reading a segment
         if self._data is not None:
             self._data.close()
 

@@ -283,6 +283,10 @@ class RealDirectory:
         handle = self._descriptors.acquire(self._join(name), create=create)
         return RealFile(self._descriptors, handle, self._root)
 
+    def close_files(self) -> None:
+        """Close every file below that is still open, without a flush. Nobody uses one after."""
+        self._descriptors.forget(self._path, tree=True)
+
     def forget_pages(self) -> None:
         """Let the next reads of all files below come from the disk, as far as the kernel agrees.
 

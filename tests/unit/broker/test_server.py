@@ -58,6 +58,18 @@ def nothing_is_left() -> Iterator[None]:
     assert descriptors() <= before
 
 
+def test_files_that_the_core_leaves_open_are_closed_with_the_server(tmp_path: Path) -> None:
+    def serving() -> None:
+        assert life.server._data is not None
+        life.server._data.directory.open("segment", create=True)
+        life.server.request_stop()
+
+    life = Life(tmp_path)
+    life.then = serving
+    assert life.server.serve() == 0
+    assert not any(path.is_relative_to(tmp_path) for path in descriptors())
+
+
 def test_it_is_announced_while_it_serves_and_stopped_once(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -102,6 +102,6 @@ def test_two_lives_of_a_log_and_a_verification_close_all_they_open(
         bench.advance(120_000)
         log = bench.partition().log
         bench.stop()
-        log.close()  # a stop leaves the segments to the end of the process
+        log.close()  # the core leaves the segments to the server: workers may still read them
         assert not verify_partition(directory.subdirectory("t-0"), bench.marks).is_damaged
         bench.marks.close()
