@@ -10,6 +10,9 @@ Invariants:
         client, passes for a ZMTP/1.0 peer, which has neither handshake nor heartbeats.
     CN3 A number that meanwhile belongs to something else is left alone, unless that is a
         connection of the same listener.
+    CN4 A peer counts as connected until the connection it was heard on ends. One that is heard
+        only after its number has gone to another connection lasts as long as that one.
+    CN5 `end_deaf` ends no connection on which bytes still leave, however few.
 
 Source: linux/tcp.h, struct tcp_info; security advisory GHSA-25wp-cf8g-938m on ZMTP/1.0 peers.
 """
@@ -18,9 +21,12 @@ import contextlib
 import logging
 import socket
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from ringlog.broker.log_limits import LimitedLog
+
+_LAST_DATA_SENT = struct.Struct("=44xI")
+"""`tcpi_last_data_sent` of struct tcp_info: milliseconds since the last byte left."""
 
 _LAST_DATA_RECEIVED = struct.Struct("=52xI")
 """`tcpi_last_data_recv` of struct tcp_info: milliseconds since the last byte came."""
@@ -46,7 +52,9 @@ class Connections:
         self.strangers = 0
         self.flooders = 0
         self._silent_ms = silent_ms
-        self._open: set[int] = set()
+        self._open: dict[int, list[bytes]] = {}
+        """Who was heard on each."""
+        self._descriptors: dict[bytes, int] = {}
         self._limited = LimitedLog(_log)
 
     def __len__(self) -> int:
@@ -55,7 +63,7 @@ class Connections:
 
     def opened(self, descriptor: int, now_ms: int) -> None:
         """A connection was accepted; over the cap it is ended at once."""
-        self._open.add(descriptor)
+        self._open.setdefault(descriptor, [])
         if len(self._open) > self.most and self._hang_up(descriptor):
             self.refused += 1
             self._limited.log(
@@ -69,7 +77,18 @@ class Connections:
 
     def closed(self, descriptor: int) -> None:
         """A connection has ended."""
-        self._open.discard(descriptor)
+        for peer in self._open.pop(descriptor, ()):
+            del self._descriptors[peer]
+
+    def heard(self, peer: bytes, descriptor: int) -> None:
+        """A message of `peer` has come on a connection, which may have ended since (CN4)."""
+        if peer not in self._descriptors and descriptor in self._open:
+            self._descriptors[peer] = descriptor
+            self._open[descriptor].append(peer)
+
+    def is_connected(self, peer: bytes) -> bool:
+        """Whether it was heard on a connection that is open."""
+        return peer in self._descriptors
 
     def received_bytes(self, descriptor: int) -> int:
         """How much has come on a connection; 0 where the number is no connection's.
@@ -91,7 +110,8 @@ class Connections:
     def end_silent(self, now_ms: int) -> None:
         """End connections that have sent nothing for too long (CN2)."""
         for descriptor in list(self._open):
-            if self._silence_ms(descriptor) >= self._silent_ms and self._hang_up(descriptor):
+            silence_ms = self._since_ms(descriptor, _LAST_DATA_RECEIVED)
+            if silence_ms >= self._silent_ms and self._hang_up(descriptor):
                 self.strangers += 1
                 self._limited.log(
                     "silent connections",
@@ -99,6 +119,22 @@ class Connections:
                     now_ms,
                     "closed a connection that sent nothing for %d ms: no ringlog client",
                     self._silent_ms,
+                )
+
+    def end_deaf(self, peers: Iterable[bytes], now_ms: int) -> None:
+        """End the connections of those of `peers`, for whom replies wait, that take nothing."""
+        # Two heartbeats: on a connection that is only idle one leaves in that time.
+        deaf_ms = self._silent_ms // 2
+        for peer in peers:
+            descriptor = self._descriptors.get(peer, -1)
+            if self._since_ms(descriptor, _LAST_DATA_SENT) >= deaf_ms and self._hang_up(descriptor):
+                self._limited.log(
+                    "deaf connections",
+                    logging.WARNING,
+                    now_ms,
+                    "closed a connection that took nothing of its replies for %d ms, while half "
+                    "of max_outbound_bytes is in use",
+                    deaf_ms,
                 )
 
     def end_stranger(self, descriptor: int, now_ms: int) -> None:
@@ -144,9 +180,9 @@ class Connections:
                 "wait to be read",
             )
 
-    def _silence_ms(self, descriptor: int) -> int:
+    def _since_ms(self, descriptor: int, field: struct.Struct) -> int:
         with self._copy_of(descriptor) as connection:
-            return 0 if connection is None else _tcp_info(connection, _LAST_DATA_RECEIVED)
+            return 0 if connection is None else _tcp_info(connection, field)
 
     def _hang_up(self, descriptor: int) -> bool:
         with self._copy_of(descriptor) as connection:

@@ -315,6 +315,9 @@ class Reactor:
         # together: none of these calls waits.
         first = self._socket.recv(copy=False)
         descriptor = descriptor_of(first)
+        if not self.connections.is_connected(peer):
+            self._count_connections()  # its beginning may be told since the poll
+            self.connections.heard(peer, descriptor)
         header = _kept(first) if len(first.buffer) <= MAX_HEADER_BYTES else first.buffer
         frames: list[memoryview] = []
         size_bytes, taken_bytes = 0, wire_bytes(len(first.buffer))
@@ -434,6 +437,7 @@ class Reactor:
     def _end_silent_connections(self) -> None:
         now_ms = self.monotonic_ms()
         self.connections.end_silent(now_ms)
+        self.connections.end_deaf(self.sessions.in_the_way(), now_ms)
         self.call_at(now_ms + self._config.heartbeat_interval_ms, self._end_silent_connections)
 
     def _set_options(self, endpoint: Endpoint) -> None:
