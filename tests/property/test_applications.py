@@ -193,7 +193,7 @@ class Life:
             one.client.cut_off(0)
 
     def outage(self, one: Application, _: TopicPartition) -> None:
-        if self.rng.random() < 0.3:
+        if self.rng.random() < 0.3 and one.consumer.assignment:  # a first call would give up
             one.tell("is cut off")
             one.doubt()
             self.witness.is_fair = False
