@@ -13,6 +13,7 @@ from rich.console import Console
 from rich.live import Live
 
 from ringlog.client import Admin
+from ringlog.client.group.group_config import group_settings
 from ringlog.client.group_info import GroupInfo, GroupProgress
 from ringlog.tools.cli.options import (
     admin_of,
@@ -160,6 +161,7 @@ def alter(group_id: str, pairs: tuple[str, ...], bootstrap_servers: str | None) 
         name: int(text) if text.isdecimal() and name != "dead_letter_topic" else text
         for name, text in settings_from(pairs).items()
     }
+    group_settings(settings)  # first: as a keyword, a name such as `group_id` is a TypeError
     with admin_of(bootstrap_servers) as admin:
         admin.alter_group(group_id, **settings)
     say(f"altered {group_id}")

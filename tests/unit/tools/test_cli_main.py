@@ -43,6 +43,14 @@ def test_bad_usage_is_exit_2_and_named(
     assert "Error: " in err
 
 
+@pytest.mark.parametrize("name", ["nothing", "group_id", "self"])
+def test_a_setting_that_is_named_as_a_parameter_is_as_unknown_as_any(
+    name: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main(["group", "alter", "billing", "--config", f"{name}=3"]) == Exit.USAGE
+    assert f"groups have no setting {name!r}" in capsys.readouterr().err
+
+
 def ending(monkeypatch: pytest.MonkeyPatch, error: BaseException | None, result: object) -> None:
     """Make `ringlog doctor` end so."""
 
