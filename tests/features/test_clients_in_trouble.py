@@ -66,8 +66,12 @@ def test_a_client_goes_on_once_files_can_be_opened_again(tmp_path: Path) -> None
 @pytest.mark.parametrize(
     "dial", [dialling.dial, lambda *given: asyncio.run(aio_dialling.dial(*given))]
 )
+@pytest.mark.parametrize(("count", "share_s"), [(2, 0.03), (3, 0.02), (4, 0.02)])
 def test_the_addresses_of_a_name_share_the_time(
-    monkeypatch: pytest.MonkeyPatch, dial: Callable[[str, float], dialling.Dialled]
+    monkeypatch: pytest.MonkeyPatch,
+    dial: Callable[[str, float], dialling.Dialled],
+    count: int,
+    share_s: float,
 ) -> None:
     # A listener whose backlog is full says nothing.
     with (
@@ -75,8 +79,8 @@ def test_the_addresses_of_a_name_share_the_time(
         socket.create_connection(silent.getsockname()),
     ):
         found = socket.getaddrinfo("127.0.0.1", silent.getsockname()[1], type=socket.SOCK_STREAM)
-        monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: found * 2)
-        assert dial("two:1", 0.1).reason == "no connection within 0.05 s"
+        monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: found * count)
+        assert dial("many:1", 0.06).reason == f"no connection within {share_s} s"
 
 
 def test_neither_a_full_executor_nor_a_cancelled_callback_holds_a_producer_up(

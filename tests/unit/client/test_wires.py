@@ -93,3 +93,15 @@ def test_a_maker_that_made_nothing_holds_nothing() -> None:
     maker = WireMaker(1_000)
     assert not maker.is_open
     maker.close()
+
+
+def test_what_was_received_holds_no_frame_of_pyzmq(maker: WireMaker, peer: Peer) -> None:
+    """Whichever thread lets go of it would free the frame, which swallows a Ctrl-C."""
+    wire = maker.connect(f"tcp://127.0.0.1:{peer.port}")
+    wire.send([b"x"])
+    who, _ = peer.router.recv_multipart()
+    peer.router.send_multipart([who, b"a", b"b" * 100_000])
+    wire.dealer.poll(10_000, zmq.POLLIN)
+    owners = [type(memoryview(frame).obj) for frame in wire.receive()]
+    wire.close(0)
+    assert owners == [bytes, bytes]

@@ -1,0 +1,43 @@
+"""A client keeps one error for all that it refuses: its traceback must not grow with each."""
+
+import traceback
+from collections.abc import Callable
+
+import pytest
+
+from ringlog.client import BatchProducer
+from ringlog.client.aio.client import AsyncClient
+from ringlog.client.config import ClientConfig
+from ringlog.client.connection import Client
+from ringlog.client.engine import closed_error
+from ringlog.client.errors import ClientClosed
+from tests.unit.client.scripted_broker import ScriptedBroker
+
+CONFIG = ClientConfig(("127.0.0.1:1",))
+
+
+def depth_of_refusal(call: Callable[[], object]) -> int:
+    with pytest.raises(ClientClosed) as refused:
+        call()
+    return len(traceback.extract_tb(refused.tb))
+
+
+def test_a_closed_client_keeps_no_frames_of_earlier_calls() -> None:
+    client = Client(CONFIG)
+    client.close()
+    assert len({depth_of_refusal(lambda: client.post(print)) for _ in range(3)}) == 1
+
+
+def test_a_closed_client_of_a_loop_keeps_no_frames_of_earlier_calls() -> None:
+    client = AsyncClient(CONFIG)
+    client.end(closed_error())
+    assert len({depth_of_refusal(lambda: client.post(print)) for _ in range(3)}) == 1
+
+
+@pytest.mark.parametrize("is_amid_a_send", [False, True])
+def test_a_closed_producer_keeps_no_frames_of_earlier_sends(*, is_amid_a_send: bool) -> None:
+    """With them it would keep each record that it has refused."""
+    with ScriptedBroker({"t": 1}) as broker, BatchProducer(broker.address) as producer:
+        producer.send("t", b"x")
+    producer._accumulator._is_busy = is_amid_a_send  # as a signal handler finds it
+    assert len({depth_of_refusal(lambda: producer.send("t", b"x")) for _ in range(3)}) == 1
