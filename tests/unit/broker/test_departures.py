@@ -1,5 +1,6 @@
 """A partition that others hold now goes from here, but for what it promised."""
 
+import logging
 from functools import partial
 from unittest import mock
 
@@ -63,3 +64,14 @@ def test_files_that_cannot_leave_are_named(
     apply(cluster, plan(cluster, "replace", 2, by=4))
     cluster.until(lambda: "t-0 is held by others now; its files stay" in caplog.text)
     assert "raft-state" in caplog.text
+
+
+def test_the_log_tells_which_partitions_have_left(
+    cluster: Replicated, caplog: pytest.LogCaptureFixture
+) -> None:
+    plan_id = plan(cluster, "replace", 2, by=4)
+    with caplog.at_level(logging.INFO, "ringlog.broker"):
+        apply(cluster, plan_id)
+        cluster.until(partial(is_done, cluster, plan_id))
+        cluster.advance(1_000)
+    assert caplog.messages.count("topic t: others hold its partitions 0 now") == 1

@@ -27,6 +27,15 @@ def test_the_reserve_is_kept_to_the_byte() -> None:
         space.check(51)
 
 
+def test_nothing_is_free_before_a_measurement_on_a_full_disk_and_beyond() -> None:
+    space = DiskSpace(0)
+    assert space.free_bytes == 0
+    measured(space, 0)
+    assert space.free_bytes == 0
+    space.appended(10)
+    assert space.free_bytes == 0
+
+
 def test_what_is_appended_counts_until_it_was_measured() -> None:
     space = DiskSpace(100)
     measured(space, 200)

@@ -114,6 +114,16 @@ def test_the_version_seen_is_told_at_once(world: World) -> None:
     assert other.mesh.version_seen(99) == -1
 
 
+def test_the_own_version_is_news_to_the_own_core_once(world: World) -> None:
+    """The controller waits until all brokers have seen a version, and may be the last itself."""
+    one = world.nodes[0]
+    before = one.changes
+    for _ in range(2):
+        one.saw_version(7)
+        world.settle()
+        assert one.changes == before + 1
+
+
 # -- Links -------------------------------------------------------------------------------
 
 

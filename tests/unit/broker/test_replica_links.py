@@ -171,6 +171,15 @@ def test_rows_that_the_control_link_does_not_take_are_dropped(side: Side, clock:
     assert decode(side.wire.control[PEER][-1]) == [Addressed(T, 7, HEARTBEAT)]
 
 
+def test_each_dropped_row_is_counted_once_and_not_as_sent(side: Side, clock: Clock) -> None:
+    side.wire.control_room = 1
+    for number in range(2 * MESSAGE_ROWS + 5):
+        side.links.send(directory(PEER), T, number, HEARTBEAT)
+    clock.advance()
+    assert side.links.lost == {Lost.CONTROL_FULL: MESSAGE_ROWS + 5}
+    assert side.links.sent == MESSAGE_ROWS
+
+
 def test_payload_waits_for_a_bulk_link_that_takes_no_more(side: Side, clock: Clock) -> None:
     side.wire.bulk_room = 0
     side.links.send(directory(PEER), T, 0, APPEND, (b"first",))

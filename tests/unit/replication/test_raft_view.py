@@ -6,7 +6,8 @@ from ringlog.replication.raft_view import MAX_SLICE_OWN
 from ringlog.storage.raft_log import EntryKind
 from ringlog.storage.record_batch import read_header
 from ringlog.storage.record_codec import encode_batch
-from ringlog.storage.types import LeaderEpoch, Position
+from ringlog.storage.start_state import StartState
+from ringlog.storage.types import LeaderEpoch, Offset, Position
 from tests.unit.replication.raft_bench import Bench, Replica, at
 
 OPENING = EntryKind.TERM_OPENING
@@ -124,3 +125,9 @@ def test_a_cut_between_own_entries_of_one_offset_keeps_the_first(replica: Replic
     piece = view.slice(at(0, 0), 1_000)
     assert piece is not None
     assert (piece.end, len(piece.own), piece.batches) == (at(0, 1), 1, [])
+
+
+def test_after_a_conflict_below_the_base_one_goes_on_at_the_base(replica: Replica) -> None:
+    view = replica.raft.view
+    view.reset(StartState(base_offset=Offset(20), base_own=7, log_start=Offset(20)))
+    assert view.conflict_begin(at(5, 3)) == at(20, 7)

@@ -356,3 +356,18 @@ def test_a_gap_that_the_coordinator_tells_of_comes_to_on_lost(
     with world.consumer(on_lost=lost.append) as consumer:
         assert [one.offset for one in consumer.poll(FAR_S) + consumer.poll(0)] == [8]
     assert lost == [(("t", 0), 3, 8)]
+
+
+@looped
+async def test_an_iteration_gives_what_it_has_at_hand_without_a_turn_of_the_loop(
+    world: World,
+) -> None:
+    """A turn for each record would cost many times what the record does."""
+    turns: list[int] = []
+    async with AsyncConsumer("t", bootstrap_servers=world.broker.address, group_id="g") as consumer:
+        async for record in consumer:
+            consumer.ack(record)
+            if record.offset == 9:
+                assert len(turns) < 9
+                break
+            asyncio.get_running_loop().call_soon(turns.append, record.offset)

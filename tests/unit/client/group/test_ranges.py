@@ -3,11 +3,14 @@
 import contextlib
 import random
 
+import pytest
+
 from ringlog.client.fetch_slot import SlotState
 from ringlog.client.fetcher import OWNER, Fetcher
 from ringlog.client.group.held import Held
 from ringlog.client.group.ranges import LOOK, Reading, Wanted
 from ringlog.client.hand_out import HandOut
+from ringlog.client.record import Record
 from ringlog.client.retry import Backoff
 from ringlog.storage.types import TopicPartition
 from tests.unit.client.fetch_world import LIMITS, UUID, Leader, metadata_of
@@ -163,6 +166,20 @@ def test_what_is_looked_at_is_seen_whole_and_not_handed_out() -> None:
     assert world.take() == []
     assert [one.offset for one in world.reading.seen] == list(range(5, 25))
     assert world.held.wants_turn
+
+
+def test_a_hand_out_that_is_undone_asks_for_the_turn_that_opens_its_slot_again() -> None:
+    def interrupted(_records: list[Record]) -> None:
+        world.held.wants_turn = False
+        raise KeyboardInterrupt
+
+    world = World()
+    world.want((5, 8, 2))
+    assert world.take(1) == [(5, 2)]
+    with pytest.raises(KeyboardInterrupt):
+        world.hand_out.take(10, interrupted)
+    assert world.held.wants_turn
+    assert world.take() == [(6, 2), (7, 2)]
 
 
 def test_a_reading_that_was_stopped_can_begin_anew() -> None:
