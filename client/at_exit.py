@@ -6,7 +6,8 @@ know what closing is.
 Invariants:
     EX1 At the end members of groups say goodbye, which takes `GOODBYES_S` at most, all together;
         then producers deliver what they hold, within `DRAIN_S`, or `INTERRUPTED_S` when the
-        program ends by Ctrl-C. A further Ctrl-C ends it at once.
+        program ends by Ctrl-C. A further Ctrl-C ends it at once. Each leaves time for those
+        behind it: one whose broker is away cannot use up theirs.
     EX2 A client that nobody refers to any more is closed in the background: nobody else could, and
         a member would hold its partitions for ever.
     EX3 A child of `multiprocessing` ends as other programs do: once its threads have ended, but for
@@ -35,6 +36,11 @@ log = io_log.log
 GOODBYES_S = 5.0
 DRAIN_S = 30.0
 INTERRUPTED_S = 5.0
+KEPT_S = 1.0
+"""Kept for each client that is still to be closed; half of the time at most, for all of them.
+
+It goes on sending while it waits for its turn, so this is only for the last that it took.
+"""
 
 FINALIZERS_LAST = -50
 """Behind the finalizers of the application and of queues, before temporary directories go."""
@@ -139,8 +145,10 @@ def close_all() -> None:
 
 def _within(timeout: float, clients: "weakref.WeakSet[Closing]") -> None:
     until_ms = monotonic_ms() + round(timeout * 1000)
-    for client in list(clients):
-        _close(client, max(0, until_ms - monotonic_ms()) / 1000)
+    waiting = list(clients)
+    kept_s = min(KEPT_S, timeout / 2 / max(1, len(waiting)))
+    for behind, client in zip(reversed(range(len(waiting))), waiting, strict=True):
+        _close(client, max(0, (until_ms - monotonic_ms()) / 1000 - behind * kept_s))
     for ended in list(_leaving):
         ended.wait(max(0, until_ms - monotonic_ms()) / 1000)
 

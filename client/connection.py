@@ -13,6 +13,7 @@ and the agents (the producer's and the consumer's cores); the round is `engine`'
 Invariants:
     C1  Sockets, session and agents are touched by the IO thread alone.
     C2  The IO thread never waits but in its one poll; names are resolved on a thread of their own.
+        Only where none can be started it dials itself, for `DIAL_HERE_S` behind the look-up.
     C3  A caller's wait ends with its deadline or an interrupt, also when the IO thread dies: that
         answers everything with the error that killed it, at once, whatever stood half done.
     C4  After a fork the child's copy refuses every call with `ClientForked`; it touches neither
@@ -33,7 +34,7 @@ import zmq
 
 from ringlog.client.completion import Completion
 from ringlog.client.config import ClientConfig
-from ringlog.client.dialling import dial
+from ringlog.client.dialling import dial, unconnected
 from ringlog.client.engine import (
     Agent,
     Engine,
@@ -45,7 +46,9 @@ from ringlog.client.engine import (
 )
 from ringlog.client.errors import InternalError, InvalidArgument, RinglogError
 from ringlog.client.io_log import enter_io_thread
+from ringlog.client.links import NO_THREAD
 from ringlog.client.messages import Message
+from ringlog.client.pool import out_of_reach
 from ringlog.client.requests import Answer, Request, Route
 from ringlog.client.wires import Wire
 from ringlog.storage.types import Buffer
@@ -55,6 +58,8 @@ __all__ = ["Agent", "Client", "Question", "forked_error", "monotonic_ms"]
 log = logging.getLogger("ringlog.client")
 
 _GUARD_MS = 5_000
+
+DIAL_HERE_S = 1.0
 
 _clients: "weakref.WeakSet[Client]" = weakref.WeakSet()
 
@@ -88,6 +93,7 @@ class Client(Engine):
 
         Raises:
             ClientClosed, ClientForked, or the error that stopped the IO thread.
+            NoBrokerReachable: the process has no file or no thread to spare for that thread.
         """
         if self._thread is None or self._failure is not None or self.forked:
             self._start()
@@ -205,19 +211,31 @@ class Client(Engine):
         if self.forked:
             raise forked_error()
         if self._thread is None and self._failure is None:
-            wakers = socket.socketpair()
-            for one in wakers:
-                one.setblocking(False)  # noqa: FBT003 the signature is the standard library's
-            begun = Completion()
-            threading.Thread(
-                target=self._run,
-                args=(*wakers, begun),
-                name=f"ringlog-client-{self.config.client_id}",
-                daemon=True,
-            ).start()
+            try:
+                begun = self._start_thread()
+            except OSError as error:
+                reason = unconnected(error, 0)
+                raise out_of_reach([(one, reason) for one in self.config.bootstrap]) from error
             begun.wait(None)
         if self._failure is not None:
             raise self._failure.with_traceback(None)
+
+    def _start_thread(self) -> Completion:
+        """Gives what ends once it runs. Raises OSError: no files, or no thread."""
+        wakers = socket.socketpair()
+        for one in wakers:
+            one.setblocking(False)  # noqa: FBT003 the signature is the standard library's
+        begun = Completion()
+        name = f"ringlog-client-{self.config.client_id}"
+        try:
+            threading.Thread(
+                target=self._run, args=(*wakers, begun), name=name, daemon=True
+            ).start()
+        except RuntimeError as error:
+            for one in wakers:
+                one.close()
+            raise OSError(NO_THREAD) from error
+        return begun
 
     def _wake(self) -> None:
         try:
@@ -281,16 +299,20 @@ class Client(Engine):
         self._poller.unregister(wire.dealer)
         self._poller.unregister(wire.monitor)
 
-    def _dial(self, address: str, token: object) -> None:
+    def _dial(self, address: str, token: object, in_vain: Sequence[str]) -> None:
         """Resolve and dial on a thread of its own: zmq does not say why it cannot connect."""
-        timeout_s = self.config.connect_timeout_ms / 1000
 
-        def run() -> None:
-            found = dial(address, timeout_s)
+        def run(timeout_s: float) -> None:
+            found = dial(address, timeout_s, in_vain)
             self._inbox.append(lambda now_ms: self._dialled(address, token, found, now_ms))
             self._wake()
 
-        threading.Thread(target=run, name=f"ringlog-dial-{address}", daemon=True).start()
+        timeout_s, name = self.config.connect_timeout_ms / 1000, f"ringlog-dial-{address}"
+        try:
+            threading.Thread(target=run, args=(timeout_s,), name=name, daemon=True).start()
+        except RuntimeError:
+            # Not later: at the end of a program none comes any more, and records wait.
+            run(min(timeout_s, DIAL_HERE_S))
 
     def _end(self, error: RinglogError) -> None:
         """Give every resource back, too."""

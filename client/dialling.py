@@ -6,16 +6,24 @@ which `aio.dialling` uses too. Must not know what is spoken there.
 Invariants:
     DI1 Each failure has a reason that a person can act on: the name, the time, or what the
         operating system says. zmq tells none of them.
+    DI2 An address that accepts connections, and at which no broker has answered, comes behind the
+        others of its name: the one that was tried longest ago first.
 """
 
+import errno
 import os
 import socket
+from collections.abc import Sequence
+from typing import Any
 
 from ringlog.client.config import split_address
 
 NO_ADDRESS = "the name has no address"
 SHARES = 3
 """The time is cut into no more: each has to be enough for a connection."""
+
+Place = tuple[socket.AddressFamily, socket.SocketKind, int, str, Any]
+"""A row of `getaddrinfo`."""
 
 
 class Dialled:
@@ -28,8 +36,11 @@ class Dialled:
         self.reason = reason
 
 
-def dial(address: str, timeout_s: float) -> Dialled:
-    """Resolve `host:port` and try each of its addresses; waits, a share of `timeout_s` each."""
+def dial(address: str, timeout_s: float, in_vain: Sequence[str] = ()) -> Dialled:
+    """Resolve `host:port` and try each of its addresses; waits, a share of `timeout_s` each.
+
+    `in_vain`: see `in_order`.
+    """
     host, port = split_address(address)
     try:
         found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
@@ -37,7 +48,7 @@ def dial(address: str, timeout_s: float) -> Dialled:
         return unresolved(host, error)
     reason = NO_ADDRESS
     timeout_s /= min(len(found), SHARES) or 1
-    for family, kind, protocol, _, place in found:
+    for family, kind, protocol, _, place in in_order(found, port, in_vain):
         try:
             with socket.socket(family, kind, protocol) as probe:
                 probe.settimeout(timeout_s)
@@ -49,8 +60,16 @@ def dial(address: str, timeout_s: float) -> Dialled:
     return Dialled(None, reason)
 
 
+def in_order(found: Sequence[Place], port: int, in_vain: Sequence[str]) -> list[Place]:
+    """As they were found, but for the endpoints of `in_vain`: those last, in its order (DI2)."""
+    ranks: dict[str | None, int] = {endpoint: rank for rank, endpoint in enumerate(in_vain)}
+    return sorted(found, key=lambda one: ranks.get(reached(one[0], one[4][0], port).endpoint, -1))
+
+
 def unresolved(host: str, error: Exception) -> Dialled:
     """What is said when a name has no answer."""
+    if getattr(error, "errno", None) in {errno.EMFILE, errno.ENFILE}:
+        return Dialled(None, _text(error).lower())  # no fault of the name
     return Dialled(None, f"the name {host!r} does not resolve ({_text(error)})")
 
 

@@ -38,6 +38,9 @@ MESSAGES_PER_ROUND = 64
 CLOSE_LINGER_MS = 1_000
 """How long a closing client lets what it has sent leave the process."""
 
+MAX_IN_VAIN = 64
+"""Endpoints of one name that are remembered: those behind it may change for ever."""
+
 Question = tuple[Route, Message] | tuple[Route, Message, Sequence[Buffer]]
 """Where to, what, and payload frames if any."""
 
@@ -131,11 +134,14 @@ class Engine:
         self._wires: dict[str, Wire] = {}
         self._probes: dict[str, object] = {}
         """Address -> what its dialling is known by, while it goes on."""
+        self._in_vain: dict[str, list[str]] = {}
+        """Address -> its endpoints where no broker has greeted; last that of its connection."""
+        self._ungreeted: set[Wire] = set()
 
     # -- who waits ----------------------------------------------------------------------------
 
-    def _dial(self, address: str, token: object) -> None:
-        """Find out whether `address` can be reached, then post `_dialled`; must not wait."""
+    def _dial(self, address: str, token: object, in_vain: Sequence[str]) -> None:
+        """Find out whether `address` can be reached (`dialling.dial`), then post `_dialled`."""
         raise NotImplementedError
 
     def _watch(self, wire: Wire) -> None:
@@ -171,7 +177,7 @@ class Engine:
                         request.on_done(answer, now_ms)
                     case Open(address):
                         token = self._probes[address] = object()
-                        self._dial(address, token)
+                        self._dial(address, token, tuple(self._in_vain.get(address, ())))
                     case Close(address):
                         self._drop(address)
 
@@ -186,6 +192,9 @@ class Engine:
             if not wire.has_message():
                 return
             self.session.on_message(address, wire.receive(), now_ms)
+            if wire in self._ungreeted and self.session.is_ready(address):
+                self._ungreeted.remove(wire)
+                self._in_vain[address].pop()
 
     def _look_for_end(self, address: str, wire: Wire, now_ms: int) -> None:
         """Take in the end of a connection, if it has come."""
@@ -210,6 +219,9 @@ class Engine:
         except OSError as error:
             self.session.on_closed(address, unconnected(error, 0), now_ms)
             return
+        others = [one for one in self._in_vain.get(address, ()) if one != found.endpoint]
+        self._in_vain[address] = [*others, found.endpoint][-MAX_IN_VAIN:]
+        self._ungreeted.add(wire)
         self._watch(wire)
         self.session.on_opened(address)
 
@@ -217,6 +229,7 @@ class Engine:
         self._probes.pop(address, None)
         wire = self._wires.pop(address, None)
         if wire is not None:
+            self._ungreeted.discard(wire)
             self._unwatch(wire)
             wire.close(linger_ms)
 

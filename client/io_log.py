@@ -12,6 +12,7 @@ Invariants:
 """
 
 import atexit
+import contextlib
 import logging
 import os
 import queue
@@ -43,20 +44,25 @@ class _Writer:
             # In one piece: see `batch`.
             if self._thread is None:
                 self._thread = thread
-                thread.start()
+                try:
+                    thread.start()
+                except RuntimeError:
+                    self._thread = None  # the line waits for the next one, or for `wait`
         if self._lines.qsize() < MAX_LINES:
             self._lines.put(line)
 
     def _run(self) -> None:
         while True:
-            line = self._lines.get()
-            if isinstance(line, threading.Event):
-                line.set()
-                continue
-            try:
-                log.callHandlers(line)
-            except Exception:  # noqa: BLE001 a handler that fails is told of, and tried again
-                sys.excepthook(*sys.exc_info())
+            self._write(self._lines.get())
+
+    def _write(self, line: logging.LogRecord | threading.Event) -> None:
+        if isinstance(line, threading.Event):
+            line.set()
+            return
+        try:
+            log.callHandlers(line)
+        except Exception:  # noqa: BLE001 a handler that fails is told of, and tried again
+            sys.excepthook(*sys.exc_info())
 
     def wait(self, timeout: float) -> None:
         """Until all is written that was given, `timeout` seconds at most."""
@@ -64,6 +70,11 @@ class _Writer:
             written = threading.Event()
             self._lines.put(written)
             written.wait(timeout)
+            return
+        # No thread could be started for them.
+        with contextlib.suppress(queue.Empty):
+            for _ in range(self._lines.qsize()):
+                self._write(self._lines.get_nowait())
 
 
 _writer = _Writer()

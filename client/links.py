@@ -51,6 +51,10 @@ ACCEPTS = "accepts connections"
 DAMAGED = "messages are damaged on the way"
 """How the reason begins where bytes do not come as they were sent."""
 
+NO_THREAD = "no thread can be started"
+NO_FILE = "too many open files"
+"""How reasons begin that lie with this process."""
+
 GREETING_ID = 0
 """Correlation id of the greeting; requests count from 1."""
 

@@ -18,7 +18,7 @@ from typing import NamedTuple
 from ringlog.client.config import ClientConfig
 from ringlog.client.errors import BrokerError, NoBrokerReachable, RinglogError, UnsupportedVersion
 from ringlog.client.link_news import LinkNews
-from ringlog.client.links import ACCEPTS, DAMAGED, NO_ANSWER, Link, LinkState
+from ringlog.client.links import ACCEPTS, DAMAGED, NO_ANSWER, NO_FILE, NO_THREAD, Link, LinkState
 from ringlog.client.messages import VersionsResponse
 from ringlog.client.metadata import MetadataCache
 from ringlog.client.requests import PATIENCE_MS, Answer, Request
@@ -320,18 +320,24 @@ def reasons(links: Iterable[Link]) -> tuple[tuple[str, str], ...]:
 def unreachable(links: Iterable[Link]) -> NoBrokerReachable:
     """The error that names each address with its reason."""
     links = list(links)
-    rows = reasons(links)
+    return out_of_reach(reasons(links), advertised=any(one.advertised_by >= 0 for one in links))
+
+
+def out_of_reach(rows: Sequence[tuple[str, str]], *, advertised: bool = False) -> NoBrokerReachable:
+    """The same of (address, reason); `advertised`: only a broker names one of them."""
     text = "; ".join(f"{address}: {reason}" for address, reason in rows)
     if len(rows) != 1:
         text = f"no broker can be reached: {text}"
     hint = "check the address, and that `ringlog broker` runs there"
+    if any(reason.startswith((NO_FILE, NO_THREAD)) for _, reason in rows):
+        hint = "this process is at a limit: let it hold less, or raise that (ulimit -n, ulimit -u)"
     if any(reason.startswith((NO_ANSWER, ACCEPTS)) for _, reason in rows):
         hint += "; its port for other brokers (peer_listen) answers no client"
     if any(reason.startswith(DAMAGED) for _, reason in rows):
         hint += "; a proxy, a network card or memory alters what passes through it"
-    if any(link.advertised_by >= 0 for link in links):
+    if advertised:
         hint += "; what a broker advertises (--advertise) must be within reach of its clients"
-    return NoBrokerReachable(text, reasons=rows, hint=hint)
+    return NoBrokerReachable(text, reasons=tuple(rows), hint=hint)
 
 
 def _reason(link: Link) -> str:

@@ -141,6 +141,10 @@ class Session:
         known = [link.max_message_bytes for link in self._pool.links if link.max_message_bytes]
         return min(known) if known else None
 
+    def is_ready(self, address: str) -> bool:
+        """Whether a broker has greeted on the connection to `address`."""
+        return self._pool.link(address).state is LinkState.READY
+
     # -- events -----------------------------------------------------------------------------
 
     def on_opened(self, address: str) -> None:

@@ -14,11 +14,12 @@ Invariants:
 import contextlib
 import socket as sockets
 import sys
+import threading
 from collections.abc import Iterator, Sequence
 
 import zmq
 
-from ringlog.client.links import ACCEPTS
+from ringlog.client.links import ACCEPTS, NO_THREAD
 from ringlog.storage.types import Buffer
 
 # Plain integers: an operation on pyzmq's flags runs 1 us of Python, more than a send takes.
@@ -29,6 +30,8 @@ READABLE = int(zmq.POLLIN)
 MAX_FRAME_BYTES = 256 * 1024 * 1024
 SPARE_DESCRIPTORS = 10
 """What a context and its first connection take."""
+SPARE_THREADS = 4
+"""A context takes two; the last of those that were tried may not be quite gone by then."""
 HEARTBEAT_MS = 5_000
 HEARTBEAT_TIMEOUT_MS = 15_000
 
@@ -45,6 +48,9 @@ _FAILED_EVENTS: dict[int, str] = {
     zmq.EVENT_CLOSED: "the connection was closed",
     zmq.EVENT_CONNECT_RETRIED: "the connection could not be made",
 }
+
+_open_contexts: "set[zmq.Context[zmq.Socket[bytes]]]" = set()
+"""Kept from the garbage collector: there a context waits for ever for sockets that come behind."""
 
 
 class Wire:
@@ -115,8 +121,10 @@ class WireMaker:
         self._context: zmq.Context[zmq.Socket[bytes]] | None = None
 
     def connect(self, endpoint: str) -> Wire:
-        """Begin a connection to `tcp://IP:PORT`. Raises OSError: too few files can be opened."""
+        """Begin a connection to `tcp://IP:PORT`. Raises OSError: too few files or threads."""
         # libzmq aborts the process when it runs out of them at the wrong moment.
+        if self._context is None:
+            _try_threads()
         with contextlib.ExitStack() as spare:
             for _ in range(SPARE_DESCRIPTORS):
                 spare.enter_context(sockets.socket())
@@ -131,6 +139,7 @@ class WireMaker:
     def _make(self, endpoint: str, half_made: contextlib.ExitStack) -> Wire:
         if self._context is None:
             self._context = zmq.Context(io_threads=1)
+            _open_contexts.add(self._context)
         dealer: zmq.Socket[bytes] = self._context.socket(zmq.DEALER)
         half_made.enter_context(dealer)
         dealer.setsockopt(zmq.LINGER, 0)
@@ -160,6 +169,25 @@ class WireMaker:
         """Wait until what lingers has left; every wire is closed. May take as long as that."""
         if self._context is not None:
             self._context.term()
+            _open_contexts.discard(self._context)
+
+
+def _try_threads() -> None:
+    """Raise OSError unless there is room for the threads of a context."""
+    if not threading.main_thread().is_alive():
+        return  # At the end of a program Python may refuse them, but libzmq gets its own.
+    over, started = threading.Event(), list[threading.Thread]()
+    try:
+        for _ in range(SPARE_THREADS):
+            thread = threading.Thread(target=over.wait, name="ringlog-spare", daemon=True)
+            thread.start()
+            started.append(thread)
+    except RuntimeError as error:
+        raise OSError(NO_THREAD) from error
+    finally:
+        over.set()
+        for thread in started:
+            thread.join()
 
 
 def is_readable(socket: "zmq.Socket[bytes]") -> bool:

@@ -9,12 +9,15 @@ Invariants:
          end of the program with a loop that runs in another thread.
     ALE2 A client that nobody refers to any more is closed in the background, or at that end.
     ALE3 Records that were open when a loop ended otherwise are told of, with their number.
+    ALE4 `sys.exit` in a callback leaves the loop between two rounds, and behind the closing of
+         ALE1 if that has begun. Only the first does: the next would cut that closing short.
 """
 
 import asyncio
 import contextlib
 import os
 import sys
+import threading
 import warnings
 import weakref
 from collections.abc import AsyncGenerator, Awaitable, Callable
@@ -61,18 +64,42 @@ class LoopEnd:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = weakref.ref(loop)
+        self._is_closing = False
+        self._has_exit = False
+        self._exits: list[SystemExit] = []
+        """The one that is yet to be raised."""
 
     async def aclose(self) -> None:
         """The loop ends."""
         drain_s = at_exit.INTERRUPTED_S if at_exit.is_interrupted() else at_exit.DRAIN_S
-        for clients, timeout in ((members, at_exit.GOODBYES_S), (producers, drain_s)):
-            await asyncio.gather(*(_close(client, timeout) for client in self._here(clients)))
+        self._is_closing = True
+        try:
+            for clients, timeout in ((members, at_exit.GOODBYES_S), (producers, drain_s)):
+                await asyncio.gather(*(_close(client, timeout) for client in self._here(clients)))
+        finally:
+            self._is_closing = False
+        # Not from this task: nobody would fetch its exception, which asyncio logs.
+        asyncio.get_running_loop().call_soon(self._exit)
+
+    def exit_soon(self, error: SystemExit) -> None:
+        """See ALE4."""
+        if self._has_exit:
+            log.info("a delivery callback exits with %r, and is not the first", error.code)
+            return
+        self._has_exit = True
+        self._exits.append(error)
+        asyncio.get_running_loop().call_soon(self._exit)
+
+    def _exit(self) -> None:
+        if self._exits and not self._is_closing:
+            raise self._exits.pop()
 
     def close(self, timeout: float | None = None) -> None:
         """The program ends."""
         loop = self._loop()
         if loop is not None and loop.is_running():
-            asyncio.run_coroutine_threadsafe(self.aclose(), loop).result(timeout)
+            with contextlib.suppress(TimeoutError):  # what that costs is told below
+                asyncio.run_coroutine_threadsafe(self.aclose(), loop).result(timeout)
         for producer, work in self._here(producers).items():
             _tell(producer, work)
 
@@ -96,6 +123,17 @@ def watch(loop: asyncio.AbstractEventLoop) -> None:
     begun = sys.get_asyncgen_hooks().firstiter
     if begun is not None:
         begun(cast("AsyncGenerator[None]", end))
+
+
+def call_back(callback: Callable[[], object]) -> None:
+    """Call a function of the application's amid a round, which an exit must not cut short."""
+    try:
+        callback()
+    except SystemExit as error:
+        # Other threads cannot end a program: `completion` logs it there.
+        if threading.current_thread() is not threading.main_thread():
+            raise
+        _ends[asyncio.get_running_loop()].exit_soon(error)
 
 
 def abandoned(

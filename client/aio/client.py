@@ -259,9 +259,9 @@ class AsyncClient(Engine):
             if self._loop is not None and not self._loop.is_closed():
                 self._loop.remove_reader(file)
 
-    def _dial(self, address: str, token: object) -> None:
+    def _dial(self, address: str, token: object, in_vain: Sequence[str]) -> None:
         assert self._loop is not None, "it has started"
-        attempt = dial(address, self.config.connect_timeout_ms / 1000)
+        attempt = dial(address, self.config.connect_timeout_ms / 1000, in_vain)
         task = self._loop.create_task(attempt, name=f"dial {address}")
         self._dials.add(task)
         task.add_done_callback(partial(self._on_dialled, address, token))
@@ -285,7 +285,7 @@ class AsyncClient(Engine):
             self._timer = None
         if self._maker.is_open and self._loop is not None and not self._loop.is_closed():
             # It waits for what lingers, which the loop must not.
-            self._left = aside(self._loop, self._maker.close)
+            self._left = aside(self._loop, self._maker.close, daemon=False)
 
 
 async def run(client: AsyncClient, steps: Steps[T]) -> T:

@@ -8,9 +8,11 @@ Invariants:
 """
 
 from collections.abc import Callable, Generator
+from functools import partial
 
 import msgspec
 
+from ringlog.client.aio.at_loop_end import call_back
 from ringlog.client.aio.waiting import ended
 from ringlog.client.arguments import optional_timeout
 from ringlog.client.batch import Batch
@@ -65,7 +67,9 @@ class AsyncDelivery(msgspec.Struct, gc=False, eq=False):
         """Call `callback(delivery)` once it has ended; at once when it has.
 
         Runs in the event loop, which it holds up: start a task for longer work. An exception it
-        raises is logged.
+        raises is logged. The first `sys.exit` ends the loop of the main thread, once the other
+        deliveries that have ended are told.
         """
         check_function("callback", callback)
-        self.batch.add_callback(lambda: callback(self))
+        call = partial(callback, self)
+        self.batch.add_callback(call if self.batch.done else partial(call_back, call))

@@ -8,8 +8,9 @@ Invariants:
 """
 
 import asyncio
+import threading
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future
 from typing import TypeVar
 
 from ringlog.client.completion import Completion
@@ -88,15 +89,25 @@ async def _released(waiter: LoopWaiter, timeout: float | None) -> None:
         timer.cancel()
 
 
-def aside(loop: asyncio.AbstractEventLoop, call: Callable[[], T]) -> asyncio.Future[T]:
-    """Run what may block on a thread; at the end of the program here: no thread takes it then."""
-    # Not the loop's own executor: the application may keep all its threads busy.
-    executor = ThreadPoolExecutor(1, "ringlog-aside")
+def aside(
+    loop: asyncio.AbstractEventLoop, call: Callable[[], T], *, daemon: bool
+) -> asyncio.Future[T]:
+    """Run what may block on a thread; here if none can be started, as at the end of a program.
+
+    `daemon`: the end of the program does not wait for it.
+    """
+    outcome: Future[T] = Future()
+    outcome.set_running_or_notify_cancel()
+
+    def run() -> None:
+        try:
+            outcome.set_result(call())
+        except Exception as error:  # noqa: BLE001 raised where it is awaited
+            outcome.set_exception(error)
+
+    # No executor: the application may keep the loop's busy, and a program waits for any other.
     try:
-        return loop.run_in_executor(executor, call)
+        threading.Thread(target=run, name="ringlog-aside", daemon=daemon).start()
     except RuntimeError:
-        future = loop.create_future()
-        future.set_result(call())
-        return future
-    finally:
-        executor.shutdown(wait=False)
+        run()
+    return asyncio.wrap_future(outcome, loop=loop)

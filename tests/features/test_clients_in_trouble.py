@@ -11,9 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from ringlog.client import AsyncBatchProducer, dialling
+from ringlog.client import Admin, AsyncAdmin, AsyncBatchProducer, dialling
 from ringlog.client.aio import dialling as aio_dialling
 from tests.features.group_on_loopback import TOPIC, broker_with_topic, group_when
+from tests.unit.client.scripted_broker import ScriptedBroker
 
 PRELOADED = """
 import os, sys
@@ -81,6 +82,35 @@ def test_the_addresses_of_a_name_share_the_time(
         found = socket.getaddrinfo("127.0.0.1", silent.getsockname()[1], type=socket.SOCK_STREAM)
         monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: found * count)
         assert dial("many:1", 0.06).reason == f"no connection within {share_s} s"
+
+
+def topics_at(address: str) -> int:
+    with Admin(address, connect_timeout_ms=200) as admin:
+        return len(admin.list_topics())
+
+
+async def topics_in_a_loop_at(address: str) -> int:
+    async with AsyncAdmin(address, connect_timeout_ms=200) as admin:
+        return len(await admin.list_topics())
+
+
+@pytest.mark.parametrize(
+    "count", [topics_at, lambda address: asyncio.run(topics_in_a_loop_at(address))]
+)
+def test_addresses_of_a_name_at_which_no_broker_answers_make_way_for_the_next(
+    monkeypatch: pytest.MonkeyPatch, count: Callable[[str], int]
+) -> None:
+    with (
+        ScriptedBroker({"t": 1}) as broker,
+        socket.create_server(("127.0.0.2", broker.port)),
+        socket.create_server(("127.0.0.3", broker.port)),
+    ):
+        found = [
+            socket.getaddrinfo(f"127.0.0.{last}", broker.port, type=socket.SOCK_STREAM)[0]
+            for last in (2, 3, 1)
+        ]
+        monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: found)
+        assert count(f"three:{broker.port}") == 1
 
 
 def test_neither_a_full_executor_nor_a_cancelled_callback_holds_a_producer_up(

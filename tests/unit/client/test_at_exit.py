@@ -87,7 +87,19 @@ def test_all_together_have_one_deadline(monkeypatch: pytest.MonkeyPatch) -> None
     for client in clients:
         at_exit.producers.add(client)
     at_exit.close_all()
-    assert [timeout for _, timeout in log] == [30, 10, 0]
+    assert [timeout for _, timeout in log] == [28, 9, 0]
+
+
+@pytest.mark.parametrize(("count", "first_s", "other_s"), [(3, 28, 1), (30, 15.5, 0.5)])
+def test_those_who_use_up_their_time_leave_some_for_each_other_one(
+    monkeypatch: pytest.MonkeyPatch, count: int, first_s: float, other_s: float
+) -> None:
+    log: list[tuple[str, float]] = []
+    monkeypatch.setattr(at_exit, "monotonic_ms", lambda: sum(1000 * took for _, took in log))
+    clients = [Client(log, "away") for _ in range(count)]
+    at_exit.producers.update(clients)
+    at_exit.close_all()
+    assert [timeout for _, timeout in log] == [first_s] + [other_s] * (count - 1)
 
 
 def test_what_is_abandoned_is_closed_in_the_background_with_a_warning() -> None:

@@ -1,5 +1,6 @@
 """The round of a client, on wires that are values."""
 
+from collections.abc import Sequence
 from typing import cast
 
 import pytest
@@ -46,6 +47,7 @@ class StillEngine(Engine):
     def __init__(self) -> None:
         super().__init__(ClientConfig(("a:1",), bootstrap_timeout_ms=1_000))
         self.dialled: list[tuple[str, object]] = []
+        self.in_vain: Sequence[str] = ()
         self.watched: list[Wire] = []
         self.wire = StillWire()
         self._maker = cast("WireMaker", self)
@@ -53,7 +55,8 @@ class StillEngine(Engine):
     def connect(self, _endpoint: str) -> Wire:
         return cast("Wire", self.wire)
 
-    def _dial(self, address: str, token: object) -> None:
+    def _dial(self, address: str, token: object, in_vain: Sequence[str]) -> None:
+        self.in_vain = in_vain
         self.dialled.append((address, token))
 
     def _watch(self, wire: Wire) -> None:
@@ -170,3 +173,19 @@ def test_an_agent_that_fails_at_the_end_does_not_hide_it_from_the_next(
     engine._end(closed_error())
     assert told
     assert "boom" in caplog.text
+
+
+def test_an_endpoint_is_tried_in_vain_until_a_broker_greets_there(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    engine = StillEngine()
+    engine.ask()
+    told = []
+    for step, (endpoint, greets) in enumerate([("x", 0), ("y", 0), ("x", 0), ("y", 1)], 1):
+        monkeypatch.setattr(engine.session, "is_ready", lambda _, greets=greets: greets)
+        engine._dialled(*engine.dialled.pop(), Dialled(endpoint), 0)
+        engine.wire.waiting, engine.wire.reasons = 2, ["it was closed"]
+        engine._look_for_end("a:1", engine.watched[0], 0)
+        engine._settle(200 * step)
+        told.append("".join(engine.in_vain))
+    assert told == ["x", "xy", "yx", "x"]

@@ -3,6 +3,7 @@
 import logging
 import threading
 from collections.abc import Callable
+from unittest import mock
 
 import pytest
 
@@ -79,3 +80,14 @@ def test_a_line_may_come_amid_another(monkeypatch: pytest.MonkeyPatch, handler: 
     io_log.flush(PATIENCE_S)
     texts = [text for text, _, _ in handler.lines]
     assert (texts.count("call"), texts.count("amid")) == (places + 1, places)
+
+
+def test_a_line_for_which_no_thread_can_be_started_costs_nothing_and_is_written_later(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(threading.Thread, "start", mock.Mock(side_effect=RuntimeError))
+    writer = io_log._Writer()
+    writer.give(logging.makeLogRecord({"msg": "told", "levelno": logging.ERROR}))
+    assert caplog.messages == []
+    writer.wait(PATIENCE_S)
+    assert caplog.messages == ["told"]

@@ -3,6 +3,7 @@
 import asyncio
 import threading
 from collections.abc import Callable
+from unittest import mock
 
 import pytest
 
@@ -125,6 +126,6 @@ async def test_what_may_block_runs_on_a_thread_as_long_as_there_are_any(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     loop = asyncio.get_running_loop()
-    assert await aside(loop, threading.get_ident) != threading.get_ident()
-    monkeypatch.setattr("concurrent.futures.thread._shutdown", True)  # as at the end of a program
-    assert await aside(loop, threading.get_ident) == threading.get_ident()
+    assert await aside(loop, threading.get_ident, daemon=True) != threading.get_ident()
+    monkeypatch.setattr(threading.Thread, "start", mock.Mock(side_effect=RuntimeError))
+    assert await aside(loop, threading.get_ident, daemon=True) == threading.get_ident()

@@ -1,0 +1,149 @@
+"""What ends a program, or holds its end up, costs the other clients nothing."""
+
+import asyncio
+import gc
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Iterator
+
+import pytest
+
+from ringlog.client import AsyncBatchProducer, AsyncDelivery
+from ringlog.client.messages import ApiKey
+from ringlog.client.wire import RequestHeader
+from tests.unit.client.scripted_broker import ScriptedBroker
+
+NO_ANSWER_OF_DNS = """
+import asyncio, socket, threading
+from ringlog.client import Admin, AsyncAdmin
+from ringlog.client.errors import NoBrokerReachable
+
+socket.getaddrinfo = lambda *_, **__: threading.Event().wait()
+
+async def main():
+    async with AsyncAdmin("slow:1", bootstrap_timeout_ms=50) as admin:
+        await admin.list_topics()
+
+for call in (Admin("slow:1", bootstrap_timeout_ms=50).list_topics, lambda: asyncio.run(main())):
+    try:
+        call()
+    except NoBrokerReachable:
+        print("given up")
+"""
+
+LEFT_IN_A_LOOP = """
+import asyncio, gc, sys
+from ringlog.client import AsyncBatchProducer
+
+async def send():
+    await (await producer.send("t", b"x"))
+
+for _ in range(3):
+    producer, loop = AsyncBatchProducer(sys.argv[1]), asyncio.new_event_loop()
+    loop.run_until_complete(send())
+    loop.close()
+    del producer, loop
+    gc.collect()
+"""
+
+ONE_IS_AWAY = """
+import asyncio, atexit, sys, threading
+
+sent = []
+atexit.register(lambda: print(sent))  # before that of the clients, so that it runs behind it
+
+from ringlog.client import AsyncBatchProducer, BatchProducer, at_exit
+
+class InOrder(list):  # in the place of a set, whose order is chance
+    add = list.append
+
+at_exit.producers, at_exit.DRAIN_S = InOrder(), 3.0
+away, other = BatchProducer(sys.argv[1]), BatchProducer(sys.argv[2])
+looped, loop = AsyncBatchProducer(sys.argv[2]), asyncio.new_event_loop()
+threading.Thread(target=loop.run_forever, daemon=True).start()
+
+def send_elsewhere(_given_up):
+    sent.append(other.send("t", b"x", partition=0))
+    sending = looped.send("t", b"x", partition=1)
+    sent.append(asyncio.run_coroutine_threadsafe(sending, loop).result())
+
+send_elsewhere(None)
+away.send("t", b"x").add_done_callback(send_elsewhere)
+"""
+
+
+@pytest.fixture
+def broker() -> Iterator[ScriptedBroker]:
+    with ScriptedBroker({"t": 4}) as running:
+        yield running
+
+
+def test_a_program_ends_amid_the_look_up_of_a_name() -> None:
+    said = subprocess.check_output([sys.executable, "-c", NO_ANSWER_OF_DNS], text=True, timeout=20)
+    assert said == "given up\n" * 2
+
+
+@pytest.mark.parametrize("end", ["with", "amid a wait", "left open"])
+def test_callbacks_that_exit_end_the_program_once_and_behind_all_deliveries(
+    broker: ScriptedBroker, end: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    told: list[int] = []
+    kept: list[AsyncBatchProducer] = []
+    has_gone_on = threading.Event()
+
+    def leave(delivery: AsyncDelivery) -> None:
+        told.append(delivery.batch.partition)
+        asyncio.get_running_loop().call_later(0.01, has_gone_on.set)
+        sys.exit(2 + len(told))
+
+    def late(request: RequestHeader, _count: int) -> None:
+        if request.api_key == ApiKey.PRODUCE:
+            has_gone_on.wait(10)
+
+    async def main() -> None:
+        producer, other = AsyncBatchProducer(broker.address), AsyncBatchProducer(slow.address)
+        kept.extend((producer, other))
+        (await other.send("t", b"x", partition=4)).add_done_callback(leave)
+        sent = [await producer.send("t", b"x", partition=number) for number in (0, 0, 1, 2, 3)]
+        for delivery in sent:
+            delivery.add_done_callback(leave)
+        if end == "with":
+            async with producer:
+                pass
+        elif end == "amid a wait":
+            await sent[0]
+            await asyncio.Event().wait()
+
+    with ScriptedBroker({"t": 5}) as slow:
+        slow.script = late
+        with pytest.raises(SystemExit) as exited:
+            asyncio.run(main())
+    assert (exited.value.code, sorted(told)) == (3, [0, 0, 1, 2, 3, 4])
+    assert [len(broker.values("t", number)) for number in range(4)] == [2, 1, 1, 1]
+    assert not any(one._accumulator.live for one in kept)
+    del exited
+    gc.collect()
+    assert caplog.text == ""
+
+
+def test_a_producer_whose_broker_is_away_leaves_the_others_time(broker: ScriptedBroker) -> None:
+    """What they took while they waited for their turn has to leave, too."""
+
+    def slow(request: RequestHeader, _count: int) -> None:
+        if request.api_key == ApiKey.PRODUCE:
+            time.sleep(0.05)
+
+    broker.script = slow
+    with ScriptedBroker({"t": 1}) as away:
+        away.script = lambda request, _: "drop" if request.api_key == ApiKey.PRODUCE else None
+        typed = [sys.executable, "-c", ONE_IS_AWAY, away.address, broker.address]
+        said = subprocess.check_output(typed, text=True, timeout=20)
+    assert said.count("stored at offset 1") == 2
+
+
+def test_a_client_that_was_left_in_a_closed_loop_holds_no_collection_of_garbage_up(
+    broker: ScriptedBroker,
+) -> None:
+    subprocess.run([sys.executable, "-c", LEFT_IN_A_LOOP, broker.address], check=True, timeout=10)

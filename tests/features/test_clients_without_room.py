@@ -1,0 +1,120 @@
+"""Clients in a process that has no file or no thread to spare, for a while."""
+
+import os
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+
+import pytest
+
+from ringlog.client import BatchProducer
+from ringlog.client.messages import ApiKey
+from tests.unit.client.scripted_broker import ScriptedBroker
+
+CALLS = """
+import asyncio, contextlib, os, resource, sys, threading
+from ringlog.client import Admin, AsyncAdmin, BatchProducer, Consumer
+from ringlog.client.errors import NoBrokerReachable
+
+address, loop = sys.argv[1], asyncio.new_event_loop()
+
+def each_call():
+    settings = {"bootstrap_timeout_ms": 100}
+    with Admin(address, **settings) as admin:
+        yield admin.list_topics
+    with BatchProducer(address, **settings) as producer:
+        yield lambda: producer.send("t", b"x").result()
+    with Consumer(bootstrap_servers=address, auto_offset_reset="earliest", **settings) as consumer:
+        yield lambda: (consumer.subscribe("t"), consumer.poll(20)[0])
+    admin = AsyncAdmin(address, **settings)
+    yield lambda: loop.run_until_complete(admin.list_topics())
+    loop.run_until_complete(admin.close())
+
+def refused(call):
+    try:
+        call()
+    except NoBrokerReachable as error:
+        return f"{error.cause} | {error.hint}"
+
+def goes_on(call):
+    while refused(call):  # the pause before the next attempt may be longer than its patience
+        pass
+"""
+
+NO_FILES = """
+resource.setrlimit(resource.RLIMIT_NOFILE, (64, 64))
+for call in each_call():
+    held = []
+    with contextlib.suppress(OSError):
+        while True:
+            held.append(os.dup(2))
+    for _ in range(int(sys.argv[2])):
+        os.close(held.pop())
+    print(refused(call))
+    while held:
+        os.close(held.pop())
+    goes_on(call)
+"""
+
+NO_THREADS = """
+import encodings.idna  # nothing more can be read below
+_, most = resource.getrlimit(resource.RLIMIT_NPROC)
+os.setuid(2_000_000 + os.getpid())  # a user whose only threads are those of this process
+for call in each_call():
+    spare = len(os.listdir("/proc/self/task")) + int(sys.argv[2])
+    resource.setrlimit(resource.RLIMIT_NPROC, (spare, most))
+    print(refused(call))
+    resource.setrlimit(resource.RLIMIT_NPROC, (most, most))
+    goes_on(call)
+"""
+
+
+@pytest.fixture
+def broker() -> Iterator[ScriptedBroker]:
+    with ScriptedBroker({"t": 1}) as running:
+        yield running
+
+
+def refusals(program: str, broker: ScriptedBroker, free: int) -> list[str]:
+    """What each kind of client says at first; all of them work afterwards."""
+    typed = [sys.executable, "-c", CALLS + program, broker.address, str(free)]
+    said = subprocess.check_output(typed, text=True, timeout=60).splitlines()
+    assert len(said) == 4
+    return said
+
+
+@pytest.mark.parametrize("free", [1, 2])
+def test_a_first_call_without_files_says_so_and_a_later_one_works(
+    broker: ScriptedBroker, free: int
+) -> None:
+    for line in refusals(NO_FILES, broker, free):
+        assert "too many open files" in line
+        assert "ulimit" in line
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can be a user without other threads")
+@pytest.mark.parametrize("free", [0, 1])
+def test_a_first_call_without_threads_says_so_and_a_later_one_works(
+    broker: ScriptedBroker, free: int
+) -> None:
+    for line in refusals(NO_THREADS, broker, free):
+        assert "no thread can be started" in line
+        assert "ulimit" in line
+
+
+def test_a_client_that_has_begun_connects_again_without_a_new_thread(
+    broker: ScriptedBroker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As at the end of a program, where Python starts none since 3.12."""
+
+    def refuse(_thread: threading.Thread) -> None:
+        raise RuntimeError("can't start new thread")
+
+    with BatchProducer(broker.address) as producer:
+        producer.send("t", b"first").result(20)
+        broker.script = lambda request, count: (
+            "disconnect" if (request.api_key, count) == (ApiKey.PRODUCE, 1) else None
+        )
+        monkeypatch.setattr(threading.Thread, "start", refuse)
+        assert producer.send("t", b"second").result(20).offset == 1
