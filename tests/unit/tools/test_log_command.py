@@ -5,17 +5,18 @@ import re
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner, Result
+from click.testing import Result
 
 from ringlog.tools.cli import main
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.log import command
 from tests.unit.tools.data_dir_on_disk import contents, flip, join_cluster, registry, stopped
+from tests.unit.tools.direct_call import invoke
 
 
 def run(*arguments: object) -> tuple[int, Result]:
     """Exit code and output of `ringlog log` with `arguments`."""
-    result = CliRunner().invoke(command, [str(one) for one in arguments], standalone_mode=False)
+    result = invoke(command, [str(one) for one in arguments])
     if result.exception is not None:
         raise result.exception
     return int(result.return_value or 0), result

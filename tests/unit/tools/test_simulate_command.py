@@ -2,14 +2,13 @@
 
 from unittest import mock
 
-from click.testing import CliRunner
-
 from ringlog.replication.driver import Driver
 from ringlog.tools.cli.simulate import command
+from tests.unit.tools.direct_call import invoke
 
 
 def run(*arguments: str) -> tuple[int, str]:
-    result = CliRunner().invoke(command, list(arguments), standalone_mode=False)
+    result = invoke(command, arguments)
     assert result.exception is None
     return result.return_value, result.output
 
