@@ -167,7 +167,7 @@ class LineClient(AsyncClient):
         for line in self._wires.values():
             cast("Line", line).cut()
 
-    def _dial(self, address: str, token: object) -> None:
+    def _dial(self, address: str, token: object, _in_vain: Sequence[str]) -> None:
         def dialled(now_ms: int) -> None:
             if self._probes.pop(address, None) is not token:
                 return
