@@ -5,9 +5,9 @@ connection, so this ends them through a copy. Must not know ZeroMQ.
 
 Invariants:
     CN1 At most `most` connections stay open, however many are dialled.
-    CN2 A connection that sends nothing for `silent_ms` is ended. ZeroMQ's own heartbeats see to
-        that for peers that answer them; a stranger whose first byte is a length, such as an HTTP
-        client, passes for a ZMTP/1.0 peer, which has neither handshake nor heartbeats.
+    CN2 A connection that sends nothing for `silent_ms` is ended. Not by ZeroMQ's heartbeats,
+        which count whole frames and would cut a slow link amid each large one; and a stranger whose
+        first byte is a length, such as an HTTP client, passes for a ZMTP/1.0 peer, which has none.
     CN3 A number that meanwhile belongs to something else is left alone, unless that is a
         connection of the same listener.
     CN4 A peer counts as connected until the connection it was heard on ends. One that is heard
@@ -117,7 +117,7 @@ class Connections:
                     "silent connections",
                     logging.INFO,
                     now_ms,
-                    "closed a connection that sent nothing for %d ms: no ringlog client",
+                    "closed a connection that sent nothing for %d ms: a stranger, or it hangs",
                     self._silent_ms,
                 )
 

@@ -108,6 +108,7 @@ class Peers:
         set_options(self._router, self._config)
         for option, value in (
             (zmq.RCVHWM, 0),  # PS4
+            (zmq.HEARTBEAT_TIMEOUT, 0),  # none: `connections` ends silent ones (CN2)
             (zmq.MAXMSGSIZE, largest_frame(self._config)),
             (zmq.BACKLOG, MAX_PEER_CONNECTIONS),
             (zmq.IPV6, int(":" in endpoint.host)),

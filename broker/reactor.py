@@ -442,7 +442,6 @@ class Reactor:
 
     def _set_options(self, endpoint: Endpoint) -> None:
         config = self._config
-        heartbeat_ms = config.heartbeat_interval_ms
         for option, value in (
             (zmq.AFFINITY, CLIENT_IO),
             (zmq.ROUTER_MANDATORY, 1),
@@ -450,8 +449,8 @@ class Reactor:
             (zmq.SNDHWM, config.send_queue),
             (zmq.MAXMSGSIZE, config.max_message_bytes),
             (zmq.HANDSHAKE_IVL, config.handshake_timeout_ms),
-            (zmq.HEARTBEAT_IVL, heartbeat_ms),
-            (zmq.HEARTBEAT_TIMEOUT, MISSED_HEARTBEATS * heartbeat_ms),
+            (zmq.HEARTBEAT_IVL, config.heartbeat_interval_ms),
+            (zmq.HEARTBEAT_TIMEOUT, 0),  # none: `connections` ends silent ones (CN2)
             (zmq.LINGER, LINGER_MS),
             (zmq.BACKLOG, 128),
             (zmq.IPV6, int(":" in endpoint.host)),

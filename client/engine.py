@@ -27,7 +27,7 @@ from ringlog.client.messages import Message
 from ringlog.client.pool import Answered, Close, Effect, Open, Send
 from ringlog.client.requests import AtLeader, Request, Route
 from ringlog.client.session import Session
-from ringlog.client.wires import Wire, WireMaker
+from ringlog.client.wires import HEARTBEAT_MS, SILENT, SILENT_MS, Wire, WireMaker
 from ringlog.storage.types import Buffer
 
 log = logging.getLogger("ringlog.client")
@@ -137,6 +137,8 @@ class Engine:
         self._in_vain: dict[str, list[str]] = {}
         """Address -> its endpoints where no broker has greeted; last that of its connection."""
         self._ungreeted: set[Wire] = set()
+        self._look_ms = 0
+        """When to look for connections on which nothing comes."""
 
     # -- who waits ----------------------------------------------------------------------------
 
@@ -157,6 +159,7 @@ class Engine:
     def _settle(self, now_ms: int) -> int | None:
         """Run everything that is due; returns when something is due next."""
         session = self.session
+        self._end_silent(now_ms)
         while True:
             self._run_inbox(now_ms)
             due_ms = session.next_deadline_ms()
@@ -166,7 +169,7 @@ class Engine:
             effects = self._effects
             effects.extend(session.take_effects())
             if not effects:
-                deadlines.append(session.next_deadline_ms())
+                deadlines += session.next_deadline_ms(), self._look_ms if self._wires else None
                 return min((when for when in deadlines if when is not None), default=None)
             while effects:
                 match effects.popleft():
@@ -204,6 +207,15 @@ class Engine:
                 self._drop(address)
                 self.session.on_closed(address, reason, now_ms)
             return
+
+    def _end_silent(self, now_ms: int) -> None:
+        if now_ms < self._look_ms:
+            return
+        self._look_ms = now_ms + HEARTBEAT_MS
+        for address, wire in list(self._wires.items()):
+            if wire.silence_ms() >= SILENT_MS:
+                self._drop(address)
+                self.session.on_closed(address, SILENT, now_ms)
 
     # -- opening and closing ------------------------------------------------------------------
 

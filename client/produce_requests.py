@@ -6,8 +6,8 @@ Invariants:
     PR1 Batches keep their order, over requests and within each.
     PR2 A request's time ends with the first deadline of its batches, so that nothing leaves
         after it was said to have failed.
-    PR3 A request holds at most `REQUEST_BATCHES` batches, and `REQUEST_BYTES` but for one that
-        is larger alone.
+    PR3 A request holds at most `REQUEST_BATCHES` batches, and `REQUEST_BYTES` or half of what
+        brokers take in one, but for a batch that is larger alone.
 """
 
 from collections.abc import Iterator, Sequence
@@ -29,6 +29,7 @@ def produce_requests(
     acks: int,
     timeout_ms: int,
     now_ms: int,
+    max_message_bytes: int | None = None,
 ) -> list[Produce]:
     """The requests that carry `batches` to broker `leader`, in order.
 
@@ -39,9 +40,11 @@ def produce_requests(
         acks: as it travels.
         timeout_ms: most time of one attempt.
         now_ms: monotonic clock.
+        max_message_bytes: of the brokers, if known: they take a request of that size.
     """
     requests = []
-    for group in _groups(batches):
+    most_bytes = min(REQUEST_BYTES, (max_message_bytes or 2 * REQUEST_BYTES) // 2)
+    for group in _groups(batches, most_bytes):
         left_ms = min(batch.deadline_ms for batch in group) - now_ms
         time_ms = max(1, min(timeout_ms, left_ms))
         rows = []
@@ -53,11 +56,11 @@ def produce_requests(
     return requests
 
 
-def _groups(batches: Sequence[Batch]) -> Iterator[list[Batch]]:
+def _groups(batches: Sequence[Batch], most_bytes: int) -> Iterator[list[Batch]]:
     group: list[Batch] = []
     size_bytes = 0
     for batch in batches:
-        full = size_bytes + len(batch.payload) > REQUEST_BYTES or len(group) == REQUEST_BATCHES
+        full = size_bytes + len(batch.payload) > most_bytes or len(group) == REQUEST_BATCHES
         if group and full:
             yield group
             group, size_bytes = [], 0

@@ -247,6 +247,7 @@ class ProducerCore:
                 acks=self._config.wire_acks,
                 timeout_ms=self._request_timeout_ms,
                 now_ms=now_ms,
+                max_message_bytes=self.max_message_bytes,
             )
 
     def _leader(self, lane: Lane) -> int:

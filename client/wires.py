@@ -9,11 +9,13 @@ Invariants:
     WI3 No context exists before the first connection, so that what a fork copies holds none.
     WI4 Frames are copied. pyzmq takes lent ones back by a thread of its own, which ends before the
         last records of a program are sent, and whose lock a fork may copy while it is held.
+    WI5 Any byte is a sign of life. zmq counts whole frames only, and would cut a slow link in the
+        middle of each large batch: it sends pings, and the kernel is asked what has come.
 """
 
 import contextlib
 import socket as sockets
-import sys
+import struct
 import threading
 from collections.abc import Iterator, Sequence
 
@@ -33,13 +35,16 @@ SPARE_DESCRIPTORS = 10
 SPARE_THREADS = 4
 """A context takes two; the last of those that were tried may not be quite gone by then."""
 HEARTBEAT_MS = 5_000
-HEARTBEAT_TIMEOUT_MS = 15_000
+SILENT_MS = 15_000
+SILENT = f"the connection ended: nothing came on it for {SILENT_MS // 1_000} s"
+
+_LAST_DATA_RECEIVED = struct.Struct("=52xI")
+"""`tcpi_last_data_recv` of struct tcp_info: milliseconds since the last byte came."""
+_EVENT = struct.Struct("=HI")
+"""Of a monitor: its number and its value."""
 
 _FAILED_EVENTS: dict[int, str] = {
-    zmq.EVENT_DISCONNECTED: (  # zmq says the same of both
-        "the connection ended: the other side closed it, or did not answer for "
-        f"{HEARTBEAT_TIMEOUT_MS // 1_000} s"
-    ),
+    zmq.EVENT_DISCONNECTED: "the connection ended: the other side closed it",
     zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL: (
         f"{ACCEPTS}, but is no ringlog broker, or has as many as it may (max_connections)"
     ),
@@ -56,11 +61,12 @@ _open_contexts: "set[zmq.Context[zmq.Socket[bytes]]]" = set()
 class Wire:
     """One open connection: the socket that talks, and the one that tells what became of it."""
 
-    __slots__ = ("dealer", "monitor")
+    __slots__ = ("_descriptor", "dealer", "monitor")
 
     def __init__(self, dealer: "zmq.Socket[bytes]", monitor: "zmq.Socket[bytes]") -> None:
         self.dealer = dealer
         self.monitor = monitor
+        self._descriptor = -1
 
     def files(self) -> tuple[int, int]:
         """Descriptors that become readable when `has_message` or `end` may have news.
@@ -98,10 +104,20 @@ class Wire:
         """Reasons for which the connection ended, each once, as far as they are known now."""
         while not self.monitor.closed and is_readable(self.monitor):
             fact, _address = self.monitor.recv_multipart(zmq.NOBLOCK)
-            # libzmq: the event's number in 16 bits, its value in 32, in the machine's byte order.
-            reason = _FAILED_EVENTS.get(int.from_bytes(fact[:2], sys.byteorder))
-            if reason is not None:
+            event, value = _EVENT.unpack(fact)
+            if event == zmq.EVENT_CONNECTED:
+                self._descriptor = value
+            elif (reason := _FAILED_EVENTS.get(event)) is not None:
                 yield reason
+
+    def silence_ms(self) -> int:
+        """Time since the last byte came (WI5); 0 where that cannot be told."""
+        try:
+            with sockets.fromfd(self._descriptor, sockets.AF_INET, sockets.SOCK_STREAM) as copy:
+                info = copy.getsockopt(sockets.SOL_TCP, sockets.TCP_INFO, _LAST_DATA_RECEIVED.size)
+        except OSError:
+            return 0
+        return int(_LAST_DATA_RECEIVED.unpack(info)[0])
 
     def close(self, linger_ms: int) -> None:
         """Give the sockets back; what was sent has `linger_ms` to leave."""
@@ -152,8 +168,8 @@ class WireMaker:
         dealer.setsockopt(zmq.MAXMSGSIZE, MAX_FRAME_BYTES)
         dealer.setsockopt(zmq.HANDSHAKE_IVL, self._handshake_ms)
         dealer.setsockopt(zmq.HEARTBEAT_IVL, HEARTBEAT_MS)
-        dealer.setsockopt(zmq.HEARTBEAT_TIMEOUT, HEARTBEAT_TIMEOUT_MS)
-        mask = 0
+        dealer.setsockopt(zmq.HEARTBEAT_TIMEOUT, 0)  # none (WI5)
+        mask = int(zmq.EVENT_CONNECTED)
         for event in _FAILED_EVENTS:
             mask |= event
         monitor = half_made.enter_context(dealer.get_monitor_socket(mask))

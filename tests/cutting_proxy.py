@@ -3,6 +3,7 @@
     with CuttingProxy(server.address) as proxy:      # clients dial proxy.address
         proxy.pause()                                # black hole; restore() delivers what it held
         proxy.pause(TO_CLIENT)                       # requests arrive, answers do not
+        proxy.bytes_per_s = 100_000                  # a slow link
         proxy.cut()                                  # both ends of each connection are reset
         proxy.refuse()                               # and nobody gets in until restore()
         proxy.lose_reply(*zookeeper_reply_to(b"/topics/orders"))
@@ -18,6 +19,7 @@ import select
 import socket
 import struct
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from types import TracebackType
@@ -116,6 +118,7 @@ class CuttingProxy:
 
     def __init__(self, target: str) -> None:
         self.target = target
+        self.bytes_per_s: int | None = None
         host, _, port = target.rpartition(":")
         self._place = (host, int(port))
         self._port = free_port()
@@ -295,7 +298,10 @@ class CuttingProxy:
                 self._forward(link, flow)
 
     def _forward(self, link: _Link, flow: _Flow) -> None:
-        chunk = flow.source.recv(CHUNK_BYTES)
+        rate = self.bytes_per_s
+        chunk = flow.source.recv(CHUNK_BYTES if rate is None else max(1, rate // 100))
+        if rate is not None:
+            time.sleep(len(chunk) / rate)
         if not chunk:
             flow.ended = True
             flow.sink.shutdown(socket.SHUT_WR)

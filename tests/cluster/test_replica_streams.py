@@ -258,6 +258,21 @@ def test_a_black_hole_is_noticed_and_nothing_from_before_comes_on_the_next_link(
         assert not other.hears(append(2))
 
 
+def test_an_append_gets_over_a_link_on_which_it_takes_longer_than_three_heartbeats() -> None:
+    one, other = Speaker(MeshNode(1)), Speaker(MeshNode(2, peer_heartbeat_interval_ms=200))
+    with (
+        CuttingProxy(str(other.node.endpoint)) as proxy,
+        running(one.node, other.node, list_each_other=False),
+    ):
+        proxy.bytes_per_s = MIB
+        behind = BrokerInfo(2, "", peer_endpoint=proxy.address, directory_id=directory(2))
+        other.node.do(lambda: other.node.know([one.node.info]))
+        one.node.do(lambda: one.node.know([behind]))
+        until(lambda: one.reaches(2))
+        one.say(2, append(1), (bytes(3 * MIB // 2),))
+        until(lambda: other.hears(append(1)))
+
+
 # -- Strangers -----------------------------------------------------------------------------
 
 

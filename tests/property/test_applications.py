@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ringlog.broker.groups.ledger import Ledger
@@ -23,6 +23,8 @@ from tests.property.group_witness import PARTITIONS, Witness
 from tests.property.virtual_loop import VirtualLoop
 from tests.unit.broker.groups.office_bench import GROUP, TOPIC, office
 
+SHARES = 5
+"""Of the examples: in one test they would come near its time limit on a busy machine."""
 STEP_S = 0.1
 STEPS = 50
 PATIENCE_STEPS = 200
@@ -240,6 +242,8 @@ def live(life: Life) -> None:
             life.loop.close()
 
 
+@pytest.mark.parametrize("share", range(SHARES))
+@settings(max_examples=settings().max_examples // SHARES)
 @given(st.integers(0, 2**32))
-def test_every_record_gets_through_in_its_order(seed: int) -> None:
-    live(Life(seed))
+def test_every_record_gets_through_in_its_order(share: int, seed: int) -> None:
+    live(Life(seed * SHARES + share))

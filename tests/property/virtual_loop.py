@@ -114,6 +114,9 @@ class Line:
     def ends(self) -> Iterator[str]:
         return iter(["it was cut"] if self._is_cut else [])
 
+    def silence_ms(self) -> int:
+        return 0
+
     def close(self, _linger_ms: int) -> None:
         self._loop.lines.remove(self)
 
