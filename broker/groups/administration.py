@@ -6,6 +6,8 @@ Invariants:
     GA1 What needs an idle group is refused while it has members, and names the way out.
     GA2 A reset never moves offsets of a topic that was deleted, or made anew since; nor are those
         of the old one told as the new one's.
+    GA3 A description has every partition that there is by now of each topic that the group has read
+        or subscribes to, begun or not: else its lag would leave out records that wait.
 """
 
 from collections.abc import Callable, Sequence
@@ -88,9 +90,13 @@ def describe(
     health = attendance.health()
     if health.state == "ok":
         health = _hanging(group, attendance) or health
-    there = {shape.topic_uuid for shape in desk.topics().values()}
-    keys = [key for key in sorted({*group.ledgers, *group.membership.owners}) if key[0] in there]
-    rows = [_partition(desk, group_id, group, key) for key in keys]
+    topics = desk.topics()
+    subscribed = (name for member in group.membership.members.values() for name in member.topics)
+    rows = [
+        _partition(desk, group_id, group, (topics[name].topic_uuid, number))
+        for name in {*group.met, *group.topics.values(), *subscribed} & topics.keys()
+        for number in range(topics[name].partitions)
+    ]
     return DescribeGroupResponse(
         group_id,
         attendance.reconciler.state,

@@ -108,6 +108,35 @@ def test_what_is_told_of_a_topic_that_was_made_again_is_of_the_new_one() -> None
     assert found.health == "ok"
 
 
+def test_partitions_that_came_while_nobody_was_in_are_told() -> None:
+    bench, _, old = office(1)
+    user = User(bench)
+    user.join()
+    user.begin()
+    user.beat(g.LEAVING)
+
+    def told() -> list[tuple[bytes, int, int]]:
+        rows = described(bench).partitions
+        assert {row.topic for row in rows} <= {TOPIC}
+        return [(row.topic_uuid, row.partition, row.committed) for row in rows]
+
+    bench.create("other", 1)
+    bench.ask(m.ApiKey.ADD_PARTITIONS, m.AddPartitionsRequest(TOPIC, 2, 10_000), m.Done)
+    assert told() == [(old, 0, 0), (old, 1, -1)]
+    bench.delete(TOPIC)
+    bench.advance(2_000)
+    assert told() == []
+    new = bench.create(TOPIC, 1)
+    assert told() == [(new, 0, -1)]
+
+
+def test_partitions_that_no_member_has_begun_are_told() -> None:
+    bench, _, _ = office(2)
+    User(bench).join(group_mode="shared")
+    rows = described(bench).partitions
+    assert [(row.partition, row.committed) for row in rows] == [(0, -1), (1, -1)]
+
+
 def test_a_group_is_deleted_when_it_is_empty() -> None:
     bench, _, _ = office()
     user = User(bench)
