@@ -3,6 +3,7 @@
 Owns the commands' arguments and what they print. Must not know the wire: `client.admin` does.
 """
 
+import sys
 import time
 from collections.abc import Mapping
 from datetime import datetime
@@ -73,15 +74,15 @@ def describe(
     `retrying` the records that wait for another attempt, `parking` those on their way to the dead
     letters, `parked` all that ever got there, `rejected` those that were dropped because the group
     has no dead letters, `lost` those that retention took first. With --watch the partitions are
-    shown again and again, until Ctrl-C.
+    shown again and again, until Ctrl-C; with --json too, all of it as one line each time.
     """
     with admin_of(bootstrap_servers) as admin:
-        if watch is not None and not as_json:
-            _watch(admin, group_id, watch)
+        if watch is not None:
+            (_watch_json if as_json else _watch)(admin, group_id, watch)
             return
         found = admin.describe_group(group_id)
     if as_json:
-        print_json({**msgspec.to_builtins(found), "lag": found.lag})
+        _print_document(found)
         return
     print_table(*_progress(found), title=_title(found))
     if found.members:
@@ -182,6 +183,17 @@ def _watch(admin: Admin, group_id: str, seconds: float) -> None:
             found = admin.describe_group(group_id)
             live.update(table_of(*_progress(found), title=_title(found)), refresh=True)
             time.sleep(seconds)
+
+
+def _watch_json(admin: Admin, group_id: str, seconds: float) -> None:
+    while True:
+        _print_document(admin.describe_group(group_id))
+        sys.stdout.flush()  # a pipe would get it only when the buffer is full
+        time.sleep(seconds)
+
+
+def _print_document(found: GroupInfo) -> None:
+    print_json({**msgspec.to_builtins(found), "lag": found.lag})
 
 
 def _title(found: GroupInfo) -> str:

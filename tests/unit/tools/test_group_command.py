@@ -1,6 +1,8 @@
 """`ringlog group` as it is typed: what reaches `Admin`, what is printed, how it ends."""
 
+import io
 import json
+from types import SimpleNamespace
 from typing import ClassVar, Self
 
 import msgspec
@@ -173,3 +175,22 @@ def test_what_is_refused_is_one_line_and_exit_3(
 def test_a_date_or_seconds_are_not_taken_for_a_time_in_1970(admin: type[Admin], typed: str) -> None:
     assert main(["group", "reset", "billing", "orders", *typed.split()]) == Exit.USAGE
     assert admin.calls == []
+
+
+def test_watching_as_json_gives_a_line_each_time_and_at_once(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    pipe = io.BytesIO()
+    seen: list[int] = []
+
+    def sleep(seconds: float) -> None:
+        assert seconds == 7
+        seen.append(pipe.getvalue().count(b"\n"))
+        if len(seen) == 3:
+            raise KeyboardInterrupt
+
+    monkeypatch.setattr("sys.stdout", io.TextIOWrapper(pipe))
+    monkeypatch.setattr("ringlog.tools.cli.group.time", SimpleNamespace(sleep=sleep))
+    main(["group", "describe", "billing", "--watch", "7", "--json"])
+    assert seen == [1, 2, 3]
+    assert [json.loads(line)["lag"] for line in pipe.getvalue().splitlines()] == [6] * 3
