@@ -12,7 +12,8 @@ Invariants:
     LE1 No record that is settled, parking, leased or not yet due is given out.
     LE2 Below `careful_until` leases are alone, and a record that comes again is a lot of its own.
     LE3 With `retry_order` `block` or `key` nothing fresh is given while a record is retrying.
-        (Keys are not known here; in the other modes the client keeps `key`.)
+        (Keys are not known here; in the other modes the client keeps `key`.) One that was only
+        given back holds up nothing: members that are slow give back all the time.
 """
 
 from ringlog.broker.groups.commands import AnyLedgerCommand, Leased, LetGo
@@ -52,7 +53,8 @@ def acquire(
         if not max_records:
             return found
     kept = ledger.unsettled_ranges + len(ledger.leases) + len(found)
-    is_blocked = settings.retry_order != "continue" and len(ledger.retries) > 0
+    has_failed = (waiting.attempt > 1 for _, _, waiting in ledger.retries)
+    is_blocked = settings.retry_order != "continue" and any(has_failed)
     start = _first_fresh(ledger)
     while max_records and start < high_watermark and not is_blocked and kept < max_unsettled:
         end = min(_fresh_end(ledger, start, high_watermark), start + max_records)

@@ -5,7 +5,7 @@ import pytest
 from ringlog.broker.groups.leasing import acquire, held_alone, hold_alone, holds
 from ringlog.broker.groups.ledger import Ledger
 from ringlog.broker.groups.settings import Settings
-from ringlog.client.group_messages import REJECT
+from ringlog.client.group_messages import GIVEN_BACK, REJECT
 from tests.unit.broker.groups.ledger_steps import UUID, Steps, failure, nack
 
 
@@ -40,6 +40,14 @@ def test_retries_that_are_due_go_first() -> None:
     assert steps.acquire(2, "n") == [(3, 5, 2, False)]
     assert steps.acquire(9, "n") == [(5, 6, 2, False), (7, 8, 2, False), (11, 18, 1, False)]
     assert steps.ledger.due.next_ms(steps.now_ms) is None
+
+
+def test_what_was_given_back_comes_first_and_holds_up_nothing() -> None:
+    steps = Steps(Settings(retry_order="key"))
+    steps.acquire(2)
+    steps.settle([], failure(1, None, GIVEN_BACK))
+    assert steps.acquire(1, "n") == [(1, 2, 1, False)]
+    assert steps.acquire(1, "o") == [(2, 3, 1, False)]
 
 
 def test_an_attempt_is_kept_through_a_clean_leave() -> None:
