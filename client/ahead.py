@@ -74,8 +74,9 @@ class Ahead:
         self._is_mixed = False
         """Whether any record was ever set aside."""
 
-    def __bool__(self) -> bool:
-        return bool(self._records)
+    def __len__(self) -> int:
+        """Without those that are set aside."""
+        return len(self._records)
 
     def put_back(self, records: list[Record]) -> None:
         """Put records before the others; one step, as `pop`."""

@@ -191,6 +191,8 @@ class Reader(GroupCalls, Positions):
         try:
             self._client.refuse_io_thread("an iteration")
             self._ack_last_list()
+            if self._group is not None:
+                self._group.core.pace.list_size = 0
             yield from self._poller.fill(monotonic_ms() + MAX_WAIT_S * 1000)
         except ClientClosed:
             return False

@@ -82,7 +82,8 @@ class GroupAgent:
     def nudge(self) -> None:
         """See `GroupSide`."""
         held = self.core.held
-        if held.ask() or held.wants_turn:
+        is_back = self.core.is_shared and self.core.pace.ask()
+        if held.ask() or is_back or held.wants_turn:
             held.wants_turn = False
             self.wake()
 

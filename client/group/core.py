@@ -103,7 +103,8 @@ class GroupCore:
         self.line = Line(member, request_timeout_ms)
         self._beginnings = Beginnings(self.line, self._on_ledger)
         self._settling = Settling(self.line, self._on_settled, self._on_late)
-        self._leases = Leases(self.line, ranges.lost.append)
+        self._leases = Leases(self.line, self.held, ranges.lost.append)
+        self.pace = self._leases.pace
         self._preparation = Preparation(member, request_timeout_ms)
         self._solo = Solo()
         self._notices: list[Notice] = []
@@ -276,13 +277,13 @@ class GroupCore:
         self._settling.turn(asks, self.holdings, alone, now_ms, tells=is_due)
         self._release(now_ms)
         if self.is_shared and is_open:
-            self._leases.turn(asks, self.holdings, now_ms, waits=waits, paused=self.paused)
+            self.woke |= self._leases.turn(asks, self.holdings, now_ms, self.paused)
         self._open_and_shut(now_ms)
         return asks
 
     def next_deadline_ms(self, now_ms: int) -> int | None:
         """When there is something due without an answer in between."""
-        waits = [self.member.next_deadline_ms(now_ms), self.line.not_before_ms]
+        waits = [self.member.next_deadline_ms(now_ms), self.line.not_before_ms, self.pace.due_ms]
         for holding in self.holdings.values():
             if holding.retries:
                 waits.append(holding.next_due_ms(now_ms))

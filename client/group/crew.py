@@ -61,6 +61,7 @@ class Crew:
         """Nobody is late before that."""
         self._left_behind = ahead.in_hand
         """What handlers of an earlier `run` have not ended."""
+        core.pace.handlers, core.pace.list_size = size + len(self._left_behind), 0
 
     def enter(self) -> None:
         """A thread or task begins, in which handlers of this crew will run."""
@@ -184,6 +185,7 @@ class Crew:
         self.is_over = True
         self.error = self.error or error
         self._core.member.hangs(None)
+        self._core.pace.handlers = 0
         while self._idle:
             self.wake_one()
         self.changed.notify_all()

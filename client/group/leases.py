@@ -1,6 +1,7 @@
 """Taking records to process in mode `shared`.
 
-Owns when more are asked for. Must not know how they are read.
+Owns when more are asked for, and that they go back where `client.group.pace` says so. Must not
+know how they are read.
 
 Invariants:
     LS1 At most one request is under way, and none while `ACQUIRE_RECORDS` are leased and not
@@ -9,15 +10,19 @@ Invariants:
     LS3 A member whose handlers hang asks for nothing, nor does one that has too many records in
         hand to name them in one request: it gets more when it has given verdicts.
     LS4 Nothing is asked for of a paused partition. A request that waits is replaced by another when
-        one is paused or resumed.
+        one is paused or resumed. For an application that is away all are paused.
+    LS5 A stock goes back as a whole, and nothing is asked for until that is stored: so what comes
+        next is the oldest of it.
 """
 
 from collections.abc import Callable, Collection, Mapping
 
 from ringlog.client.fetcher import Lost
+from ringlog.client.group.held import Held
 from ringlog.client.group.holding import Holding
 from ringlog.client.group.line import Ask, Line
 from ringlog.client.group.member import Key
+from ringlog.client.group.pace import Pace
 from ringlog.client.group.ranges import Wanted
 from ringlog.client.group_messages import GIVEN_BACK, AcquireRequest, AcquireResponse, HeldRanges
 from ringlog.client.portions import PORTION_BYTES, size_of
@@ -30,13 +35,15 @@ ACQUIRE_RECORDS = 500
 class Leases:
     """See the module."""
 
-    def __init__(self, line: Line, on_lost: Callable[[Lost], None]) -> None:
+    def __init__(self, line: Line, held: Held, on_lost: Callable[[Lost], None]) -> None:
         """Ask by `line`; `on_lost` gets the gaps that the coordinator tells of."""
+        self.pace = Pace()
+        self._held = held
         self._on_lost = on_lost
         self._line = line
         self._life = 0
         self._without: set[Key] = set()
-        self._under_way = False
+        self._under_way = self._has_asked = False
 
     def forget(self) -> None:
         """Leases that still come count no more: they are of an old life, or are told again."""
@@ -48,44 +55,62 @@ class Leases:
         asks: list[Ask],
         holdings: Mapping[TopicPartition, Holding],
         now_ms: int,
-        *,
-        waits: bool = False,
         paused: Collection[TopicPartition] = (),
-    ) -> None:
-        """Ask for more, when there is little left.
+    ) -> bool:
+        """Give back what is too much, ask for more when there is little left.
 
-        `waits`: the application has not asked. Once it has had something that holds up nothing: to
-        wait between any two lots would cost a round trip for each.
+        Returns:
+            Whether who waits for records has to be woken.
         """
+        pace = self.pace
+        readings = [one.reading for one in holdings.values() if one.reading is not None]
+        left = sum(one.count for one in readings)
+        goes_back = pace.look(left, now_ms)
+        if goes_back:
+            self._held.give_away(pace.ahead.drop(holdings))
+            for reading in readings:
+                reading.give_away()
+            left = 0
+        self._pause(holdings, holdings if goes_back or pace.is_away else paused)
+        if pace.room and left < ACQUIRE_RECORDS and self._may_ask(holdings, now_ms):
+            self._ask(asks, holdings, min(pace.room, ACQUIRE_RECORDS))
+        wakes, pace.wakes = pace.wakes, False
+        return wakes
+
+    def _pause(
+        self, holdings: Mapping[TopicPartition, Holding], paused: Collection[TopicPartition]
+    ) -> None:
         without = {holdings[one].key for one in paused if one in holdings}
         # What was given back is to come before what follows it.
         without |= {
             one.key for one in holdings.values() if one.key in self._without and _gives_back(one)
         }
         if self._without != without:
+            self._without = without
             self.forget()
+
+    def _may_ask(self, holdings: Mapping[TopicPartition, Holding], now_ms: int) -> bool:
         is_hanging = self._line.member.hanging is not None
         if self._under_way or is_hanging or not holdings or now_ms < self._line.not_before_ms:
-            return
-        if waits and not any(one.handed.end for one in holdings.values()):
-            return
-        left = sum(one.reading.count for one in holdings.values() if one.reading is not None)
-        if left >= ACQUIRE_RECORDS:
-            return
+            return False
+        # One that is away still asks, for nothing: that ends the request which waits.
+        return self._has_asked or not self.pace.is_away
+
+    def _ask(self, asks: list[Ask], holdings: Mapping[TopicPartition, Holding], most: int) -> None:
         hand = ((one.key, one.in_hand) for one in holdings.values())
         held = [HeldRanges(*key, ranges) for key, ranges in hand if ranges]
         if sum(map(size_of, held)) > PORTION_BYTES:
             return
-        self._under_way, self._without = True, without
+        self._under_way = self._has_asked = True
         member, life = self._line.member, self._life
         body = AcquireRequest(
             member.group_id,
             member.member_id,
             member.epoch,
-            ACQUIRE_RECORDS,
+            most,
             member.wait_ms,
             held,
-            tuple(sorted(without)),
+            tuple(sorted(self._without)),
         )
 
         def on_answer(answer: Answer, now_ms: int) -> None:
@@ -108,6 +133,7 @@ class Leases:
             reading = None if holding is None else holding.reading
             if reading is not None and reading.topic_uuid == one.topic_uuid:
                 reading.want(Wanted(one.start, one.end, one.attempt))
+                self.pace.leased(one.end - one.start)
 
 
 def _gives_back(holding: Holding) -> bool:

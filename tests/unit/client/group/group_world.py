@@ -4,7 +4,6 @@ import contextlib
 import itertools
 import random
 
-from ringlog.client.ahead import Ahead
 from ringlog.client.errors import RinglogError, UnknownTopic
 from ringlog.client.fetch_requests import Outgoing
 from ringlog.client.fetcher import OWNER, Fetcher
@@ -54,7 +53,8 @@ class Client:
         )
         lock = contextlib.nullcontext()
         self.sources = [HandOut(one, lock, None, None) for one in (self.ranges, self.fetcher)]
-        self.ahead = Ahead()
+        self.ahead = self.core.pace.ahead
+        self.core.pace.list_size = 500
         self.parked: list[tuple[Ask, int]] = []
         """Requests that wait for their answer, and since when."""
         self.notices: list[Notice] = []
@@ -115,6 +115,7 @@ class Client:
     def attend(self) -> list[Notice]:
         """Take up all notices, as the polling thread does, which waits for records."""
         self.core.held.ask()
+        self.core.pace.ask()
         told = []
         while self.core.attention:
             notice = self.core.take_notice(self.ahead)

@@ -155,7 +155,8 @@ def test_in_mode_shared_others_get_at_once_what_no_handler_has() -> None:
     run.look(100)  # and what a request brought that was under way
     run.world.coordinator.heard.clear()
     run.look(100)
-    assert not any(isinstance(one, AcquireRequest) for one in run.world.coordinator.heard)
+    asked = [one for one in run.world.coordinator.heard if isinstance(one, AcquireRequest)]
+    assert all(one.paused == ((UUID, 0),) for one in asked)
     other = run.world.client()
     other.join()
     assert sorted(other.later(100)) == [(offset, 1) for offset in range(1, 50)]

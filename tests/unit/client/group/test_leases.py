@@ -3,16 +3,24 @@
 from ringlog.client.errors import Busy
 from ringlog.client.group.leases import ACQUIRE_RECORDS, Leases
 from ringlog.client.group.line import PAUSE_MS, Ask
-from ringlog.client.group_messages import Acquired, AcquireRequest, AcquireResponse
+from ringlog.client.group_messages import Acquired, AcquireRequest, AcquireResponse, Hanging
 from ringlog.client.portions import PORTION_BYTES
 from ringlog.client.requests import Answer
-from tests.unit.client.group.group_world import ZERO, joined
+from tests.unit.client.group.group_world import ZERO, Client, joined
 from tests.unit.client.group.scripted_coordinator import UUID
+
+
+def asked_for(client: Client) -> Leases:
+    """Those of an application that waits for a long list."""
+    leases = Leases(client.core.line, client.core.held, client.ranges.lost.append)
+    leases.pace.list_size = 4 * ACQUIRE_RECORDS
+    leases.pace.ask()
+    return leases
 
 
 def test_one_request_is_under_way_and_none_while_enough_is_leased() -> None:
     _, client = joined(0)
-    leases = Leases(client.core.line, client.ranges.lost.append)
+    leases = asked_for(client)
     asks: list[Ask] = []
     leases.turn(asks, {}, 0)
     assert asks == []
@@ -35,7 +43,7 @@ def test_one_request_is_under_way_and_none_while_enough_is_leased() -> None:
 
 def test_a_failure_pauses_and_an_answer_to_an_older_life_is_not_taken() -> None:
     _, client = joined(0)
-    leases = Leases(client.core.line, client.ranges.lost.append)
+    leases = asked_for(client)
     asks: list[Ask] = []
     leases.turn(asks, client.core.holdings, 0)
     asks.pop().on_answer(Answer(error=Busy("full")), 0)
@@ -51,7 +59,7 @@ def test_a_failure_pauses_and_an_answer_to_an_older_life_is_not_taken() -> None:
 
 def test_who_has_more_in_hand_than_a_request_names_settles_some_first() -> None:
     _, client = joined(0)
-    leases = Leases(client.core.line, client.ranges.lost.append)
+    leases = asked_for(client)
     asks: list[Ask] = []
     handed = client.core.holdings[ZERO].handed
     handed.acked = [2**40 + edge for edge in range(PORTION_BYTES // 4)]
@@ -64,6 +72,7 @@ def test_who_has_more_in_hand_than_a_request_names_settles_some_first() -> None:
 
 def test_a_lease_of_another_topic_of_that_name_is_not_taken() -> None:
     world, client = joined(0, group_mode="shared")
+    client.attend()
     (ask,) = [one for one, _ in client.parked if isinstance(one.body, AcquireRequest)]
     ask.on_answer(Answer(AcquireResponse([Acquired("t", b"o" * 16, 0, 0, 5, 1)])), world.now_ms)
     assert client.core.holdings[ZERO].in_hand == []
@@ -72,6 +81,7 @@ def test_a_lease_of_another_topic_of_that_name_is_not_taken() -> None:
 def test_a_lease_whose_records_are_gone_stays_in_hand() -> None:
     """Else the coordinator tells it again, and the application hears of the gap again."""
     world, client = joined(0, group_mode="shared")
+    client.attend()
     (ask,) = [one for one, _ in client.parked if isinstance(one.body, AcquireRequest)]
     world.leader.append(0, 5)
     world.leader.start[0] = 5
@@ -80,3 +90,11 @@ def test_a_lease_whose_records_are_gone_stays_in_hand() -> None:
     world.run(100)
     assert client.ranges.lost == [(ZERO, 0, 5)]
     assert client.core.holdings[ZERO].in_hand == [0, 5]
+
+
+def test_whose_handlers_hang_asks_for_nothing() -> None:
+    _, client = joined(0)
+    asks: list[Ask] = []
+    client.member.hangs(Hanging("why", "hint", []))
+    asked_for(client).turn(asks, client.core.holdings, 0)
+    assert asks == []
