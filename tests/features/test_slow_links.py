@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from ringlog.client import Admin, BatchProducer, Consumer
+from ringlog.tools.loopback import HOST, free_port
 from tests.cutting_proxy import CuttingProxy
 from tests.features.broker_on_loopback import broker_on_loopback
 from tests.features.group_on_loopback import PATIENCE_S, TOPIC, read
@@ -20,11 +21,14 @@ def quick_heartbeats(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("quick_heartbeats")
 def test_a_record_gets_there_and_back_that_takes_longer_than_silence_may(tmp_path: Path) -> None:
-    value = os.urandom(500_000)
+    value, listen = os.urandom(500_000), f"{HOST}:{free_port()}"
     with (
-        broker_on_loopback(tmp_path, heartbeat_interval_ms=100) as endpoint,
-        CuttingProxy(str(endpoint)) as proxy,
-        Admin(str(endpoint)) as admin,
+        CuttingProxy(listen) as proxy,
+        # Else a client that is cut would go round the proxy.
+        broker_on_loopback(
+            tmp_path, listen=listen, advertise=proxy.address, heartbeat_interval_ms=100
+        ),
+        Admin(listen) as admin,
     ):
         admin.create_topic(TOPIC)
         proxy.bytes_per_s = len(value)
