@@ -55,6 +55,7 @@ class Ahead:
         "_records",
         "_running",
         "extend",
+        "is_taking",
         "key_of",
         "max_aside_bytes",
         "pop",
@@ -67,6 +68,8 @@ class Ahead:
         """Puts records behind the others."""
         self.pop = self._records.popleft
         """Takes the next record out. Raises IndexError: there is none."""
+        self.is_taking = False
+        """Whether records are being taken out of the fetcher: a deserializer may be at work."""
         self.key_of: Callable[[Record], bytes | None] = attrgetter("key")
         """The key as it is stored: what a deserializer makes of equal ones need not be equal."""
         self.size_of: Callable[[Record], int] = lambda _: 0

@@ -121,7 +121,7 @@ class GroupInfo(msgspec.Struct, frozen=True):
 
     @property
     def lag(self) -> int:
-        """Records that are not settled, over all partitions whose end is known."""
+        """Records from the committed offset to the end, in all partitions where both are known."""
         return sum(max(0, row.lag) for row in self.partitions)
 
     @classmethod

@@ -274,6 +274,8 @@ class AcquireRequest(Message):
     """All that it has in hand; leases beside it are told again. None: it does not say."""
     paused: tuple[tuple[bytes, Int64], ...] = ()
     """(topic UUID, partition) of which it wants nothing."""
+    handlers: Int64 = 1
+    """As in `SettleRequest`: a lot may have so many records, whatever `max_records` says."""
 
 
 class Acquired(Message):

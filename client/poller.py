@@ -156,8 +156,12 @@ class Poller:
 
     def _take(self, most: int, sink: Callable[[list[Record]], object]) -> int:
         count = 0
-        for _, hand_out in self._sources:
-            count += hand_out.take(most - count, sink, raises=not count)
+        try:
+            self.ahead.is_taking = True
+            for _, hand_out in self._sources:
+                count += hand_out.take(most - count, sink, raises=not count)
+        finally:
+            self.ahead.is_taking = False
         return count
 
     def _wait_for(

@@ -214,7 +214,7 @@ class Reader(GroupCalls, Positions):
             self._client.refuse_io_thread("an iteration")
             self._ack_last_list()
             if self._group is not None:
-                self._group.core.pace.list_size = 0
+                self._group.core.stock.list_size = 0
             yield from self._poller.fill(monotonic_ms() + MAX_WAIT_S * 1000)
         except ClientClosed:
             return False

@@ -210,7 +210,7 @@ def reset(
         GroupNotEmpty: without `force`; StaleTopic, UnknownPartition, InvalidRequest.
     """
     if not request.force:
-        refuse_members(request.group_id, group, "be reset without force")
+        refuse_members(request.group_id, group, "be reset without force (--force)")
     shape = desk.topics().get(request.topic)
     if shape is None or shape.topic_uuid != request.topic_uuid:
         raise StaleTopic(

@@ -277,6 +277,7 @@ class Deliveries:
                 ends = self._desk.ends.known(key)
                 if ends is None:
                     continue
+                lot = self._lots.size(key, now_ms, request.handlers)
                 leased = acquire(
                     group.ledger(key),
                     member_id,
@@ -285,7 +286,7 @@ class Deliveries:
                     high_watermark=ends.high_watermark,
                     settings=group.settings,
                     now_ms=self._desk.log.now_ms(),
-                    most_alone=self._lots.size(key, now_ms),
+                    most_alone=min(lot, max(min(portion, left), request.handlers)),
                 )
                 self._change(leased)
                 name = group.topics.get(key[0], "")

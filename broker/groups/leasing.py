@@ -37,13 +37,13 @@ def acquire(
     """Choose up to `max_records` records below `high_watermark`: due retries, then fresh ones.
 
     `is_idle`: the member holds nothing of the group (see `held_alone` for the other side).
-    `now_ms` is the wall clock. `most_alone`: records of a lot (`broker.groups.lots`).
+    `now_ms` is the wall clock. `most_alone`: records of a lot, in the place of `max_records`.
     """
     if not ledger.has_begun or max_records < 1:
         return []
     careful = _first_careful(ledger, high_watermark, now_ms)
     if careful is not None:
-        end = _lot_end(ledger, careful, high_watermark, min(most_alone, max_records))
+        end = _lot_end(ledger, careful, high_watermark, most_alone)
         return [_lease(ledger, careful, end, member_id, is_alone=True)] if is_idle else []
     found: list[Leased] = []
     for start, end in ledger.due.by(now_ms):

@@ -116,6 +116,7 @@ class AsyncWorkers:
             self._judge.nack(record, reason=reason_of(error))
             if not isinstance(error, Exception):
                 raise
+            self._crew.tell(record, error, monotonic_ms())
         else:
             ack_if_run(self._judge, record, done)
 

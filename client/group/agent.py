@@ -82,7 +82,7 @@ class GroupAgent:
     def nudge(self) -> None:
         """See `GroupSide`."""
         held = self.core.held
-        is_back = self.core.is_shared and self.core.pace.ask()
+        is_back = self.core.is_shared and self.core.stock.ask()
         if held.ask() or is_back or held.wants_turn:
             held.wants_turn = False
             self.wake()

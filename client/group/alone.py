@@ -11,6 +11,8 @@ Invariants:
     AL3 A record that comes again is a lot of its own.
     AL4 The coordinator hears that a lot is over before anything else is handed out: what is left of
         it, paused or waiting for its key, would be blamed for whatever kills next.
+    AL5 Partitions that need no care get their turn between two lots, each `SLICE_MS`; where that
+        takes longer, lots have as much time then.
 """
 
 from collections.abc import Collection, Iterable, Mapping
@@ -18,6 +20,10 @@ from collections.abc import Collection, Iterable, Mapping
 from ringlog.client.group.holding import Holding
 from ringlog.client.group_messages import NO_LOT, NO_OFFSET
 from ringlog.storage.types import TopicPartition
+
+SLICE_MS = 2_000
+BREAK_MS = 200
+"""For the others to be fetched and handed out. The next lot waits until that is settled."""
 
 
 class Solo:
@@ -35,6 +41,10 @@ class Solo:
         """Whether the coordinator may know of it."""
         self._known_end: int | None = None
         """Where the coordinator says that it ends."""
+        self.break_until_ms: int | None = None
+        """End of the others' turn; set until the lot behind it is named."""
+        self._slice_until_ms: int | None = None
+        """When they have the next."""
 
     @property
     def is_active(self) -> bool:
@@ -67,15 +77,31 @@ class Solo:
             if (one.is_settled or not self._is_told) if stands else self._is_through(one):
                 self._end(one)
         if self.holding is None and is_open:
-            self._choose([one for one in holdings.values() if one.partition not in paused], now_ms)
+            wanted = [one for one in holdings.values() if one.partition not in paused]
+            if not self._has_break(wanted, now_ms):
+                self._choose(wanted, now_ms)
         one = self.holding
         if one is None or one.lot or (waits and self._offset != NO_LOT):
             return {}
         # What names it counts as not settled while it is under way; lost, it is named again.
         if not all(other.is_settled for other in holdings.values()):
             return {}
+        if self._slice_until_ms is None:
+            took_ms = 0 if self.break_until_ms is None else now_ms - self.break_until_ms
+            self._slice_until_ms, self.break_until_ms = now_ms + max(SLICE_MS, took_ms), None
         self._is_told = True
         return {one.partition: self._offset}
+
+    def _has_break(self, holdings: list[Holding], now_ms: int) -> bool:
+        """AL5."""
+        if self._slice_until_ms is None and self.break_until_ms is None:
+            return False
+        careful = sum(one.is_careful for one in holdings)
+        if careful in (0, len(holdings)):
+            self._slice_until_ms = self.break_until_ms = None
+        elif self._slice_until_ms is not None and now_ms >= self._slice_until_ms:
+            self._slice_until_ms, self.break_until_ms = None, now_ms + BREAK_MS
+        return self.break_until_ms is not None and now_ms < self.break_until_ms
 
     def on_named(self, holding: Holding, lot: range) -> None:
         """The coordinator knows of a lot: it may be handed out."""

@@ -281,7 +281,7 @@ class GroupCalls:
 
     def _poll_in_group(self, max_records: int, wait_ms: int) -> Waits[list[Record]]:
         group, listing = self._in_group("poll"), Listing(FAR_MS, is_returned=False)
-        group.core.pace.list_size = max_records
+        group.core.stock.list_size = max_records
         self._give()
         self._ack_last_list()
         try:
@@ -373,7 +373,7 @@ class GroupCalls:
         if self._config.key_deserializer is not None:
             core.held.keeps_keys = True
             self._ahead.key_of = core.held.stored_key
-        self._marks, core.pace.ahead = core.held, self._ahead
+        self._marks, core.stock.ahead = core.held, self._ahead
         self._agent.finders.append(ranges)
         self._group = GroupAgent(self._client, self._agent, core)
         self._presence = Presence(core, self._ahead, self._agent)

@@ -104,7 +104,7 @@ class GroupCore:
         self._beginnings = Beginnings(self.line, self._on_ledger)
         self._settling = Settling(self.line, self._on_settled, self._on_late)
         self._leases = Leases(self.line, self.held, ranges.lost.append)
-        self.pace = self._leases.pace
+        self.stock = self._leases.stock
         self._preparation = Preparation(member, request_timeout_ms)
         self._solo = Solo()
         self._notices: list[Notice] = []
@@ -283,7 +283,8 @@ class GroupCore:
 
     def next_deadline_ms(self, now_ms: int) -> int | None:
         """When there is something due without an answer in between."""
-        waits = [self.member.next_deadline_ms(now_ms), self.line.not_before_ms, self.pace.due_ms]
+        waits = [self.member.next_deadline_ms(now_ms), self.line.not_before_ms, self.stock.due_ms]
+        waits.append(self._solo.break_until_ms)
         for holding in self.holdings.values():
             if holding.retries:
                 waits.append(holding.next_due_ms(now_ms))

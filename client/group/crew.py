@@ -21,6 +21,7 @@ from ringlog.client.ahead import Ahead, Turn
 from ringlog.client.group.core import GroupCore
 from ringlog.client.group.hanging import Limits, hanging, limits_of
 from ringlog.client.group_messages import REJECT, Hanging, PartitionSet
+from ringlog.client.pace import Pace
 from ringlog.client.record import Record
 from ringlog.client.waits import Changed
 from ringlog.storage.types import TopicPartition
@@ -56,12 +57,13 @@ class Crew:
         self._size = core.member.handlers = size
         self._settings = core.member.in_force
         self._limits = limits_of(self._settings)
+        self._told = Pace(at_once=5)
         self._idle = 0
         self._look_ms = 0
         """Nobody is late before that."""
         self._left_behind = ahead.in_hand
         """What handlers of an earlier `run` have not ended."""
-        core.pace.handlers, core.pace.list_size = size + len(self._left_behind), 0
+        core.stock.handlers, core.stock.list_size = size + len(self._left_behind), 0
 
     def enter(self) -> None:
         """A thread or task begins, in which handlers of this crew will run."""
@@ -106,6 +108,16 @@ class Crew:
         """A record comes again, and before later ones of its partition that nobody has begun."""
         behind = self._ahead.drop({TopicPartition(record.topic, record.partition)})
         self._core.give_back([record, *behind])
+
+    def tell(self, record: Record, error: BaseException, now_ms: int) -> None:
+        """A handler has raised: only the log gets the traceback. Called without the lock."""
+        with self.changed:
+            times = self._told.count((record.topic, type(error)), now_ms)
+        if times:
+            others = f" (and for {times - 1} more records before)" if times > 1 else ""
+            text = "%s-%d: the handler raised at offset %d, attempt %d%s"
+            place = record.topic, record.partition, record.offset
+            log.warning(text, *place, record.attempt, others, exc_info=error)
 
     def look(self, now_ms: int) -> int:
         """Go round handlers that do not end; returns when to look again."""
@@ -186,7 +198,7 @@ class Crew:
         self.error = self.error or error
         self._core.member.hangs(None)
         self._core.member.handlers = 1
-        self._core.pace.handlers = 0
+        self._core.stock.handlers = 0
         while self._idle:
             self.wake_one()
         self.changed.notify_all()

@@ -1,6 +1,6 @@
 """Taking records to process in mode `shared`.
 
-Owns when more are asked for, and that they go back where `client.group.pace` says so. Must not
+Owns when more are asked for, and that they go back where `client.group.stock` says so. Must not
 know how they are read.
 
 Invariants:
@@ -22,8 +22,8 @@ from ringlog.client.group.held import Held
 from ringlog.client.group.holding import Holding
 from ringlog.client.group.line import Ask, Line
 from ringlog.client.group.member import Key
-from ringlog.client.group.pace import Pace
 from ringlog.client.group.ranges import Wanted
+from ringlog.client.group.stock import Stock
 from ringlog.client.group_messages import GIVEN_BACK, AcquireRequest, AcquireResponse, HeldRanges
 from ringlog.client.portions import PORTION_BYTES, size_of
 from ringlog.client.requests import Answer
@@ -37,7 +37,7 @@ class Leases:
 
     def __init__(self, line: Line, held: Held, on_lost: Callable[[Lost], None]) -> None:
         """Ask by `line`; `on_lost` gets the gaps that the coordinator tells of."""
-        self.pace = Pace()
+        self.stock = Stock()
         self._held = held
         self._on_lost = on_lost
         self._line = line
@@ -62,19 +62,19 @@ class Leases:
         Returns:
             Whether who waits for records has to be woken.
         """
-        pace = self.pace
+        stock = self.stock
         readings = [one.reading for one in holdings.values() if one.reading is not None]
         left = sum(one.count for one in readings)
-        goes_back = pace.look(left, now_ms)
+        goes_back = stock.look(left, now_ms)
         if goes_back:
-            self._held.give_away(pace.ahead.drop(holdings))
+            self._held.give_away(stock.ahead.drop(holdings))
             for reading in readings:
                 reading.give_away()
             left = 0
-        self._pause(holdings, holdings if goes_back or pace.is_away else paused)
-        if pace.room and left < ACQUIRE_RECORDS and self._may_ask(holdings, now_ms):
-            self._ask(asks, holdings, min(pace.room, ACQUIRE_RECORDS))
-        wakes, pace.wakes = pace.wakes, False
+        self._pause(holdings, holdings if goes_back or stock.is_away else paused)
+        if stock.room and left < ACQUIRE_RECORDS and self._may_ask(holdings, now_ms):
+            self._ask(asks, holdings, min(stock.room, ACQUIRE_RECORDS))
+        wakes, stock.wakes = stock.wakes, False
         return wakes
 
     def _pause(
@@ -94,7 +94,7 @@ class Leases:
         if self._under_way or is_hanging or not holdings or now_ms < self._line.not_before_ms:
             return False
         # One that is away still asks, for nothing: that ends the request which waits.
-        return self._has_asked or not self.pace.is_away
+        return self._has_asked or not self.stock.is_away
 
     def _ask(self, asks: list[Ask], holdings: Mapping[TopicPartition, Holding], most: int) -> None:
         hand = ((one.key, one.in_hand) for one in holdings.values())
@@ -111,6 +111,7 @@ class Leases:
             member.wait_ms,
             held,
             tuple(sorted(self._without)),
+            member.handlers,
         )
 
         def on_answer(answer: Answer, now_ms: int) -> None:
@@ -133,7 +134,7 @@ class Leases:
             reading = None if holding is None else holding.reading
             if reading is not None and reading.topic_uuid == one.topic_uuid:
                 reading.want(Wanted(one.start, one.end, one.attempt))
-                self.pace.leased(one.end - one.start)
+                self.stock.leased(one.end - one.start)
 
 
 def _gives_back(holding: Holding) -> bool:

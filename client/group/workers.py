@@ -129,6 +129,7 @@ class Workers:
             self._judge.nack(record, reason=reason_of(error))
             if not isinstance(error, Exception):
                 raise
+            self._crew.tell(record, error, monotonic_ms())
         else:
             ack_if_run(self._judge, record, done)
 

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from ringlog.client import Admin, BatchProducer, Record
+from ringlog.client.group.stock import PATIENCE_MS, PERIOD_MS
 from tests.features.group_on_loopback import PATIENCE_S, TOPIC, broker_with_topic, fill, member
 from tests.features.test_group_whims import take
 
@@ -62,7 +63,8 @@ def test_what_waits_for_its_key_is_held_to_buffer_memory(
     assert begun.index(20) > 15
 
 
-def test_all_handlers_are_at_work_behind_a_member_that_was_lost(tmp_path: Path) -> None:
+@pytest.mark.parametrize("mode", ["ordered", "shared"])
+def test_all_handlers_are_at_work_behind_a_member_that_was_lost(tmp_path: Path, mode: str) -> None:
     together = threading.Barrier(4, timeout=PATIENCE_S)
 
     def handle(record: Record) -> None:
@@ -71,8 +73,25 @@ def test_all_handlers_are_at_work_behind_a_member_that_was_lost(tmp_path: Path) 
             consumer.close()
 
     with broker_with_topic(tmp_path, records=5) as address:
-        with pytest.raises(ZeroDivisionError), member(address) as consumer:
+        with pytest.raises(ZeroDivisionError), member(address, group_mode=mode) as consumer:
             _ = len(take(consumer, 5)) / 0
         with member(address) as consumer:
             consumer.run(handle, concurrency=4)
     assert not together.broken
+
+
+def test_a_lease_stays_while_its_record_is_deserialized(tmp_path: Path) -> None:
+    """Else it would be deserialized once more, and a death meanwhile would count no attempt."""
+    seen: list[bytes] = []
+
+    def slowly(value: bytes) -> bytes:
+        seen.append(value)
+        time.sleep((PATIENCE_MS + 2 * PERIOD_MS) / 1000 * (len(seen) == 1))
+        return value
+
+    with (
+        broker_with_topic(tmp_path, records=1) as address,
+        member(address, group_mode="shared", value_deserializer=slowly) as consumer,
+    ):
+        take(consumer, 1)
+    assert seen == [b"0"]

@@ -13,7 +13,7 @@ from ringlog.client.group_info import DeadLetter
 from ringlog.client.letter_box import DEAD_LETTER_OF
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.json_records import json_record
-from ringlog.tools.cli.options import admin_of, bootstrap_option, json_option
+from ringlog.tools.cli.options import FiniteRange, admin_of, bootstrap_option, json_option
 from ringlog.tools.cli.output import bar, counted, is_confirmed, print_json, print_table, say
 
 
@@ -26,7 +26,10 @@ def command() -> None:
 @bootstrap_option
 @json_option
 def list_topics(bootstrap_servers: str | None, *, as_json: bool) -> None:
-    """List the topics that hold dead letters, whose these are, and their number."""
+    """List the topics that hold dead letters, whose these are, and their number.
+
+    Letters that were brought back count until they are purged; `redrive --dry-run` counts the rest.
+    """
     with admin_of(bootstrap_servers) as admin:
         topics = [admin.describe_topic(name) for name in admin.list_topics()]
     names = {topic.topic_uuid.hex(): topic.name for topic in topics}
@@ -94,7 +97,7 @@ def show(
 @click.argument("topic")
 @click.argument("group_id")
 @click.option("--match", metavar="REGEX", help="Only letters whose reason matches.")
-@click.option("--rate", type=click.FloatRange(min=0, min_open=True), help="Records a second.")
+@click.option("--rate", type=FiniteRange(min=0, min_open=True), help="Records a second.")
 @click.option("--dry-run", is_flag=True, help="Count only.")
 @bootstrap_option
 def redrive(

@@ -17,6 +17,7 @@ from ringlog.client import Admin
 from ringlog.client.group.group_config import group_settings
 from ringlog.client.group_info import GroupInfo, GroupProgress
 from ringlog.tools.cli.options import (
+    FiniteRange,
     admin_of,
     bootstrap_option,
     json_option,
@@ -62,7 +63,7 @@ def list_groups(bootstrap_servers: str | None, *, as_json: bool) -> None:
 
 @command.command()
 @click.argument("group_id")
-@click.option("--watch", type=click.FloatRange(min=0.2), metavar="SECONDS", help="Show it again.")
+@click.option("--watch", type=FiniteRange(min=0.2), metavar="SECONDS", help="Show it again.")
 @bootstrap_option
 @json_option
 def describe(
@@ -183,7 +184,10 @@ def _watch(admin: Admin, group_id: str, seconds: float) -> None:
     with Live(console=console, auto_refresh=False) as live:
         while True:
             found = admin.describe_group(group_id)
-            live.update(table_of(*_progress(found), title=_title(found)), refresh=True)
+            if console.is_terminal:
+                live.update(table_of(*_progress(found), title=_title(found)), refresh=True)
+            else:  # where nothing can be overwritten `Live` shows the last one only
+                print_table(*_progress(found), title=_title(found))
             time.sleep(seconds)
 
 

@@ -3,6 +3,7 @@
 Owns their names, defaults and help texts. Must not know what a command does with them.
 """
 
+import math
 import os
 import re
 from collections.abc import Callable, Sequence
@@ -23,6 +24,19 @@ _ESCAPES = {r"\n": b"\n", r"\r": b"\r", r"\t": b"\t", r"\0": b"\0", "\\\\": b"\\
 
 BOOTSTRAP_TIMEOUT_MS = 5_000
 """How long a command looks for a broker before it says that there is none."""
+
+
+class FiniteRange(click.FloatRange):
+    """A range that takes neither `nan` nor `inf`."""
+
+    def convert(
+        self, value: float, param: click.Parameter | None, ctx: click.Context | None
+    ) -> float:
+        """See `click.ParamType`."""
+        number = float(super().convert(value, param, ctx))
+        if not math.isfinite(number):
+            self.fail(f"{value} is no finite number.", param, ctx)
+        return number
 
 
 def bootstrap_option(command: Callable[P, R]) -> Callable[P, R]:

@@ -10,7 +10,7 @@ import click
 import msgspec
 
 from ringlog.tools.cli.exits import Exit
-from ringlog.tools.cli.options import bootstrap_option, json_option
+from ringlog.tools.cli.options import FiniteRange, bootstrap_option, json_option
 from ringlog.tools.cli.output import print_json, print_table, say, visible
 from ringlog.tools.history.verdict import Verdict, judge_file
 from ringlog.tools.soak.hooks import Hooks
@@ -30,7 +30,7 @@ turns.
 \b
     ringlog soak --check --duration 600 --fault 'ssh broker2 systemctl restart ringlog'
 """
-_SECONDS = click.FloatRange(min=0.1)
+_SECONDS = FiniteRange(min=0.1)
 
 
 class _Options(msgspec.Struct):

@@ -115,6 +115,7 @@ _RESULTS: dict[str, tuple[type, ...]] = {
         group_info.GroupMember,
         group_info.GroupProgress,
         group_info.DeadLetter,
+        group_info.RedriveResult,
     ),
     "BatchProducer": (delivery.Delivery, delivery.RecordMetadata),
     "Consumer": (record.Record, types.TopicPartition, fetcher.Lost, health.Health),
@@ -148,7 +149,7 @@ _OF_CONNECTIONS = {
 }
 """The same, of `Consumer` alone: there the names are those of its group's settings."""
 
-_INTERNAL = {"on_forked"}
+_INTERNAL = {"on_forked", "of"}
 """Public by name, for the module's own use."""
 
 
@@ -181,7 +182,11 @@ def client_page() -> str:
 
 def _class(cls: type) -> list[str]:
     """A class: its docstring, then each public method as its source has it, without the body."""
-    lines = ["```python", *_docstring_lines(cls), "```", ""]
+    return ["```python", *_docstring_lines(cls), "```", "", *_methods(cls)]
+
+
+def _methods(cls: type) -> list[str]:
+    lines: list[str] = []
     shown: set[str] = set()
     for base in cls.__mro__:
         if not base.__module__.startswith("ringlog.client"):
@@ -222,15 +227,14 @@ def _origin(cls: type) -> list[str]:
 def _result(cls: type) -> list[str]:
     """What a method gives: its docstring, fields, and methods where it has some."""
     node = _node(cls)
-    methods = [one for one in node.body if isinstance(one, ast.FunctionDef) and _is_public(one)]
-    if methods:
+    if not any(_fields(node)):
         return _class(cls)
     lines = [" ".join((ast.get_docstring(node) or "").split()), ""]
     lines += ["| field | type | meaning |", "|---|---|---|"]
     for field, meaning in _fields(node):
         kind = ast.unparse(field.annotation).replace("|", r"\|")
         lines.append(f"| `{ast.unparse(field.target)}` | `{kind}` | {meaning} |")
-    return [*lines, ""]
+    return [*lines, "", *_methods(cls)]
 
 
 def _asyncio() -> list[str]:

@@ -97,7 +97,7 @@ class _Consumer(GroupCalls):
             (fetcher, HandOut(fetcher, self._agent.changed, None, None))
             for fetcher in (ranges, self._fetcher)
         ]
-        self.ahead = self.core.pace.ahead = self._ahead
+        self.ahead = self.core.stock.ahead = self._ahead
 
     def _check_open(self) -> None:
         """Nobody waits here."""
@@ -238,7 +238,7 @@ class GroupMember:
                     hand_out.take(POLL_RECORDS, consumer.ahead.extend)
             taken = consumer.ahead.take(1)
         else:
-            self.core.pace.list_size = POLL_RECORDS
+            self.core.stock.list_size = POLL_RECORDS
             listing = held.listing = Listing(self._now_ms())
             for _, hand_out in consumer.sources:
                 hand_out.take(POLL_RECORDS - len(taken), taken.extend)

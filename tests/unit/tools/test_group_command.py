@@ -177,20 +177,37 @@ def test_a_date_or_seconds_are_not_taken_for_a_time_in_1970(admin: type[Admin], 
     assert admin.calls == []
 
 
-def test_watching_as_json_gives_a_line_each_time_and_at_once(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+@pytest.mark.parametrize("seconds", ["nan", "inf"])
+def test_watching_takes_finite_pauses_only(seconds: str) -> None:
+    assert main(["group", "describe", "billing", "--watch", seconds]) == Exit.USAGE
+
+
+def watched(monkeypatch: pytest.MonkeyPatch, *options: str) -> list[bytes]:
+    """What a pipe has got at each of three pauses."""
     pipe = io.BytesIO()
-    seen: list[int] = []
+    seen: list[bytes] = []
 
     def sleep(seconds: float) -> None:
         assert seconds == 7
-        seen.append(pipe.getvalue().count(b"\n"))
+        seen.append(pipe.getvalue())
         if len(seen) == 3:
             raise KeyboardInterrupt
 
     monkeypatch.setattr("sys.stdout", io.TextIOWrapper(pipe))
     monkeypatch.setattr("ringlog.tools.cli.group.time", SimpleNamespace(sleep=sleep))
-    main(["group", "describe", "billing", "--watch", "7", "--json"])
-    assert seen == [1, 2, 3]
-    assert [json.loads(line)["lag"] for line in pipe.getvalue().splitlines()] == [6] * 3
+    main(["group", "describe", "billing", "--watch", "7", *options])
+    return seen
+
+
+def test_watching_as_json_gives_a_line_each_time_and_at_once(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    seen = watched(monkeypatch, "--json")
+    assert [one.count(b"\n") for one in seen] == [1, 2, 3]
+    assert [json.loads(line)["lag"] for line in seen[-1].splitlines()] == [6] * 3
+
+
+def test_watching_into_a_pipe_gives_a_table_each_time_and_at_once(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    assert [one.count(b"billing") for one in watched(monkeypatch)] == [1, 2, 3]

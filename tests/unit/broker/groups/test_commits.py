@@ -201,6 +201,17 @@ def test_a_shared_group_that_is_reset_below_the_log_start_waits_for_nothing_ther
     assert committed(bench)[0] == 4
 
 
+def test_a_commit_that_retention_has_passed_undoes_no_verdict() -> None:
+    bench, _, user = with_member()
+    ((topic_uuid, _), *_) = user.held
+    user.settle(topic_uuid, [3, 5])
+    gone = m.DeleteRecordsRequest(TOPIC, topic_uuid, 0, 2, 10_000)
+    bench.ask(m.ApiKey.DELETE_RECORDS, gone, m.DeleteRecordsResponse)
+    bench.advance(6_000)
+    assert commit(user, {0: 1}) == [2]
+    assert user.settle(topic_uuid, [2, 3]).committed == 5
+
+
 def test_whoever_waits_for_an_end_is_answered_when_the_coordinator_goes() -> None:
     bench, courier, user = with_member()
     asked: list[OnAnswer] = []

@@ -7,7 +7,7 @@ from ringlog.client.ahead import Ahead
 from ringlog.client.group.core import GroupCore
 from ringlog.client.group.crew import Bell, Crew
 from ringlog.client.group.hanging import Limits
-from ringlog.client.group.pace import Pace
+from ringlog.client.group.stock import Stock
 from ringlog.client.group_messages import GroupSettings
 from ringlog.client.monitor import Monitor
 from ringlog.client.record import Record
@@ -45,7 +45,7 @@ class Ready:
                 hangs=lambda _hanging: None,
             ),
             is_in_sequence=False,
-            pace=Pace(),
+            stock=Stock(),
             give_back=self.back.extend,
             may_begin=lambda _now_ms: self.is_open,
             held=SimpleNamespace(begin=self.begin, late_ms=lambda _record: None),

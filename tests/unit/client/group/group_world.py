@@ -53,8 +53,8 @@ class Client:
         )
         lock = contextlib.nullcontext()
         self.sources = [HandOut(one, lock, None, None) for one in (self.ranges, self.fetcher)]
-        self.ahead = self.core.pace.ahead
-        self.core.pace.list_size = 500
+        self.ahead = self.core.stock.ahead
+        self.core.stock.list_size = 500
         self.parked: list[tuple[Ask, int]] = []
         """Requests that wait for their answer, and since when."""
         self.notices: list[Notice] = []
@@ -115,7 +115,7 @@ class Client:
     def attend(self) -> list[Notice]:
         """Take up all notices, as the polling thread does, which waits for records."""
         self.core.held.ask()
-        self.core.pace.ask()
+        self.core.stock.ask()
         told = []
         while self.core.attention:
             notice = self.core.take_notice(self.ahead)

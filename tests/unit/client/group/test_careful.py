@@ -113,3 +113,19 @@ def test_where_order_is_kept_the_rest_of_a_lot_waits_for_what_failed() -> None:
     assert (again.offset, again.attempt) == (0, 2)
     client.ack(again)
     assert client.offsets() == [2, 3, 4, 5]
+
+
+def test_slow_lots_leave_the_other_partitions_their_turn_and_get_as_much_time() -> None:
+    world, client = with_lots(partitions=2)
+    world.coordinator.ledger().lot = 1
+    seen: list[tuple[int, int]] = []
+    while len(seen) < 24:
+        for record in client.take():
+            seen.append((record.partition, record.offset))
+            world.run(700)
+            client.ack(record)
+        world.run(50)
+        assert world.now_ms < 60_000, seen
+        if len(seen) == 15:
+            world.append(1, 1)
+    assert [partition for partition, _ in seen[:22]] == [0] * 3 + [1] * 12 + [0] * 7

@@ -13,8 +13,8 @@ from tests.unit.client.group.scripted_coordinator import UUID
 def asked_for(client: Client) -> Leases:
     """Those of an application that waits for a long list."""
     leases = Leases(client.core.line, client.core.held, client.ranges.lost.append)
-    leases.pace.list_size = 4 * ACQUIRE_RECORDS
-    leases.pace.ask()
+    leases.stock.list_size = 4 * ACQUIRE_RECORDS
+    leases.stock.ask()
     return leases
 
 

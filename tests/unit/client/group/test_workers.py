@@ -50,6 +50,14 @@ def test_what_returns_is_acked_and_what_raises_is_nacked_with_its_reason() -> No
     assert judge.said == [("ack", 0, None), ("nack", 1, "ValueError('no')"), ("ack", 2, None)]
 
 
+def test_what_handlers_raise_is_logged_with_its_traceback_but_not_each_time(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    handle_all(Ready(*map(record, range(20))), Judge(), lambda one: one.offset / 0)
+    assert caplog.text.count("one.offset / 0") == 5
+    assert "t-0: the handler raised at offset 0, attempt 1" in caplog.text
+
+
 def test_a_coroutine_that_nobody_awaits_is_no_handled_record() -> None:
     judge = Judge()
     ready = Ready(*map(record, range(3)))

@@ -16,6 +16,8 @@ Invariants:
     SK2 One that waits is not away, however long records take: it is woken to ask again.
     SK3 One that only looks in now and then, and never waits, gets records all the same: where they
         went back before it came, the next stay for twice that time.
+    SK4 Nothing goes back while a deserializer runs: the record that it hangs on, or dies of, would
+        go from member to member, and no attempt would count.
 """
 
 from ringlog.client.ahead import Ahead
@@ -29,7 +31,7 @@ EXCESS = 4
 """So many times its measure a stock may be: the measure itself swings by two."""
 
 
-class Pace:
+class Stock:
     """See the module."""
 
     def __init__(self) -> None:
@@ -45,7 +47,7 @@ class Pace:
         self._is_asked = False
         self._is_owed = False
         """Whether it has asked, and begun with nothing since."""
-        self._stock = 0
+        self._count = 0
         self._arrived = 0
         self._begun = self._begun_before = 0
         """In this period, and in the one before."""
@@ -69,20 +71,22 @@ class Pace:
         `unread`: what is leased and not taken out.
         """
         stock = unread + len(self.ahead)
-        self._listen(self._stock + self._arrived - stock, now_ms)
-        self._stock, self._arrived = stock, 0
+        self._listen(self._count + self._arrived - stock, now_ms)
+        self._count, self._arrived = stock, 0
         is_excess = False
         if now_ms >= self._period_ms + PERIOD_MS:
             self._end_period(now_ms)
             is_excess = stock > EXCESS * self._measure
-        if self.is_away or is_excess:
-            self._stock = 0
-        return stock > self._stock
+        if self.ahead.is_taking:
+            self._heard_ms, self.is_away = now_ms, False  # SK4
+        elif self.is_away or is_excess:
+            self._count = 0
+        return stock > self._count
 
     @property
     def room(self) -> int:
         """How many more to ask for; none before half is gone, so that requests are few."""
-        return 0 if 2 * self._stock > self._measure else self._measure - self._stock
+        return 0 if 2 * self._count > self._measure else self._measure - self._count
 
     @property
     def due_ms(self) -> int | None:
@@ -95,7 +99,7 @@ class Pace:
 
     @property
     def _is_starved(self) -> bool:
-        return self._is_owed and not self._stock
+        return self._is_owed and not self._count
 
     def _listen(self, begun: int, now_ms: int) -> None:
         is_asked, self._is_asked = self._is_asked, False

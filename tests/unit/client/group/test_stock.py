@@ -5,7 +5,7 @@ import pytest
 from ringlog.client.group.core import TICK_MS
 from ringlog.client.group.crew import Crew
 from ringlog.client.group.leases import ACQUIRE_RECORDS
-from ringlog.client.group.pace import FORGET_MS, PATIENCE_MS, PERIOD_MS, Pace
+from ringlog.client.group.stock import FORGET_MS, PATIENCE_MS, PERIOD_MS, Stock
 from ringlog.client.group_messages import AcquireRequest
 from tests.property.test_crew import Word
 from tests.unit.client.group.group_world import Client, GroupWorld, joined
@@ -21,7 +21,7 @@ def leased(client: Client) -> list[int]:
 
 def step(client: Client) -> int | None:
     """An iteration goes on, and acknowledges at once; None: it has to wait."""
-    client.core.pace.list_size = 0
+    client.core.stock.list_size = 0
     if not client.ahead:
         client.attend()
         client.fill()
@@ -78,7 +78,7 @@ def test_slow_records_spread_over_the_members() -> None:
 
 def test_quick_records_come_in_full_leases_and_go_back_in_order_when_they_turn_slow() -> None:
     world, client = joined(2_500, group_mode="shared")
-    client.core.pace.list_size, count = 0, 0
+    client.core.stock.list_size, count = 0, 0
     client.attend()
     while count < 1_000:
         client.fill()
@@ -113,48 +113,59 @@ def test_nothing_is_leased_while_every_handler_is_busy() -> None:
 
 
 def test_who_looks_in_now_and_then_without_waiting_gets_records() -> None:
-    pace = Pace()
+    stock = Stock()
     for now_ms in (0, 5_000):
-        assert pace.ask()
-        pace.look(0, now_ms)
-        pace.leased(1)
-        back = [pace.look(1, at) for at in range(now_ms, now_ms + 5_000, PERIOD_MS)]
+        assert stock.ask()
+        stock.look(0, now_ms)
+        stock.leased(1)
+        back = [stock.look(1, at) for at in range(now_ms, now_ms + 5_000, PERIOD_MS)]
         assert any(back) == (now_ms == 0)
     # Once it takes them in quick succession, it is waited for as long as any other.
-    pace.leased(2)
-    pace.look(2, 10_000)
-    pace.look(1, 10_001)
-    assert pace.look(1, 10_001 + PATIENCE_MS)
+    stock.leased(2)
+    stock.look(2, 10_000)
+    stock.look(1, 10_001)
+    assert stock.look(1, 10_001 + PATIENCE_MS)
 
 
 def test_who_waits_for_records_that_are_slow_to_come_is_woken_and_keeps_them() -> None:
-    pace = Pace()
-    pace.ask()
-    pace.look(0, 0)
-    at_rest = pace.due_ms
+    stock = Stock()
+    stock.ask()
+    stock.look(0, 0)
+    at_rest = stock.due_ms
     assert at_rest is None
-    pace.leased(1)
-    assert not pace.look(1, 60_000)
+    stock.leased(1)
+    assert not stock.look(1, 60_000)
     for _ in range(10):
-        if pace.wakes:
-            pace.wakes = False
-            pace.ask()
-        assert pace.due_ms is not None
-        assert not pace.look(1, pace.due_ms)
+        if stock.wakes:
+            stock.wakes = False
+            stock.ask()
+        assert stock.due_ms is not None
+        assert not stock.look(1, stock.due_ms)
 
 
 def test_waiting_for_a_slow_coordinator_is_not_slowness_but_a_lull_is_forgotten() -> None:
-    pace, now_ms = Pace(), 0
+    stock, now_ms = Stock(), 0
     for _ in range(8):
-        pace.ask()
-        pace.look(0, now_ms)
-        count = pace.room
+        stock.ask()
+        stock.look(0, now_ms)
+        count = stock.room
         for _ in range(4):
             now_ms += PERIOD_MS
-            pace.look(0, now_ms)
-        pace.leased(count)
-        pace.look(0, now_ms)
-    assert pace.room > 20
-    pace.ask()
-    pace.look(0, now_ms + FORGET_MS)
-    assert pace.room == 1
+            stock.look(0, now_ms)
+        stock.leased(count)
+        stock.look(0, now_ms)
+    assert stock.room > 20
+    stock.ask()
+    stock.look(0, now_ms + FORGET_MS)
+    assert stock.room == 1
+
+
+def test_nothing_goes_back_while_a_deserializer_runs() -> None:
+    world, client = joined(10, group_mode="shared")
+    client.attend()
+    client.ahead.is_taking = True
+    world.run(3 * AWAY_MS)
+    assert leased(client) == list(range(10))
+    client.ahead.is_taking = False
+    world.run(AWAY_MS)
+    assert leased(client) == []
