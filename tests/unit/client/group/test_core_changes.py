@@ -96,3 +96,18 @@ def test_an_iteration_loses_what_it_is_ahead_with_once_the_session_may_have_ende
     assert client.core.attention
     client.attend()
     assert not client.ahead
+
+
+@pytest.mark.parametrize("has_verdict", [True, False])
+def test_the_log_warns_of_verdicts_that_go_with_their_partition(
+    caplog: pytest.LogCaptureFixture, has_verdict: bool
+) -> None:
+    world, client = joined(1)
+    (record,) = client.take()
+    client.lost = True
+    if has_verdict:
+        client.ack(record)
+    world.run(100)
+    client.member.forget("its session ended")
+    world.run()
+    assert ("despite their verdicts: its session ended" in caplog.text) == has_verdict
