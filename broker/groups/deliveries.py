@@ -28,6 +28,7 @@ from ringlog.broker.groups.commands import Command, ParkingStarted
 from ringlog.broker.groups.desk import Desk
 from ringlog.broker.groups.leasing import (
     acquire,
+    first_careful,
     held_alone,
     hold_alone,
     holds,
@@ -267,8 +268,7 @@ class Deliveries:
         is_idle = not any(holds(ledger, member_id) for ledger in group.ledgers.values())
         left, now_ms = min(request.max_records, MAX_ACQUIRED), self._desk.shell.monotonic_ms()
         found: list[Acquired] = []
-        paused = set(request.paused)
-        keys = [key for key in self._keys_of(member_id) if key not in paused]
+        keys = self._open_to(request, is_idle=is_idle)
         share = max(1, left // max(1, len(keys)))
         for portion in (share, left):
             for key in keys:
@@ -295,8 +295,27 @@ class Deliveries:
                     left -= row.end - row.start
                 if any(row.is_alone for row in leased):
                     self._lots.given(key, now_ms)
+                    self._desk.shell.call_at(now_ms, self._feed)  # the others may go on
                     return found
         return found
+
+    def _open_to(self, request: AcquireRequest, *, is_idle: bool) -> list[PartitionKey]:
+        """Partitions of which a member may get records now: lots come first."""
+        paused = set(request.paused)
+        keys = [key for key in self._keys_of(request.member_id) if key not in paused]
+        careful = [key for key in keys if self._has_lot(key)]
+        if is_idle or not careful:
+            return careful or keys
+        # Until a lot is out: else no member might ever be idle, and nobody would take one.
+        leases = (lease for key in careful for *_, lease in self.group.ledger(key).leases)
+        return keys if any(lease.is_alone for lease in leases) else []
+
+    def _has_lot(self, key: PartitionKey) -> bool:
+        """Whether a partition has something to be given out alone now."""
+        ledger, ends = self.group.ledger(key), self._desk.ends.known(key)
+        if ends is None or not ledger.has_begun:
+            return False
+        return first_careful(ledger, ends.high_watermark, self._desk.log.now_ms()) is not None
 
     def _untold(self, request: AcquireRequest) -> list[Acquired]:
         """Leases whose answer did not arrive: nothing changes, they are told again."""

@@ -6,7 +6,8 @@ it holds anything (`is_idle`).
 Below `careful_until` a record killed its consumer, and it is not known which. So a lot from there,
 a few records that are out for the first time or one that comes again, is given to a member that
 holds nothing else of the group, which gets nothing more until it is settled; while one is to be
-had, other members get nothing either, so that they become idle.
+had, other members get nothing of the partition either; and while no lot is out, nothing of any
+other, so that one of them becomes idle (`broker.groups.deliveries`).
 
 Invariants:
     LE1 No record that is settled, parking, leased or not yet due is given out.
@@ -41,7 +42,7 @@ def acquire(
     """
     if not ledger.has_begun or max_records < 1:
         return []
-    careful = _first_careful(ledger, high_watermark, now_ms)
+    careful = first_careful(ledger, high_watermark, now_ms)
     if careful is not None:
         end = _lot_end(ledger, careful, high_watermark, most_alone)
         return [_lease(ledger, careful, end, member_id, is_alone=True)] if is_idle else []
@@ -115,7 +116,7 @@ def held_alone(ledger: Ledger, member_id: str) -> list[tuple[int, int]]:
     ]
 
 
-def _first_careful(ledger: Ledger, high_watermark: int, now_ms: int) -> int | None:
+def first_careful(ledger: Ledger, high_watermark: int, now_ms: int) -> int | None:
     """First record to be given out alone now."""
     until = min(ledger.careful_until, high_watermark)
     if until <= ledger.committed:

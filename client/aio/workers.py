@@ -10,6 +10,8 @@ Invariants:
     AWO2 What a handler raises that is no `Exception` ends all of it, as with threads (WO2). But a
          handler that was cancelled by itself has failed, and the others go on.
     AWO3 The loop has its turn between two records, however little their handler waits.
+    AWO4 No task ends unnoticed, and none for its count of cancellations alone: before Python 3.13 a
+         `TaskGroup` whose child fails leaves that raised.
 """
 
 import asyncio
@@ -43,6 +45,9 @@ class AsyncWorkers:
         self._bell = asyncio.Semaphore(0)
         self._crew = make_crew(self._bell, concurrency)
         self._tasks: list[asyncio.Task[None]] = []
+        self._owner = asyncio.current_task()
+        self._owner_cancels = _cancels(self._owner)
+        self._has_cancelled = False
 
     async def __aenter__(self) -> Crew:
         self._tasks = [asyncio.create_task(self._work()) for _ in range(self._concurrency)]
@@ -67,6 +72,7 @@ class AsyncWorkers:
                 self._crew.give_back(error.record)  # nobody hears of it: the next call does
             raise
         finally:
+            self._has_cancelled = True
             for task in self._tasks:
                 task.cancel()
             await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -80,8 +86,10 @@ class AsyncWorkers:
             while (turn := await self._next(turn)) is not None:
                 await self._handle(turn.record)
                 await asyncio.sleep(0)
-        except (asyncio.CancelledError, GeneratorExit):
+        except (asyncio.CancelledError, GeneratorExit) as error:
             self._crew.let_go(turn)
+            if isinstance(error, asyncio.CancelledError) and not self._is_cancelled():
+                self._crew.end(error)  # this task alone
             raise
         except BaseException as error:  # noqa: BLE001 raised where the block is left
             self._crew.end(error)
@@ -101,11 +109,11 @@ class AsyncWorkers:
             done = self._handler(record)
             if inspect.isawaitable(done):
                 done = await done
-                if _is_cancelled():
+                if self._is_cancelled():
                     # It returned from amid its work, and kept the cancellation to itself.
                     raise asyncio.CancelledError
         except asyncio.CancelledError:
-            if _is_cancelled():
+            if self._is_cancelled():
                 raise
             # Not this task: something that the handler waited for.
             self._judge.nack(record, reason="the handler was cancelled")
@@ -120,7 +128,11 @@ class AsyncWorkers:
         else:
             ack_if_run(self._judge, record, done)
 
+    def _is_cancelled(self) -> bool:
+        """Whether this task is, with all the others (AWO4)."""
+        is_over = self._has_cancelled or _cancels(self._owner) > self._owner_cancels
+        return is_over and _cancels(asyncio.current_task()) > 0
 
-def _is_cancelled() -> bool:
-    task = asyncio.current_task()
-    return task is not None and task.cancelling() > 0
+
+def _cancels(task: "asyncio.Task[object] | None") -> int:
+    return 0 if task is None else task.cancelling()

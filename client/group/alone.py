@@ -12,9 +12,11 @@ Invariants:
     AL4 The coordinator hears that a lot is over before anything else is handed out: what is left of
         it, paused or waiting for its key, would be blamed for whatever kills next.
     AL5 Partitions that need no care get their turn between two lots, each `SLICE_MS`; where that
-        takes longer, lots have as much time then.
+        takes longer, lots have as much time then. So they do while a lot waits for a long job,
+        but for one that began in such a turn: else the lot might wait for ever.
 """
 
+import sys
 from collections.abc import Collection, Iterable, Mapping
 
 from ringlog.client.group.holding import Holding
@@ -45,6 +47,8 @@ class Solo:
         """End of the others' turn; set until the lot behind it is named."""
         self._slice_until_ms: int | None = None
         """When they have the next."""
+        self._old_serial = sys.maxsize
+        """Blocks up to this one were out before their last turn."""
 
     @property
     def is_active(self) -> bool:
@@ -85,12 +89,23 @@ class Solo:
             return {}
         # What names it counts as not settled while it is under way; lost, it is named again.
         if not all(other.is_settled for other in holdings.values()):
+            self._give_way(holdings.values(), now_ms)
             return {}
+        self._old_serial = sys.maxsize
         if self._slice_until_ms is None:
             took_ms = 0 if self.break_until_ms is None else now_ms - self.break_until_ms
             self._slice_until_ms, self.break_until_ms = now_ms + max(SLICE_MS, took_ms), None
         self._is_told = True
         return {one.partition: self._offset}
+
+    def _give_way(self, holdings: Iterable[Holding], now_ms: int) -> None:
+        """AL5: the lot has waited for long, and is chosen anew behind a turn of the others."""
+        if self._is_told or now_ms < self._chosen_ms + SLICE_MS:
+            return
+        newest = max((block.serial for one in holdings for block in one.handed.blocks), default=0)
+        if 0 < newest <= self._old_serial:
+            self.holding, self._old_serial = None, newest
+            self._slice_until_ms, self.break_until_ms = None, now_ms + BREAK_MS
 
     def _has_break(self, holdings: list[Holding], now_ms: int) -> bool:
         """AL5."""
@@ -130,12 +145,13 @@ class Solo:
                 continue
             offset = one.next_offset(slot.position)
             if due := one.due(now_ms):
-                self._is_retry, self._offset, self._chosen_ms = True, due[0].start, now_ms
+                self._is_retry, self._offset = True, due[0].start
             elif slot.chunks and not one.is_blocked and offset < one.careful_until:
                 self._is_retry, self._offset = False, offset
             else:
                 continue
             self.holding, self._is_told, self._known_end = one, False, None
+            self._chosen_ms = now_ms
             return
 
     def _is_through(self, one: Holding) -> bool:

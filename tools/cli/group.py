@@ -63,7 +63,7 @@ def list_groups(bootstrap_servers: str | None, *, as_json: bool) -> None:
 
 @command.command()
 @click.argument("group_id")
-@click.option("--watch", type=FiniteRange(min=0.2), metavar="SECONDS", help="Show it again.")
+@click.option("--watch", type=FiniteRange(0.2, 86_400), metavar="SECONDS", help="Show it again.")
 @bootstrap_option
 @json_option
 def describe(

@@ -191,6 +191,31 @@ def test_shared_members_get_lots_of_a_lost_one_and_nothing_beside_them() -> None
     assert lots == [(0, 1), (1, 3), (3, 7), (7, 8), (8, 20)]
 
 
+def test_busy_members_get_nothing_until_one_of_them_has_taken_a_lot() -> None:
+    bench, _, topic_uuid = office(2)
+    fill(bench, 4)
+    lost, one, other = (User(bench, name) for name in "abc")
+    lost.join(group_mode="shared", session_timeout_ms=1_000)
+    lost.begin()
+    bench.advance(60)
+    lost.acquire(4)
+    bench.settle()
+    fill(bench, 9, 1)
+    bench.advance(500)
+    for user in (one, other):
+        user.join()
+        user.acquire(1)
+        bench.settle()
+    bench.advance(600)
+    waiting = other.acquire(1, wait_ms=300)
+    one.settle(topic_uuid, [0, 1], partition=1)
+    assert not waiting.done
+    lot = one.acquire(1)
+    bench.advance(1)
+    given = [reply.result(g.AcquireResponse).ranges[0] for reply in (lot, waiting)]
+    assert [(row.partition, row.start) for row in given] == [(0, 0), (1, 2)]
+
+
 def test_acquiring_is_for_shared_groups() -> None:
     bench, _, _ = office()
     user = User(bench)

@@ -216,3 +216,36 @@ async def test_a_handler_with_yield_has_handled_nothing() -> None:
     with pytest.raises(InvalidArgument, match="without `yield`"):
         await world.handle(handle)
     assert (world.notes.acked, list(world.notes.nacked)) == ([], [0])
+
+
+@pytest.mark.parametrize("catches", [True, False])
+@looped
+async def test_a_task_group_whose_child_fails_ends_no_worker(*, catches: bool) -> None:
+    world = World(3)
+
+    async def child(one: Record) -> float:
+        await asyncio.sleep(0)
+        return 1 / one.offset
+
+    async def handle(one: Record) -> None:
+        with contextlib.suppress(*[ExceptionGroup] * catches):
+            async with asyncio.TaskGroup() as group:
+                group.create_task(child(one))
+
+    async with asyncio.timeout(5):
+        await world.handle(handle)
+    assert world.notes.acked == [0, 1, 2][not catches :]
+
+
+@looped
+async def test_a_worker_that_is_cancelled_alone_ends_all_of_it() -> None:
+    world = World(3)
+
+    def handle(_record: Record) -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        task.cancel()
+
+    running = asyncio.create_task(world.handle(handle))
+    await asyncio.wait([running], timeout=5)
+    assert running.cancelled()

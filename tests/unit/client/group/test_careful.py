@@ -1,7 +1,8 @@
 """What a lost member may have had comes in lots, with nothing beside them: one whole client."""
 
 from ringlog.client.group_messages import AcquireRequest
-from tests.unit.client.group.group_world import Client, GroupWorld
+from ringlog.client.record import Record
+from tests.unit.client.group.group_world import ZERO, Client, GroupWorld
 
 
 def test_below_careful_until_each_record_is_named_and_comes_alone() -> None:
@@ -129,3 +130,28 @@ def test_slow_lots_leave_the_other_partitions_their_turn_and_get_as_much_time() 
         if len(seen) == 15:
             world.append(1, 1)
     assert [partition for partition, _ in seen[:22]] == [0] * 3 + [1] * 12 + [0] * 7
+
+
+def test_a_long_job_that_a_lot_waits_for_holds_up_nobody_else() -> None:
+    world, client = with_lots(partitions=2)
+    client.core.paused.add(ZERO)
+    slow, *others = client.take()
+    client.ack(*others)
+    client.core.paused.clear()
+    world.run(100)
+    got: list[Record] = []
+    for offset in (12, 13):
+        world.append(1, 1)
+        assert client.later(1_500) == []
+        while not (got := client.take()):
+            world.run(50)
+            assert world.now_ms < 7_000
+        assert [(one.partition, one.offset) for one in got] == [(1, offset)]
+        if offset == 12:
+            client.ack(*got)
+            world.run(300)
+    world.run(300)
+    world.append(1, 1)
+    assert not any(client.later(100) for _ in range(50)), "13 began in their turn, and takes long"
+    client.ack(slow, *got)
+    assert client.later(100) == [(offset, 1) for offset in range(4)]
