@@ -9,7 +9,8 @@ Invariants:
         which count whole frames and would cut a slow link amid each large one; and a stranger whose
         first byte is a length, such as an HTTP client, passes for a ZMTP/1.0 peer, which has none.
     CN3 A number that meanwhile belongs to something else is left alone, unless that is a
-        connection of the same listener.
+        connection of the same listener. With no descriptor left for a copy the number itself is
+        used, just after it was looked at: else nobody could be ended when that is needed most.
     CN4 A peer counts as connected until the connection it was heard on ends. One that is heard
         only after its number has gone to another connection lasts as long as that one.
     CN5 `end_deaf` ends no connection on which bytes still leave, however few.
@@ -18,6 +19,7 @@ Source: linux/tcp.h, struct tcp_info; security advisory GHSA-25wp-cf8g-938m on Z
 """
 
 import contextlib
+import errno
 import logging
 import socket
 import struct
@@ -195,22 +197,27 @@ class Connections:
     @contextlib.contextmanager
     def _copy_of(self, descriptor: int) -> Iterator[socket.socket | None]:
         """The connection behind a number, or None when it is none of this listener (CN3)."""
-        copy = None
-        try:
-            copy = socket.dup(descriptor)
-            connection = socket.socket(fileno=copy)
-        except OSError:
-            if copy is not None:  # of a file or a pipe
-                socket.close(copy)
-            yield None
-            return
-        with connection:
-            try:
-                ours = connection.getsockname()[1] == self.port
+        with contextlib.ExitStack() as stack:
+            ours = None
+            with contextlib.suppress(OSError, IndexError, TypeError):
+                connection = _reach(descriptor, stack)
                 connection.getpeername()
-            except (OSError, IndexError, TypeError):
-                ours = False
-            yield connection if ours else None
+                if connection.getsockname()[1] == self.port:
+                    ours = connection
+            yield ours
+
+
+def _reach(descriptor: int, stack: contextlib.ExitStack) -> socket.socket:
+    """The socket behind a number until `stack` ends: by a copy, if one can be made (CN3)."""
+    try:
+        descriptor = socket.dup(descriptor)
+        stack.callback(socket.close, descriptor)
+    except OSError as error:
+        if error.errno != errno.EMFILE:
+            raise
+    connection = socket.socket(fileno=descriptor)
+    stack.callback(connection.detach)
+    return connection
 
 
 def _seen(came_bytes: int) -> str:

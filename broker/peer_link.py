@@ -14,6 +14,7 @@ Invariants:
 Source: zmq_setsockopt(3), zmq_socket_monitor(3).
 """
 
+import errno
 import ipaddress
 import socket
 import threading
@@ -24,7 +25,7 @@ import zmq
 from ringlog.broker.config import BrokerConfig
 from ringlog.broker.endpoint import Endpoint, parse_endpoint
 from ringlog.broker.peer_messages import MAX_MESSAGE_BYTES
-from ringlog.broker.reactor import ZERO_COPY_BYTES, Reactor, monitor_events
+from ringlog.broker.reactor import ZERO_COPY_BYTES, Reactor, monitor_events, open_monitor
 from ringlog.broker.timers import HeapTimer
 from ringlog.client.wires import AT_ONCE, AT_ONCE_AND_MORE
 from ringlog.storage.types import Buffer
@@ -43,6 +44,7 @@ _ENDED: dict[int, str] = {
     zmq.EVENT_HANDSHAKE_FAILED_AUTH: "this broker is refused there (authentication)",
     zmq.EVENT_CLOSED: "nothing listens there, or it cannot be reached",
 }
+_NO_DESCRIPTOR = "this broker has no descriptor left for a connection (ulimit -n)"
 
 
 class PeerLink:
@@ -147,6 +149,19 @@ class PeerLink:
             self._fail(reason)
 
     def _connect(self, address: Endpoint) -> None:
+        # ZeroMQ ends an attempt within two of these times, and says so, unless it could not even
+        # make its TCP socket.
+        wait_ms = 3 * self._config.handshake_timeout_ms
+        try:
+            self._make_dealer(address)
+        except zmq.ZMQError as error:
+            if error.errno not in {errno.EMFILE, errno.ENFILE}:
+                raise
+            wait_ms = 0
+        due_ms = self._reactor.monotonic_ms() + wait_ms
+        self._pause = self._reactor.call_at(due_ms, lambda: self._fail(_NO_DESCRIPTOR))
+
+    def _make_dealer(self, address: Endpoint) -> None:
         dealer = self._dealer = self._reactor.make_socket(zmq.DEALER)
         set_options(dealer, self._config)
         for option, value in (
@@ -162,7 +177,7 @@ class PeerLink:
         mask = int(zmq.EVENT_HANDSHAKE_SUCCEEDED)
         for event in _ENDED:
             mask |= event
-        self._monitor = dealer.get_monitor_socket(mask)
+        self._monitor = open_monitor(dealer, mask)
         self._reactor.watch(self._monitor, self._look)
         dealer.connect(f"tcp://{address}")
 
@@ -171,6 +186,7 @@ class PeerLink:
         assert self._monitor is not None
         for event, _ in monitor_events(self._monitor):
             if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
+                self._end_pause()
                 self.up = True
                 self._attempts = 0
                 self._on_up()
@@ -188,15 +204,19 @@ class PeerLink:
         self._pause = self._reactor.call_at(due_ms, self._resolve)
         self._on_down(reason)
 
-    def _disconnect(self, linger_ms: int) -> None:
-        self.up = False
+    def _end_pause(self) -> None:
         if self._pause is not None:
             self._pause.cancel()
             self._pause = None
+
+    def _disconnect(self, linger_ms: int) -> None:
+        self.up = False
+        self._end_pause()
         if self._dealer is not None and self._monitor is not None:
             self._reactor.unwatch(self._monitor)
             self._dealer.disable_monitor()
             self._monitor.close(linger=0)
+        if self._dealer is not None:
             self._dealer.close(linger=linger_ms)
         self._dealer = self._monitor = None
 

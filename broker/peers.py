@@ -38,6 +38,7 @@ from ringlog.broker.reactor import (
     Reactor,
     descriptor_of,
     monitor_events,
+    open_monitor,
 )
 from ringlog.broker.timers import HeapTimer
 from ringlog.client.wires import is_readable
@@ -81,9 +82,7 @@ class Peers:
         self._config = config
         self._largest_message = largest_message(config)
         self._router = reactor.make_socket(zmq.ROUTER)
-        self._monitor: zmq.Socket[bytes] = self._router.get_monitor_socket(
-            zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED
-        )
+        self._monitor = open_monitor(self._router, zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED)
         self._events: PeerEvents | None = None
         self._links: dict[int, PeerLink] = {}
         self._bulk_links: dict[int, PeerLink] = {}

@@ -1,14 +1,18 @@
-"""What the process may take: open files, connections that fit below them, places for memory.
+"""What the process may take: open files, connections that fit below them, memory, time to end.
 
 Owns the arithmetic and the calls that set the limits. Must not know sockets or logs.
 
 Invariants:
-    PL1 Log files, threads and the broker's own sockets always find a descriptor: connections
-        get what is left, never all.
+    PL1 The connections that are kept leave descriptors for log files, threads and the broker's own
+        sockets. ZeroMQ accepts before anybody counts, so a burst can take all for a moment: then
+        files wait (FD7 of `storage.descriptors`) and links to brokers are dialled again.
 """
 
 import ctypes
+import faulthandler
+import os
 import resource
+import threading
 
 from ringlog.broker.config import BrokerConfig, ConfigError
 
@@ -20,6 +24,7 @@ PEER_FILES = 192
 
 ARENAS = 2
 _M_ARENA_MAX = -8  # of malloc.h
+_STANDARD_ERROR = 2
 
 
 def limit_arenas() -> None:
@@ -32,6 +37,16 @@ def limit_arenas() -> None:
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if mallopt is not None:
         mallopt(_M_ARENA_MAX, ARENAS)
+
+
+def end_process_in(wait_s: float) -> None:
+    """End this process with exit code 1 if it is still there after `wait_s`."""
+    timer = threading.Timer(wait_s, lambda: os._exit(1))
+    timer.daemon = True
+    timer.start()
+    # The timer needs the interpreter, which a call into C may keep. This does not, but it first
+    # writes where each thread is, and so needs a standard error that takes it.
+    faulthandler.dump_traceback_later(wait_s + 1, exit=True, file=_STANDARD_ERROR)
 
 
 def raise_file_limit() -> int:

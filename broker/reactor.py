@@ -23,14 +23,15 @@ Invariants:
         new ones are turned away.
     RX6 No request is begun after `CLIENTS_MS_PER_TURN` of a turn went to clients: however many
         costly ones wait, Raft's heartbeats are sent and heard in between (decision 0061).
+    RX7 No thread of ZeroMQ waits for a monitor to be read (`open_monitor`).
 
 Source: zmq_socket(7) on ROUTER_MANDATORY; zmq_setsockopt(3); libzmq issues 4364 and 4767 for RX5.
 Measured: without MANDATORY a ROUTER drops in silence towards a slow peer; unbinding ends
 established connections too.
 """
 
-import errno
-import logging
+import itertools
+import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
@@ -41,7 +42,6 @@ from ringlog.broker.completions import Completions
 from ringlog.broker.config import BrokerConfig
 from ringlog.broker.connections import Connections
 from ringlog.broker.endpoint import Endpoint, listen_failed
-from ringlog.broker.log_limits import LimitedLog
 from ringlog.broker.read_ahead import ReadAhead, wire_bytes
 from ringlog.broker.sessions import PeerBlocked, PeerGone, Sessions, Transit
 from ringlog.broker.timers import HeapTimer, TimerHeap
@@ -69,8 +69,7 @@ delay the brokers' heartbeats."""
 LINGER_MS = 500
 """How long the end of the process waits for replies already handed to ZeroMQ."""
 
-_log = logging.getLogger(__name__)
-
+_monitor_numbers = itertools.count()
 
 OnMessage = Callable[[bytes, bytes | memoryview, list[memoryview]], None]
 OnOversized = Callable[[bytes, bytes | memoryview, str, str], None]
@@ -114,9 +113,9 @@ class Reactor:
         self._socket: zmq.Socket[bytes] = self._context.socket(zmq.ROUTER)
         self._descriptor = self._socket.getsockopt(zmq.FD)
         self._watched: dict[object, Callable[[], None]] = {}
-        self._monitor: zmq.Socket[bytes] = self._socket.get_monitor_socket(
-            zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED | zmq.EVENT_ACCEPT_FAILED
-        )
+        # Not failed accepts: ZeroMQ tries again without a pause, 100,000 times a second.
+        self._monitor = open_monitor(self._socket, zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED)
+        self._listening_thread: threading.Thread | None = None
         self._completions = Completions()
         self._timers = TimerHeap()
         self._skipping: _Skipped | None = None
@@ -126,7 +125,6 @@ class Reactor:
         self._receiving = False
         self._on_message: OnMessage | None = None
         self._on_oversized: OnOversized | None = None
-        self._limited = LimitedLog(_log)
         self.on_broken: Callable[[Exception], None] = _raise
         self.sessions = Sessions(config, self._transmit)
         self.connections = Connections(
@@ -182,12 +180,18 @@ class Reactor:
         assert isinstance(bound, bytes)
         port = int(bound.rstrip(b"\0").rpartition(b":")[2])
         self.connections.port = port
+        self._listening_thread = threading.current_thread()
         self._end_silent_connections()
         return Endpoint(endpoint.host, port)
 
     def limit_connections(self, most: int) -> None:
         """Keep at most that many connections (before `bind`)."""
         self.connections.most = most
+
+    def make_room(self) -> None:
+        """End connections over the cap now if this is the reactor thread, else leave it to that."""
+        if threading.current_thread() is self._listening_thread:
+            self._count_connections()
 
     def receive_from(self, on_message: OnMessage, on_oversized: OnOversized) -> None:
         """Begin to read requests."""
@@ -404,14 +408,6 @@ class Reactor:
         for kind, descriptor in monitor_events(self._monitor):
             if kind == zmq.EVENT_ACCEPTED:
                 self._accepted(descriptor)
-            elif kind == zmq.EVENT_ACCEPT_FAILED:
-                self._limited.log(
-                    "failed accepts",
-                    logging.WARNING,
-                    self.monotonic_ms(),
-                    "a connection could not be accepted: %s",
-                    errno.errorcode.get(descriptor, "?"),
-                )
             else:
                 self.connections.closed(descriptor)
                 self._read_ahead.closed(descriptor)
@@ -475,6 +471,16 @@ def descriptor_of(frame: zmq.Frame) -> int:
 
 def _raise(error: Exception) -> None:
     raise error
+
+
+def open_monitor(watched: "zmq.Socket[bytes]", events: int) -> "zmq.Socket[bytes]":
+    """A monitor without a bound: at a full one the IO thread waits, and `disable_monitor` too."""
+    address = f"inproc://monitor-{next(_monitor_numbers)}"
+    watched.monitor(address, events)
+    monitor: zmq.Socket[bytes] = watched.context.socket(zmq.PAIR)
+    monitor.setsockopt(zmq.RCVHWM, 0)
+    monitor.connect(address)
+    return monitor
 
 
 def monitor_events(monitor: "zmq.Socket[bytes]") -> Iterator[tuple[int, int]]:

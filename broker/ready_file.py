@@ -6,16 +6,19 @@ Invariants:
     RF1 The file exists only while requests are served (or after a crash), and is whole.
 """
 
+from collections.abc import Callable
+
 from ringlog.storage.real_files import RealDirectory
 
 
 class ReadyFile:
     """One path, or none at all when it is empty."""
 
-    def __init__(self, path: str) -> None:
+    def __init__(self, path: str, keep_trying: Callable[[], bool] = lambda: False) -> None:
         folder, _, self._name = path.rpartition("/")
         # "/ready" lies in the root, "ready" in the working directory.
-        self._directory = RealDirectory(folder or ("/" if path.startswith("/") else "."))
+        folder = folder or ("/" if path.startswith("/") else ".")
+        self._directory = RealDirectory(folder, keep_trying=keep_trying)
 
     def announce(self, text: str) -> None:
         """Make the file, with one line. Raises StorageError."""

@@ -13,6 +13,7 @@ Invariants:
     SV2 No request is read before the core has started, nor after a fatal error.
     SV3 Exit code 0 means that every log was closed with a clean mark.
     SV4 A stop ends within `stop_timeout_ms` and a second signal ends it at once.
+    SV5 Want of a descriptor ends no broker: who opens a file waits, at most until the broker ends.
 """
 
 import contextlib
@@ -41,7 +42,12 @@ from ringlog.broker.handle_versions import versions_handler
 from ringlog.broker.join import open_data, open_registry
 from ringlog.broker.links import NoPeers
 from ringlog.broker.peers import Peers
-from ringlog.broker.process_limits import connection_cap, limit_arenas, raise_file_limit
+from ringlog.broker.process_limits import (
+    connection_cap,
+    end_process_in,
+    limit_arenas,
+    raise_file_limit,
+)
 from ringlog.broker.reactor import Reactor
 from ringlog.broker.ready_file import ReadyFile
 from ringlog.broker.shell import Core, J
@@ -138,7 +144,7 @@ class Server:
         *,
         build_core: Callable[[Context], Core] = BrokerCore,
         announce: Callable[[str], None] = _log.info,
-        give_up: Callable[[], None] | None = None,
+        give_up: Callable[[float], None] | None = None,
     ) -> None:
         """Make a broker that has touched nothing yet.
 
@@ -146,18 +152,19 @@ class Server:
             config: its settings.
             build_core: makes partitions and handlers.
             announce: gets the lines a person should see at start.
-            give_up: called on a thread of its own when an end takes longer than
-                `stop_timeout_ms` and a little, because a disk does not answer.
+            give_up: told once, when an end begins, after how many seconds to force it:
+                `stop_timeout_ms` and a little, for a disk may never answer.
         """
         self._config = config
         self._build_core = build_core
         self._announce = announce
         self._give_up = give_up
-        self._ready_file = ReadyFile(config.ready_file)
+        self._ready_file = ReadyFile(config.ready_file, self._keep_trying)
         self._thread: threading.Thread | None = None
         self._ready = threading.Event()
         self._started = False
         self._stopping = False
+        self._ended = False
         self._stop_asked = threading.Event()
         self._exit_code = EXIT_OK
         self._expiry: HeapTimer | None = None
@@ -242,7 +249,9 @@ class Server:
         config = self._config
         self._reactor.on_broken = self._begin_fatal
         rng = random.SystemRandom()
-        directory = RealDirectory(config.data_dir, handle_limit=config.max_open_files)
+        directory = RealDirectory(
+            config.data_dir, handle_limit=config.max_open_files, keep_trying=self._keep_trying
+        )
         self._directory = directory
         data = self._data = open_data(config, directory, rng, self._stop_asked.is_set)
         self._ready_file.withdraw()
@@ -281,6 +290,13 @@ class Server:
         self._core = self._build_core(context)
         self._dispatcher = self._make_dispatcher(context, self._core)
         self._core.start(self._core_started)
+
+    def _keep_trying(self) -> bool:
+        """Whether to wait on for a descriptor (SV5). Any thread; at a start the reactor's too."""
+        if self._ended or (self._stop_asked.is_set() and not self._started):
+            return False
+        self._reactor.make_room()
+        return True
 
     def _introduce(self, data: DataDirectory, advertise: str, rng: random.Random) -> BrokerInfo:
         """What the others are told of this broker; in a cluster its peer listener is bound."""
@@ -396,10 +412,7 @@ class Server:
     def _arm_give_up(self) -> None:
         give_up, self._give_up = self._give_up, None
         if give_up is not None:
-            wait_s = (self._config.stop_timeout_ms + 2 * LAST_REPLIES_MS) / 1000
-            timer = threading.Timer(wait_s, give_up)
-            timer.daemon = True
-            timer.start()
+            give_up((self._config.stop_timeout_ms + 2 * LAST_REPLIES_MS) / 1000)
 
     def _note_failure(self, error: Exception) -> None:
         if self.failure is None:
@@ -408,6 +421,7 @@ class Server:
 
     def _take_apart(self) -> None:
         """Release everything, in the reverse order of `_open`. The lock goes last (SV1)."""
+        self._ended = True
         if self._data is not None:  # else the file may be that of the broker that has the lock
             with contextlib.suppress(StorageError):
                 self._ready_file.withdraw()
@@ -444,7 +458,7 @@ def run(config: BrokerConfig) -> int:
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     # Modules live as long as the process. Measured: a full collection over them takes 15 ms.
     gc.freeze()
-    server = Server(config, announce=_say, give_up=lambda: os._exit(EXIT_FAILED))
+    server = Server(config, announce=_say, give_up=end_process_in)
     # One handler for all: a SIGINT after a SIGTERM is the second signal.
     handler = _signal_handler(server)
     for number in (signal.SIGTERM, signal.SIGINT):

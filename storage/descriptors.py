@@ -15,28 +15,36 @@ Invariants (F1 to F5 are those of `storage.files`):
         held across a call to the kernel.
     FD6 A file that somebody else removed lives on in its descriptor. When it is put back, its copy
         takes over name and descriptor, so that calls under way go on.
+    FD7 A call that finds no descriptor has changed nothing. It is made again for as long as
+        `keep_trying` says so. Only opens are: never a write or a flush (F2).
 
 Source: open(2), fsync(2); "fsyncgate" (Rebello et al., ATC 2020).
 """
 
 import contextlib
 import errno
+import logging
 import os
 import pathlib
 import stat
 import threading
+import time
 from collections import OrderedDict
-from collections.abc import Iterator
-from typing import Final
+from collections.abc import Callable, Iterator
+from typing import Final, TypeVar
 
 from ringlog.storage.errors import AccessRefused, DiskFull, FileMissing, LogDirFailed, StorageError
 from ringlog.storage.files import COPY_SUFFIX
+
+T = TypeVar("T")
 
 _NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 _REFUSED: Final = frozenset(
     {errno.EACCES, errno.EPERM, errno.EISDIR, errno.ELOOP, errno.ENOTDIR, errno.ENXIO}
 )
 _NO_DESCRIPTOR: Final = frozenset({errno.EMFILE, errno.ENFILE})
+_PAUSE_S: Final = 0.001
+_TELL_EVERY_PAUSES: Final = 5000
 _COPY_BYTES: Final = 1 << 20
 OPEN_FLAGS: Final = os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC
 
@@ -56,6 +64,8 @@ _REMOVED_HINT: Final = (
     "put back what was removed, or start the broker again without it: only replicas on other "
     "brokers still have those records"
 )
+
+_log = logging.getLogger(__name__)
 
 
 def errno_text(error: OSError) -> str:
@@ -130,8 +140,9 @@ class Handle:
 class Descriptors:
     """The descriptors of one data directory: least recently used ones are closed. Thread-safe."""
 
-    def __init__(self, limit: int) -> None:
+    def __init__(self, limit: int, keep_trying: Callable[[], bool]) -> None:
         assert limit > 0
+        self._keep_trying = keep_trying
         self.nowait_supported = True
         self.names_lock = threading.RLock()
         self.failed_directories: set[str] = set()
@@ -223,7 +234,9 @@ class Descriptors:
             with handle.flush_lock, seam_errors("writing", path):
                 if has_name(fd, handle.path):
                     return
-                copy = os.open(path, OPEN_FLAGS | os.O_CREAT | os.O_TRUNC, 0o600)
+                flags = OPEN_FLAGS | os.O_CREAT | os.O_TRUNC
+                # An eviction takes locks that come before this one (FD5).
+                copy = self.with_room(lambda: os.open(path, flags, 0o600), evict=False)
                 try:
                     position = 0
                     while data := os.pread(fd, _COPY_BYTES, position):
@@ -263,13 +276,30 @@ class Descriptors:
         return [handle for known, handle in self._handles.items() if known.startswith(inside)]
 
     def open_raw(self, path: str, flags: int) -> int:
-        """`os.open`, closing other descriptors while the process or machine has none left."""
+        """`os.open`, by `with_room`."""
+        return self.with_room(lambda: os.open(path, flags, 0o600))
+
+    def with_room(self, opening: Callable[[], T], *, evict: bool = True) -> T:
+        """Call what opens; while the process or machine has no descriptor, close others or wait.
+
+        Closing alone is not enough: a listener may take each number before this thread does (FD7).
+        """
+        pauses = 0
         while True:
             try:
-                return os.open(path, flags, 0o600)
+                return opening()
             except OSError as error:
-                if error.errno not in _NO_DESCRIPTOR or not self._evict():
+                if error.errno not in _NO_DESCRIPTOR:
                     raise
+                if evict and self._evict():
+                    continue
+                if not self._keep_trying():
+                    raise
+                pauses += 1
+                if pauses % _TELL_EVERY_PAUSES == 0:
+                    hint = _HINTS[error.errno or 0]
+                    _log.warning("still waiting to open a file: %s; %s", error, hint)
+            time.sleep(_PAUSE_S)  # noqa: TID251 - nothing tells when a descriptor is free
 
     def _install(self, handle: Handle, flags: int) -> int:
         """Open a file and pin its descriptor."""

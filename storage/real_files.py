@@ -22,7 +22,7 @@ import pathlib
 import shutil
 import stat
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from ringlog.storage.descriptors import (
@@ -111,13 +111,13 @@ class RealFile:
 
     def pread_cached(self, size_bytes: int, position: int) -> bytes | None:
         """See `File.pread_cached`."""
-        if not self._descriptors.nowait_supported:
-            return self.pread(size_bytes, position)
         assert not self._closed, self.name
         fd = self._descriptors.pin_if_open(self._handle)
         if fd < 0:
             return None
         try:
+            if not self._descriptors.nowait_supported:
+                return self.pread(size_bytes, position)
             with _scratch.view(size_bytes) as view:
                 count = os.preadv(fd, [view], position, os.RWF_NOWAIT)
                 if count < size_bytes and position + count < os.fstat(fd).st_size:
@@ -129,9 +129,9 @@ class RealFile:
             if error.errno not in _NOWAIT_UNSUPPORTED:
                 raise self._read_failed(position, error) from error
             self._descriptors.nowait_supported = False
+            return self.pread(size_bytes, position)
         finally:
             self._descriptors.unpin(self._handle)
-        return self.pread(size_bytes, position)
 
     def pread_once(self, size_bytes: int, position: int) -> bytes:
         """See `File.pread_once`."""
@@ -247,15 +247,20 @@ class RealDirectory:
 
     Directories made by `subdirectory` share the descriptors of their root. Name changes and
     opens of one name are the caller's to order; all other calls may run side by side.
+    `keep_trying` is asked, on the caller's thread, whether to wait on for a descriptor (FD7).
     """
 
     def __init__(
-        self, path: str | os.PathLike[str], *, handle_limit: int = DEFAULT_HANDLE_LIMIT
+        self,
+        path: str | os.PathLike[str],
+        *,
+        handle_limit: int = DEFAULT_HANDLE_LIMIT,
+        keep_trying: Callable[[], bool] = lambda: False,
     ) -> None:
         # Text: a start with thousands of partitions makes too many paths for pathlib.
         self._path = str(pathlib.Path(path).resolve())
         self._root = self._path
-        self._descriptors = Descriptors(handle_limit)
+        self._descriptors = Descriptors(handle_limit, keep_trying)
 
     @property
     def path(self) -> str:
@@ -265,7 +270,7 @@ class RealDirectory:
     def names(self) -> list[str]:
         """See `Directory.names`."""
         with access_errors("listing", self.path):
-            return sorted(os.listdir(self._path))
+            return sorted(self._descriptors.with_room(lambda: os.listdir(self._path)))
 
     def exists(self, name: str) -> bool:
         """See `Directory.exists`."""
@@ -360,7 +365,7 @@ class RealDirectory:
             if not stat.S_ISDIR(os.lstat(path).st_mode):
                 raise NotADirectoryError(errno.ENOTDIR, "it is not a directory")
             self._descriptors.forget(path, tree=True)
-            shutil.rmtree(path)
+            self._descriptors.with_room(lambda: shutil.rmtree(path))
 
     def sync(self) -> None:
         """See `Directory.sync`."""

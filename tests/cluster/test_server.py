@@ -1,6 +1,8 @@
 """The broker shell over real sockets: start, answers, stop, fatal errors."""
 
 import socket
+import subprocess
+import sys
 import threading
 from pathlib import Path
 
@@ -250,7 +252,7 @@ def test_a_stop_that_takes_too_long_ends_anyway_and_says_so(tmp_path: Path) -> N
 def test_an_end_that_a_disk_holds_up_is_given_up_on(tmp_path: Path) -> None:
     broker = Broker(tmp_path, stop_timeout_ms=100)
     gave_up, disk_answers = threading.Event(), threading.Event()
-    broker.server._give_up = gave_up.set
+    broker.server._give_up = lambda wait_s: threading.Timer(wait_s, gave_up.set).start()
     broker.server.start()
     broker.core.context.shell.run(lambda: disk_answers.wait(20), lambda _result, _error: None)
     broker.server.request_stop()
@@ -258,6 +260,17 @@ def test_an_end_that_a_disk_holds_up_is_given_up_on(tmp_path: Path) -> None:
     assert gave_up.wait(20)
     disk_answers.set()
     assert broker.server.wait() == EXIT_OK
+
+
+def test_an_end_is_forced_while_a_call_into_c_keeps_the_interpreter() -> None:
+    program = (
+        "import ctypes; from ringlog.broker.process_limits import end_process_in;"
+        "pause = ctypes.PyDLL(None).pause; end_process_in(0.2); pause()"
+    )
+    ended = subprocess.run(
+        [sys.executable, "-c", program], capture_output=True, timeout=20, check=False
+    )
+    assert (ended.returncode, b"Timeout" in ended.stderr) == (1, True)
 
 
 def test_a_stop_during_the_start_does_not_wait_for_its_end(

@@ -108,7 +108,7 @@ SHELLS: dict[str, tuple[str, str]] = {
     "broker/reactor.py": ("*", "the event loop"),
     "broker/peer_link.py": ("*", "dials another broker; names resolve on a thread of their own"),
     "broker/connections.py": ("*", "ends TCP connections that ZeroMQ cannot end"),
-    "broker/process_limits.py": ("ctypes", "only C can tell malloc how many arenas it may have"),
+    "broker/process_limits.py": ("ctypes threading", "tells malloc its arenas; ends the process"),
     "broker/server.py": ("*", "composition root and life cycle"),
     "broker/flusher.py": ("*", "groups flushes on a thread"),
     "broker/workers.py": ("*", "threads for what may wait for a disk"),

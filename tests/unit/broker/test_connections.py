@@ -10,6 +10,7 @@ import pytest
 
 from ringlog.broker.connections import HANDSHAKE_BYTES, Connections
 from tests.unit.broker.socket_bench import is_ended
+from tests.unit.no_descriptors import no_descriptors
 
 
 class Listener:
@@ -131,3 +132,12 @@ def test_no_copy_is_kept_of_a_number_that_is_no_socket_by_now(listener: Listener
     listener.connections.end_stranger(writing, 0)
     os.close(writing)
     assert os.read(reading, 1) == b"", "a pipe ends with its last writer"
+
+
+def test_connections_are_ended_with_no_descriptor_left_and_only_ours(listener: Listener) -> None:
+    ours, foreign = listener.accept(), Listener(listener.stack).accept()
+    with no_descriptors():
+        for each in (ours, foreign):
+            listener.connections.turn_away(each.fileno(), 0)
+    assert (is_ended(ours), is_ended(foreign), listener.counts()) == (True, False, (1, 0, 0))
+    assert ours.getsockname()[1] == listener.connections.port, "the number is still its owner's"

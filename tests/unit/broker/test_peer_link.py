@@ -3,12 +3,14 @@
 import socket
 import threading
 from collections.abc import Iterator
+from unittest import mock
 
 import pytest
 import zmq
 
 from ringlog.broker.peer_link import FIRST_PAUSE_MS, LONGEST_PAUSE_MS, PeerLink
 from tests.unit.broker.socket_bench import SocketBench, socket_bench
+from tests.unit.no_descriptors import no_descriptors
 
 
 class Dialler:
@@ -117,3 +119,32 @@ def test_nothing_follows_a_close_during_the_look_up(dialler: Dialler, endpoint: 
     dialler.link.close()
     dialler.turn()
     assert (dialler.told, dialler.bench.made) == ([], [])
+
+
+@pytest.mark.parametrize("sockets", [0, 1], ids=["no dealer", "no monitor"])
+def test_a_link_that_finds_no_descriptor_is_dialled_again(dialler: Dialler, sockets: int) -> None:
+    reactor = dialler.bench.reactor
+    ready = [reactor.make_socket(zmq.DEALER) for _ in range(sockets)]
+    make = reactor.make_socket
+    with (
+        mock.patch.object(reactor, "make_socket", lambda of: ready.pop() if ready else make(of)),
+        no_descriptors(),
+    ):
+        dialler.link.dial(f"127.0.0.1:{dialler.port}")
+    assert "ulimit -n" in dialler.next()
+    dialler.dials_after(FIRST_PAUSE_MS)
+    assert dialler.next() == "up"
+
+
+def test_an_attempt_of_which_nothing_is_told_is_made_again_and_a_link_that_is_up_stays(
+    dialler: Dialler,
+) -> None:
+    long_ms = 3 * dialler.bench.config.handshake_timeout_ms
+    with mock.patch.object(zmq.Socket, "connect"):
+        dialler.link.dial(f"127.0.0.1:{dialler.port}")
+    dialler.turn(long_ms)
+    assert "ulimit -n" in dialler.next()
+    dialler.dials_after(FIRST_PAUSE_MS)
+    assert dialler.next() == "up"
+    dialler.turn(long_ms)
+    assert (dialler.link.up, dialler.told) == (True, [])

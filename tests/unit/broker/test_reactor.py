@@ -1,10 +1,12 @@
 """The event loop and the listener for clients, turn by turn."""
 
+import socket
 import time
 from collections.abc import Iterator
 from unittest import mock
 
 import pytest
+import zmq
 
 from ringlog.broker.endpoint import ListenFailed
 from ringlog.broker.reactor import (
@@ -13,9 +15,10 @@ from ringlog.broker.reactor import (
     SWEEP_INTERVAL_MS,
     ZERO_COPY_BYTES,
     Reactor,
+    monitor_events,
 )
 from ringlog.client.wire import MAX_HEADER_BYTES, MAX_PAYLOAD_FRAMES
-from tests.unit.broker.socket_bench import ANY_PORT, SocketBench, is_ended, socket_bench
+from tests.unit.broker.socket_bench import ANY_PORT, PATIENCE_S, SocketBench, is_ended, socket_bench
 
 LIMIT = 2 << 20
 """Bytes of a frame, of a session and of all sessions."""
@@ -164,3 +167,14 @@ def test_a_port_that_is_taken_is_told_with_the_way_out(loop: Loop) -> None:
     assert caught.value.code == "LISTEN_FAILED"
     assert "another process listens there" in caught.value.hint
     other.reactor.close()  # a second time
+
+
+def test_zeromq_goes_on_however_much_its_monitor_has_to_tell_and_nobody_reads(loop: Loop) -> None:
+    address = (loop.endpoint.host, loop.endpoint.port)
+    try:
+        for _ in range(1100):  # two events each; by default 2000 may wait
+            with socket.create_connection(address, PATIENCE_S) as stranger:
+                assert stranger.recv(1), "ZeroMQ greets"
+    finally:
+        told = [kind for kind, _ in monitor_events(loop.reactor._monitor)]
+    assert told.count(zmq.EVENT_ACCEPTED) == 1100

@@ -1,7 +1,10 @@
 """The order of start and stop, around a core that does what the test says."""
 
+import errno
 import logging
+import os
 import signal
+import socket
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -16,8 +19,8 @@ from ringlog.broker.server import Server
 from ringlog.broker.shell import Core
 from ringlog.client.errors import BrokerStopping, StorageFailed
 from ringlog.registry.errors import RegistryAway
-from ringlog.storage.errors import StorageError
-from tests.unit.broker.socket_bench import PATIENCE_S
+from ringlog.storage.errors import LogDirFailed, StorageError
+from tests.unit.broker.socket_bench import PATIENCE_S, is_ended
 
 
 class Life:
@@ -160,13 +163,80 @@ def test_a_stop_that_does_not_end_is_cut_short(tmp_path: Path) -> None:
     assert isinstance(life.core.abandon.call_args.args[0], BrokerStopping)
 
 
+def refuse_opens(monkeypatch: pytest.MonkeyPatch, name: str, while_: Callable[[], bool]) -> None:
+    """Let files of that name find no descriptor."""
+    real = os.open
+
+    def opening(path: str, flags: int, mode: int = 0o777) -> int:
+        if path.endswith(name) and while_():
+            raise OSError(errno.EMFILE, "Too many open files")
+        return real(path, flags, mode)
+
+    monkeypatch.setattr(os, "open", opening)
+
+
+@pytest.mark.parametrize("name", ["durable-marks", "ready.tmp"])
+def test_a_start_without_a_descriptor_ends_connections_over_the_cap_and_goes_on(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    life = Life(tmp_path)
+    monkeypatch.setattr(server_module, "connection_cap", lambda *_: 0)
+    tries = iter(range(PATIENCE_S * 1000))
+    with socket.socket() as stranger:
+
+        def is_held() -> bool:
+            assert life.server.endpoint is not None
+            stranger.connect_ex((life.server.endpoint.host, life.server.endpoint.port))
+            return next(tries) == 0 or not is_ended(stranger)
+
+        refuse_opens(monkeypatch, name, is_held)
+        assert life.server.serve() == 0
+    assert life.server._reactor.connections.refused == 1
+
+
+def test_a_stop_ends_a_start_that_waits_for_a_descriptor(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    life = Life(tmp_path)
+    tries = iter(range(100))
+    refuse_opens(monkeypatch, "durable-marks", lambda: next(tries) >= 0)
+    life.server.request_stop()
+    assert life.server.serve() == 1
+    assert isinstance(life.server.failure, LogDirFailed)
+
+
+def test_a_worker_waits_for_a_descriptor_until_the_broker_ends(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    life = Life(tmp_path)
+    tries: list[None] = []
+
+    def stop_at_the_third() -> bool:
+        tries.append(None)
+        if len(tries) == 3:
+            life.server.request_stop()
+        return len(tries) < PATIENCE_S * 1000
+
+    def open_one() -> None:
+        directory = life.server._directory
+        assert directory is not None
+        life.server._workers.run(
+            lambda: directory.open("wanted", create=True), lambda *_: life.server.request_stop()
+        )
+
+    refuse_opens(monkeypatch, "wanted", stop_at_the_third)
+    life.then = open_one
+    assert life.server.serve() == 0
+    assert 3 <= len(tries) < PATIENCE_S * 1000
+
+
 @pytest.fixture
 def process(monkeypatch: pytest.MonkeyPatch) -> mock.Mock:
     """Stands for all that `run` does to its process."""
     stand_in = mock.Mock()
     for name in (
         "os._exit", "gc.freeze", "sys.setswitchinterval", "logging.basicConfig", "threading.Timer",
-        "ringlog.broker.server.limit_arenas",
+        "ringlog.broker.server.limit_arenas", "faulthandler.dump_traceback_later",
     ):  # fmt: skip
         monkeypatch.setattr(name, getattr(stand_in, name.rpartition(".")[2]))
     signals = mock.Mock(**signal.Signals.__members__, SIG_IGN=signal.SIG_IGN)
@@ -197,6 +267,7 @@ def test_a_signal_stops_it_and_a_second_ends_it_unless_that_is_the_terminal(
     wait_s, give_up = process.Timer.call_args.args
     assert wait_s * 1000 > config.stop_timeout_ms
     assert process.Timer().daemon is process.Timer().start.called is True
+    assert process.dump_traceback_later.call_args.args[0] > wait_s
     give_up()
     process._exit.assert_called_with(1)
 

@@ -7,11 +7,13 @@ import resource
 import threading
 from collections.abc import Callable
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 from ringlog.storage.errors import LogDirFailed
 from ringlog.storage.real_files import RealDirectory, RealFile
+from tests.unit.no_descriptors import no_descriptors
 
 LIMIT = 4
 
@@ -263,6 +265,8 @@ def test_a_cached_read_never_opens(root: RealDirectory, monkeypatch: pytest.Monk
 
     monkeypatch.setattr(os, "open", refuse)
     assert files[0].pread_cached(10, 0) is None
+    root._descriptors.nowait_supported = False
+    assert files[0].pread_cached(10, 0) is None
 
 
 def test_no_descriptor_left_makes_room(tmp_path: Path) -> None:
@@ -293,6 +297,43 @@ def test_no_descriptor_left_and_none_to_close_is_a_failure(
     with pytest.raises(LogDirFailed, match="EMFILE") as failed:
         root.open("a", create=True)
     assert "ulimit" in failed.value.hint
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda root, _: root.open("new", create=True).close(),
+        lambda root, _: root.sync(),
+        lambda root, _: root.names(),
+        lambda root, _: root.remove_tree("tree"),
+        lambda _, files: files[0].pwrite([b"x"], 0),
+        lambda _, files: files[0].pread(1, 0),
+        lambda _, files: files[0].sync(),
+        lambda _, files: files[1].put_back(),
+    ],
+)
+def test_whatever_opens_waits_for_a_descriptor_and_says_so(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    call: Callable[[RealDirectory, list[RealFile]], object],
+) -> None:
+    def relent_at_last() -> bool:
+        if keep_trying.call_count == 3:
+            relent()
+        return True
+
+    monkeypatch.setattr("ringlog.storage.descriptors._TELL_EVERY_PAUSES", 2)
+    keep_trying = mock.Mock(side_effect=relent_at_last)
+    root = RealDirectory(tmp_path, handle_limit=1, keep_trying=keep_trying)
+    root.make_directory("tree")
+    files = make_files(root, 2)
+    (tmp_path / "file-1").unlink()
+    with no_descriptors() as relent:
+        call(root, files)
+    root.close_files()
+    assert keep_trying.call_count == 3
+    assert caplog.text.count("ulimit -n") == 1
 
 
 def test_a_flush_of_a_file_that_somebody_removed_fails_for_good(
