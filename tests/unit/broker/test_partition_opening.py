@@ -119,6 +119,18 @@ def test_a_directory_that_acked_and_is_gone_is_not_made_anew(cluster: Replicated
     assert cluster.produce(b"d") == [3]
 
 
+def test_a_start_warns_of_replicas_without_a_vote_and_of_no_others(
+    cluster: Replicated, caplog: pytest.LogCaptureFixture
+) -> None:
+    cluster.kill(3)
+    cluster.start(3)
+    assert "without a vote" not in caplog.text
+    cluster.kill(3)
+    cluster.wipe(3)
+    cluster.start(3)
+    cluster.until(lambda: "replicas without a vote: 1" in caplog.text)
+
+
 def test_a_broker_with_an_empty_disk_comes_back_as_a_learner(cluster: Replicated) -> None:
     cluster.kill(3)
     cluster.wipe(3)

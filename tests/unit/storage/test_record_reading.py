@@ -127,3 +127,10 @@ def test_records_of_one_shape_keep_to_the_bound_on_headers() -> None:
     assert len(read(batch, max_headers=40)) == 40
     with pytest.raises(TooLarge):
         read(batch, max_headers=39)
+
+
+@pytest.mark.usefixtures("without_plain_path")
+def test_a_key_of_negative_length_is_refused() -> None:
+    batch = encode_batch([b"v"], keys=[b"kk"], timestamps=NOW_MS)
+    with pytest.raises(CorruptBatch):
+        read(batch.replace(b"\x04kk", b"\x05kk"))
