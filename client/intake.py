@@ -13,6 +13,7 @@ import random
 from collections.abc import Callable
 
 from ringlog.client.accumulator import ANY_PARTITION, Accumulator, Record, Topic
+from ringlog.client.arguments import topic_name
 from ringlog.client.config import as_int, check_functions, check_number
 from ringlog.client.delivery import Delivery
 from ringlog.client.engine import Driver, monotonic_ms
@@ -111,6 +112,8 @@ class Intake:
         moment = NO_TIMESTAMP
         if timestamp_ms is not None:
             moment = check_number("timestamp_ms", as_int(timestamp_ms), 0, MAX_TIMESTAMP)
+        if type(topic) is not str:
+            topic_name(topic)
         place, batch = self.topics.get(topic), None
         if place is not None and self.accumulator.refusal is None:
             # What is no partition has no open batch; `place` names it.

@@ -171,7 +171,7 @@ class BatchProducer:
             try:
                 # Not `get`: a call, and 6 % of all that a record costs here.
                 batch = self._sticky[topic]
-            except KeyError:
+            except (KeyError, TypeError):
                 batch = NO_BATCH  # no send in here: this would be the context of what it raises
             if len(value) <= batch.slot_bytes:  # type: ignore[arg-type]  # it is bytes
                 # No lock: see `batch`. The loop takes at most one index, in one bytecode.

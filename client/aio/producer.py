@@ -195,7 +195,7 @@ class AsyncBatchProducer:
             # `batch` says how a slot is taken and written; no thread comes in between here.
             try:
                 batch = self._sticky[topic]
-            except KeyError:
+            except (KeyError, TypeError):
                 batch = NO_BATCH  # no send in here: this would be the context of what it raises
             if len(value) <= batch.slot_bytes:  # type: ignore[arg-type]  # it is bytes
                 for index in batch.slots:

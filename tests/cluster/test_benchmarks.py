@@ -59,7 +59,7 @@ def test_ready_batches_are_taken(tmp_path: Path) -> None:
 
 def test_peers_that_are_here_take_part(tmp_path: Path) -> None:
     found = peers.measure(tmp_path, **SIZES)
-    present = [peer.NAME for peer in peers.PEERS if peer.is_installed()]
+    present = [peer.NAME for peer in peers.PEERS if peer.NAME not in peers.missing()]
     for way in (found.produce, found.consume):
         assert names_of(way) == ["ringlog", *present, "raw loop"]
         assert list(way.settings) == present

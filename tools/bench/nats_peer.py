@@ -5,8 +5,6 @@ Must not know what it is compared with. Source: NATS server configuration (`jets
 """
 
 import asyncio
-import importlib.util
-import shutil
 import subprocess
 import time
 from collections.abc import Iterator
@@ -22,7 +20,9 @@ if TYPE_CHECKING:
 
 NAME = "NATS JetStream"
 SETTINGS = "file storage, sync_interval always; nats-py; a fiftieth of the records"
-INSTALL = "go install github.com/nats-io/nats-server/v2@latest && pip install 'ringlog[bench]'"
+SERVER = "nats-server"
+MODULES: tuple[str, ...] = ("nats",)
+INSTALL = "go install github.com/nats-io/nats-server/v2@latest"
 """Debian's server (2.9) does not know `sync_interval`."""
 PART = 50
 """It flushes once for each record: a run of as many as others move would take minutes."""
@@ -38,11 +38,6 @@ CONFIGURATION = """\
 listen: "{host}:{port}"
 jetstream {{ store_dir: "{folder}", sync_interval: always }}
 """
-
-
-def is_installed() -> bool:
-    """Whether server and client are there."""
-    return shutil.which("nats-server") is not None and importlib.util.find_spec("nats") is not None
 
 
 class Peer:

@@ -5,6 +5,8 @@ one member that acknowledges each record. Every side writes to the same file sys
 Python client that its makers give, in the quickest way it has.
 """
 
+import importlib.util
+import shutil
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
@@ -39,12 +41,12 @@ class Peer(Protocol):
 
     NAME: str
     SETTINGS: str
+    SERVER: str
+    MODULES: tuple[str, ...]
     INSTALL: str
+    """The command that installs `SERVER`; `MODULES` come with the extra `bench`."""
     PART: int
     """It moves one record for so many of the others."""
-
-    def is_installed(self) -> bool:
-        """Whether it can run here."""
 
     def running(self, folder: Path) -> AbstractContextManager[Connection]:
         """Start it with its files in `folder`."""
@@ -61,8 +63,15 @@ class PeersFigures(msgspec.Struct):
 
 
 def missing() -> dict[str, str]:
-    """Peers that are not installed, each with the command that installs it."""
-    return {peer.NAME: peer.INSTALL for peer in PEERS if not peer.is_installed()}
+    """Peers that cannot run here, each with what it lacks and the command that brings that."""
+    found = {}
+    for peer in PEERS:
+        lacks = [] if shutil.which(peer.SERVER) else [f"no {peer.SERVER} ({peer.INSTALL})"]
+        if absent := [name for name in peer.MODULES if importlib.util.find_spec(name) is None]:
+            lacks.append(f"no Python package {', '.join(absent)} (pip install 'ringlog[bench]')")
+        if lacks:
+            found[peer.NAME] = "; ".join(lacks)
+    return found
 
 
 def measure(folder: Path | None, *, records: int, value_bytes: int, runs: int) -> PeersFigures:
@@ -142,6 +151,6 @@ def _running(folder: Path | None) -> Iterator[_World]:
     with ExitStack() as stack:
         place = stack.enter_context(temporary_folder(folder))
         address = stack.enter_context(running_broker(place))
-        present = [peer for peer in PEERS if peer.is_installed()]
+        present = [peer for peer in PEERS if peer.NAME not in missing()]
         peers = [(peer, stack.enter_context(peer.running(place))) for peer in present]
         yield _World(place, address, peers)

@@ -4,8 +4,6 @@ Owns the server and the quickest way to use it: 1,000 records a round trip. Must
 compared with. Source: Redis 7 configuration; commands XADD, XREADGROUP, XACK.
 """
 
-import importlib.util
-import shutil
 import subprocess
 import time
 from collections.abc import Iterator
@@ -20,19 +18,15 @@ if TYPE_CHECKING:
 
 NAME = "Redis Streams"
 SETTINGS = "appendonly yes, appendfsync always, save off; redis-py with hiredis"
-INSTALL = "sudo apt-get install -y redis-server && pip install 'ringlog[bench]'"
+SERVER = "redis-server"
+MODULES: tuple[str, ...] = ("redis", "hiredis")
+INSTALL = "sudo apt-get install -y redis-server"
 PART = 1
 STREAM = "bench"
 TOGETHER = 1000
 """Records a round trip."""
 
 START_TIMEOUT_S = 60.0
-
-
-def is_installed() -> bool:
-    """Whether server and client are there."""
-    found = shutil.which("redis-server"), *map(importlib.util.find_spec, ("redis", "hiredis"))
-    return all(found)
 
 
 class Peer:

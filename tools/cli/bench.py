@@ -196,8 +196,8 @@ def kinds(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:
 def peers(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:
     """Redis Streams and NATS JetStream, flushed before they answer, in turns with ringlog."""
     absent = peers_bench.missing()
-    for name, install in absent.items():
-        say(f"{name} is not installed and left out: {install}")
+    for name, lacks in absent.items():
+        say(f"{name} is left out: {lacks}")
     figures = peers_bench.measure(data_dir, **sizes)
     if as_json:
         print_json({**_versions(), **msgspec.to_builtins(figures), "missing": absent})

@@ -79,6 +79,12 @@ def test_it_is_refused_where_it_is_given(place: Place) -> None:
         assert caught.value.hint
 
 
+@pytest.mark.parametrize("cls", ["BatchProducer", "AsyncBatchProducer"])
+def test_a_list_is_no_topic_to_send_to(cls: str) -> None:
+    with pytest.raises(InvalidArgument, match="topic name"):
+        asyncio.run(give(Place(cls, "send", "topic", "str"), ["t"]))
+
+
 def test_every_kind_of_place_is_among_them() -> None:
     found = {place[1:3] for place in PLACES if place.cls.startswith("Async")}
     assert found == {place[1:3] for place in PLACES if not place.cls.startswith("Async")}

@@ -125,14 +125,25 @@ def test_json_says_with_what_it_was_measured(
     assert {"ringlog_version", "python", "libzmq", "kernel"} <= found.keys()
 
 
+@pytest.mark.usefixtures("measured")
+def test_a_server_that_is_there_is_not_said_to_be_missing(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("shutil.which", lambda name: name)
+    monkeypatch.setattr("ringlog.tools.bench.redis_peer.MODULES", ("json", "not_there"))
+    assert main(["bench", "peers"]) == Exit.DONE
+    said = "Redis Streams is left out: no Python package not_there (pip install 'ringlog[bench]')"
+    assert said in capsys.readouterr().err.splitlines()
+
+
 def test_peers_that_are_missing_are_named_with_the_command(
     measured: Asked, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("shutil.which", lambda *_, **__: None)
     assert main(["bench", "peers"]) == Exit.DONE
     found = capsys.readouterr()
-    assert "Redis Streams is not installed and left out: sudo apt-get install" in found.err
-    assert "NATS JetStream is not installed and left out: go install" in found.err
+    assert "Redis Streams is left out: no redis-server (sudo apt-get install" in found.err
+    assert "NATS JetStream is left out: no nats-server (go install" in found.err
     assert found.out.count("raw loop") == 2
     assert main(["bench", "peers", "--json"]) == Exit.DONE
     assert json.loads(capsys.readouterr().out)["missing"].keys() == {
