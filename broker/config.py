@@ -164,7 +164,8 @@ class BrokerConfig:
     )
     heartbeat_interval_ms: int = setting(
         5000,
-        "Silent connections are asked for a sign of life; three missed end the connection.",
+        "Silent connections are asked for a sign of life; three missed end the connection, "
+        "but one that has taken 16 KiB not before 15 s.",
         limits=(100, 600_000),
     )
 

@@ -13,6 +13,8 @@ Invariants:
     CN4 A peer counts as connected until the connection it was heard on ends. One that is heard
         only after its number has gone to another connection lasts as long as that one.
     CN5 `end_deaf` ends no connection on which bytes still leave, however few.
+    CN6 One that has taken `TAKER_BYTES` may be silent for `taker_ms`, if that is longer: pings may
+        wait behind those, in buffers that nobody here sees, and then only its own are heard.
 
 Source: linux/tcp.h, struct tcp_info; security advisory GHSA-25wp-cf8g-938m on ZMTP/1.0 peers.
 """
@@ -34,6 +36,12 @@ _LAST_DATA_RECEIVED = struct.Struct("=52xI")
 _BYTES_RECEIVED = struct.Struct("=128xQ")
 """`tcpi_bytes_received` of struct tcp_info (Linux 4.1): bytes that came, read or not."""
 
+_BYTES_ACKED = struct.Struct("=120xQ")
+"""`tcpi_bytes_acked` of struct tcp_info (Linux 4.1): bytes that were taken."""
+
+TAKER_BYTES = 16_384
+"""Enough to hold pings up on a slow link."""
+
 HANDSHAKE_BYTES = 256
 """More than what ZeroMQ itself says on a connection before either side says anything."""
 
@@ -43,7 +51,9 @@ _log = logging.getLogger(__name__)
 class Connections:
     """Connections of one listener. Used by the reactor thread only."""
 
-    def __init__(self, *, most: int, silent_ms: int, limited_by: str = "max_connections") -> None:
+    def __init__(
+        self, *, most: int, silent_ms: int, taker_ms: int = 0, limited_by: str = "max_connections"
+    ) -> None:
         self.most = most
         self._limited_by = limited_by
         self.port = 0
@@ -52,6 +62,7 @@ class Connections:
         self.strangers = 0
         self.flooders = 0
         self._silent_ms = silent_ms
+        self._taker_ms = taker_ms
         self._open: dict[int, list[bytes]] = {}
         """Who was heard on each."""
         self._descriptors: dict[bytes, int] = {}
@@ -110,15 +121,18 @@ class Connections:
     def end_silent(self, now_ms: int) -> None:
         """End connections that have sent nothing for too long (CN2)."""
         for descriptor in list(self._open):
-            silence_ms = self._since_ms(descriptor, _LAST_DATA_RECEIVED)
-            if silence_ms >= self._silent_ms and self._hang_up(descriptor):
+            silence_ms = self._ask(descriptor, _LAST_DATA_RECEIVED)
+            limit_ms = self._silent_ms
+            if silence_ms >= limit_ms and self._ask(descriptor, _BYTES_ACKED) >= TAKER_BYTES:
+                limit_ms = max(limit_ms, self._taker_ms)
+            if silence_ms >= limit_ms and self._hang_up(descriptor):
                 self.strangers += 1
                 self._limited.log(
                     "silent connections",
                     logging.INFO,
                     now_ms,
                     "closed a connection that sent nothing for %d ms: a stranger, or it hangs",
-                    self._silent_ms,
+                    limit_ms,
                 )
 
     def end_deaf(self, peers: Iterable[bytes], now_ms: int) -> None:
@@ -127,7 +141,7 @@ class Connections:
         deaf_ms = self._silent_ms // 2
         for peer in peers:
             descriptor = self._descriptors.get(peer, -1)
-            if self._since_ms(descriptor, _LAST_DATA_SENT) >= deaf_ms and self._hang_up(descriptor):
+            if self._ask(descriptor, _LAST_DATA_SENT) >= deaf_ms and self._hang_up(descriptor):
                 self._limited.log(
                     "deaf connections",
                     logging.WARNING,
@@ -180,7 +194,7 @@ class Connections:
                 "wait to be read",
             )
 
-    def _since_ms(self, descriptor: int, field: struct.Struct) -> int:
+    def _ask(self, descriptor: int, field: struct.Struct) -> int:
         with self._copy_of(descriptor) as connection:
             return 0 if connection is None else _tcp_info(connection, field)
 

@@ -46,7 +46,7 @@ from ringlog.broker.read_ahead import ReadAhead, wire_bytes
 from ringlog.broker.sessions import PeerBlocked, PeerGone, Sessions, Transit
 from ringlog.broker.timers import HeapTimer, TimerHeap
 from ringlog.client.wire import MAX_HEADER_BYTES, MAX_PAYLOAD_FRAMES
-from ringlog.client.wires import AT_ONCE, AT_ONCE_AND_MORE, is_readable
+from ringlog.client.wires import AT_ONCE, AT_ONCE_AND_MORE, SILENT_MS, is_readable
 from ringlog.storage.types import Buffer
 
 MESSAGES_PER_TURN = 256
@@ -132,6 +132,7 @@ class Reactor:
         self.connections = Connections(
             most=config.max_connections,
             silent_ms=(MISSED_HEARTBEATS + 1) * config.heartbeat_interval_ms,
+            taker_ms=SILENT_MS,
         )
         self._read_ahead = ReadAhead(
             config.max_session_bytes + config.max_message_bytes + MAX_HEADER_BYTES

@@ -43,7 +43,8 @@ class ClientConfig:
     """The first call gives up after this when no address has answered."""
     request_timeout_ms: int = 30_000
     """One attempt of one request; also the whole time of an `Admin` call. Records that are sent
-    get it once more for each MiB that is on its way to their broker."""
+    get it once more for each MiB that is on its way to their broker. It does not end while a large
+    message is moving over the connection."""
     connect_timeout_ms: int = 5_000
     """Name resolution, TCP connect and the first answer of one attempt to connect."""
     retry_backoff_ms: int = 50

@@ -150,11 +150,13 @@ class Client(Engine):
         for place, question in enumerate(questions):
             on_place = partial(on_done, place)
             self.submit(request_of(question, on_place, timeout_ms=timeout_ms, retry=retry))
-        for _ in questions:
+        while len(answers) < len(questions):
             # The session answers by the deadline; the guard only catches a thread that is stuck.
             try:
                 place, answer = answered.get(timeout=(timeout_ms + _GUARD_MS) / 1000)
             except queue.Empty:
+                if monotonic_ms() - self._moved_ms < _GUARD_MS:
+                    continue  # the deadline is put off for a slow link
                 raise InternalError(
                     f"the client's IO thread did not answer within {timeout_ms + _GUARD_MS} ms",
                     hint="a callback that blocks holds it up",

@@ -27,6 +27,7 @@ from ringlog.client.messages import Message
 from ringlog.client.pool import Answered, Close, Effect, Open, Send
 from ringlog.client.requests import AtLeader, Request, Route
 from ringlog.client.session import Session
+from ringlog.client.traffic import Transit
 from ringlog.client.wires import HEARTBEAT_MS, SILENT, SILENT_MS, Wire, WireMaker
 from ringlog.storage.types import Buffer
 
@@ -123,7 +124,7 @@ class Engine:
         self.config = config
         # Nothing secret depends on it.
         rng = rng or random.Random()  # noqa: S311 not for cryptography
-        self.session = Session(config, rng, client_version=__version__)
+        self.session = Session(config, rng, client_version=__version__, transit=self._transit)
         self._agents: list[Agent] = []
         self._inbox: deque[Callable[[int], None]] = deque()
         self._effects: deque[Effect] = deque()
@@ -139,6 +140,8 @@ class Engine:
         self._ungreeted: set[Wire] = set()
         self._look_ms = 0
         """When to look for connections on which nothing comes."""
+        self._moved_ms = 0
+        """When a request whose time was up last found its connection at work (LA3)."""
 
     # -- who waits ----------------------------------------------------------------------------
 
@@ -182,6 +185,7 @@ class Engine:
                         token = self._probes[address] = object()
                         self._dial(address, token, tuple(self._in_vain.get(address, ())))
                     case Close(address):
+                        self._discard_unsent(address, now_ms)
                         self._drop(address)
 
     def _run_inbox(self, now_ms: int) -> None:
@@ -213,9 +217,22 @@ class Engine:
             return
         self._look_ms = now_ms + HEARTBEAT_MS
         for address, wire in list(self._wires.items()):
-            if wire.silence_ms() >= SILENT_MS:
+            if wire.transit(now_ms).silence_ms >= SILENT_MS:
                 self._drop(address)
                 self.session.on_closed(address, SILENT, now_ms)
+
+    def _transit(self, address: str, now_ms: int) -> Transit:
+        wire = self._wires.get(address)
+        found = Transit() if wire is None else wire.transit(now_ms)
+        if found.is_arriving or found.is_leaving:
+            self._moved_ms = now_ms
+        return found
+
+    def _discard_unsent(self, address: str, now_ms: int) -> None:
+        """Nobody waits for it any more, and it would take the link from the next connection."""
+        wire = self._wires.get(address)
+        if wire is not None and wire.transit(now_ms).is_leaving:
+            wire.discard_unsent()
 
     # -- opening and closing ------------------------------------------------------------------
 

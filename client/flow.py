@@ -5,7 +5,7 @@ all. Must not know partitions, sockets or the clock.
 
 Invariants:
     FW1 A fetch asks for what its link was seen to bring in `FETCH_MS`: heartbeats of a group wait
-        behind the answer, and one that comes too late is thrown away.
+        behind the answer.
     FW2 A produce request gets its time once more for each `BYTES_A_TIMEOUT` that have to pass the
         link until it is through: sent again sooner, it would only stand behind itself.
     FW3 With `acks=0` about `unheard_limit` bytes leave before the broker has to be heard again.

@@ -81,6 +81,7 @@ class Link:
     __slots__ = (
         "address",
         "advertised_by",
+        "answered_id",
         "attempts",
         "broker_id",
         "broker_version",
@@ -103,6 +104,8 @@ class Link:
         self.state = LinkState.IDLE
         self.queue: deque[Request] = deque()
         self.in_flight: dict[int, Request] = {}
+        self.answered_id = 0
+        """Highest correlation id that was answered."""
         self.is_silent = False
         """Whether an answer is late, and nothing came since."""
         self.timer: TimedCall | None = None

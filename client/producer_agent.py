@@ -1,13 +1,15 @@
 """The producer core on the IO thread: events in, effects carried out.
 
-Owns the bridge between core, session and accumulator. Decides nothing; must not know zmq or
-what users see.
+Owns the bridge between core, session and accumulator. Decides nothing but PA4; must not know zmq
+or what users see.
 
 Invariants:
     PA1 The core is touched by the IO thread alone; other threads only post to it.
     PA2 A batch's room is given back after its outcome is set, so that whoever waits for room and
         whoever waits for the outcome see the same.
     PA3 However many batches fail, the log hears of each topic and kind of error once a minute.
+    PA4 When a batch's time ends on a link that is at work, those for that broker that have used
+        half of theirs end too. Else the oldest would always be next, and always end on its way.
 """
 
 import logging
@@ -24,6 +26,7 @@ from ringlog.client.engine import Host
 from ringlog.client.errors import RinglogError
 from ringlog.client.flow import Outflow
 from ringlog.client.health import Health
+from ringlog.client.late_answers import outran
 from ringlog.client.messages import InitProducerIdRequest, InitProducerIdResponse
 from ringlog.client.metadata import NO_LEADER, TopicView
 from ringlog.client.pace import Pace
@@ -199,6 +202,8 @@ class ProducerAgent:
             if is_probe and answer.sent:
                 answer = Answer()  # whatever became of it: with acks=0 nothing is sent twice
             self._core.on_produced(produce, answer, now_ms)
+            if request.outran:
+                self._shed(produce.broker_id, outran(request.address), now_ms)
 
         request = Request(
             AtBroker(produce.broker_id),
@@ -209,9 +214,22 @@ class ProducerAgent:
             retry=False,
             silent=body.acks == 0 and not is_probe,
         )
+        request.most_ms = left_ms
         for batch in produce.batches:
             batch.carrier = request
         self._client.session.submit(request, now_ms)
+
+    def _shed(self, broker_id: int, error: RinglogError, now_ms: int) -> None:
+        """Give up the older batches for a broker whose link is outrun (PA4)."""
+        soon_ms = now_ms + self._config.delivery_timeout_ms // 2
+        for lane in self._core.lanes.values():
+            batches = lane.unfinished
+            if lane.sent_to == broker_id and batches and batches[0].deadline_ms <= soon_ms:
+                # What has its sequence behind a gap would cross the link only to be refused.
+                numbered = len(lane.in_flight) if self._config.idempotent else 0
+                for place, batch in enumerate(batches):
+                    if place < numbered or batch.deadline_ms <= soon_ms:
+                        self._core.shed(lane, batch, error)
 
     def _ask_for_id(self, now_ms: int) -> None:
         def on_done(answer: Answer, now_ms: int) -> None:

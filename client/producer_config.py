@@ -49,7 +49,8 @@ class ProducerConfig:
     max_block_ms: int = 60_000
     """Longest time `send` waits for room or for metadata."""
     delivery_timeout_ms: int = 120_000
-    """From `send` to the end of the delivery, all retries included."""
+    """From `send` to the end of the delivery, all retries included. Where more is sent than a link
+    carries, a delivery may be given up after half of it."""
     max_in_flight: int = MAX_IN_FLIGHT
     """Batches per partition that may be under way, counted from the oldest one that has not ended
     to the newest one sent; 1 without idempotence, to keep the order."""

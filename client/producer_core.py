@@ -216,6 +216,11 @@ class ProducerCore:
         for lane in self.lanes.values():
             self._end_all(lane, error)
 
+    def shed(self, lane: Lane, batch: Batch, error: RinglogError) -> None:
+        """End a batch before its deadline."""
+        batch.close()
+        self._end(lane, batch, error)
+
     # -- sending ----------------------------------------------------------------------------
 
     def turn(self, now_ms: int, wall_ms: int) -> None:
@@ -452,13 +457,11 @@ class ProducerCore:
         batch.timer = self._timers.at(batch.deadline_ms, lambda now: self._expire(lane, batch, now))
 
     def _expire(self, lane: Lane, batch: Batch, now_ms: int) -> None:
-        batch.close()
-        self._end(lane, batch, too_late(lane, batch, self._metadata, now_ms))
+        self.shed(lane, batch, too_late(lane, batch, self._metadata, now_ms))
 
     def _end_all(self, lane: Lane, error: RinglogError) -> None:
         for batch in lane.unfinished:
-            batch.close()
-            self._end(lane, batch, error)
+            self.shed(lane, batch, error)
 
     def _end(self, lane: Lane, batch: Batch, error: RinglogError) -> None:
         """End a batch badly, wherever it stands."""

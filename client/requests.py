@@ -124,7 +124,6 @@ class Request:
         "attempts",
         "body",
         "correlation_id",
-        "deadline_ms",
         "done",
         "first_ms",
         "follows_rows",
@@ -135,7 +134,9 @@ class Request:
         "look",
         "look_ms",
         "lost",
+        "most_ms",
         "on_done",
+        "outran",
         "retry",
         "route",
         "sent",
@@ -178,7 +179,10 @@ class Request:
         self.frames = frames
         self.api = API_OF[type(body)]
         self.timeout_ms = timeout_ms
-        self.deadline_ms = 0
+        self.most_ms: int | None = None
+        """Time from submit beyond which not even a slow link puts its end off."""
+        self.outran = False
+        """Whether its time ended before its link, which was at work, had carried it."""
         self.on_done = on_done
         self.retry = retry
         self.silent = silent

@@ -9,7 +9,8 @@ The driver executes the effects in order: `Open` (resolve and connect, then `on_
 `on_closed`), `Send`, `Close` (no event follows), `Answered` (call `request.on_done`).
 
 Invariants:
-    N1  Every request is answered exactly once, at the latest when its deadline has passed.
+    N1  Every request is answered exactly once, at the latest when its deadline has passed,
+        which only a slow link at work puts off (`late_answers`).
     N2  An answer that says "not sent" is true of every attempt; a request that left and got no
         answer says "lost".
     N3  A request with `retry=False` leaves at most once.
@@ -28,7 +29,6 @@ from collections.abc import Iterable
 from ringlog.client.config import ClientConfig
 from ringlog.client.errors import (
     BrokerError,
-    DeadlineExceeded,
     DiskFull,
     GroupTaken,
     InvalidArgument,
@@ -39,7 +39,7 @@ from ringlog.client.errors import (
     UnsupportedVersion,
     error_from,
 )
-from ringlog.client.late_answers import LateAnswers, no_answer
+from ringlog.client.late_answers import LateAnswers, Look, no_answer, no_transit
 from ringlog.client.links import Link, LinkState, read_reply
 from ringlog.client.messages import Message, MetadataRequest, MetadataResponse
 from ringlog.client.metadata import NO_CONTROLLER, NO_LEADER, MetadataCache
@@ -69,7 +69,14 @@ _FOR_A_PERSON = (DiskFull, RegistryUnavailable, GroupTaken)
 class Session:
     """See the module. One thread at a time."""
 
-    def __init__(self, config: ClientConfig, rng: random.Random, *, client_version: str) -> None:
+    def __init__(
+        self,
+        config: ClientConfig,
+        rng: random.Random,
+        *,
+        client_version: str,
+        transit: Look = no_transit,
+    ) -> None:
         self.config = config
         self.metadata = MetadataCache()
         self.metadata_answers = 0
@@ -93,7 +100,14 @@ class Session:
         self._pausing: dict[Request, TimedCall] = {}
         self._last_id = 0
         self._refresher = Refresher(self._backoff, rng, self._timers, self._ask_for_metadata)
-        self._late = LateAnswers(self._timers, self._look_again, self._on_attempt_ended)
+        self._late = LateAnswers(
+            self._timers,
+            self._pool,
+            transit,
+            on_late=self._look_again,
+            on_ended=self._on_attempt_ended,
+            on_expired=self._give_up,
+        )
         self._age_timer: TimedCall | None = None
         self._closed: RinglogError | None = None
 
@@ -105,8 +119,7 @@ class Session:
             self._finish(request, Answer(error=self._closed, sent=False))
             return
         self._open[request] = None
-        request.deadline_ms = now_ms + request.timeout_ms
-        request.timer = self._timers.at(request.deadline_ms, lambda _: self._expire(request))
+        self._late.begin(request, now_ms)
         self._route(request, now_ms)
 
     def refresh(self, topics: Iterable[str], now_ms: int) -> None:
@@ -116,7 +129,7 @@ class Session:
 
     def withdraw(self, request: Request) -> None:
         """Answer a request now as one whose broker can be reached no more."""
-        self._leave_link(request)
+        self._late.leave_link(request)
         self._give_up(request, NoBrokerReachable("it leads no longer, and does not answer"))
 
     def close(self, error: RinglogError) -> None:
@@ -174,6 +187,7 @@ class Session:
             if self._pool.on_greeting(link, reply.body, reply.error, now_ms):
                 self._on_ready(link, now_ms)
         elif (request := link.in_flight.pop(reply.correlation_id, None)) is not None:
+            link.answered_id = max(link.answered_id, reply.correlation_id)
             self._on_reply(request, reply.body, reply.error, frames[1:], now_ms)
 
     def next_deadline_ms(self) -> int | None:
@@ -465,24 +479,6 @@ class Session:
     def _resume(self, request: Request, now_ms: int) -> None:
         request.hops = 0
         self._route(request, now_ms)
-
-    def _expire(self, request: Request) -> None:
-        self._leave_link(request)
-        why = request.last_error
-        if why is None and request.sent:
-            why = no_answer(request.address)
-        elif why is None:
-            why = unreachable(self._pool.candidates())
-        text = f"{request.api.name} did not end within {request.timeout_ms} ms: {why.cause}"
-        error = DeadlineExceeded(text, hint=why.hint)
-        error.__cause__ = request.last_error
-        self._give_up(request, error)
-
-    def _leave_link(self, request: Request) -> None:
-        """Take a request off the connection it waits on for its answer."""
-        link = self._pool.known(request.address)
-        if link is not None and link.in_flight.pop(request.correlation_id, None) is not None:
-            request.lost = True
 
     def _give_up(self, request: Request, error: RinglogError) -> None:
         answer = Answer(error=error, sent=request.sent, lost=request.lost, address=request.address)

@@ -22,6 +22,7 @@ from collections.abc import Iterator, Sequence
 import zmq
 
 from ringlog.client.links import ACCEPTS, NO_THREAD
+from ringlog.client.traffic import TCP_INFO, Counted, Traffic, Transit
 from ringlog.storage.types import Buffer
 
 # Plain integers: an operation on pyzmq's flags runs 1 us of Python, more than a send takes.
@@ -38,8 +39,8 @@ HEARTBEAT_MS = 5_000
 SILENT_MS = 15_000
 SILENT = f"the connection ended: nothing came on it for {SILENT_MS // 1_000} s"
 
-_LAST_DATA_RECEIVED = struct.Struct("=52xI")
-"""`tcpi_last_data_recv` of struct tcp_info: milliseconds since the last byte came."""
+_RESET = struct.pack("ii", 1, 0)
+"""SO_LINGER with which the kernel forgets what it has not sent."""
 _EVENT = struct.Struct("=HI")
 """Of a monitor: its number and its value."""
 
@@ -61,12 +62,13 @@ _open_contexts: "set[zmq.Context[zmq.Socket[bytes]]]" = set()
 class Wire:
     """One open connection: the socket that talks, and the one that tells what became of it."""
 
-    __slots__ = ("_descriptor", "dealer", "monitor")
+    __slots__ = ("_descriptor", "_traffic", "dealer", "monitor")
 
     def __init__(self, dealer: "zmq.Socket[bytes]", monitor: "zmq.Socket[bytes]") -> None:
         self.dealer = dealer
         self.monitor = monitor
         self._descriptor = -1
+        self._traffic = Traffic()
 
     def files(self) -> tuple[int, int]:
         """Descriptors that become readable when `has_message` or `end` may have news.
@@ -84,6 +86,7 @@ class Wire:
         for index, frame in enumerate(frames):
             flags = AT_ONCE if index == last else AT_ONCE_AND_MORE
             self.dealer.send(frame, flags)
+        self._traffic.on_sent(frames)
 
     def has_message(self) -> bool:
         """Whether a message waits. Costs 1 us, the exception of a read in vain several times that.
@@ -98,7 +101,9 @@ class Wire:
         while frames[-1].more:
             frames.append(self.dealer.recv(AT_ONCE, copy=False))
         # Copied: pyzmq swallows a Ctrl-C that comes while the main thread frees a frame.
-        return [memoryview(frame.bytes) for frame in frames]
+        message: list[Buffer] = [memoryview(frame.bytes) for frame in frames]
+        self._traffic.on_received(message)
+        return message
 
     def ends(self) -> Iterator[str]:
         """Reasons for which the connection ended, each once, as far as they are known now."""
@@ -110,14 +115,24 @@ class Wire:
             elif (reason := _FAILED_EVENTS.get(event)) is not None:
                 yield reason
 
-    def silence_ms(self) -> int:
-        """Time since the last byte came (WI5); 0 where that cannot be told."""
+    def transit(self, now_ms: int) -> Transit:
+        """What is on its way (WI5); nothing, and no silence, where that cannot be told."""
         try:
-            with sockets.fromfd(self._descriptor, sockets.AF_INET, sockets.SOCK_STREAM) as copy:
-                info = copy.getsockopt(sockets.SOL_TCP, sockets.TCP_INFO, _LAST_DATA_RECEIVED.size)
-        except OSError:
-            return 0
-        return int(_LAST_DATA_RECEIVED.unpack(info)[0])
+            with self._copy() as copy:
+                info = copy.getsockopt(sockets.SOL_TCP, sockets.TCP_INFO, TCP_INFO.size)
+            return self._traffic.look(Counted(*TCP_INFO.unpack(info)), now_ms)
+        except (OSError, struct.error):
+            return Transit()
+
+    def discard_unsent(self) -> None:
+        """Before `close`: not even the kernel is to go on sending."""
+        # Once zmq has told of an end, the number may be somebody else's.
+        with contextlib.suppress(OSError), self._copy() as copy:
+            if not is_readable(self.monitor):
+                copy.setsockopt(sockets.SOL_SOCKET, sockets.SO_LINGER, _RESET)
+
+    def _copy(self) -> sockets.socket:
+        return sockets.fromfd(self._descriptor, sockets.AF_INET, sockets.SOCK_STREAM)
 
     def close(self, linger_ms: int) -> None:
         """Give the sockets back; what was sent has `linger_ms` to leave."""
@@ -161,8 +176,8 @@ class WireMaker:
         dealer.setsockopt(zmq.LINGER, 0)
         dealer.setsockopt(zmq.IPV6, 1)
         dealer.setsockopt(zmq.RECONNECT_IVL, -1)
-        # What may wait in the socket is bounded above it: by buffer_memory and by what was asked
-        # for. A limit here would make `send` fail with part of a message written.
+        # What may wait in the socket is bounded above it: by buffer_memory, with LA4, and by what
+        # was asked for. A limit here would make `send` fail amid a message.
         dealer.setsockopt(zmq.SNDHWM, 0)
         dealer.setsockopt(zmq.RCVHWM, 0)
         dealer.setsockopt(zmq.MAXMSGSIZE, MAX_FRAME_BYTES)

@@ -1,11 +1,14 @@
 """Links that are slow or silent, and brokers that take little at once."""
 
+import contextlib
+import logging
 import os
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from ringlog.client import Admin, BatchProducer, Consumer
+from ringlog.client import Admin, BatchProducer, Consumer, Delivery, DeliveryUnknown
 from ringlog.tools.loopback import HOST, free_port
 from tests.cutting_proxy import CuttingProxy
 from tests.features.broker_on_loopback import broker_on_loopback
@@ -19,19 +22,70 @@ def quick_heartbeats(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("ringlog.client.engine.SILENT_MS", 400)
 
 
-@pytest.mark.usefixtures("quick_heartbeats")
-def test_a_record_gets_there_and_back_that_takes_longer_than_silence_may(tmp_path: Path) -> None:
-    value, listen = os.urandom(500_000), f"{HOST}:{free_port()}"
+@contextlib.contextmanager
+def slow_link(folder: Path, bytes_per_s: int, **settings: object) -> Iterator[CuttingProxy]:
+    """To a broker with the topic."""
+    listen = f"{HOST}:{free_port()}"
     with (
         CuttingProxy(listen) as proxy,
         # Else a client that is cut would go round the proxy.
-        broker_on_loopback(
-            tmp_path, listen=listen, advertise=proxy.address, heartbeat_interval_ms=100
-        ),
-        Admin(listen) as admin,
+        broker_on_loopback(folder, listen=listen, advertise=proxy.address, **settings),
     ):
-        admin.create_topic(TOPIC)
-        proxy.bytes_per_s = len(value)
+        with Admin(listen) as admin:
+            admin.create_topic(TOPIC)
+        proxy.bytes_per_s = bytes_per_s
+        yield proxy
+
+
+@pytest.mark.parametrize(
+    ("heartbeat_ms", "timeout_ms"), [(100, 30_000), (5_000, 500)], ids=["broker", "request"]
+)
+def test_a_download_outlasts_the_patience_of(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, heartbeat_ms: int, timeout_ms: int
+) -> None:
+    caplog.set_level(logging.INFO)
+    value = os.urandom(500_000)
+    with slow_link(tmp_path, 1 << 24, heartbeat_interval_ms=heartbeat_ms) as proxy:
+        with BatchProducer(proxy.address) as producer:
+            producer.send(TOPIC, value).result(PATIENCE_S)
+        with Consumer(
+            TOPIC,
+            bootstrap_servers=proxy.address,
+            auto_offset_reset="earliest",
+            request_timeout_ms=timeout_ms,
+        ) as one:
+            proxy.bytes_per_s = len(value) // 3
+            assert read(one, bool)[0].value == value
+    # What is in the kernel's buffers arrives even after a cut.
+    assert "sent nothing" not in caplog.text
+
+
+def test_a_producer_that_outruns_its_link_gets_on_and_says_what_is_true(tmp_path: Path) -> None:
+    sent: list[Delivery] = []
+    with slow_link(tmp_path, 1_000_000) as proxy:
+        with BatchProducer(
+            proxy.address, buffer_memory=8 << 20, batch_bytes=1 << 18, delivery_timeout_ms=1_500
+        ) as producer:
+            while len(sent) < 500:
+                sent.append(producer.send(TOPIC, b"%50000d" % len(sent)))
+            producer.flush()
+            last = producer.send(TOPIC, b"-1").result()
+        proxy.bytes_per_s = None
+        with Consumer(TOPIC, bootstrap_servers=proxy.address, auto_offset_reset="earliest") as one:
+            found = read(one, lambda found: len(found) > last.offset)
+    stored = [int(record.value) for record in found[: last.offset]]
+    well = {at for at, one in enumerate(sent) if one.exception() is None}
+    unknown = {at for at, one in enumerate(sent) if isinstance(one.exception(), DeliveryUnknown)}
+    assert stored == sorted(set(stored))
+    assert well <= set(stored) <= well | unknown
+    assert max(well) > len(sent) // 2
+    assert any("than the link carries" in str(one.exception()) for one in sent)
+
+
+@pytest.mark.usefixtures("quick_heartbeats")
+def test_a_record_gets_there_and_back_that_takes_longer_than_silence_may(tmp_path: Path) -> None:
+    value = os.urandom(500_000)
+    with slow_link(tmp_path, len(value), heartbeat_interval_ms=100) as proxy:
         with BatchProducer(proxy.address) as producer:
             producer.send(TOPIC, value).result(PATIENCE_S)
         with Consumer(TOPIC, bootstrap_servers=proxy.address, auto_offset_reset="earliest") as one:

@@ -20,6 +20,7 @@ from ringlog.client import messages as m
 from ringlog.client import wire
 from ringlog.client.aio.client import AsyncClient
 from ringlog.client.config import ClientConfig
+from ringlog.client.traffic import Transit
 from ringlog.client.wires import Wire
 from ringlog.storage.crash_images import CrashMode
 from ringlog.storage.types import Buffer
@@ -114,8 +115,8 @@ class Line:
     def ends(self) -> Iterator[str]:
         return iter(["it was cut"] if self._is_cut else [])
 
-    def silence_ms(self) -> int:
-        return 0
+    def transit(self, _now_ms: int) -> Transit:
+        return Transit()
 
     def close(self, _linger_ms: int) -> None:
         self._loop.lines.remove(self)

@@ -22,6 +22,7 @@ from ringlog.client.messages import (
 from ringlog.client.pool import Answered, Close, Open, Send
 from ringlog.client.requests import ANY_BROKER, PATIENCE_MS, Answer, Request, Route
 from ringlog.client.session import Session
+from ringlog.client.traffic import Transit
 from ringlog.storage.types import Buffer
 
 
@@ -43,7 +44,11 @@ class SessionWorld:
     def __init__(self, *bootstrap: str, **settings: int) -> None:
         self.now_ms = 0
         self.config = ClientConfig(bootstrap or ("a:1",), **settings)  # type: ignore[arg-type]  # by name
-        self.session = Session(self.config, random.Random(1), client_version="0.1.0")
+        self.transit = Transit()
+        """How every connection stands."""
+        self.session = Session(
+            self.config, random.Random(1), client_version="0.1.0", transit=lambda *_: self.transit
+        )
         self.brokers = {"a:1": 1, "b:2": 2, "c:3": 3}
         self.controller = 1
         self.epoch = 1

@@ -7,8 +7,10 @@ from ringlog.client.group_messages import (
     GroupHeartbeatResponse,
     GroupSettings,
 )
+from ringlog.client.late_answers import AGAIN_MS
 from ringlog.client.messages import ApiKey, InitProducerIdRequest, InitProducerIdResponse
-from ringlog.client.requests import PATIENCE_MS, AtLeader
+from ringlog.client.requests import PATIENCE_MS, AtLeader, Request
+from ringlog.client.traffic import Transit
 from tests.unit.client.session_world import SessionWorld, ready
 
 ID = InitProducerIdRequest()
@@ -113,3 +115,63 @@ def test_who_knows_only_the_hung_one_by_a_connection_makes_another() -> None:
     world.open(world.opening[0])
     world.wait(PATIENCE_MS)
     assert any(sent.address != "a:1" for sent in world.inbox)
+
+
+MOVING = [Transit(is_arriving=True), Transit(is_leaving=True)]
+
+
+@pytest.mark.parametrize("moving", MOVING)
+def test_no_time_ends_while_a_message_moves_and_soon_after_it_does(moving: Transit) -> None:
+    world = ready()
+    request = world.ask(LEADER, ID)
+    world.transit = moving
+    world.wait(60_000)
+    assert (request.attempts, request.done) == (1, False)
+    world.transit = Transit()
+    world.wait(AGAIN_MS)
+    assert not request.done, "its answer may be right behind that message"
+    world.wait(AGAIN_MS)
+    assert request.done
+
+
+def test_a_busy_link_does_not_excuse_a_broker_that_answers_later_questions() -> None:
+    world = ready()
+    request = world.ask(LEADER, ID, retry=False)
+    world.inbox.clear()
+    world.transit = Transit(is_arriving=True)
+    for is_up in (False, True):
+        world.ask(LEADER, ID, retry=False)
+        world.wait(6_000)
+        assert not request.done
+        world.reply(world.take(ApiKey.INIT_PRODUCER_ID), GIVEN)
+        world.wait(AGAIN_MS)
+        assert request.done == is_up
+
+
+def test_heartbeats_go_on_leaving_behind_a_download() -> None:
+    world = ready()
+    beat = world.ask(LEADER, HEARTBEAT, timeout_ms=15_000)
+    world.transit = Transit(is_arriving=True)
+    world.wait(14_000)
+    assert beat.attempts == 3
+
+
+@pytest.mark.parametrize(("unsent_bytes", "closed"), [(50_000, []), (60_000, ["a:1"])])
+def test_a_payload_that_has_not_left_in_its_time_takes_the_connection_with_it(
+    unsent_bytes: int, closed: list[str]
+) -> None:
+    world = ready()
+    first, second = (
+        Request(LEADER, ID, [bytes(50_000)], timeout_ms=ms, on_done=lambda *_: None, retry=False)
+        for ms in (1_000, 9_000)
+    )
+    first.most_ms = 1_700
+    for request in (first, second):
+        world.session.submit(request, world.now_ms)
+    world.transit = Transit(is_leaving=True, unsent_bytes=unsent_bytes)
+    world.wait(1_699)
+    assert not first.done
+    world.wait(1)
+    assert world.closed == closed
+    assert (first.done, first.lost) == (True, True)
+    assert first.outran == second.done == second.lost == bool(closed)
