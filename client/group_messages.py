@@ -320,6 +320,8 @@ class CommitPartition(Message):
     metadata: str = ""
     only_forward: bool = False
     """It never goes back: sent again, it may meet the offset that it has led to."""
+    is_seek: bool = False
+    """The member reads from there: it counts as it is, also where retention has passed it."""
 
 
 class CommitOffsetsRequest(Message):

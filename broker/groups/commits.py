@@ -149,7 +149,9 @@ class Commits:
             else:
                 # What retention has passed meanwhile is no way back.
                 known = self._desk.ends.known(key)
-                log_start = 0 if known is None else min(known.log_start, ledger.committed)
+                log_start = (
+                    0 if known is None or row.is_seek else min(known.log_start, ledger.committed)
+                )
                 offset = max(row.offset, ledger.committed if row.only_forward else log_start)
                 commands = ledger.commit(offset, row.leader_epoch, row.metadata, keeps=True)
             first = self._group.meet(row.topic, self._desk.topics()[row.topic])

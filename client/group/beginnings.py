@@ -58,7 +58,9 @@ class Beginnings:
         for one in new:
             assert one.slot is not None, "its place is known"
             one.begin_asked = True
-            rows.append(CommitPartition(one.partition.topic, *one.key, one.slot.position))
+            rows.append(
+                CommitPartition(one.partition.topic, *one.key, one.slot.position, is_seek=True)
+            )
         member = self._line.member
         for part in portions(rows):
             body = CommitOffsetsRequest(

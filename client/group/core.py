@@ -394,7 +394,8 @@ class GroupCore:
         is_first = not holding.begun
         holding.take_ledger(ledger, now_ms)
         if holding.begun and is_first:
-            self._fetcher.rewind(holding.slot, holding.next_offset(holding.committed))
+            if (first := holding.next_offset(holding.committed)) != holding.slot.position:
+                self._fetcher.rewind(holding.slot, first)
             self._on_begun(holding)
 
     def _on_settled(self, holding: Holding, lot: range) -> None:

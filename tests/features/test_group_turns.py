@@ -95,3 +95,15 @@ def test_a_lease_stays_while_its_record_is_deserialized(tmp_path: Path) -> None:
     ):
         take(consumer, 1)
     assert seen == [b"0"]
+
+
+def test_a_seek_to_what_retention_has_taken_goes_on_behind_that(tmp_path: Path) -> None:
+    with broker_with_topic(tmp_path, records=3) as address, Admin(address) as admin:
+        admin.delete_records(TOPIC, 0, 2)
+        with member(address, request_timeout_ms=5_000) as consumer:
+            take(consumer, 1)
+            consumer.pause()  # so no fetch finds out that it is gone
+            consumer.seek(TOPIC, 0, 0)
+            consumer.commit()
+            consumer.resume()
+            assert [one.offset for one in take(consumer, 1)] == [2]

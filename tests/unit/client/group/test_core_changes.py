@@ -111,3 +111,13 @@ def test_the_log_warns_of_verdicts_that_go_with_their_partition(
     client.member.forget("its session ended")
     world.run()
     assert ("despite their verdicts: its session ended" in caplog.text) == has_verdict
+
+
+def test_what_was_fetched_while_the_beginning_was_stored_is_not_fetched_again() -> None:
+    _, client = joined(3)
+    slot = client.fetcher.slots[ZERO]
+    (chunk,) = slot.chunks
+    holding = client.core.holdings[ZERO]
+    holding.begun = False
+    client.core._on_ledger(holding, LedgerView(0, -1, [], [], [], 0), 0)
+    assert list(slot.chunks) == [chunk]
