@@ -90,6 +90,9 @@ class Holding(SidePath):
         else:
             self._hasten(sys.maxsize, now_ms)
         has_sought = self._has_sought and self.slot is not None and row.offset <= self.slot.position
+        if self._has_sought and not has_sought:
+            # The seek made it forget these: the group would pass them, and they would seem lost.
+            self._skip = merged([*self._skip, *ledger.settled, *ledger.parking])
         self.take_ledger(ledger, now_ms)
         self._has_sought = has_sought
         self._named = row.offset, self.committed

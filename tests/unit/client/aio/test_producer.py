@@ -465,3 +465,7 @@ async def test_a_second_close_waits_for_what_the_first_still_sends(broker: Scrip
         return delivery.done()
 
     assert all(await asyncio.gather(close(), close()))
+
+
+def test_one_whose_arguments_were_refused_has_nothing_to_close() -> None:
+    AsyncBatchProducer.__new__(AsyncBatchProducer).__del__()

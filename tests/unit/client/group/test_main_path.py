@@ -4,7 +4,7 @@ import pytest
 
 from ringlog.client.ahead import Ahead
 from ringlog.client.group.holding import Holding
-from ringlog.client.group_messages import NACK, REJECT
+from ringlog.client.group_messages import NACK, REJECT, LedgerView
 from tests.unit.client.group.group_world import ZERO, joined
 from tests.unit.client.group.test_holding import hand, holding_of, passing, record, stored
 
@@ -48,6 +48,19 @@ def test_what_was_begun_stays_passed_over_after_a_seek_when_the_group_is_ahead()
     holding.request(tells=True)
     stored(holding, 3)
     assert holding.next_offset(1) == 3
+
+
+def test_what_was_settled_before_a_seek_that_a_commit_has_passed_is_not_told_as_lost() -> None:
+    holding = holding_of(settled=[2, 3])
+    holding.sought()
+    assert holding.slot is not None
+    holding.slot.position = 0
+    holding.on_committed(holding.commit_row(1), LedgerView(1, -1, [2, 3], [], [], 0), 0)
+    holding.slot.position = 2
+    holding.handed.add_acked(1, 2)
+    holding.request(tells=True)
+    stored(holding, 3)
+    assert holding.lost == []
 
 
 def test_a_full_ledger_lets_through_what_a_seek_goes_back_to() -> None:
