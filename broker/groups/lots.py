@@ -7,8 +7,9 @@ Most members are lost for reasons of their own, and had thousands of records at 
 these would take minutes. A killer among them costs one loss more than alone: its lot is told.
 
 Invariants:
-    LZ1 The first lot is one record, and so is the one behind a lot that took longer than
-        `QUICK_MS`: while it is out, its member does nothing else.
+    LZ1 The first lot is one record. Lots double while they take `QUICK_MS` at most, or little
+        longer than the one before, as where the time goes into one write for all; else they halve:
+        while one is out, its member does nothing else.
     LZ2 But no lot is too small to keep all handlers of a member at work.
 """
 
@@ -25,6 +26,8 @@ QUICK_MS = 2_000
 class _Given(NamedTuple):
     size: int
     at_ms: int
+    patience_ms: int
+    """It may take so long, and the next is still larger."""
 
 
 class Lots:
@@ -36,10 +39,14 @@ class Lots:
     def size(self, key: PartitionKey, now_ms: int, handlers: int = 1) -> int:
         """How many records the next lot of a partition may have, for so many at once."""
         last = self._last.get(key)
-        grown = 1 if last is None or now_ms - last.at_ms > QUICK_MS else 2 * last.size
+        grown = 1
+        if last is not None:
+            grown = 2 * last.size if now_ms - last.at_ms <= last.patience_ms else last.size // 2
         # Nearly two for each: some wait for their key, or end sooner than others.
-        return min(max(grown, 2 * handlers - 1), MAX_LOT)
+        return min(max(1, grown, 2 * handlers - 1), MAX_LOT)
 
     def given(self, key: PartitionKey, now_ms: int) -> None:
         """A lot of that size is out: the one before is settled."""
-        self._last[key] = _Given(self.size(key, now_ms), now_ms)
+        last = self._last.get(key)
+        took_ms = 0 if last is None else now_ms - last.at_ms
+        self._last[key] = _Given(self.size(key, now_ms), now_ms, max(QUICK_MS, took_ms * 3 // 2))

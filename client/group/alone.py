@@ -14,6 +14,7 @@ Invariants:
     AL5 Partitions that need no care get their turn between two lots, each `SLICE_MS`; where that
         takes longer, lots have as much time then. So they do while a lot waits for a long job,
         but for one that began in such a turn: else the lot might wait for ever.
+    AL6 Partitions that need care take turns too, each `SLICE_MS`.
 """
 
 import sys
@@ -47,6 +48,8 @@ class Solo:
         """End of the others' turn; set until the lot behind it is named."""
         self._slice_until_ms: int | None = None
         """When they have the next."""
+        self._place = self._stays_until_ms = 0
+        """Among the partitions, of the one whose lots come first; and for how long."""
         self._old_serial = sys.maxsize
         """Blocks up to this one were out before their last turn."""
 
@@ -132,8 +135,11 @@ class Solo:
             holding.lot = lot[:1]
             holding.read_alone(lot.start, self._chosen_ms)
 
-    def _choose(self, holdings: Iterable[Holding], now_ms: int) -> None:
-        for one in holdings:
+    def _choose(self, holdings: list[Holding], now_ms: int) -> None:
+        moves_on = 0 < self._stays_until_ms <= now_ms
+        for step in range(len(holdings)):
+            place = (self._place + moves_on + step) % len(holdings)
+            one = holdings[place]
             slot = one.slot
             if (
                 slot is None
@@ -152,6 +158,8 @@ class Solo:
                 continue
             self.holding, self._is_told, self._known_end = one, False, None
             self._chosen_ms = now_ms
+            if step or now_ms >= self._stays_until_ms:
+                self._place, self._stays_until_ms = place, now_ms + SLICE_MS
             return
 
     def _is_through(self, one: Holding) -> bool:

@@ -39,6 +39,10 @@ _NEVER_ACKS = (
     "%s: record %d got no verdict within %d ms, nor did any other that this consumer handed out: "
     "call ack(record) for each, or set ack_policy='after'"
 )
+_COLLECTS = (
+    "%s: record %d got no verdict within %d ms, and behind a crash nothing more comes before it "
+    "has one: a program that collects records has to settle them also when poll() returns none"
+)
 _SPOILED = "no deserializer took it, and it got no verdict"
 _NOWHERE = Block(TopicPartition("", -1), 0, 0, attempt=1, serial=0, listing=None, of_ranges=False)
 
@@ -474,7 +478,9 @@ class Held:
             self._expire(handed, block, place, place + 1, time_ms)
 
     def _expire(self, handed: Handed, block: Block, start: int, end: int, timeout_ms: int) -> None:
-        if not self._has_verdict:
+        if handed.partition in self._careful and self.is_asked:
+            log.warning(_COLLECTS, handed.partition, block.base + start, timeout_ms)
+        elif not self._has_verdict:
             self._has_verdict = True
             log.warning(_NEVER_ACKS, handed.partition, block.base + start, timeout_ms)
         handed.fail(block, start, end, ACK_TIMEOUT, _late(timeout_ms))

@@ -1,5 +1,7 @@
 """What a lost member may have had comes in lots, with nothing beside them: one whole client."""
 
+import pytest
+
 from ringlog.client.group_messages import AcquireRequest
 from ringlog.client.record import Record
 from tests.unit.client.group.group_world import ZERO, Client, GroupWorld
@@ -155,3 +157,30 @@ def test_a_long_job_that_a_lot_waits_for_holds_up_nobody_else() -> None:
     assert not any(client.later(100) for _ in range(50)), "13 began in their turn, and takes long"
     client.ack(slow, *got)
     assert client.later(100) == [(offset, 1) for offset in range(4)]
+
+
+def test_partitions_that_need_care_take_turns() -> None:
+    world = GroupWorld(2)
+    for partition in (0, 1):
+        ledger = world.coordinator.ledger(partition)
+        ledger.committed, ledger.careful_until = 0, 10
+        world.append(10, partition)
+    client = world.client()
+    client.join()
+    seen = []
+    for _ in range(9):
+        (record,) = client.take()
+        seen.append(record.partition)
+        world.run(700)
+        client.ack(record)
+    assert seen == [0, 0, 0, 1, 1, 1, 0, 0, 0]
+
+
+def test_who_waits_for_more_before_it_settles_a_lot_is_told_why_none_comes(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    world, client = with_lots(ack_timeout_ms=500)
+    client.take()
+    assert client.take() == []
+    world.run(700)
+    assert "also when poll() returns none" in caplog.text
