@@ -209,7 +209,7 @@ class LedgerTwin:
         if careful:
             if not is_idle:
                 return {}, False
-            lot = self.lot(careful[0], min(most, most_alone), high_watermark)
+            lot = self.lot(careful[0], most_alone, high_watermark)
             return {at: self.attempt(at) for at in lot}, True
         if settings.retry_order != "continue" and self.again:
             fresh = []

@@ -181,6 +181,11 @@ class Life:
         async def chore() -> None:
             if partition in one.consumer.assignment and not self.witness.is_shared:
                 offset = self.witness.first_open(partition.partition)
+                if (
+                    self.witness.guilt[partition.partition, offset]
+                    >= self.witness.settings["max_attempts"]
+                ):
+                    return  # it is being parked: the commit would go back, and undo later verdicts
                 one.tell(f"p{partition.partition} commits", offset)
                 await one.consumer.commit({partition: offset})
 

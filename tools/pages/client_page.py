@@ -227,7 +227,7 @@ def _origin(cls: type) -> list[str]:
 def _result(cls: type) -> list[str]:
     """What a method gives: its docstring, fields, and methods where it has some."""
     node = _node(cls)
-    if not any(_fields(node)):
+    if cls is delivery.Delivery:  # its fields are nobody's business
         return _class(cls)
     lines = [" ".join((ast.get_docstring(node) or "").split()), ""]
     lines += ["| field | type | meaning |", "|---|---|---|"]
