@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import cast
 
 from ringlog.client import AsyncConsumer, Record, TopicPartition, errors
-from tests.property.group_witness import Place, Witness, place_of
+from tests.property.group_witness import PARTITIONS, Place, Witness, place_of
 from tests.property.virtual_loop import LineClient
 from tests.unit.broker.groups.office_bench import GROUP, TOPIC
 
@@ -131,6 +131,9 @@ class Application:
             time_ms = timeout_ms + 300
             self.tell(f"p{record.partition} is slow", record.offset)
             if self.rng.random() < 0.5 or not self.consumer.extend(record, time_ms + 200):
+                # It may be one that was taken back: then the next of its list comes again (LI4).
+                for partition in range(PARTITIONS) if self.witness.order != "continue" else ():
+                    self.witness.repeatable |= self.witness.places(partition)
                 self.witness.guilt[place_of(record)] += 1
                 # Where order is kept, the rest of its list is taken back.
                 self.witness.repeatable |= self.witness.places(record.partition, record.offset)
