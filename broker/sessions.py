@@ -127,6 +127,7 @@ class Sessions:
         session = self._sessions.get(peer)
         if session is None:
             session = self._sessions[peer] = Session()
+        self._release(peer, session)  # a quick reader gets through its room between two sweeps
         refusal = self._refusal(session, size_bytes)
         if refusal is not None:
             self.refused += 1

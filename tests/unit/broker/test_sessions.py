@@ -71,6 +71,15 @@ def make_exact(outbound_bytes: int) -> tuple[Sessions, Network]:
     return make(max_session_outbound_bytes=outbound_bytes, max_message_bytes=0)
 
 
+def test_what_was_read_since_the_last_sweep_is_not_held_against_the_next_request() -> None:
+    sessions, network = make()
+    network.tracked = True
+    sessions.send(A, [bytes(MIB)])
+    assert isinstance(sessions.admit(A, 1), Busy)
+    network.transits[0].finished = True
+    assert sessions.admit(A, 1) is None
+
+
 def test_requests_of_one_session_are_capped_by_number() -> None:
     sessions, _ = make(max_session_requests=2)
     assert sessions.admit(A, 10) is None
