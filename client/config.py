@@ -44,7 +44,7 @@ class ClientConfig:
     request_timeout_ms: int = 30_000
     """One attempt of one request; also the whole time of an `Admin` call. Records that are sent
     get it once more for each MiB that is on its way to their broker. It does not end while a large
-    message is moving over the connection."""
+    message is moving over the connection, but for a consumer's seeks and positions."""
     connect_timeout_ms: int = 5_000
     """Name resolution, TCP connect and the first answer of one attempt to connect."""
     retry_backoff_ms: int = 50
