@@ -42,9 +42,10 @@ from ringlog.broker.completions import Completions
 from ringlog.broker.config import BrokerConfig
 from ringlog.broker.connections import Connections
 from ringlog.broker.endpoint import Endpoint, listen_failed
-from ringlog.broker.read_ahead import ReadAhead, wire_bytes
+from ringlog.broker.read_ahead import ReadAhead
 from ringlog.broker.sessions import PeerBlocked, PeerGone, Sessions, Transit
 from ringlog.broker.timers import HeapTimer, TimerHeap
+from ringlog.client.traffic import wire_bytes
 from ringlog.client.wire import MAX_HEADER_BYTES, MAX_PAYLOAD_FRAMES
 from ringlog.client.wires import AT_ONCE, AT_ONCE_AND_MORE, SILENT_MS, is_readable
 from ringlog.storage.types import Buffer

@@ -12,7 +12,7 @@ Invariants:
     RA3 Nobody has credit: messages of a connection that has ended, taken late, count for the next
         with its number only up to what that one has sent. (They cannot be told from messages of a
         connection whose beginning is not told yet, and those do count.)
-    RA4 Heartbeats are received and never taken; `HEARTBEAT_BYTES_PER_S` are forgiven.
+    RA4 Heartbeats are received and never taken; `PING_BYTES_PER_S` are forgiven.
     RA5 What connections that have ended left behind is remembered until the reactor has taken as
         much from connections that are not open, or has found nothing to read.
     RA6 What a connection that was named sent is not kept, and costs no more than its reading.
@@ -25,6 +25,8 @@ Source: ZMTP 3.1 (frames); msg.hpp of libzmq 4.3.5 (64 bytes a frame).
 from collections import deque
 from collections.abc import Callable
 
+from ringlog.client.traffic import PING_BYTES_PER_S
+
 LOOKS = 256
 """Connections asked at each look, in turns: 5 us each."""
 
@@ -32,13 +34,6 @@ FRAME_BYTES = 256
 """What a frame counts at least: ZeroMQ's 64 bytes or more, and the time to take it."""
 
 SAMPLE_FRAMES = 100
-HEARTBEAT_BYTES_PER_S = 256
-"""Ten pings and ten pongs: the shortest `heartbeat_interval_ms`."""
-
-
-def wire_bytes(size_bytes: int) -> int:
-    """What a frame of `size_bytes` takes on the wire."""
-    return size_bytes + (9 if size_bytes > 255 else 2)
 
 
 class _Account:
@@ -151,7 +146,7 @@ class ReadAhead:
 
 
 def _update(account: _Account, received_bytes: int, now_ms: int) -> None:
-    forgiven_bytes = (now_ms - account.looked_ms) * HEARTBEAT_BYTES_PER_S // 1000
+    forgiven_bytes = (now_ms - account.looked_ms) * PING_BYTES_PER_S // 1000
     account.looked_ms = now_ms
     account.taken_bytes = min(received_bytes, account.taken_bytes + forgiven_bytes)
     account.waiting_bytes = received_bytes - account.taken_bytes

@@ -60,11 +60,11 @@ class Traffic:
 
     def on_sent(self, frames: Sequence[Buffer]) -> None:
         """A message was given to zmq."""
-        self._given_bytes += _wire_bytes(frames)
+        self._given_bytes += sum(map(wire_bytes, map(len, frames)))
 
     def on_received(self, frames: Sequence[Buffer]) -> None:
         """A message was taken from zmq."""
-        self._taken_bytes += _wire_bytes(frames)
+        self._taken_bytes += sum(map(wire_bytes, map(len, frames)))
 
     def look(self, counted: Counted, now_ms: int) -> Transit:
         """Judge; to be called every few seconds at least, or what is forgiven hides a message."""
@@ -87,9 +87,6 @@ class Traffic:
         return Transit(is_arriving, is_leaving, unsent_bytes, silence_ms)
 
 
-def _wire_bytes(frames: Sequence[Buffer]) -> int:
-    total_bytes = 0
-    for frame in frames:
-        size_bytes = len(frame)
-        total_bytes += size_bytes + (2 if size_bytes < 256 else 9)
-    return total_bytes
+def wire_bytes(size_bytes: int) -> int:
+    """What a frame of `size_bytes` takes on the wire."""
+    return size_bytes + (9 if size_bytes > 255 else 2)

@@ -2,7 +2,8 @@
 
 import pytest
 
-from ringlog.broker.read_ahead import FRAME_BYTES, LOOKS, SAMPLE_FRAMES, ReadAhead, wire_bytes
+from ringlog.broker.read_ahead import FRAME_BYTES, LOOKS, SAMPLE_FRAMES, ReadAhead
+from ringlog.client.traffic import wire_bytes
 
 LIMIT = 1_000_000
 PEER = b"peer"
