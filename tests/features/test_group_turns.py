@@ -8,7 +8,14 @@ import pytest
 
 from ringlog.client import Admin, BatchProducer, Record
 from ringlog.client.group.stock import PATIENCE_MS, PERIOD_MS
-from tests.features.group_on_loopback import PATIENCE_S, TOPIC, broker_with_topic, fill, member
+from tests.features.group_on_loopback import (
+    PATIENCE_S,
+    TOPIC,
+    broker_with_topic,
+    fill,
+    group_when,
+    member,
+)
 from tests.features.test_group_whims import take
 
 
@@ -22,8 +29,7 @@ def test_verdicts_on_a_topic_count_when_another_is_subscribed_to(tmp_path: Path,
         admin.create_topic("other")
         records = take(consumer, 3)
         consumer.subscribe("other")
-        while consumer.assignment != {("other", 0)}:
-            time.sleep(0.01)
+        group_when(address, lambda _: consumer.assignment == {("other", 0)})
         assert all(map(consumer.ack, records))
         consumer.commit()
         assert consumer.committed(TOPIC, 0) == 3
