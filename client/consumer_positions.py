@@ -57,6 +57,7 @@ class Positions:
         In a group, going back to before its committed offset moves that, too: what comes from there
         on is the group's work again, with attempts and dead letters. So do the other seeks.
         Going forward settles nothing: `commit` that offset, or the next owner gets what was passed.
+        Of seeks with no record between them the last one counts.
         In mode `shared` all of them raise InvalidArgument.
         """
         check_number("offset", offset, 0, 2**63 - 1)

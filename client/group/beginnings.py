@@ -48,7 +48,7 @@ class Beginnings:
         ]
         if placed:
             self._ask(asks, [one for one in placed if not one.begun], only_first=True)
-            self._ask(asks, [one for one in placed if one.begun and one.goes_back()])
+            self._ask(asks, [one for one in placed if one.begun and one.begins_anew()])
         return bool(placed)
 
     def _ask(self, asks: list[Ask], new: list[Holding], *, only_first: bool = False) -> None:
@@ -56,11 +56,8 @@ class Beginnings:
             return
         rows = []
         for one in new:
-            assert one.slot is not None, "its place is known"
             one.begin_asked = True
-            rows.append(
-                CommitPartition(one.partition.topic, *one.key, one.slot.position, is_seek=True)
-            )
+            rows.append(CommitPartition(one.partition.topic, *one.key, one.beginning, is_seek=True))
         member = self._line.member
         for part in portions(rows):
             body = CommitOffsetsRequest(

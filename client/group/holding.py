@@ -54,6 +54,8 @@ class Holding(SidePath):
     """When to ask the coordinator, though there is nothing to tell."""
     _named = NO_OFFSET, NO_OFFSET
     """The last commit by name, and the committed offset that it led to."""
+    _stood_at = NO_OFFSET
+    """The committed offset before seeks moved it back, while nothing has come of them."""
 
     def __init__(
         self, grant: Grant, handed: Handed, held: Held, settings: Callable[[], GroupSettings]
@@ -75,7 +77,7 @@ class Holding(SidePath):
     def commit_row(self, offset: int, metadata: str = "") -> CommitPartition:
         """The application commits by name. Whether that goes back is decided here, and once."""
         goes_on = offset >= self.committed or (offset, self.committed) == self._named
-        self.commits_to = offset
+        self.commits_to, self._stood_at = offset, NO_OFFSET
         # In mode `shared` the others move the offset too: what is known of it here says nothing.
         only_forward = goes_on and not self._is_shared
         return CommitPartition(
@@ -170,6 +172,7 @@ class Holding(SidePath):
     def hand(self, records: list[Record], spoiled: list[tuple[Record, str]]) -> None:
         """See `fetch_slot.Gate`."""
         self._held.hand(self.handed, records)
+        self._stood_at = NO_OFFSET
         if self.retry_order == "key":
             self.lines.note(records)
         for record, why in spoiled:
@@ -202,16 +205,29 @@ class Holding(SidePath):
                     self.come_again(Due(offset, offset + 1, attempt, 0))
             self.handed.forget(self.slot.position, sys.maxsize)
 
-    def goes_back(self) -> bool:
-        """Whether the application went to before the committed offset, its place being known.
+    @property
+    def beginning(self) -> int:
+        """What the committed offset is to be, once the main path has its place.
 
-        What it gets there is the group's work again: else a failure of it would count for nothing.
+        Of seeks in a row the last one counts, however far the others had got by then.
+        """
+        assert self.slot is not None, "its place is known"
+        if not self.begun:
+            return self.slot.position
+        return min(self.slot.position, max(self.committed, self._stood_at))
+
+    def begins_anew(self) -> bool:
+        """Whether a seek has to move the committed offset, its place being known.
+
+        What lies behind it is the group's work again: else a failure would count for nothing.
         """
         self.landed()
         is_stale = self.sent or self.handed.has_verdicts or self.look_ms == 0
         if self.is_sought and self.slot is not None and not is_stale:
-            self.is_sought = self.slot.position < self.committed
-            if not self.is_sought:
+            self.is_sought = self.beginning != self.committed
+            if self.is_sought:
+                self._stood_at = max(self._stood_at, self.committed)
+            else:
                 # The ledger stands: what has failed keeps its attempts, its time and its line.
                 waiting = (edge for one in self.lines for edge in one[:2])
                 self._skip = merged([*self._skip, *self._coming, *waiting])

@@ -318,6 +318,24 @@ async def test_the_same_of_an_async_consumer_that_seeks_again_at_once(world: Wor
         assert (ledger.committed, ledger.retries) == (5, {5: 2})
 
 
+@pytest.mark.parametrize(("taken", "to", "committed"), [(0, 5, 5), (0, 12, 10), (1, 5, 0)])
+def test_of_seeks_in_a_row_the_last_counts(
+    world: World, taken: int, to: int, committed: int
+) -> None:
+    """Though the first is stored by then: else the group's offset would stay behind by chance."""
+    with world.consumer() as consumer:
+        assert [consumer.ack(one) for one in consumer.poll(FAR_S)] == [True] * 10
+        world.broker.fill("t", 0, 5)
+        consumer.seek("t", 0, 0)
+        consumer.commit()
+        assert world.coordinator.ledger().committed == 0
+        for _ in range(taken):
+            consumer.poll(FAR_S, 1)
+        consumer.seek("t", 0, to)
+        assert consumer.poll(FAR_S, 1)[0].offset == to
+        assert world.coordinator.ledger().committed == committed
+
+
 @pytest.mark.parametrize("make", [lambda _: object(), lambda _: (object(),), lambda _: None, list])
 def test_turns_go_by_keys_as_they_are_stored(world: World, make: Callable[[bytes], object]) -> None:
     log = world.broker.logs["t", 0]
