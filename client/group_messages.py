@@ -205,6 +205,9 @@ class Failure(Message):
 NO_LOT = -2
 """As `SettlePartition.alone`: what is left of the last lot is not handed out."""
 
+NO_CARE = -3
+"""Likewise: the member waits for more before it settles, so nothing that it reads comes in lots."""
+
 
 class SettlePartition(Message):
     """Verdicts on records of one partition."""
@@ -218,7 +221,7 @@ class SettlePartition(Message):
     """As `Extent.end`."""
     alone: Int64 = NO_OFFSET
     """Below `careful_until`: the first record of the next lot, handed out once this is answered.
-    -2 (`NO_LOT`): the last one is over."""
+    -2 (`NO_LOT`): the last one is over. -3 (`NO_CARE`): so is care, in all the member reads."""
 
 
 class SettleRequest(Message):
@@ -245,6 +248,8 @@ class SettleResult(Message):
     error: ErrorInfo | None = None
     alone_end: Int64 = NO_OFFSET
     """Exclusive end of the lot that begins at `SettlePartition.alone`; NO_OFFSET: one record."""
+    keeps_care: bool = False
+    """`NO_CARE` is refused: it was granted too often with the committed offset where it is."""
 
 
 class SettleResponse(Message):
@@ -304,6 +309,8 @@ class AcquireResponse(Message):
     ranges: list[Acquired]
     gaps: tuple[Gap, ...] = ()
     """Each is told to one member."""
+    is_isolating: bool = False
+    """Whether records may be kept back, behind a loss, until the member has settled all it has."""
 
 
 # -- Offsets -------------------------------------------------------------------------------

@@ -187,6 +187,10 @@ class LetGo(LedgerCommand, frozen=True, gc=False, array_like=True, tag=29):
     """Records below may have been in the hands of a lost member: from now on alone. 0: none."""
 
 
+class CareEnded(LedgerCommand, frozen=True, gc=False, array_like=True, tag=31):
+    """Nothing is handed out alone any more: a member cannot get on with that."""
+
+
 class LedgerRestored(LedgerCommand, frozen=True, gc=False, array_like=True, tag=30):
     """The numbers of a ledger in a snapshot; commands behind it bring its ranges."""
 
@@ -210,6 +214,7 @@ AnyLedgerCommand = (
     | Gone
     | Leased
     | LetGo
+    | CareEnded
     | LedgerRestored
 )
 

@@ -28,6 +28,7 @@ from ringlog.broker.groups.commands import Command, ParkingStarted
 from ringlog.broker.groups.desk import Desk
 from ringlog.broker.groups.leasing import (
     acquire,
+    end_care,
     first_careful,
     held_alone,
     hold_alone,
@@ -41,6 +42,7 @@ from ringlog.broker.groups.verdicts import Judge, not_held, settle, verdicts_end
 from ringlog.broker.shell import Reply, Timer
 from ringlog.client.errors import BrokerError, Busy, FencedMember, InvalidRequest
 from ringlog.client.group_messages import (
+    NO_CARE,
     NO_LOT,
     NO_OFFSET,
     Acquired,
@@ -166,10 +168,7 @@ class Deliveries:
                         f"{ledger.committed}, which is the most",
                         hint=f"settle the record at offset {ledger.committed}",
                     )
-            if row.alone == NO_LOT:
-                self._change(ledger.let_go(request.member_id))
-            elif row.alone != NO_OFFSET:
-                self._hold_alone(ledger, request, row.alone, ends.high_watermark)
+            self._name_lot(ledger, request, row.alone, ends.high_watermark)
             if ends.high_watermark < _end_of(row):
                 # The leader has died, say, and the next one has not told of its end yet.
                 raise Busy(
@@ -181,17 +180,39 @@ class Deliveries:
             return SettleResult(ledger.committed, [], [], ledger.is_full(), error.info())
         return self._result(ledger, request.member_id, row)
 
-    def _hold_alone(
+    def _name_lot(
         self, ledger: Ledger, request: SettleRequest, offset: int, high_watermark: int
     ) -> None:
-        key, now_ms = (ledger.topic_uuid, ledger.partition), self._desk.shell.monotonic_ms()
-        most = self._lots.size(key, now_ms, request.handlers)
-        hold = hold_alone(
-            ledger, request.member_id, offset, high_watermark=high_watermark, most=most
-        )
-        if hold:
-            self._lots.given(key, now_ms)
-            self._change(hold)
+        """`offset` is `SettlePartition.alone`."""
+        member_id, key = request.member_id, (ledger.topic_uuid, ledger.partition)
+        if offset == NO_LOT:
+            self._change(ledger.let_go(member_id))
+        elif offset == NO_CARE:
+            isolating = self._isolating(member_id)
+            for each in isolating if isolating and self._lots.waive(key, ledger.committed) else ():
+                self._change(end_care(each, member_id, is_shared=self._is_shared))
+        elif offset != NO_OFFSET:
+            now_ms = self._desk.shell.monotonic_ms()
+            most = self._lots.size(key, now_ms, request.handlers)
+            hold = hold_alone(ledger, member_id, offset, high_watermark=high_watermark, most=most)
+            if hold:
+                self._lots.given(key, now_ms)
+                self._change(hold)
+
+    def _isolating(self, member_id: str) -> list[Ledger]:
+        """Ledgers that may keep records from a member until it has settled what it has."""
+        group, member = self.group, self.group.membership.members.get(member_id)
+        if member is None:
+            return []
+
+        def is_read(key: PartitionKey) -> bool:
+            return group.topics[key[0]] in member.topics if self._is_shared else key in member.owned
+
+        return [
+            ledger
+            for key, ledger in group.ledgers.items()
+            if (ledger.careful_until and is_read(key)) or held_alone(ledger, member_id)
+        ]
 
     def _result(self, ledger: Ledger, member_id: str, row: SettlePartition) -> SettleResult:
         now_ms = self._desk.log.now_ms()
@@ -206,8 +227,9 @@ class Deliveries:
                 parking += (start, end)
         lots = held_alone(ledger, member_id) if row.alone != NO_OFFSET else ()
         alone_end = next((end for start, end in lots if start == row.alone), NO_OFFSET)
+        keeps_care = row.alone == NO_CARE and bool(self._isolating(member_id))
         return SettleResult(
-            ledger.committed, retries, parking, ledger.is_full(), alone_end=alone_end
+            ledger.committed, retries, parking, ledger.is_full(), None, alone_end, keeps_care
         )
 
     def _refuse_stranger(
@@ -242,7 +264,7 @@ class Deliveries:
         body = self._offer(request)
         wait_ms = min(max(request.wait_ms, 0), MAX_ACQUIRE_MS)
         if body.ranges or body.gaps or wait_ms == 0:
-            self._desk.answer(reply, body)
+            self._answer(request.member_id, reply, body)
             return
         member_id, shell = request.member_id, self._desk.shell
         timer = shell.call_at(shell.monotonic_ms() + wait_ms, lambda: self._stop_waiting(member_id))
@@ -256,6 +278,10 @@ class Deliveries:
         places = [place for place in self._gaps if place[0] in topics]
         gaps = tuple(Gap(*place, *gap) for place in places for gap in self._gaps.pop(place))
         return AcquireResponse(ranges, gaps)
+
+    def _answer(self, member_id: str, reply: Reply, body: AcquireResponse) -> None:
+        body.is_isolating = bool(self._isolating(member_id))
+        self._desk.answer(reply, body)
 
     def _acquire(self, request: AcquireRequest) -> list[Acquired]:
         """Lease what there is, taking turns between partitions."""
@@ -362,14 +388,14 @@ class Deliveries:
             if body.ranges or body.gaps:
                 del self._hungry[member_id]
                 hungry.timer.cancel()
-                self._desk.answer(hungry.reply, body)
+                self._answer(member_id, hungry.reply, body)
         self._set_retry_timer()
 
     def _stop_waiting(self, member_id: str) -> None:
         hungry = self._hungry.pop(member_id, None)
         if hungry is not None:
             hungry.timer.cancel()
-            self._desk.answer(hungry.reply, AcquireResponse([]))
+            self._answer(member_id, hungry.reply, AcquireResponse([]))
 
     def _set_retry_timer(self) -> None:
         """While somebody waits, look again when the next retry is due."""

@@ -17,7 +17,7 @@ Invariants:
         given back holds up nothing: members that are slow give back all the time.
 """
 
-from ringlog.broker.groups.commands import AnyLedgerCommand, Leased, LetGo
+from ringlog.broker.groups.commands import AnyLedgerCommand, CareEnded, Leased, LetGo
 from ringlog.broker.groups.ledger import MAX_UNSETTLED, Ledger
 from ringlog.broker.groups.ranges import RangeSet
 from ringlog.broker.groups.settings import Settings
@@ -87,6 +87,18 @@ def hold_alone(
         *(LetGo(ledger.topic_uuid, ledger.partition, other, 0) for other in others),
         _lease(ledger, offset, end, member_id, is_alone=True),
     ]
+
+
+def end_care(ledger: Ledger, member_id: str, *, is_shared: bool) -> list[AnyLedgerCommand]:
+    """A member does not settle before it has more: it gets that, and its lot is one no longer."""
+    commands: list[AnyLedgerCommand] = []
+    if is_shared:
+        commands += (_lease(ledger, *lot, member_id) for lot in held_alone(ledger, member_id))
+    else:
+        commands += ledger.let_go(member_id)
+    if ledger.careful_until:
+        commands.append(CareEnded(ledger.topic_uuid, ledger.partition))
+    return commands
 
 
 def holds(ledger: Ledger, member_id: str) -> bool:

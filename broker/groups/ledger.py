@@ -37,6 +37,7 @@ import msgspec
 from ringlog.broker.groups.commands import (
     AnyLedgerCommand,
     Begun,
+    CareEnded,
     CopyNumbered,
     Gone,
     Leased,
@@ -334,7 +335,7 @@ class Ledger:
         self._advance()
 
     def _apply_rare(
-        self, command: Begun | OffsetCommitted | CopyNumbered | Gone | LedgerRestored
+        self, command: Begun | OffsetCommitted | CopyNumbered | Gone | CareEnded | LedgerRestored
     ) -> None:
         match command:
             case Begun():
@@ -350,6 +351,8 @@ class Ledger:
                     )
             case Gone():
                 self._gone(command)
+            case CareEnded():
+                self.careful_until = 0
             case LedgerRestored():
                 self._restored(command)
 

@@ -1,7 +1,7 @@
 """How many records of a lost member are handed out together, with nothing beside them.
 
-Owns the size of the next lot of each partition. Must not know ledgers or members. Nothing of it is
-kept: another coordinator begins with one record again.
+Owns the size of the next lot of each partition, and how often lots were done without. Must not know
+ledgers or members. Nothing of it is kept: another coordinator begins with one record again.
 
 Most members are lost for reasons of their own, and had thousands of records at hand; one by one
 these would take minutes. A killer among them costs one loss more than alone: its lot is told.
@@ -11,6 +11,8 @@ Invariants:
         longer than the one before, as where the time goes into one write for all; else they halve:
         while one is out, its member does nothing else.
     LZ2 But no lot is too small to keep all handlers of a member at work.
+    LZ3 A member that does not settle before it has more does without lots `MAX_WAIVERS` times at
+        one committed offset: what it collects may be what kills it, and that has to end.
 """
 
 from typing import NamedTuple
@@ -21,6 +23,7 @@ MAX_LOT = 500
 """Records. Behind a loss they come one by one."""
 
 QUICK_MS = 2_000
+MAX_WAIVERS = 3
 
 
 class _Given(NamedTuple):
@@ -35,6 +38,8 @@ class Lots:
 
     def __init__(self) -> None:
         self._last: dict[PartitionKey, _Given] = {}
+        self._waivers: dict[PartitionKey, tuple[int, int]] = {}
+        """A committed offset, and how many there were at it."""
 
     def size(self, key: PartitionKey, now_ms: int, handlers: int = 1) -> int:
         """How many records the next lot of a partition may have, for so many at once."""
@@ -50,3 +55,10 @@ class Lots:
         last = self._last.get(key)
         took_ms = 0 if last is None else now_ms - last.at_ms
         self._last[key] = _Given(self.size(key, now_ms), now_ms, max(QUICK_MS, took_ms * 3 // 2))
+
+    def waive(self, key: PartitionKey, committed: int) -> bool:
+        """Whether care may end once more, for a record of that partition; that is counted."""
+        at, count = self._waivers.get(key, (committed, 0))
+        count = count + 1 if at == committed else 1
+        self._waivers[key] = committed, count
+        return count <= MAX_WAIVERS

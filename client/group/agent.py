@@ -18,8 +18,9 @@ from ringlog.client.ahead import Ahead
 from ringlog.client.engine import Host, monotonic_ms
 from ringlog.client.errors import ClientClosed, RinglogError
 from ringlog.client.fetch_agent import Callback, FetchAgent
-from ringlog.client.group.core import TICK_MS, GroupCore, Notice
+from ringlog.client.group.core import TICK_MS, GroupCore
 from ringlog.client.group.line import Ask
+from ringlog.client.group.notices import Notice
 from ringlog.client.requests import Answer, Request
 from ringlog.client.waits import Told, Until, Waits
 

@@ -15,13 +15,16 @@ Invariants:
         takes longer, lots have as much time then. So they do while a lot waits for a long job,
         but for one that began in such a turn: else the lot might wait for ever.
     AL6 Partitions that need care take turns too, each `SLICE_MS`.
+    AL7 For an application that is starved (`client.group.timing`) care ends in all partitions at
+        once, if the coordinator agrees; until it has answered no lot is named.
 """
 
 import sys
 from collections.abc import Collection, Iterable, Mapping
 
+from ringlog.client.group.held import Held
 from ringlog.client.group.holding import Holding
-from ringlog.client.group_messages import NO_LOT, NO_OFFSET
+from ringlog.client.group_messages import NO_CARE, NO_LOT, NO_OFFSET
 from ringlog.storage.types import TopicPartition
 
 SLICE_MS = 2_000
@@ -32,7 +35,8 @@ BREAK_MS = 200
 class Solo:
     """See the module. One per member."""
 
-    def __init__(self) -> None:
+    def __init__(self, held: Held) -> None:
+        self._held = held
         self.holding: Holding | None = None
         """The partition whose lot has its turn."""
         self._is_retry = False
@@ -65,7 +69,6 @@ class Solo:
         now_ms: int,
         *,
         is_open: bool,
-        waits: bool = False,
     ) -> dict[TopicPartition, int]:
         """The beginning of a lot to be named to the coordinator now, if any, by its partition.
 
@@ -74,8 +77,10 @@ class Solo:
             paused: those of which the application wants nothing now.
             now_ms: the time.
             is_open: whether anything may be handed out at all.
-            waits: whether the application has not asked yet: no lot is named for it then.
         """
+        if (starved := self._held.timing.starved) is not None and starved in holdings:
+            return {starved: NO_CARE}
+        self._held.timing.starved = None
         one = self.holding
         if one is not None and holdings.get(one.partition) is not one:
             self.holding = None
@@ -88,7 +93,7 @@ class Solo:
             if not self._has_break(wanted, now_ms):
                 self._choose(wanted, now_ms)
         one = self.holding
-        if one is None or one.lot or (waits and self._offset != NO_LOT):
+        if one is None or one.lot or (self._held.waits and self._offset != NO_LOT):
             return {}
         # What names it counts as not settled while it is under way; lost, it is named again.
         if not all(other.is_settled for other in holdings.values()):
@@ -100,6 +105,14 @@ class Solo:
             self._slice_until_ms, self.break_until_ms = now_ms + max(SLICE_MS, took_ms), None
         self._is_told = True
         return {one.partition: self._offset}
+
+    def on_care(self, holdings: Iterable[Holding], *, is_kept: bool) -> None:
+        """AL7: the coordinator has answered."""
+        self._held.timing.starved, self._held.timing.is_refused = None, is_kept
+        if not is_kept:
+            self.holding = None
+            for one in holdings:
+                one.end_care()
 
     def _give_way(self, holdings: Iterable[Holding], now_ms: int) -> None:
         """AL5: the lot has waited for long, and is chosen anew behind a turn of the others."""

@@ -15,7 +15,6 @@ Invariants:
 """
 
 from collections.abc import Iterable, Sequence
-from typing import NamedTuple
 
 from ringlog.client.ahead import Ahead
 from ringlog.client.errors import (
@@ -37,6 +36,7 @@ from ringlog.client.group.leases import Leases
 from ringlog.client.group.line import Ask, Line
 from ringlog.client.group.listing import Listing
 from ringlog.client.group.member import AllLost, Granted, Key, Member, MemberState, Revoked
+from ringlog.client.group.notices import Notice, Notices
 from ringlog.client.group.preparation import Preparation
 from ringlog.client.group.ranges import Reading, Wanted
 from ringlog.client.group.settling import Settling
@@ -53,14 +53,6 @@ ACK_TIMEOUT_MS = 30_000
 """Until the coordinator says what is in force."""
 
 REVOKE_PATIENCE_MS = 10_000
-
-
-class Notice(NamedTuple):
-    """Something the application is told on the thread that polls."""
-
-    assigned: list[TopicPartition]
-    revoked: list[Holding]
-    error: RinglogError | None = None
 
 
 class GroupCore:
@@ -102,12 +94,12 @@ class GroupCore:
         self._reset_ms = reset_ms
         self.line = Line(member, request_timeout_ms)
         self._beginnings = Beginnings(self.line, self._on_ledger)
-        self._settling = Settling(self.line, self._on_settled, self._on_late)
+        self._settling = Settling(self.line, self._on_settled, self._on_late, self._on_care)
         self._leases = Leases(self.line, self.held, ranges.lost.append)
         self.stock = self._leases.stock
         self._preparation = Preparation(member, request_timeout_ms)
-        self._solo = Solo()
-        self._notices: list[Notice] = []
+        self._solo = Solo(self.held)
+        self._notices = Notices()
         self._stopped = False
         self._tick_ms = 0
         self._give_back: set[TopicPartition] = set()
@@ -171,11 +163,7 @@ class GroupCore:
     def shut(self) -> None:
         """What is paused is handed out no more, from now on."""
         for partition in self.paused & self.holdings.keys():
-            holding = self.holdings[partition]
-            holding.stamp += 1
-            holding.shut()
-            if holding.reading is not None:
-                holding.reading.shut()
+            self.holdings[partition].stand()
 
     def sought(self, partition: TopicPartition, dropped: Iterable[Record]) -> None:
         """The application goes elsewhere in a partition; `dropped` was taken out for it."""
@@ -191,7 +179,7 @@ class GroupCore:
 
     def flush(self, now_ms: int) -> dict[TopicPartition, int]:
         """Send what is given so far; `is_flushed` says when it is stored."""
-        self.held.collect(now_ms, self.ack_timeout_ms, self.max_processing_ms)
+        self._collect(now_ms)
         self.held.hurried = True
         return {
             one.partition: one.rounds + (2 if one.sent is not None else 1)
@@ -237,18 +225,14 @@ class GroupCore:
         if self._give_back:
             self.give_back(ahead.drop(self._give_back))
             self._give_back.clear()
-        notice = self._notices.pop(0) if self._notices else None
+        notice = self._notices.take()
         self.attention = bool(self._notices)
         if notice is not None and notice.revoked:
             self.give_back(ahead.drop({one.partition for one in notice.revoked}))
         return notice
 
     def _notify(self, notice: Notice) -> None:
-        last = self._notices[-1] if self._notices else None
-        if last is not None and last.assigned and notice.assigned:
-            last.assigned.extend(notice.assigned)
-        else:
-            self._notices.append(notice)
+        self._notices.add(notice)
         self.woke = self.attention = True
 
     # -- The turn ----------------------------------------------------------------------------
@@ -262,7 +246,7 @@ class GroupCore:
         if is_due:
             self._tick_ms = now_ms + TICK_MS
             self.held.hurried = False
-            self.held.collect(now_ms, self.ack_timeout_ms, self.max_processing_ms)
+            self._collect(now_ms)
             for holding in self.holdings.values():
                 if holding.handed.failures:
                     self._note_failures(holding)
@@ -272,14 +256,17 @@ class GroupCore:
         for holding in self.holdings.values():
             self._read_again(holding, now_ms)
         is_open = not self._is_still(now_ms)
-        waits = self.held.waits
-        alone = self._solo.turn(self.holdings, self.paused, now_ms, is_open=is_open, waits=waits)
+        alone = self._solo.turn(self.holdings, self.paused, now_ms, is_open=is_open)
         self._settling.turn(asks, self.holdings, alone, now_ms, tells=is_due)
         self._release(now_ms)
         if self.is_shared and is_open:
             self.woke |= self._leases.turn(asks, self.holdings, now_ms, self.paused)
         self._open_and_shut(now_ms)
         return asks
+
+    def _collect(self, now_ms: int) -> None:
+        self.held.timing.is_isolating = self._solo.is_active or self._leases.is_isolating
+        self.held.collect(now_ms, self.ack_timeout_ms, self.max_processing_ms)
 
     def next_deadline_ms(self, now_ms: int) -> int | None:
         """When there is something due without an answer in between."""
@@ -404,6 +391,11 @@ class GroupCore:
         self._fetcher.lost += holding.lost
         holding.lost.clear()
         self.woke = True
+
+    def _on_care(self, *, is_kept: bool) -> None:
+        """The coordinator has answered an application that is starved."""
+        self._solo.on_care(self.holdings.values(), is_kept=is_kept)
+        self._leases.is_isolating &= is_kept
 
     def _on_late(self, holding: Holding) -> None:
         """Verdicts were refused: outside mode `shared` the partition is another's by now."""

@@ -154,6 +154,21 @@ class Block:
             yield from self._open_runs(start, end)
             start = end
 
+    def is_late(self, now_ms: int, timeout_ms: int) -> bool:
+        """Whether one of them, or of its list, is about to be told as late."""
+        listing, end = self.listing, 0
+        if listing is None:
+            end = max((count for count, ms in self.seen if ms + timeout_ms <= now_ms), default=0)
+        elif not (listing.goes_on or listing.is_stuck) and listing.since_ms + timeout_ms <= now_ms:
+            end = 0 if self.extended else self.size
+        return not self.is_spoiled and any(self._open_runs(0, end))
+
+    def begin_anew(self, now_ms: int) -> None:
+        """The time of what is seen counts from now."""
+        self.seen = [(count, now_ms) for count, _ in self.seen[-1:]]
+        if self.listing is not None:
+            self.listing.since_ms = max(self.listing.since_ms, now_ms)
+
     def passed_over(self, serial: int, place: int) -> Iterator[tuple[int, int]]:
         """Places [start, end) of those that were left open before a place of block `serial`."""
         if self.serial <= serial:

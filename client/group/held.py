@@ -1,7 +1,7 @@
 """What was handed out of all partitions and has no stored verdict yet.
 
-Owns which delivery a verdict falls on, how far the application got, and what took too long. Must
-not know requests, threads, or why a partition is held. The marks are `client.group.handed`'s.
+Owns which delivery a verdict falls on, and how far the application got. Must not know requests,
+threads, or why a partition is held. The marks are `handed`'s, what took too long is `timing`'s.
 Everything but a verdict on the last block is called with the lock of the consumer held.
 
 Invariants:
@@ -10,39 +10,20 @@ Invariants:
     HL2 The time of a record begins when the application gets it, not when it is taken out.
 """
 
-import logging
 from collections.abc import Iterable
 from itertools import groupby
 from typing import NamedTuple
 
 from ringlog.client.ahead import stored_bytes
-from ringlog.client.group.handed import (
-    ACKED,
-    NOT_SEEN,
-    OPEN,
-    OPEN_RUNS,
-    TAKEN,
-    Allowance,
-    Block,
-    Handed,
-)
+from ringlog.client.group.handed import ACKED, OPEN, OPEN_RUNS, TAKEN, Allowance, Block, Handed
 from ringlog.client.group.hanging import MAX_ATTEMPTS, Limits
-from ringlog.client.group.listing import Listing, Overdue
+from ringlog.client.group.listing import Listing
 from ringlog.client.group.reasons import sendable
-from ringlog.client.group_messages import ACK_TIMEOUT, GIVEN_BACK, NACK, REJECT
+from ringlog.client.group.timing import Timing
+from ringlog.client.group_messages import ACK_TIMEOUT, NACK, REJECT
 from ringlog.client.record import Record
 from ringlog.storage.types import TopicPartition
 
-log = logging.getLogger("ringlog.client")
-
-_NEVER_ACKS = (
-    "%s: record %d got no verdict within %d ms, nor did any other that this consumer handed out: "
-    "call ack(record) for each, or set ack_policy='after'"
-)
-_COLLECTS = (
-    "%s: record %d got no verdict within %d ms, and behind a crash nothing more comes before it "
-    "has one: a program that collects records has to settle them also when poll() returns none"
-)
 _SPOILED = "no deserializer took it, and it got no verdict"
 _NOWHERE = Block(TopicPartition("", -1), 0, 0, attempt=1, serial=0, listing=None, of_ranges=False)
 
@@ -82,13 +63,8 @@ class Held:
         """Whether `stored_key` is asked."""
         self.keeps_sizes = False
         """Whether `stored_size` is: never of a list."""
-        self.heard_ms = 0
-        """When the application was last found to have given a verdict."""
-        self._is_heard = False
+        self.timing = Timing()
         self._is_over = False
-        self._has_verdict = False
-        self._goes_on = False
-        """Whether a verdict came too late: the application is through with what took so long."""
         self._careful: set[TopicPartition] = set()
         self._lives: dict[TopicPartition, _Life] = {}
         self._serial = 0
@@ -218,7 +194,7 @@ class Held:
         """The record was processed. False: it has a verdict, or is not held any more."""
         found = self._open(record)
         if found is None:
-            self._goes_on = True
+            self.timing.goes_on = True
             return False
         block, place = found
         block.marks[place] = ACKED
@@ -240,14 +216,15 @@ class Held:
         """The record was not processed. False: as for `ack`."""
         found = self._open(record)
         if found is None:
-            self._goes_on = True
+            self.timing.goes_on = True
             return False
         block, place = found
         handed = self.partitions[block.partition]
         handed.fail(block, place, place + 1, kind, sendable(reason), delay_ms)
         if block.listing is not None:
             block.listing.note_verdict(block.serial, place)
-        self.hurried = self._has_verdict = self._is_heard = True
+        self.hurried = True
+        self.timing.hear()
         return True
 
     def give_up(self, reason: str | None, max_attempts: int = MAX_ATTEMPTS) -> bool:
@@ -410,81 +387,12 @@ class Held:
         return self._reached
 
     def collect(self, now_ms: int, timeout_ms: int, longest_ms: int) -> None:
-        """Acks become ranges, what took too long fails.
-
-        Args:
-            now_ms: the time.
-            timeout_ms: what a record has from its hand-out, in a list from when it is in turn.
-            longest_ms: what the application has with a list, once a record of it took too long.
-        """
+        """Acks become ranges, what took too long fails; the times are as in `Timing.look`."""
         reached = self.reached()
-        for handed in self.partitions.values():
-            if not handed.blocks:
-                continue
+        busy = [handed for handed in self.partitions.values() if handed.blocks]
+        for handed in busy:
             for block in handed.blocks:
                 block.note_progress(reached, now_ms)
             if handed.collect():
-                self._has_verdict = self._is_heard = True
-            for block in handed.blocks:
-                for place, allowance in block.overrun(now_ms):
-                    why = _late(allowance.time_ms)
-                    handed.fail(block, place, place + 1, allowance.kind, why)
-                for start, end in block.expired(now_ms, timeout_ms):
-                    self._expire(handed, block, start, end, timeout_ms)
-        if self._is_heard or self._goes_on:
-            self.heard_ms, self._is_heard = now_ms, False
-        self._look_at_lists(now_ms, timeout_ms, longest_ms)
-
-    def promised_ms(self, timeout_ms: int) -> int:
-        """Until then at least one record has time: asked for, or of a list with one verdict."""
-        until_ms = 0
-        for handed in self.partitions.values():
-            for block in handed.blocks:
-                given = [allowance.late_ms for allowance in block.extended.values()]
-                if block.listing is not None and not block.listing.is_stuck:
-                    given.append(block.listing.since_ms + timeout_ms)
-                until_ms = max(until_ms, *given, 0)
-        return until_ms
-
-    def _look_at_lists(self, now_ms: int, timeout_ms: int, longest_ms: int) -> None:
-        lists: dict[Listing, list[tuple[Handed, Block]]] = {}
-        for handed in self.partitions.values():
-            for block in handed.blocks:
-                if block.listing is not None:
-                    lists.setdefault(block.listing, []).append((handed, block))
-        for listing, blocks in lists.items():
-            listing.goes_on |= self._goes_on
-            handed, block = min(blocks, key=lambda one: one[1].serial)
-            place = block.marks.find(OPEN)
-            own = block.extended.get(place)
-            time_ms, until_ms = (timeout_ms, 0) if own is None else (own.time_ms, own.late_ms)
-            overdue = listing.overdue(now_ms, time_ms, longest_ms, until_ms)
-            if overdue is Overdue.LIST:
-                for handed, block in blocks:
-                    handed.give_back(block)
-            elif overdue is Overdue.RECORD and place >= 0:  # else it was acked just now
-                self._end_turn(handed, block, place, time_ms)
-                listing.is_stuck = (block.serial, place) > listing.reached
-                # Others have their whole time, though this one asked for less.
-                for handed, block in blocks if time_ms >= timeout_ms else ():
-                    for start, end in block.passed_over(*listing.reached):
-                        self._expire(handed, block, start, end, timeout_ms)
-        self._goes_on = False
-
-    def _end_turn(self, handed: Handed, block: Block, place: int, time_ms: int) -> None:
-        if block.listing is not None and block.listing.has_gaps:
-            handed.fail(block, place, place + 1, GIVEN_BACK, NOT_SEEN)  # LI4
-        else:
-            self._expire(handed, block, place, place + 1, time_ms)
-
-    def _expire(self, handed: Handed, block: Block, start: int, end: int, timeout_ms: int) -> None:
-        if handed.partition in self._careful and self.is_asked:
-            log.warning(_COLLECTS, handed.partition, block.base + start, timeout_ms)
-        elif not self._has_verdict:
-            self._has_verdict = True
-            log.warning(_NEVER_ACKS, handed.partition, block.base + start, timeout_ms)
-        handed.fail(block, start, end, ACK_TIMEOUT, _late(timeout_ms))
-
-
-def _late(time_ms: int) -> str:
-    return f"no verdict within {time_ms} ms"
+                self.timing.hear()
+        self.timing.look(busy, now_ms, timeout_ms, longest_ms, is_asked=self.is_asked)

@@ -123,6 +123,12 @@ class Holding(SidePath):
         self._ledger_end = max(self._skip, default=0)
         self._has_sought = False
 
+    def end_care(self) -> None:
+        """The coordinator has nothing of it handed out in lots any more."""
+        self.careful_until, self.lot = 0, range(0)
+        self._held.be_careful(self.partition, self.is_careful)
+        self.stamp += 1
+
     @property
     def is_pinned(self) -> bool:
         """Whether a seek or a commit has left the oldest unsettled record behind the main path."""
@@ -245,14 +251,18 @@ class Holding(SidePath):
         here = 0 if self.slot is None else self.slot.position
         self._left = range(min([here, *unseen, *self._left[:1]]), sys.maxsize)
         self.is_sought = self._held.hurried = True
-        self.shut()
-        if self.reading is not None:
-            self.reading.shut()
+        self.stand()
         if holds(self._skip, self.committed):
             self.look_ms = 0  # a dead letter may have been written since: nobody tells of that
         self._skip.clear()
         self._has_sought = True
+
+    def stand(self) -> None:
+        """Neither path hands out anything, not even what it has chosen, until the next turn."""
         self.stamp += 1
+        self.shut()
+        if self.reading is not None:
+            self.reading.shut()
 
     # -- Verdicts ----------------------------------------------------------------------------
 

@@ -38,6 +38,8 @@ class Leases:
     def __init__(self, line: Line, held: Held, on_lost: Callable[[Lost], None]) -> None:
         """Ask by `line`; `on_lost` gets the gaps that the coordinator tells of."""
         self.stock = Stock()
+        self.is_isolating = False
+        """As the coordinator said last."""
         self._held = held
         self._on_lost = on_lost
         self._line = line
@@ -129,6 +131,7 @@ class Leases:
         if not isinstance(answer.body, AcquireResponse):
             self._line.on_error(answer, now_ms)
             return
+        self.is_isolating = answer.body.is_isolating
         for one in answer.body.ranges:
             holding = holdings.get(TopicPartition(one.topic, one.partition))
             reading = None if holding is None else holding.reading

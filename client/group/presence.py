@@ -28,6 +28,7 @@ from ringlog.client.errors import RinglogError
 from ringlog.client.fetch_agent import FetchAgent
 from ringlog.client.group.core import GroupCore
 from ringlog.client.group.hanging import MAX_ATTEMPTS
+from ringlog.client.group.timing import promised_ms
 
 log = logging.getLogger("ringlog.client")
 
@@ -123,9 +124,9 @@ class Presence:
             core = self._core
             if self._here or core.member.is_gone:
                 return None
-            heard_ms = max(self._left_ms, core.held.heard_ms)
+            heard_ms = max(self._left_ms, core.held.timing.heard_ms)
             time_ms = core.ack_timeout_ms
-            until_ms = max(heard_ms + time_ms, core.held.promised_ms(time_ms))
+            until_ms = max(heard_ms + time_ms, promised_ms(core.held.partitions.values(), time_ms))
             if now_ms < until_ms:
                 return until_ms
             self._desert()

@@ -13,16 +13,24 @@ Invariants:
 import logging
 from collections.abc import Callable, Mapping
 from functools import partial
+from typing import Protocol
 
 from ringlog.client.errors import RinglogError, error_from
 from ringlog.client.group.holding import Holding
 from ringlog.client.group.line import Ask, Line
-from ringlog.client.group_messages import NO_OFFSET, SettleRequest, SettleResponse
+from ringlog.client.group_messages import NO_CARE, NO_OFFSET, SettleRequest, SettleResponse
 from ringlog.client.portions import portions
 from ringlog.client.requests import Answer
 from ringlog.storage.types import TopicPartition
 
 log = logging.getLogger("ringlog.client")
+
+
+class OnCare(Protocol):
+    """Gets the answer to `NO_CARE`."""
+
+    def __call__(self, *, is_kept: bool) -> None:
+        """`is_kept`: it is no."""
 
 
 class Settling:
@@ -33,6 +41,7 @@ class Settling:
         line: Line,
         on_stored: Callable[[Holding, range], None],
         on_late: Callable[[Holding], None],
+        on_care: OnCare,
     ) -> None:
         """Ask by `line`; `on_stored(holding, lot)` or `on_late(holding)` is called for each.
 
@@ -41,6 +50,7 @@ class Settling:
         self._line = line
         self._on_stored = on_stored
         self._on_late = on_late
+        self._on_care = on_care
 
     def turn(
         self,
@@ -97,6 +107,8 @@ class Settling:
                 self._refused(holding, error_from(result.error), now_ms)
             elif part is not None and holdings.get(holding.partition) is holding:
                 holding.on_stored(result, now_ms)
+                if part.alone == NO_CARE:
+                    self._on_care(is_kept=result.keeps_care)
                 is_named = part.alone != NO_OFFSET
                 end = max(part.alone + 1, result.alone_end) if is_named else part.alone
                 self._on_stored(holding, range(part.alone, end))

@@ -91,6 +91,7 @@ STORED: list[tuple[list[object], Command]] = [
     ([28, U, 0, 1, 2, "m", 3, True], c.Leased(U, 0, 1, 2, "m", 3, is_alone=True)),
     ([29, U, 0, "m", 1], c.LetGo(U, 0, "m", 1)),
     ([30, U, 0, 1, 2, "x", 3, 4, 5, 6], c.LedgerRestored(U, 0, 1, 2, "x", 3, 4, 5, 6)),
+    ([31, U, 0], c.CareEnded(U, 0)),
     ([60, ["shared"]], GroupMade(Settings(group_mode="shared"))),
     ([61, ["shared"]], c.GroupAltered(Settings(group_mode="shared"))),
     ([62, 1], c.GroupEmptied(1)),

@@ -7,9 +7,10 @@ import random
 from ringlog.client.errors import RinglogError, UnknownTopic
 from ringlog.client.fetch_requests import Outgoing
 from ringlog.client.fetcher import OWNER, Fetcher
-from ringlog.client.group.core import GroupCore, Notice
+from ringlog.client.group.core import GroupCore
 from ringlog.client.group.line import Ask
 from ringlog.client.group.member import Member
+from ringlog.client.group.notices import Notice
 from ringlog.client.group_messages import AcquireRequest, GroupHeartbeatRequest, GroupSettings
 from ringlog.client.hand_out import HandOut
 from ringlog.client.messages import (

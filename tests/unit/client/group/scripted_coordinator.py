@@ -12,6 +12,7 @@ from ringlog.client.group_messages import (
     GIVEN_BACK,
     JOINING,
     LEAVING,
+    NO_CARE,
     NO_OFFSET,
     REJECT,
     Acquired,
@@ -60,6 +61,7 @@ class Ledger:
         self.alone: list[int] = []
         self.lot = 1
         """Records that go out alone together, retries aside."""
+        self.keeps_care = False
         self.handed_end = 0
         self.leased: dict[int, str] = {}
 
@@ -93,7 +95,11 @@ class Ledger:
             self.alone.append(row.alone)
             most = 1 if row.alone in self.retries else self.lot
             alone_end = min(row.alone + most, self.careful_until)
-        return SettleResult(self.committed, retries, parking, is_full=False, alone_end=alone_end)
+        if row.alone == NO_CARE and not self.keeps_care:
+            self.careful_until = 0
+        result = SettleResult(self.committed, retries, parking, is_full=False, alone_end=alone_end)
+        result.keeps_care = self.keeps_care
+        return result
 
     def done(self, offset: int) -> None:
         self.retries.pop(offset, None)

@@ -10,8 +10,9 @@ from ringlog.client.ahead import Ahead
 from ringlog.client.connection import Client
 from ringlog.client.errors import GroupTaken
 from ringlog.client.group.agent import GroupAgent
-from ringlog.client.group.core import GroupCore, Notice
+from ringlog.client.group.core import GroupCore
 from ringlog.client.group.line import Ask
+from ringlog.client.group.notices import Notice
 from ringlog.client.messages import MetadataRequest
 from ringlog.client.monitor import Monitor
 from ringlog.client.requests import ANY_BROKER, Answer

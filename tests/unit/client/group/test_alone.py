@@ -44,11 +44,12 @@ class World:
             one.reading = Reading(handed, self.held, UUID)
             self.holdings[partition] = one
         self.zero, self.one = self.holdings[ZERO], self.holdings[ONE]
-        self.solo = Solo()
+        self.solo = Solo(self.held)
 
     def turn(
         self, now_ms: int = 0, *, is_open: bool = True, paused: Collection[TopicPartition] = ()
     ) -> dict[TopicPartition, int]:
+        self.held.ask()
         return self.solo.turn(self.holdings, paused, now_ms, is_open=is_open)
 
     def end_lot(self, holding: Holding, paused: Collection[TopicPartition] = ()) -> None:

@@ -176,11 +176,26 @@ def test_partitions_that_need_care_take_turns() -> None:
     assert seen == [0, 0, 0, 1, 1, 1, 0, 0, 0]
 
 
-def test_who_waits_for_more_before_it_settles_a_lot_is_told_why_none_comes(
-    caplog: pytest.LogCaptureFixture,
+@pytest.mark.parametrize("keeps_care", [False, True])
+def test_who_waits_for_more_before_it_settles_a_lot_gets_more_if_the_coordinator_agrees(
+    caplog: pytest.LogCaptureFixture, *, keeps_care: bool
 ) -> None:
     world, client = with_lots(ack_timeout_ms=500)
-    client.take()
-    assert client.take() == []
+    ledger = world.coordinator.ledger()
+    ledger.keeps_care = keeps_care
+    assert (len(client.take()), client.take()) == (4, [])
     world.run(700)
     assert "also when poll() returns none" in caplog.text
+    assert [one.offset for one in client.take()] == ([] if keeps_care else list(range(4, 12)))
+    assert not ledger.retries
+    client.take()
+    world.run(500)
+    assert 0 in ledger.retries, "its time began anew once"
+
+
+def test_who_hangs_on_a_lot_and_asks_for_nothing_fails_by_its_time() -> None:
+    world, client = with_lots(ack_timeout_ms=500)
+    client.take()
+    world.run(700)
+    ledger = world.coordinator.ledger()
+    assert (0 in ledger.retries, ledger.careful_until) == (True, 10)

@@ -1,0 +1,195 @@
+"""Programs that wait for more records before they settle, behind a crash.
+
+Isolation gives nothing more before a lot is settled: one of the two has to give way. Whole
+consumers meet a real coordinator, as in `test_applications`.
+"""
+
+import asyncio
+import random
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any, cast
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from ringlog.client import AsyncConsumer, Record, errors
+from ringlog.storage.record_codec import encode_batch
+from tests.property.group_witness import PARTITIONS, Place, Witness, place_of
+from tests.property.virtual_loop import LineClient, VirtualLoop
+from tests.unit.broker.core_bench import NOW_MS
+from tests.unit.broker.groups.office_bench import GROUP, TOPIC, office
+
+TIMEOUT_MS = 4_000
+MODES = ("ordered", "shared")
+
+
+class Died(Exception):
+    """The process ends without a word."""
+
+
+class Group:
+    """Programs that are started again when they die, and what became of the records."""
+
+    def __init__(self, seed: int, records: int, **settings: object) -> None:
+        bench, _, _ = office(PARTITIONS)
+        self.loop = VirtualLoop(bench, random.Random(seed))
+        self.settings: dict[str, Any] = {
+            "session_timeout_ms": 3_000,
+            "ack_timeout_ms": TIMEOUT_MS,
+            "retry_backoff_ms": 20,
+            "retry_order": "continue",
+            **settings,
+        }
+        self.witness = Witness(self.loop, self.settings)
+        self.deaths = 0
+        for partition in range(PARTITIONS):
+            batch = encode_batch([b""] * records, timestamps=NOW_MS)
+            bench.produce(batch, topic=TOPIC, partition=partition)
+
+    def parked(self) -> int:
+        return sum(one.parked for one in self.witness.ledgers())
+
+    def committed(self) -> int:
+        return sum(max(0, one.committed) for one in self.witness.ledgers())
+
+    def run(
+        self, work: Callable[[AsyncConsumer], Awaitable[None]], members: int, until: int
+    ) -> None:
+        """Until committed offsets add up to so much."""
+        with pytest.MonkeyPatch.context() as patch:
+            self.loop.install(patch)
+            try:
+                self.loop.run_until_complete(self._watch(work, members, until))
+            finally:
+                self.loop.run_until_complete(self.loop.shutdown_asyncgens())
+                self.loop.close()
+
+    async def _watch(
+        self, work: Callable[[AsyncConsumer], Awaitable[None]], members: int, until: int
+    ) -> None:
+        tasks = [asyncio.create_task(self._keep_alive(work)) for _ in range(members)]
+        until_s = self.loop.time() + 300
+        try:
+            while self.committed() < until:
+                for task in (await asyncio.wait(tasks, timeout=0.2))[0]:
+                    task.result()
+                assert self.loop.time() < until_s, f"{self.committed()} after {self.deaths} deaths"
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)
+
+    async def _keep_alive(self, work: Callable[[AsyncConsumer], Awaitable[None]]) -> None:
+        while True:
+            consumer = AsyncConsumer(
+                bootstrap_servers="127.0.0.1:5555", group_id=GROUP, **self.settings
+            )
+            client = cast("LineClient", consumer._client)
+            try:
+                with suppress(Died):
+                    await consumer.subscribe(TOPIC)
+                    await work(consumer)
+                self.deaths += 1
+            finally:
+                client.cut_off(0)
+                client.end(errors.ClientClosed("its process died"))
+
+
+async def collect(consumer: AsyncConsumer, count: int, *, iterates: bool) -> list[Record]:
+    """However long that takes."""
+    found: list[Record] = []
+    while len(found) < count:
+        if iterates:
+            found.append(await anext(aiter(consumer)))
+        else:
+            found += await consumer.poll(0.3, count - len(found))
+    return found
+
+
+@settings(max_examples=settings().max_examples // 10)
+@given(
+    seed=st.integers(0, 2**32),
+    mode=st.sampled_from(MODES),
+    members=st.integers(1, 2),
+    max_attempts=st.sampled_from((1, 4)),
+    iterates=st.booleans(),
+    fatal=st.sets(st.integers(0, 6), min_size=1, max_size=3),
+)
+def test_who_settles_at_a_count_gets_on_behind_crashes_and_nothing_is_parked(
+    *, seed: int, mode: str, members: int, max_attempts: int, iterates: bool, fatal: set[int]
+) -> None:
+    """It dies at those of its writes that are `fatal`, whatever is in them."""
+    group = Group(seed, 400, group_mode=mode, max_attempts=max_attempts)
+    writes = iter(range(10_000))
+    written: set[Place] = set()
+
+    async def work(consumer: AsyncConsumer) -> None:
+        while True:
+            records = await collect(consumer, 10, iterates=iterates)
+            await asyncio.sleep(0.3)
+            if next(writes) in fatal:
+                raise Died
+            written.update(map(place_of, records))
+            await consumer.commit()
+
+    group.run(work, members, until=300)
+    assert (group.deaths, group.parked()) == (len(fatal), 0)
+    for ledger in group.witness.ledgers():
+        assert {(ledger.partition, at) for at in range(ledger.committed)} <= written
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_a_killer_behind_a_record_that_never_gets_a_verdict_is_found(mode: str) -> None:
+    """Such a program looks like one that collects, for as long as that record comes again."""
+    group = Group(1, 12, group_mode=mode)
+    acked: set[Place] = set()
+
+    async def work(consumer: AsyncConsumer) -> None:
+        async for record in consumer:
+            if place_of(record) == (0, 7):
+                raise Died
+            if place_of(record) != (0, 5):
+                acked.add(place_of(record))
+                consumer.ack(record)
+
+    group.run(work, 1, until=12 * PARTITIONS)
+    assert (group.parked(), len(acked)) == (2, 12 * PARTITIONS - 2)
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_a_killer_among_what_is_settled_at_a_count_only_is_parked_in_the_end(mode: str) -> None:
+    """With those before it: nobody can tell which it was."""
+    group = Group(1, 100, group_mode=mode)
+
+    async def work(consumer: AsyncConsumer) -> None:
+        await asyncio.sleep(4)  # else it has read all the rest before the last one's session ends
+        while (0, 1) not in map(place_of, await collect(consumer, 10, iterates=False)):
+            await consumer.commit()
+        raise Died
+
+    group.run(work, 1, until=250)
+    assert 1 <= group.parked() < 10
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_who_settles_when_nothing_comes_has_its_killer_parked_alone(mode: str) -> None:
+    """The way that docs/groups.md shows; the record kills when it is written."""
+    group = Group(1, 40, group_mode=mode)
+
+    async def work(consumer: AsyncConsumer) -> None:
+        records: list[Record] = []
+        while True:
+            records += (new := await consumer.poll(0.3, 10))
+            if len(records) >= 25 or not new:
+                if (1, 17) in map(place_of, records):
+                    raise Died
+                await consumer.commit()
+                records.clear()
+
+    group.run(work, 1, until=40 * PARTITIONS)
+    assert [
+        one.parked for one in sorted(group.witness.ledgers(), key=lambda one: one.partition)
+    ] == [0, 1, 0]
+    assert group.deaths <= 6
