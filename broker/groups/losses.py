@@ -62,9 +62,11 @@ def lose(held: Sequence[Held], member_id: str, judge: Judge) -> list[AnyLedgerCo
         else:
             firsts, until = _suspects(each, member_id, judge.now_ms)
             blamed = [(first, first + 1) for first in firsts]
+        # Retention may have left one first delivery of a larger lot, and taken the killer.
+        is_sure = alone == 1 and (lot[0][0] in ledger.retries or not ledger.lost)
         commands += (
             count_attempt(
-                ledger, start, end, REASON, member_id=member_id, judge=judge, may_park=alone == 1
+                ledger, start, end, REASON, member_id=member_id, judge=judge, may_park=is_sure
             )
             for start, end in blamed
         )

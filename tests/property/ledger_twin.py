@@ -150,6 +150,7 @@ class LedgerTwin:
         for offset in lent:
             del self.lent[offset]
         self.careful_until = max(self.careful_until, until)
+        is_sure = len(alone) == 1 and (alone[0] in self.again or not self.lost)
         for offset in firsts:
             self.blame(
                 offset,
@@ -158,7 +159,7 @@ class LedgerTwin:
                 now_ms,
                 reason,
                 wait,
-                is_sure=len(alone) == 1,
+                is_sure=is_sure,
             )
         self.tidy()
 

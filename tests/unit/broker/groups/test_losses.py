@@ -106,6 +106,18 @@ def test_the_last_of_a_lot_that_is_left_was_alone() -> None:
     assert steps.ledger.parking.flat() == [2, 3]
 
 
+def test_the_one_that_retention_has_left_of_a_lot_was_not_alone() -> None:
+    steps = Steps(Settings(max_attempts=1))
+    steps.most_alone = 3
+    steps.hold(0)
+    steps.run(steps.ledger.gone(2))
+    steps.lose(9)
+    assert steps.ledger.parking.flat() == []
+    steps.hold(2)
+    steps.lose(9)
+    assert steps.ledger.parking.flat() == [2, 3], "this time it was"
+
+
 def test_a_record_alone_stays_careful() -> None:
     steps = Steps()
     steps.hold(7)

@@ -165,8 +165,8 @@ async def test_a_call_that_is_cancelled_leaves_the_client_as_it_was() -> None:
             "drop" if request.api_key == ApiKey.INIT_PRODUCER_ID and not count else None
         )
         client = client_of(broker.address)
-        call = asyncio.create_task(client.call(ANY_BROKER, ID, retry=False, timeout_ms=100))
-        while ApiKey.INIT_PRODUCER_ID not in broker.seen:
+        call = asyncio.create_task(client.call(ANY_BROKER, ID, retry=False, timeout_ms=1_000))
+        while ApiKey.INIT_PRODUCER_ID not in broker.seen and not call.done():
             await asyncio.sleep(0.005)
         call.cancel()
         with pytest.raises(asyncio.CancelledError):
@@ -174,7 +174,7 @@ async def test_a_call_that_is_cancelled_leaves_the_client_as_it_was() -> None:
         # Its deadline passes meanwhile.
         for _ in range(5):
             (await client.call(ANY_BROKER, ID)).expect(InitProducerIdResponse)
-            await asyncio.sleep(0.03)
+            await asyncio.sleep(0.22)
         await client.close()
 
 

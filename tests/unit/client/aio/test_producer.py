@@ -25,6 +25,7 @@ from ringlog.client.errors import (
     UnknownPartition,
     UnknownTopic,
 )
+from ringlog.client.intake import Intake
 from ringlog.client.messages import ApiKey
 from ringlog.client.wire import RequestHeader
 from tests.looped import looped
@@ -161,7 +162,10 @@ def full(**settings: int) -> dict[str, int]:
 
 
 @looped
-async def test_without_room_it_waits_and_then_says_so(broker: ScriptedBroker) -> None:
+async def test_without_room_it_waits_and_then_says_so(
+    broker: ScriptedBroker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Intake, "patience_ms", 20_000)  # the topic need not be found in 50 ms
     broker.script = silent
     producer = AsyncBatchProducer(broker.address, **full(max_block_ms=50))  # type: ignore[arg-type]  # by name
     await producer.send("t", b"x" * 900)
