@@ -2,7 +2,7 @@
 
 Owns whose turn it is, and the steps: everything else is settled, the coordinator is told and says
 how many records the lot has, they are handed out, their verdicts are stored. Must not know requests
-or threads.
+or threads; how long a turn lasts, `client.group.turns` says.
 
 Invariants:
     AL1 At most one lot of all partitions is out, and nothing else is out with it.
@@ -11,25 +11,17 @@ Invariants:
     AL3 A record that comes again is a lot of its own.
     AL4 The coordinator hears that a lot is over before anything else is handed out: what is left of
         it, paused or waiting for its key, would be blamed for whatever kills next.
-    AL5 Partitions that need no care get their turn between two lots, each `SLICE_MS`; where that
-        takes longer, lots have as much time then. So they do while a lot waits for a long job,
-        but for one that began in such a turn: else the lot might wait for ever.
-    AL6 Partitions that need care take turns too, each `SLICE_MS`.
-    AL7 For an application that is starved (`client.group.timing`) care ends in all partitions at
+    AL5 For an application that is starved (`client.group.timing`) care ends in all partitions at
         once, if the coordinator agrees; until it has answered no lot is named.
 """
 
-import sys
 from collections.abc import Collection, Iterable, Mapping
 
 from ringlog.client.group.held import Held
 from ringlog.client.group.holding import Holding
+from ringlog.client.group.turns import SLICE_MS, Turns
 from ringlog.client.group_messages import NO_CARE, NO_LOT, NO_OFFSET
 from ringlog.storage.types import TopicPartition
-
-SLICE_MS = 2_000
-BREAK_MS = 200
-"""For the others to be fetched and handed out. The next lot waits until that is settled."""
 
 
 class Solo:
@@ -48,14 +40,7 @@ class Solo:
         """Whether the coordinator may know of it."""
         self._known_end: int | None = None
         """Where the coordinator says that it ends."""
-        self.break_until_ms: int | None = None
-        """End of the others' turn; set until the lot behind it is named."""
-        self._slice_until_ms: int | None = None
-        """When they have the next."""
-        self._place = self._stays_until_ms = 0
-        """Among the partitions, of the one whose lots come first; and for how long."""
-        self._old_serial = sys.maxsize
-        """Blocks up to this one were out before their last turn."""
+        self.turns = Turns()
 
     @property
     def is_active(self) -> bool:
@@ -99,15 +84,12 @@ class Solo:
         if not all(other.is_settled for other in holdings.values()):
             self._give_way(holdings.values(), now_ms)
             return {}
-        self._old_serial = sys.maxsize
-        if self._slice_until_ms is None:
-            took_ms = 0 if self.break_until_ms is None else now_ms - self.break_until_ms
-            self._slice_until_ms, self.break_until_ms = now_ms + max(SLICE_MS, took_ms), None
+        self.turns.named(now_ms)
         self._is_told = True
         return {one.partition: self._offset}
 
     def on_care(self, holdings: Iterable[Holding], *, is_kept: bool) -> None:
-        """AL7: the coordinator has answered."""
+        """AL5: the coordinator has answered."""
         self._held.timing.starved, self._held.timing.is_refused = None, is_kept
         if not is_kept:
             self.holding = None
@@ -115,24 +97,18 @@ class Solo:
                 one.end_care()
 
     def _give_way(self, holdings: Iterable[Holding], now_ms: int) -> None:
-        """AL5: the lot has waited for long, and is chosen anew behind a turn of the others."""
+        """TU1: the lot has waited for long, and is chosen anew behind a turn of the others."""
         if self._is_told or now_ms < self._chosen_ms + SLICE_MS:
             return
         newest = max((block.serial for one in holdings for block in one.handed.blocks), default=0)
-        if 0 < newest <= self._old_serial:
-            self.holding, self._old_serial = None, newest
-            self._slice_until_ms, self.break_until_ms = None, now_ms + BREAK_MS
+        if self.turns.gives_way(newest, now_ms):
+            self.holding = None
 
     def _has_break(self, holdings: list[Holding], now_ms: int) -> bool:
-        """AL5."""
-        if self._slice_until_ms is None and self.break_until_ms is None:
+        if not self.turns.has_begun:
             return False
         careful = sum(one.is_careful for one in holdings)
-        if careful in (0, len(holdings)):
-            self._slice_until_ms = self.break_until_ms = None
-        elif self._slice_until_ms is not None and now_ms >= self._slice_until_ms:
-            self._slice_until_ms, self.break_until_ms = None, now_ms + BREAK_MS
-        return self.break_until_ms is not None and now_ms < self.break_until_ms
+        return self.turns.is_break(now_ms, is_mixed=0 < careful < len(holdings))
 
     def on_named(self, holding: Holding, lot: range) -> None:
         """The coordinator knows of a lot: it may be handed out."""
@@ -149,9 +125,7 @@ class Solo:
             holding.read_alone(lot.start, self._chosen_ms)
 
     def _choose(self, holdings: list[Holding], now_ms: int) -> None:
-        moves_on = 0 < self._stays_until_ms <= now_ms
-        for step in range(len(holdings)):
-            place = (self._place + moves_on + step) % len(holdings)
+        for step, place in enumerate(self.turns.order(len(holdings), now_ms)):
             one = holdings[place]
             slot = one.slot
             if (
@@ -171,8 +145,7 @@ class Solo:
                 continue
             self.holding, self._is_told, self._known_end = one, False, None
             self._chosen_ms = now_ms
-            if step or now_ms >= self._stays_until_ms:
-                self._place, self._stays_until_ms = place, now_ms + SLICE_MS
+            self.turns.chosen(place, now_ms, is_first=not step)
             return
 
     def _is_through(self, one: Holding) -> bool:
