@@ -1,26 +1,31 @@
 """Finding out whether an address can be reached, and why not.
 
-Owns one attempt to connect by blocking, for a thread of its own, and the texts of its failures,
-which `aio.dialling` uses too. Must not know what is spoken there.
+Owns one attempt to connect and the texts of its failures, which `aio.dialling` uses too, and
+waiting for it by blocking, for a thread of its own. Must not know what is spoken there.
 
 Invariants:
     DI1 Each failure has a reason that a person can act on: the name, the time, or what the
         operating system says. zmq tells none of them.
     DI2 An address that accepts connections, and at which no broker has answered, comes behind the
         others of its name: the one that was tried longest ago first.
+    DI3 Every address of a name is dialled within the time, however many before it are silent: the
+        next is begun beside them. The last has a third of the time at least, for a slow link.
 """
 
 import errno
 import os
+import select
 import socket
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Generator, Sequence
+from contextlib import ExitStack, closing, suppress
 from typing import Any
 
 from ringlog.client.config import split_address
 
 NO_ADDRESS = "the name has no address"
 SHARES = 3
-"""The time is cut into no more: each has to be enough for a connection."""
+"""The last address gets one share of the time (DI3); with fewer addresses the shares are fewer."""
 
 Place = tuple[socket.AddressFamily, socket.SocketKind, int, str, Any]
 """A row of `getaddrinfo`."""
@@ -36,8 +41,12 @@ class Dialled:
         self.reason = reason
 
 
+Wait = tuple[list[int], float]
+"""Until one of these descriptors can be written to, or so many seconds have passed."""
+
+
 def dial(address: str, timeout_s: float, in_vain: Sequence[str] = ()) -> Dialled:
-    """Resolve `host:port` and try each of its addresses; waits, a share of `timeout_s` each.
+    """Resolve `host:port` and try its addresses; waits, `timeout_s` at most behind the look-up.
 
     `in_vain`: see `in_order`.
     """
@@ -46,18 +55,57 @@ def dial(address: str, timeout_s: float, in_vain: Sequence[str] = ()) -> Dialled
         found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError) as error:
         return unresolved(host, error)
-    reason = NO_ADDRESS
-    timeout_s /= min(len(found), SHARES) or 1
-    for family, kind, protocol, _, place in in_order(found, port, in_vain):
-        try:
-            with socket.socket(family, kind, protocol) as probe:
-                probe.settimeout(timeout_s)
-                probe.connect(place)
-        except OSError as error:
-            reason = unconnected(error, timeout_s)
-        else:
-            return reached(family, place[0], port)
-    return Dialled(None, reason)
+    clock_s = time.monotonic  # noqa: TID251 this is the shell that waits
+    with closing(attempt(in_order(found, port, in_vain), port, timeout_s, clock_s)) as steps:
+        while not isinstance(step := next(steps), Dialled):
+            _writable(*step)
+    return step
+
+
+def attempt(
+    places: Sequence[Place], port: int, timeout_s: float, clock_s: Callable[[], float]
+) -> Generator[Wait | Dialled, None, None]:
+    """Dial `places` (DI3). Yields what to wait for, and at last the outcome; then close it."""
+    end_s = clock_s() + timeout_s
+    shares = min(len(places), SHARES) or 1
+    head_start_s = (timeout_s - timeout_s / shares) / max(1, len(places) - 1)
+    left, reason = list(places), NO_ADDRESS
+    probes: dict[int, tuple[socket.socket, Dialled]] = {}
+    with ExitStack() as stack:
+        while left or (probes and clock_s() < end_s):
+            if left:
+                family, kind, protocol, _, place = left.pop(0)
+                try:
+                    probe = stack.enter_context(socket.socket(family, kind, protocol))
+                    _begin(probe, place)
+                except OSError as error:
+                    reason = unconnected(error, timeout_s)
+                    continue
+                probes[probe.fileno()] = probe, reached(family, place[0], port)
+            yield list(probes), head_start_s if left else max(0, end_s - clock_s())
+            for descriptor in _writable(list(probes), 0):
+                probe, found = probes.pop(descriptor)
+                code = probe.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+                if code == 0:
+                    yield found
+                    return
+                reason = os.strerror(code).lower()
+    yield Dialled(None, unconnected(TimeoutError(), timeout_s) if probes else reason)
+
+
+def _begin(probe: socket.socket, place: tuple[object, ...]) -> None:
+    probe.setblocking(False)  # noqa: FBT003 the signature is the standard library's
+    with suppress(BlockingIOError):
+        probe.connect(place)
+
+
+def _writable(descriptors: Sequence[int], wait_s: float) -> list[int]:
+    """Those that have connected or failed, in their order, once there is one."""
+    poll = select.poll()
+    for descriptor in descriptors:
+        poll.register(descriptor, select.POLLOUT)
+    ready = dict(poll.poll(wait_s * 1000))
+    return [descriptor for descriptor in descriptors if descriptor in ready]
 
 
 def in_order(found: Sequence[Place], port: int, in_vain: Sequence[str]) -> list[Place]:
@@ -77,9 +125,7 @@ def unconnected(error: OSError, timeout_s: float) -> str:
     """What is said when nothing connects at an address (a TimeoutError is one, too)."""
     if isinstance(error, TimeoutError):
         return f"no connection within {timeout_s:g} s"
-    # asyncio puts a text of its own into the error.
-    text = _text(error) if error.errno is None else os.strerror(error.errno)
-    return text.lower()
+    return (_text(error) if error.errno is None else os.strerror(error.errno)).lower()
 
 
 def reached(family: int, ip: object, port: int) -> Dialled:

@@ -5,8 +5,9 @@ import socket
 import subprocess
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -67,21 +68,24 @@ def test_a_client_goes_on_once_files_can_be_opened_again(tmp_path: Path) -> None
 @pytest.mark.parametrize(
     "dial", [dialling.dial, lambda *given: asyncio.run(aio_dialling.dial(*given))]
 )
-@pytest.mark.parametrize(("count", "share_s"), [(2, 0.03), (3, 0.02), (4, 0.02)])
+@pytest.mark.parametrize("count", [1, 4])
 def test_the_addresses_of_a_name_share_the_time(
-    monkeypatch: pytest.MonkeyPatch,
-    dial: Callable[[str, float], dialling.Dialled],
-    count: int,
-    share_s: float,
+    monkeypatch: pytest.MonkeyPatch, dial: Callable[[str, float], dialling.Dialled], count: int
 ) -> None:
-    # A listener whose backlog is full says nothing.
+    with silent_at("127.0.0.1", 0) as port:
+        found = socket.getaddrinfo("127.0.0.1", port, type=socket.SOCK_STREAM)
+        monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: found * count)
+        assert dial("many:1", 0.06).reason == "no connection within 0.06 s"
+
+
+@contextmanager
+def silent_at(host: str, port: int) -> Iterator[int]:
+    """A listener whose backlog is full says nothing. Gives its port."""
     with (
-        socket.create_server(("127.0.0.1", 0), backlog=0) as silent,
+        socket.create_server((host, port), backlog=0) as silent,
         socket.create_connection(silent.getsockname()),
     ):
-        found = socket.getaddrinfo("127.0.0.1", silent.getsockname()[1], type=socket.SOCK_STREAM)
-        monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: found * count)
-        assert dial("many:1", 0.06).reason == f"no connection within {share_s} s"
+        yield silent.getsockname()[1]
 
 
 def topics_at(address: str) -> int:
@@ -111,6 +115,21 @@ def test_addresses_of_a_name_at_which_no_broker_answers_make_way_for_the_next(
         ]
         monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: found)
         assert count(f"three:{broker.port}") == 1
+
+
+@pytest.mark.parametrize(
+    "count", [topics_at, lambda address: asyncio.run(topics_in_a_loop_at(address))]
+)
+def test_the_last_address_of_a_name_is_reached_however_many_are_silent(
+    monkeypatch: pytest.MonkeyPatch, count: Callable[[str], int]
+) -> None:
+    with ScriptedBroker({"t": 1}) as broker, silent_at("127.0.0.2", broker.port):
+        silent, serving = (
+            socket.getaddrinfo(f"127.0.0.{last}", broker.port, type=socket.SOCK_STREAM)
+            for last in (2, 1)
+        )
+        monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: silent * 5 + serving)
+        assert count(f"six:{broker.port}") == 1
 
 
 def test_neither_a_full_executor_nor_a_cancelled_callback_holds_a_producer_up(

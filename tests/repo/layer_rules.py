@@ -86,7 +86,7 @@ SHELLS: dict[str, tuple[str, str]] = {
     "client/completion.py": ("threading", "callers wait for an outcome"),
     "client/connection.py": ("*", "owns the thread that waits for the sockets"),
     "client/engine.py": ("time", "the clock of both shells that drive it"),
-    "client/dialling.py": ("socket", "dials on a thread of its own: zmq does not say why"),
+    "client/dialling.py": ("select socket time", "dials within a time: zmq does not say why"),
     "client/aio/at_loop_end.py": (
         "asyncio threading",
         "the end of a loop, and tasks that close what was left",
