@@ -20,7 +20,7 @@ from ringlog.broker.credentials import check_key_file, read_credentials
 from ringlog.registry.model import BrokerInfo
 from ringlog.registry.registry import Registry
 from ringlog.registry.standalone import StandaloneRegistry
-from ringlog.registry.zookeeper import ZooKeeperSettings
+from ringlog.registry.zookeeper_handler import ZooKeeperSettings
 from ringlog.registry.zookeeper_registry import ZooKeeperRegistry, fetch_cluster_id
 from ringlog.storage.data_directory import (
     DataDirectory,

@@ -128,7 +128,7 @@ class Peers:
         assert self._events is None
         self._events = events
         self._reactor.watch(self._router, self._receive_some)
-        self._reactor.watch(self._monitor, self._count_connections)
+        self._reactor.watch(self._monitor, self.count_connections)
         self._guard_connections()
 
     def close(self) -> None:
@@ -213,7 +213,7 @@ class Peers:
             return None
         # Whoever speaks was accepted before, which may have been told since this turn began.
         if is_readable(self._monitor):
-            self._count_connections()
+            self.count_connections()
         connection = self._router.recv(zmq.NOBLOCK)
         # All frames of a message arrive together, so none of these calls waits.
         frames: list[Buffer] = []
@@ -242,7 +242,8 @@ class Peers:
                 return True
         return False
 
-    def _count_connections(self) -> None:
+    def count_connections(self) -> None:
+        """Take in which have begun and ended, and end those over the cap. Also before `attach`."""
         now_ms = self._reactor.monotonic_ms()
         for event, descriptor in monitor_events(self._monitor):
             if event == zmq.EVENT_ACCEPTED:

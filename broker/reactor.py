@@ -190,10 +190,9 @@ class Reactor:
         """Keep at most that many connections (before `bind`)."""
         self.connections.most = most
 
-    def make_room(self) -> None:
-        """End connections over the cap now if this is the reactor thread, else leave it to that."""
-        if threading.current_thread() is self._listening_thread:
-            self._count_connections()
+    def is_own_thread(self) -> bool:
+        """Whether this is the thread that has called `bind`, and turns."""
+        return threading.current_thread() is self._listening_thread
 
     def receive_from(self, on_message: OnMessage, on_oversized: OnOversized) -> None:
         """Begin to read requests."""
@@ -256,7 +255,7 @@ class Reactor:
         if self._completions.fileno() in ready:
             self._completions.drain()
         if self._monitor in ready:
-            self._count_connections()
+            self.count_connections()
         began_ms = self.monotonic_ms()
         if self._socket not in ready or self._receive_some(began_ms + CLIENTS_MS_PER_TURN):
             self._behind_since_ms = None
@@ -322,7 +321,7 @@ class Reactor:
         first = self._socket.recv(copy=False)
         descriptor = descriptor_of(first)
         if not self.connections.is_connected(peer):
-            self._count_connections()  # its beginning may be told since the poll
+            self.count_connections()  # its beginning may be told since the poll
             self.connections.heard(peer, descriptor)
         header = _kept(first) if len(first.buffer) <= MAX_HEADER_BYTES else first.buffer
         frames: list[memoryview] = []
@@ -406,7 +405,8 @@ class Reactor:
 
     # -- Connections ---------------------------------------------------------------------
 
-    def _count_connections(self) -> None:
+    def count_connections(self) -> None:
+        """Take in which have begun and ended, and end those over the cap. Reactor thread."""
         for kind, descriptor in monitor_events(self._monitor):
             if kind == zmq.EVENT_ACCEPTED:
                 self._accepted(descriptor)

@@ -14,6 +14,7 @@ Invariants:
     SV3 Exit code 0 means that every log was closed with a clean mark.
     SV4 A stop ends within `stop_timeout_ms` and a second signal ends it at once.
     SV5 Want of a descriptor ends no broker: who opens a file waits, at most until the broker ends.
+        Connections over the caps are ended meanwhile, and while a start waits for its registry.
 """
 
 import contextlib
@@ -27,7 +28,6 @@ import sys
 import threading
 from collections.abc import Callable
 from types import FrameType
-from typing import TypeVar
 
 from ringlog import __version__
 from ringlog.broker.config import BrokerConfig
@@ -50,7 +50,8 @@ from ringlog.broker.process_limits import (
 )
 from ringlog.broker.reactor import Reactor
 from ringlog.broker.ready_file import ReadyFile
-from ringlog.broker.shell import Core, J
+from ringlog.broker.real_shell import BrokerShell
+from ringlog.broker.shell import Core
 from ringlog.broker.timers import HeapTimer
 from ringlog.broker.workers import Workers
 from ringlog.client.errors import BrokerError, BrokerStopping, StorageFailed
@@ -62,9 +63,6 @@ from ringlog.storage.data_directory import DataDirectory, draw_uuid
 from ringlog.storage.durable_marks import DurableMarks
 from ringlog.storage.errors import StorageError
 from ringlog.storage.real_files import RealDirectory
-from ringlog.storage.types import TopicPartition
-
-T = TypeVar("T")
 
 SWITCH_INTERVAL_S = 0.0005
 """How long a thread may keep the interpreter from the reactor (Python's default: 5 ms)."""
@@ -76,60 +74,6 @@ EXIT_OK = 0
 EXIT_FAILED = 1
 
 _log = logging.getLogger(__name__)
-
-
-class BrokerShell:
-    """`broker.shell.Shell` over the reactor, the flusher and the workers."""
-
-    def __init__(
-        self, reactor: Reactor, workers: Workers, fatal: Callable[[Exception], None]
-    ) -> None:
-        self._reactor = reactor
-        self._workers = workers
-        self._flusher: Flusher | None = None
-        self.fatal = fatal
-
-    def attach(self, flusher: Flusher) -> None:
-        """Give it the flusher, which needs the marks, which are opened later."""
-        self._flusher = flusher
-
-    def now_ms(self) -> int:
-        """Wall clock, milliseconds since 1970."""
-        return self._reactor.now_ms()
-
-    def monotonic_ms(self) -> int:
-        """Monotonic clock, milliseconds."""
-        return self._reactor.monotonic_ms()
-
-    def flush(
-        self,
-        partition: TopicPartition,
-        job: J,
-        on_done: Callable[[J, Exception | None], None],
-        *,
-        sync: bool = True,
-    ) -> None:
-        """Write, flush and mark a job with the next group."""
-        assert self._flusher is not None, "the flusher is attached before the core is made"
-        self._flusher.submit(partition, job, on_done, sync=sync)
-
-    def run(
-        self, fn: Callable[[], T], on_done: Callable[[T | None, Exception | None], None]
-    ) -> None:
-        """Call `fn` on a worker."""
-        self._workers.run(fn, on_done)
-
-    def behind_ms(self) -> int:
-        """For how long requests have been waiting to be read."""
-        return self._reactor.behind_ms()
-
-    def call_at(self, monotonic_ms: int, callback: Callable[[], None]) -> HeapTimer:
-        """Call back once the monotonic clock has reached `monotonic_ms`."""
-        return self._reactor.call_at(monotonic_ms, callback)
-
-    def post(self, callback: Callable[[], None]) -> None:
-        """Call back soon, on the reactor thread. Any thread."""
-        self._reactor.post(callback)
 
 
 class Server:
@@ -258,7 +202,7 @@ class Server:
         self._reactor.limit_connections(connection_cap(config, raise_file_limit()))
         bound = self.endpoint = self._reactor.bind(config.listen_endpoint)
         me = self._introduce(data, str(config.advertise_endpoint or bound), rng)
-        registry = self._registry = open_registry(config, data, me, rng, self._stop_asked.is_set)
+        registry = self._registry = open_registry(config, data, me, rng, self._gives_up_waiting)
         # Only now: a directory with marks and without a registry has lost it.
         self._marks = DurableMarks.open(directory)
         shell = BrokerShell(self._reactor, self._workers, self.fatal)
@@ -295,8 +239,20 @@ class Server:
         """Whether to wait on for a descriptor (SV5). Any thread; at a start the reactor's too."""
         if self._ended or (self._stop_asked.is_set() and not self._started):
             return False
-        self._reactor.make_room()
+        self._make_room()
         return True
+
+    def _gives_up_waiting(self) -> bool:
+        """Asked again and again by a start that waits for its registry, with both ports bound."""
+        self._make_room()
+        return self._stop_asked.is_set()
+
+    def _make_room(self) -> None:
+        """End connections over the caps if it is the reactor's own thread that waits."""
+        if self._reactor.is_own_thread():
+            self._reactor.count_connections()
+            if self._peers is not None:
+                self._peers.count_connections()
 
     def _introduce(self, data: DataDirectory, advertise: str, rng: random.Random) -> BrokerInfo:
         """What the others are told of this broker; in a cluster its peer listener is bound."""

@@ -1,6 +1,6 @@
 """A connection to ZooKeeper: calls with a deadline, events in a queue, errors in our words.
 
-Owns kazoo: nothing else imports it. Must not know what nodes mean.
+Owns kazoo, with `registry.zookeeper_handler`. Must not know what nodes mean.
 
 Invariants:
     ZK1 Every call ends: with an answer, or with LinkLost after `patience_ms`.
@@ -10,6 +10,7 @@ Invariants:
     ZK4 A watch fires at most once, and not at all after a cut: after CONNECTED the owner reads
         everything anew.
     ZK5 After `close` no thread of it runs, whatever the network does.
+    ZK6 Want of descriptors ends no link: a client is given up only once the next has its own.
 
 Source: kazoo 2.11 (client states, one-shot watches are dropped at a cut); ZooKeeper
 Programmer's Guide, "ZooKeeper Watches" and "Access Control using ACLs".
@@ -17,9 +18,6 @@ Programmer's Guide, "ZooKeeper Watches" and "Access Control using ACLs".
 
 import enum
 import logging
-import os
-import socket
-import ssl
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -36,41 +34,24 @@ from kazoo.exceptions import (
     RolledBackError,
     RuntimeInconsistency,
 )
-from kazoo.handlers.threading import AsyncResult, KazooTimeoutError, SequentialThreadingHandler
+from kazoo.handlers.threading import AsyncResult, KazooTimeoutError
 from kazoo.protocol.states import EventType, KazooState, WatchedEvent, ZnodeStat
 from kazoo.retry import KazooRetry
 from kazoo.security import ACL, Permissions, make_digest_acl
 
-from ringlog.registry.errors import RegistryRefused
+from ringlog.registry.errors import RegistryAway, RegistryRefused
 from ringlog.registry.znodes import Check, Create, Delete, Op, SetData
+from ringlog.registry.zookeeper_handler import Handler, ZooKeeperSettings
 
 T = TypeVar("T")
 
-CONNECT_TIMEOUT_S: Final = 3.0
+RETRY_S: Final = 0.001
 PIPELINE: Final = 200
 """Reads sent before the first of them is waited for."""
 
 _log = logging.getLogger(__name__)
-_log = logging.getLogger(__name__)
 _kazoo_log = logging.getLogger(f"{__name__}.kazoo")
 _kazoo_log.setLevel(logging.CRITICAL)  # it warns at each attempt; the registry tells once
-
-
-class ZooKeeperSettings(msgspec.Struct, frozen=True):
-    """How to reach ZooKeeper."""
-
-    hosts: str
-    """`HOST:PORT,HOST:PORT/CHROOT`."""
-    session_timeout_ms: int = 6000
-    start_timeout_ms: int = 30_000
-    change_timeout_ms: int = 10_000
-    """Longest a change waits to learn whether it was made; then ChangeUnknown."""
-    credentials: tuple[str, str] | None = None
-    """User and password (digest); None: nodes are open to everybody who reaches ZooKeeper."""
-    tls_ca: str = ""
-    """File with the authorities that sign ZooKeeper's certificate; empty: no TLS."""
-    tls_certificate: str = ""
-    tls_key: str = ""
 
 
 class Signal(enum.Enum):
@@ -131,96 +112,11 @@ def monotonic_ms() -> int:
     return time.monotonic_ns() // 1_000_000
 
 
-class _Handler(SequentialThreadingHandler):
-    """kazoo's threads and sockets, told to give up where kazoo would wait on."""
-
-    def __init__(self, settings: ZooKeeperSettings) -> None:
-        super().__init__()
-        self._settings = settings
-        self.reasons: dict[str, str] = {}
-        """Address to why it was of no use."""
-        self._gave_up = os.eventfd(0)
-
-    def give_up(self) -> None:
-        """Let every wait for the network fail, now and later."""
-        os.eventfd_write(self._gave_up, 1)
-
-    def __del__(self) -> None:
-        """Give the descriptor back once no thread of kazoo can look at it."""
-        os.close(self._gave_up)
-
-    def spawn(
-        self, func: Callable[..., object], *args: object, **kwargs: object
-    ) -> threading.Thread:
-        """Run a thread of kazoo's; what it fails with is logged, and its end told."""
-
-        def run() -> None:
-            try:
-                func(*args, **kwargs)
-            except Exception:  # noqa: BLE001  whatever it is, it is logged and the client renewed
-                _log.exception("a thread of the ZooKeeper client failed; it is made anew")
-
-        return super().spawn(run)
-
-    def select(
-        self,
-        rlist: Sequence[object],
-        wlist: Sequence[object],
-        xlist: Sequence[object],
-        timeout: float | None = None,
-    ) -> tuple[list[object], list[object], list[object]]:
-        """As select.select. Raises OSError after `give_up`."""
-        ready = super().select([*rlist, self._gave_up], wlist, xlist, timeout)
-        if self._gave_up in ready[0]:
-            raise OSError("the connection is being closed")
-        return ready
-
-    def create_connection(
-        self,
-        address: tuple[str, int],
-        hostname: str | None = None,
-        timeout: float | None = None,
-        **_options: object,
-    ) -> socket.socket:
-        """Dial, with TLS if it is asked for; remember why it failed."""
-        host = hostname or address[0]
-        name = f"{host}:{address[1]}"
-        patience_s = CONNECT_TIMEOUT_S if timeout is None else min(timeout, CONNECT_TIMEOUT_S)
-        try:
-            connection = socket.create_connection(address, patience_s)
-            try:
-                connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                if self._settings.tls_ca:
-                    context = _tls_context(self._settings)
-                    connection = context.wrap_socket(connection, server_hostname=host)
-            except BaseException:
-                connection.close()
-                raise
-        except OSError as error:
-            self.reasons[name] = str(error)
-            raise
-        self.reasons[name] = "it accepts connections and does not answer"
-        return connection
-
-
-def _tls_context(settings: ZooKeeperSettings) -> ssl.SSLContext:
-    """Trusts the authorities in the file and nobody else; checks the host's name.
-
-    kazoo's own trusts the system's authorities too, and leaks the socket of each handshake that
-    fails. Read anew for each connection, so that renewed certificates need no restart.
-    """
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.minimum_version = ssl.TLSVersion.TLSv1_2
-    context.load_verify_locations(settings.tls_ca)
-    if settings.tls_certificate:
-        context.load_cert_chain(settings.tls_certificate, settings.tls_key or None)
-    return context
-
-
 class ZooKeeperLink:
     """One client of ZooKeeper. Calls come from one thread; signals are told on kazoo's."""
 
     def __init__(self, settings: ZooKeeperSettings, on_signal: Callable[[Signal], None]) -> None:
+        """Raises OSError: the process has no descriptors for it."""
         self.patience_ms = max(100, settings.session_timeout_ms // 3)
         """How long each call waits for its answer."""
         self.session_timeout_ms = settings.session_timeout_ms
@@ -229,7 +125,7 @@ class ZooKeeperLink:
         """When the last call that was answered was sent (monotonic)."""
         self._settings = settings
         self._on_signal = on_signal
-        self._handler = _Handler(settings)
+        self._handler = Handler(settings)
         self._client = self._make_client()
         self._watchers = {signal: self._watcher(signal) for signal in Signal}
         self._closed = False
@@ -269,10 +165,18 @@ class ZooKeeperLink:
         A client that has seen a later transaction than the server has is refused for ever: after
         a wipe only a new one can tell us about it. Also a client whose thread has failed.
         """
-        if not self._closed and not self.is_connected:
-            self._end_client()
-            self._client = self._make_client()
-            self._client.start_async()
+        if self._closed or self.is_connected:
+            return
+        try:
+            handler = Handler(self._settings)
+        except OSError as error:
+            _log.warning("no new client of ZooKeeper yet, the old one goes on trying: %s", error)
+            return
+        self._end_client()
+        handler.reasons.update(self._handler.reasons)
+        self._handler = handler
+        self._client = self._make_client()
+        self._client.start_async()
 
     def close(self, *, patience_ms: int = 2000) -> None:
         """End the session, so that its ephemeral nodes vanish; without ZooKeeper, let it be."""
@@ -441,9 +345,6 @@ class ZooKeeperLink:
         return watch
 
     def _make_client(self) -> KazooClient:
-        reasons = self._handler.reasons
-        self._handler = _Handler(self._settings)
-        self._handler.reasons.update(reasons)
         client = _client(self._settings, self._handler)
 
         def on_state(state: str) -> None:
@@ -478,7 +379,28 @@ class ZooKeeperLink:
         connection._connect = connect_and_tell  # type: ignore[method-assign]  # noqa: SLF001
 
 
-def _client(settings: ZooKeeperSettings, handler: _Handler) -> KazooClient:
+def once_it_can(
+    make: Callable[[], T], settings: ZooKeeperSettings, stopping: Callable[[], bool]
+) -> T:
+    """Make what holds a link; a burst of connections may have every descriptor just now.
+
+    Raises:
+        RegistryAway: none came free in time, or `stopping()`.
+    """
+    deadline_ms = monotonic_ms() + settings.start_timeout_ms
+    while True:
+        try:
+            return make()
+        except OSError as error:
+            if stopping() or monotonic_ms() >= deadline_ms:
+                raise RegistryAway(
+                    f"ZooKeeper cannot be dialled: {error}",
+                    hint="raise the limit of open files (ulimit -n) of the broker",
+                ) from error
+        time.sleep(RETRY_S)  # noqa: TID251  nothing tells that a descriptor came free
+
+
+def _client(settings: ZooKeeperSettings, handler: Handler) -> KazooClient:
     acl = None
     auth = None
     if settings.credentials is not None:

@@ -11,6 +11,7 @@ Invariants (G1 to G4 are those of `registry.registry`):
 
 import queue
 from collections.abc import Callable, Sequence
+from functools import partial
 from random import Random
 from typing import Final, cast
 
@@ -42,10 +43,11 @@ from ringlog.registry.zookeeper import (
     Rejected,
     Signal,
     ZooKeeperLink,
-    ZooKeeperSettings,
     monotonic_ms,
+    once_it_can,
 )
 from ringlog.registry.zookeeper_follower import lost_error
+from ringlog.registry.zookeeper_handler import ZooKeeperSettings
 from ringlog.registry.zookeeper_member import not_controller
 from ringlog.registry.zookeeper_republish import republish
 from ringlog.registry.zookeeper_root import check_acls, check_feature_level, make_root
@@ -73,7 +75,7 @@ def fetch_cluster_id(
         RegistryRefused: a newer feature level, an open ACL, a missing parent of the chroot.
     """
     signals: queue.SimpleQueue[Signal] = queue.SimpleQueue()
-    link = ZooKeeperLink(settings, signals.put)
+    link = once_it_can(lambda: ZooKeeperLink(settings, signals.put), settings, stopping)
     deadline_ms = monotonic_ms() + settings.start_timeout_ms
     link.start()
     try:
@@ -130,7 +132,10 @@ class ZooKeeperRegistry(TopicChanges):
         if kept is not None:
             check_feature_level(kept.feature_level)
         start = kept or KeptRegistry(cluster_id)
-        thread = RegistryThread(settings, directory, keeper, start, me, rng, has_bound=has_bound)
+        make = partial(
+            RegistryThread, settings, directory, keeper, start, me, rng, has_bound=has_bound
+        )
+        thread = once_it_can(make, settings, stopping)
         thread.start()
         try:
             _await_start(thread, has_kept=kept is not None, stopping=stopping)

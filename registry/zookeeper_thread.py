@@ -34,15 +34,9 @@ from ringlog.registry.model import BrokerInfo
 from ringlog.registry.registration import NEVER, Phase, Registration
 from ringlog.registry.registry import Membership
 from ringlog.registry.resync import Verdict
-from ringlog.registry.zookeeper import (
-    LinkLost,
-    Rejected,
-    Signal,
-    ZooKeeperLink,
-    ZooKeeperSettings,
-    monotonic_ms,
-)
+from ringlog.registry.zookeeper import LinkLost, Rejected, Signal, ZooKeeperLink, monotonic_ms
 from ringlog.registry.zookeeper_follower import LOST_HINT, Follower, lost_error
+from ringlog.registry.zookeeper_handler import ZooKeeperSettings
 from ringlog.registry.zookeeper_member import Member
 from ringlog.registry.zookeeper_root import check_acls
 from ringlog.storage.errors import DiskFull, StorageError

@@ -11,7 +11,7 @@ from kazoo.client import KazooClient
 
 from ringlog.registry.errors import NotController, RegistryAway
 from ringlog.registry.model import Assignment, BrokerInfo, TopicInfo, TopicState
-from ringlog.registry.zookeeper import ZooKeeperSettings
+from ringlog.registry.zookeeper_handler import ZooKeeperSettings
 from ringlog.registry.zookeeper_registry import ZooKeeperRegistry, fetch_cluster_id
 from ringlog.storage.memory_files import MemoryDirectory
 

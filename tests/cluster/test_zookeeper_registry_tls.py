@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from ringlog.registry.errors import RegistryAway
-from ringlog.registry.zookeeper import ZooKeeperSettings
+from ringlog.registry.zookeeper_handler import ZooKeeperSettings
 from ringlog.tools.zookeeper_server import Tls
 from tests.cluster.registry_world import World, controller_of, topic
 from tests.cluster.test_zookeeper_process import make_pair

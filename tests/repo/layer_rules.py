@@ -22,7 +22,7 @@ MAY_IMPORT = {
 }
 
 LIBRARY_HOMES = {
-    "kazoo": ("registry/zookeeper.py", "tools/stubs/", "tests/"),
+    "kazoo": ("registry/zookeeper.py", "registry/zookeeper_handler.py", "tools/stubs/", "tests/"),
     "zmq": (
         "client/connection.py",
         "client/wires.py",
@@ -73,6 +73,7 @@ SHELLS: dict[str, tuple[str, str]] = {
     "storage/whole_file.py": ("threading", "workers that compare the same file at once do it once"),
     "registry/standalone.py": ("threading", "workers store the file while the reactor reads"),
     "registry/zookeeper.py": ("*", "owns the connection to ZooKeeper and its threads"),
+    "registry/zookeeper_handler.py": ("*", "the threads and sockets that kazoo is given"),
     "registry/zookeeper_thread.py": ("*", "the one thread that talks to ZooKeeper, and its clock"),
     "registry/zookeeper_follower.py": ("logging", "says which node it cannot read, once"),
     "registry/zookeeper_member.py": ("logging", "says which broker's node it cannot read"),

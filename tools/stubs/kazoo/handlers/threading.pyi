@@ -1,8 +1,8 @@
-"""The part of kazoo.handlers.threading that registry/zookeeper.py uses."""
+"""The part of kazoo.handlers.threading that the registry uses."""
 
 import socket
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Generic, TypeVar
 
 T = TypeVar("T")
@@ -17,13 +17,6 @@ class SequentialThreadingHandler:
     def spawn(
         self, func: Callable[..., object], *args: object, **kwargs: object
     ) -> threading.Thread: ...
-    def select(
-        self,
-        rlist: Sequence[object],
-        wlist: Sequence[object],
-        xlist: Sequence[object],
-        timeout: float | None = ...,
-    ) -> tuple[list[object], list[object], list[object]]: ...
     def create_connection(
         self,
         address: tuple[str, int],

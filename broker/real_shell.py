@@ -1,0 +1,73 @@
+"""What the core may ask of the outside, done by the real reactor, flusher and workers.
+
+Owns which of them does what. Must not know when they start and end (`broker.server`).
+
+Invariants:
+    RSH1 What is run or posted calls back in a turn of the reactor, never amid the call.
+"""
+
+from collections.abc import Callable
+from typing import TypeVar
+
+from ringlog.broker.flusher import Flusher
+from ringlog.broker.reactor import Reactor
+from ringlog.broker.shell import J
+from ringlog.broker.timers import HeapTimer
+from ringlog.broker.workers import Workers
+from ringlog.storage.types import TopicPartition
+
+T = TypeVar("T")
+
+
+class BrokerShell:
+    """`broker.shell.Shell` over the reactor, the flusher and the workers."""
+
+    def __init__(
+        self, reactor: Reactor, workers: Workers, fatal: Callable[[Exception], None]
+    ) -> None:
+        self._reactor = reactor
+        self._workers = workers
+        self._flusher: Flusher | None = None
+        self.fatal = fatal
+
+    def attach(self, flusher: Flusher) -> None:
+        """Give it the flusher, which needs the marks, which are opened later."""
+        self._flusher = flusher
+
+    def now_ms(self) -> int:
+        """Wall clock, milliseconds since 1970."""
+        return self._reactor.now_ms()
+
+    def monotonic_ms(self) -> int:
+        """Monotonic clock, milliseconds."""
+        return self._reactor.monotonic_ms()
+
+    def flush(
+        self,
+        partition: TopicPartition,
+        job: J,
+        on_done: Callable[[J, Exception | None], None],
+        *,
+        sync: bool = True,
+    ) -> None:
+        """Write, flush and mark a job with the next group."""
+        assert self._flusher is not None, "the flusher is attached before the core is made"
+        self._flusher.submit(partition, job, on_done, sync=sync)
+
+    def run(
+        self, fn: Callable[[], T], on_done: Callable[[T | None, Exception | None], None]
+    ) -> None:
+        """Call `fn` on a worker."""
+        self._workers.run(fn, on_done)
+
+    def behind_ms(self) -> int:
+        """For how long requests have been waiting to be read."""
+        return self._reactor.behind_ms()
+
+    def call_at(self, monotonic_ms: int, callback: Callable[[], None]) -> HeapTimer:
+        """Call back once the monotonic clock has reached `monotonic_ms`."""
+        return self._reactor.call_at(monotonic_ms, callback)
+
+    def post(self, callback: Callable[[], None]) -> None:
+        """Call back soon, on the reactor thread. Any thread."""
+        self._reactor.post(callback)

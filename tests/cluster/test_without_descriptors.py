@@ -1,0 +1,88 @@
+"""A broker of a cluster that has no descriptor left: it goes on and comes back."""
+
+import resource
+import socket
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import pytest
+
+from ringlog.broker.peers import MAX_PEER_CONNECTIONS
+from ringlog.tools.local_cluster import LocalBroker, LocalCluster
+from tests.cluster.fault_world import PATIENCE_S, SHORT_SESSION, await_whole, make_topic, read, send
+from tests.cluster.registry_world import until
+from tests.cutting_proxy import CuttingProxy
+from tests.zookeeper_process import ZooKeeperRoom
+
+FEW_FILES = 16
+"""Fewer than a broker holds for good, and more than it polls: poll(2) refuses more than that."""
+
+
+@pytest.fixture
+def proxy(zookeeper: ZooKeeperRoom) -> Iterator[CuttingProxy]:
+    with CuttingProxy(zookeeper.server.address) as made:
+        yield made
+
+
+@pytest.fixture
+def cluster(
+    tmp_path: Path, zookeeper: ZooKeeperRoom, proxy: CuttingProxy
+) -> Iterator[LocalCluster]:
+    """Of one broker, which sees ZooKeeper through the proxy."""
+    hosts = f"{proxy.address}/{zookeeper.hosts.partition('/')[2]}"
+    # Strangers are to be ended for their number, not for their silence.
+    settings = {**SHORT_SESSION, "RINGLOG_HANDSHAKE_TIMEOUT_MS": "60000"}
+    with LocalCluster(tmp_path, hosts, brokers=1, settings=settings) as made:
+        await_whole(made)
+        yield made
+
+
+@contextmanager
+def few_files(broker: LocalBroker) -> Iterator[None]:
+    soft, hard = resource.prlimit(broker.pid, resource.RLIMIT_NOFILE)
+    resource.prlimit(broker.pid, resource.RLIMIT_NOFILE, (FEW_FILES, hard))
+    yield
+    resource.prlimit(broker.pid, resource.RLIMIT_NOFILE, (soft, hard))
+
+
+def test_a_broker_that_cannot_dial_zookeeper_waits_and_comes_back(
+    cluster: LocalCluster, proxy: CuttingProxy
+) -> None:
+    broker = cluster.broker(1)
+    make_topic(cluster)
+    send(cluster.addresses, b"before")
+    with few_files(broker):
+        proxy.cut()
+        until(
+            lambda: "no new client of ZooKeeper" in broker.log() or not broker.is_running,
+            patience_s=PATIENCE_S,
+        )
+        assert broker.is_running
+    await_whole(cluster)
+    send(cluster.addresses, b"after")
+    assert {tuple(values) for values in read(cluster.addresses)} == {(b"before", b"after")}
+
+
+def stranger_at(broker: LocalBroker) -> socket.socket | None:
+    host, _, port = broker.place.peer_address.partition(":")
+    try:
+        return socket.create_connection((host, int(port)), PATIENCE_S)
+    except ConnectionRefusedError:
+        return None
+
+
+def test_strangers_are_counted_while_a_start_waits_for_zookeeper(
+    cluster: LocalCluster, proxy: CuttingProxy
+) -> None:
+    broker = cluster.broker(1)
+    broker.stop()
+    proxy.refuse()
+    broker.settings = {**broker.settings, "RINGLOG_ZOOKEEPER_START_TIMEOUT_MS": "600000"}
+    broker.spawn()
+    with ExitStack() as stack:
+        for _ in range(MAX_PEER_CONNECTIONS + 1):
+            stack.enter_context(until(lambda: stranger_at(broker), patience_s=PATIENCE_S))
+        until(lambda: "closed a new connection" in broker.log(), patience_s=PATIENCE_S)
+        proxy.restore()
+        broker.wait_until_ready()
