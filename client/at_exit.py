@@ -12,6 +12,8 @@ Invariants:
         a member would hold its partitions for ever.
     EX3 A child of `multiprocessing` ends as other programs do: once its threads have ended, but for
         daemons, whatever it was started with.
+    EX4 A close in the background for which no thread can be started costs its client nothing: it is
+        tried again each `RETRY_MS`, and the end of the program makes up for it.
 """
 
 import atexit
@@ -23,7 +25,7 @@ import threading
 import types
 import warnings
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Protocol
 
 from ringlog.client import io_log
@@ -42,6 +44,8 @@ KEPT_S = 1.0
 It goes on sending while it waits for its turn, so this is only for the last that it took.
 """
 
+RETRY_MS = 100
+
 FINALIZERS_LAST = -50
 """Behind the finalizers of the application and of queues, before temporary directories go."""
 
@@ -51,6 +55,13 @@ class Closing(Protocol):
 
     def close(self, timeout: float | None = None) -> None:
         """End within `timeout` seconds. Idempotent."""
+
+
+class Post(Protocol):
+    """`client.connection.Client.post`."""
+
+    def __call__(self, fn: Callable[[int], None], after_ms: int = 0) -> None:
+        """Have `fn` called by the client's IO thread."""
 
 
 members: "weakref.WeakSet[Closing]" = weakref.WeakSet()
@@ -64,8 +75,11 @@ _ended_by: BaseException | None = None
 _leaving: set[threading.Event] = set()
 """Of clients that are closed in the background: each is set when that has ended."""
 
+_threadless: "weakref.WeakSet[Closing]" = weakref.WeakSet()
+"""Those that wait for a thread (EX4): garbage has left the other sets before its `__del__`."""
 
-def abandoned(client: Closing, post: Callable[[Callable[[int], None]], None]) -> None:
+
+def abandoned(client: Closing, post: Post) -> None:
     """The last reference to an open client goes (`__del__`): close it in the background."""
     if sys.is_finalizing():
         return
@@ -79,9 +93,7 @@ def abandoned(client: Closing, post: Callable[[Callable[[int], None]], None]) ->
     warnings.warn(text, ResourceWarning, source=client, stacklevel=3)
 
 
-def close_soon(
-    client: Closing, post: Callable[[Callable[[int], None]], None], timeout: float
-) -> None:
+def close_soon(client: Closing, post: Post, timeout: float) -> None:
     """Close a client in the background: its thread may be amid a call of it.
 
     `post` has a function called by the client's IO thread. Garbage is collected at any moment, also
@@ -90,12 +102,26 @@ def close_soon(
     ended = threading.Event()
     _leaving.add(ended)
 
-    def leave() -> None:
-        _close(client, timeout)
+    def end() -> None:
         _leaving.discard(ended)
         ended.set()
 
-    post(lambda _now_ms: threading.Thread(target=leave, name="ringlog-leave", daemon=True).start())
+    def leave() -> None:
+        _close(client, timeout)
+        end()
+
+    def begin(_now_ms: int) -> None:
+        try:
+            threading.Thread(target=leave, name="ringlog-leave", daemon=True).start()
+        except RuntimeError:
+            if client not in _threadless:
+                log.warning("%r is closed later: no thread can be started", client)
+                _threadless.add(client)
+            end()
+            with contextlib.suppress(RinglogError):  # it has ended meanwhile
+                post(lambda _now_ms: close_soon(client, post, timeout), RETRY_MS)
+
+    post(begin)
 
 
 def _close(client: Closing, timeout: float) -> None:
@@ -138,12 +164,12 @@ def close_all() -> None:
     _ended_by = getattr(sys, "last_value", None)
     try:
         _within(GOODBYES_S, members)
-        _within(INTERRUPTED_S if is_interrupted() else DRAIN_S, producers)
+        _within(INTERRUPTED_S if is_interrupted() else DRAIN_S, {*producers, *_threadless})
     except KeyboardInterrupt:
         log.error("interrupted: what was not delivered yet is given up")
 
 
-def _within(timeout: float, clients: "weakref.WeakSet[Closing]") -> None:
+def _within(timeout: float, clients: Iterable[Closing]) -> None:
     until_ms = monotonic_ms() + round(timeout * 1000)
     waiting = list(clients)
     kept_s = min(KEPT_S, timeout / 2 / max(1, len(waiting)))
@@ -181,6 +207,7 @@ def _begin_process() -> None:
     """This module is loaded, or a fork has made a child."""
     # What the parent closes is not waited for in a child.
     _leaving.clear()
+    _threadless.clear()
     # To load it costs every program 5 ms; its children have it.
     util = sys.modules.get("multiprocessing.util")
     if util is not None:

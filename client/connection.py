@@ -88,8 +88,8 @@ class Client(Engine):
 
     # -- any thread -------------------------------------------------------------------------
 
-    def post(self, fn: Callable[[int], None]) -> None:
-        """Call `fn(now_ms)` on the IO thread, soon.
+    def post(self, fn: Callable[[int], None], after_ms: int = 0) -> None:
+        """Call `fn(now_ms)` on the IO thread, soon; or `after_ms` later, if it still runs then.
 
         Raises:
             ClientClosed, ClientForked, or the error that stopped the IO thread.
@@ -97,7 +97,7 @@ class Client(Engine):
         """
         if self._thread is None or self._failure is not None or self.forked:
             self._start()
-        self._inbox.append(fn)
+        self._inbox.append(partial(self._call_after, after_ms, fn) if after_ms else fn)
         if self._asleep:
             try:
                 self._asleep = False
@@ -272,6 +272,9 @@ class Client(Engine):
             ended = InternalError(f"the client's IO thread failed: {error!r}", hint="report it")
         finally:
             self._end(ended)
+
+    def _call_after(self, after_ms: int, fn: Callable[[int], None], now_ms: int) -> None:
+        self.session.call_at(now_ms + after_ms, fn)
 
     def _round(self) -> None:
         now_ms = monotonic_ms()

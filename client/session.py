@@ -85,6 +85,7 @@ class Session:
         self._version = client_version
         self._backoff = Backoff(config.retry_backoff_ms, config.retry_backoff_max_ms)
         self._timers = Timers()
+        self.call_at = self._timers.at
         self._pool = LinkPool(
             config,
             rng,

@@ -1,6 +1,7 @@
 """Clients in a process that has no file or no thread to spare, for a while."""
 
 import os
+import queue
 import subprocess
 import sys
 import threading
@@ -118,3 +119,27 @@ def test_a_client_that_has_begun_connects_again_without_a_new_thread(
         )
         monkeypatch.setattr(threading.Thread, "start", refuse)
         assert producer.send("t", b"second").result(20).offset == 1
+
+
+def test_a_close_in_the_background_waits_for_a_thread_and_the_client_goes_on(
+    broker: ScriptedBroker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    refusals, start = threading.Semaphore(0), threading.Thread.start
+    has_room, began = threading.Event(), queue.SimpleQueue[threading.Thread]()
+
+    def start_if_there_is_room(thread: threading.Thread) -> None:
+        if not has_room.is_set():
+            refusals.release()
+            raise RuntimeError("can't start new thread")
+        start(thread)
+        began.put(thread)
+
+    with BatchProducer(broker.address) as producer:
+        producer.send("t", b"first").result(20)
+        monkeypatch.setattr(threading.Thread, "start", start_if_there_is_room)
+        producer._client.post(lambda _now_ms: producer.close())  # as a callback does
+        assert all(refusals.acquire(timeout=20) for _ in range(2))
+        assert producer._client.is_running
+        has_room.set()
+        began.get(timeout=20).join(20)
+        assert not producer._client.is_running

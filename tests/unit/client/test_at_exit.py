@@ -4,7 +4,6 @@ import subprocess
 import sys
 import threading
 import weakref
-from collections.abc import Callable
 from unittest import mock
 
 import pytest
@@ -37,6 +36,8 @@ def alone(monkeypatch: pytest.MonkeyPatch) -> None:
     """Without the clients of other tests."""
     monkeypatch.setattr(at_exit, "members", weakref.WeakSet())
     monkeypatch.setattr(at_exit, "producers", weakref.WeakSet())
+    monkeypatch.setattr(at_exit, "_threadless", weakref.WeakSet(), raising=False)
+    monkeypatch.setattr(at_exit, "_leaving", set())
 
 
 def test_members_leave_first_and_a_failure_stops_nobody(caplog: pytest.LogCaptureFixture) -> None:
@@ -103,12 +104,26 @@ def test_those_who_use_up_their_time_leave_some_for_each_other_one(
 
 
 def test_what_is_abandoned_is_closed_in_the_background_with_a_warning() -> None:
-    client, posted = Client([], "left"), list[Callable[[int], None]]()
+    client, post = Client([], "left"), mock.Mock()
     with pytest.warns(ResourceWarning, match="was not closed"):
-        at_exit.abandoned(client, posted.append)
+        at_exit.abandoned(client, post)
     assert not client.closed.is_set(), "no thread is started amid a collection of garbage"
-    posted[0](0)
+    post.call_args.args[0](0)
     assert client.closed.wait(PATIENCE_S)
+
+
+def test_what_has_found_no_thread_is_closed_by_the_end_of_the_program(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    client, post = Client([], "left"), mock.Mock()
+    monkeypatch.setattr(threading.Thread, "start", mock.Mock(side_effect=RuntimeError))
+    at_exit.close_soon(client, post, 1)
+    for _ in range(3):  # a failure, the pause, a failure
+        post.call_args.args[0](0)
+    assert caplog.text.count("no thread") == 1
+    assert not at_exit._leaving, "nobody waits for a thread that does not run"
+    at_exit.close_all()
+    assert client.closed.is_set()
 
 
 @pytest.mark.parametrize(

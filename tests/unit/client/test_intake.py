@@ -32,7 +32,7 @@ from ringlog.client.serializers import Serializer
 
 def intake_of(serializer: Serializer | None = None, **settings: int) -> Intake:
     client = Client(ClientConfig(("a:1",)))
-    client.post = lambda fn: None  # type: ignore[method-assign]  # no thread
+    client.post = lambda *_, **__: None  # type: ignore[method-assign]  # no thread
     return Intake(
         client,
         ProducerConfig(**settings),  # type: ignore[arg-type]  # by name

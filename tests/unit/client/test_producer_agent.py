@@ -2,6 +2,7 @@
 
 import logging
 import random
+from collections.abc import Callable
 
 import pytest
 
@@ -40,7 +41,11 @@ class World(SessionWorld):
         super().__init__()
         self.client = Client(ClientConfig(("a:1",)))
         self.client.session = self.session
-        self.client.post = lambda fn: fn(self.now_ms)  # type: ignore[method-assign]  # no thread
+
+        def post(fn: Callable[[int], None], after_ms: int = 0) -> None:
+            fn(self.now_ms + after_ms)
+
+        self.client.post = post  # type: ignore[method-assign]  # no thread
         config = ProducerConfig(**{"batch_size": 4, **settings})  # type: ignore[arg-type]  # by name
         self.topics = {"t": Topic("t", 2, [0, 1])}
         rng = random.Random(1)

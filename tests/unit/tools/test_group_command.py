@@ -177,8 +177,9 @@ def test_a_date_or_seconds_are_not_taken_for_a_time_in_1970(admin: type[Admin], 
     assert admin.calls == []
 
 
-@pytest.mark.parametrize("seconds", ["nan", "inf"])
-def test_watching_takes_finite_pauses_only(seconds: str) -> None:
+@pytest.mark.parametrize("seconds", ["nan", "inf", "0.19", "86401"])
+def test_watching_takes_pauses_up_to_a_day_only(admin: type[Admin], seconds: str) -> None:
+    admin.error = UnknownGroup("a watch that has begun ends with this")
     assert main(["group", "describe", "billing", "--watch", seconds]) == Exit.USAGE
 
 
