@@ -336,7 +336,8 @@ class Admin:
         Args:
             group_id: the group, which has no members, or with `force` may have some: they go on
                 from there within a heartbeat.
-            topic: its name.
+            topic: its name. In one that the group never read this sets where it will begin, and
+                a warning in the log says so.
             to: `earliest`, `latest`, a timestamp in ms since 1970 (the first record at or after
                 it, else the end), or an offset by partition.
             force: also while the group has members. In mode `shared` what they acknowledge just

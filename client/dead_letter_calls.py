@@ -15,7 +15,7 @@ from msgspec import structs
 
 from ringlog.client.arguments import topic_name
 from ringlog.client.config import check_functions, check_number, check_text
-from ringlog.client.errors import InvalidArgument, UnknownGroup
+from ringlog.client.errors import InvalidArgument, UnknownGroup, UnknownTopic
 from ringlog.client.group_admin_calls import GroupAdminCalls
 from ringlog.client.group_info import DeadLetter, GroupInfo, RedriveResult
 from ringlog.client.group_messages import (
@@ -205,7 +205,10 @@ class DeadLetterCalls(GroupAdminCalls):
         topics = answer.expect(MetadataResponse).topics
         boxes = yield from boxes_of(topics, topic, group_id, self._timeout_ms)
         if not boxes:
-            yield from self._described(topic)
+            try:
+                yield from self._described(topic)
+            except UnknownTopic as error:
+                raise (yield from self._mistaken(error, group_id, first="topic")) from None
         try:
             _tell_of_parking(topic, (yield from self.describe_group(group_id)))
         except UnknownGroup:

@@ -8,6 +8,7 @@ Invariants:
         asked to look for one.
 """
 
+import logging
 from collections.abc import Mapping, Sequence
 from typing import TypeAlias
 
@@ -50,6 +51,8 @@ from ringlog.client.messages import (
 )
 from ringlog.client.requests import ANY_BROKER, ATTEMPTS_IN_TIME, Answer, AtLeader
 from ringlog.client.steps import Ask, Steps, ask
+
+log = logging.getLogger("ringlog.client")
 
 ResetTarget: TypeAlias = str | int | Mapping[int, int]
 """`earliest`, `latest`, a timestamp in milliseconds since 1970, or an offset by partition."""
@@ -109,8 +112,14 @@ class GroupAdminCalls:
     ) -> Steps[dict[int, int]]:
         """See `Admin.reset_group`."""
         _check_target(to)
-        found = yield from self._known(topic_name(topic))
+        check_text("group_id", group_id)
+        try:
+            found = yield from self._known(topic_name(topic))
+        except UnknownTopic as error:
+            raise (yield from self._mistaken(error, group_id, first="group")) from None
         offsets = yield from self._targets(found, to)
+        answer = yield from self._ask_coordinator(group_id, DescribeGroupRequest(group_id))
+        read = {row.topic for row in answer.expect(DescribeGroupResponse).partitions}
         body = ResetGroupRequest(
             group_id,
             topic,
@@ -125,6 +134,15 @@ class GroupAdminCalls:
                 hint=f"look with ringlog group describe {group_id} before you repeat it",
             )
         answer.expect(Done)
+        if topic not in read:
+            # Not refused: this is how a group is told where to begin a topic that it will read.
+            log.warning(
+                "group %s had never read %s (its topics: %s): now it has offsets there, at which "
+                "it begins once it subscribes, and the topic counts in its lag",
+                group_id,
+                topic,
+                ", ".join(sorted(read)) or "none",
+            )
         return offsets
 
     # -- steps ------------------------------------------------------------------------------
@@ -146,6 +164,14 @@ class GroupAdminCalls:
         if topic.error is not None:
             raise error_from(topic.error)
         return topic
+
+    def _mistaken(self, error: UnknownTopic, group_id: str, *, first: str) -> Steps[UnknownTopic]:
+        """The error with a hint that fits a call on a group, where to make the topic is no help."""
+        answer = yield from ask(ANY_BROKER, MetadataRequest(None), timeout_ms=self._timeout_ms)
+        hint = "ringlog topic list shows all"
+        if any(row.name == group_id for row in answer.expect(MetadataResponse).topics):
+            hint = f"but {group_id!r} is one: name the {first} first"
+        return UnknownTopic(error.cause, hint=hint)
 
     def _ends(self, rows: Sequence[GroupPartition], at: int) -> Steps[list[int]]:
         """Log starts or ends of partitions; -1 where a leader does not answer."""

@@ -5,7 +5,8 @@ Owns the commands' arguments and what they print. Must not know the wire: `clien
 
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from datetime import datetime
 
 import click
@@ -80,13 +81,13 @@ def describe(
     """
     with admin_of(bootstrap_servers) as admin:
         if watch is not None:
-            (_watch_json if as_json else _watch)(admin, group_id, watch)
+            _watch(admin, group_id, watch, as_json=as_json)
             return
         found = admin.describe_group(group_id)
     if as_json:
         _print_document(found)
         return
-    print_table(*_progress(found), title=_title(found))
+    _print_progress(found)
     if found.members:
         print_table(
             ("member", "client", "partitions", "silent for"),
@@ -179,23 +180,28 @@ def delete(group_id: str, bootstrap_servers: str | None) -> None:
     say(f"deleted {group_id}")
 
 
-def _watch(admin: Admin, group_id: str, seconds: float) -> None:
-    console = Console(highlight=False)
-    with Live(console=console, auto_refresh=False) as live:
+def _watch(admin: Admin, group_id: str, seconds: float, *, as_json: bool) -> None:
+    with _screen(as_json=as_json) as show:
         while True:
-            found = admin.describe_group(group_id)
-            if console.is_terminal:
-                live.update(table_of(*_progress(found), title=_title(found)), refresh=True)
-            else:  # where nothing can be overwritten `Live` shows the last one only
-                print_table(*_progress(found), title=_title(found))
+            show(admin.describe_group(group_id))
+            sys.stdout.flush()  # a pipe would get it only when the buffer is full
             time.sleep(seconds)
 
 
-def _watch_json(admin: Admin, group_id: str, seconds: float) -> None:
-    while True:
-        _print_document(admin.describe_group(group_id))
-        sys.stdout.flush()  # a pipe would get it only when the buffer is full
-        time.sleep(seconds)
+@contextmanager
+def _screen(*, as_json: bool) -> Iterator[Callable[[GroupInfo], None]]:
+    """What shows a group, again and again."""
+    console = Console(highlight=False)
+    if as_json or not console.is_terminal:
+        # Where nothing can be overwritten `Live` shows the last one only.
+        yield _print_document if as_json else _print_progress
+        return
+    with Live(console=console, auto_refresh=False) as live:
+        yield lambda found: live.update(table_of(*_progress(found), _title(found)), refresh=True)
+
+
+def _print_progress(found: GroupInfo) -> None:
+    print_table(*_progress(found), title=_title(found))
 
 
 def _print_document(found: GroupInfo) -> None:

@@ -96,6 +96,16 @@ def test_what_is_not_there_is_named() -> None:
         desk.go(desk.calls.list_dead_letters(TOPIC, GROUP, 0))
 
 
+def test_topic_and_group_in_each_others_place_are_told_as_that() -> None:
+    desk = Desk()
+    parked(desk, 1)
+    for call in (desk.calls.list_dead_letters, desk.calls.purge_dead_letters):
+        with pytest.raises(UnknownTopic, match=f"{TOPIC!r} is one: name the topic first"):
+            desk.go(call(GROUP, TOPIC))
+        with pytest.raises(UnknownTopic, match=r"does not exist \(ringlog topic list shows all"):
+            desk.go(call("nope", GROUP))
+
+
 def redriven(desk: Desk, topic: str = TOPIC) -> int:
     """Bring all letters back; how many that were."""
     call = desk.calls.redrive(topic, GROUP, match=None, rate=None, dry_run=False, on_progress=None)

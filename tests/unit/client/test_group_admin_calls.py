@@ -2,7 +2,14 @@
 
 import pytest
 
-from ringlog.client.errors import InvalidArgument, OffsetOutOfRange, OutcomeUnknown, UnknownGroup
+from ringlog.client.errors import (
+    GroupNotEmpty,
+    InvalidArgument,
+    OffsetOutOfRange,
+    OutcomeUnknown,
+    UnknownGroup,
+    UnknownTopic,
+)
 from ringlog.client.group_messages import DeleteGroupRequest, ResetGroupRequest
 from ringlog.client.messages import ListOffsetsRequest, Message
 from ringlog.client.requests import Answer
@@ -66,6 +73,25 @@ def test_a_reset_goes_where_it_is_told() -> None:
         desk.go(desk.calls.reset_group(GROUP, TOPIC, {5: 1}, force=False))
     with pytest.raises(OffsetOutOfRange, match="offset 11 of orders-0 lies behind its end, 10"):
         desk.go(desk.calls.reset_group(GROUP, TOPIC, {0: 11}, force=False))
+
+
+def test_a_reset_that_is_refused_names_the_way_out() -> None:
+    desk, _ = with_group()
+    with pytest.raises(GroupNotEmpty, match="--force"):
+        desk.go(desk.calls.reset_group(GROUP, TOPIC, "latest", force=False))
+    with pytest.raises(UnknownTopic, match=f"{TOPIC!r} is one: name the group first"):
+        desk.go(desk.calls.reset_group(TOPIC, GROUP, "latest", force=False))
+
+
+def test_a_reset_in_a_topic_that_the_group_never_read_is_done_and_told(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    desk, _ = with_group()
+    desk.bench.create("other")
+    desk.go(desk.calls.reset_group(GROUP, TOPIC, "latest", force=True))
+    assert "never read" not in caplog.text
+    assert desk.go(desk.calls.reset_group(GROUP, "other", "latest", force=True))[0] == 0
+    assert f"had never read other (its topics: {TOPIC})" in caplog.text
 
 
 def test_an_answer_that_is_lost_leaves_a_reset_unknown_and_a_deletion_done() -> None:

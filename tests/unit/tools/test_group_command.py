@@ -212,3 +212,11 @@ def test_watching_into_a_pipe_gives_a_table_each_time_and_at_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     assert [one.count(b"billing") for one in watched(monkeypatch)] == [1, 2, 3]
+
+
+def test_watching_on_a_terminal_overwrites_the_table(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("FORCE_COLOR", "1")
+    monkeypatch.setenv("TERM", "xterm")
+    line_up = b"\x1b[1A"
+    assert [line_up in one for one in watched(monkeypatch)] == [False, True, True]
+    assert b"\x1b" not in watched(monkeypatch, "--json")[-1]
