@@ -17,29 +17,20 @@ Invariants:
     CN6 One that has taken `TAKER_BYTES` may be silent for `taker_ms`, if that is longer: pings may
         wait behind those, in buffers that nobody here sees, and then only its own are heard.
 
-Source: linux/tcp.h, struct tcp_info; security advisory GHSA-25wp-cf8g-938m on ZMTP/1.0 peers.
+Source: security advisory GHSA-25wp-cf8g-938m on ZMTP/1.0 peers.
 """
 
 import contextlib
 import errno
 import logging
 import socket
-import struct
 from collections.abc import Iterable, Iterator
 
 from ringlog.broker.log_limits import LimitedLog
+from ringlog.client.traffic import TCP_INFO, Counted
 
-_LAST_DATA_SENT = struct.Struct("=44xI")
-"""`tcpi_last_data_sent` of struct tcp_info: milliseconds since the last byte left."""
-
-_LAST_DATA_RECEIVED = struct.Struct("=52xI")
-"""`tcpi_last_data_recv` of struct tcp_info: milliseconds since the last byte came."""
-
-_BYTES_RECEIVED = struct.Struct("=128xQ")
-"""`tcpi_bytes_received` of struct tcp_info (Linux 4.1): bytes that came, read or not."""
-
-_BYTES_ACKED = struct.Struct("=120xQ")
-"""`tcpi_bytes_acked` of struct tcp_info (Linux 4.1): bytes that were taken."""
+_NOTHING = Counted(0, 0, 0, 0, 0)
+"""Of a number that is no connection's."""
 
 TAKER_BYTES = 16_384
 """Enough to hold pings up on a slow link."""
@@ -114,7 +105,7 @@ class Connections:
         except OSError:
             return 0
         try:
-            return _tcp_info(borrowed, _BYTES_RECEIVED)
+            return _counted(borrowed).received_bytes
         except OSError:
             return 0
         finally:
@@ -123,11 +114,11 @@ class Connections:
     def end_silent(self, now_ms: int) -> None:
         """End connections that have sent nothing for too long (CN2)."""
         for descriptor in list(self._open):
-            silence_ms = self._ask(descriptor, _LAST_DATA_RECEIVED)
+            counted = self._ask(descriptor)
             limit_ms = self._silent_ms
-            if silence_ms >= limit_ms and self._ask(descriptor, _BYTES_ACKED) >= TAKER_BYTES:
+            if counted.acked_bytes >= TAKER_BYTES:
                 limit_ms = max(limit_ms, self._taker_ms)
-            if silence_ms >= limit_ms and self._hang_up(descriptor):
+            if counted.since_received_ms >= limit_ms and self._hang_up(descriptor):
                 self.strangers += 1
                 self._limited.log(
                     "silent connections",
@@ -143,7 +134,7 @@ class Connections:
         deaf_ms = self._silent_ms // 2
         for peer in peers:
             descriptor = self._descriptors.get(peer, -1)
-            if self._ask(descriptor, _LAST_DATA_SENT) >= deaf_ms and self._hang_up(descriptor):
+            if self._ask(descriptor).since_sent_ms >= deaf_ms and self._hang_up(descriptor):
                 self._limited.log(
                     "deaf connections",
                     logging.WARNING,
@@ -196,9 +187,9 @@ class Connections:
                 "wait to be read",
             )
 
-    def _ask(self, descriptor: int, field: struct.Struct) -> int:
+    def _ask(self, descriptor: int) -> Counted:
         with self._copy_of(descriptor) as connection:
-            return 0 if connection is None else _tcp_info(connection, field)
+            return _NOTHING if connection is None else _counted(connection)
 
     def _hang_up(self, descriptor: int) -> bool:
         with self._copy_of(descriptor) as connection:
@@ -248,6 +239,6 @@ def _seen(came_bytes: int) -> str:
     )
 
 
-def _tcp_info(connection: socket.socket, field: struct.Struct) -> int:
-    info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, field.size)
-    return int(field.unpack(info)[0])
+def _counted(connection: socket.socket) -> Counted:
+    info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_INFO.size)
+    return Counted(*TCP_INFO.unpack(info))

@@ -16,7 +16,7 @@ from typing import NamedTuple
 from ringlog.storage.types import Buffer
 
 TCP_INFO = struct.Struct("=44xI4xII60xQQ")
-"""The fields of `Counted` in struct tcp_info (Linux 4.1)."""
+"""The fields of `Counted` in struct tcp_info (Linux 4.1); brokers read them by this, too."""
 
 PING_BYTES_PER_S = 256
 """Ten pings and ten pongs: a broker's shortest `heartbeat_interval_ms`."""

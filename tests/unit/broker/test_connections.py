@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from ringlog.broker.connections import HANDSHAKE_BYTES, Connections
+from ringlog.client.traffic import Counted
 from tests.unit.broker.socket_bench import is_ended
 from tests.unit.no_descriptors import no_descriptors
 
@@ -107,7 +108,8 @@ def test_a_connection_is_ended_once_its_silence_has_reached_the_limit(
     ours = listener.accept(b"x")
     listener.connections.end_silent(0)
     assert not is_ended(ours)
-    monkeypatch.setattr("ringlog.broker.connections._tcp_info", lambda *_: 600_000)
+    silent = Counted(0, 600_000, 0, 0, 1)
+    monkeypatch.setattr("ringlog.broker.connections._counted", lambda _: silent)
     listener.connections.end_silent(0)
     assert (is_ended(ours), listener.counts()) == (True, (0, 1, 0))
     assert "nothing for 600000 ms" in caplog.text
