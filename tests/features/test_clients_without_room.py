@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from ringlog.client import BatchProducer
+from ringlog.client import BatchProducer, io_log
 from ringlog.client.messages import ApiKey
 from tests.unit.client.scripted_broker import ScriptedBroker
 
@@ -122,7 +122,7 @@ def test_a_client_that_has_begun_connects_again_without_a_new_thread(
 
 
 def test_a_close_in_the_background_waits_for_a_thread_and_the_client_goes_on(
-    broker: ScriptedBroker, monkeypatch: pytest.MonkeyPatch
+    broker: ScriptedBroker, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     refusals, start = threading.Semaphore(0), threading.Thread.start
     has_room, began = threading.Event(), queue.SimpleQueue[threading.Thread]()
@@ -139,7 +139,10 @@ def test_a_close_in_the_background_waits_for_a_thread_and_the_client_goes_on(
         monkeypatch.setattr(threading.Thread, "start", start_if_there_is_room)
         producer._client.post(lambda _now_ms: producer.close())  # as a callback does
         assert all(refusals.acquire(timeout=20) for _ in range(2))
-        assert producer._client.is_running
+        ran_on = producer._client.is_running
+        assert ran_on
         has_room.set()
         began.get(timeout=20).join(20)
         assert not producer._client.is_running
+    io_log.flush()  # its thread could not be started either
+    assert caplog.text.count("is closed later") == 1
