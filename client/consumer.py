@@ -292,6 +292,7 @@ class Consumer(Reader):
         Raises:
             What `poll` raises, and what a handler raises that is no `Exception`, such as
                 SystemExit: then nothing more is begun. What was begun is finished.
+            RinglogError: the process may not start so many threads; the consumer stays open.
         """
         self._in_group("run")
         check_function("handler", handler)

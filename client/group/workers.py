@@ -9,6 +9,8 @@ Invariants:
     WO2 What a handler raises that is no `Exception`, such as SystemExit, ends all of it: nothing
         more is begun, and `with` raises it. Its record failed. So it is with a handler that gives
         a coroutine, as a lambda around `async def` does: nobody would await it.
+    WO3 There are all threads or none: fewer would have taken the last that the process may have,
+        and the client needs some to connect and to close.
 """
 
 import logging
@@ -19,9 +21,10 @@ from typing import Protocol
 
 from ringlog.client.ahead import Turn
 from ringlog.client.engine import monotonic_ms
-from ringlog.client.errors import InvalidArgument
+from ringlog.client.errors import InvalidArgument, RinglogError
 from ringlog.client.group.crew import Crew
 from ringlog.client.group.reasons import reason_of
+from ringlog.client.links import NO_THREAD
 from ringlog.client.record import Record
 
 log = logging.getLogger("ringlog.client")
@@ -72,15 +75,30 @@ class Workers:
         self._handler = handler
         self._bell = threading.Semaphore(0)
         self._crew = make_crew(self._bell, concurrency)
-        self._threads = [
-            threading.Thread(target=self._work, name="ringlog-handler", daemon=True)
-            for _ in range(concurrency)
-        ]
+        self._concurrency = concurrency
+        self._threads: list[threading.Thread] = []
+        """Those that were started."""
 
     def __enter__(self) -> Crew:
-        for thread in self._threads:
-            thread.start()
+        try:
+            for _ in range(self._concurrency):
+                self._start_one()
+        except BaseException as error:
+            self.__exit__(type(error), error, error.__traceback__)
+            raise
         return self._crew
+
+    def _start_one(self) -> None:
+        thread = threading.Thread(target=self._work, name="ringlog-handler", daemon=True)
+        try:
+            thread.start()
+        except RuntimeError as error:
+            raise RinglogError(
+                f"{NO_THREAD}: run() got {len(self._threads)} of the {self._concurrency} it needs",
+                hint="lower concurrency, or raise the limit of this process (ulimit -u, pids.max); "
+                "the consumer can still be used",
+            ) from error
+        self._threads.append(thread)
 
     def __exit__(
         self,

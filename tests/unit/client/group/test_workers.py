@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
-from ringlog.client.errors import InvalidArgument
+from ringlog.client.errors import InvalidArgument, RinglogError
 from ringlog.client.group.crew import Crew
 from ringlog.client.group.workers import Workers
 from ringlog.client.monitor import Monitor
@@ -192,3 +192,29 @@ def test_what_is_no_exception_ends_all_of_it(error: BaseException, concurrency: 
     assert raised.value is error
     assert judge.said == [("ack", 0, None), ("nack", 1, repr(error))]
     assert ready.left() == list(range(2, 9))
+
+
+@pytest.mark.parametrize("most", [0, 2])
+def test_where_a_thread_cannot_be_started_none_is_left_and_no_record_is_lost(
+    monkeypatch: pytest.MonkeyPatch, most: int
+) -> None:
+    judge, ready = Judge(), Ready(*map(record, range(50)))
+    started: list[threading.Thread] = []
+    handled: list[Record] = []
+    start = threading.Thread.start
+
+    def start_within_limit(thread: threading.Thread) -> None:
+        if len(started) == most:
+            raise RuntimeError("can't start new thread")
+        started.append(thread)
+        start(thread)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(threading.Thread, "start", start_within_limit)
+        with pytest.raises(RinglogError, match=f"no thread can be started: .* {most} of the 3"):
+            handle_all(ready, judge, handled.append, 3)
+    assert not any(thread.is_alive() for thread in started)
+    assert ready.core.stock.handlers == 0
+    assert sorted(judge.said) == sorted(("ack", one.offset, None) for one in handled)
+    handle_all(ready, judge, handled.append, 3)
+    assert sorted(one.offset for one in handled) == list(range(50))
