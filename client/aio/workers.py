@@ -8,14 +8,16 @@ Invariants:
          cancelled: then the handlers are, too, and what they were busy with comes again, without
          a verdict. Nothing is begun from then on.
     AWO2 What a handler raises that is no `Exception` ends all of it, as with threads (WO2). But a
-         handler that was cancelled by itself has failed, and the others go on.
+         handler that was cancelled by itself has failed, also if it returns then, and the others go
+         on.
     AWO3 The loop has its turn between two records, however little their handler waits.
     AWO4 No task ends unnoticed, and none for its count of cancellations alone: before Python 3.13 a
-         `TaskGroup` whose child fails leaves that raised.
+         `TaskGroup` whose child fails leaves that raised. Nor does a record fail for that.
 """
 
 import asyncio
 import inspect
+import sys
 import types
 from collections.abc import Callable
 
@@ -26,6 +28,35 @@ from ringlog.client.group.crew import Crew
 from ringlog.client.group.reasons import reason_of
 from ringlog.client.group.workers import Judge, ack_if_run
 from ringlog.client.record import Record
+
+
+class _Worker(asyncio.Task[None]):
+    """A task that knows which of its cancellations are those of a `TaskGroup` in it (AWO4).
+
+    Count and error are the same for all: only who asks tells them apart.
+    """
+
+    _of_groups = 0
+
+    def cancel(self, msg: object = None) -> bool:
+        """See `asyncio.Task`."""
+        self._of_groups += _is_called_by_group()
+        return super().cancel(msg)
+
+    def uncancel(self) -> int:
+        """See `asyncio.Task`."""
+        self._of_groups -= _is_called_by_group()
+        return super().uncancel()
+
+    @property
+    def cancels(self) -> int:
+        """How many others were not taken back."""
+        return self.cancelling() - self._of_groups
+
+
+def _is_called_by_group() -> bool:
+    caller = sys._getframe(1).f_back  # noqa: SLF001 documented, whatever its name says
+    return caller is not None and caller.f_globals.get("__name__") == asyncio.TaskGroup.__module__
 
 
 class AsyncWorkers:
@@ -50,7 +81,7 @@ class AsyncWorkers:
         self._has_cancelled = False
 
     async def __aenter__(self) -> Crew:
-        self._tasks = [asyncio.create_task(self._work()) for _ in range(self._concurrency)]
+        self._tasks = [_Worker(self._work()) for _ in range(self._concurrency)]
         return self._crew
 
     async def __aexit__(
@@ -81,10 +112,12 @@ class AsyncWorkers:
 
     async def _work(self) -> None:
         self._crew.enter()
+        task = asyncio.current_task()
+        assert isinstance(task, _Worker), "it was made as one"
         turn: Turn | None = None
         try:
             while (turn := await self._next(turn)) is not None:
-                await self._handle(turn.record)
+                await self._handle(turn.record, task)
                 await asyncio.sleep(0)
         except (asyncio.CancelledError, GeneratorExit) as error:
             self._crew.let_go(turn)
@@ -104,7 +137,8 @@ class AsyncWorkers:
             before = None
             await self._bell.acquire()
 
-    async def _handle(self, record: Record) -> None:
+    async def _handle(self, record: Record, task: _Worker) -> None:
+        cancels = task.cancels
         try:
             done = self._handler(record)
             if inspect.isawaitable(done):
@@ -112,6 +146,9 @@ class AsyncWorkers:
                 if self._is_cancelled():
                     # It returned from amid its work, and kept the cancellation to itself.
                     raise asyncio.CancelledError
+                if task.cancels > cancels:
+                    self._judge.nack(record, reason="the handler was cancelled, and returned")
+                    return
         except asyncio.CancelledError:
             if self._is_cancelled():
                 raise

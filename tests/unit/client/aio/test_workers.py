@@ -2,7 +2,7 @@
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 
 import pytest
 
@@ -249,3 +249,61 @@ async def test_a_worker_that_is_cancelled_alone_ends_all_of_it() -> None:
     running = asyncio.create_task(world.handle(handle))
     await asyncio.wait([running], timeout=5)
     assert running.cancelled()
+
+
+async def fan_out() -> None:
+    """A child fails while its group is being left."""
+
+    async def child() -> None:
+        await asyncio.sleep(0)
+        raise ConnectionError
+
+    with contextlib.suppress(ExceptionGroup):
+        async with asyncio.TaskGroup() as group:
+            group.create_task(child())
+
+
+async def fan_out_and_wait() -> None:
+    """The same before that."""
+    with contextlib.suppress(ExceptionGroup):
+        async with asyncio.TaskGroup() as group:
+            group.create_task(asyncio.wait_for(asyncio.Event().wait(), 0))
+            await asyncio.Event().wait()
+
+
+async def time_out() -> None:
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(0):
+            await asyncio.Event().wait()
+
+
+async def swallow() -> None:
+    task = asyncio.current_task()
+    assert task is not None
+    task.get_loop().call_soon(task.cancel)
+    with contextlib.suppress(asyncio.CancelledError):
+        await asyncio.Event().wait()
+
+
+async def take_back() -> None:
+    await swallow()
+    task = asyncio.current_task()
+    assert task is not None
+    task.uncancel()
+
+
+@pytest.mark.parametrize("harmless", [fan_out, fan_out_and_wait, time_out, take_back])
+@looped
+async def test_a_handler_that_swallows_the_cancellation_of_its_task_has_failed(
+    harmless: Callable[[], Awaitable[None]],
+) -> None:
+    steps = ((swallow,), (harmless,), (harmless, swallow), (), (swallow, harmless), (harmless,))
+    world = World(len(steps))
+
+    async def handle(one: Record) -> None:
+        for step in steps[one.offset]:
+            await step()
+
+    await world.handle(handle)
+    assert world.notes.acked == [1, 3, 5]
+    assert world.notes.nacked == dict.fromkeys((0, 2, 4), "the handler was cancelled, and returned")
