@@ -112,6 +112,7 @@ class Slot:
         "found",
         "gate",
         "generation",
+        "had",
         "high_watermark",
         "hops",
         "is_fresh",
@@ -155,12 +156,12 @@ class Slot:
         """Whether its gate lets nothing through just now; it is fetched from all the same."""
         self.fetching = False
         self.chunks: deque[Chunk] = deque()
+        self.had = 0  # records that it has handed out, as `client.turns` counts them
         self.error: RinglogError | None = None
         """To be raised once."""
         self.trouble: RinglogError | None = None
         """Why it does not get on just now; None when it does."""
-        self.attempts = 0
-        self.not_before_ms = 0
+        self.attempts = self.not_before_ms = 0
         self.asked_of = NO_LEADER
         """Broker that was asked last; NO_LEADER: nobody could be."""
         # When it was asked for last, and last with a good answer; 0: never.

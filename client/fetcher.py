@@ -1,6 +1,6 @@
 """Which partitions to ask whom, and what to do with the answers: the consumer's core.
 
-Owns positions, buffers and the order of turns between partitions. Sans-IO: `turn` gives the
+Owns positions and buffers; whose turn it is, `client.turns` says. Sans-IO: `turn` gives the
 requests that are due, `on_answer` takes what became of one. Must not know sockets, threads or
 how records are decoded. Its owner guards it with one lock.
 
@@ -55,6 +55,7 @@ from ringlog.client.metadata import NO_EPOCH, NO_LEADER, MetadataCache
 from ringlog.client.redirects import MAX_HOPS, learn
 from ringlog.client.requests import PATIENCE_MS, Answer, AtLeader
 from ringlog.client.retry import Backoff
+from ringlog.client.turns import Turns
 from ringlog.storage.errors import CorruptBatch
 from ringlog.storage.record_batch import iter_batches
 from ringlog.storage.types import TopicPartition
@@ -106,7 +107,7 @@ class Fetcher:
         """Topics of which nothing known is believed any more."""
         self._refused: list[tuple[Slot, NotLeader]] = []
         """Partitions that a broker does not lead: what it says is learned in the next turn."""
-        self._turns = 0
+        self.turns = Turns(self.slots.values())
 
     # -- Commands ------------------------------------------------------------------------
 
@@ -171,13 +172,8 @@ class Fetcher:
 
     def next_chunk(self) -> Chunk | None:
         """The next buffered batches, partitions taking turns."""
-        slots = list(self.slots.values())
-        for place in range(len(slots)):
-            slot = slots[(self._turns + place) % len(slots)]
-            if slot.chunks and not slot.holds_back:
-                self._turns += place + 1
-                return slot.chunks[0]
-        return None
+        slot = self.turns.next()
+        return None if slot is None else slot.chunks[0]
 
     @property
     def has_records(self) -> bool:
@@ -222,7 +218,7 @@ class Fetcher:
         self._follow(metadata)
         looks: dict[int, list[Slot]] = {}
         fetches: dict[int, list[Slot]] = {}
-        for slot in self._in_turn():
+        for slot in self.turns.in_turn():
             if not self._due(slot, now_ms, metadata):
                 continue
             leader = self._leader_of(slot, now_ms, metadata)
@@ -268,12 +264,6 @@ class Fetcher:
         slot.version += 1
         slot.fetching = False
         return True
-
-    def _in_turn(self) -> list[Slot]:
-        """All slots, starting after those that were handed out last."""
-        slots = list(self.slots.values())
-        start = self._turns % len(slots) if slots else 0
-        return slots[start:] + slots[:start]
 
     def _follow(self, metadata: MetadataCache) -> None:
         for slot, error in self._refused:

@@ -13,7 +13,9 @@ Invariants:
         and the other partitions have their turn in between. Unless errors are not to be raised:
         then it is told to the gate, if there is one, and never handed out. Where there is a gate
         and the error is raised, the record is handed out with it, once, for a verdict.
-    HO4 At most one batch at a time is decoded and not handed out, unless its partition is paused.
+    HO4 A turn is one batch, or as much of it as is asked for. At most `MAX_LEFT` batches are left
+        decoded when a turn begins, beside those of partitions that hold back: one more is handed
+        out to its end first.
     HO5 Of a partition with a gate only what the gate chose is deserialized and handed out.
 """
 
@@ -36,6 +38,9 @@ from ringlog.storage.record_batch import check_batch
 from ringlog.storage.record_codec import decode_as
 
 log = logging.getLogger("ringlog.client")
+
+MAX_LEFT = 4
+"""Decoded batches are not counted in `buffer_memory`, and may be many times their stored size."""
 
 Sink = Callable[[list[Record]], object]
 """Gets records, in order per partition, with the lock held; built in, so that it is one step."""
@@ -76,8 +81,8 @@ class HandOut:
         self._key = key
         self._value = value
         self._fails = fails
-        self._open: Chunk | None = None
-        """Where a batch was handed out in part."""
+        self._open: list[Chunk] = []
+        """Where a batch may be handed out in part, in the order in which they were begun."""
         self._is_busy = False
 
     def take(self, max_records: int, sink: Sink, *, raises: bool = True) -> int:
@@ -118,7 +123,9 @@ class HandOut:
                 continue
             count += len(made.records)
             if made.error is not None:
-                self._open = None
+                with self._lock:
+                    self._open.remove(chunk)
+                    self._fetcher.turns.put_last(chunk.slot)
                 if tells:
                     raise made.error
                 break
@@ -126,10 +133,16 @@ class HandOut:
 
     def _next_chunk(self) -> Chunk | None:
         with self._lock:
-            chunk = self._open
-            goes_on = chunk is not None and chunk.index < len(chunk.batch)
-            if chunk is None or not goes_on or not chunk.is_live or chunk.slot.holds_back:
-                chunk = self._open = self._fetcher.next_chunk()
+            left = self._open = [
+                one
+                for one in self._open
+                if one.index < len(one.batch) and one.is_live and not one.slot.holds_back
+            ]
+            if len(left) > MAX_LEFT:
+                return left[-1]
+            chunk = self._fetcher.next_chunk()
+            if chunk is not None and chunk not in left:
+                left.append(chunk)
             return chunk
 
     def _choose(self, chunk: Chunk, most: int) -> _Choice | None:
@@ -185,6 +198,7 @@ class HandOut:
                 raw.append(failed)
                 gate.tell(failed)
         self._pass(chunk, raw)
+        chunk.slot.had += made.passed
         if gate is not None and made.passed:
             gate.hand(choice.records[: made.passed], made.spoiled)
 

@@ -8,12 +8,12 @@ import pytest
 
 from ringlog.client.errors import CorruptRecord, DeserializationFailed, InvalidArgument
 from ringlog.client.fetch_slot import Chunk
-from ringlog.client.hand_out import HandOut
+from ringlog.client.hand_out import MAX_LEFT, HandOut
 from ringlog.client.messages import FetchResult
 from ringlog.client.record import Record
 from ringlog.storage.record_batch import HEADER_SIZE, pack_header, read_header
 from ringlog.storage.record_codec import encode_batch
-from tests.unit.client.fetch_world import FetchWorld, fetched
+from tests.unit.client.fetch_world import LIMITS, FetchWorld, fetched
 
 
 def filled(partitions: int = 1, records: int = 10, **settings: object) -> FetchWorld:
@@ -47,10 +47,42 @@ def test_a_batch_is_handed_out_in_parts() -> None:
     assert world.take() == []
 
 
-def test_a_batch_is_handed_out_to_its_end_before_the_next_partition_is_decoded() -> None:
-    world = filled(2)
-    seen = [one.partition for _ in range(7) for one in world.take(3)]
-    assert seen == [0] * 10 + [1] * 10
+def test_only_so_many_batches_are_left_decoded_and_shares_are_equal_all_the_same() -> None:
+    count = MAX_LEFT + 3
+    world = filled(count, 20)
+    had, most_left = [0] * count, 0
+    for _ in range(count * 10):
+        had[world.take(2)[0].partition] += 2
+        slots = world.fetcher.slots.values()
+        most_left = max(most_left, sum(bool(one.chunks and one.chunks[0].batch) for one in slots))
+        assert len(set(had[:MAX_LEFT])) <= 2
+    assert most_left == MAX_LEFT + 1
+    assert had == [20] * count
+
+
+@pytest.mark.parametrize("most", [1, 7, 50])
+def test_a_backlog_in_large_batches_gets_no_more_than_what_was_written_record_by_record(
+    most: int,
+) -> None:
+    world = FetchWorld(2, limits=LIMITS._replace(max_bytes=100_000, partition_bytes=50_000))
+    world.leader.append(0, 300)
+    for _ in range(200):
+        world.leader.append(1, 1)
+    world.assign(0, 1)
+    world.go_on()
+    had = [0, 0]
+    while had[1] < 200:
+        for one in world.take(most):
+            had[one.partition] += 1
+        assert abs(had[0] - had[1]) <= most
+
+
+def test_a_partition_whose_deserializer_raises_has_no_second_turn_before_the_others() -> None:
+    world = filled(2, value=picky(b"1:0"))
+    assert world.offsets(4) == [0, 1, 2, 3]
+    with pytest.raises(DeserializationFailed):
+        world.take(4)
+    assert world.offsets(4) == [4, 5, 6, 7]
 
 
 def test_one_take_goes_on_over_batches_and_partitions() -> None:
