@@ -17,6 +17,8 @@ Invariants:
         decoded when a turn begins, beside those of partitions that hold back: one more is handed
         out to its end first.
     HO5 Of a partition with a gate only what the gate chose is deserialized and handed out.
+    HO6 Other threads see which deserializer is at work, and with what. One that hangs can be gone
+        round: what it makes after that is dropped.
 """
 
 import logging
@@ -28,6 +30,8 @@ from typing import NamedTuple
 from msgspec import structs
 
 from ringlog.client.consumer_config import Deserializer
+from ringlog.client.deserializing import Deserializing
+from ringlog.client.engine import monotonic_ms
 from ringlog.client.errors import CorruptRecord, DeserializationFailed, InvalidArgument
 from ringlog.client.fetch_slot import CORRUPT_HINT, Chunk
 from ringlog.client.fetcher import Fetcher
@@ -74,6 +78,7 @@ class HandOut:
         value: Deserializer | None,
         *,
         fails: bool = True,
+        deserializing: Deserializing | None = None,
     ) -> None:
         """Take from `fetcher`; `fails`: whether an error of a deserializer is raised."""
         self._fetcher = fetcher
@@ -81,6 +86,7 @@ class HandOut:
         self._key = key
         self._value = value
         self._fails = fails
+        self._deserializing = deserializing or Deserializing()
         self._open: list[Chunk] = []
         """Where a batch may be handed out in part, in the order in which they were begun."""
         self._is_busy = False
@@ -116,7 +122,7 @@ class HandOut:
             choice = self._choose(chunk, max_records - count)
             if choice is None:
                 continue
-            made = self._deserialized(choice.records, in_group=chunk.slot.gate is not None)
+            made = self._deserialized(chunk, choice.records)
             # The others first: they have nothing to do with it.
             tells = made.error is not None and raises and not (count or made.records)
             if not self._commit(chunk, choice, made, sink, tells=tells):
@@ -243,18 +249,48 @@ class HandOut:
                     self._fetcher.finish(chunk)
         return False
 
-    def _deserialized(self, records: list[Record], *, in_group: bool) -> _Made:
+    def _hand_up_to(self, chunk: Chunk, record: Record) -> list[Record]:
+        """HO6, with the lock held: the gate holds `record` and those before it, which nobody gets.
+
+        Returns them; none where it is not among the next any more.
+        """
+        gate = chunk.slot.gate
+        raw = [one for one in chunk.batch[chunk.index :] if one.offset <= record.offset]
+        if gate is None or not raw or not chunk.is_live or chunk.slot.holds_back:
+            return []
+        _, chosen = gate.choose(raw)  # anew: it is long ago
+        if not chosen or chosen[-1].offset != record.offset:
+            return []
+        self._pass(chunk, raw)
+        gate.hand(chosen, [])
+        gate.stamp += 1
+        return chosen
+
+    def _deserialized(self, chunk: Chunk, records: list[Record]) -> _Made:
         """Records up to the first whose deserializer raises, and that error."""
         if self._key is None and self._value is None:
             return _Made(records, len(records), [], None)
+        try:
+            return self._deserialize_each(chunk, records)
+        finally:
+            self._deserializing.now = None
+
+    def _deserialize_each(self, chunk: Chunk, records: list[Record]) -> _Made:
+        shown, hand_up_to = self._deserializing, partial(self._hand_up_to, chunk)
+        hint = _SEEK_HINT if chunk.slot.gate is None else _GROUP_HINT
         done: list[Record] = []
         spoiled: list[tuple[Record, str]] = []
         for count, record in enumerate(records):
+            key, value = record.key, record.value
             try:
-                key = record.key if self._key is None else self._key(record.key)
-                value = record.value if self._value is None else self._value(record.value)
+                if self._key is not None:
+                    shown.now = "key_deserializer", record, monotonic_ms(), hand_up_to
+                    key = self._key(key)
+                if self._value is not None:
+                    shown.now = "value_deserializer", record, monotonic_ms(), hand_up_to
+                    value = self._value(value)
             except Exception as cause:  # noqa: BLE001  (whatever a user's function raises)
-                error = _failed(record, cause, _GROUP_HINT if in_group else _SEEK_HINT)
+                error = _failed(record, cause, hint)
                 if self._fails:
                     return _Made(done, count, spoiled, error)
                 log.warning("%s", error.cause)

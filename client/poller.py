@@ -22,6 +22,7 @@ from typing import Protocol
 
 from ringlog.client.ahead import Ahead
 from ringlog.client.consumer_config import Deserializer
+from ringlog.client.deserializing import Deserializing
 from ringlog.client.engine import monotonic_ms
 from ringlog.client.errors import InvalidArgument
 from ringlog.client.fetch_agent import Callback, FetchAgent
@@ -91,7 +92,15 @@ class Poller:
         self.last_record_ms = monotonic_ms()
         self._agent = agent
         self._fetcher = agent.fetcher
-        self._make = partial(HandOut, lock=agent.changed, key=key, value=value, fails=fails)
+        self.deserializing = Deserializing()
+        self._make = partial(
+            HandOut,
+            lock=agent.changed,
+            key=key,
+            value=value,
+            fails=fails,
+            deserializing=self.deserializing,
+        )
         self._sources = [(agent.fetcher, self._make(agent.fetcher))]
         self.group: GroupSide | None = None
         self._presence: AbstractContextManager[None] = nullcontext()
@@ -152,6 +161,7 @@ class Poller:
     def on_forked(self) -> None:
         """In the child of a fork: the lock may be held by nobody that lives."""
         self.ahead.take(sys.maxsize)  # the parent's
+        self.deserializing.now = None
         self._taking = threading.RLock()
 
     def _take(self, most: int, sink: Callable[[list[Record]], object]) -> int:

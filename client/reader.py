@@ -29,6 +29,7 @@ from ringlog.client.fetcher import RESETS, Lost
 from ringlog.client.group.calls import GroupCalls
 from ringlog.client.group.crew import Bell, Crew, serving
 from ringlog.client.group.group_health import health_in_group
+from ringlog.client.group.overseer import Overseer
 from ringlog.client.health import Health, dated, health_of
 from ringlog.client.messages import EARLIEST, LATEST, MetadataRequest, MetadataResponse
 from ringlog.client.offsets import refuse_unknown, unknown_topics
@@ -87,6 +88,11 @@ class Reader(GroupCalls, Positions):
         """Likewise: a topic that is made again has another."""
         self._closed = False
         self._enter_group(rng)
+        if (group := self._group) is not None and (
+            config.key_deserializer is not None or config.value_deserializer is not None
+        ):
+            shown, lock = self._poller.deserializing, self._agent.changed
+            client.attach(Overseer(group.core, self._ahead, shown, lock, group.wake))
         client.attach(self._agent)
 
     def __repr__(self) -> str:
@@ -270,8 +276,12 @@ class Reader(GroupCalls, Positions):
             slots, since_ms = self._fetcher.slots.values(), self._poller.last_record_ms
             failure = forked_error() if self._client.forked else self._agent.failure
             health = health_of(slots, failure, since_ms, late_ms)
+            patience_ms = self._client.config.request_timeout_ms
             if self._group is not None:
                 health = health_in_group(self._group.core, health, now_ms)
+                patience_ms = self._group.core.max_processing_ms
+            if failure is None:
+                health = self._poller.deserializing.judge(health, now_ms, patience_ms)
             return dated(health, now_ms, wall_ms())
 
     def _close_to_others(self) -> None:

@@ -2,19 +2,23 @@
 
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
-from ringlog.client import Admin, BatchProducer, Record
+from ringlog.client import Admin, BatchProducer, Consumer, Record
+from ringlog.client.engine import monotonic_ms
 from ringlog.client.group.stock import PATIENCE_MS, PERIOD_MS
 from tests.features.group_on_loopback import (
+    GROUP,
     PATIENCE_S,
     TOPIC,
     broker_with_topic,
     fill,
     group_when,
     member,
+    read,
 )
 from tests.features.test_group_whims import take
 
@@ -113,3 +117,62 @@ def test_a_seek_to_what_retention_has_taken_goes_on_behind_that(tmp_path: Path) 
             consumer.commit()
             consumer.resume()
             assert [one.offset for one in take(consumer, 1)] == [2]
+
+
+@pytest.mark.parametrize("mode", ["ordered", "shared"])
+def test_a_deserializer_that_hangs_is_named_and_costs_its_group_one_record(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: str
+) -> None:
+    monkeypatch.setattr("ringlog.client.group.core.REVOKE_PATIENCE_MS", 500)
+    hangs, ends = threading.Event(), threading.Event()
+
+    def parse(value: bytes) -> int:
+        if value == b"0":
+            hangs.set()
+            ends.wait()
+        return int(value)
+
+    settings = {"group_mode": mode, "max_processing_ms": 300, "value_deserializer": parse}
+    with (
+        broker_with_topic(tmp_path, records=6) as address,
+        Admin(address) as admin,
+        ThreadPoolExecutor() as threads,
+        member(address, **settings) as first,
+    ):
+        try:
+            threads.submit(first.poll, PATIENCE_S)
+            assert hangs.wait(PATIENCE_S)
+            why = "value_deserializer has been busy for more than 300 ms with orders-0 at offset 0"
+            group_when(address, lambda group: why in group.why)
+            assert (first.health().state, first.health().why) == ("stuck", why)
+            with member(address, group_mode=mode) as second:
+                records = read(second, lambda found: len(found) >= 5)
+                assert sorted((one.offset, one.attempt) for one in records) == [
+                    (offset, 1) for offset in range(1, 6)
+                ]
+                second.commit()
+                group_when(address, lambda group: not group.lag)
+            (letter,) = admin.list_dead_letters(TOPIC, GROUP)
+            assert "value_deserializer has been busy for more than 1200 ms" in letter.reason
+        finally:
+            ends.set()
+
+
+def test_without_a_group_it_is_named_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its call seems to have begun `request_timeout_ms` ago."""
+    monkeypatch.setattr("ringlog.client.hand_out.monotonic_ms", lambda: monotonic_ms() - 30_000)
+
+    def ask(_key: bytes | None) -> object:
+        return threads.submit(consumer.health).result(PATIENCE_S)
+
+    with (
+        broker_with_topic(tmp_path, records=1) as address,
+        ThreadPoolExecutor() as threads,
+        Consumer(
+            TOPIC, bootstrap_servers=address, auto_offset_reset="earliest", key_deserializer=ask
+        ) as consumer,
+    ):
+        said = take(consumer, 1)[0].key
+        assert consumer.health().state != "stuck"
+    why = "key_deserializer has been busy for more than 30000 ms with orders-0 at offset 0"
+    assert (said.state, said.why) == ("stuck", why)
