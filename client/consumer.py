@@ -63,6 +63,8 @@ class Consumer(Reader):
     """
 
     _client: Client
+    _closes_soon = False
+    """Whether it is to be closed in the background."""
 
     def __init__(  # noqa: PLR0913 the settings, by keyword
         self,
@@ -297,7 +299,8 @@ class Consumer(Reader):
         self._in_group("run")
         check_function("handler", handler)
         check_number("concurrency", concurrency, 1, 1_000)
-        with Workers(self, handler, concurrency, self._make_crew) as crew:
+        workers = Workers(self, handler, concurrency, self._make_crew, lambda: self._closes_soon)
+        with workers as crew:
             self._run(self._do_feed(crew))
 
     # -- Positions ---------------------------------------------------------------------------
@@ -383,6 +386,7 @@ class Consumer(Reader):
         timeout = CLOSE_TIMEOUT_S if timeout is None else check_timeout(timeout)
         if self._changed.is_mine or self._is_waited_for():
             if not self._leaves:
+                self._closes_soon = True
                 at_exit.close_soon(self, self._client.post, timeout)
             return
         if self._group is None or self._client.forked:

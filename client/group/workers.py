@@ -11,6 +11,8 @@ Invariants:
         a coroutine, as a lambda around `async def` does: nobody would await it.
     WO3 There are all threads or none: fewer would have taken the last that the process may have,
         and the client needs some to connect and to close.
+    WO4 Once the consumer is to be closed in the background, a thread that has nothing to do ends:
+        closing needs one, and the process may have no other.
 """
 
 import logging
@@ -61,6 +63,7 @@ class Workers:
         handler: Callable[[Record], object],
         concurrency: int,
         make_crew: Callable[[threading.Semaphore, int], Crew],
+        is_closing: Callable[[], bool] = lambda: False,
     ) -> None:
         """Threads that are not started yet.
 
@@ -70,9 +73,11 @@ class Workers:
             concurrency: how many threads.
             make_crew: gives what tells so many what to do; who is idle waits for the first
                 argument.
+            is_closing: whether the consumer is to be closed in the background.
         """
         self._judge = judge
         self._handler = handler
+        self._is_closing = is_closing
         self._bell = threading.Semaphore(0)
         self._crew = make_crew(self._bell, concurrency)
         self._concurrency = concurrency
@@ -135,7 +140,7 @@ class Workers:
         while True:
             with self._crew.changed:
                 turn = self._crew.next(before, monotonic_ms())
-                if turn is not None or self._crew.is_over:
+                if turn is not None or self._crew.is_over or self._is_closing():
                     return turn
             before = None
             self._bell.acquire()

@@ -218,3 +218,20 @@ def test_where_a_thread_cannot_be_started_none_is_left_and_no_record_is_lost(
     assert sorted(judge.said) == sorted(("ack", one.offset, None) for one in handled)
     handle_all(ready, judge, handled.append, 3)
     assert sorted(one.offset for one in handled) == list(range(50))
+
+
+def test_the_thread_of_a_handler_that_closes_ends_behind_its_verdict() -> None:
+    judge, ready = Judge(), Ready(*map(record, range(3)))
+    threads: list[threading.Thread] = []
+    closes = threading.Event()
+
+    def close(_one: Record) -> None:
+        threads.append(threading.current_thread())
+        ready.is_open = False
+        closes.set()
+
+    with Workers(judge, close, 1, ready.crew, closes.is_set):
+        assert closes.wait(FAR_S)
+        threads[0].join(FAR_S)
+        assert not threads[0].is_alive()
+    assert (judge.said, ready.left()) == ([("ack", 0, None)], [1, 2])
