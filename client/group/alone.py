@@ -2,7 +2,7 @@
 
 Owns whose turn it is, and the steps: everything else is settled, the coordinator is told and says
 how many records the lot has, they are handed out, their verdicts are stored. Must not know requests
-or threads; how long a turn lasts, `client.group.turns` says.
+or threads; how long a turn lasts, `client.group.slices` says.
 
 Invariants:
     AL1 At most one lot of all partitions is out, and nothing else is out with it.
@@ -19,7 +19,7 @@ from collections.abc import Collection, Iterable, Mapping
 
 from ringlog.client.group.held import Held
 from ringlog.client.group.holding import Holding
-from ringlog.client.group.turns import SLICE_MS, Turns
+from ringlog.client.group.slices import SLICE_MS, Slices
 from ringlog.client.group_messages import NO_CARE, NO_LOT, NO_OFFSET
 from ringlog.storage.types import TopicPartition
 
@@ -40,7 +40,7 @@ class Solo:
         """Whether the coordinator may know of it."""
         self._known_end: int | None = None
         """Where the coordinator says that it ends."""
-        self.turns = Turns()
+        self.slices = Slices()
 
     @property
     def is_active(self) -> bool:
@@ -84,7 +84,7 @@ class Solo:
         if not all(other.is_settled for other in holdings.values()):
             self._give_way(holdings.values(), now_ms)
             return {}
-        self.turns.named(now_ms)
+        self.slices.named(now_ms)
         self._is_told = True
         return {one.partition: self._offset}
 
@@ -97,18 +97,18 @@ class Solo:
                 one.end_care()
 
     def _give_way(self, holdings: Iterable[Holding], now_ms: int) -> None:
-        """TU1: the lot has waited for long, and is chosen anew behind a turn of the others."""
+        """SLC1: the lot has waited for long, and is chosen anew behind a turn of the others."""
         if self._is_told or now_ms < self._chosen_ms + SLICE_MS:
             return
         newest = max((block.serial for one in holdings for block in one.handed.blocks), default=0)
-        if self.turns.gives_way(newest, now_ms):
+        if self.slices.gives_way(newest, now_ms):
             self.holding = None
 
     def _has_break(self, holdings: list[Holding], now_ms: int) -> bool:
-        if not self.turns.has_begun:
+        if not self.slices.has_begun:
             return False
         careful = sum(one.is_careful for one in holdings)
-        return self.turns.is_break(now_ms, is_mixed=0 < careful < len(holdings))
+        return self.slices.is_break(now_ms, is_mixed=0 < careful < len(holdings))
 
     def on_named(self, holding: Holding, lot: range) -> None:
         """The coordinator knows of a lot: it may be handed out."""
@@ -125,7 +125,7 @@ class Solo:
             holding.read_alone(lot.start, self._chosen_ms)
 
     def _choose(self, holdings: list[Holding], now_ms: int) -> None:
-        for step, place in enumerate(self.turns.order(len(holdings), now_ms)):
+        for step, place in enumerate(self.slices.order(len(holdings), now_ms)):
             one = holdings[place]
             slot = one.slot
             if (
@@ -145,7 +145,7 @@ class Solo:
                 continue
             self.holding, self._is_told, self._known_end = one, False, None
             self._chosen_ms = now_ms
-            self.turns.chosen(place, now_ms, is_first=not step)
+            self.slices.chosen(place, now_ms, is_first=not step)
             return
 
     def _is_through(self, one: Holding) -> bool:

@@ -271,7 +271,7 @@ class GroupCore:
     def next_deadline_ms(self, now_ms: int) -> int | None:
         """When there is something due without an answer in between."""
         waits = [self.member.next_deadline_ms(now_ms), self.line.not_before_ms, self.stock.due_ms]
-        waits.append(self._solo.turns.break_until_ms)
+        waits.append(self._solo.slices.break_until_ms)
         for holding in self.holdings.values():
             if holding.retries:
                 waits.append(holding.next_due_ms(now_ms))

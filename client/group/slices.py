@@ -3,10 +3,10 @@
 Owns the clocks. Must not know partitions but by their number and place, nor what a lot is.
 
 Invariants:
-    TU1 Partitions that need no care get a break between two lots, each `SLICE_MS`; where that
+    SLC1 Partitions that need no care get a break between two lots, each `SLICE_MS`; where that
         takes longer, lots have as much time then. So they do while a lot waits for a long job,
         but for one that began in such a break: else the lot might wait for ever.
-    TU2 Partitions that need care take turns too, each `SLICE_MS`.
+    SLC2 Partitions that need care take turns too, each `SLICE_MS`.
 """
 
 import sys
@@ -16,7 +16,7 @@ BREAK_MS = 200
 """For the others to be fetched and handed out. The next lot waits until that is settled."""
 
 
-class Turns:
+class Slices:
     """See the module."""
 
     def __init__(self) -> None:
