@@ -53,4 +53,6 @@ def _reason(lane: Lane, batch: Batch, metadata: MetadataCache) -> str:
         return ": the partition has no leader"
     if batch.outstanding:
         return f": no answer from broker {lane.sent_to}"
+    if lane.waits_for != NO_LEADER:
+        return f": they stood behind what was on its way to broker {lane.waits_for}"
     return ""

@@ -18,7 +18,7 @@ from ringlog.client.engine import Host
 from ringlog.client.errors import RinglogError
 from ringlog.client.fetch_requests import Outgoing
 from ringlog.client.fetcher import Fetcher
-from ringlog.client.flow import Inflow
+from ringlog.client.flow import Gauge
 from ringlog.client.messages import EARLIEST, FetchRequest, ListOffsetsRequest
 from ringlog.client.monitor import Monitor
 from ringlog.client.requests import ATTEMPTS_IN_TIME, Answer, AtBroker, Request
@@ -52,7 +52,7 @@ class FetchAgent:
         self._look_timeout_ms = client.config.request_timeout_ms // ATTEMPTS_IN_TIME
         self._fetch_timeout_ms = max_wait_ms + client.config.request_timeout_ms
         self._metadata_seen = -1
-        self._flows: dict[int, Inflow] = defaultdict(Inflow)
+        self._flows: dict[int, Gauge] = defaultdict(Gauge)
 
     def turn(self, now_ms: int) -> int | None:
         """Send what is due (`Agent.turn`)."""

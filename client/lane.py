@@ -64,6 +64,7 @@ class Lane:
         "sent_epoch",
         "sent_to",
         "topic",
+        "waits_for",
     )
 
     def __init__(self, topic: str, partition: int) -> None:
@@ -99,6 +100,8 @@ class Lane:
         self.sent_to = -1
         """Broker that the last attempt went to, which in `sent_epoch` led."""
         self.sent_epoch = -1
+        self.waits_for = -1
+        """Broker whose link has no room for its next batch."""
 
     @property
     def unfinished(self) -> list[Batch]:

@@ -14,22 +14,18 @@ Invariants:
 
 import logging
 import random
-from collections import defaultdict
 from collections.abc import Callable
-from functools import partial
-
-from msgspec import structs
 
 from ringlog.client.accumulator import Accumulator, Topic
 from ringlog.client.batch import Batch
 from ringlog.client.engine import Host
-from ringlog.client.errors import RinglogError
-from ringlog.client.flow import Outflow
+from ringlog.client.errors import DeadlineExceeded, RinglogError
 from ringlog.client.health import Health
 from ringlog.client.late_answers import outran
 from ringlog.client.messages import InitProducerIdRequest, InitProducerIdResponse
 from ringlog.client.metadata import NO_LEADER, TopicView
 from ringlog.client.pace import Pace
+from ringlog.client.produce_requests import RECEIPT
 from ringlog.client.producer_config import ProducerConfig
 from ringlog.client.producer_core import ProducerCore
 from ringlog.client.producer_effects import (
@@ -85,7 +81,6 @@ class ProducerAgent:
         self._wall_ms = wall_ms
         self._seen_answers = 0
         self._pace = Pace()
-        self._flows: dict[int, Outflow] = defaultdict(partial(Outflow, config.buffer_memory // 4))
         self._now_ms = 0
         """Of the last turn."""
         self._core = ProducerCore(
@@ -191,28 +186,27 @@ class ProducerAgent:
                 self._ended(effect.batch, effect.base_offset, effect.error)
 
     def _produce(self, produce: Produce, now_ms: int) -> None:
-        flow, body = self._flows[produce.broker_id], produce.body
-        payloads = [batch.payload for batch in produce.batches]
-        size_bytes = sum(map(len, payloads))
-        is_probe = body.acks == 0 and flow.wants_answer
-        left_ms = min(batch.deadline_ms for batch in produce.batches) - now_ms
+        left_ms = min(
+            (batch.deadline_ms - now_ms for batch in produce.batches),
+            default=self._config.delivery_timeout_ms,
+        )
 
         def on_done(answer: Answer, now_ms: int) -> None:
-            flow.on_ended(size_bytes, is_heard=answer.body is not None)
-            if is_probe and answer.sent:
-                answer = Answer()  # whatever became of it: with acks=0 nothing is sent twice
+            is_late = isinstance(answer.error, DeadlineExceeded) and answer.sent
+            # The kernel counts as gone what lies in the buffers of a proxy.
+            is_outrun = is_late and self._core.outlets[produce.broker_id].is_outrun(produce, now_ms)
             self._core.on_produced(produce, answer, now_ms)
-            if request.outran:
+            if request.outran or is_outrun:
                 self._shed(produce.broker_id, outran(request.address), now_ms)
 
         request = Request(
             AtBroker(produce.broker_id),
-            structs.replace(body, acks=1) if is_probe else body,
-            payloads,
-            timeout_ms=max(1, min(left_ms, produce.timeout_ms * flow.send(size_bytes))),
+            produce.body,
+            [batch.payload for batch in produce.batches],
+            timeout_ms=max(1, min(left_ms, produce.timeout_ms * produce.passage.timeouts)),
             on_done=on_done,
             retry=False,
-            silent=body.acks == 0 and not is_probe,
+            receipt=RECEIPT if produce.body.acks == 0 else None,
         )
         request.most_ms = left_ms
         for batch in produce.batches:
@@ -224,7 +218,8 @@ class ProducerAgent:
         soon_ms = now_ms + self._config.delivery_timeout_ms // 2
         for lane in self._core.lanes.values():
             batches = lane.unfinished
-            if lane.sent_to == broker_id and batches and batches[0].deadline_ms <= soon_ms:
+            is_for_it = broker_id in {lane.sent_to, lane.waits_for}
+            if is_for_it and batches and batches[0].deadline_ms <= soon_ms:
                 # What has its sequence behind a gap would cross the link only to be refused.
                 numbered = len(lane.in_flight) if self._config.idempotent else 0
                 for place, batch in enumerate(batches):

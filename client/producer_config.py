@@ -34,8 +34,8 @@ class ProducerConfig:
 
     acks: Acks = "all"
     """"all" (or -1): flushed on a majority; 1: on the leader, and gone with it if it dies before
-    others have it; 0: nothing promised, and no answer but one for each quarter of `buffer_memory`,
-    which is waited for."""
+    others have it; 0: has arrived at a broker, which does not say whether it took it; never sent
+    twice."""
     batch_size: int = 1024
     """Most records in a batch."""
     batch_bytes: int = MIB
@@ -45,7 +45,10 @@ class ProducerConfig:
     compression: Compression | None = None
     """None or "lz4"."""
     buffer_memory: int = 64 * MIB
-    """Most bytes that wait to be acknowledged; beyond it `send` waits."""
+    """Most bytes that wait to be acknowledged; beyond it `send` waits. Beside them the process
+    holds a copy of what is on its way (to each broker what the link carries in 2 s, at most 16 MiB
+    and one batch, or the batches of one partition that go again), and for a record that waits some
+    130 bytes a header, 40 for `timestamp_ms` and 300 a callback."""
     max_block_ms: int = 60_000
     """Longest time `send` waits for room or for metadata."""
     delivery_timeout_ms: int = 120_000

@@ -7,17 +7,19 @@ from typing import NamedTuple
 
 from ringlog.client.batch import Batch
 from ringlog.client.errors import RinglogError
+from ringlog.client.flow import Passage
 from ringlog.client.messages import ProduceRequest
 from ringlog.client.requests import Request
 
 
 class Produce(NamedTuple):
-    """Send these batches to a broker, once."""
+    """Send these batches to a broker, once; none: it is a receipt."""
 
     broker_id: int
     body: ProduceRequest
     batches: list[Batch]
     timeout_ms: int
+    passage: Passage
 
 
 class Withdraw(NamedTuple):

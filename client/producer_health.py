@@ -84,6 +84,11 @@ def _trouble(batch: Batch, lane: Lane, metadata: MetadataCache, now_ms: int) -> 
         waited_ms = now_ms - batch.opened_ms
         if lane.in_flight or waited_ms < PATIENCE_MS:
             return None
+        if (broker_id := lane.waits_for) != NO_LEADER:
+            return DeadlineExceeded(
+                f"for {waited_ms} ms behind what is on its way to broker {broker_id}",
+                hint="the link to it is slow, or that broker hangs",
+            )
         return DeadlineExceeded(f"nothing could be sent for {waited_ms} ms", hint=_NOBODY)
     waited_ms = now_ms - batch.sent_ms
     if waited_ms < PATIENCE_MS:

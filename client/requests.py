@@ -137,10 +137,10 @@ class Request:
         "most_ms",
         "on_done",
         "outran",
+        "receipt",
         "retry",
         "route",
         "sent",
-        "silent",
         "timeout_ms",
         "timer",
         "tried",
@@ -155,7 +155,7 @@ class Request:
         timeout_ms: int,
         on_done: OnDone,
         retry: bool = True,
-        silent: bool = False,
+        receipt: Message | None = None,
         look_ms: int = PATIENCE_MS,
         follows_rows: bool = False,
     ) -> None:
@@ -169,7 +169,8 @@ class Request:
             on_done: gets the one answer.
             retry: try again after a lost connection or a retriable error, until the deadline.
                 False: one attempt, and what became of it is the answer.
-            silent: the broker sends no answer (produce with acks=0); answered once sent.
+            receipt: where the broker sends no answer (produce with acks=0): a body of the same type
+                that follows under the same id on the same connection, and is answered in its place.
             look_ms: while the answer is late by that, and that again, it is looked who leads.
             follows_rows: it asks about one partition, and what is refused of that for the moment is
                 refused of the request: `retry` is for both.
@@ -185,7 +186,7 @@ class Request:
         """Whether its time ended before its link, which was at work, had carried it."""
         self.on_done = on_done
         self.retry = retry
-        self.silent = silent
+        self.receipt = receipt
         self.look_ms = look_ms
         self.follows_rows = follows_rows
         self.late_ms: int = look_ms + getattr(body, "wait_ms", 0)

@@ -270,6 +270,8 @@ class AsyncBatchProducer:
     async def flush(self, timeout: float | None = None) -> None:
         """Send everything at once and wait until every delivery has ended, well or not.
 
+        With `acks=0` too: a delivery ends well once its record has arrived at a broker.
+
         Args:
             timeout: seconds; None: as long as deliveries take (`delivery_timeout_ms`).
 

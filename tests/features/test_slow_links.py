@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from ringlog.client import Admin, BatchProducer, Consumer, Delivery, DeliveryUnknown
+from ringlog.client.errors import DeadlineExceeded
 from ringlog.tools.loopback import HOST, free_port
 from tests.cutting_proxy import CuttingProxy
 from tests.features.broker_on_loopback import broker_on_loopback
@@ -23,7 +24,9 @@ def quick_heartbeats(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @contextlib.contextmanager
-def slow_link(folder: Path, bytes_per_s: int, **settings: object) -> Iterator[CuttingProxy]:
+def slow_link(
+    folder: Path, bytes_per_s: int, partitions: int = 1, **settings: object
+) -> Iterator[CuttingProxy]:
     """To a broker with the topic."""
     listen = f"{HOST}:{free_port()}"
     with (
@@ -32,7 +35,7 @@ def slow_link(folder: Path, bytes_per_s: int, **settings: object) -> Iterator[Cu
         broker_on_loopback(folder, listen=listen, advertise=proxy.address, **settings),
     ):
         with Admin(listen) as admin:
-            admin.create_topic(TOPIC)
+            admin.create_topic(TOPIC, partitions)
         proxy.bytes_per_s = bytes_per_s
         yield proxy
 
@@ -80,6 +83,38 @@ def test_a_producer_that_outruns_its_link_gets_on_and_says_what_is_true(tmp_path
     assert well <= set(stored) <= well | unknown
     assert max(well) > len(sent) // 2
     assert any("than the link carries" in str(one.exception()) for one in sent)
+
+
+def test_of_a_burst_to_many_partitions_that_is_too_much_a_part_is_stored(tmp_path: Path) -> None:
+    with slow_link(tmp_path, 1 << 24, partitions=40) as proxy:
+        with BatchProducer(proxy.address, delivery_timeout_ms=3_000) as producer:
+            producer.send(TOPIC, b"").result(PATIENCE_S)
+            proxy.pause()  # so that they all wait together, for the id or for the link
+            proxy.bytes_per_s = 1_000_000
+            sent = [producer.send(TOPIC, bytes(120_000), partition=at) for at in range(40)]
+            proxy.restore()
+        assert sum(one.exception() is None for one in sent) >= 4
+
+
+def test_without_acks_a_close_waits_for_a_slow_link(tmp_path: Path) -> None:
+    with slow_link(tmp_path, 1_000_000) as proxy:
+        with BatchProducer(proxy.address, acks=0) as producer:
+            for _ in range(20):
+                producer.send(TOPIC, bytes(100_000))
+        proxy.cut()
+        proxy.bytes_per_s = None
+        with Consumer(TOPIC, bootstrap_servers=proxy.address, auto_offset_reset="earliest") as one:
+            read(one, lambda found: len(found) == 20)
+
+
+def test_without_acks_a_close_says_what_has_not_arrived(tmp_path: Path) -> None:
+    with slow_link(tmp_path, 1 << 24) as proxy, BatchProducer(proxy.address, acks=0) as producer:
+        producer.send(TOPIC, b"through").result(PATIENCE_S)
+        proxy.pause()
+        held = producer.send(TOPIC, b"held")
+        with pytest.raises(DeadlineExceeded, match="1 deliveries are still open"):
+            producer.close(0.1)
+        assert held.exception(PATIENCE_S) is not None
 
 
 @pytest.mark.usefixtures("quick_heartbeats")

@@ -4,7 +4,7 @@ Owns the bookkeeping of what was stored, so that the end can say where to resume
 batches: `BatchProducer` does.
 
 Invariants:
-    PR1 Exit 0 only when every record of the input was acknowledged (with --acks 0: sent).
+    PR1 Exit 0 only when every record of the input was acknowledged (with --acks 0: has arrived).
     PR2 When it ends early, the message gives the number of the first record that is not known
         to be stored, whether it may be, and how many behind it are. So it does when a second
         signal ends the wait for what was sent before the first.
@@ -136,7 +136,7 @@ ACKS: dict[str, Acks] = {"all": "all", "1": 1, "0": 0}
     type=click.Choice(list(ACKS)),
     default="all",
     show_default=True,
-    help="Acknowledged when: flushed on a majority, flushed on the leader, never.",
+    help="Acknowledged when: flushed on a majority, flushed on the leader, arrived there.",
 )
 @click.option("--quiet", is_flag=True, help="Print errors only.")
 @bootstrap_option

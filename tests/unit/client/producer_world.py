@@ -47,6 +47,7 @@ class World:
         self.closed: list[Closed] = []
         self.withdrawn: list[Request] = []
         self.wants_metadata = 0
+        self.asked_about: set[str] = set()
         self.wants_id = 0
         self.lead(1, 1)
         values = {"batch_size": 4, "delivery_timeout_ms": 10_000, "linger_ms": 100, **settings}
@@ -65,6 +66,7 @@ class World:
         error: BrokerError | None = None,
         because: BrokerError | None = None,
         uuid: bytes = b"u" * 16,
+        name: str = "t",
     ) -> None:
         """`error` is said of the topic, `because` of each partition without a leader."""
         why = None if because is None else because.info()
@@ -72,7 +74,7 @@ class World:
             PartitionMetadata(p, leader, epoch, [1, 2], why if leader < 0 else None)
             for p, leader in enumerate(leaders)
         ]
-        topic = TopicMetadata("t", uuid, rows, None if error is None else error.info())
+        topic = TopicMetadata(name, uuid, rows, None if error is None else error.info())
         brokers = [BrokerEndpoint(1, "a:1"), BrokerEndpoint(2, "b:2")]
         self.metadata.apply(MetadataResponse("c", 1, brokers, [topic]))
 
@@ -112,7 +114,8 @@ class World:
                     self.wants_id += 1
                 case Withdraw(carrier):
                     self.withdrawn.append(carrier)
-                case WantMetadata():
+                case WantMetadata(topics):
+                    self.asked_about.update(topics)
                     self.wants_metadata += 1
 
     def give_id(self, number: int = 7) -> None:

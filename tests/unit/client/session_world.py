@@ -69,7 +69,7 @@ class SessionWorld:
         *,
         timeout_ms: int = 5_000,
         retry: bool = True,
-        silent: bool = False,
+        receipt: Message | None = None,
         look_ms: int = PATIENCE_MS,
         follows_rows: bool = False,
     ) -> Request:
@@ -79,7 +79,7 @@ class SessionWorld:
             timeout_ms=timeout_ms,
             on_done=lambda _a, _n: None,
             retry=retry,
-            silent=silent,
+            receipt=receipt,
             look_ms=look_ms,
             follows_rows=follows_rows,
         )

@@ -221,7 +221,7 @@ def test_a_child_of_a_fork_gets_a_lock_that_is_free() -> None:
 
 
 def test_behind_a_late_answer_less_is_asked_for(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(flow, "LEAST_FETCH_BYTES", 7)
+    monkeypatch.setattr(flow, "LEAST_BYTES", 7)
     world = AgentWorld()
     world.assign(0)
     world.run(1)

@@ -1,38 +1,63 @@
 """What a link is asked to carry."""
 
-from ringlog.client.flow import FIRST_FETCH_BYTES, LEAST_FETCH_BYTES, Inflow, Outflow
+from ringlog.client.flow import FIRST_BYTES, LEAST_BYTES, MOST_ON_ITS_WAY_BYTES, Gauge, Outflow
 
 MIB = 1 << 20
 
 
 def test_a_fetch_is_as_large_as_its_link_brings_in_two_seconds() -> None:
-    flow = Inflow()
+    flow = Gauge()
     flow.on_answer(MIB, 8_000, held_ms=500)
     assert flow.most_bytes == MIB // 4
     flow.on_answer(0, 30_000, held_ms=500)
-    assert flow.most_bytes == LEAST_FETCH_BYTES
-    flow.on_answer(LEAST_FETCH_BYTES, 0, held_ms=500)
+    assert flow.most_bytes == LEAST_BYTES
+    flow.on_answer(LEAST_BYTES, 0, held_ms=500)
     assert flow.most_bytes > 50 * MIB
 
 
 def test_a_topic_that_has_little_says_nothing_against_the_link() -> None:
-    flow = Inflow()
+    flow = Gauge()
     flow.on_answer(100, 1, held_ms=10_000)
     flow.on_answer(0, 10_001, held_ms=10_000)
-    assert flow.most_bytes == FIRST_FETCH_BYTES
+    assert flow.most_bytes == FIRST_BYTES
 
 
 def test_a_request_gets_time_for_what_goes_before_it() -> None:
-    flow = Outflow(MIB)
-    assert [flow.send(size) for size in (100, 3 * MIB, 100)] == [1, 4, 4]
-    flow.on_ended(3 * MIB, is_heard=False)
-    assert flow.send(100) == 1
+    flow = Outflow()
+    passages = [flow.send(size, 0) for size in (100, 3 * MIB, 100)]
+    assert [one.timeouts for one in passages] == [1, 4, 4]
+    flow.on_lost(passages[1], 0)
+    assert flow.send(100, 0).timeouts == 1
 
 
-def test_answers_are_wanted_until_one_comes() -> None:
-    flow, wanted = Outflow(MIB), []
-    for is_heard in (False, False, False, True):
-        flow.send(MIB)
-        flow.on_ended(MIB, is_heard=is_heard)
-        wanted.append(flow.wants_answer)
-    assert wanted == [False, True, True, False]
+def test_room_follows_a_link_from_fast_to_slow_and_back() -> None:
+    flow, found = Outflow(), []
+    for begun_ms, took_ms in ((0, 1), (10_000, 8_000), (600_000, 1)):
+        flow.on_heard(flow.send(MIB, begun_ms), begun_ms + took_ms)
+        found.append((flow.room_bytes, flow.request_bytes))
+    fast = (MOST_ON_ITS_WAY_BYTES, MIB)
+    assert found == [fast, (MIB // 4, MIB // 16), fast]
+
+
+def test_an_answer_gives_back_the_room_of_all_before_it_once() -> None:
+    flow = Outflow()
+    first, second, third, _ = (flow.send(size, 0) for size in (1, 10, 100, 1_000))
+    flow.on_heard(third, 1_000)
+    flow.on_heard(first, 60_000)
+    flow.on_lost(second, 60_000)
+    assert flow.room_bytes == FIRST_BYTES - 1_000
+
+
+def test_what_left_just_before_the_link_was_through_does_not_make_it_look_fast() -> None:
+    flow = Outflow()
+    flow.send(MIB, 0)
+    flow.on_heard(flow.send(0, 7_999), 8_000)
+    assert flow.room_bytes == MIB // 4
+
+
+def test_a_request_that_got_nowhere_in_a_long_time_leaves_little_room() -> None:
+    flow = Outflow()
+    flow.on_lost(flow.send(MIB, 0), 10)
+    assert flow.room_bytes == FIRST_BYTES
+    flow.on_lost(flow.send(MIB, 10), 30_000)
+    assert flow.room_bytes == LEAST_BYTES

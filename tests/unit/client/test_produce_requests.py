@@ -3,10 +3,11 @@
 from ringlog.client.batch import Batch
 from ringlog.client.messages import MetadataResponse, TopicMetadata
 from ringlog.client.metadata import MetadataCache
-from ringlog.client.produce_requests import REQUEST_BATCHES, produce_requests
+from ringlog.client.produce_requests import REQUEST_BATCHES, Outlet
+from ringlog.client.producer_config import ProducerConfig
 from ringlog.client.producer_effects import Produce
 
-MIB = 1 << 20
+KIB = 1 << 10
 
 
 def batch_of(size_bytes: int, *, topic: str = "t", deadline_ms: int = 10_000) -> Batch:
@@ -19,7 +20,10 @@ def batch_of(size_bytes: int, *, topic: str = "t", deadline_ms: int = 10_000) ->
 def requests_of(*batches: Batch) -> list[Produce]:
     metadata = MetadataCache()
     metadata.apply(MetadataResponse("c", 1, [], [TopicMetadata("t", b"u" * 16, [])]))
-    return produce_requests(3, batches, metadata, acks=-1, timeout_ms=1_000, now_ms=100)
+    outlet = Outlet(3, ProducerConfig(), metadata, 1_000)
+    for batch in batches:
+        outlet.add(batch)
+    return outlet.requests(100, None)
 
 
 def test_a_request_names_each_batch_in_order() -> None:
@@ -34,8 +38,8 @@ def test_a_request_names_each_batch_in_order() -> None:
 
 
 def test_bytes_bound_a_request_but_for_one_that_is_larger_alone() -> None:
-    batches = [batch_of(3 * MIB) for _ in range(5)]
-    batches.insert(3, batch_of(9 * MIB))
+    batches = [batch_of(100 * KIB) for _ in range(5)]
+    batches.insert(3, batch_of(300 * KIB))
     groups = [one.batches for one in requests_of(*batches)]
     assert [len(group) for group in groups] == [2, 1, 1, 2]
     assert [batch for group in groups for batch in group] == batches

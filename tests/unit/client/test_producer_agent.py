@@ -14,6 +14,8 @@ from ringlog.client.errors import (
     BatchTooLarge,
     BrokerError,
     ClientClosed,
+    DeadlineExceeded,
+    DeliveryUnknown,
     InvalidTimestamp,
     PartitionDamaged,
 )
@@ -26,8 +28,9 @@ from ringlog.client.messages import (
     ProduceResponse,
     ProduceResult,
 )
+from ringlog.client.produce_requests import RECEIPT
 from ringlog.client.producer_agent import ProducerAgent
-from ringlog.client.producer_config import ProducerConfig
+from ringlog.client.producer_config import MIB, ProducerConfig
 from ringlog.client.producer_health import FAILURE_COUNTS_MS
 from ringlog.client.requests import ANY_BROKER, PATIENCE_MS
 from ringlog.storage.types import NO_TIMESTAMP
@@ -169,11 +172,54 @@ def test_a_topic_that_is_gone_is_looked_up_again_by_the_next_record() -> None:
     assert world.accumulator.sticky == {}
 
 
-def test_with_acks_0_a_request_is_silent() -> None:
+def test_with_acks_0_a_delivery_ends_when_it_has_arrived() -> None:
     world = World(acks=0)
     delivery = world.send()
-    world.produced()
+    records, receipt = world.inbox
+    assert isinstance(records.body, ProduceRequest)
+    assert (records.body.acks, len(records.frames), receipt.body) == (0, 1, RECEIPT)
+    assert not delivery.done()
+    world.reply(receipt, ProduceResponse([]))
     assert delivery.result(timeout=0).offset == -1
+
+
+def test_with_acks_0_what_may_not_have_arrived_says_so_and_is_not_sent_again() -> None:
+    world = World(acks=0)
+    delivery = world.send()
+    world.lose("a:1")
+    assert isinstance(delivery.exception(timeout=0), DeliveryUnknown)
+
+
+def test_behind_a_proxy_that_takes_all_a_slow_link_is_still_seen_to_be_outrun() -> None:
+    world = World(delivery_timeout_ms=8_000, batch_size=1, acks=0)
+    world.leaders["t"], world.epoch = [1, 1], 2
+    world.session.refresh(["t"], world.now_ms)
+    world.act()
+    world.wait(100)
+    world.reply_metadata()
+    world.agent._core.max_message_bytes = None
+    world.send(bytes(MIB))
+    first = world.inbox[1]
+    world.wait(1)
+    sent = [world.send(bytes(MIB))]
+    world.wait(1_000)
+    sent += [world.send(bytes(MIB), partition=1), world.send(bytes(MIB))]
+    world.wait(4_000)
+    world.act()
+    assert "behind what is on its way to broker 1" in health_of(world, sent[1]).why
+    world.reply(first, ProduceResponse([]))
+    young = world.send()
+    world.wait(3_000)
+    world.act()
+    assert isinstance(sent[0].exception(timeout=0), DeliveryUnknown)
+    for old in sent[1:]:
+        assert "than the link carries" in str(old.exception(timeout=0))
+        assert isinstance(old.exception(timeout=0), DeadlineExceeded), "it has never left"
+    assert young.batch.outstanding
+
+
+def health_of(world: World, delivery: Delivery) -> Health:
+    return world.agent.health([delivery.batch], world.now_ms, 0)
 
 
 def test_when_the_client_ends_so_does_every_delivery() -> None:

@@ -164,6 +164,8 @@ def test_parts_push_nothing_that_may_be_stored_out_of_what_a_broker_remembers(
 def test_what_is_encoded_leaves_before_more_is_encoded() -> None:
     world = World(max_in_flight=8)
     world.proven()
+    world.open(bytes(TURN_BYTES))  # shows that the link is fast
+    world.answer(world.take(), 1)
     world.lead(-1)
     batches = [world.open(b"x" * (TURN_BYTES // 2)) for _ in range(5)]
     world.core.on_hurry_all()
@@ -175,7 +177,7 @@ def test_what_is_encoded_leaves_before_more_is_encoded() -> None:
     world.turn()
     world.turn()
     assert [produce.batches for produce in world.sent] == [batches[:2], batches[2:4], batches[4:]]
-    assert [header(batch).base_sequence for batch in batches] == [1, 2, 3, 4, 5]
+    assert [header(batch).base_sequence for batch in batches] == [2, 3, 4, 5, 6]
     assert world.core.next_deadline_ms() != 0
 
 
@@ -423,7 +425,7 @@ def test_fenced_means_a_new_id() -> None:
     assert (header(following).producer_id, header(following).base_sequence) == (8, 0)
 
 
-def test_with_acks_0_a_batch_ends_when_it_is_sent() -> None:
+def test_with_acks_0_a_batch_has_no_id_and_ends_without_an_offset() -> None:
     world = World(acks=0)
     batch = world.open()
     produce = world.take()

@@ -229,13 +229,17 @@ def test_what_waits_for_a_connection_past_its_deadline_is_never_sent() -> None:
     assert world.inbox == []
 
 
-def test_a_silent_request_is_answered_once_it_is_sent() -> None:
+def test_a_receipt_follows_its_request_and_is_answered_in_its_place() -> None:
     world = ready()
-    request = world.ask(AtBroker(1), ID, silent=True, retry=False)
-    world.take(ApiKey.INIT_PRODUCER_ID)
+    request = world.ask(AtBroker(1), MetadataRequest(["t"]), receipt=MetadataRequest([]))
+    first, receipt = world.inbox
+    assert (first.body, receipt.body) == (request.body, request.receipt)
+    assert first.correlation_id == receipt.correlation_id
+    assert world.answer_of(request) is None
+    world.reply_metadata()
     answer = world.answer_of(request)
     assert answer is not None
-    assert (answer.error, answer.body) == (None, None)
+    assert answer.error is None
 
 
 def test_the_first_call_names_each_address_with_its_reason() -> None:

@@ -115,13 +115,14 @@ def test_a_batch_no_connection_would_carry_leaves_in_parts_and_each_once() -> No
     world.core.max_message_bytes = 300
     batch = world.open(b"a" * 100, b"b" * 100, b"c" * 400, b"d" * 100)
     sent = [part for produce in world.sent for part in produce.batches]
+    passage = world.sent[-1].passage
     world.sent.clear()
     assert [len(decode_records(part.payload)) for part in sent] == [2, 1]
     assert all(len(part.payload) <= 300 for part in sent)
     assert [header(part).base_sequence for part in sent] == [1, 3]
     for index, part in enumerate(sent):
         world.core.on_produced(
-            Produce(1, ProduceRequest(-1, 1, []), [part], 1),
+            Produce(1, ProduceRequest(-1, 1, []), [part], 1, passage),
             Answer(ProduceResponse([ProduceResult(10 + 2 * index, 0)])),
             world.now_ms,
         )
