@@ -54,7 +54,9 @@ _NOT_AWAITED = DeliveryUnknown("nobody waited for the answer")
 class Ledger:
     """What became of the records, in input order."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_confirmed: bool = True) -> None:
+        self.is_confirmed = is_confirmed
+        """False: with --acks 0, where "stored" means that they have reached a broker."""
         self.sent = 0
         self.stored = 0
         """Records at the begin of the input that are known to be stored, without a gap."""
@@ -162,7 +164,7 @@ def command(  # noqa: PLR0913  one parameter per option
     """
     end = bytes_from(delimiter)
     separator = None if key_separator is None else bytes_from(key_separator, "--key-separator")
-    ledger = Ledger()
+    ledger = Ledger(is_confirmed=ACKS[acks] != 0)
     start = time.monotonic()
     problem: RinglogError | KeyboardInterrupt | None = None
     with (
@@ -274,9 +276,10 @@ def _report(
 
 def _say_end(why: str, ledger: Ledger) -> None:
     """Why it ended early, where to resume, and what would be stored twice then (PR2)."""
-    text = f"the first {ledger.stored} records are stored; resume at record {ledger.stored + 1}"
+    are = "are stored" if ledger.is_confirmed else "have reached a broker"
+    text = f"the first {ledger.stored} records {are}; resume at record {ledger.stored + 1}"
     if ledger.unknown:
         text += ", which may be stored already, as may those behind it"
     if ledger.stored_behind:
-        text += f"; {ledger.stored_behind} behind it are stored too and would be stored again"
+        text += f"; {ledger.stored_behind} behind it {are} too and would be stored again"
     say(f"ringlog produce: {why}; {text}")
