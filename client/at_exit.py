@@ -164,7 +164,8 @@ def close_all() -> None:
     _ended_by = getattr(sys, "last_value", None)
     try:
         _within(GOODBYES_S, members)
-        _within(INTERRUPTED_S if is_interrupted() else DRAIN_S, {*producers, *_threadless})
+        senders = dict.fromkeys([*producers, *_threadless])
+        _within(INTERRUPTED_S if is_interrupted() else DRAIN_S, senders)
     except KeyboardInterrupt:
         log.error("interrupted: what was not delivered yet is given up")
 
