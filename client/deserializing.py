@@ -14,6 +14,10 @@ from ringlog.client.health import Health
 from ringlog.client.record import Record
 from ringlog.client.requests import PATIENCE_MS
 
+TAKE_MS = 250
+"""So long deserializers go on before what they have made is handed out: meanwhile nobody settles,
+and an event loop stands still."""
+
 HINT = "see what it waits for, and start that process again; do what may take long in the handler"
 
 HandUpTo = Callable[[Record], list[Record]]

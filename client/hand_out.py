@@ -19,9 +19,11 @@ Invariants:
     HO5 Of a partition with a gate only what the gate chose is deserialized and handed out.
     HO6 Other threads see which deserializer is at work, and with what. One that hangs can be gone
         round: what it makes after that is dropped.
+    HO7 When the time of a take is up, no deserializer is begun but for its first record.
 """
 
 import logging
+import sys
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import partial
@@ -91,10 +93,12 @@ class HandOut:
         """Where a batch may be handed out in part, in the order in which they were begun."""
         self._is_busy = False
 
-    def take(self, max_records: int, sink: Sink, *, raises: bool = True) -> int:
+    def take(
+        self, max_records: int, sink: Sink, *, raises: bool = True, until_ms: int = sys.maxsize
+    ) -> int:
         """Give `sink` up to `max_records` records that are buffered now; returns how many.
 
-        `raises`: whether an error of a deserializer may come out now.
+        `raises`: whether an error of a deserializer may come out now. `until_ms`: HO7.
 
         Raises:
             DeserializationFailed: the next record's deserializer raised, and nothing came before.
@@ -107,13 +111,13 @@ class HandOut:
             )
         self._is_busy = True
         try:
-            return self._take(max_records, sink, raises=raises)
+            return self._take(max_records, sink, until_ms, raises=raises)
         finally:
             self._is_busy = False
 
-    def _take(self, max_records: int, sink: Sink, *, raises: bool) -> int:
+    def _take(self, max_records: int, sink: Sink, until_ms: int, *, raises: bool) -> int:
         count = 0
-        while count < max_records:
+        while count < max_records and not (count and monotonic_ms() >= until_ms):
             chunk = self._next_chunk()
             if chunk is None:
                 break
@@ -122,7 +126,7 @@ class HandOut:
             choice = self._choose(chunk, max_records - count)
             if choice is None:
                 continue
-            made = self._deserialized(chunk, choice.records)
+            made = self._deserialized(chunk, choice.records, until_ms)
             # The others first: they have nothing to do with it.
             tells = made.error is not None and raises and not (count or made.records)
             if not self._commit(chunk, choice, made, sink, tells=tells):
@@ -197,12 +201,12 @@ class HandOut:
 
     def _hand(self, chunk: Chunk, choice: _Choice, made: _Made, *, tells: bool) -> None:
         raw, gate = choice.raw, chunk.slot.gate
-        if made.error is not None:
-            failed = choice.records[made.passed]
-            raw = [one for one in raw if one.offset < failed.offset]
+        if made.passed < len(choice.records):
+            left = choice.records[made.passed]
+            raw = [one for one in raw if one.offset < left.offset]
             if gate is not None and tells:
-                raw.append(failed)
-                gate.tell(failed)
+                raw.append(left)
+                gate.tell(left)
         self._pass(chunk, raw)
         chunk.slot.had += made.passed
         if gate is not None and made.passed:
@@ -266,28 +270,30 @@ class HandOut:
         gate.stamp += 1
         return chosen
 
-    def _deserialized(self, chunk: Chunk, records: list[Record]) -> _Made:
-        """Records up to the first whose deserializer raises, and that error."""
+    def _deserialized(self, chunk: Chunk, records: list[Record], until_ms: int) -> _Made:
+        """Records until time is up, or up to the first whose deserializer raises."""
         if self._key is None and self._value is None:
             return _Made(records, len(records), [], None)
         try:
-            return self._deserialize_each(chunk, records)
+            return self._deserialize_each(chunk, records, until_ms)
         finally:
             self._deserializing.now = None
 
-    def _deserialize_each(self, chunk: Chunk, records: list[Record]) -> _Made:
+    def _deserialize_each(self, chunk: Chunk, records: list[Record], until_ms: int) -> _Made:
         shown, hand_up_to = self._deserializing, partial(self._hand_up_to, chunk)
         hint = _SEEK_HINT if chunk.slot.gate is None else _GROUP_HINT
         done: list[Record] = []
         spoiled: list[tuple[Record, str]] = []
         for count, record in enumerate(records):
-            key, value = record.key, record.value
+            key, value, now_ms = record.key, record.value, monotonic_ms()
+            if now_ms >= until_ms and count:
+                return _Made(done, count, spoiled, None)
             try:
                 if self._key is not None:
-                    shown.now = "key_deserializer", record, monotonic_ms(), hand_up_to
-                    key = self._key(key)
+                    shown.now = "key_deserializer", record, now_ms, hand_up_to
+                    key, now_ms = self._key(key), monotonic_ms()
                 if self._value is not None:
-                    shown.now = "value_deserializer", record, monotonic_ms(), hand_up_to
+                    shown.now = "value_deserializer", record, now_ms, hand_up_to
                     value = self._value(value)
             except Exception as cause:  # noqa: BLE001  (whatever a user's function raises)
                 error = _failed(record, cause, hint)

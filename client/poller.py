@@ -22,7 +22,7 @@ from typing import Protocol
 
 from ringlog.client.ahead import Ahead
 from ringlog.client.consumer_config import Deserializer
-from ringlog.client.deserializing import Deserializing
+from ringlog.client.deserializing import TAKE_MS, Deserializing
 from ringlog.client.engine import monotonic_ms
 from ringlog.client.errors import InvalidArgument
 from ringlog.client.fetch_agent import Callback, FetchAgent
@@ -93,6 +93,9 @@ class Poller:
         self._agent = agent
         self._fetcher = agent.fetcher
         self.deserializing = Deserializing()
+        self.was_slow = False
+        """Whether deserializers used up the time of the last take: much may have changed since."""
+        self.deserializes = key is not None or value is not None
         self._make = partial(
             HandOut,
             lock=agent.changed,
@@ -165,11 +168,14 @@ class Poller:
         self._taking = threading.RLock()
 
     def _take(self, most: int, sink: Callable[[list[Record]], object]) -> int:
-        count = 0
+        count, until_ms = 0, monotonic_ms() + TAKE_MS if self.deserializes else sys.maxsize
         try:
             self.ahead.is_taking = True
             for _, hand_out in self._sources:
-                count += hand_out.take(most - count, sink, raises=not count)
+                count += hand_out.take(most - count, sink, raises=not count, until_ms=until_ms)
+                self.was_slow = monotonic_ms() >= until_ms
+                if count and self.was_slow:
+                    break
         finally:
             self.ahead.is_taking = False
         return count

@@ -26,9 +26,9 @@ from ringlog.client.engine import Driver, forked_error, monotonic_ms, wall_ms
 from ringlog.client.errors import ClientClosed, InvalidArgument, error_from
 from ringlog.client.fetch_agent import Callback, FetchAgent
 from ringlog.client.fetcher import RESETS, Lost
-from ringlog.client.group.calls import GroupCalls
 from ringlog.client.group.crew import Bell, Crew, serving
 from ringlog.client.group.group_health import health_in_group
+from ringlog.client.group.lists import ListCalls
 from ringlog.client.group.overseer import Overseer
 from ringlog.client.health import Health, dated, health_of
 from ringlog.client.messages import EARLIEST, LATEST, MetadataRequest, MetadataResponse
@@ -49,7 +49,7 @@ CLOSE_TIMEOUT_S = 5.0
 """Longest time that `close` waits, unless told otherwise."""
 
 
-class Reader(GroupCalls, Positions):
+class Reader(ListCalls, Positions):
     """See the module."""
 
     _awaits = False
@@ -88,9 +88,7 @@ class Reader(GroupCalls, Positions):
         """Likewise: a topic that is made again has another."""
         self._closed = False
         self._enter_group(rng)
-        if (group := self._group) is not None and (
-            config.key_deserializer is not None or config.value_deserializer is not None
-        ):
+        if (group := self._group) is not None and self._poller.deserializes:
             shown, lock = self._poller.deserializing, self._agent.changed
             client.attach(Overseer(group.core, self._ahead, shown, lock, group.wake))
         client.attach(self._agent)
@@ -236,7 +234,7 @@ class Reader(GroupCalls, Positions):
         config = self._config
         with self._changed:
             self._ahead.max_aside_bytes, self._ahead.size_of = config.buffer_memory, stored_bytes
-            if config.key_deserializer is not None or config.value_deserializer is not None:
+            if self._poller.deserializes:
                 core.held.keeps_sizes, self._ahead.size_of = size > 1, core.held.stored_size
             return Crew(core, self._ahead, self._changed, bell, size)
 

@@ -32,7 +32,6 @@ from ringlog.client.group.core import GroupCore
 from ringlog.client.group.crew import serving
 from ringlog.client.group.handed import ACKED
 from ringlog.client.group.held import Held
-from ringlog.client.group.listing import Listing
 from ringlog.client.group.member import Member, MemberState
 from ringlog.client.group.presence import Presence, give_up
 from ringlog.client.group.reasons import reason_of
@@ -57,8 +56,6 @@ from ringlog.client.waits import Told, Until, Waits
 from ringlog.storage.types import TopicPartition
 
 MAX_DELAY_MS = 7 * 86_400_000
-FAR_MS = 2**62
-"""When the time of a list begins that is not whole yet."""
 LAST_WORD_MS = 250
 """So long a member that leaves has to say so, however short its time: else the group waits for it
 until its session ends."""
@@ -277,70 +274,6 @@ class GroupCalls:
         if refusal is not None:
             raise refusal
 
-    # -- Reading -----------------------------------------------------------------------------
-
-    def _poll_in_group(self, max_records: int, wait_ms: int) -> Waits[list[Record]]:
-        group, listing = self._in_group("poll"), Listing(FAR_MS, is_returned=False)
-        group.core.stock.list_size = max_records
-        self._give()
-        self._ack_last_list()
-        try:
-            return (yield from self._take_list(group, listing, max_records, wait_ms))
-        except (Exception, KeyboardInterrupt, SystemExit):
-            with self._agent.changed:
-                group.core.give_back_list(listing, self._ahead)
-            raise
-
-    def _ack_last_list(self) -> None:
-        """`ack_policy` after: before more is taken out, which may be the same records again."""
-        for record in self._unsettled:
-            self.ack(record)
-        self._unsettled = ()
-
-    def _take_list(
-        self, group: GroupAgent, listing: Listing, max_records: int, wait_ms: int
-    ) -> Waits[list[Record]]:
-        held = self._marks
-
-        def note(begins: bool) -> None:  # noqa: FBT001 as the poller calls it
-            held.listing = listing if begins else None
-            if not begins:
-                listing.since_ms = monotonic_ms()
-
-        records = yield from self._poller.poll(max_records, monotonic_ms() + wait_ms, note)
-        if records:
-            with self._agent.changed:
-                held.put_in(listing, records)
-            listing.since_ms = monotonic_ms()
-            listing.is_single = len(records) == 1
-            held.current = records[-1]
-            if self._acks_after:
-                self._unsettled = tuple(records)  # the list is the application's
-            if held.acks_lists:
-                # One verdict for all of them, when each has had its time.
-                listing.since_ms += (len(records) - 1) * group.core.ack_timeout_ms
-        listing.is_returned = True
-        return records
-
-    @property
-    def _acks_after(self) -> bool:
-        return self._config.group is not None and self._config.group.ack_policy == "after"
-
-    def _give_up(self, core: GroupCore, error: BaseException | None) -> None:
-        """Who closes because of an error: what the application was busy with has failed.
-
-        But for records that handlers of `run` still have: an error of theirs is a verdict.
-        """
-        if isinstance(error, SystemExit):
-            # `sys.exit` in an `except`: the program ends because of what it caught.
-            error = error.__context__
-        is_cause = isinstance(error, Exception) and id(error) != self._begun_amid
-        reason = reason_of(error) if error and is_cause else None
-        if self._is_dropped:
-            reason = self._presence.end
-        core.give_back([turn.record for turn in self._ahead.in_hand])
-        give_up(core, self._ahead, reason)
-
     # -- Membership --------------------------------------------------------------------------
 
     def _enter_group(self, rng: random.Random) -> None:
@@ -461,6 +394,21 @@ class GroupCalls:
                     yield from self._flush(group, until_ms)
                     core.member.leave()
                     yield from group.wait_until(lambda: core.member.is_out, until_ms)
+
+    def _give_up(self, core: GroupCore, error: BaseException | None) -> None:
+        """Who closes because of an error: what the application was busy with has failed.
+
+        But for records that handlers of `run` still have: an error of theirs is a verdict.
+        """
+        if isinstance(error, SystemExit):
+            # `sys.exit` in an `except`: the program ends because of what it caught.
+            error = error.__context__
+        is_cause = isinstance(error, Exception) and id(error) != self._begun_amid
+        reason = reason_of(error) if error and is_cause else None
+        if self._is_dropped:
+            reason = self._presence.end
+        core.give_back([turn.record for turn in self._ahead.in_hand])
+        give_up(core, self._ahead, reason)
 
     def _await_handlers(self, group: GroupAgent, until_ms: int) -> Waits[None]:
         """Give the handlers of `run` half of the time to end, so that their verdicts count."""

@@ -143,7 +143,7 @@ class GroupCore:
 
         Not while there is something to attend to: some of that may have to go back.
         """
-        return not (self.attention or self._is_still(now_ms))
+        return not (self.attention or self.is_still(now_ms))
 
     @property
     def is_in_sequence(self) -> bool:
@@ -255,7 +255,7 @@ class GroupCore:
         self.woke |= self._beginnings.turn(asks, self.holdings, now_ms)
         for holding in self.holdings.values():
             self._read_again(holding, now_ms)
-        is_open = not self._is_still(now_ms)
+        is_open = not self.is_still(now_ms)
         alone = self._solo.turn(self.holdings, self.paused, now_ms, is_open=is_open)
         self._settling.turn(asks, self.holdings, alone, now_ms, tells=is_due)
         self._release(now_ms)
@@ -457,7 +457,7 @@ class GroupCore:
             reading.give_away()
         is_careful_one = self._solo.holding is holding
         reading.is_held_back = (
-            self._is_still(now_ms)
+            self.is_still(now_ms)
             or holding.is_revoked
             or holding.is_sought
             or holding.partition in self.paused
@@ -466,13 +466,13 @@ class GroupCore:
         reading.turn(self._ranges, holding.partition)
         holding.pass_gone()
 
-    def _is_still(self, now_ms: int) -> bool:
+    def is_still(self, now_ms: int) -> bool:
         """Whether nothing at all is handed out."""
         return self._stopped or self.member.is_lapsed(now_ms)
 
     def _open_and_shut(self, now_ms: int) -> None:
         """Let through what may be handed out, and nothing else."""
-        is_still = self._is_still(now_ms)
+        is_still = self.is_still(now_ms)
         for holding in self.holdings.values():
             stands = is_still or holding.partition in self.paused
             self.woke |= set_gate(holding, self._solo.holding, stands=stands)

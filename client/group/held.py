@@ -190,6 +190,10 @@ class Held:
                 return block, place
         return None
 
+    def is_open(self, record: Record) -> bool:
+        """Whether a delivery is held, and has no verdict."""
+        return self._open(record) is not None
+
     def ack(self, record: Record) -> bool:
         """The record was processed. False: it has a verdict, or is not held any more."""
         found = self._open(record)

@@ -11,7 +11,8 @@ limits are those of a handler (`client.group.hanging`). Must not know requests.
 Invariants:
     OV1 No other member gets the record before it is lost: that one would hang in it, too. Without
         dead letters it never is.
-    OV2 No other record counts an attempt for it.
+    OV2 No other record counts an attempt for it: the time of those that the application has stands
+        still, for who would settle them is the one that waits.
     OV3 When the deserializer returns after all, its member takes its share again.
 """
 
@@ -20,10 +21,11 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 
 from ringlog.client.ahead import Ahead
-from ringlog.client.deserializing import HINT, Call, Deserializing
+from ringlog.client.deserializing import HINT, TAKE_MS, Call, Deserializing
 from ringlog.client.errors import RinglogError
 from ringlog.client.group.core import GroupCore
 from ringlog.client.group.hanging import limits_of
+from ringlog.client.group.timing import put_off
 from ringlog.client.group_messages import REJECT, Hanging, PartitionSet
 from ringlog.storage.types import TopicPartition
 
@@ -48,12 +50,15 @@ class Overseer:
         self._lock = lock
         self._wake = wake
         self._said: Hanging | None = None
+        self._stood_until_ms = 0
 
     def turn(self, now_ms: int) -> int | None:
         """Go round a deserializer that hangs (`Agent.turn`); heartbeats bring enough turns."""
         with self._lock:
             limits = limits_of(self._core.member.in_force)
             call = self._deserializing.call
+            if call is not None:
+                self._stop_clocks(max(call.since_ms + TAKE_MS, self._stood_until_ms), now_ms)
             if call is None or now_ms < call.since_ms + limits.late_ms:
                 self._say(None)
                 return None if call is None else call.since_ms + limits.late_ms
@@ -67,6 +72,12 @@ class Overseer:
 
     def on_client_ended(self, error: RinglogError) -> None:
         """Nothing to do (`Agent.on_client_ended`)."""
+
+    def _stop_clocks(self, since_ms: int, now_ms: int) -> None:
+        """OV2. While a record is open there is a turn each `core.TICK_MS`."""
+        if now_ms > since_ms:
+            put_off(self._core.held.partitions.values(), now_ms - since_ms)
+            self._stood_until_ms = now_ms
 
     def _say(self, found: Hanging | None) -> None:
         member = self._core.member
@@ -106,5 +117,8 @@ class Overseer:
             core.give_back_list(core.held.listing, self._ahead)
         core.held.give_away(self._ahead.drop(core.holdings.keys()))
         for holding in core.holdings.values():
+            for block in holding.handed.blocks:
+                if not block.extended:  # else a handler of `run` may be at work on it
+                    holding.handed.give_back(block)
             if holding.reading is not None:
                 holding.reading.give_away()

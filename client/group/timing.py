@@ -137,6 +137,15 @@ class Timing:
         handed.fail(block, start, end, ACK_TIMEOUT, _late(timeout_ms))
 
 
+def put_off(partitions: Iterable[Handed], time_ms: int) -> None:
+    """So much time does not count, but for records that have a time of their own."""
+    blocks = [block for handed in partitions for block in handed.blocks]
+    for block in blocks:
+        block.seen = [(count, at_ms + time_ms) for count, at_ms in block.seen]
+    for listing in {block.listing for block in blocks if block.listing is not None}:
+        listing.since_ms += time_ms
+
+
 def promised_ms(partitions: Iterable[Handed], timeout_ms: int) -> int:
     """Until then at least one record has time: asked for, or of a list with one verdict."""
     until_ms = 0

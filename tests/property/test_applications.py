@@ -15,9 +15,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ringlog.broker.groups.ledger import Ledger
-from ringlog.client import TopicPartition, errors
+from ringlog.client import TopicPartition, errors, poller
 from ringlog.client import group_messages as g
 from ringlog.client import messages as m
+from ringlog.client.deserializing import TAKE_MS
 from tests.property.applications import TOO_LATE, Application
 from tests.property.group_witness import PARTITIONS, Witness
 from tests.property.virtual_loop import VirtualLoop
@@ -66,6 +67,8 @@ class Life:
             settings["ack_timeout_ms"] = 1_000
         self._spoils = self._fails and rng.random() < 0.5
         self.max_unsettled = rng.choice((4, 10_000))
+        self.take_ms = 0 if seed % 4 == 3 else TAKE_MS
+        """0: as if each record took its deserializer long."""
         self.applications: list[Application] = []
         self._all: list[Application] = []
         self._errors: list[BaseException] = []
@@ -235,6 +238,7 @@ class Life:
 def live(life: Life) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Ledger, "is_full", lambda one: one.unsettled_ranges >= life.max_unsettled)
+        patch.setattr(poller, "TAKE_MS", life.take_ms)
         life.loop.install(patch)
         try:
             life.loop.run_until_complete(life.live())

@@ -136,8 +136,8 @@ def test_what_came_while_there_was_nothing_to_take_is_not_slept_over(
     take = world.poller._sources[0][1].take
     late = [0]
 
-    def too_early(most: int, sink: Sink, *, raises: bool) -> int:
-        return late.pop() if late else take(most, sink, raises=raises)
+    def too_early(most: int, sink: Sink, *, raises: bool, until_ms: int) -> int:
+        return late.pop() if late else take(most, sink, raises=raises, until_ms=until_ms)
 
     monkeypatch.setattr(world.poller._sources[0][1], "take", too_early)
     assert len(world.poll()) == 10

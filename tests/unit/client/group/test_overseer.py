@@ -124,3 +124,26 @@ def test_without_dead_letters_nothing_is_lost(monkeypatch: pytest.MonkeyPatch) -
     hung.meanwhile[b"0:2"] = wait
     assert hung.rest() == [(offset, 1) for offset in range(6)]
     assert said == [[PartitionSet("t", UUID, [0])]]
+
+
+@pytest.mark.parametrize("is_list", [False, True])
+@pytest.mark.parametrize("mode", ["ordered", "shared"])
+def test_what_the_application_has_collected_does_not_fail_meanwhile(
+    monkeypatch: pytest.MonkeyPatch, mode: str, *, is_list: bool
+) -> None:
+    hung, said = Hung(monkeypatch, group_mode=mode, ack_timeout_ms=500), []
+    held = hung.client.core.held
+    hung.client.attend()
+    held.listing = Listing(hung.world.now_ms) if is_list else None
+    assert hung.client.offsets(2) == [0, 1]
+    held.listing = None
+
+    def wait() -> None:
+        hung.world.run(LOST_MS + 500)
+        said.append((dict(hung.ledger.retries), dict(hung.ledger.leased)))
+
+    hung.meanwhile[b"0:3"] = wait
+    hung.client.take()
+    assert (said, hung.ledger.parked) == ([({}, {})], [3])
+    hung.world.run(500)
+    assert mode == "shared" or 0 in hung.ledger.retries, "its time goes on"
