@@ -30,8 +30,6 @@ Source: KIP-848 (reconciliation, rebalance timeout).
 
 from collections.abc import Collection
 
-import msgspec
-
 from ringlog.broker.groups.assignors import ASSIGNORS, PartitionKey, Target, Topics
 from ringlog.broker.groups.commands import (
     MembershipCommand,
@@ -52,12 +50,8 @@ all of them: once that outlasts the pause, each join would find the next one due
 _Version = tuple[int, int, tuple[str, ...]]
 """Of an assignment: epoch, targets that changed it, and in mode `shared` the subscription."""
 
-
-class _Debt(msgspec.Struct, frozen=True):
-    """What a member was told to give back, and since when it has not."""
-
-    since_ms: int
-    partitions: frozenset[PartitionKey]
+_Debt = tuple[str, PartitionKey]
+"""A member, and a partition that it was told to give back."""
 
 
 class Reconciler:
@@ -94,7 +88,8 @@ class Reconciler:
         self._dead: list[PartitionKey] = []
         self._targeted_ms: int | None = None
         self._due_ms: int | None = None
-        self._debts: dict[str, _Debt] = {}
+        self._debts: dict[_Debt, int] = {}
+        """Since when it has not."""
         self._overdue_ms: int | None = None
         self._turns: dict[str, int] = {}
         self._changed: set[str] = set()
@@ -140,7 +135,7 @@ class Reconciler:
         """
         if self._overdue_ms is not None and now_ms >= self._overdue_ms:
             self._set_debts(
-                {name: debt for name, debt in self._debts.items() if self._owes(name, debt)}
+                {debt: since_ms for debt, since_ms in self._debts.items() if self._owes(debt)}
             )
         if self._due_ms is None or now_ms < self._due_ms:
             return
@@ -182,22 +177,18 @@ class Reconciler:
             target.update((key, member_id) for key in busy_with if self._exists(key))
         return target
 
-    def _next_debts(self, now_ms: int) -> dict[str, _Debt]:
+    def _next_debts(self, now_ms: int) -> dict[_Debt, int]:
         debts = {}
         for member_id, member in self._membership.members.items():
             shown = self._shown(member_id)
-            owed = frozenset(key for key in member.owned if key not in shown and self._exists(key))
-            if owed:
-                known = self._debts.get(member_id)
-                older = known is not None and bool(known.partitions & owed)
-                since_ms = known.since_ms if known is not None and older else now_ms
-                debts[member_id] = _Debt(since_ms, owed)
+            for key in member.owned:
+                if key not in shown and self._exists(key):
+                    debts[member_id, key] = self._debts.get((member_id, key), now_ms)
         return debts
 
-    def _set_debts(self, debts: dict[str, _Debt]) -> None:
+    def _set_debts(self, debts: dict[_Debt, int]) -> None:
         self._debts = debts
-        times = (debt.since_ms + self._limit_ms for debt in debts.values())
-        self._overdue_ms = min(times, default=None)
+        self._overdue_ms = min(debts.values()) + self._limit_ms if debts else None
 
     # -- Towards it ------------------------------------------------------------------------
 
@@ -229,11 +220,8 @@ class Reconciler:
         """Members that kept for too long what they were to give back: handlers had their time."""
         if self._overdue_ms is None or now_ms < self._overdue_ms:
             return []
-        return sorted(
-            member_id
-            for member_id, debt in self._debts.items()
-            if debt.since_ms + self._limit_ms <= now_ms and self._owes(member_id, debt)
-        )
+        late = (debt for debt, since in self._debts.items() if since + self._limit_ms <= now_ms)
+        return sorted({debt[0] for debt in late if self._owes(debt)})
 
     # -- What members are told -------------------------------------------------------------
 
@@ -314,9 +302,8 @@ class Reconciler:
         member = self._membership.members.get(member_id)
         return () if member is None else member.topics
 
-    def _owes(self, member_id: str, debt: _Debt) -> bool:
-        owners = self._membership.owners
-        return any(owners.get(key) == member_id for key in debt.partitions)
+    def _owes(self, debt: _Debt) -> bool:
+        return self._membership.owners.get(debt[1]) == debt[0]
 
     def _shown(self, member_id: str) -> set[PartitionKey]:
         member = self._membership.members[member_id]

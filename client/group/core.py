@@ -9,7 +9,7 @@ Invariants:
     GC1 A partition is read from where its ledger says; where there is none yet, the beginning is
         stored before a record of it is handed out.
     GC2 A revoked partition is given back when all that was handed out of it is settled and
-        stored, or after `REVOKE_PATIENCE_MS`; its records that nobody saw go back at once.
+        stored, or after `REVOKE_PATIENCE_MS` at most; its records that nobody saw go back at once.
     GC3 While a lot is handed out alone, nothing else is, of any partition.
     GC4 Nothing is handed out while the session may have ended, nor after `stop`.
 """
@@ -280,7 +280,7 @@ class GroupCore:
             if not holding.handed.is_settled:
                 waits.append(self._tick_ms)
             if holding.is_revoked:
-                waits.append(holding.revoked_ms + REVOKE_PATIENCE_MS)
+                waits.append(holding.revoked_ms + self._revoke_patience_ms)
         return min((when for when in waits if when is not None and when > now_ms), default=None)
 
     def _heartbeat(self, asks: list[Ask], now_ms: int) -> None:
@@ -433,11 +433,17 @@ class GroupCore:
         self._fetcher.remove(holding.partition)
         holding.end(self._ranges, why)
 
+    @property
+    def _revoke_patience_ms(self) -> int:
+        """Less than the coordinator's: that takes who is overdue for lost, and blames records."""
+        session_ms = self.member.in_force.session_timeout_ms or 0
+        return min(REVOKE_PATIENCE_MS, self.max_processing_ms + session_ms // 2)
+
     def _release(self, now_ms: int) -> None:
         for holding in list(self.holdings.values()):
             if holding.is_revoked:
                 is_through = holding.is_reported and holding.is_settled
-                if is_through or now_ms - holding.revoked_ms >= REVOKE_PATIENCE_MS:
+                if is_through or now_ms - holding.revoked_ms >= self._revoke_patience_ms:
                     self._drop(holding, "the group gave it to another member")
                     self.member.release([holding.key])
                     self.held.hurried = True

@@ -206,6 +206,18 @@ def test_a_later_revocation_has_its_own_time() -> None:
     assert group.reconciler.overdue(first_ms + 10_000) == ["a", "b"]
 
 
+def test_so_has_one_that_comes_while_the_earlier_is_still_owed() -> None:
+    group = Group("a", settings=Settings(max_processing_ms=5_000, session_timeout_ms=1_000))
+    group.join("b")
+    group.change()
+    first_ms = group.now_ms
+    group.join("c")
+    group.join("d")
+    group.change(4_000)
+    group.holds("a", *orders(0, 1))
+    assert [group.reconciler.overdue(first_ms + ms) for ms in (6_000, 10_000)] == [[], ["a"]]
+
+
 def test_news_is_what_a_member_was_not_told_and_is_taken_once() -> None:
     group = Group("a")
     assert group.reconciler.take_news() == {"a"}

@@ -242,6 +242,17 @@ def test_what_was_taken_ahead_of_a_revoked_partition_comes_at_its_new_owner() ->
     assert world.coordinator.ledger(1).retries == {}
 
 
+def test_the_patience_with_a_revocation_ends_before_the_coordinators() -> None:
+    world, first = joined(10, 2, max_processing_ms=2_000, session_timeout_ms=6_000)
+    first.take()
+    second = world.client()
+    second.join()
+    world.run(4_900)
+    assert second.core.assignment == set()
+    world.run(200)
+    assert second.core.assignment == {ONE}
+
+
 def test_who_does_not_settle_gives_a_partition_back_after_a_while() -> None:
     world, first = joined(10, 2)
     records = first.take()
