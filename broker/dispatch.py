@@ -121,7 +121,7 @@ class PeerReply:
         self._dispatcher.answer(self._peer, self._request, error.info(), None)
 
     def discard(self) -> None:
-        """End the request without an answer."""
+        """End the request without an answer, as if that were lost on its way."""
         self._end()
 
     def _end(self) -> None:

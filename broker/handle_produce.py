@@ -6,7 +6,7 @@ how a partition stores or replicates anything.
     acks    answered when                                     a duplicate
     -1      committed: durable on a majority of voters        waits for its original
     1       stored on this replica, as its policy says        as soon as its original is
-    0       never                                             no matter
+    0       appended in memory: at once, without an offset    at once
 
 Invariants:
     R1  No result says success before its partition has ended the wait that its acks ask for.
@@ -159,7 +159,10 @@ class ProduceHandler:
                 under_way.put(place, ProduceResult(-1, -1, failure.info()))
                 continue
             touched[partition] = None
-            if request.acks != 0:
+            if request.acks == 0:
+                # The offset may yet go to another record.
+                under_way.put(place, ProduceResult(-1, partition.log.log_start))
+            else:
                 wait = _BatchWait(under_way, place, partition, produced.base_offset)
                 if request.acks == ACKS_ALL:
                     partition.await_commit(produced.end, wait)
@@ -167,9 +170,6 @@ class ProduceHandler:
                     partition.await_stored(produced.end, wait)
         for partition in touched:
             partition.pump()
-        if request.acks == 0:
-            reply.discard()
-            return
         if under_way.open > 1:
             timeout_ms = min(request.timeout_ms, MAX_TIMEOUT_MS)
             under_way.expire_at(self._shell, self._shell.monotonic_ms() + timeout_ms)

@@ -28,7 +28,7 @@ class Reply(Protocol):
 
     @property
     def done(self) -> bool:
-        """Whether it was answered or discarded."""
+        """Whether it was answered."""
 
     @property
     def sender(self) -> bytes:
@@ -50,9 +50,6 @@ class Reply(Protocol):
 
     def fail(self, error: BrokerError) -> None:
         """Answer the whole request with an error."""
-
-    def discard(self) -> None:
-        """End the request without an answer (produce with acks=0)."""
 
 
 Handler = Callable[[Any, list[memoryview], Reply, int], None]

@@ -13,13 +13,13 @@ from collections.abc import Callable
 import msgspec
 
 from ringlog.client.arguments import optional_timeout
-from ringlog.client.batch import Batch
+from ringlog.client.batch import NO_OFFSET, Batch
 from ringlog.client.config import check_function
 from ringlog.client.errors import DeadlineExceeded, RinglogError
 
 
 class RecordMetadata(msgspec.Struct, frozen=True, gc=False):
-    """Where a record was stored. `offset` is -1 with `acks=0`: nobody says."""
+    """Where a record was stored. `offset` is -1 with `acks=0`: it is not certain yet."""
 
     topic: str
     partition: int
@@ -45,7 +45,9 @@ def state(batch: Batch, index: int) -> str:
         return "open"
     if (error := batch.error_of(index)) is not None:
         return f"failed, {error.code}: {error.cause}"
-    return f"stored at offset {batch.offset_of(index)}"
+    if (offset := batch.offset_of(index)) == NO_OFFSET:
+        return "taken by the leader, not known to be stored"
+    return f"stored at offset {offset}"
 
 
 def not_ended(timeout: float | None) -> DeadlineExceeded:

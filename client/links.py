@@ -173,13 +173,6 @@ class Link:
             )
         return [seal(header, request.frames), *request.frames]
 
-    def receipt(self, request: Request, client_version: str) -> list[Buffer]:
-        """The frames of the receipt of a request that was encoded."""
-        assert request.receipt is not None
-        version = self.version_of(request.api, client_version)
-        header = encode_request(request.api, version, request.correlation_id, request.receipt)
-        return [seal(header, ())]
-
 
 class Reply(msgspec.Struct, frozen=True):
     """A response that was read: the correlation id, and a body or an error."""

@@ -311,7 +311,7 @@ class ProducePartition(Message):
 
 
 class ProduceRequest(Message):
-    """`acks` 0: no answer at all; 1: flushed on the leader; -1: flushed on a majority."""
+    """`acks` 0: appended, not flushed; 1: flushed on the leader; -1: flushed on a majority."""
 
     acks: Int64
     timeout_ms: Int64
@@ -319,7 +319,7 @@ class ProduceRequest(Message):
 
 
 class ProduceResult(Message):
-    """Result of one batch. `base_offset` -1 with an error."""
+    """Result of one batch. `base_offset` -1 with an error, and with `acks` 0."""
 
     base_offset: Int64
     log_start: Int64

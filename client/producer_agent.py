@@ -25,7 +25,6 @@ from ringlog.client.late_answers import outran
 from ringlog.client.messages import InitProducerIdRequest, InitProducerIdResponse
 from ringlog.client.metadata import NO_LEADER, TopicView
 from ringlog.client.pace import Pace
-from ringlog.client.produce_requests import RECEIPT
 from ringlog.client.producer_config import ProducerConfig
 from ringlog.client.producer_core import ProducerCore
 from ringlog.client.producer_effects import (
@@ -206,7 +205,6 @@ class ProducerAgent:
             timeout_ms=max(1, min(left_ms, produce.timeout_ms * produce.passage.timeouts)),
             on_done=on_done,
             retry=False,
-            receipt=RECEIPT if produce.body.acks == 0 else None,
         )
         request.most_ms = left_ms
         for batch in produce.batches:

@@ -34,8 +34,8 @@ class ProducerConfig:
 
     acks: Acks = "all"
     """"all" (or -1): flushed on a majority; 1: on the leader, and gone with it if it dies before
-    others have it; 0: has arrived at a broker, which does not say whether it took it; never sent
-    twice."""
+    others have it; 0: taken by the leader and not flushed yet, so gone if it dies; without an
+    offset, and never stored twice."""
     batch_size: int = 1024
     """Most records in a batch."""
     batch_bytes: int = MIB
@@ -58,7 +58,7 @@ class ProducerConfig:
     """Batches per partition that may be under way, counted from the oldest one that has not ended
     to the newest one sent; 1 without idempotence, to keep the order."""
     enable_idempotence: bool = True
-    """A retry never duplicates. Has no meaning with acks=0."""
+    """A retry never duplicates. Without it, and with acks=0, what got no answer is not retried."""
 
     def __post_init__(self) -> None:
         """Check every value. Raises InvalidArgument."""
@@ -83,16 +83,13 @@ class ProducerConfig:
     @property
     def idempotent(self) -> bool:
         """Whether batches carry a producer id and sequences."""
-        return self.enable_idempotence and self.wire_acks != 0
+        return self.enable_idempotence
 
     @property
     def in_flight(self) -> int:
         """Batches under way per partition."""
-        # Without sequences a retry of one of several would change the order, so there is one;
-        # with acks=0 there is no retry.
-        if self.idempotent or self.wire_acks == 0:
-            return self.max_in_flight
-        return 1
+        # Without sequences a retry of one of several would change the order, so there is one.
+        return self.max_in_flight if self.idempotent else 1
 
 
 def configure(arguments: Mapping[str, Any]) -> tuple[ProducerConfig, ClientConfig]:

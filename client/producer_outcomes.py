@@ -5,7 +5,7 @@ when a batch leaves, or in which request.
 
 Invariants:
     POU1 Whatever a batch that may be stored ends badly for, it ends as DeliveryUnknown.
-    POU2 With `acks=0` what has left is never sent again.
+    POU2 With `acks=0` nothing is stored twice: without a sequence only what was refused goes again.
 """
 
 import random
@@ -65,16 +65,10 @@ class Outcomes:
             if batch not in lane.in_flight:
                 # Its deadline has passed meanwhile.
                 continue
-            if answer.error is not None and answer.sent and self._config.wire_acks == 0:
-                # Even a refusal may be that of its receipt; and nothing is sent twice.
-                batch.unknown = True
-                self._end(lane, batch, answer.error)
-            elif answer.error is not None:
+            if answer.error is not None:
                 if not isinstance(answer.error, BrokerError):
                     batch.unknown = batch.unknown or answer.sent
                 self._failed(lane, batch, answer.error, produce.broker_id, now_ms)
-            elif self._config.wire_acks == 0:
-                self._stored(lane, batch, -1, now_ms)
             elif index >= len(results):
                 batch.unknown = True
                 error = InternalError("the broker's answer leaves out a batch")
@@ -105,7 +99,9 @@ class Outcomes:
     ) -> None:
         if isinstance(error, UNKNOWN_OUTCOME):
             batch.unknown = True
-        if isinstance(error, OutOfOrderSequence) and self._config.idempotent:
+        if batch.unknown and self._config.wire_acks == 0 and not self._config.idempotent:
+            self._end(lane, batch, error)
+        elif isinstance(error, OutOfOrderSequence) and self._config.idempotent:
             # Before the first in flight nothing of ours is missing: the numbers themselves are
             # off. Behind another one it only has to wait for that one.
             lane.new_epoch = lane.new_epoch or batch is lane.in_flight[0]

@@ -137,7 +137,6 @@ class Request:
         "most_ms",
         "on_done",
         "outran",
-        "receipt",
         "retry",
         "route",
         "sent",
@@ -155,7 +154,6 @@ class Request:
         timeout_ms: int,
         on_done: OnDone,
         retry: bool = True,
-        receipt: Message | None = None,
         look_ms: int = PATIENCE_MS,
         follows_rows: bool = False,
     ) -> None:
@@ -169,8 +167,6 @@ class Request:
             on_done: gets the one answer.
             retry: try again after a lost connection or a retriable error, until the deadline.
                 False: one attempt, and what became of it is the answer.
-            receipt: where the broker sends no answer (produce with acks=0): a body of the same type
-                that follows under the same id on the same connection, and is answered in its place.
             look_ms: while the answer is late by that, and that again, it is looked who leads.
             follows_rows: it asks about one partition, and what is refused of that for the moment is
                 refused of the request: `retry` is for both.
@@ -186,7 +182,6 @@ class Request:
         """Whether its time ended before its link, which was at work, had carried it."""
         self.on_done = on_done
         self.retry = retry
-        self.receipt = receipt
         self.look_ms = look_ms
         self.follows_rows = follows_rows
         self.late_ms: int = look_ms + getattr(body, "wait_ms", 0)

@@ -421,8 +421,6 @@ class Session:
         request.attempts += 1
         request.sent = True
         self._pool.effects.append(Send(link.address, frames))
-        if request.receipt is not None:
-            self._pool.effects.append(Send(link.address, link.receipt(request, self._version)))
         link.in_flight[request.correlation_id] = request
         if request.retry:
             self._late.expect(link, request, now_ms)

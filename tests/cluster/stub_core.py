@@ -112,9 +112,6 @@ class StubCore:
     def _produce(
         self, request: ProduceRequest, frames: list[memoryview], reply: Reply, now_ms: int
     ) -> None:
-        if request.acks == 0:
-            reply.discard()
-            return
         sizes = [len(frame) for frame in frames]
         self.frames = [(type(frame.obj).__name__, len(frame)) for frame in frames]
 

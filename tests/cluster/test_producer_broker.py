@@ -75,6 +75,25 @@ def test_kill_9_under_a_producer_loses_and_doubles_nothing(broker: CliBroker) ->
     assert offsets == [number // 2 for number in range(len(deliveries))]
 
 
+def test_without_acks_nothing_that_a_broker_refuses_is_dropped(tmp_path: Path) -> None:
+    values = [b"%0500d" % number for number in range(100)]
+    with (
+        broker_on_loopback(tmp_path) as endpoint,
+        Admin(str(endpoint)) as admin,
+        BatchProducer(str(endpoint), acks=0, batch_size=9) as producer,
+    ):
+        admin.create_topic("small")
+        producer.send("small", b"old").result(30)
+        admin.delete_topic("small")
+        admin.create_topic("small", config={"max.message.bytes": 2_000})
+        sent = [producer.send("small", value) for value in values]
+        assert isinstance(producer.send("small", bytes(5_000)).exception(30), BatchTooLarge)
+        assert [one.exception(30) for one in sent] == [None] * len(values)
+        with BatchProducer(str(endpoint)) as flushing:
+            flushing.send("small", b"last").result(30)
+        assert [one.value for one in records_of(str(endpoint), "small")] == [*values, b"last"]
+
+
 def test_a_batch_over_the_topics_limit_is_divided_until_it_fits(tmp_path: Path) -> None:
     with broker_on_loopback(tmp_path) as endpoint:
         with Admin(str(endpoint)) as admin:

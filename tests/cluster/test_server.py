@@ -59,10 +59,9 @@ def test_versions_names_the_broker_and_every_api_it_serves(tmp_path: Path) -> No
         assert answer.max_message_bytes == broker.config.max_message_bytes
 
 
-def test_a_produce_is_answered_after_its_flush_and_acks_0_never(tmp_path: Path) -> None:
+def test_a_produce_is_answered_after_its_flush(tmp_path: Path) -> None:
     broker = Broker(tmp_path)
     with broker.running(), broker.client() as client:
-        client.request(ApiKey.PRODUCE, produce(acks=0), [b"x"])
         answer = client.call(
             ApiKey.PRODUCE, produce(partitions=2), ProduceResponse, [b"abc", bytes(1 << 20)]
         )

@@ -4,7 +4,7 @@ Owns the bookkeeping of what was stored, so that the end can say where to resume
 batches: `BatchProducer` does.
 
 Invariants:
-    PR1 Exit 0 only when every record of the input was acknowledged (with --acks 0: has arrived).
+    PR1 Exit 0 only when every record of the input was acknowledged (with --acks 0: taken).
     PR2 When it ends early, the message gives the number of the first record that is not known
         to be stored, whether it may be, and how many behind it are. So it does when a second
         signal ends the wait for what was sent before the first.
@@ -56,7 +56,7 @@ class Ledger:
 
     def __init__(self, *, is_confirmed: bool = True) -> None:
         self.is_confirmed = is_confirmed
-        """False: with --acks 0, where "stored" means that they have reached a broker."""
+        """False: with --acks 0, where "stored" means that the leader has taken them."""
         self.sent = 0
         self.stored = 0
         """Records at the begin of the input that are known to be stored, without a gap."""
@@ -138,7 +138,7 @@ ACKS: dict[str, Acks] = {"all": "all", "1": 1, "0": 0}
     type=click.Choice(list(ACKS)),
     default="all",
     show_default=True,
-    help="Acknowledged when: flushed on a majority, flushed on the leader, arrived there.",
+    help="Acknowledged when: flushed on a majority, flushed on the leader, taken by it.",
 )
 @click.option("--quiet", is_flag=True, help="Print errors only.")
 @bootstrap_option
@@ -276,7 +276,7 @@ def _report(
 
 def _say_end(why: str, ledger: Ledger) -> None:
     """Why it ended early, where to resume, and what would be stored twice then (PR2)."""
-    are = "are stored" if ledger.is_confirmed else "have reached a broker"
+    are = "are stored" if ledger.is_confirmed else "were taken by a broker"
     text = f"the first {ledger.stored} records {are}; resume at record {ledger.stored + 1}"
     if ledger.unknown:
         text += ", which may be stored already, as may those behind it"

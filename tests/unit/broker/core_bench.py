@@ -45,14 +45,13 @@ class FakeReply:
         self.body: m.Message | None = None
         self.frames: list[bytes] = []
         self.error: BrokerError | None = None
-        self.discarded = False
         self.room_bytes = 1 << 30
         self.sender = sender
         self.is_awaited = True
 
     @property
     def done(self) -> bool:
-        return self.body is not None or self.error is not None or self.discarded
+        return self.body is not None or self.error is not None
 
     def send(self, body: m.Message, frames: Sequence[Buffer] = ()) -> None:
         assert not self.done, "answered twice"
@@ -63,10 +62,6 @@ class FakeReply:
     def fail(self, error: BrokerError) -> None:
         assert not self.done, "answered twice"
         self.error = error
-
-    def discard(self) -> None:
-        assert not self.done, "answered twice"
-        self.discarded = True
 
     def result(self, kind: type[R]) -> R:
         """The answer, or raises its error."""

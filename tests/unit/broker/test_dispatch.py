@@ -242,8 +242,7 @@ def test_an_answer_that_comes_later_gives_the_credit_back_once() -> None:
     bench.send(header)
     assert bench.refusal()[0] is ErrorCode.BUSY
     reply = bench.calls[0][2]
-    reply.discard()
-    assert bench.sent == []
+    reply.send(Done())
     with pytest.raises(AssertionError, match="B3"):
         reply.send(Done())
     bench.send(header)

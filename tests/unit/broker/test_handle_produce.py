@@ -100,10 +100,12 @@ def test_a_batch_larger_than_the_limit_gets_in_alone_and_frees_its_room() -> Non
     assert bench.core.metrics.unstored_bytes_now == 0
 
 
-def test_acks_0_is_appended_and_never_answered(bench: Bench) -> None:
+def test_acks_0_is_answered_before_the_flush_and_without_an_offset(bench: Bench) -> None:
+    bench.hold_flushes = True
     reply = bench.send_produce(batch(), acks=0)
+    assert reply.result(m.ProduceResponse).results == [m.ProduceResult(-1, 0)]
     bench.settle()
-    assert reply.discarded
+    bench.flush_one()
     assert bench.fetch() == [0]
 
 

@@ -145,12 +145,12 @@ def test_a_batch_that_the_next_leader_lacks_is_stored_by_sending_it_again(
     assert cluster.part_of(1).log.end.offset == 2, "cut where the logs part"
 
 
-def test_acks_0_at_a_broker_that_does_not_lead_is_counted_and_not_answered(
-    cluster: Replicated,
-) -> None:
+def test_acks_0_at_a_broker_that_does_not_lead_is_refused(cluster: Replicated) -> None:
     reply = cluster.bench(2).send_produce(batch(), acks=0)
     cluster.settle()
-    assert reply.discarded
+    (result,) = reply.result(m.ProduceResponse).results
+    assert result.error is not None
+    assert (result.error.code, result.error.broker_id) == (NotLeader.error_code, 1)
     assert cluster.bench(2).core.metrics.refused_batches == 1
     assert cluster.part_of(1).log.end.offset == 0
 

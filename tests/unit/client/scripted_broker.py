@@ -201,14 +201,14 @@ class ScriptedBroker:
         endpoint = BrokerEndpoint(self.broker_id, self.address)
         return MetadataResponse("cluster", self.broker_id, [endpoint], rows)
 
-    def _produce(self, body: ProduceRequest, frames: list[bytes]) -> ProduceResponse | None:
+    def _produce(self, body: ProduceRequest, frames: list[bytes]) -> ProduceResponse:
         results = []
         for row, frame in zip(body.partitions, frames, strict=True):
             check_batch(frame, max_bytes=10 << 20)
             log = self.logs.setdefault((row.topic, row.partition), [])
-            results.append(ProduceResult(len(log), 0))
+            results.append(ProduceResult(len(log) if body.acks else -1, 0))
             log.extend(decode_records(frame))
-        return ProduceResponse(results) if body.acks else None
+        return ProduceResponse(results)
 
     def _fetch(self, body: FetchRequest) -> tuple[FetchResponse, list[bytes]] | None:
         frames: list[bytes] = []

@@ -69,7 +69,6 @@ class SessionWorld:
         *,
         timeout_ms: int = 5_000,
         retry: bool = True,
-        receipt: Message | None = None,
         look_ms: int = PATIENCE_MS,
         follows_rows: bool = False,
     ) -> Request:
@@ -79,7 +78,6 @@ class SessionWorld:
             timeout_ms=timeout_ms,
             on_done=lambda _a, _n: None,
             retry=retry,
-            receipt=receipt,
             look_ms=look_ms,
             follows_rows=follows_rows,
         )

@@ -28,7 +28,6 @@ from ringlog.client.messages import (
     ProduceResponse,
     ProduceResult,
 )
-from ringlog.client.produce_requests import RECEIPT
 from ringlog.client.producer_agent import ProducerAgent
 from ringlog.client.producer_config import MIB, ProducerConfig
 from ringlog.client.producer_health import FAILURE_COUNTS_MS
@@ -172,19 +171,18 @@ def test_a_topic_that_is_gone_is_looked_up_again_by_the_next_record() -> None:
     assert world.accumulator.sticky == {}
 
 
-def test_with_acks_0_a_delivery_ends_when_it_has_arrived() -> None:
+def test_with_acks_0_a_delivery_ends_when_the_leader_has_taken_it() -> None:
     world = World(acks=0)
     delivery = world.send()
-    records, receipt = world.inbox
-    assert isinstance(records.body, ProduceRequest)
-    assert (records.body.acks, len(records.frames), receipt.body) == (0, 1, RECEIPT)
+    world.give_id()
     assert not delivery.done()
-    world.reply(receipt, ProduceResponse([]))
+    world.reply(world.produced(), ProduceResponse([ProduceResult(-1, 0)]))
     assert delivery.result(timeout=0).offset == -1
+    assert repr(delivery) == "<Delivery to t-0: taken by the leader, not known to be stored>"
 
 
-def test_with_acks_0_what_may_not_have_arrived_says_so_and_is_not_sent_again() -> None:
-    world = World(acks=0)
+def test_with_acks_0_and_no_sequence_what_may_have_arrived_is_not_sent_again() -> None:
+    world = World(acks=0, enable_idempotence=False)
     delivery = world.send()
     world.lose("a:1")
     assert isinstance(delivery.exception(timeout=0), DeliveryUnknown)
@@ -199,7 +197,8 @@ def test_behind_a_proxy_that_takes_all_a_slow_link_is_still_seen_to_be_outrun() 
     world.reply_metadata()
     world.agent._core.max_message_bytes = None
     world.send(bytes(MIB))
-    first = world.inbox[1]
+    world.give_id()
+    first = world.produced()
     world.wait(1)
     sent = [world.send(bytes(MIB))]
     world.wait(1_000)
@@ -207,7 +206,7 @@ def test_behind_a_proxy_that_takes_all_a_slow_link_is_still_seen_to_be_outrun() 
     world.wait(4_000)
     world.act()
     assert "behind what is on its way to broker 1" in health_of(world, sent[1]).why
-    world.reply(first, ProduceResponse([]))
+    world.reply(first, ProduceResponse([ProduceResult(-1, 0)]))
     young = world.send()
     world.wait(3_000)
     world.act()

@@ -41,8 +41,7 @@ def test_acks_as_they_travel() -> None:
 def test_without_sequences_one_batch_is_under_way_to_keep_the_order() -> None:
     assert ProducerConfig(max_in_flight=8).in_flight == 8
     assert ProducerConfig(max_in_flight=8, enable_idempotence=False).in_flight == 1
-    none = ProducerConfig(max_in_flight=8, acks=0)
-    assert (none.in_flight, none.idempotent) == (8, False)
+    assert ProducerConfig(max_in_flight=8, enable_idempotence=False, acks=0).in_flight == 1
 
 
 def test_arguments_by_name_become_the_settings_of_both() -> None:

@@ -18,7 +18,6 @@ from ringlog.client.errors import (
 )
 from ringlog.client.lane import PROOF_MS
 from ringlog.client.producer_core import EMPTY_SLOT_GRACE_MS, TURN_BYTES
-from ringlog.client.requests import Answer
 from ringlog.storage.record_codec import decode_records
 from tests.unit.client.producer_world import LOST, World, header
 
@@ -423,17 +422,6 @@ def test_fenced_means_a_new_id() -> None:
     world.give_id(8)
     assert world.take().batches == [following]
     assert (header(following).producer_id, header(following).base_sequence) == (8, 0)
-
-
-def test_with_acks_0_a_batch_has_no_id_and_ends_without_an_offset() -> None:
-    world = World(acks=0)
-    batch = world.open()
-    produce = world.take()
-    assert produce.body.acks == 0
-    assert header(batch).producer_id == -1
-    world.core.on_produced(produce, Answer(), world.now_ms)
-    world.turn()
-    assert (world.error_of(batch), batch.offset_of(0)) == (None, -1)
 
 
 def test_without_idempotence_one_batch_is_under_way_and_carries_no_id() -> None:

@@ -17,7 +17,7 @@ def leaving(world: World) -> list[Produce]:
 
 
 def test_what_finds_no_room_is_not_encoded_and_ends_as_not_stored() -> None:
-    world = World(acks=0)
+    world = World(enable_idempotence=False)
     first, second = world.open(FILLING), world.open(partition=1)
     assert [one.batches for one in leaving(world)] == [[first], []]
     assert second.body is None
@@ -53,7 +53,7 @@ def test_a_commit_that_is_late_is_not_held_against_a_slow_link() -> None:
 
 
 def test_partitions_take_turns_on_a_slow_link() -> None:
-    world = World(acks=0, linger_ms=0)
+    world = World(enable_idempotence=False, linger_ms=0)
     world.lead(1, 1, 1)
     for partition in (0, 0, 0, 1, 2):
         world.open(FILLING, partition=partition)
@@ -67,7 +67,7 @@ def test_partitions_take_turns_on_a_slow_link() -> None:
 
 
 def test_who_waits_behind_a_broker_that_hangs_goes_to_its_next_leader() -> None:
-    world = World(acks=0)
+    world = World(enable_idempotence=False)
     world.lead(1, name="u")
     world.open(FILLING)
     held = world.open(topic="u")

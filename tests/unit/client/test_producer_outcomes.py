@@ -84,6 +84,19 @@ def test_a_topic_that_is_gone_is_looked_up_anew() -> None:
     assert world.wants_metadata == before + 1
 
 
+@pytest.mark.parametrize("has_sequences", [False, True])
+def test_with_acks_0_what_was_refused_goes_again(has_sequences: bool) -> None:
+    world = World(acks=0, enable_idempotence=has_sequences)
+    batch = world.open()
+    world.give_id()
+    produce = world.take()
+    assert (produce.body.acks, header(batch).producer_id) == (0, 7 if has_sequences else -1)
+    world.answer(produce, Busy("full"))
+    world.wait(100)
+    world.answer(world.take(), -1)
+    assert (world.error_of(batch), batch.offset_of(0)) == (None, -1)
+
+
 def test_what_passes_is_waited_for_and_named() -> None:
     world = World()
     world.lead(-1, 1, because=BrokerStopping("moving"))

@@ -229,19 +229,6 @@ def test_what_waits_for_a_connection_past_its_deadline_is_never_sent() -> None:
     assert world.inbox == []
 
 
-def test_a_receipt_follows_its_request_and_is_answered_in_its_place() -> None:
-    world = ready()
-    request = world.ask(AtBroker(1), MetadataRequest(["t"]), receipt=MetadataRequest([]))
-    first, receipt = world.inbox
-    assert (first.body, receipt.body) == (request.body, request.receipt)
-    assert first.correlation_id == receipt.correlation_id
-    assert world.answer_of(request) is None
-    world.reply_metadata()
-    answer = world.answer_of(request)
-    assert answer is not None
-    assert answer.error is None
-
-
 def test_the_first_call_names_each_address_with_its_reason() -> None:
     world = SessionWorld("a:1", "b:2", "c:3", bootstrap_timeout_ms=1_000, connect_timeout_ms=400)
     request = world.ask(ANY_BROKER, ID, timeout_ms=30_000)

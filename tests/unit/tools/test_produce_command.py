@@ -223,7 +223,7 @@ def test_options_reach_the_producer(producer: type[Producer], send: Send) -> Non
 
 def test_without_acks_nothing_is_said_to_be_stored(producer: type[Producer], send: Send) -> None:
     producer.outcomes = {b"b": FULL}
-    assert "the first 1 records have reached a broker;" in send(b"a\nb\n", "--acks", "0")[1]
+    assert "the first 1 records were taken by a broker;" in send(b"a\nb\n", "--acks", "0")[1]
 
 
 def test_a_failure_ends_it_at_once_and_says_where_to_resume(

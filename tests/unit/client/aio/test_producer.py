@@ -394,14 +394,10 @@ async def test_a_lone_record_does_not_sit_through_linger(broker: ScriptedBroker)
 
 
 @looped
-async def test_without_answers_the_last_records_still_leave(broker: ScriptedBroker) -> None:
+async def test_without_acks_the_last_records_still_leave(broker: ScriptedBroker) -> None:
     async with AsyncBatchProducer(broker.address, acks=0) as producer:
         for number in range(100):
             await producer.send("t", b"%d" % number)
-    for _ in range(500):
-        if len(broker.values("t")) == 100:
-            break
-        await asyncio.sleep(0.01)
     assert len(broker.values("t")) == 100
 
 
