@@ -14,6 +14,8 @@ Invariants:
         request are refused too: what is stored stays in the order sent.
     R3  What is refused was not appended. What was appended and ends badly, by a deadline, a new
         leader or a stop, is said to have an unknown outcome: another replica may hold it and lead.
+    R4  A refusal that one record can cause, by its timestamp or its size, names the limit: records
+        are not opened here, so it is the producer that finds which.
 """
 
 from ringlog.broker.error_codes import broker_error
@@ -23,10 +25,12 @@ from ringlog.broker.partition import Partition, Produced
 from ringlog.broker.partitions import Partitions
 from ringlog.broker.shell import Reply, Shell, Timer
 from ringlog.client.errors import (
+    BatchTooLarge,
     BrokerError,
     Busy,
     DiskFull,
     InvalidRequest,
+    InvalidTimestamp,
     RequestTimedOut,
     StorageFailed,
     UnknownTopic,
@@ -39,6 +43,7 @@ from ringlog.client.messages import (
     ProduceResult,
 )
 from ringlog.storage.errors import StorageError
+from ringlog.storage.record_batch import DEFAULT_MAX_FUTURE_MS
 
 MAX_COMMIT_WAITS = 10_000
 """Batches of one partition that may wait for their commit."""
@@ -145,6 +150,7 @@ class ProduceHandler:
         refused: dict[tuple[str, int], BrokerError] = {}
         for place, (target, batch) in enumerate(zip(request.partitions, frames, strict=True)):
             key = (target.topic, target.partition)
+            partition = None
             try:
                 if key in refused:
                     raise refused[key]
@@ -156,7 +162,8 @@ class ProduceHandler:
                 if failure.retriable:
                     refused[key] = failure
                 self._metrics.refused_batches += 1
-                under_way.put(place, ProduceResult(-1, -1, failure.info()))
+                limit = _limit(failure, partition, now_ms)
+                under_way.put(place, ProduceResult(-1, -1, failure.info(), limit))
                 continue
             touched[partition] = None
             if request.acks == 0:
@@ -237,6 +244,15 @@ def _check(request: ProduceRequest, frames: list[memoryview]) -> None:
         )
     if request.timeout_ms < 0:
         raise InvalidRequest(f"timeout_ms is {request.timeout_ms}", hint="use 0 or more")
+
+
+def _limit(failure: BrokerError, partition: Partition | None, now_ms: int) -> int:
+    """What a batch went beyond (R4); -1: it was refused for something else."""
+    if isinstance(failure, InvalidTimestamp):
+        return now_ms + DEFAULT_MAX_FUTURE_MS
+    if isinstance(failure, BatchTooLarge) and partition is not None:
+        return partition.settings.log.max_batch_bytes
+    return -1
 
 
 def _named(target: ProducePartition) -> tuple[str, bytes, int]:

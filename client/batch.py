@@ -30,7 +30,7 @@ means lines that have neither, and make no object that the garbage collector cou
 import functools
 import sys
 from bisect import bisect_left
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import chain
 from operator import itemgetter
 from typing import Literal, Protocol
@@ -192,8 +192,8 @@ class Batch(Completion):
         that it is already."""
         self.timer: TimedCall | None = None  # ends it at its deadline
         # Outcome.
-        self.parts: tuple[tuple[int, Batch], ...] = ()
-        """Batches it was split into, each with its first place, when it was too large."""
+        self.parts: tuple[tuple[Sequence[int], Batch], ...] = ()
+        """Batches it was split into, each with the places of its records, ascending."""
         self.parent: Batch | None = None  # the batch it is a part of
         super().__init__()
         self.owner = owner
@@ -434,19 +434,24 @@ class Batch(Completion):
     def offset_of(self, index: int) -> int:
         """Offset of the record in slot `index`, or NO_OFFSET when none was assigned."""
         place = index - bisect_left(self.holes, index)
-        for first, part in reversed(self.parts):
-            if place >= first:
-                return part.offset_of(place - first)
+        if self.parts:
+            part, place = self._in_part(place)
+            return part.offset_of(place)
         return NO_OFFSET if self.base_offset < 0 else self.base_offset + place
 
     def error_of(self, index: int) -> RinglogError | None:
         """What the record in slot `index` ended with, None for well."""
         if self.parts:
-            place = index - bisect_left(self.holes, index)
-            for first, part in reversed(self.parts):
-                if place >= first:
-                    return part.error_of(place - first)
+            part, place = self._in_part(index - bisect_left(self.holes, index))
+            return part.error_of(place)
         return self.error
+
+    def _in_part(self, place: int) -> "tuple[Batch, int]":
+        for places, part in self.parts:
+            found = bisect_left(places, place)
+            if found < len(places) and places[found] == place:
+                return part, found
+        raise AssertionError("each record is in one of the parts")
 
     def timestamp_of(self, index: int) -> int:
         """Milliseconds since 1970 of the record in slot `index`."""

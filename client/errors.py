@@ -214,7 +214,7 @@ class BatchTooLarge(BrokerError, wire=ErrorCode.BATCH_TOO_LARGE):
 
 
 class InvalidTimestamp(BrokerError, wire=ErrorCode.INVALID_TIMESTAMP):
-    """A record timestamp too far in the future, or negative."""
+    """A record timestamp over an hour ahead of the broker's clock, or negative."""
 
 
 class OffsetOutOfRange(BrokerError, wire=ErrorCode.OFFSET_OUT_OF_RANGE):

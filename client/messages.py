@@ -324,6 +324,8 @@ class ProduceResult(Message):
     base_offset: Int64
     log_start: Int64
     error: ErrorInfo | None = None
+    limit: Int64 = -1
+    """Most that was allowed: a timestamp (INVALID_TIMESTAMP), or bytes (BATCH_TOO_LARGE)."""
 
 
 class ProduceResponse(Message):
@@ -344,8 +346,7 @@ class FetchPartition(Message):
     offset: Int64
     max_bytes: Int64
     leader_epoch: Int64 = -1
-    """Of the batch that was read before `offset`: LOG_DIVERGED when another one is there. -1:
-    not known."""
+    """Of the batch read before `offset`: LOG_DIVERGED when another one is there. -1: not known."""
 
 
 class FetchRequest(Message):

@@ -152,7 +152,8 @@ class BatchProducer:
             headers: mapping, or (name, value) pairs.
             partition: None: chosen by the key, without one by the batch.
             timestamp_ms: milliseconds since 1970; None: when the batch leaves, which is at most
-                `linger_ms` later unless deliveries are held up.
+                `linger_ms` later unless deliveries are held up. Over an hour ahead of the broker's
+                clock, the delivery of this record alone ends with `InvalidTimestamp`.
 
         Raises:
             UnknownTopic, UnknownPartition, RecordTooLarge, InvalidArgument, SerializationFailed,

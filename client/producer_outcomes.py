@@ -6,6 +6,7 @@ when a batch leaves, or in which request.
 Invariants:
     POU1 Whatever a batch that may be stored ends badly for, it ends as DeliveryUnknown.
     POU2 With `acks=0` nothing is stored twice: without a sequence only what was refused goes again.
+    POU3 A record that a broker refuses fails alone, unless an earlier attempt may be stored whole.
 """
 
 import random
@@ -35,7 +36,7 @@ from ringlog.client.producer_effects import (
 )
 from ringlog.client.requests import UNKNOWN_OUTCOME, Answer
 from ringlog.client.retry import Backoff
-from ringlog.client.split import split_batch
+from ringlog.client.split import of_the_record, sift, split_batch
 from ringlog.client.timers import Timers
 
 
@@ -74,7 +75,9 @@ class Outcomes:
                 error = InternalError("the broker's answer leaves out a batch")
                 self._failed(lane, batch, error, produce.broker_id, now_ms)
             elif (info := results[index].error) is not None:
-                self._failed(lane, batch, error_from(info), produce.broker_id, now_ms)
+                refusal = error_from(info)
+                if not self._sift(lane, batch, refusal, results[index].limit):
+                    self._failed(lane, batch, refusal, produce.broker_id, now_ms)
             else:
                 self._stored(lane, batch, results[index].base_offset, now_ms)
 
@@ -143,6 +146,16 @@ class Outcomes:
             lane.hops = 0
             self._timers.at(lane.not_before_ms, lambda _: self._look_at(lane))
         lane.last_error = error
+
+    def _sift(self, lane: Lane, batch: Batch, error: RinglogError, limit: int) -> bool:
+        """End the records that a batch was refused for; the others take its place (POU3)."""
+        parts = () if batch.unknown else sift(batch, error, limit, self._config.compression)
+        if not parts:
+            return False
+        lane.replace(batch, parts)
+        self._replace_deadline(lane, batch, parts)
+        self._end(lane, parts[-1], of_the_record(error, limit))
+        return True
 
     def _split(self, lane: Lane, batch: Batch, error: RinglogError) -> bool:
         """Put two halves in the place of a batch that no broker takes whole."""

@@ -3,6 +3,7 @@
 import threading
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -11,6 +12,7 @@ from ringlog.client import Admin, BatchProducer, Delivery
 from ringlog.client.errors import (
     BatchTooLarge,
     InvalidConfig,
+    InvalidTimestamp,
     InvalidTopicName,
     TopicExists,
     UnknownTopic,
@@ -92,6 +94,29 @@ def test_without_acks_nothing_that_a_broker_refuses_is_dropped(tmp_path: Path) -
         with BatchProducer(str(endpoint)) as flushing:
             flushing.send("small", b"last").result(30)
         assert [one.value for one in records_of(str(endpoint), "small")] == [*values, b"last"]
+
+
+@pytest.mark.parametrize("settings", [{}, {"acks": 0}, {"enable_idempotence": False}], ids=str)
+def test_records_that_are_refused_fail_alone(tmp_path: Path, settings: dict[str, Any]) -> None:
+    faults = {3: InvalidTimestamp, 5: BatchTooLarge}
+    with broker_on_loopback(tmp_path) as endpoint:
+        with Admin(str(endpoint)) as admin:
+            admin.create_topic("small", config={"max.message.bytes": 2_000})
+        with BatchProducer(str(endpoint), batch_size=50, **settings) as producer:
+            sent = [
+                producer.send(
+                    "small",
+                    (b"%d" % number).zfill(2_000 if number % 7 == 5 else 0),
+                    timestamp_ms=2**47 if number % 7 == 3 else None,
+                )
+                for number in range(300)
+            ]
+        ends = [type(one.exception(0)) for one in sent]
+        assert ends == [faults.get(number % 7, type(None)) for number in range(300)]
+        with BatchProducer(str(endpoint)) as flushing:
+            flushing.send("small", b"300").result(30)
+        stored = [record.value for record in records_of(str(endpoint), "small")]
+        assert stored == [b"%d" % number for number in range(301) if number % 7 not in faults]
 
 
 def test_a_batch_over_the_topics_limit_is_divided_until_it_fits(tmp_path: Path) -> None:

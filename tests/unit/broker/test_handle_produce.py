@@ -196,6 +196,16 @@ def test_a_bad_batch_is_refused_and_nothing_is_stored(
     assert bench.produce(batch(at_ms=NOW_MS + 3_600_000)) == [0]
 
 
+def test_a_refusal_that_one_record_can_cause_names_its_limit() -> None:
+    bench = Bench()
+    bench.create(max_message_bytes="1024")
+    limits = [
+        bench.send_produce(payload).result(m.ProduceResponse).results[0].limit
+        for payload in (batch(at_ms=NOW_MS + 3_600_001), sized(2_000), _flipped())
+    ]
+    assert limits == [NOW_MS + 3_600_000, 1024, -1]
+
+
 def test_names_that_do_not_fit_are_refused(bench: Bench) -> None:
     with pytest.raises(StaleTopic):
         bench.produce(batch(), uuid=bytes(16))

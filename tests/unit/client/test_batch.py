@@ -193,7 +193,7 @@ def test_without_an_offset_nobody_invents_one() -> None:
 def test_a_batch_in_parts_ends_with_its_last_part() -> None:
     whole = batch_of(b"a", b"b", b"c")
     left, right = Batch("t", 0, 1, 0), Batch("t", 0, 2, 0)
-    whole.parts = ((0, left), (1, right))
+    whole.parts = (([0], left), ([1, 2], right))
     left.parent = right.parent = whole
     right.finish(50, None)
     ended = [whole.has_ended()]

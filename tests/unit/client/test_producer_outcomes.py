@@ -10,6 +10,7 @@ from ringlog.client.errors import (
     ClientClosed,
     DeadlineExceeded,
     DeliveryUnknown,
+    InvalidTimestamp,
     OutOfOrderSequence,
     PartitionDamaged,
     RecordTooLarge,
@@ -22,7 +23,7 @@ from ringlog.client.messages import ProduceRequest, ProduceResponse, ProduceResu
 from ringlog.client.producer_effects import Produce
 from ringlog.client.requests import Answer
 from ringlog.storage.record_codec import decode_records
-from tests.unit.client.producer_world import World, header
+from tests.unit.client.producer_world import LOST, World, header
 
 
 def test_a_damaged_partition_ends_its_batches_once_a_broker_has_said_so_again() -> None:
@@ -231,3 +232,52 @@ def test_halves_of_an_overtaken_batch_are_not_stored_behind_later_records() -> N
     world.wait(1_000)
     assert not world.sent
     assert [type(world.error_of(part)) for _, part in whole.parts] == [OutOfOrderSequence] * 2
+
+
+LATEST_MS = 5_000
+
+
+def dated(world: World, *ahead_ms: int) -> Batch:
+    batch = Batch("t", 0, 4, world.now_ms)
+    batch.deadline_ms = 10_000
+    batch.column("timestamps")
+    for ms in ahead_ms:
+        batch.put(None, None, (), LATEST_MS + ms)
+    world.core.on_opened(batch, world.now_ms)
+    world.turn()
+    return batch
+
+
+def refuse_dates(world: World, produce: Produce) -> None:
+    result = ProduceResult(-1, -1, InvalidTimestamp("ahead").info(), LATEST_MS)
+    world.core.on_produced(produce, Answer(ProduceResponse([result])), world.now_ms)
+    world.turn()
+
+
+def test_records_at_fault_end_at_once_and_the_others_go_again_as_one() -> None:
+    world = World()
+    world.proven()
+    mixed, bad, good = dated(world, 1, 0, 9, -1), dated(world, 1, 2, 3, 4), dated(world, 0, 0, 0, 0)
+    sent, world.sent = world.sent, []
+    refuse_dates(world, sent[0])
+    refuse_dates(world, sent[1])
+    world.answer(sent[2], OutOfOrderSequence("a gap"))
+    assert [type(bad.error_of(index)) for index in range(4)] == [InvalidTimestamp] * 4
+    world.wait(100)
+    again = world.take()
+    numbers = [(header(one).producer_epoch, header(one).base_sequence) for one in again.batches]
+    assert numbers == [(1, 0), (1, 2)]
+    world.answer(again, 1, 3)
+    assert [mixed.offset_of(index) for index in range(4)] == [-1, 1, -1, 2]
+    assert [mixed.error_of(index) is None for index in range(4)] == [False, True, False, True]
+    assert (mixed.done, good.offset_of(0)) == (True, 3)
+
+
+def test_a_batch_that_may_be_stored_whole_is_not_sifted() -> None:
+    world = World()
+    world.proven()
+    batch = dated(world, 0, 1)
+    world.fail(world.take(), LOST)
+    world.wait(100)
+    refuse_dates(world, world.take())
+    assert type(world.error_of(batch)) is DeliveryUnknown
