@@ -19,7 +19,7 @@ from ringlog.client.errors import RinglogError
 from ringlog.client.fetch_requests import Outgoing
 from ringlog.client.fetcher import Fetcher
 from ringlog.client.flow import Gauge
-from ringlog.client.messages import EARLIEST, FetchRequest, ListOffsetsRequest
+from ringlog.client.messages import EARLIEST, FetchRequest, ListOffsetsRequest, MetadataRequest
 from ringlog.client.monitor import Monitor
 from ringlog.client.requests import ATTEMPTS_IN_TIME, Answer, AtBroker, Request
 from ringlog.client.waits import Changed
@@ -53,6 +53,8 @@ class FetchAgent:
         self._fetch_timeout_ms = max_wait_ms + client.config.request_timeout_ms
         self._metadata_seen = -1
         self._flows: dict[int, Gauge] = defaultdict(Gauge)
+        self._brought: dict[int, int] = defaultdict(int)
+        """Bytes of records so far, by broker id."""
 
     def turn(self, now_ms: int) -> int | None:
         """Send what is due (`Agent.turn`)."""
@@ -75,6 +77,8 @@ class FetchAgent:
             deadlines = [fetcher.next_deadline_ms(now_ms) for fetcher in fetchers]
             if any(fetcher.has_error for fetcher in fetchers):
                 self.changed.notify_all()
+        if due:
+            self._measure_trips(now_ms)
         for request in due:
             session.submit(request, now_ms)
         if stale:
@@ -104,7 +108,8 @@ class FetchAgent:
         def on_done(answer: Answer, now_ms: int) -> None:
             if isinstance(body, FetchRequest):
                 size_bytes = sum(map(len, answer.frames))
-                flow.on_answer(size_bytes, now_ms - asked_ms, held_ms=body.max_wait_ms)
+                self._brought[outgoing.broker_id] += size_bytes
+                flow.on_answer(size_bytes, asked_ms, now_ms, held_ms=body.max_wait_ms)
             with self.changed:
                 fetcher.on_answer(outgoing, answer, now_ms)
                 self.changed.notify_all()
@@ -114,6 +119,29 @@ class FetchAgent:
             AtBroker(outgoing.broker_id),
             body,
             timeout_ms=self._look_timeout_ms if is_look else self._fetch_timeout_ms,
+            on_done=on_done,
+            retry=False,
+        )
+
+    def _measure_trips(self, now_ms: int) -> None:
+        for broker_id, flow in self._flows.items():
+            if flow.wants_trip:
+                flow.wants_trip = False
+                self._client.session.submit(self._trip(broker_id, now_ms), now_ms)
+
+    def _trip(self, broker_id: int, asked_ms: int) -> Request:
+        """A question that goes ahead of the fetches, and tells how far a broker is (FW5)."""
+        brought_bytes = self._brought[broker_id]
+
+        def on_done(answer: Answer, now_ms: int) -> None:
+            # Else it has stood behind records.
+            if answer.error is None and self._brought[broker_id] == brought_bytes:
+                self._flows[broker_id].on_trip(asked_ms, now_ms)
+
+        return Request(
+            AtBroker(broker_id),
+            MetadataRequest([]),
+            timeout_ms=self._look_timeout_ms,
             on_done=on_done,
             retry=False,
         )

@@ -92,19 +92,22 @@ class Outlet:
         most_bytes = self._flow.request_bytes
         if max_message_bytes:
             most_bytes = min(most_bytes, max_message_bytes // 2)
-        requests = [self._request(group, now_ms) for group in _groups(batches, most_bytes)]
+        requests = [self._receipt(now_ms)] if batches and self._flow.wants_trip else []
+        requests += [self._request(group, now_ms) for group in _groups(batches, most_bytes)]
         if self.waiting and self._flow.ends_in_batches:
-            passage = self._flow.send(0, now_ms)
-            requests.append(Produce(self._broker_id, RECEIPT, [], self._timeout_ms, passage))
+            requests.append(self._receipt(now_ms))
         return requests
 
     def on_ended(self, produce: Produce, answer: Answer, now_ms: int) -> None:
         """A request has ended."""
         if answer.error is None or isinstance(answer.error, BrokerError):
             self._heard_ms = now_ms
-            self._flow.on_heard(produce.passage, now_ms)
+            self._flow.on_heard(produce.passage, now_ms, is_full=bool(self.waiting))
         else:
             self._flow.on_lost(produce.passage, now_ms)
+
+    def _receipt(self, now_ms: int) -> Produce:
+        return Produce(self._broker_id, RECEIPT, [], self._timeout_ms, self._flow.send(0, now_ms))
 
     def _request(self, batches: list[Batch], now_ms: int) -> Produce:
         left_ms = min(batch.deadline_ms for batch in batches) - now_ms

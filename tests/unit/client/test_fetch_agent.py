@@ -14,7 +14,7 @@ from ringlog.client.errors import (
 )
 from ringlog.client.fetch_slot import SlotState
 from ringlog.client.messages import EARLIEST, FetchRequest, ListOffsetsRequest, MetadataResponse
-from ringlog.client.requests import PATIENCE_MS, AtBroker
+from ringlog.client.requests import PATIENCE_MS, Answer, AtBroker
 from ringlog.storage.types import TopicPartition
 from tests.unit.client.agent_world import AgentWorld
 from tests.unit.client.fetch_world import topic_metadata
@@ -230,6 +230,31 @@ def test_behind_a_late_answer_less_is_asked_for(monkeypatch: pytest.MonkeyPatch)
     world.now_ms += 3_500
     world.answer(late, Busy("late"))
     world.turn()
-    (following,) = world.asked()
+    _, following = world.asked()
     assert isinstance(following.body, FetchRequest)
     assert following.body.max_bytes == 7
+
+
+@pytest.mark.parametrize("is_behind_records", [False, True])
+def test_a_broker_that_is_far_is_not_asked_for_less(
+    monkeypatch: pytest.MonkeyPatch, *, is_behind_records: bool
+) -> None:
+    monkeypatch.setattr(flow, "LEAST_BYTES", 7)
+    world = AgentWorld()
+    world.assign(0)
+    world.run(1)
+    world.turn()
+    world.now_ms += 3_500
+    world.answer(world.asked()[0], Busy("late"))
+    world.turn()
+    trip, fetch = world.asked()
+    world.now_ms += 3_000
+    if is_behind_records:
+        fetch.on_done(Answer(frames=[b"x"], error=Busy("late")), world.now_ms)
+    trip.on_done(Answer(), world.now_ms)
+    if not is_behind_records:
+        world.answer(fetch, Busy("late"))
+    world.turn()
+    following = world.asked()[-1].body
+    assert isinstance(following, FetchRequest)
+    assert (following.max_bytes == 7) == is_behind_records

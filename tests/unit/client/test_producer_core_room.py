@@ -47,7 +47,7 @@ def test_a_commit_that_is_late_is_not_held_against_a_slow_link() -> None:
     arrived, receipt = leaving(world)
     world.now_ms += 3_000
     world.answer(receipt)
-    on_its_way, _ = leaving(world)
+    _, on_its_way, _ = leaving(world)
     outlet = world.core.outlets[1]
     assert [outlet.is_outrun(one, world.now_ms) for one in (arrived, on_its_way)] == [False, True]
 
