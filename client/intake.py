@@ -7,10 +7,13 @@ Invariants:
     IN1 What is refused was not taken: nothing here changes before the record has passed.
     IN2 Once the accumulator refuses, no slot is taken here: in the child of a fork batches are
         still open, and nobody sends them.
+    IN3 No record is refused for a guess, or for what a broker said that may have been started
+        anew since: one is asked first.
 """
 
 import random
 from collections.abc import Callable
+from typing import NoReturn
 
 from ringlog.client.accumulator import ANY_PARTITION, Accumulator, Record, Topic
 from ringlog.client.arguments import topic_name
@@ -27,22 +30,20 @@ from ringlog.client.errors import (
     error_from,
 )
 from ringlog.client.health import Health, dated
-from ringlog.client.messages import MetadataRequest, MetadataResponse
+from ringlog.client.look_ups import LookUps
+from ringlog.client.messages import MetadataResponse
 from ringlog.client.partitioners import Partitioner, PartitionerName
 from ringlog.client.partitioners import partitioner as chosen_partitioner
 from ringlog.client.producer_agent import ProducerAgent
-from ringlog.client.producer_config import MIB, ProducerConfig
+from ringlog.client.producer_config import ProducerConfig
 from ringlog.client.requests import Answer
 from ringlog.client.serializers import HeadersLike, Serializer, to_bytes, to_headers
 from ringlog.storage.record_batch import HEADER_SIZE
 from ringlog.storage.record_codec import MAX_TIMESTAMP, record_size_bound
 from ringlog.storage.types import NO_TIMESTAMP
 
-DEFAULT_MAX_MESSAGE_BYTES = 10 * MIB
-"""A broker's payload limit as long as none has said its own."""
-
 INTERRUPTED_TIMEOUT_S = 5.0
-"""The same for a `with` block that is left by Ctrl-C or by the end of the program."""
+"""Longest flush of a `with` block that is left by Ctrl-C or by the end of the program."""
 
 
 class _Never:
@@ -83,7 +84,8 @@ class Intake:
         self.plain_type: type = bytes if plain else _Never
         """A value of this type takes the fast path of `send` into a slot that is large enough."""
         self.max_block_ms = config.max_block_ms
-        """How long `send` waits for room."""
+        """How long `send` waits for room, and for a look-up."""
+        self.looks = LookUps(client, config.max_block_ms, self.learned)
         self._begun_ms = monotonic_ms()
         self._wall_ms = wall_ms
         self._config = config
@@ -126,20 +128,22 @@ class Intake:
         if batch is not None and (index := batch.put(value, key, pairs, moment)) is not None:
             return Delivery(batch, index)
         size_bytes = record_size_bound(value, key, pairs)
-        self._check_size(topic, size_bytes)
+        if size_bytes > self._config.buffer_memory:
+            self._refuse_for_memory(topic, size_bytes)
         return Record(value, key, pairs, moment, size_bytes)
 
-    def place(self, topic: Topic, key: bytes | None, partition: int | None) -> int:
+    def place(self, topic: Topic, record: Record, partition: int | None) -> int:
         """The partition a record goes to, ANY_PARTITION without key and partition."""
+        self._check_limit(topic.name, record.size_bytes)
         if partition is not None:
             number = as_int(partition)
             if isinstance(number, bool) or not isinstance(number, int):
                 raise InvalidArgument(f"partition is {partition!r}, not an integer")
             chosen = number
-        elif key is None:
+        elif record.key is None:
             return ANY_PARTITION
         else:
-            chosen = self.choose(key, topic.partitions)
+            chosen = self.choose(record.key, topic.partitions)
         if not 0 <= chosen < topic.partitions:
             raise UnknownPartition(
                 f"topic {topic.name!r} has no partition {chosen}, it has {topic.partitions}",
@@ -147,8 +151,11 @@ class Intake:
             )
         return chosen
 
-    def known(self, name: str, partition: int | None) -> Topic | None:
-        """A topic; None when a broker is to be asked, also whether it has that partition by now."""
+    def known(self, name: str, record: Record, partition: int | None) -> Topic | None:
+        """A topic; None when a broker is to be asked, also for its partitions or limit by now."""
+        agent = self.agent
+        if not agent.is_connected and record.size_bytes + HEADER_SIZE > agent.max_message_bytes:
+            return None
         topic = self.topics.get(name)
         number = as_int(partition)
         if topic is not None and isinstance(number, int) and number >= topic.partitions:
@@ -178,33 +185,27 @@ class Intake:
             found = Health("stuck", since_ms, failure.cause, failure.hint)
         else:
             found = self.agent.health(list(self.accumulator.live), now_ms, self._begun_ms)
+            if found.state == "ok":
+                found = self.looks.health() or found
         return dated(found, now_ms, self._wall_ms())
 
-    @property
-    def patience_ms(self) -> int:
-        """How long `send` waits for a topic's metadata."""
-        return max(1, self.max_block_ms)
+    def _refuse_for_memory(self, topic: str, size_bytes: int) -> NoReturn:
+        if self.agent.is_connected:
+            self._check_limit(topic, size_bytes)  # more memory would not help then
+        raise RecordTooLarge(
+            f"the record takes {size_bytes} bytes, buffer_memory is {self._config.buffer_memory}",
+            hint="raise buffer_memory",
+        )
 
-    def _check_size(self, topic: str, size_bytes: int) -> None:
-        limit_bytes = self.agent.max_message_bytes or DEFAULT_MAX_MESSAGE_BYTES
-        if size_bytes + HEADER_SIZE > limit_bytes:
+    def _check_limit(self, topic: str, size_bytes: int) -> None:
+        limit_bytes = self.agent.max_message_bytes
+        if size_bytes + HEADER_SIZE > limit_bytes > 0:
             raise RecordTooLarge(
                 f"the record takes {size_bytes} bytes uncompressed, brokers take at most "
                 f"{limit_bytes - HEADER_SIZE}, and topic {topic!r} perhaps less",
                 hint="raise max.message.bytes of the topic and max_message_bytes of the brokers, "
                 "or store the value elsewhere and send a reference",
             )
-        if size_bytes > self._config.buffer_memory:
-            raise RecordTooLarge(
-                f"the record takes {size_bytes} bytes, buffer_memory is "
-                f"{self._config.buffer_memory}",
-                hint="raise buffer_memory",
-            )
-
-
-def metadata_of(name: str) -> MetadataRequest:
-    """The question whose answer `Intake.learned` takes."""
-    return MetadataRequest([name])
 
 
 def closed_error() -> ClientClosed:

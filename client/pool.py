@@ -119,6 +119,23 @@ class LinkPool:
             return self._rng.choice(ready)
         return ready[0] if ready else None
 
+    @property
+    def max_message_bytes(self) -> int | None:
+        """Smallest payload limit of the ready links; the others may greet with another."""
+        least = None
+        for link in self._links.values():
+            if link.state is LinkState.READY and (least is None or link.max_message_bytes < least):
+                least = link.max_message_bytes
+        return least
+
+    @property
+    def out_of_reach(self) -> NoBrokerReachable | None:
+        """Why no link is ready; None: one is, or none has failed. Only reads."""
+        links = list(self._links.values())
+        failed = [link for link in links if link.reason]
+        is_any_ready = any(link.state is LinkState.READY for link in links)
+        return unreachable(failed) if failed and not is_any_ready else None
+
     def ready_broker(self, broker_id: int) -> Link | None:
         """A ready link to this broker, by whatever address it was made."""
         for link in self._links.values():

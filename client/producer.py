@@ -19,7 +19,7 @@ from collections.abc import Sequence
 from typing import Self
 
 from ringlog.client import at_exit
-from ringlog.client.accumulator import Topic
+from ringlog.client.accumulator import Record, Topic
 from ringlog.client.arguments import existing_topic, optional_timeout
 from ringlog.client.batch import NO_BATCH
 from ringlog.client.connection import Client, forked_error, monotonic_ms
@@ -31,12 +31,10 @@ from ringlog.client.intake import (
     INTERRUPTED_TIMEOUT_S,
     Intake,
     closed_error,
-    metadata_of,
     still_open,
 )
 from ringlog.client.partitioners import Partitioner, PartitionerName
 from ringlog.client.producer_config import MIB, Acks, Compression, configure
-from ringlog.client.requests import ANY_BROKER
 from ringlog.client.serializers import HeadersLike, Serializer
 
 CLOSE_TIMEOUT_S = 5.0
@@ -158,7 +156,7 @@ class BatchProducer:
         Raises:
             UnknownTopic, UnknownPartition, RecordTooLarge, InvalidArgument, SerializationFailed,
             BufferFull (no room within `max_block_ms`), NoBrokerReachable or DeadlineExceeded (no
-            broker told of the topic within it), ClientClosed, ClientForked.
+            broker told of the topic within it; the look-up goes on), ClientClosed, ClientForked.
             The record was not taken.
         """
         # Arguments by keyword alone would cost every call 40 ns more, a sixth of it.
@@ -198,16 +196,24 @@ class BatchProducer:
         record = intake.take(topic, value, key, headers, partition, timestamp_ms)
         if isinstance(record, Delivery):
             return record
-        place = intake.known(topic, partition) or self._look_up(topic)
-        return self._accumulator.add(place, intake.place(place, record.key, partition), record)
+        place = intake.known(topic, record, partition) or self._look_up(topic, record, partition)
+        return self._accumulator.add(place, intake.place(place, record, partition), record)
 
-    def _look_up(self, name: str) -> Topic:
+    def _look_up(self, name: str, record: Record, partition: int | None) -> Topic:
         existing_topic(name)
         if self._closed:
             raise closed_error()
-        timeout_ms = self._intake.patience_ms
-        answer = self._client.call(ANY_BROKER, metadata_of(name), timeout_ms=timeout_ms)
-        return self._intake.learned(name, answer)
+        self._client.refuse_io_thread("a blocking call")
+        intake = self._intake
+        until_ms = monotonic_ms() + intake.max_block_ms
+        look, is_own = intake.looks.join(name)
+        look.wait(intake.max_block_ms / 1000)
+        if not (is_own or look.is_final):
+            if place := intake.known(name, record, partition):
+                return place
+            look, _ = intake.looks.join(name)
+            look.wait((until_ms - monotonic_ms()) / 1000)
+        return intake.looks.topic_of(look)
 
     def health(self) -> Health:
         """Whether records get through, since when not, why, and what to do. Never waits.

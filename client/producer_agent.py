@@ -63,8 +63,10 @@ class ProducerAgent:
             rng: for jitter.
             wall_ms: milliseconds since 1970.
         """
-        self.max_message_bytes: int | None = None
-        """Payload limit of the brokers, once known."""
+        self.max_message_bytes = 0
+        """Payload limit of the brokers, as they last said it; 0: none has."""
+        self.is_connected = False
+        """Whether those that said it are still there: a broker may come back with another."""
         self.accumulator: Accumulator | None = None
         self.failure: RinglogError | None = None
         """Why the client ended."""
@@ -126,9 +128,11 @@ class ProducerAgent:
         """Drive the core; see `connection.Agent`."""
         self._now_ms = now_ms
         core, session = self._core, self._client.session
+        if (limit_bytes := session.max_message_bytes) is not None:
+            self.max_message_bytes = core.max_message_bytes = limit_bytes
+        self.is_connected = limit_bytes is not None
         if session.metadata_answers != self._seen_answers:
             self._seen_answers = session.metadata_answers
-            self.max_message_bytes = core.max_message_bytes = session.max_message_bytes
             for topic in list(self._topics.values()):
                 self._update(topic, session.metadata.topic(topic.name))
             core.on_metadata(now_ms)

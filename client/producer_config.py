@@ -50,7 +50,7 @@ class ProducerConfig:
     and one batch, or the batches of one partition that go again), and for a record that waits some
     130 bytes a header, 40 for `timestamp_ms` and 300 a callback."""
     max_block_ms: int = 60_000
-    """Longest time `send` waits for room or for metadata."""
+    """Longest time `send` waits for room or for metadata; the look-up goes on without it."""
     delivery_timeout_ms: int = 120_000
     """From `send` to the end of the delivery, all retries included. Where more is sent than a link
     carries, a delivery may be given up after half of it."""

@@ -151,9 +151,13 @@ class Session:
 
     @property
     def max_message_bytes(self) -> int | None:
-        """Smallest payload limit of the brokers met so far, in bytes; None before the first."""
-        known = [link.max_message_bytes for link in self._pool.links if link.max_message_bytes]
-        return min(known) if known else None
+        """Smallest payload limit of the brokers that are connected, in bytes; None without any."""
+        return self._pool.max_message_bytes
+
+    @property
+    def out_of_reach(self) -> NoBrokerReachable | None:
+        """Why no broker is connected; None: one is, or no attempt has failed. For any thread."""
+        return self._pool.out_of_reach
 
     def is_ready(self, address: str) -> bool:
         """Whether a broker has greeted on the connection to `address`."""

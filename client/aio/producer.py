@@ -17,7 +17,6 @@ import os
 import random
 import types
 from collections.abc import Sequence
-from functools import partial
 from typing import Self
 
 from ringlog.client.accumulator import Record, Topic
@@ -29,19 +28,17 @@ from ringlog.client.arguments import existing_topic, optional_timeout
 from ringlog.client.at_exit import yielding_to
 from ringlog.client.batch import NO_BATCH
 from ringlog.client.delivery import Delivery
-from ringlog.client.engine import forked_error, monotonic_ms, request_of, wall_ms
+from ringlog.client.engine import forked_error, monotonic_ms, wall_ms
 from ringlog.client.errors import ClientForked, DeadlineExceeded
 from ringlog.client.health import Health
 from ringlog.client.intake import (
     INTERRUPTED_TIMEOUT_S,
     Intake,
     closed_error,
-    metadata_of,
     still_open,
 )
 from ringlog.client.partitioners import Partitioner, PartitionerName
 from ringlog.client.producer_config import MIB, Acks, Compression, configure
-from ringlog.client.requests import ANY_BROKER, Answer
 from ringlog.client.serializers import HeadersLike, Serializer
 
 BATCHES_A_TURN = 3
@@ -115,8 +112,6 @@ class AsyncBatchProducer:
         # Of the fast path: one attribute each.
         self._sticky = self._accumulator.sticky
         self._plain_type = intake.plain_type
-        self._looks: dict[str, list[asyncio.Future[Answer]]] = {}
-        """Who waits for the metadata of a topic; one request for all of them."""
         self._batches_a_turn = max(1, min(BATCHES_A_TURN, RECORDS_A_TURN // batch_size))
         self._opened = 0
         """Batches opened since the others were last let run."""
@@ -182,7 +177,7 @@ class AsyncBatchProducer:
         Raises:
             UnknownTopic, UnknownPartition, RecordTooLarge, InvalidArgument, SerializationFailed,
             BufferFull (no room within `max_block_ms`), NoBrokerReachable or DeadlineExceeded (no
-            broker told of the topic within it), ClientClosed, ClientForked.
+            broker told of the topic within it; the look-up goes on), ClientClosed, ClientForked.
             The record was not taken; nor was it when the call is cancelled.
         """
         # Arguments by keyword alone would cost every call 40 ns more, a sixth of it.
@@ -221,8 +216,9 @@ class AsyncBatchProducer:
         if self._opened >= self._batches_a_turn:
             self._opened = 0
             await asyncio.sleep(0)
-        place = intake.known(topic, partition) or await self._look_up(topic)
-        chosen = intake.place(place, record.key, partition)
+        place = intake.known(topic, record, partition)
+        place = place or await self._look_up(topic, record, partition)
+        chosen = intake.place(place, record, partition)
         delivery = self._accumulator.offer(place, chosen, record)
         if delivery is None:
             delivery = await self._send_with_room(place, chosen, record)
@@ -240,24 +236,20 @@ class AsyncBatchProducer:
             if delivery is not None:
                 return delivery
 
-    async def _look_up(self, name: str) -> Topic:
+    async def _look_up(self, name: str, record: Record, partition: int | None) -> Topic:
         existing_topic(name)
         if self._closed:
             raise closed_error()
-        waiting = self._looks.get(name)
-        if waiting is None:
-            request = request_of(
-                (ANY_BROKER, metadata_of(name)),
-                # Not `self`: the request is kept until its deadline.
-                partial(_on_looked_up, self._looks, name),
-                timeout_ms=self._intake.patience_ms,
-                retry=True,
-            )
-            self._client.submit(request)
-            waiting = self._looks[name] = []
-        future = asyncio.get_running_loop().create_future()
-        waiting.append(future)
-        return self._intake.learned(name, await future)
+        intake = self._intake
+        until_ms = monotonic_ms() + intake.max_block_ms
+        look, is_own = intake.looks.join(name)
+        await ended(look, intake.max_block_ms / 1000)
+        if not (is_own or look.is_final):
+            if place := intake.known(name, record, partition):
+                return place
+            look, _ = intake.looks.join(name)
+            await ended(look, (until_ms - monotonic_ms()) / 1000)
+        return intake.looks.topic_of(look)
 
     def health(self) -> Health:
         """Whether records get through, since when not, why, and what to do. Never waits.
@@ -324,14 +316,6 @@ class AsyncBatchProducer:
         """In the child of a fork: refuse, unless nothing was started yet."""
         if self._client.forked:
             self._accumulator.forked(forked_error())
-
-
-def _on_looked_up(
-    looks: dict[str, list[asyncio.Future[Answer]]], name: str, answer: Answer, _now_ms: int
-) -> None:
-    for future in looks.pop(name):
-        if not future.done():
-            future.set_result(answer)
 
 
 def _after_fork_in_child() -> None:

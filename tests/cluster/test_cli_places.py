@@ -37,8 +37,8 @@ def test_a_partition_that_is_not_there_is_exit_3_with_the_count(broker: CliBroke
 
 def test_a_first_record_larger_than_the_broker_takes_is_refused_unsent(broker: CliBroker) -> None:
     with BatchProducer(broker.address) as producer:
-        with pytest.raises(RecordTooLarge, match="not sent"):
-            producer.send("t", b"x" * 300_000).result(30)
+        with pytest.raises(RecordTooLarge, match="take at most"):
+            producer.send("t", b"x" * 300_000)
         assert producer.send("t", b"c").result(30).offset == 2
 
 

@@ -19,7 +19,7 @@ from ringlog.client.errors import (
     UnknownPartition,
     UnknownTopic,
 )
-from ringlog.client.intake import Intake, closed_error, metadata_of, still_open
+from ringlog.client.intake import Intake, closed_error, still_open
 from ringlog.client.messages import (
     MetadataResponse,
     PartitionMetadata,
@@ -44,6 +44,10 @@ def intake_of(serializer: Serializer | None = None, **settings: int) -> Intake:
     )
 
 
+def record_of(key: bytes | None, size_bytes: int = 10) -> Record:
+    return Record(b"", key, (), 0, size_bytes)
+
+
 def test_text_becomes_bytes_and_the_size_is_an_upper_bound() -> None:
     record = intake_of().take("t", "ü", b"k", {"a": "b"}, None, 7)
     assert isinstance(record, Record)
@@ -58,19 +62,19 @@ def test_a_record_that_no_batch_can_hold_is_refused() -> None:
         intake.take("t", b"x" * (2 << 20), None, None, None, None)
     intake.agent.max_message_bytes = 500
     with pytest.raises(RecordTooLarge, match=r"max\.message\.bytes"):
-        intake.take("t", b"x" * 600, None, None, None, None)
+        intake.place(Topic("t", 1, [0]), record_of(None, 600), None)
 
 
 def test_the_partition_is_the_one_named_or_that_of_the_key() -> None:
     intake, topic = intake_of(), Topic("t", 2, [0, 1])
-    assert intake.place(topic, b"kk", 1) == 1
-    assert intake.place(topic, b"k", None) == 1
-    assert intake.place(topic, None, None) == ANY_PARTITION
+    assert intake.place(topic, record_of(b"kk"), 1) == 1
+    assert intake.place(topic, record_of(b"k"), None) == 1
+    assert intake.place(topic, record_of(None), None) == ANY_PARTITION
     for key, partition in ((b"kk", None), (None, 2), (None, -1)):
         with pytest.raises(UnknownPartition, match="has 2"):
-            intake.place(topic, key, partition)
+            intake.place(topic, record_of(key), partition)
     with pytest.raises(InvalidArgument):
-        intake.place(topic, None, True)
+        intake.place(topic, record_of(None), True)
 
 
 def take(intake: Intake, given: dict[str, Any]) -> Delivery | Record:
@@ -84,7 +88,7 @@ def opened(intake: Intake, given: dict[str, Any]) -> Delivery:
     topic = intake.topics["t"] = Topic("t", 1, [0])
     record = take(intake, given)
     assert isinstance(record, Record), "no batch yet"
-    partition = intake.place(topic, record.key, given.get("partition"))
+    partition = intake.place(topic, record, given.get("partition"))
     return intake.accumulator.add(topic, partition, record)
 
 
@@ -156,12 +160,6 @@ def test_a_topic_is_learned_from_an_answer() -> None:
     gone = MetadataResponse("c", 1, [], [TopicMetadata("t", b"", [], info)])
     with pytest.raises(UnknownTopic):
         intake.learned("t", Answer(gone))
-    assert metadata_of("t").topics == ["t"]
-
-
-def test_how_long_metadata_may_take() -> None:
-    assert intake_of(max_block_ms=0).patience_ms == 1
-    assert intake_of(max_block_ms=70).patience_ms == 70
 
 
 def test_what_is_said() -> None:

@@ -154,6 +154,7 @@ def test_too_large_names_size_limit_and_setting(broker: ScriptedBroker) -> None:
     producer = BatchProducer(broker.address, delivery_timeout_ms=2_000)
     with pytest.raises(RecordTooLarge, match=r"1153\d{4} bytes .* at most 10485699") as caught:
         producer.send("t", b"x" * (11 << 20))
+    producer.close()
     assert "max.message.bytes" in caught.value.hint
     small = BatchProducer("127.0.0.1:1", buffer_memory=2 << 20)
     with small, pytest.raises(RecordTooLarge, match="buffer_memory is 2097152"):

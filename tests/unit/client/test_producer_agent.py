@@ -195,7 +195,7 @@ def test_behind_a_proxy_that_takes_all_a_slow_link_is_still_seen_to_be_outrun() 
     world.act()
     world.wait(100)
     world.reply_metadata()
-    world.agent._core.max_message_bytes = None
+    world.session._pool.link("a:1").max_message_bytes = 64 * MIB
     world.send(bytes(MIB))
     world.give_id()
     first = world.produced()
@@ -367,7 +367,7 @@ def test_a_leader_that_hangs_is_left_once_another_is_known() -> None:
 def test_a_large_request_gets_more_time_within_its_deadline(mib: int, timeout_ms: int) -> None:
     world = World()
     world.act()
-    world.agent._core.max_message_bytes = None
+    world.session._pool.link("a:1").max_message_bytes = 64 * MIB
     delivery = world.send(bytes(mib << 20))
     world.give_id()
     assert delivery.batch.carrier is not None

@@ -12,6 +12,7 @@ import pytest
 from ringlog.client.aio import producer as producer_module
 from ringlog.client.aio.delivery import AsyncDelivery
 from ringlog.client.aio.producer import AsyncBatchProducer
+from ringlog.client.aio.waiting import ended
 from ringlog.client.errors import (
     BufferFull,
     ClientClosed,
@@ -25,7 +26,6 @@ from ringlog.client.errors import (
     UnknownPartition,
     UnknownTopic,
 )
-from ringlog.client.intake import Intake
 from ringlog.client.messages import ApiKey
 from ringlog.client.wire import RequestHeader
 from tests.looped import looped
@@ -130,7 +130,7 @@ async def test_many_tasks_ask_once_for_a_topic(broker: ScriptedBroker) -> None:
             *(producer.send("nope", b"x") for _ in range(20)), return_exceptions=True
         )
         assert all(isinstance(one, UnknownTopic) for one in failed)
-        assert producer._looks == {}
+        assert producer._intake.looks.under_way == {}
 
 
 @pytest.mark.parametrize(
@@ -162,12 +162,10 @@ def full(**settings: int) -> dict[str, int]:
 
 
 @looped
-async def test_without_room_it_waits_and_then_says_so(
-    broker: ScriptedBroker, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(Intake, "patience_ms", 20_000)  # the topic need not be found in 50 ms
+async def test_without_room_it_waits_and_then_says_so(broker: ScriptedBroker) -> None:
     broker.script = silent
     producer = AsyncBatchProducer(broker.address, **full(max_block_ms=50))  # type: ignore[arg-type]  # by name
+    await ended(producer._intake.looks.join("t")[0], 20)  # it need not be found in 50 ms
     await producer.send("t", b"x" * 900)
     with pytest.raises(BufferFull, match="max_block_ms = 50"):
         await producer.send("t", b"x" * 900)

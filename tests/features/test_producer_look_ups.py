@@ -1,0 +1,88 @@
+"""What a producer has to ask a broker before it takes a record, blocking and in a loop."""
+
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import TypeVar
+
+import pytest
+
+from ringlog.client import Admin
+from ringlog.client.errors import DeadlineExceeded, RecordTooLarge, UnknownTopic
+from ringlog.tools.loopback import HOST, free_port
+from tests.complaints.clients import Clients
+from tests.cutting_proxy import CuttingProxy
+from tests.features.broker_on_loopback import broker_on_loopback
+from tests.features.group_on_loopback import PATIENCE_S, TOPIC
+
+T = TypeVar("T")
+
+
+@pytest.fixture(params=["blocking", "asyncio"])
+def clients(request: pytest.FixtureRequest) -> Iterator[Clients]:
+    made = Clients(request.param)
+    yield made
+    made.close()
+
+
+def at_last(call: Callable[[], T], passing: type[Exception] = DeadlineExceeded) -> T:
+    """Call until it is true, and no longer raises `passing`."""
+    until_s = time.monotonic() + PATIENCE_S
+    while time.monotonic() < until_s:
+        try:
+            if found := call():
+                return found
+        except passing:
+            pass
+        time.sleep(0.01)
+    pytest.fail("it never came to pass")
+
+
+def test_a_producer_that_never_blocks_comes_to_take_records(
+    tmp_path: Path, clients: Clients, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ringlog.client.look_ups.PATIENCE_MS", 600_000)
+    with broker_on_loopback(tmp_path) as endpoint, CuttingProxy(str(endpoint)) as proxy:
+        with Admin(str(endpoint)) as admin:
+            admin.create_topic(TOPIC)
+        proxy.pause()
+        with clients.producer(proxy.address, max_block_ms=0) as producer:
+            with pytest.raises(DeadlineExceeded, match=r"max_block_ms = 0 \(the look-up goes on"):
+                producer.send(TOPIC, b"early")
+            assert producer.health().state == "ok"
+            monkeypatch.setattr("ringlog.client.look_ups.PATIENCE_MS", 0)
+            assert "no answer about topic" in producer.health().why
+            proxy.restore()
+            at_last(lambda: producer.health().state == "ok")
+            assert producer.send(TOPIC, b"x").result(PATIENCE_S).offset == 0
+            with pytest.raises(UnknownTopic):
+                at_last(lambda: producer.send("unheard-of", b"x"))
+
+
+def test_a_producer_that_never_blocks_names_the_broker_that_is_not_there(clients: Clients) -> None:
+    with clients.producer(f"{HOST}:{free_port()}", max_block_ms=0) as producer:
+        with pytest.raises(DeadlineExceeded):
+            producer.send(TOPIC, b"x")
+        at_last(lambda: "refused" in producer.health().why)
+        with pytest.raises(DeadlineExceeded, match="refused"):
+            producer.send(TOPIC, b"x")
+
+
+def test_a_record_is_held_against_the_limit_that_the_broker_has_now(
+    tmp_path: Path, clients: Clients
+) -> None:
+    listen, value = f"{HOST}:{free_port()}", bytes(11 << 20)
+    with clients.producer(listen) as old, clients.producer(listen) as new:
+        with broker_on_loopback(tmp_path, listen=listen), Admin(listen) as admin:
+            admin.create_topic(TOPIC)
+            with pytest.raises(RecordTooLarge, match="take at most"):
+                old.send(TOPIC, value)
+        with broker_on_loopback(tmp_path, listen=listen, max_message_bytes=16 << 20):
+            with Admin(listen) as admin:
+                admin.alter_topic(TOPIC, {"max.message.bytes": str(12 << 20)})
+            assert new.send(TOPIC, value).result(PATIENCE_S).offset == 0
+            # Once it has heard that its connection is gone.
+            assert (
+                at_last(lambda: old.send(TOPIC, value), RecordTooLarge).result(PATIENCE_S).offset
+                == 1
+            )

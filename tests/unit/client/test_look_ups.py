@@ -1,0 +1,41 @@
+"""Who asks about a topic, and whom an answer refuses. In a loop, where the order is certain."""
+
+from collections.abc import Iterator
+
+import pytest
+
+from ringlog.client.aio.producer import AsyncBatchProducer
+from ringlog.client.aio.waiting import ended
+from ringlog.client.messages import ApiKey
+from ringlog.client.wire import RequestHeader
+from tests.looped import looped
+from tests.unit.client.scripted_broker import ScriptedBroker
+
+
+@pytest.fixture
+def broker() -> Iterator[ScriptedBroker]:
+    with ScriptedBroker({"t": 1}) as running:
+        yield running
+
+
+@looped
+async def test_an_answer_to_an_older_question_refuses_nobody(broker: ScriptedBroker) -> None:
+    def made_since(request: RequestHeader, count: int) -> None:
+        if request.api_key == ApiKey.METADATA and count:
+            broker.topics["new"] = 1
+
+    broker.script = made_since
+    async with AsyncBatchProducer(broker.address) as producer:
+        producer._intake.looks.join("new")
+        await (await producer.send("new", b"x"))
+
+
+@looped
+async def test_sends_that_do_not_wait_ask_once(broker: ScriptedBroker) -> None:
+    async with AsyncBatchProducer(broker.address, max_block_ms=0) as producer:
+        looks = [producer._intake.looks.join("t")[0] for _ in range(20)]
+        assert await ended(looks[-1], 20)
+        assert len(set(looks)) == 1
+        await (await producer.send("t", b"x"))
+    # It is asked again when its answer takes 250 ms.
+    assert broker.seen.count(ApiKey.METADATA) < 10
