@@ -29,7 +29,7 @@ import random
 import threading
 from collections.abc import Callable, Sequence
 
-from ringlog.client.batch import NO_OFFSET, SLOT_OVERHEAD_BYTES, Batch, Owner
+from ringlog.client.batch import NO_OFFSET, SLOT_OVERHEAD_BYTES, Batch, Owner, objects_bytes
 from ringlog.client.completion import Completion
 from ringlog.client.delivery import Delivery
 from ringlog.client.errors import BufferFull, RinglogError
@@ -74,7 +74,7 @@ class Topic:
 class Record:
     """One record on its way into a batch."""
 
-    __slots__ = ("headers", "key", "size_bytes", "timestamp_ms", "value")
+    __slots__ = ("headers", "key", "size_bytes", "timestamp_ms", "value", "wire_bytes")
 
     def __init__(
         self,
@@ -82,13 +82,16 @@ class Record:
         key: bytes | None,
         headers: Headers,
         timestamp_ms: int,
-        size_bytes: int,
+        wire_bytes: int,
     ) -> None:
         self.value = value
         self.key = key
         self.headers = headers
         self.timestamp_ms = timestamp_ms
-        self.size_bytes = size_bytes
+        self.wire_bytes = wire_bytes
+        """In a batch that is not compressed, at most."""
+        self.size_bytes = wire_bytes + objects_bytes(headers, timestamp_ms)
+        """What it counts for until then."""
 
 
 class Accumulator:

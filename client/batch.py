@@ -51,9 +51,19 @@ NO_OFFSET = -1
 _BYTES_OVERHEAD = sys.getsizeof(b"") + 8
 """What a key or a value takes in memory beside its content: its object and its place in a list."""
 _FRAME_BYTES = record_size_bound(None)
-_HEADER_BYTES = record_size_bound(None, headers=[("", None)]) - _FRAME_BYTES
+_PAIR_BYTES = sys.getsizeof(("", b"")) + _BYTES_OVERHEAD
+"""Objects of one header. Not that of its name: most programs have one for all records."""
+_TUPLE_BYTES = sys.getsizeof(()) + 8
+_TIMESTAMP_BYTES = sys.getsizeof(1 << 40) + 8
+_HEADER_BYTES = record_size_bound(None, headers=[("", None)]) - _FRAME_BYTES + _PAIR_BYTES
 SLOT_OVERHEAD_BYTES = 2 * _BYTES_OVERHEAD + _FRAME_BYTES
 """What a record counts for beside key, value and headers, at most: see `weigh`."""
+
+
+def objects_bytes(headers: Headers, timestamp_ms: int) -> int:
+    """What headers and timestamp of a record take in memory beside their content."""
+    size_bytes = _TUPLE_BYTES + len(headers) * _PAIR_BYTES if headers else 0
+    return size_bytes if timestamp_ms == NO_TIMESTAMP else size_bytes + _TIMESTAMP_BYTES
 
 
 class _Empty:
@@ -229,9 +239,14 @@ class Batch(Completion):
         if headers:
             if self.headers is None:
                 return None
+            size_bytes += _TUPLE_BYTES
             for name, content in headers:
                 size_bytes += _HEADER_BYTES + len(name.encode()) + len(content or b"")
-        if size_bytes > self.slot_bytes or (timestamp_ms >= 0 and self.timestamps is None):
+        if timestamp_ms >= 0:
+            if self.timestamps is None:
+                return None
+            size_bytes += _TIMESTAMP_BYTES
+        if size_bytes > self.slot_bytes:
             return None
         for index in self.slots:
             return index if self.write(index, value, key, headers, timestamp_ms) else None
@@ -324,10 +339,15 @@ class Batch(Completion):
         if keys is not None:
             size += sum(map(len, filter(None, keys[part]))) + len(values) * _BYTES_OVERHEAD
         if headers is not None:
-            pairs = list(chain.from_iterable(headers[part]))
+            given = list(filter(None, headers[part]))
+            pairs = list(chain.from_iterable(given))
+            size += len(given) * _TUPLE_BYTES
             size += len(values) * _FRAME_BYTES + len(pairs) * _HEADER_BYTES
             size += len("".join(map(itemgetter(0), pairs)).encode())
             size += sum(map(len, filter(None, map(itemgetter(1), pairs))))
+        if self.timestamps is not None:
+            times = self.timestamps[part]
+            size += (len(times) - times.count(NO_TIMESTAMP)) * _TIMESTAMP_BYTES
         return size
 
     def close(self) -> None:

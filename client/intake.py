@@ -127,14 +127,14 @@ class Intake:
                 batch = self.accumulator.sticky.get(topic)
         if batch is not None and (index := batch.put(value, key, pairs, moment)) is not None:
             return Delivery(batch, index)
-        size_bytes = record_size_bound(value, key, pairs)
-        if size_bytes > self._config.buffer_memory:
-            self._refuse_for_memory(topic, size_bytes)
-        return Record(value, key, pairs, moment, size_bytes)
+        record = Record(value, key, pairs, moment, record_size_bound(value, key, pairs))
+        if record.size_bytes > self._config.buffer_memory:
+            self._refuse_for_memory(topic, record)
+        return record
 
     def place(self, topic: Topic, record: Record, partition: int | None) -> int:
         """The partition a record goes to, ANY_PARTITION without key and partition."""
-        self._check_limit(topic.name, record.size_bytes)
+        self._check_limit(topic.name, record.wire_bytes)
         if partition is not None:
             number = as_int(partition)
             if isinstance(number, bool) or not isinstance(number, int):
@@ -154,7 +154,7 @@ class Intake:
     def known(self, name: str, record: Record, partition: int | None) -> Topic | None:
         """A topic; None when a broker is to be asked, also for its partitions or limit by now."""
         agent = self.agent
-        if not agent.is_connected and record.size_bytes + HEADER_SIZE > agent.max_message_bytes:
+        if not agent.is_connected and record.wire_bytes + HEADER_SIZE > agent.max_message_bytes:
             return None
         topic = self.topics.get(name)
         number = as_int(partition)
@@ -189,11 +189,12 @@ class Intake:
                 found = self.looks.health() or found
         return dated(found, now_ms, self._wall_ms())
 
-    def _refuse_for_memory(self, topic: str, size_bytes: int) -> NoReturn:
+    def _refuse_for_memory(self, topic: str, record: Record) -> NoReturn:
         if self.agent.is_connected:
-            self._check_limit(topic, size_bytes)  # more memory would not help then
+            self._check_limit(topic, record.wire_bytes)  # more memory would not help then
         raise RecordTooLarge(
-            f"the record takes {size_bytes} bytes, buffer_memory is {self._config.buffer_memory}",
+            f"the record takes {record.size_bytes} bytes, buffer_memory is "
+            f"{self._config.buffer_memory}",
             hint="raise buffer_memory",
         )
 

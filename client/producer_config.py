@@ -47,8 +47,8 @@ class ProducerConfig:
     buffer_memory: int = 64 * MIB
     """Most bytes that wait to be acknowledged; beyond it `send` waits. Beside them the process
     holds a copy of what is on its way (to each broker what the link carries in 2 s, at most 16 MiB
-    and one batch, or the batches of one partition that go again), and for a record that waits some
-    130 bytes a header, 40 for `timestamp_ms` and 300 a callback."""
+    and one batch, or the batches of one partition that go again), and some 300 bytes for each
+    callback."""
     max_block_ms: int = 60_000
     """Longest time `send` waits for room or for metadata; the look-up goes on without it."""
     delivery_timeout_ms: int = 120_000

@@ -98,7 +98,7 @@ def test_a_batch_weighs_what_was_written_and_a_part_for_what_is_about_to_be() ->
     batch.keys[3], batch.headers[3] = b"k" * 300, (("name", b"h" * 500),)
     before = batch.weigh()
     fill(batch, b"y" * 200)
-    assert 1000 < batch.weigh() - before < 1150
+    assert 1150 < batch.weigh() - before < 1300
 
 
 def test_columns_of_plain_records_share_the_time_of_leaving() -> None:

@@ -1,6 +1,7 @@
 """What a record goes through before it has its place."""
 
 import random
+import tracemalloc
 from typing import Any
 
 import pytest
@@ -11,6 +12,7 @@ from ringlog.client.connection import Client
 from ringlog.client.delivery import Delivery
 from ringlog.client.engine import forked_error
 from ringlog.client.errors import (
+    BufferFull,
     ClientClosed,
     DeadlineExceeded,
     InvalidArgument,
@@ -176,3 +178,26 @@ def test_a_producer_whose_first_record_no_broker_answers_says_so() -> None:
             intake.learned("t", Answer(error=nobody))
     found = intake.health()
     assert (found.state, found.why, found.hint) == ("waiting", nobody.cause, "start it")
+
+
+@pytest.mark.parametrize("kind", ["headers", "timestamp_ms"])
+def test_a_full_buffer_of_small_records_takes_what_it_may(kind: str) -> None:
+    intake = intake_of(buffer_memory=1 << 17, batch_bytes=1 << 14, max_block_ms=0)
+    topic = intake.topics["t"] = Topic("t", 1, [0])
+
+    def fill() -> None:
+        for number in range(1 << 40, 1 << 41):
+            extra = {"a": f"{number}", "b": f"{number}"} if kind == "headers" else number
+            record = take(intake, {"value": b"%d" % number, kind: extra})
+            if isinstance(record, Record):
+                intake.accumulator.add(topic, ANY_PARTITION, record)
+
+    take(intake, {})
+    tracemalloc.start()
+    try:
+        with pytest.raises(BufferFull):
+            fill()
+        held_bytes, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert held_bytes < 1.4 * (1 << 17)
