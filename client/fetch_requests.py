@@ -1,13 +1,15 @@
 """Partitions that are due, as requests to their leader.
 
 Owns how many partitions share a request and what its answer may bring. Must not know why they are
-due.
+due, or how the room is divided.
 
 Invariants:
     FR1 Each partition of a request counts as being asked for; at most
         `MAX_PARTITIONS_PER_REQUEST` of them share one, the rest has its turn next.
+    FR2 An answer never waits for `min_bytes` that only a share of the room keeps from coming.
 """
 
+from collections.abc import Mapping
 from typing import NamedTuple
 
 from ringlog.client.fetch_slot import Slot
@@ -63,23 +65,27 @@ def look_request(leader: int, slots: list[Slot]) -> Outgoing:
     return _outgoing(leader, ListOffsetsRequest(rows), slots)
 
 
-def fetch_request(leader: int, slots: list[Slot], limits: FetchLimits, room_bytes: int) -> Outgoing:
-    """Ask for what follows in each of `slots`, within half of `room_bytes`."""
-    slots = slots[:MAX_PARTITIONS_PER_REQUEST]
+def fetch_request(leader: int, sizes: Mapping[Slot, int], limits: FetchLimits) -> Outgoing:
+    """Ask for what follows in each slot, so many bytes of each, in that order."""
+    slots = list(sizes)[:MAX_PARTITIONS_PER_REQUEST]
+    min_bytes = limits.min_bytes
+    for slot in slots:
+        slot.asked_bytes = sizes[slot]
+        if slot.high_watermark > slot.fetch_from and sizes[slot] < limits.partition_bytes:
+            min_bytes = min(min_bytes, 1)
     rows = [
         FetchPartition(
             slot.partition.topic,
             slot.topic_uuid,
             slot.partition.partition,
             slot.fetch_from,
-            limits.partition_bytes,
+            min(slot.asked_bytes, limits.partition_bytes) or 1,
             slot.epoch_before,
         )
         for slot in slots
     ]
-    # Half of the room: a request that waits for idle partitions leaves some for busy ones.
-    share = min(len(rows) * limits.partition_bytes, limits.max_bytes, room_bytes // 2)
-    body = FetchRequest(limits.max_wait_ms, limits.min_bytes, max(1, share), rows)
+    max_bytes = min(sum(slot.asked_bytes for slot in slots), limits.max_bytes)
+    body = FetchRequest(limits.max_wait_ms, min_bytes, max(1, max_bytes), rows)
     return _outgoing(leader, body, slots)
 
 

@@ -22,6 +22,8 @@ from ringlog.client.errors import RinglogError, StaleTopic, UnknownPartition, Un
 from ringlog.client.messages import LATEST
 from ringlog.client.metadata import NO_EPOCH, NO_LEADER, SecondLook
 from ringlog.client.record import Record
+from ringlog.storage.errors import CorruptBatch
+from ringlog.storage.record_batch import iter_batches
 from ringlog.storage.types import TopicPartition
 
 NO_OFFSET = -1
@@ -73,12 +75,14 @@ class Gate(Protocol):
 class Chunk:
     """Batches of one answer, and how far they were handed out."""
 
-    __slots__ = ("batch", "data", "index", "offset", "position_bytes", "slot")
+    __slots__ = ("batch", "data", "epoch_before", "index", "offset", "position_bytes", "slot")
 
     def __init__(self, slot: "Slot", offset: int, data: memoryview) -> None:
         self.slot = slot
         self.offset = offset
         """Where reading begins: records below it in the first batch are left out."""
+        self.epoch_before = slot.epoch_before
+        """What its fetch has said of the batch before it."""
         self.data = data
         self.position_bytes = 0
         """Byte position of the next batch to decode."""
@@ -101,10 +105,12 @@ class Slot:
     """See the module. Guarded by the lock of the fetcher's owner."""
 
     __slots__ = (
+        "asked_bytes",
         "asked_epoch",
         "asked_ms",
         "asked_of",
         "attempts",
+        "batch_bytes",
         "chunks",
         "error",
         "fetch_from",
@@ -155,6 +161,8 @@ class Slot:
         self.is_shut = False
         """Whether its gate lets nothing through just now; it is fetched from all the same."""
         self.fetching = False
+        # Its part of the request, while it is `fetching`; the largest batch of its last chunk.
+        self.asked_bytes = self.batch_bytes = 0
         self.chunks: deque[Chunk] = deque()
         self.had = 0  # records that it has handed out, as `client.turns` counts them
         self.error: RinglogError | None = None
@@ -166,10 +174,8 @@ class Slot:
         """Broker that was asked last; NO_LEADER: nobody could be."""
         # When it was asked for last, and last with a good answer; 0: never.
         self.asked_ms = self.well_ms = 0
-        self.asked_epoch = NO_EPOCH
-        """Epoch in which it led."""
-        self.leader_epoch = NO_EPOCH
-        """Newest epoch of a leader that was heard of."""
+        # The epoch in which that broker led, and the newest of a leader that was heard of.
+        self.asked_epoch = self.leader_epoch = NO_EPOCH
         self.seeks_leader = False
         """Whether it waits for a leader to be found."""
         self.read_to = (NO_OFFSET, NO_EPOCH)
@@ -184,6 +190,19 @@ class Slot:
         return self.paused or self.is_shut
 
     @property
+    def is_behind(self) -> bool:
+        """Whether there may be more to fetch: its leader did not say that this is the end."""
+        return self.fetch_from != self.high_watermark
+
+    @property
+    def held_bytes(self) -> int:
+        """What is buffered of it, and asked for."""
+        held = self.asked_bytes if self.fetching else 0
+        for chunk in self.chunks:
+            held += len(chunk.data)
+        return held
+
+    @property
     def is_granted(self) -> bool:
         """Whether a group's coordinator says that it exists, in this life of its topic.
 
@@ -196,6 +215,40 @@ class Slot:
         """Epoch of the batch that was read before `fetch_from`; NO_EPOCH: not known."""
         end, epoch = self.read_to
         return epoch if end == self.fetch_from else NO_EPOCH
+
+    def take_in(self, data: memoryview) -> None:
+        """Buffer the batches of an answer; they hold `fetch_from` or what comes after a gap.
+
+        Raises:
+            CorruptBatch: they are not whole batches, or not in ascending order from there on.
+        """
+        end_bytes, largest_bytes, next_offset, epoch = 0, 0, self.fetch_from, NO_EPOCH
+        for position_bytes, header in iter_batches(data):
+            overlaps = end_bytes > 0 and header.base_offset < next_offset
+            if overlaps or header.next_offset <= next_offset:
+                raise CorruptBatch(
+                    f"a batch of offsets {header.base_offset} to {header.next_offset} (exclusive) "
+                    f"where {next_offset} should follow"
+                )
+            next_offset, epoch = header.next_offset, header.leader_epoch
+            largest_bytes = max(largest_bytes, header.size_bytes)
+            end_bytes = position_bytes + header.size_bytes
+        if end_bytes != len(data) or not end_bytes:
+            raise CorruptBatch(f"{len(data)} bytes are no whole batches")
+        self.chunks.append(Chunk(self, self.fetch_from, data))
+        self.batch_bytes = largest_bytes
+        self.fetch_from = next_offset
+        self.read_to = (next_offset, epoch)
+        self.is_fresh = False
+
+    def drop_last(self) -> int:
+        """Have the last chunk, which is not the first, fetched again; returns its size."""
+        chunk = self.chunks.pop()
+        self.fetch_from = chunk.offset
+        self.read_to = (chunk.offset, chunk.epoch_before)
+        self.version += 1
+        self.fetching = False
+        return len(chunk.data)
 
     def note_leader(self, epoch: int) -> None:
         """A leader of that epoch is known: what an older one did does not count against it."""

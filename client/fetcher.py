@@ -1,15 +1,16 @@
 """Which partitions to ask whom, and what to do with the answers: the consumer's core.
 
-Owns positions and buffers; whose turn it is, `client.turns` says. Sans-IO: `turn` gives the
-requests that are due, `on_answer` takes what became of one. Must not know sockets, threads or
-how records are decoded. Its owner guards it with one lock.
+Owns positions and buffers; whose turn it is, `client.turns` says, and who gets how much room,
+`client.fetch_room`. Sans-IO: `turn` gives the requests that are due, `on_answer` takes what became
+of one. Must not know sockets, threads or how records are decoded. Its owner guards it with one
+lock.
 
 Invariants:
     FE1 Every offset from a slot's position on is fetched once, in order: a slot has at most one
         request on its way, and `fetch_from` moves only by an answer to that request.
     FE2 What is buffered and what is asked for stay within `buffer_bytes`; over it goes only what
         makes the first batch of an answer fit. What is buffered of a paused partition makes
-        room for the others.
+        room for the others, and so does a second chunk that is larger than its share is by now.
     FE3 A position never jumps in silence: each jump is an event or an error. A start at
         the earliest that lost a race is no jump: nothing was read yet.
     FE4 An error halts its own partition and is raised once; the others go on.
@@ -42,6 +43,7 @@ from ringlog.client.errors import (
     error_from,
 )
 from ringlog.client.fetch_requests import FetchLimits, Outgoing, fetch_request, look_request
+from ringlog.client.fetch_room import Room
 from ringlog.client.fetch_slot import CORRUPT_HINT, GONE, NO_OFFSET, Chunk, Slot, SlotState
 from ringlog.client.messages import (
     EARLIEST,
@@ -51,13 +53,12 @@ from ringlog.client.messages import (
     ListOffsetsResponse,
     ListOffsetsResult,
 )
-from ringlog.client.metadata import NO_EPOCH, NO_LEADER, MetadataCache
+from ringlog.client.metadata import NO_LEADER, MetadataCache
 from ringlog.client.redirects import MAX_HOPS, learn
 from ringlog.client.requests import PATIENCE_MS, Answer, AtLeader
 from ringlog.client.retry import Backoff
 from ringlog.client.turns import Turns
 from ringlog.storage.errors import CorruptBatch
-from ringlog.storage.record_batch import iter_batches
 from ringlog.storage.types import TopicPartition
 
 RESETS = {"earliest": EARLIEST, "latest": LATEST, "none": None}
@@ -103,6 +104,8 @@ class Fetcher:
         """How many chunks were handed out to their end."""
         self.asked_bytes = 0
         """What the answers on their way may bring."""
+        self._batch_bytes = 0
+        """Size of a batch that came lately."""
         self._doubted: set[str] = set()
         """Topics of which nothing known is believed any more."""
         self._refused: list[tuple[Slot, NotLeader]] = []
@@ -217,21 +220,21 @@ class Fetcher:
             metadata.forget(self._doubted.pop())
         self._follow(metadata)
         looks: dict[int, list[Slot]] = {}
-        fetches: dict[int, list[Slot]] = {}
+        fetches: dict[Slot, int] = {}
         for slot in self.turns.in_turn():
             if not self._due(slot, now_ms, metadata):
                 continue
             leader = self._leader_of(slot, now_ms, metadata)
             if leader < 0:
                 continue
-            group = looks if slot.state is SlotState.LOOKING else fetches
-            group.setdefault(leader, []).append(slot)
+            if slot.state is SlotState.LOOKING:
+                looks.setdefault(leader, []).append(slot)
+            else:
+                fetches[slot] = leader
         due = [look_request(leader, slots) for leader, slots in looks.items()]
-        for leader, slots in fetches.items():
-            if self._room_bytes <= 0 and not all(slot.chunks for slot in slots):
-                self._evict_paused()
-            if self._room_bytes > 0:
-                due.append(fetch_request(leader, slots, self._limits, self._room_bytes))
+        if fetches:
+            for leader, sizes in self._room_for(fetches).grant().items():
+                due.append(fetch_request(leader, sizes, self._limits))
                 self.asked_bytes += due[-1].max_bytes
         for slot in (slot for request in due for slot in request.slots):
             slot.asked_ms = now_ms
@@ -290,16 +293,27 @@ class Fetcher:
         slot.hops += 1
         return True
 
-    @property
-    def _room_bytes(self) -> int:
-        return self._limits.buffer_bytes - self.buffered_bytes - self.asked_bytes
-
-    def _evict_paused(self) -> None:
+    def _room_for(self, due: Mapping[Slot, int]) -> Room:
+        """The room there is, once that was given up which others need more (FE2)."""
+        room = self._room(due)
+        if not room.is_short:
+            return room
+        before = self.buffered_bytes
         for slot in self.slots.values():
             # One that halted has an error to raise behind what is buffered.
-            if slot.paused and slot.chunks and slot.state is SlotState.READY:
+            if not slot.chunks or slot.state is not SlotState.READY:
+                continue
+            if slot.paused:
                 self._drop(slot)
                 slot.fetch_from = slot.position
+            elif len(slot.chunks) > 1 and room.is_too_large(slot, len(slot.chunks[-1].data)):
+                self.buffered_bytes -= slot.drop_last()
+        return room if self.buffered_bytes == before else self._room(due)
+
+    def _room(self, due: Mapping[Slot, int]) -> Room:
+        used_bytes = self.buffered_bytes + self.asked_bytes
+        slots = self.slots.values()
+        return Room(self._limits, slots, due, used_bytes=used_bytes, batch_bytes=self._batch_bytes)
 
     def _leader_of(self, slot: Slot, now_ms: int, metadata: MetadataCache) -> int:
         topic, number = slot.partition
@@ -375,15 +389,12 @@ class Fetcher:
             return
         data = memoryview(answer.frames[row.frame])
         try:
-            next_offset, epoch = _end_of(data, slot.fetch_from)
+            slot.take_in(data)
         except CorruptBatch as problem:
             slot.halt(_corrupt(slot, str(problem)))
             return
-        slot.chunks.append(Chunk(slot, slot.fetch_from, data))
         self.buffered_bytes += len(data)
-        slot.fetch_from = next_offset
-        slot.read_to = (next_offset, epoch)
-        slot.is_fresh = False
+        self._batch_bytes = slot.batch_bytes
 
     def _on_found(self, slot: Slot, rows: list[ListOffsetsResult], now_ms: int) -> None:
         end, found = rows
@@ -454,29 +465,6 @@ class Fetcher:
         slot.chunks.clear()
         slot.version += 1
         slot.fetching = False
-
-
-def _end_of(data: memoryview, offset: int) -> tuple[int, int]:
-    """First offset behind the batches in `data`, and the leader epoch of the last of them.
-
-    They hold `offset` or what comes after a gap.
-
-    Raises:
-        CorruptBatch: they are not whole batches, or not in ascending order from `offset` on.
-    """
-    end_bytes, next_offset, epoch = 0, offset, NO_EPOCH
-    for position_bytes, header in iter_batches(data):
-        overlaps = end_bytes > 0 and header.base_offset < next_offset
-        if overlaps or header.next_offset <= next_offset:
-            raise CorruptBatch(
-                f"a batch of offsets {header.base_offset} to {header.next_offset} (exclusive) "
-                f"where {next_offset} should follow"
-            )
-        next_offset, epoch = header.next_offset, header.leader_epoch
-        end_bytes = position_bytes + header.size_bytes
-    if end_bytes != len(data) or not end_bytes:
-        raise CorruptBatch(f"{len(data)} bytes are no whole batches")
-    return next_offset, epoch
 
 
 def _no_leader(partition: TopicPartition) -> RinglogError:

@@ -97,7 +97,7 @@ class Leader:
         ).info()
 
     def fetch(self, row: FetchPartition, frames: list[bytes], left: int) -> FetchResult:
-        """`left` bytes may be sent; the first batch of an answer always fits."""
+        """`left` bytes may be sent. A first batch fits in its row, that of an answer always."""
         at, start, end = row.partition, self.start[row.partition], self.end[row.partition]
         if row.leader_epoch >= 0:
             assert row.leader_epoch == self.epochs[at][row.offset - 1], "not what was read there"
@@ -108,7 +108,7 @@ class Leader:
         for base, count, batch in self.batches[at]:
             if base + count <= row.offset:
                 continue
-            if (data or frames) and len(data) + len(batch) > room:
+            if (data or frames) and len(data) + len(batch) > (room if data else left):
                 break
             data += batch
         if not data:

@@ -21,7 +21,7 @@ def slots(count: int) -> list[Slot]:
 
 def test_a_fetch_has_a_row_per_partition_from_where_it_stands() -> None:
     two = slots(2)
-    request = fetch_request(7, two, LIMITS, 100_000)
+    request = fetch_request(7, dict.fromkeys(two, 1_000), LIMITS)
     assert isinstance(request.body, FetchRequest)
     rows = [(row.partition, row.offset, row.max_bytes) for row in request.body.partitions]
     assert rows == [(0, 0, 1_000), (1, 10, 1_000)]
@@ -31,13 +31,28 @@ def test_a_fetch_has_a_row_per_partition_from_where_it_stands() -> None:
 
 
 @pytest.mark.parametrize(
-    ("count", "room_bytes", "asked"),
-    [(1, 100_000, 1_000), (9, 100_000, 5_000), (9, 4_000, 2_000), (9, 1, 1)],
+    ("count", "granted", "of_each", "asked"),
+    [(2, 300, 300, 600), (9, 1_000, 1_000, 5_000), (1, 3_000, 1_000, 3_000), (9, 0, 1, 1)],
 )
-def test_a_fetch_asks_for_no_more_than_half_of_the_room(
-    count: int, room_bytes: int, asked: int
+def test_a_fetch_asks_for_what_was_granted_within_its_limits(
+    count: int, granted: int, of_each: int, asked: int
 ) -> None:
-    assert fetch_request(1, slots(count), LIMITS, room_bytes).max_bytes == asked
+    body = fetch_request(1, dict.fromkeys(slots(count), granted), LIMITS).body
+    assert isinstance(body, FetchRequest)
+    assert ({row.max_bytes for row in body.partitions}, body.max_bytes) == ({of_each}, asked)
+
+
+@pytest.mark.parametrize(
+    ("granted", "end", "min_bytes"), [(300, 9, 1), (300, 0, 800), (1_000, 9, 800)]
+)
+def test_a_backlog_does_not_wait_for_more_than_its_share(
+    granted: int, end: int, min_bytes: int
+) -> None:
+    (slot,) = slots(1)
+    slot.high_watermark = end
+    body = fetch_request(1, {slot: granted}, LIMITS._replace(min_bytes=800)).body
+    assert isinstance(body, FetchRequest)
+    assert body.min_bytes == min_bytes
 
 
 def test_a_look_asks_for_the_end_before_what_is_looked_for() -> None:
@@ -54,7 +69,7 @@ def test_a_look_asks_for_the_end_before_what_is_looked_for() -> None:
 def test_what_has_no_place_in_a_request_is_not_asked_for(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fetch_requests, "MAX_PARTITIONS_PER_REQUEST", 2)
     three = slots(3)
-    assert fetch_request(1, three, LIMITS, 100_000).slots == three[:2]
+    assert fetch_request(1, dict.fromkeys(three, 1), LIMITS).slots == three[:2]
     assert [slot.fetching for slot in three] == [True, True, False]
     three = slots(3)
     assert look_request(1, three).slots == three[:2]

@@ -203,7 +203,7 @@ def test_a_partition_that_waits_leaves_room_for_one_that_is_busy() -> None:
     world.assign(0, 1, 2)
     world.go_on(1)
     shares = [request.max_bytes for request in world.ask()]
-    assert shares == [5_000, 2_500]
+    assert shares == [3_332, 1_666]
 
 
 def test_nothing_is_asked_for_when_there_is_no_room_at_all() -> None:
@@ -297,9 +297,8 @@ def test_the_next_request_begins_behind_what_was_handed_out() -> None:
         world.leader.append(number, 2)
     world.assign(0, 2)
     world.go_on()
-    assert {one.partition for one in world.take(2)} == {0}
-    for request in world.ask():
-        assert [slot.partition.partition for slot in request.slots] == [2, 0]
+    assert {one.partition for one in world.take(1)} == {0}
+    assert [slot.partition.partition for slot in world.one().slots] == [2, 0]
 
 
 def test_a_paused_partition_is_not_asked_for_and_not_handed_out() -> None:
