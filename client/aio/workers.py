@@ -13,13 +13,15 @@ Invariants:
     AWO3 The loop has its turn between two records, however little their handler waits.
     AWO4 No task ends unnoticed, and none for its count of cancellations alone: before Python 3.13 a
          `TaskGroup` whose child fails leaves that raised. Nor does a record fail for that.
+    AWO5 A cancellation of one task alone that finds it between two records was meant for a handler
+         that has ended: it is taken back, and changes no verdict.
 """
 
 import asyncio
 import inspect
 import sys
 import types
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 from ringlog.client.ahead import Turn
 from ringlog.client.engine import monotonic_ms
@@ -116,26 +118,36 @@ class AsyncWorkers:
         assert isinstance(task, _Worker), "it was made as one"
         turn: Turn | None = None
         try:
-            while (turn := await self._next(turn)) is not None:
+            while (turn := await self._next(turn, task)) is not None:
                 await self._handle(turn.record, task)
-                await asyncio.sleep(0)
-        except (asyncio.CancelledError, GeneratorExit) as error:
+                await self._between_records(lambda: asyncio.sleep(0), task)
+        except (asyncio.CancelledError, GeneratorExit):
             self._crew.let_go(turn)
-            if isinstance(error, asyncio.CancelledError) and not self._is_cancelled():
-                self._crew.end(error)  # this task alone
             raise
         except BaseException as error:  # noqa: BLE001 raised where the block is left
             self._crew.end(error)
             self._crew.leave(turn)
 
-    async def _next(self, before: Turn | None) -> Turn | None:
+    async def _next(self, before: Turn | None, task: _Worker) -> Turn | None:
         """What to begin with after `before`; None: it is over."""
         while True:
             turn = self._crew.next(before, monotonic_ms())
             if turn is not None or self._crew.is_over:
                 return turn
             before = None
-            await self._bell.acquire()
+            await self._between_records(self._bell.acquire, task)
+
+    async def _between_records(self, wait: Callable[[], Awaitable[object]], task: _Worker) -> None:
+        """Wait to the end, unless all tasks are cancelled (AWO5)."""
+        while True:
+            try:
+                await wait()
+            except asyncio.CancelledError:
+                if self._is_cancelled():
+                    raise
+                task.uncancel()
+            else:
+                return
 
     async def _handle(self, record: Record, task: _Worker) -> None:
         cancels = task.cancels
@@ -146,9 +158,9 @@ class AsyncWorkers:
                 if self._is_cancelled():
                     # It returned from amid its work, and kept the cancellation to itself.
                     raise asyncio.CancelledError
-                if task.cancels > cancels:
-                    self._judge.nack(record, reason="the handler was cancelled, and returned")
-                    return
+            if task.cancels > cancels:
+                self._judge.nack(record, reason="the handler was cancelled, and returned")
+                return
         except asyncio.CancelledError:
             if self._is_cancelled():
                 raise

@@ -238,17 +238,80 @@ async def test_a_task_group_whose_child_fails_ends_no_worker(*, catches: bool) -
 
 
 @looped
-async def test_a_worker_that_is_cancelled_alone_ends_all_of_it() -> None:
+async def test_a_plain_function_that_cancels_its_task_has_failed_and_the_next_is_handled() -> None:
     world = World(3)
 
-    def handle(_record: Record) -> None:
-        task = asyncio.current_task()
-        assert task is not None
-        task.cancel()
+    def handle(one: Record) -> None:
+        if one.offset == 1:
+            own_task().cancel()
+
+    await asyncio.wait([asyncio.create_task(world.handle(handle))], timeout=5)
+    assert (world.notes.acked, list(world.notes.nacked)) == ([0, 2], [1])
+
+
+def own_task() -> "asyncio.Task[object]":
+    task = asyncio.current_task()
+    assert task is not None
+    return task
+
+
+@looped
+async def test_a_cancellation_that_comes_as_its_handler_returns_harms_nobody() -> None:
+    world, counts = World(3), []
+
+    async def handle(_record: Record) -> None:
+        counts.append(own_task().cancelling())
+        await asyncio.sleep(0)
+        asyncio.get_running_loop().call_soon(own_task().cancel)
 
     running = asyncio.create_task(world.handle(handle))
     await asyncio.wait([running], timeout=5)
-    assert running.cancelled()
+    assert not running.cancelled()
+    assert (world.notes.acked, world.notes.nacked, counts) == ([0, 1, 2], {}, [0, 0, 0])
+
+
+@pytest.mark.parametrize("is_woken", [False, True])
+@looped
+async def test_a_worker_that_is_cancelled_while_idle_handles_the_next(*, is_woken: bool) -> None:
+    world, tasks = World(1), []
+    async with world.workers(lambda _record: tasks.append(own_task())) as crew:
+        for _ in range(5):
+            await asyncio.sleep(0)
+        world.ready.ahead.extend([record(1)])
+        if is_woken:
+            crew.wake_one()
+        tasks[0].cancel()
+        for _ in range(5):
+            await asyncio.sleep(0)
+            if not is_woken:
+                crew.wake_one()
+        assert world.notes.acked == [0, 1]
+
+
+@looped
+async def test_cancelling_all_tasks_ends_those_that_are_idle_busy_or_between_records() -> None:
+    world, begun = World(50), []
+
+    async def handle(one: Record) -> None:
+        begun.append(one.offset)
+        if one.offset == 0:
+            await asyncio.Event().wait()
+
+    async def run(world: World) -> None:
+        async with world.workers(handle, 2):
+            await asyncio.Event().wait()
+
+    others = asyncio.all_tasks()
+    runs = [asyncio.create_task(run(one)) for one in (world, World(0))]
+    while len(begun) < 4:
+        await asyncio.sleep(0)
+    tasks = asyncio.all_tasks() - others
+    for task in sorted(tasks, key=runs.__contains__):
+        task.cancel()  # as `asyncio.run` does at its end, in any order
+    _, left = await asyncio.wait(tasks, timeout=5)
+    assert (left, [one.cancelled() for one in runs]) == (set(), [True, True])
+    assert begun == [0, 1, 2, 3]
+    assert (world.notes.acked, world.notes.nacked) == (begun[1:], {})
 
 
 async def fan_out() -> None:
