@@ -10,7 +10,7 @@ Invariants:
     ALE2 A client that nobody refers to any more is closed in the background, or at that end.
     ALE3 Records that were open when a loop ended otherwise are told of, with their number.
     ALE4 `sys.exit` in a callback leaves the loop between two rounds, and behind the closing of
-         ALE1 if that has begun. Only the first does: the next would cut that closing short.
+         ALE1 if that is near. Only the first does: the next would cut that closing short.
 """
 
 import asyncio
@@ -64,7 +64,7 @@ class LoopEnd:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = weakref.ref(loop)
-        self._is_closing = False
+        self._is_closing = self._has_closed = False
         self._has_exit = False
         self._exits: list[SystemExit] = []
         """The one that is yet to be raised."""
@@ -77,7 +77,7 @@ class LoopEnd:
             for clients, timeout in ((members, at_exit.GOODBYES_S), (producers, drain_s)):
                 await asyncio.gather(*(_close(client, timeout) for client in self._here(clients)))
         finally:
-            self._is_closing = False
+            self._is_closing, self._has_closed = False, True
         # Not from this task: nobody would fetch its exception, which asyncio logs.
         asyncio.get_running_loop().call_soon(self._exit)
 
@@ -91,7 +91,8 @@ class LoopEnd:
         asyncio.get_running_loop().call_soon(self._exit)
 
     def _exit(self) -> None:
-        if self._exits and not self._is_closing:
+        is_to_close = self._is_closing or (not self._has_closed and _is_ending())
+        if self._exits and not is_to_close:
             raise self._exits.pop()
 
     def close(self, timeout: float | None = None) -> None:
@@ -111,6 +112,12 @@ class LoopEnd:
 _ends: "weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, LoopEnd]" = weakref.WeakKeyDictionary()
 # No loop of the parent runs in a child.
 os.register_at_fork(after_in_child=_ends.clear)
+
+
+def _is_ending() -> bool:
+    """Whether the running loop is about to close its generators: that takes two rounds to begin."""
+    names = (getattr(task.get_coro(), "__name__", "") for task in asyncio.all_tasks())
+    return asyncio.AbstractEventLoop.shutdown_asyncgens.__name__ in names
 
 
 def watch(loop: asyncio.AbstractEventLoop) -> None:

@@ -24,6 +24,10 @@ def kinds() -> Iterator[list[Clients]]:
         one.close()
 
 
+def is_well(consumer: Consumer) -> bool:
+    return consumer.health().state == "ok"
+
+
 def is_refused(client: BatchProducer | Consumer) -> bool:
     health = client.health()
     return health.state == "waiting" and "connection refused" in health.why
@@ -67,7 +71,7 @@ def test_c01_c43_clients_find_a_broker_whose_name_leads_elsewhere(
     for consumer in consumers:
         records = read(consumer, 2)
         assert [(one.value, one.attempt) for one in records] == [(b"meanwhile", 1)] * 2
-        assert consumer.health().state == "ok"
+        until_so(partial(is_well, consumer), "its coordinator has answered, too")
     for client in clients:
         client.close()
     broker.stop()

@@ -57,7 +57,7 @@ def test_b08_a_bare_dealer_creates_produces_and_consumes(tmp_path: Path) -> None
     with broker_on_loopback(tmp_path) as endpoint, dealer(endpoint) as socket:
         ask(socket, ApiKey.CREATE_TOPIC, ["orders", 1, -1, {}, b"r" * 16, 10_000])
         answer, _ = ask(socket, ApiKey.PRODUCE, [-1, 10_000, [["orders", b"", 0]]], batch)
-        assert answer == [[[0, 0, None]]]
+        assert answer == [[[0, 0, None, -1]]]
         wanted = [["orders", b"", 0, 0, 1 << 20]]
         answer, frames = ask(socket, ApiKey.FETCH, [1000, 1, 1 << 20, wanted])
         assert answer == [[[2, 0, 0, None]]]

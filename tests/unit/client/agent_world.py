@@ -7,6 +7,7 @@ from ringlog.client.connection import Client
 from ringlog.client.errors import ClientClosed, RinglogError
 from ringlog.client.fetch_agent import FetchAgent
 from ringlog.client.fetch_requests import Outgoing
+from ringlog.client.messages import MetadataRequest, MetadataResponse
 from ringlog.client.metadata import MetadataCache
 from ringlog.client.requests import Answer, AtBroker, Request
 from ringlog.client.waits import Waits, run
@@ -81,7 +82,9 @@ class AgentWorld(FetchWorld):
     def answer(self, request: Request, error: RinglogError | None = None) -> None:
         """None: what a kind leader says."""
         answer = Answer(error=error)
-        if error is None:
+        if error is None and isinstance(request.body, MetadataRequest):
+            answer = Answer(MetadataResponse("c", 0, [], []))  # how far the broker is
+        elif error is None:
             assert isinstance(request.route, AtBroker)
             outgoing = Outgoing(request.route.broker_id, request.body, [], [])  # type: ignore[arg-type]  # one of the two
             answer = self.leader.answer(outgoing)

@@ -239,7 +239,7 @@ LATEST_MS = 5_000
 
 def dated(world: World, *ahead_ms: int) -> Batch:
     batch = Batch("t", 0, 4, world.now_ms)
-    batch.deadline_ms = 10_000
+    batch.deadline_ms, batch.slot_bytes = 10_000, 100
     batch.column("timestamps")
     for ms in ahead_ms:
         batch.put(None, None, (), LATEST_MS + ms)

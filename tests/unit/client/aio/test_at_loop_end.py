@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import sys
 import threading
 import weakref
 from collections.abc import Iterator
@@ -168,3 +169,37 @@ def test_a_loop_is_not_kept() -> None:
     ended = asyncio.run(main())
     gc.collect()
     assert ended() is None
+
+
+@pytest.mark.parametrize("rounds", range(5))
+def test_an_exit_just_as_the_loop_ends_leaves_no_client_unclosed(rounds: int) -> None:
+    closed: list[bool] = []
+
+    class Open:
+        loop: asyncio.AbstractEventLoop | None = None
+
+        async def close(self, timeout: float | None = None) -> None:
+            closed.append(timeout is not None)
+
+        def open_records(self) -> int:
+            return 0
+
+    def exit_after(left: int) -> None:
+        if left:
+            asyncio.get_running_loop().call_soon(exit_after, left - 1)
+        else:
+            at_loop_end.call_back(sys.exit)
+
+    async def main() -> None:
+        client.loop = asyncio.get_running_loop()
+        at_loop_end.producers[client] = client
+        at_loop_end.watch(client.loop)
+        exit_after(rounds)
+
+    client = Open()
+    try:
+        with pytest.raises(SystemExit):
+            asyncio.run(main())
+    finally:
+        del at_loop_end.producers[client]
+    assert closed == [True]
