@@ -88,7 +88,14 @@ class LoopEnd:
             return
         self._has_exit = True
         self._exits.append(error)
-        asyncio.get_running_loop().call_soon(self._exit)
+        asyncio.get_running_loop().call_soon(self._exit_or_wait)
+
+    def _exit_or_wait(self) -> None:
+        if asyncio.all_tasks():
+            self._exit()
+        else:
+            # The last has just ended, perhaps: then the loop stops in this round.
+            asyncio.get_running_loop().call_soon(self._exit)
 
     def _exit(self) -> None:
         is_to_close = self._is_closing or (not self._has_closed and _is_ending())

@@ -27,7 +27,7 @@ from ringlog.client.errors import (
 from ringlog.client.fetcher import Fetcher
 from ringlog.client.group.alone import Solo
 from ringlog.client.group.beginnings import Beginnings
-from ringlog.client.group.gates import set_gate
+from ringlog.client.group.gates import holds_side_path, set_gate
 from ringlog.client.group.handed import Block
 from ringlog.client.group.hanging import MAX_PROCESSING_MS
 from ringlog.client.group.held import Held
@@ -104,6 +104,7 @@ class GroupCore:
         self._tick_ms = 0
         self._give_back: set[TopicPartition] = set()
         self._was_in = self._was_lapsed = False
+        self._failure: RinglogError | None = None
 
     # -- Commands ----------------------------------------------------------------------------
 
@@ -116,6 +117,7 @@ class GroupCore:
         """
         self.known.update(counts)
         self._stopped = False
+        self._notices.drop_errors()
         self._preparation.start(topics)
 
     def stop(self) -> None:
@@ -130,8 +132,13 @@ class GroupCore:
 
     @property
     def is_idle(self) -> bool:
-        """Whether nothing is subscribed to."""
-        return self.member.state is MemberState.OUT and not self._preparation.is_under_way
+        """Whether nothing is subscribed to, and the application has been told why."""
+        is_due = self._preparation.is_under_way or self.attention or self._has_new_failure
+        return self.member.state is MemberState.OUT and not is_due
+
+    @property
+    def _has_new_failure(self) -> bool:
+        return self.member.failure not in (None, self._failure)
 
     @property
     def is_joined(self) -> bool:
@@ -337,8 +344,9 @@ class GroupCore:
                 case AllLost(why):
                     self._on_all_lost(why)
         is_in = self.member.state is MemberState.IN
-        if self.member.failure is not None and self._was_in:
-            self._notify(Notice([], [], self.member.failure))
+        if self._has_new_failure:
+            self._failure = self.member.failure
+            self._notify(Notice([], [], self._failure))
         self.woke |= is_in != self._was_in or self.member.failure is not None
         is_lapsed = self.member.is_lapsed(now_ms)
         if is_lapsed and not self._was_lapsed and self.holdings:
@@ -461,14 +469,8 @@ class GroupCore:
                 reading.want(Wanted(due.start, due.end, due.attempt))
         if self.is_shared and holding.partition in self.paused:
             reading.give_away()
-        is_careful_one = self._solo.holding is holding
-        reading.is_held_back = (
-            self.is_still(now_ms)
-            or holding.is_revoked
-            or holding.is_sought
-            or holding.partition in self.paused
-            or (self._solo.is_active and not is_careful_one)
-        )
+        stands = self.is_still(now_ms) or holding.partition in self.paused
+        reading.is_held_back = holds_side_path(holding, self._solo.holding, stands=stands)
         reading.turn(self._ranges, holding.partition)
         holding.pass_gone()
 

@@ -1,4 +1,4 @@
-"""When the main path of a partition hands out, and when it is not even fetched.
+"""When the paths of a partition hand out, and when the main path is not even fetched.
 
 Owns the reasons for both. Must not know how they come about, or end.
 
@@ -41,3 +41,12 @@ def set_gate(holding: Holding, solo: Holding | None, *, stands: bool) -> bool:
         or (offset < holding.careful_until if solo is None else offset not in holding.lot)
     )
     return was_shut and not slot.is_shut
+
+
+def holds_side_path(holding: Holding, solo: Holding | None, *, stands: bool) -> bool:
+    """Whether nothing is read of what comes again; the arguments are those of `set_gate`."""
+    if stands or holding.is_revoked or holding.is_sought:
+        return True
+    # Keys are looked up beside another's lot: until they are known it could have none of its own.
+    only_looks = holding.reading is not None and holding.reading.only_looks
+    return solo is not None and solo is not holding and not only_looks

@@ -21,6 +21,7 @@ Invariants:
         coordinator confirms it.
     ME6 No heartbeat is to wait for more than half of what is left of the session: the next one is
         answered before it ends.
+    ME7 A setting that was altered while it was in is named with that value when it joins again.
 
 Source: KIP-848, for one heartbeat that carries everything.
 """
@@ -30,6 +31,8 @@ import logging
 import random
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
+
+from msgspec import structs
 
 from ringlog.client.errors import FencedMember, GroupTaken, RinglogError, UnknownMember
 from ringlog.client.group_messages import (
@@ -332,7 +335,7 @@ class Member:
         self.epoch = answer.member_epoch
         self.confirmed_ms = max(sent_ms, self.confirmed_ms or 0)
         self.wait_ms = answer.heartbeat_interval_ms
-        self.in_force = answer.settings
+        self._take_settings(answer.settings)
         self.health = Health(answer.health, answer.why, answer.hint)
         if answer.assignment is not None:
             self._reconcile(answer.assignment, now_ms)
@@ -342,6 +345,13 @@ class Member:
             told = self.epoch, named
             is_repeated, self._told = told == self._told, told
             self._has_news |= is_repeated and self._reported != (self.epoch, self.owned)
+
+    def _take_settings(self, settings: GroupSettings) -> None:
+        """ME7."""
+        if settings != self.in_force:
+            named = structs.asdict(self._settings).items()
+            altered = {name: getattr(settings, name) for name, value in named if value is not None}
+            self._settings, self.in_force = GroupSettings(**altered), settings
 
     def _reconcile(self, assignment: list[Grant], now_ms: int) -> None:
         named = {Key(one.topic_uuid, one.partition): one for one in assignment}

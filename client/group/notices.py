@@ -38,6 +38,10 @@ class Notices:
         else:
             self._waiting.append(notice)
 
+    def drop_errors(self) -> None:
+        """The application subscribes anew: why it was out is of no interest any more."""
+        self._waiting = deque(one for one in self._waiting if one.error is None)
+
     def take(self) -> Notice | None:
         """The oldest, if any."""
         return self._waiting.popleft() if self._waiting else None

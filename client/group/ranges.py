@@ -103,6 +103,11 @@ class Reading:
         return any(one.attempt == LOOK for one in self.wanted)
 
     @property
+    def only_looks(self) -> bool:
+        """Whether records are to be looked at, and none to be handed out."""
+        return bool(self.wanted) and all(one.attempt == LOOK for one in self.wanted)
+
+    @property
     def count(self) -> int:
         """Records that are wanted."""
         return sum(one.end - one.start for one in self.wanted)

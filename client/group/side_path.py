@@ -168,6 +168,7 @@ class SidePath(MainPath):
     def due(self, now_ms: int) -> list[Due]:
         """What comes again, is due and has its turn."""
         self._learn()
+        self._dissolve_lines()
         if self._lacks_keys:
             return []
         if self.retry_order == "block":
@@ -280,6 +281,15 @@ class SidePath(MainPath):
             unsorted, self.retries, self._lacks_keys = self.retries, [], False
             for due in unsorted:
                 self.come_again(due)
+
+    def _dissolve_lines(self) -> None:
+        """`retry_order` was altered: nobody waits for a key any more."""
+        if self.lines and self.retry_order != "key":
+            coming, waiting, self.lines = self._coming, list(self.lines.followers()), KeyLines()
+            self.stamp += 1
+            for due in waiting:
+                if not holds(coming, due.start):
+                    self.come_again(due)
 
     def _release(self, through: list[int]) -> None:
         """Flat ranges are through: who waited has its turn, unless it is out or being settled."""

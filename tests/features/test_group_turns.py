@@ -1,5 +1,6 @@
 """Members that subscribe anew, begin at the end, or work on many records at once."""
 
+import contextlib
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -7,9 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from ringlog.client import Admin, BatchProducer, Consumer, Record
+from ringlog.client import Admin, BatchProducer, Consumer, Record, errors
 from ringlog.client.engine import monotonic_ms
+from ringlog.client.group.member import MemberState
 from ringlog.client.group.stock import PATIENCE_MS, PERIOD_MS
+from tests.complaints.clients import until_so
 from tests.features.group_on_loopback import (
     GROUP,
     PATIENCE_S,
@@ -176,3 +179,30 @@ def test_without_a_group_it_is_named_too(tmp_path: Path, monkeypatch: pytest.Mon
         assert consumer.health().state != "stuck"
     why = "key_deserializer has been busy for more than 30000 ms with orders-0 at offset 0"
     assert (said.state, said.why) == ("stuck", why)
+
+
+@pytest.mark.parametrize("is_heard", [True, False])
+def test_a_member_that_joins_again_behind_an_alter_goes_on_or_says_why_not(
+    tmp_path: Path, *, is_heard: bool
+) -> None:
+    """Not heard of: it was altered while the member was out."""
+    with (
+        broker_with_topic(tmp_path, records=1) as address,
+        member(address, max_attempts=4) as consumer,
+        Admin(address) as admin,
+    ):
+        assert consumer._group is not None
+        inner = consumer._group.core.member
+        consumer.ack(*take(consumer, 1))
+        with contextlib.nullcontext() if is_heard else consumer._changed:
+            admin.alter_group(inner.group_id, max_attempts=10)
+            until_so(lambda: not is_heard or inner.in_force.max_attempts == 10, "it is told")
+            with contextlib.nullcontext() if not is_heard else consumer._changed:
+                inner.forget("its session ended")
+        consumer._group.wake()
+        until_so(lambda: inner.state is not MemberState.JOINING, "it is answered")
+        if is_heard:
+            assert inner.state is MemberState.IN
+        else:
+            with pytest.raises(errors.GroupSettingsDiffer, match="max_attempts"):
+                consumer.poll(PATIENCE_S)

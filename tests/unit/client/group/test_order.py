@@ -157,3 +157,31 @@ def test_a_retry_that_is_due_loses_its_turn_to_an_older_failure(
     (again,) = client.take()
     client.ack(again)
     assert (again.offset, client.later(100)) == (0, [(1, 2)])
+
+
+def test_keys_are_looked_up_while_another_partition_has_its_lots() -> None:
+    world = GroupWorld(2, retry_order="key")
+    world.leader.keys = 2
+    for partition in (0, 1):
+        ledger = world.coordinator.ledger(partition)
+        ledger.committed, ledger.careful_until = 0, 20
+        world.append(20, partition)
+    world.coordinator.ledger(1).retries = {0: 2}
+    client = world.client()
+    client.join()
+    seen = []
+    for _ in range(8):
+        (record,) = client.take()
+        seen.append(record.partition)
+        world.run(700)
+        client.ack(record)
+    assert seen.count(1) >= 3
+
+
+def test_nobody_waits_for_a_key_once_the_order_is_altered() -> None:
+    world, client = next_owner("key", {0: 2}, {0: 50_000})
+    assert read_all(client, 5) == [1, 3, 5, 7, 9]
+    client.member.in_force = world.coordinator.settings = structs.replace(
+        world.coordinator.settings, retry_order="continue"
+    )
+    assert read_all(client, 4) == [2, 4, 6, 8]
