@@ -9,6 +9,7 @@ Invariants:
         group's settings are by now, nor whether there still is one.
 """
 
+import hashlib
 from bisect import bisect_right
 from collections.abc import Sequence
 from functools import partial
@@ -37,7 +38,7 @@ from ringlog.client.steps import Ask, Steps
 from ringlog.storage.errors import CodecMissing, CorruptBatch
 from ringlog.storage.record_batch import check_batch
 from ringlog.storage.record_codec import decode_as
-from ringlog.storage.types import Buffer
+from ringlog.storage.types import MAX_TOPIC_NAME_LENGTH, Buffer
 
 DEAD_LETTER_OF = "ringlog.dead_letter_of"
 """Setting of a dead-letter topic: whose letters it holds, as `<topic UUID in hex>:<group id>`."""
@@ -63,7 +64,12 @@ class LetterBox(NamedTuple):
     @property
     def redrive_group(self) -> str:
         """Whose ledger says what was brought back."""
-        return self.group_id + REDRIVE_SUFFIX
+        room = MAX_TOPIC_NAME_LENGTH - len(REDRIVE_SUFFIX)
+        if len(self.group_id) <= room:
+            return self.group_id + REDRIVE_SUFFIX
+        # The digest keeps apart two ids that differ only in what is cut off.
+        digest = "-" + hashlib.blake2b(self.group_id.encode(), digest_size=8).hexdigest()
+        return self.group_id[: room - len(digest)] + digest + REDRIVE_SUFFIX
 
 
 class Brought(NamedTuple):

@@ -2,8 +2,9 @@
 
 import pytest
 
+from ringlog.broker.groups.internal_topics import check_group_id
 from ringlog.client.errors import OffsetNotAvailable, OffsetOutOfRange, StaleTopic
-from ringlog.client.letter_box import Brought, box_name, ends_of, read_pieces
+from ringlog.client.letter_box import Brought, LetterBox, box_name, ends_of, read_pieces
 from tests.unit.broker.groups.office_bench import GROUP, TOPIC
 from tests.unit.client.steps_bench import Desk, parked
 
@@ -13,6 +14,16 @@ from tests.unit.client.steps_bench import Desk, parked
 )
 def test_the_name_follows_the_setting(setting: str | None, name: str) -> None:
     assert box_name(setting, "t", "g") == name
+
+
+def test_every_group_has_a_redrive_group_of_its_own() -> None:
+    ids = ["g" * 241, "g" * 242, "g" * 249, "g" * 248 + "h"]
+    names = [LetterBox("letters", b"", 1, "t", group_id).redrive_group for group_id in ids]
+    for name in names:
+        check_group_id(name)
+        assert name.endswith(".redrive")
+    assert len(set(names)) == len(ids)
+    assert names[0] == ids[0] + ".redrive"
 
 
 def test_what_was_brought_back_is_below_or_within() -> None:
