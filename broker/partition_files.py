@@ -13,6 +13,8 @@ Invariants:
     F4  What a replica has promised, its term and its vote, outlives its leaving: the directory goes
         to a name of its own, without its log, and is taken up again if the replica comes back. Were
         it forgotten, a leader of long ago could commit, or be elected, with the new one's help.
+    F5  Of a partition in memory the data directory holds a mark alone, its offset ceiling: it is
+        made anew there, and never gives an offset out twice.
 """
 
 from collections.abc import Iterable, Sequence
@@ -35,6 +37,7 @@ from ringlog.storage.files import MAX_NAME_BYTES, Directory
 from ringlog.storage.log import PartitionLog
 from ringlog.storage.log_config import LogConfig
 from ringlog.storage.memory_files import MemoryDirectory, MemoryTree
+from ringlog.storage.offset_ceiling import OffsetCeiling
 from ringlog.storage.partition_identity import (
     PARTITION_IDENTITY_NAME,
     PartitionIdentity,
@@ -95,7 +98,8 @@ class Files:
         for identity in wanted:
             root.make_directory(str(identity.topic_partition))
         root.sync()
-        marks.begin(identity.mark_key for identity in wanted)
+        for each in {marks, self._marks}:  # F5
+            each.begin(identity.mark_key for identity in wanted)
 
     def create(
         self,
@@ -113,6 +117,7 @@ class Files:
 
         Raises:
             WrongDirectory: the directory holds another topic's partition, which stays as it is.
+            DamagedState: it is in memory, and its offset ceiling is lost.
             DiskFull, LogDirFailed: as the file seam.
         """
         root, marks = self._place(in_memory=in_memory)
@@ -121,12 +126,14 @@ class Files:
         if voters is None and root.exists(left) and not root.exists(name):
             root.rename(left, name)
             root.sync()
+        ceiling = self._ceiling(identity, in_memory=in_memory) if voters else None
         is_new = create_partition(
             root.subdirectory(name),
             marks,
             identity,
             configuration=voters,
             first_vote=voters[0] if voters else None,
+            first_offset=LOG_BEGIN.offset if ceiling is None else ceiling.first,
         )
         return self.open(identity, config, in_memory=in_memory, now_ms=now_ms, is_new=is_new)
 
@@ -157,6 +164,7 @@ class Files:
         opened = open_partition_log(
             directory, marks, identity, config,
             now_ms=now_ms, is_new=is_new, others_have=others_have,
+            ceiling=self._ceiling(identity, in_memory=in_memory),
         )  # fmt: skip
         return Opened(opened.log, opened.raft_state, directory, opened.report, is_new)
 
@@ -219,7 +227,8 @@ class Files:
         if root.exists(name) and _may_be(root.subdirectory(name), identity):
             root.rename(name, deleted_name(identity.topic_partition, identity.topic_uuid))
             root.sync()
-        marks.forget(identity.mark_key)
+        for each in {marks, self._marks}:  # F5
+            each.forget(identity.mark_key)
 
     def forget_left(self, identities: Iterable[PartitionIdentity]) -> None:
         """Forget what replicas that left had promised: their topic is deleted (F2)."""
@@ -262,6 +271,9 @@ class Files:
     def memory_free_bytes(self) -> int:
         """Room left for partitions in memory. Never waits."""
         return self._memory_root.free_bytes()
+
+    def _ceiling(self, identity: PartitionIdentity, *, in_memory: bool) -> OffsetCeiling | None:
+        return OffsetCeiling(self._marks, identity.mark_key) if in_memory else None
 
     def _place(self, *, in_memory: bool) -> tuple[Directory, DurableMarks]:
         if in_memory:

@@ -152,7 +152,7 @@ class Opener:
         `on_done` gets an error that is not the damage of this one partition.
         """
         now_ms = self._shell.now_ms()
-        # Nothing in memory survives a stop: opening it means making it.
+        # Nothing in memory survives a stop: opening it means making it, behind its old offsets.
         is_new = create or topic.settings.in_memory
 
         def work() -> Opened:

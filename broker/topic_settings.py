@@ -82,8 +82,9 @@ SETTINGS: dict[str, Setting] = {
     ),
     "storage": Setting(
         "wal",
-        "`wal`: files. `memory`: nothing survives the broker process; replication factor 1 only, "
-        "which is then the default. Fixed when the topic is created.",
+        "`wal`: files. `memory`: no record survives the broker process, and offsets go on behind "
+        "the old ones; replication factor 1 only, which is then the default. Fixed when the topic "
+        "is created.",
         choices=("wal", "memory"),
     ),
     "cleanup.policy": Setting(

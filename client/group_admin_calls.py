@@ -22,7 +22,7 @@ from ringlog.client.errors import (
     error_from,
 )
 from ringlog.client.group.group_config import group_settings
-from ringlog.client.group_info import GroupInfo, GroupListing
+from ringlog.client.group_info import GroupInfo, GroupListing, behind_end
 from ringlog.client.group_messages import (
     GROUP_PARTITIONS,
     GROUPS_TOPIC,
@@ -86,12 +86,17 @@ class GroupAdminCalls:
         answer = yield from self._ask_coordinator(group_id, DescribeGroupRequest(group_id))
         found = answer.expect(DescribeGroupResponse)
         # A coordinator follows the ends of what members read. Of the rest the leaders know.
-        unknown = [row for row in found.partitions if row.high_watermark < 0]
+        # An end below the committed offset may be old: asked after that offset, it is not.
+        unknown = [row for row in found.partitions if row.high_watermark < max(row.committed, 0)]
         if unknown:
             starts = yield from self._ends(unknown, EARLIEST)
             ends = yield from self._ends(unknown, LATEST)
             for row, start, end in zip(unknown, starts, ends, strict=True):
                 row.log_start, row.high_watermark = start, end
+                if 0 <= end < row.committed:
+                    words = behind_end(group_id, row.topic, row.partition, row.committed, end)
+                    row.trouble, row.hint = words
+                    found.health, (found.why, found.hint) = "stuck", words
         return GroupInfo.of(found)
 
     def alter_group(self, group_id: str, settings: Mapping[str, object]) -> Steps[None]:

@@ -1,6 +1,7 @@
 """What the administration calls tell about consumer groups and dead letters.
 
-Owns those shapes. Must not know how they are asked for.
+Owns those shapes, and the words for an offset behind the end. Must not know how they are asked
+for.
 
 Invariants:
     GI1 What is not known has a value that says so: -1, None or empty.
@@ -230,3 +231,18 @@ _NAMES = tuple(
     )
 )
 """Headers of a dead letter, in their order."""
+
+
+def behind_end(
+    group_id: str, topic: str, partition: int, committed: int, end: int
+) -> tuple[str, str]:
+    """(why, what to do) of a group whose partition has come back shorter than it had read."""
+    why = (
+        f"{topic}-{partition} ends at offset {end}, below the committed offset {committed}: its "
+        f"log has lost records, and new ones up to there are passed over"
+    )
+    hint = (
+        f"ringlog group reset {group_id} {topic} --offset {partition}={end} --force; if records "
+        f"were produced since the loss, give the offset of the first of them"
+    )
+    return why, hint

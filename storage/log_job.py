@@ -20,6 +20,7 @@ Invariants:
     J3  Log start: `start-state` flushed; then segments unlinked; then `raft-log` replaced.
     J4  Reset: `start-state` with the flag; mark; segments; `raft-log`; `start-state` without.
     J5  Roll: the old segment is flushed before its seal and the new segment exist.
+    J6  In memory: the offset ceiling is durable above a job's end before any step of it runs.
 
 Source: ringlog's raft-log rules, "Order on disk" 1 to 5.
 """
@@ -393,6 +394,8 @@ class LogJob:
             LogDirFailed: the broker must stop.
             DamagedLog, DamagedState, ReadFailed: this partition must be quarantined.
         """
+        if self._disk.ceiling is not None and self._end_mark is not None:
+            self._disk.ceiling.cover(self._end_mark.position.offset)
         while self._next < len(self.steps):
             self.steps[self._next].run(self._disk)
             self._next += 1
@@ -411,6 +414,8 @@ class LogJob:
         self._disk.note_synced()
         if self._end_mark is not None:
             self._disk.put_mark(self._end_mark)
+            if self._closing and self._disk.ceiling is not None:
+                self._disk.ceiling.close(self._end_mark.position.offset)
         self.flushed = True
         if self._closing:
             self._disk.close()

@@ -18,6 +18,7 @@ import msgspec
 
 from ringlog.storage.durable_marks import DurableMarks, Mark, MarkKey
 from ringlog.storage.files import File
+from ringlog.storage.offset_ceiling import OffsetCeiling
 from ringlog.storage.producer_replay import PRODUCER_CACHES
 from ringlog.storage.raft_log import RAFT_LOG_NAME
 from ringlog.storage.segment import (
@@ -38,13 +39,15 @@ RAFT_LOG_NEW_NAME: Final = f"{RAFT_LOG_NAME}.new"
 class PartitionDisk:
     """Used by one job at a time, in order."""
 
-    __slots__ = ("_dirty", "_raft_dirty", "_raft_file", "_raft_size", "key", "last_written",
-                 "marked", "marks", "place", "start")  # fmt: skip
+    __slots__ = ("_dirty", "_raft_dirty", "_raft_file", "_raft_size", "ceiling", "key",
+                 "last_written", "marked", "marks", "place", "start")  # fmt: skip
 
     def __init__(self, place: Place, marks: DurableMarks, key: MarkKey) -> None:
         self.place = place
         self.marks = marks
         self.key = key
+        self.ceiling: OffsetCeiling | None = None
+        """Of a partition in memory, whose files tell the next start nothing."""
         self.start: StartState | None = None
         self.marked = LOG_BEGIN
         self.last_written: Segment | None = None

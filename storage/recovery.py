@@ -18,12 +18,13 @@ from collections.abc import Iterable
 
 import msgspec
 
-from ringlog.storage.durable_marks import FIRST_MARK, DurableMarks, Mark
+from ringlog.storage.durable_marks import DurableMarks, Mark
 from ringlog.storage.errors import DamagedLog, DamagedState, WrongDirectory
 from ringlog.storage.files import Directory
 from ringlog.storage.log import PartitionLog
 from ringlog.storage.log_config import LogConfig
 from ringlog.storage.log_job import finish_reset
+from ringlog.storage.offset_ceiling import OffsetCeiling
 from ringlog.storage.partition_disk import PartitionDisk, mark_at
 from ringlog.storage.partition_identity import (
     PARTITION_IDENTITY_NAME,
@@ -65,6 +66,7 @@ def create_partition(
     *,
     configuration: Iterable[str] | None,
     first_vote: str | None = None,
+    first_offset: Offset = LOG_BEGIN.offset,
 ) -> bool:
     """Make the files of a partition. `partition.json` comes last: with it all others are there.
 
@@ -77,6 +79,7 @@ def create_partition(
         configuration: directory UUIDs of the first voters, or None for a blank replica, which
             waits for a reset.
         first_vote: directory UUID that gets the vote of `FIRST_TERM` here; None: nobody yet.
+        first_offset: where its log begins; only with a `configuration`.
 
     Returns:
         Whether it was made now; False: an earlier call, perhaps of a killed process, did it.
@@ -97,11 +100,15 @@ def create_partition(
     state = RaftState() if first_vote is None else voted
     save_raft_state(directory, state, seed=seed, sync_names=False)
     if configuration is not None:
-        for name in (RAFT_LOG_NAME, segment_name(Offset(0))):
+        for name in (RAFT_LOG_NAME, segment_name(first_offset)):
             directory.open(name, create=True).close()
-        start = StartState(configuration=tuple(sorted(configuration)))
+        start = StartState(
+            base_offset=first_offset,
+            log_start=first_offset,
+            configuration=tuple(sorted(configuration)),
+        )
         save_start_state(directory, start, seed=seed, sync_names=False)
-    marks.lower(identity.mark_key, FIRST_MARK)
+    marks.lower(identity.mark_key, Mark(Position(first_offset, 0), first_offset, 0, clean=True))
     save_partition_identity(directory, identity)
     return True
 
@@ -115,6 +122,7 @@ def open_partition_log(
     now_ms: int,
     is_new: bool = False,
     others_have: bool = False,
+    ceiling: OffsetCeiling | None = None,
 ) -> OpenedLog:
     """Open the log, recovering it if it was not closed in order. On a worker.
 
@@ -127,6 +135,7 @@ def open_partition_log(
         is_new: this process has just made it, so that all that can be seen is durable.
         others_have: whether what closed segments have lost is to be had from other replicas: they
             open without it, and the report says what it is.
+        ceiling: of a partition in memory: its jobs keep it above the offsets that they use.
 
     Raises:
         DamagedLog, DamagedState, ReadFailed: bytes that were flushed are lost. A replica is
@@ -138,7 +147,7 @@ def open_partition_log(
     place = Place(directory, identity.checksum_seed, config.index_interval_bytes)
     disk = PartitionDisk(place, marks, identity.mark_key)
     mark = _mark(directory, marks, identity)
-    disk.marked = mark.position
+    disk.marked, disk.ceiling = mark.position, ceiling
     if not is_new:
         # Names that a killed process changed are seen, but may not be durable yet.
         directory.sync()

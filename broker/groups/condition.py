@@ -14,6 +14,7 @@ from typing import NamedTuple
 from ringlog.broker.groups.desk import Desk
 from ringlog.broker.groups.group import Group
 from ringlog.broker.groups.ledger import Ledger
+from ringlog.client.group_info import behind_end
 
 
 class Health(NamedTuple):
@@ -38,6 +39,10 @@ def condition_of(group_id: str, group: Group, desk: Desk, subscribed: Iterable[s
             letters = "1 record" if count == 1 else f"{count} records"
             why = f"{letters} of {name} cannot be parked: {trouble.cause}"
             return Health("stuck", why, trouble.hint)
+        end = desk.ends.end_below(key, ledger.committed)
+        if end is not None:
+            topic = group.topics.get(key[0], "")
+            return Health("stuck", *behind_end(group_id, topic, key[1], ledger.committed, end))
         if ledger.is_full():
             pause = _pause_of(name, ledger, desk.log.now_ms(), group.settings.ack_timeout_ms)
             if pause.state == "stuck":

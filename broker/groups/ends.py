@@ -13,6 +13,7 @@ Invariants:
         and nothing else.
     EN4 What is known may be old. Who must not err on it asks anew: that answer is one which a
         majority has confirmed after the question.
+    EN5 That a log has come back shorter is said only on such an answer.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -76,7 +77,8 @@ LeadersOf = Callable[[str, bytes], Sequence[int | None]]
 class _Watched:
     """One partition."""
 
-    __slots__ = ("asked_of", "ends", "error", "listeners", "partition", "topic", "uuid")
+    __slots__ = ("asked_of", "ends", "error", "is_doubted", "listeners", "partition", "short_of",
+                 "told_end", "topic", "uuid")  # fmt: skip
 
     def __init__(self, topic: str, uuid: bytes, partition: int) -> None:
         self.topic = topic
@@ -86,6 +88,12 @@ class _Watched:
         self.error: ErrorInfo | None = None
         self.asked_of: int | None = None
         """Broker at which a question about it waits."""
+        self.told_end: int | None = None
+        """High watermark of the last answer, also where that is lower than one before."""
+        self.is_doubted = False
+        """Whether its end is being asked anew."""
+        self.short_of: int | None = None
+        """An offset that its log was confirmed not to reach."""
         self.listeners: set[OnEnds] = set()
 
     @property
@@ -113,6 +121,30 @@ class EndsBook:
         """Why nothing newer is known, if that is so."""
         row = self._watched.get(key)
         return row.error if row is not None else None
+
+    def end_below(self, key: Key, offset: int) -> int | None:
+        """Where a watched partition ends, if that is below an `offset` that it had reached.
+
+        None too while that is not sure (EN5): its leader is asked, and a later call tells.
+        """
+        row = self._watched.get(key)
+        if row is None or row.told_end is None:
+            return None
+        if offset <= row.told_end:
+            row.short_of = None
+            return None
+        if row.short_of == offset:
+            return row.told_end
+
+        def answered(ends: NewEnds) -> None:
+            end = ends[key]
+            row.is_doubted = False
+            row.short_of = offset if end is not None and end < offset else None
+
+        if not row.is_doubted:
+            row.is_doubted = True
+            self.ask_anew({key: row.topic}, answered)
+        return None
 
     def watch(self, topic: str, uuid: bytes, partition: int, on_ends: OnEnds) -> None:
         """Follow a partition; `on_ends(key)` is called after each change. Idempotent."""
@@ -257,7 +289,7 @@ class EndsBook:
                 listener(row.key)
 
     def _learn(self, row: _Watched, log_start: int, high_watermark: int) -> bool:
-        before = row.ends
+        before, row.told_end = row.ends, high_watermark
         if before is not None:
             log_start = max(log_start, before.log_start)
             high_watermark = max(high_watermark, before.high_watermark)

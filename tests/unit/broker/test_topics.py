@@ -12,6 +12,7 @@ from ringlog.client import messages as m
 from ringlog.client.errors import (
     BrokerError,
     DiskFull,
+    OffsetOutOfRange,
     PartitionDamaged,
     UnknownTopic,
 )
@@ -19,6 +20,7 @@ from ringlog.registry.model import RegistryState, TopicState
 from ringlog.registry.standalone import FORMAT
 from ringlog.storage.crash_images import CrashMode
 from ringlog.storage.errors import StorageError
+from ringlog.storage.offset_ceiling import LEAST_AHEAD
 from ringlog.storage.real_files import RealDirectory
 from ringlog.storage.simulated_files import Call
 from ringlog.storage.state_file import write_state
@@ -128,16 +130,46 @@ def test_a_deleted_topic_whose_job_waits_for_space_goes() -> None:
         bench.fetch()
 
 
-def test_memory_topics_keep_nothing_and_write_nothing() -> None:
+def test_memory_topics_keep_no_record_and_go_on_at_their_end() -> None:
     bench = Bench()
     bench.create(storage="memory")
     assert bench.produce(batch(b"a"), batch(b"b")) == [0, 1]
     assert bench.fetch() == [0, 1]
     assert names(bench) == []
     after = bench.restarted()
-    assert after.fetch() == []
-    assert after.produce(batch()) == [0]
+    with pytest.raises(OffsetOutOfRange):
+        after.fetch()
+    assert after.fetch(2) == []
+    assert after.produce(batch()) == [2]
+    assert after.fetch(2) == [2]
     after.delete()
+    assert after.marks.keys() == []
+
+
+@pytest.mark.parametrize("policy", ["majority", "os"])
+@pytest.mark.parametrize("count", [1, 2 * LEAST_AHEAD])
+def test_a_memory_topic_gives_no_offset_twice_after_a_power_cut(policy: str, count: int) -> None:
+    bench = Bench()
+    bench.create(storage="memory", flush_policy=policy)
+    end = 0
+    for _ in range(2):
+        assert bench.produce(batch(b"a")) == [end]
+        bench.produce(batch(*[b"b"] * count))
+        used = end + 1 + count
+        bench = bench.crashed()
+        end = bench.offset_at(m.EARLIEST)
+        assert used <= end <= used + max(1 + count, LEAST_AHEAD)
+        bench = bench.crashed()
+        assert bench.offset_at(m.LATEST) == end, "a life without records skips nothing"
+
+
+def test_a_memory_topic_seldom_waits_for_the_disk() -> None:
+    bench = Bench()
+    bench.create(storage="memory")
+    before = bench.disk.flush_count
+    for _ in range(14):
+        bench.produce(batch(*[b"a"] * (LEAST_AHEAD // 2)))
+    assert bench.disk.flush_count - before == 3
 
 
 def test_memory_topics_are_bounded_together() -> None:

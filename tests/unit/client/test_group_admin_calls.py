@@ -14,7 +14,7 @@ from ringlog.client.group_messages import DeleteGroupRequest, ResetGroupRequest
 from ringlog.client.messages import ListOffsetsRequest, Message
 from ringlog.client.requests import Answer
 from tests.unit.broker.core_bench import Bench
-from tests.unit.broker.groups.office_bench import GROUP, TOPIC, User, fill
+from tests.unit.broker.groups.office_bench import GROUP, TOPIC, User, fill, shortened
 from tests.unit.client.steps_bench import Desk
 from tests.unit.client.test_admin_calls import CALLS, play
 
@@ -50,6 +50,17 @@ def test_a_group_is_described_with_its_lag_also_while_nobody_is_in() -> None:
     fill(desk.bench, 5)
     found = desk.go(desk.calls.describe_group(GROUP))
     assert (found.state, found.members, found.lag) == ("empty", (), 11)
+
+
+def test_a_group_without_members_behind_the_end_is_stuck() -> None:
+    desk = Desk(1)
+    desk.bench = shortened()
+    found = desk.go(desk.calls.describe_group(GROUP))
+    assert found.health == "stuck"
+    assert "ends at offset 0, below the committed offset 10" in found.why
+    assert found.partitions[0].trouble == found.why
+    desk.go(desk.calls.reset_group(GROUP, TOPIC, {0: 0}, force=False))
+    assert desk.go(desk.calls.describe_group(GROUP)).health == "ok"
 
 
 def test_a_group_that_is_not_there_is_named() -> None:

@@ -125,6 +125,23 @@ def again(bench: Bench, courier: LoopCourier, mode: CrashMode = CrashMode.LOSE_A
     return after
 
 
+def shortened() -> Bench:
+    """The life after a power cut: the group has settled 10 records, and the log has lost them."""
+    bench, _, topic_uuid = office(1)
+    body = m.AlterTopicRequest(TOPIC, {"flush.policy": "os"}, 10_000)
+    bench.send(m.ApiKey.ALTER_TOPIC, body)
+    bench.settle()
+    fill(bench, 10)
+    user = User(bench)
+    user.join()
+    user.begin()
+    user.settle(topic_uuid, [0, 10])
+    user.beat(epoch=-1)
+    after = again(bench, LoopCourier())
+    assert (committed(after), after.offset_at(m.LATEST, topic=TOPIC)) == ({0: 10}, 0)
+    return after
+
+
 class User:
     """One member, told what to say."""
 

@@ -7,9 +7,20 @@ from ringlog.broker.groups.condition import condition_of
 from ringlog.broker.groups.desk import Desk
 from ringlog.broker.groups.group import Group
 from ringlog.broker.groups.ledger import MAX_UNSETTLED
+from ringlog.client import group_messages as g
 from ringlog.client.group_messages import REJECT
+from ringlog.client.messages import ApiKey, Done
 from tests.unit.broker.groups.ledger_steps import UUID, Steps
-from tests.unit.broker.groups.office_bench import User, described, fill, nack, office
+from tests.unit.broker.groups.office_bench import (
+    GROUP,
+    TOPIC,
+    User,
+    described,
+    fill,
+    nack,
+    office,
+    shortened,
+)
 
 ALTERNATE = [edge for offset in range(2, 2 * MAX_UNSETTLED + 2, 2) for edge in (offset, offset + 1)]
 
@@ -48,7 +59,27 @@ def test_a_record_on_its_way_to_the_dead_letters_is_waited_for() -> None:
     group = Group(steps.settings)
     group.ledgers[UUID, 0] = steps.ledger
     parker = SimpleNamespace(trouble=lambda *_: None)
-    desk = SimpleNamespace(parker=parker, topics=dict, log=SimpleNamespace(now_ms=lambda: 0))
+    ends, log = SimpleNamespace(end_below=lambda *_: None), SimpleNamespace(now_ms=lambda: 0)
+    desk = SimpleNamespace(parker=parker, topics=dict, ends=ends, log=log)
     found = condition_of("g", group, cast("Desk", desk), [])
     assert found.state == "waiting"
     assert "on its way to the dead letters" in found.why
+
+
+def test_a_log_that_came_back_shorter_is_told_until_the_group_is_reset() -> None:
+    bench = shortened()
+    fill(bench, 3)
+    user = User(bench, "next")
+    user.join()
+    bench.advance(1_000)
+    user.beat()  # the first look asks the leader, the next one tells
+    bench.advance(1_000)
+    told = user.beat()
+    assert told.health == described(bench).health == "stuck"
+    assert "orders-0 ends at offset 3, below the committed offset 10" in told.why
+    assert told.hint.startswith(f"ringlog group reset {GROUP} orders --offset 0=3 --force")
+    ((topic_uuid, _),) = user.held
+    reset = g.ResetGroupRequest(GROUP, TOPIC, topic_uuid, [g.ResetPartition(0, 0)], force=True)
+    bench.ask(ApiKey.RESET_GROUP, reset, Done)
+    bench.advance(1_000)
+    assert described(bench).health == "ok"

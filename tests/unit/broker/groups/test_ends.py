@@ -191,6 +191,26 @@ def test_who_asks_anew_is_told_what_the_leader_says_now_or_that_nobody_can_tell(
     assert world.refreshed == [["t"]]
 
 
+def test_a_log_is_called_shorter_only_when_that_is_confirmed() -> None:
+    world, key = World(), (UUID, 0)
+    world.watch(0)
+    for end in (10, 3):
+        assert world.book.end_below(key, 10) is None
+        world.advance(PAUSE_MS)
+        world.answer(PartitionEnds(0, 0, end))
+    for answer in (
+        Answer(body=m.ListOffsetsResponse([m.ListOffsetsResult(10, -1)])),
+        Answer(error=NoBrokerReachable("away"), sent=False),
+        Answer(body=m.ListOffsetsResponse([m.ListOffsetsResult(3, -1)])),
+    ):
+        assert [world.book.end_below(key, 10) for _ in range(2)] == [None, None]
+        world.questions.pop()[2](answer)
+        assert world.questions == []
+    assert world.book.end_below(key, 10) == 3
+    assert world.book.end_below(key, 3) is None
+    assert world.book.end_below(key, 10) is None, "what was confirmed is of the past"
+
+
 def test_each_leader_is_asked_once_for_many_and_all_is_told_together() -> None:
     world = World()
     world.leaders = [1, 2, 1, None, None]
