@@ -72,7 +72,10 @@ class BrokerCore:
         self.cluster = cluster = Cluster(context, self.partitions, links, self._on_cluster_change)
         self._care.is_full = cluster.space.is_full
         self._produce = ProduceHandler(
-            shell, self.partitions, max_unstored_bytes=config.max_unflushed_bytes
+            shell,
+            self.partitions,
+            max_unstored_bytes=config.max_unflushed_bytes,
+            memory_bytes=config.max_memory_topic_bytes,
         )
         self._turns = WorkerTurns(shell, threads=config.worker_threads)
         self._fetch = self._make_fetch()

@@ -101,8 +101,8 @@ class DiskSpace:
             raise DiskFull(
                 f"about {self.free_bytes} bytes are free in the broker's data directory, and "
                 f"disk_reserve_bytes keeps {self.reserve_bytes} of them",
-                hint="free some space, lower retention.ms or retention.bytes, or lower "
-                "disk_reserve_bytes",
+                hint="free some space, lower retention.ms or retention.bytes, delete records "
+                "(only whole segments go), or lower disk_reserve_bytes",
             )
 
     def why_not_stored(self) -> StorageFull | None:

@@ -53,6 +53,9 @@ MAX_TIMEOUT_MS = 600_000
 MEMORY_SLACK_BYTES = 64 << 10
 """Room in memory kept for what stands beside the batches: indexes, seals, own entries."""
 
+MEMORY_SLACK_SHARE = 64
+"""And one part in so many: an index, 1/256 of its segment, is written before that can go."""
+
 
 _TELLS_OF_APPENDED = (RequestTimedOut, StorageFailed, UnknownTopic)
 """Errors that are true of an appended batch: unknown, or gone with its topic for good."""
@@ -133,11 +136,14 @@ class _BatchWait:
 class ProduceHandler:
     """`handle` is the handler. One per broker."""
 
-    def __init__(self, shell: Shell, partitions: Partitions, *, max_unstored_bytes: int) -> None:
+    def __init__(
+        self, shell: Shell, partitions: Partitions, *, max_unstored_bytes: int, memory_bytes: int
+    ) -> None:
         self._shell = shell
         self._partitions = partitions
         self._metrics = partitions.metrics
         self._max_unstored_bytes = max_unstored_bytes
+        self._slack_bytes = MEMORY_SLACK_BYTES + memory_bytes // MEMORY_SLACK_SHARE
 
     def handle(
         self, request: ProduceRequest, frames: list[memoryview], reply: Reply, now_ms: int
@@ -221,10 +227,12 @@ class ProduceHandler:
         if partition.settings.in_memory:
             # What was appended and not yet written has taken no room so far.
             free_bytes = self._partitions.files.memory_free_bytes()
-            if self._metrics.unstored_bytes_now + size_bytes + MEMORY_SLACK_BYTES > free_bytes:
+            if self._metrics.unstored_bytes_now + size_bytes + self._slack_bytes > free_bytes:
                 raise DiskFull(
-                    f"{free_bytes} bytes are left of max_memory_topic_bytes",
-                    hint="lower retention.bytes of topics with storage=memory, or raise it",
+                    f"{free_bytes} bytes are left of max_memory_topic_bytes, and "
+                    f"{self._slack_bytes} of them are kept for indexes",
+                    hint="raise it, or delete records or lower retention.bytes of topics with "
+                    "storage=memory; only whole segments go, and with 0 all do",
                 )
         else:
             try:

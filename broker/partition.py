@@ -341,13 +341,13 @@ class Partition:
         self.pump()
 
     def retain(self, now_ms: int) -> None:
-        """Close a segment that is old, and propose to drop those that retention lets go.
+        """Close a segment that is due, and propose to drop those that retention lets go.
 
         `now_ms` is the wall clock.
         """
         if self.closed_by is not None or not (self.is_ready and self._driver.leads):
             return
-        self.log.roll(now_ms, if_old=True)
+        self.log.roll(now_ms, if_due=True)
         log_start = self.log.proposed_log_start(now_ms)
         if log_start is not None:
             self._propose_log_start(min(log_start, self.high_watermark))

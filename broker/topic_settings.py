@@ -50,7 +50,8 @@ SETTINGS: dict[str, Setting] = {
     ),
     "retention.bytes": Setting(
         "-1",
-        "Oldest segments of a partition beyond this size are removed; -1: no limit.",
+        "The oldest segment of a partition is removed while the others hold this much without it, "
+        "and segments are closed early for that. 0 keeps nothing; -1: no limit.",
         limits=(-1, _LARGEST),
     ),
     "segment.bytes": Setting(

@@ -15,7 +15,7 @@ Invariants:
         others have acked or committed: never in the call that appended.
     D2  At most one job is in flight; what is appended meanwhile goes with the next.
     D3  A log start moves only once its own entry is committed, and is told to the owner only
-        once the job that stored it is done.
+        once the job that stored it is done. The base never passes `committed`.
     D4  After a failed job nothing commits any more: what reached the disk is unknown.
     D5  A job that found no space has lost nothing: it is stored again, before any other. So is
         a state; what was to be said behind that is lost, as it may be on a link.
@@ -460,6 +460,10 @@ class Driver:
                     self._log.move_log_start(log_start)
                     self._move_queued = True
         self._applied_own = end_own
+        # Not only behind a move: a restart, a reset and a cut can leave such segments too, and an
+        # own entry commits after each. A move goes first, since it may free what a roll needs.
+        if self.committed.offset >= self._log.log_start:
+            self._log.drop_deleted()
 
     def _tell_idle(self) -> None:
         if self._job is not None or self._saving:

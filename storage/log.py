@@ -20,7 +20,7 @@ Source: Raft section 5.3; Kafka's partition log; ringlog's raft-log rules.
 """
 
 from ringlog.storage.errors import OffsetOutOfRange
-from ringlog.storage.index import MAX_RELATIVE_OFFSET, SparseIndex
+from ringlog.storage.index import SparseIndex
 from ringlog.storage.log_config import LogConfig
 from ringlog.storage.log_job import (
     FindProducers,
@@ -41,6 +41,7 @@ from ringlog.storage.producer_history import ProducerHistory
 from ringlog.storage.producer_state import ProducerTable
 from ringlog.storage.raft_log import EntryKind, OwnEntry, RaftLog, encode_entry
 from ringlog.storage.record_batch import BatchHeader, assign
+from ringlog.storage.retention import first_kept, is_due, must_roll
 from ringlog.storage.segment import ClosedSegment, Segment
 from ringlog.storage.segment_list import SegmentList
 from ringlog.storage.start_state import StartState
@@ -165,7 +166,7 @@ class PartitionLog:
         offset = self.end.offset
         assert leader_epoch == self.raft_log.last_term, f"L3: {leader_epoch} at {self.end}"
         active = self._segments.active
-        if active.size_bytes and self._must_roll(active, header, now_ms):
+        if active.size_bytes and must_roll(active, self.config, header.size_bytes, now_ms):
             active = self._roll(now_ms)
         max_before = active.max_timestamp
         position = active.note(header, offset)
@@ -190,21 +191,12 @@ class PartitionLog:
         self.end = Position(self.end.offset, entry.n + 1)
         return self.end
 
-    def roll(self, now_ms: int, *, if_old: bool = False) -> None:
-        """Close the active segment if it has records; with `if_old` once its age is reached."""
-        active = None if self.is_blank else self._segments.active
-        if active is not None and (self._is_old(active, now_ms) if if_old else active.size_bytes):
+    def roll(self, now_ms: int, *, if_due: bool = False) -> None:
+        """Close the active segment if it has records; with `if_due` only for its age or size."""
+        if self.is_blank or not self._segments.active.size_bytes:
+            return
+        if not if_due or is_due(self._segments.active, self.config, now_ms):
             self._roll(now_ms)
-
-    def _must_roll(self, active: Segment, header: BatchHeader, now_ms: int) -> bool:
-        return (
-            active.size_bytes + header.size_bytes > self.config.segment_size_bytes
-            or self.end.offset - active.base_offset > MAX_RELATIVE_OFFSET
-            or self._is_old(active, now_ms)
-        )
-
-    def _is_old(self, active: Segment, now_ms: int) -> bool:
-        return active.size_bytes > 0 and now_ms - active.created_ms >= self.config.roll_age_ms
 
     def _roll(self, now_ms: int) -> Segment:
         old = self._segments.active
@@ -435,20 +427,9 @@ class PartitionLog:
     def proposed_log_start(self, now_ms: int) -> Offset | None:
         """Return where retention wants the log to start, or None when nothing may go.
 
-        Whole closed segments go, oldest first: by time, the later of their newest record and
-        their close; by size, while the rest alone has enough. The caller caps it at the high
-        watermark.
+        The caller caps it at the high watermark.
         """
-        keep_ms, keep_bytes = self.config.retention_ms, self.config.retention_size_bytes
-        size_bytes, log_start = self.size_bytes, self.log_start
-        for segment in self._segments:
-            segment.bound_close(now_ms)
-            rest_bytes = size_bytes - segment.size_bytes
-            is_expired = keep_ms >= 0 and segment.last_time_ms + keep_ms <= now_ms
-            is_surplus = 0 <= keep_bytes <= rest_bytes
-            if not segment.is_sealed or not (is_expired or is_surplus):
-                break
-            size_bytes, log_start = rest_bytes, max(log_start, segment.next_offset)
+        log_start = first_kept(self._segments, self.config, now_ms)
         return log_start if log_start > self.log_start else None
 
     def move_log_start(self, offset: Offset) -> None:
@@ -457,8 +438,24 @@ class PartitionLog:
         Segments that lie whole below it go, and the base moves to the first one kept.
         """
         assert offset <= self.end.offset, "a committed log start is held here"
-        if offset <= self.log_start:
+        if offset > self.log_start:
+            self._start_at(offset)
+
+    def drop_deleted(self) -> None:
+        """Let go of every segment that has only records below the log start, the active one too.
+
+        The commit position must have reached the log start, for the base may move up to it.
+        """
+        first = self._segments.containing(self.base.offset)
+        if not first.size_bytes or first.next_offset > self.log_start:
             return
+        active = self._segments.active
+        if active.next_offset <= self.log_start:
+            # No clock is needed: the next one takes over its age, and at worst is closed early.
+            self.roll(active.created_ms)
+        self._start_at(self.log_start)
+
+    def _start_at(self, offset: Offset) -> None:
         self.changes += 1
         self.log_start = offset
         dropped = self._segments.drop_below(offset)

@@ -190,6 +190,11 @@ class Harness:
         self.log.move_log_start(offset)
         self.model.log_start = max(self.model.log_start, offset)
 
+    def delete_records(self, offset: Offset) -> None:
+        """A move as the driver applies it."""
+        self.move_log_start(offset)
+        self.log.drop_deleted()
+
     def reset(self, ahead: int, own: int, inside: int) -> None:
         """Take the log of a leader that begins `ahead` offsets behind the end of this one.
 
@@ -413,7 +418,7 @@ def random_step(harness: Harness, rng: random.Random) -> None:
     elif roll < 0.97:
         lowest, highest = model.log_start, model.acked.offset
         if lowest < highest:
-            harness.move_log_start(Offset(rng.randrange(lowest, highest + 1)))
+            harness.delete_records(Offset(rng.randrange(lowest, highest + 1)))
     else:
         harness.restart_cleanly()
 

@@ -72,6 +72,13 @@ class LogMachine(RuleBasedStateMachine):
         if lowest < highest:
             self.harness.move_log_start(Offset(lowest + int(at * (highest - lowest))))
 
+    @rule()
+    def delete_all(self) -> None:
+        log = self.harness.log
+        if log.log_start <= log.end.offset:
+            self.harness.delete_records(log.end.offset)
+            assert (log.size_bytes, log.base.offset) == (0, log.end.offset)
+
     @rule(ahead=st.integers(-9, 3), own=st.integers(0, 2), inside=st.integers(0, 3))
     def reset(self, ahead: int, own: int, inside: int) -> None:
         self.harness.reset(ahead, own, inside)

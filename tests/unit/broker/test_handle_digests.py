@@ -28,7 +28,7 @@ def brokers() -> Brokers:
 
 
 def test_equal_replicas_have_equal_digests_wherever_their_segments_end(brokers: Brokers) -> None:
-    brokers.part_of(2).log.roll(1 << 50, if_old=True)
+    brokers.part_of(2).log.roll(1 << 50, if_due=True)
     found = [digest(brokers.bench(number)) for number in (1, 2, 3)]
     assert found[0].next_offset == found[0].high_watermark == END
     assert found[0].size_bytes > sum(map(len, VALUES))

@@ -168,4 +168,4 @@ def test_the_same_move_is_proposed_once(bench: Bench) -> None:
         partition.retain(NOW_MS)
     assert partition.log.end.own == own + 1
     bench.settle()
-    assert partition.log.log_start == 2
+    assert partition.log.log_start == 3

@@ -73,10 +73,10 @@ def test_a_segment_is_closed_by_size_and_by_age_but_never_empty() -> None:
     harness.append(1, None, 1)
     assert bases(harness) == [0, 1]
     harness.now_ms += 1000
-    harness.log.roll(harness.now_ms, if_old=True)
+    harness.log.roll(harness.now_ms, if_due=True)
     assert bases(harness) == [0, 1, 2]
     harness.now_ms += 1000
-    harness.log.roll(harness.now_ms, if_old=True)
+    harness.log.roll(harness.now_ms, if_due=True)
     assert bases(harness) == [0, 1, 2]
     harness.append(1, None, 1)
     harness.now_ms += 1000
@@ -90,7 +90,7 @@ def test_the_age_of_a_segment_outlives_a_clean_restart() -> None:
     harness.now_ms += 900
     harness.restart_cleanly()
     harness.now_ms += 200
-    harness.log.roll(harness.now_ms, if_old=True)
+    harness.log.roll(harness.now_ms, if_due=True)
     assert bases(harness) == [0, 1]
 
 

@@ -85,7 +85,7 @@ def test_a_repair_removes_an_empty_segment_behind_the_end_and_no_hole_is_left() 
     for _i in range(3):
         harness.append(3, None, 1)
     harness.now_ms += 10 * harness.config.roll_age_ms
-    harness.log.roll(harness.now_ms, if_old=True)
+    harness.log.roll(harness.now_ms, if_due=True)
     harness.flush()
     disk = harness.disk.image(NOWHERE, KILL)
     directory = disk.directory().subdirectory(NAME)

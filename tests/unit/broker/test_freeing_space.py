@@ -1,0 +1,122 @@
+"""Deletes and retention by size give space back, also that of the active segment."""
+
+from unittest import mock
+
+import pytest
+
+from ringlog.client.errors import DiskFull
+from ringlog.storage import retention
+from ringlog.storage.crash_images import CrashMode
+from ringlog.storage.log import PartitionLog
+from ringlog.storage.types import Offset
+from tests.unit.broker.core_bench import NOW_MS, Bench, batch, sized
+from tests.unit.broker.replicated import Replicated, Waiter
+
+
+def sizes(cluster: Replicated) -> list[int]:
+    cluster.advance(500)
+    return [cluster.part_of(number).log.size_bytes for number in (1, 2, 3)]
+
+
+def restart(cluster: Replicated) -> None:
+    cluster.crash_all(CrashMode.LOSE_ALL)
+    for number in (1, 2, 3):
+        cluster.start(number)
+    cluster.until(cluster.leaders)
+
+
+def delete(cluster: Replicated, before_offset: int) -> None:
+    wait = Waiter()
+    cluster.part_of(cluster.leader).delete_records(Offset(before_offset), wait)
+    cluster.until(lambda: wait.ends)
+    assert wait.ends == [None]
+
+
+def test_a_segment_goes_on_every_replica_with_its_last_record() -> None:
+    cluster = Replicated()
+    cluster.produce(b"a", b"b")
+    delete(cluster, 1)
+    assert all(sizes(cluster))
+    delete(cluster, 2)
+    assert sizes(cluster) == [0, 0, 0]
+    restart(cluster)
+    assert sizes(cluster) == [0, 0, 0]
+    assert cluster.produce(b"c") == [2]
+
+
+@pytest.mark.parametrize("is_closed", [False, True])
+def test_deleted_records_that_a_start_finds_go(is_closed: bool) -> None:
+    cluster = Replicated()
+    cluster.produce(b"a")
+    with mock.patch.object(PartitionLog, "drop_deleted"):
+        delete(cluster, 1)
+        assert all(sizes(cluster))
+    if is_closed:
+        for number in (1, 2, 3):
+            cluster.part_of(number).close_segment(NOW_MS)
+        cluster.settle()
+    restart(cluster)
+    assert sizes(cluster) == [0, 0, 0]
+
+
+def test_the_base_waits_for_the_commit_position() -> None:
+    """After a restart or a reset the log start is ahead of what is known to be committed."""
+    bench = Bench()
+    bench.create()
+    opened = bench.partition().log.end
+    bench.produce(batch())
+    with mock.patch.object(PartitionLog, "drop_deleted"):
+        bench.delete_records(1)
+    partition = bench.partition()
+    driver = partition._driver
+    driver.committed, driver._applied_own = partition.log.base, 0
+    driver._commit(opened)
+    assert partition.log.base <= driver.committed
+
+
+def test_a_round_closes_the_segment_that_has_all_that_is_kept() -> None:
+    bench = Bench()
+    bench.create(retention_bytes="25000")
+    starts = []
+    for _ in range(7):
+        bench.produce(sized(10_000))
+        bench.partition().retain(NOW_MS)
+        bench.settle()
+        starts.append(bench.partition().log.log_start)
+    assert starts == [0, 0, 0, 0, 0, 3, 3]
+
+
+def test_a_burst_between_two_rounds_is_cut_into_segments_that_can_go(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(retention, "SMALLEST_ROLL_BYTES", 35_000)
+    bench = Bench()
+    bench.create(retention_bytes="1")
+    for _ in range(8):
+        bench.produce(sized(10_000))
+    bench.partition().retain(NOW_MS)
+    bench.settle()
+    assert bench.partition().log.log_start == 6
+
+
+@pytest.mark.parametrize("by_delete", [False, True])
+def test_the_hints_at_the_memory_cap_are_true(by_delete: bool) -> None:
+    """With batches so small that the index of the one segment is as large as it gets."""
+    bench = Bench(max_memory_topic_bytes=20 << 20)
+    bench.create(storage="memory")
+    small = sized(4_100)
+
+    def fill(count: int) -> None:
+        for _ in range(6_000):
+            bench.produce(*[small] * count)
+
+    for count in (200, 1):
+        with pytest.raises(DiskFull, match=r"delete records or lower retention\.bytes"):
+            fill(count)
+    if by_delete:
+        bench.delete_records(-1)
+    else:
+        bench.alter(retention_bytes="0")
+        bench.advance(100_000)
+    assert bench.partition().log.size_bytes == 0
+    bench.produce(small)
