@@ -22,6 +22,7 @@ from ringlog.broker.replication_factor import warnings_of
 from ringlog.broker.routing import Leader, Routing
 from ringlog.broker.shell import Reply, Timer
 from ringlog.broker.slots import Slot
+from ringlog.broker.topic_settings import max_batch_bytes_of
 from ringlog.client.errors import BrokerError, InvalidRequest
 from ringlog.client.messages import (
     BrokerEndpoint,
@@ -240,7 +241,8 @@ class _Wait:
 
 def _metadata(topic: TopicInfo, leaders: Sequence[Leader]) -> TopicMetadata:
     rows = [_partition(number, leader, topic) for number, leader in enumerate(leaders)]
-    return TopicMetadata(topic.name, topic.topic_uuid, rows, dead_letter_of=owner_of(topic))
+    limit_bytes = max_batch_bytes_of(topic.config)
+    return TopicMetadata(topic.name, topic.topic_uuid, rows, None, owner_of(topic), limit_bytes)
 
 
 def _partition(number: int, leader: Leader, topic: TopicInfo) -> PartitionMetadata:

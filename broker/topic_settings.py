@@ -182,6 +182,15 @@ def weakness(name: str, settings: TopicSettings) -> str:
     return ""
 
 
+def max_batch_bytes_of(config: Mapping[str, str]) -> int:
+    """`max.message.bytes` alone, cheap enough for thousands of topics; 0: it is of no use."""
+    name = "max.message.bytes"
+    try:
+        return int(_canonical(name, SETTINGS[name], config.get(name, SETTINGS[name].default)))
+    except InvalidConfig:
+        return 0
+
+
 def settings_table() -> str:
     """Return the documentation of all topic settings, as a Markdown table."""
     lines = ["| setting | default | limits | meaning |", "|---|---|---|---|"]

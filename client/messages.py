@@ -1,8 +1,7 @@
 """Request and response bodies, typed, and the table of APIs.
 
-Owns the field order on the wire (structs travel as arrays). Must not know frames or sockets.
-A version adds trailing fields with defaults; an older reader ignores what it does not know.
-`docs/protocol.md` is generated from this module.
+Owns the field order on the wire (arrays), and so `docs/protocol.md`. Must not know frames or
+sockets. A version adds trailing fields with defaults; an older reader ignores those it knows not.
 
 Invariants:
     M1  Structs decode strictly: wrong types and missing fields are refused by msgspec.
@@ -183,6 +182,8 @@ class TopicMetadata(Message):
     error: ErrorInfo | None = None
     dead_letter_of: str = ""
     """Whose dead letters it holds, as `<topic UUID in hex>:<group id>`; empty: nobody's."""
+    max_batch_bytes: Int64 = 0
+    """Its `max.message.bytes`; 0: not told."""
 
 
 class MetadataResponse(Message):

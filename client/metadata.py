@@ -50,6 +50,8 @@ class TopicView(NamedTuple):
     name: str
     topic_uuid: bytes
     partitions: tuple[PartitionView, ...]
+    max_batch_bytes: int = 0
+    """Its `max.message.bytes`, which may have been altered since; 0: not told."""
 
 
 class BrokerView(NamedTuple):
@@ -251,4 +253,6 @@ class MetadataCache:
                 partitions.append(view)
             elif view.leader_epoch > partitions[index].leader_epoch:
                 partitions[index] = view
-        self._topics[topic.name] = TopicView(topic.name, topic.topic_uuid, tuple(partitions))
+        self._topics[topic.name] = TopicView(
+            topic.name, topic.topic_uuid, tuple(partitions), topic.max_batch_bytes
+        )

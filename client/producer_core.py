@@ -51,7 +51,7 @@ from ringlog.client.producer_effects import (
 from ringlog.client.producer_outcomes import Outcomes
 from ringlog.client.requests import PATIENCE_MS, Answer
 from ringlog.client.retry import Backoff
-from ringlog.client.split import split_batch, too_large
+from ringlog.client.split import split_ahead, split_batch, too_large
 from ringlog.client.timers import TimedCall
 from ringlog.storage.record_codec import seal_batch
 from ringlog.storage.types import NO_PRODUCER_ID
@@ -321,6 +321,13 @@ class ProducerCore(Outcomes):
         if size_bytes > (limit_bytes := self.max_message_bytes or size_bytes):
             self._make_fit(lane, batch, limit_bytes)
             return self._next_batch(lane, now_ms, wall_ms)
+        view = self._metadata.topic(lane.topic)
+        if view is not None and size_bytes > view.max_batch_bytes > 0:
+            # Before it leaves: once an attempt is unanswered it cannot be divided any more.
+            batch.seal(seal_batch(batch.encoded()))
+            if parts := split_ahead(batch, view.max_batch_bytes, self._config.compression):
+                self._queue_parts(lane, batch, parts)
+                return self._next_batch(lane, now_ms, wall_ms)
         lane.queue.popleft()
         return batch
 
@@ -328,11 +335,14 @@ class ProducerCore(Outcomes):
         """Put halves in the place of a batch that no connection would carry, or end it."""
         batch.seal(seal_batch(batch.encoded()))
         if parts := split_batch(batch, self._config.compression):
-            lane.queue.popleft()
-            lane.queue.extendleft(reversed(parts))
-            self._replace_deadline(lane, batch, parts)
+            self._queue_parts(lane, batch, parts)
         else:
             self._end(lane, batch, too_large(batch, limit_bytes))
+
+    def _queue_parts(self, lane: Lane, first: Batch, parts: tuple[Batch, ...]) -> None:
+        lane.queue.popleft()
+        lane.queue.extendleft(reversed(parts))
+        self._replace_deadline(lane, first, parts)
 
     def _encode(self, lane: Lane, batch: Batch, now_ms: int, wall_ms: int) -> bool:
         columns = batch.take_columns(wall_ms)

@@ -76,6 +76,7 @@ class Outcomes:
                 self._failed(lane, batch, error, produce.broker_id, now_ms)
             elif (info := results[index].error) is not None:
                 refusal = error_from(info)
+                self._note_limit(lane, refusal, results[index].limit)
                 if not self._sift(lane, batch, refusal, results[index].limit):
                     self._failed(lane, batch, refusal, produce.broker_id, now_ms)
             else:
@@ -146,6 +147,12 @@ class Outcomes:
             lane.hops = 0
             self._timers.at(lane.not_before_ms, lambda _: self._look_at(lane))
         lane.last_error = error
+
+    def _note_limit(self, lane: Lane, error: RinglogError, limit: int) -> None:
+        """Ask anew when a refusal shows that `max.message.bytes` was altered."""
+        view = self._metadata.topic(lane.topic)
+        if isinstance(error, BatchTooLarge) and view and 0 < limit != view.max_batch_bytes:
+            self._want_metadata(lane)
 
     def _sift(self, lane: Lane, batch: Batch, error: RinglogError, limit: int) -> bool:
         """End the records that a batch was refused for; the others take its place (POU3)."""

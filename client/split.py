@@ -25,11 +25,18 @@ from ringlog.storage.record_codec import (
 
 def split_batch(batch: Batch, compression: str | None) -> tuple[Batch, ...]:
     """The two halves, encoded, as parts of `batch`; empty when it cannot be divided."""
+    return _halves(batch, decode_records(batch.payload), compression)
+
+
+def split_ahead(batch: Batch, limit_bytes: int, compression: str | None) -> tuple[Batch, ...]:
+    """`split_batch`, but empty too when a record exceeds the limit alone.
+
+    The limit may have been raised: a broker is to judge, and `sift` then needs one step.
+    """
     records = decode_records(batch.payload)
-    if len(records) < 2:
+    if any(_exceeds(record, limit_bytes, compression) for record in records):
         return ()
-    middle = len(records) // 2
-    return _divide(batch, records, (range(middle), range(middle, len(records))), compression)
+    return _halves(batch, records, compression)
 
 
 def sift(
@@ -82,6 +89,13 @@ def _exceeds(record: Record, limit_bytes: int, compression: str | None) -> bool:
     if HEADER_SIZE + record_size_bound(record.value, record.key, record.headers) <= limit_bytes:
         return False
     return _encode([record], compression).batch_size_bytes > limit_bytes
+
+
+def _halves(batch: Batch, records: list[Record], compression: str | None) -> tuple[Batch, ...]:
+    if len(records) < 2:
+        return ()
+    middle = len(records) // 2
+    return _divide(batch, records, (range(middle), range(middle, len(records))), compression)
 
 
 def _divide(

@@ -226,3 +226,16 @@ def test_idempotence_holds_when_answers_get_lost(
         assert [one.result().offset for one in deliveries] == list(range(300))
         stored = [record.value for record in records_of(str(endpoint), "orders")]
         assert stored == [b"%d" % number for number in range(300)]
+
+
+def test_no_batch_of_records_that_fit_is_refused_for_the_topics_limit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # As after an attempt without an answer: what is refused cannot be divided.
+    monkeypatch.setattr("ringlog.client.producer_outcomes.split_batch", lambda *_: ())
+    with broker_on_loopback(tmp_path) as endpoint:
+        with Admin(str(endpoint)) as admin:
+            admin.create_topic("small", config={"max.message.bytes": 2_000})
+        with BatchProducer(str(endpoint)) as producer:
+            deliveries = [producer.send("small", bytes(500)) for _ in range(200)]
+        assert [one.result(0).offset for one in deliveries] == list(range(200))

@@ -67,6 +67,7 @@ class World:
         because: BrokerError | None = None,
         uuid: bytes = b"u" * 16,
         name: str = "t",
+        limit_bytes: int = 0,
     ) -> None:
         """`error` is said of the topic, `because` of each partition without a leader."""
         why = None if because is None else because.info()
@@ -74,7 +75,9 @@ class World:
             PartitionMetadata(p, leader, epoch, [1, 2], why if leader < 0 else None)
             for p, leader in enumerate(leaders)
         ]
-        topic = TopicMetadata(name, uuid, rows, None if error is None else error.info())
+        topic = TopicMetadata(
+            name, uuid, rows, None if error is None else error.info(), "", limit_bytes
+        )
         brokers = [BrokerEndpoint(1, "a:1"), BrokerEndpoint(2, "b:2")]
         self.metadata.apply(MetadataResponse("c", 1, brokers, [topic]))
 
