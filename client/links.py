@@ -164,6 +164,11 @@ class Link:
     def encode(self, request: Request, client_version: str) -> list[Buffer]:
         """The frames of a request. Raises UnsupportedVersion, InvalidArgument."""
         version = self.version_of(request.api, client_version)
+        if request.is_divisible and any(
+            len(one) > self.max_message_bytes for one in request.frames
+        ):
+            request.frame_limit_bytes = self.max_message_bytes
+            raise InvalidArgument(f"a batch exceeds max_message_bytes of {self.address}")
         header = encode_request(request.api, version, request.correlation_id, request.body)
         if len(header) > MAX_HEADER_BYTES - SEAL_BYTES:
             raise InvalidArgument(

@@ -36,7 +36,7 @@ from ringlog.client.producer_effects import (
 )
 from ringlog.client.requests import UNKNOWN_OUTCOME, Answer
 from ringlog.client.retry import Backoff
-from ringlog.client.split import of_the_record, sift, split_batch
+from ringlog.client.split import of_the_record, sift, split_batch, too_large
 from ringlog.client.timers import Timers
 
 
@@ -61,12 +61,14 @@ class Outcomes:
         for index, batch in enumerate(produce.batches):
             lane = self._lane(batch.topic, batch.partition)
             batch.outstanding = False
-            batch.carrier = None
+            carrier, batch.carrier = batch.carrier, None
             self._look[lane] = None
             if batch not in lane.in_flight:
                 # Its deadline has passed meanwhile.
                 continue
-            if answer.error is not None:
+            if carrier is not None and carrier.frame_limit_bytes:
+                self._fit(lane, batch, carrier.frame_limit_bytes)
+            elif answer.error is not None:
                 if not isinstance(answer.error, BrokerError):
                     batch.unknown = batch.unknown or answer.sent
                 self._failed(lane, batch, answer.error, produce.broker_id, now_ms)
@@ -175,6 +177,19 @@ class Outcomes:
         lane.replace(batch, parts)
         self._replace_deadline(lane, batch, parts)
         return True
+
+    def _fit(self, lane: Lane, batch: Batch, limit_bytes: int) -> None:
+        """Divide, or end, what was numbered before its broker came with a lower limit."""
+        if len(batch.payload) <= limit_bytes:
+            return
+        parts = () if batch.unknown else split_batch(batch, self._config.compression)
+        if not parts:
+            self._end(lane, batch, too_large(batch, limit_bytes))
+            return
+        lane.replace(batch, parts)
+        self._replace_deadline(lane, batch, parts)
+        for part in parts:
+            self._fit(lane, part, limit_bytes)
 
     def _replace_deadline(self, lane: Lane, batch: Batch, parts: Iterable[Batch]) -> None:
         batch.cancel_deadline()

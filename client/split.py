@@ -76,7 +76,12 @@ def of_the_record(error: RinglogError, limit: int) -> RinglogError:
 
 
 def too_large(batch: Batch, limit_bytes: int) -> RecordTooLarge:
-    """The error of a batch that is never sent: its one record exceeds what brokers take in."""
+    """The error of a batch that exceeds what brokers take in, and cannot be divided."""
+    if batch.unknown:
+        return RecordTooLarge(
+            f"{batch.topic}-{batch.partition}: the batch of {len(batch.payload)} bytes cannot be "
+            f"sent again, max_message_bytes of its broker is {limit_bytes} by now"
+        )
     return RecordTooLarge(
         f"{batch.topic}-{batch.partition}: the record takes {batch.encoded().batch_size_bytes} "
         f"bytes as a batch, the brokers take at most {limit_bytes}; it was not sent",

@@ -7,7 +7,7 @@ from typing import TypeVar
 
 import pytest
 
-from ringlog.client import Admin
+from ringlog.client import Admin, BatchProducer
 from ringlog.client.errors import DeadlineExceeded, RecordTooLarge, UnknownTopic
 from ringlog.tools.loopback import HOST, free_port
 from tests.complaints.clients import Clients
@@ -86,3 +86,18 @@ def test_a_record_is_held_against_the_limit_that_the_broker_has_now(
                 at_last(lambda: old.send(TOPIC, value), RecordTooLarge).result(PATIENCE_S).offset
                 == 1
             )
+
+
+def test_what_waited_for_a_broker_is_divided_for_the_limit_it_comes_back_with(
+    tmp_path: Path,
+) -> None:
+    listen = f"{HOST}:{free_port()}"
+    with BatchProducer(listen, delivery_timeout_ms=int(PATIENCE_S * 1000)) as producer:
+        with broker_on_loopback(tmp_path, listen=listen), Admin(listen) as admin:
+            admin.create_topic(TOPIC)
+            producer.send(TOPIC, b"first").result(PATIENCE_S)
+        at_last(lambda: not producer._agent.is_connected)
+        sent = [producer.send(TOPIC, bytes(1_000)) for _ in range(1_000)]
+        at_last(lambda: all(one.batch.sent_ms >= 0 for one in sent))
+        with broker_on_loopback(tmp_path, listen=listen, max_message_bytes=100_000):
+            assert [one.result().offset for one in sent] == list(range(1, 1_001))
