@@ -156,8 +156,12 @@ class Accumulator:
                     self._caught_up.wait(CATCH_UP_S)
                 return delivery
             until_ms = until_ms or self._clock() + self._config.max_block_ms
-            if not room.wait(max(0, until_ms - self._clock()) / 1000):
-                raise self.full_error()
+            try:
+                if not room.wait(max(0, until_ms - self._clock()) / 1000):
+                    raise self.full_error()
+            except BaseException:
+                self.gave_up(record)
+                raise
 
     def offer(self, topic: Topic, partition: int, record: Record) -> Delivery | None:
         """`add` for a caller that may not block.
@@ -174,6 +178,13 @@ class Accumulator:
             return self._add_once(topic, partition, record)
         finally:
             self._lock.release()
+
+    def gave_up(self, record: Record) -> None:
+        """`record` waits for room no more: nobody is to be held up for its sake."""
+        # Who still waits is woken, and asks anew: so not for each of a crowd that leaves.
+        is_largest = record.size_bytes >= self._wanted_bytes > self._config.batch_bytes
+        if is_largest or not self.room.waiters:
+            self._end_wait()
 
     def full_error(self) -> BufferFull:
         """What is said when no room came within `max_block_ms`."""

@@ -29,7 +29,7 @@ from ringlog.client.at_exit import yielding_to
 from ringlog.client.batch import NO_BATCH
 from ringlog.client.delivery import Delivery
 from ringlog.client.engine import forked_error, monotonic_ms, wall_ms
-from ringlog.client.errors import ClientForked, DeadlineExceeded
+from ringlog.client.errors import BufferFull, ClientForked, DeadlineExceeded
 from ringlog.client.health import Health
 from ringlog.client.intake import (
     INTERRUPTED_TIMEOUT_S,
@@ -229,9 +229,14 @@ class AsyncBatchProducer:
     async def _send_with_room(self, place: Topic, partition: int, record: Record) -> Delivery:
         until_ms = monotonic_ms() + self._intake.max_block_ms
         while True:
-            # Nobody else gives room back before this task waits: all of it runs in the loop.
-            if not await ended(self._accumulator.room, max(0, until_ms - monotonic_ms()) / 1000):
-                raise self._accumulator.full_error()
+            left_s = max(0, until_ms - monotonic_ms()) / 1000
+            try:
+                # Nobody else gives room back before this task waits: all of it runs in the loop.
+                if not await ended(self._accumulator.room, left_s):
+                    raise self._accumulator.full_error()
+            except (BufferFull, asyncio.CancelledError):
+                self._accumulator.gave_up(record)
+                raise
             delivery = self._accumulator.offer(place, partition, record)
             if delivery is not None:
                 return delivery

@@ -413,3 +413,12 @@ def test_a_record_sent_by_a_callback_locks_no_other_thread_out() -> None:
     first = world.add()
     with ThreadPoolExecutor(1) as other:
         assert other.submit(world.add).result().batch is first.batch
+
+
+@pytest.mark.parametrize("size_bytes", [4_000, 7_000])
+def test_a_record_that_gave_up_holds_up_no_smaller_one(size_bytes: int) -> None:
+    world = World(max_block_ms=0)
+    world.add(bytes(5_000))
+    with pytest.raises(BufferFull):
+        world.add(bytes(size_bytes))
+    world.add(b"small")
