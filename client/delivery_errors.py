@@ -15,6 +15,7 @@ from ringlog.client.errors import (
     RinglogError,
 )
 from ringlog.client.lane import Lane
+from ringlog.client.messages import ACKS_ALL
 from ringlog.client.metadata import NO_LEADER, MetadataCache
 
 
@@ -28,12 +29,13 @@ def too_late(lane: Lane, batch: Batch, metadata: MetadataCache, now_ms: int) -> 
     )
 
 
-def lost_its_place(lane: Lane) -> OutOfOrderSequence:
+def lost_its_place(lane: Lane, acks: int) -> OutOfOrderSequence:
     """A batch was refused, and one behind it is stored."""
+    remedy = "" if acks == ACKS_ALL else "; acks='all' loses nothing"
     return OutOfOrderSequence(
         f"{lane.topic}-{lane.partition}: the records were refused while later ones were stored, by "
         "a leader that had lost what came before; they are definitely not stored",
-        hint="send them again if their order does not matter; acks='all' loses nothing",
+        hint=f"send them again if their order does not matter{remedy}",
     )
 
 

@@ -64,11 +64,14 @@ class Lane:
         "sent_epoch",
         "sent_to",
         "topic",
+        "topic_uuid",
         "waits_for",
     )
 
     def __init__(self, topic: str, partition: int) -> None:
         self.topic = topic
+        self.topic_uuid = b""
+        """Of the topic that `proven_ms` and `leader_epoch` are about."""
         self.partition = partition
         self.open: Batch | None = None
         self.queue: deque[Batch] = deque()

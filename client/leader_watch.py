@@ -20,7 +20,7 @@ from ringlog.client.batch import Batch
 from ringlog.client.errors import BrokerError, RinglogError, StaleTopic
 from ringlog.client.lane import Lane
 from ringlog.client.messages import ACKS_ALL
-from ringlog.client.metadata import NO_LEADER, MetadataCache
+from ringlog.client.metadata import NO_EPOCH, NO_LEADER, MetadataCache
 from ringlog.client.redirects import MAX_HOPS, learn
 from ringlog.client.requests import PATIENCE_MS, AtLeader, Request
 
@@ -63,7 +63,15 @@ def note_failure(lane: Lane, error: RinglogError, broker_id: int) -> None:
 
 
 def note_epoch(lane: Lane, metadata: MetadataCache, acks: int) -> None:
-    """See whether the leader is of a newer epoch than the lane knew (LW2)."""
+    """See whether the leader is of a newer epoch than the lane knew (LW2), or the topic new."""
+    view = metadata.topic(lane.topic)
+    if view is not None and view.topic_uuid != lane.topic_uuid:
+        if lane.topic_uuid:
+            # A topic made anew knows nobody, and counts its epochs from the start.
+            lane.proven_ms, lane.leader_epoch = None, NO_EPOCH
+        if not lane.awaits_answer:
+            # No sooner: what the old one acknowledges proves nothing either.
+            lane.topic_uuid = view.topic_uuid
     epoch = metadata.leader_epoch(lane.topic, lane.partition)
     if epoch > lane.leader_epoch:
         lane.leader_epoch = epoch

@@ -291,7 +291,7 @@ class ProducerCore(Outcomes):
             if not lane.new_epoch or lane.in_doubt:
                 return True
             for batch in lane.overtaken:
-                self._end(lane, batch, lost_its_place(lane))
+                self._end(lane, batch, lost_its_place(lane, self._config.wire_acks))
             if lane.bump_epoch():
                 return True
             # That was the last epoch of the id.

@@ -73,6 +73,25 @@ def test_a_partition_that_a_topic_made_again_has_no_more_ends_its_batches() -> N
     assert isinstance(world.error_of(batch), UnknownPartition)
 
 
+@pytest.mark.parametrize("is_answer_late", [False, True])
+def test_to_a_topic_made_again_the_first_batch_goes_alone(is_answer_late: bool) -> None:
+    """Its log takes any first sequence: the second batch too, should the first be refused."""
+    world = World()
+    world.proven()
+    world.open()
+    old = world.take()
+    if not is_answer_late:
+        world.answer(old, 1)
+    world.lead(1, 1, uuid=b"n" * 16)
+    first, *others = [world.open(b"a", b"b", b"c", b"d") for _ in range(3)]
+    if is_answer_late:
+        world.answer(old, 1)
+    sent = world.take()
+    assert sent.batches == [first]
+    world.answer(sent, 0)
+    assert world.take().batches == others
+
+
 def test_a_topic_that_is_gone_is_looked_up_anew() -> None:
     """Made again it may have fewer partitions, and records were placed by the old ones."""
     world = World()
@@ -232,6 +251,7 @@ def test_halves_of_an_overtaken_batch_are_not_stored_behind_later_records() -> N
     world.wait(1_000)
     assert not world.sent
     assert [type(world.error_of(part)) for _, part in whole.parts] == [OutOfOrderSequence] * 2
+    assert "acks" not in str(whole.error_of(0)), "it has acks='all'"
 
 
 LATEST_MS = 5_000
