@@ -12,6 +12,7 @@ Invariants:
 """
 
 import copy
+from collections import OrderedDict
 from collections.abc import Callable
 from functools import partial
 
@@ -25,6 +26,9 @@ from ringlog.client.requests import ANY_BROKER, PATIENCE_MS, Answer, Request
 
 FRESH_MS = 1_000
 """So long the end of a look-up stands in for the next, for those who cannot wait for that."""
+
+MAX_KEPT = 1024
+"""Of so many topics the last look-up is kept: names may be anybody's."""
 
 
 class LookUp(Completion):
@@ -53,7 +57,7 @@ class LookUps:
     ) -> None:
         """`learn(name, answer)` is called on the IO thread, and raises what the answer refuses."""
         self.under_way: dict[str, LookUp] = {}
-        self._last: dict[str, LookUp] = {}
+        self._last: OrderedDict[str, LookUp] = OrderedDict()
         self._client = client
         self._max_block_ms = max_block_ms
         self._learn = learn
@@ -126,5 +130,8 @@ class LookUps:
             look.outcome = error.with_traceback(None)
         look.ended_ms = now_ms
         self._last[look.name] = look
+        self._last.move_to_end(look.name)
+        if len(self._last) > MAX_KEPT:
+            self._last.popitem(last=False)
         self.under_way.pop(look.name, None)
         look.complete()

@@ -17,6 +17,7 @@ Invariants:
         epoch one broker leads, and who denies it for itself knows best.
 """
 
+from itertools import islice
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -28,6 +29,9 @@ from ringlog.client.messages import MetadataResponse, TopicMetadata
 NO_LEADER = -1
 NO_CONTROLLER = -1
 NO_EPOCH = -1
+
+MAX_MISSING = 1024
+"""Topics that are remembered not to exist, unless one answer names more: names may be anybody's."""
 
 _NUMBER = attrgetter("partition")
 
@@ -221,6 +225,9 @@ class MetadataCache:
             old = self._topics.get(topic.name), self._missing.get(topic.name)
             self._apply_topic(topic)
             is_new |= old != (self._topics.get(topic.name), self._missing.get(topic.name))
+        beyond = len(self._missing) - max(MAX_MISSING, len(response.topics))
+        for name in list(islice(self._missing, max(0, beyond))):
+            del self._missing[name]
         return is_new or before != (self.controller_id, self._brokers)
 
     def forget(self, topic: str) -> None:

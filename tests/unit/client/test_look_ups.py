@@ -6,6 +6,7 @@ import pytest
 
 from ringlog.client.aio.producer import AsyncBatchProducer
 from ringlog.client.aio.waiting import ended
+from ringlog.client.errors import UnknownTopic
 from ringlog.client.messages import ApiKey
 from ringlog.client.wire import RequestHeader
 from tests.looped import looped
@@ -39,3 +40,18 @@ async def test_sends_that_do_not_wait_ask_once(broker: ScriptedBroker) -> None:
         await (await producer.send("t", b"x"))
     # It is asked again when its answer takes 250 ms.
     assert broker.seen.count(ApiKey.METADATA) < 10
+
+
+@looped
+async def test_only_the_newest_unknown_names_are_kept(
+    broker: ScriptedBroker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ringlog.client.look_ups.MAX_KEPT", 2)
+    monkeypatch.setattr("ringlog.client.metadata.MAX_MISSING", 2)
+    async with AsyncBatchProducer(broker.address) as producer:
+        for name in "abcbd":
+            with pytest.raises(UnknownTopic):
+                await producer.send(name, b"x")
+        assert list(producer._intake.looks._last) == ["b", "d"]
+        metadata = producer._client.session.metadata
+        assert [name for name in "abcd" if metadata.missing(name)] == ["b", "d"]

@@ -11,7 +11,7 @@ from ringlog.client.messages import (
     PartitionMetadata,
     TopicMetadata,
 )
-from ringlog.client.metadata import NO_LEADER, MetadataCache
+from ringlog.client.metadata import MAX_MISSING, NO_LEADER, MetadataCache
 
 MISSING = ErrorInfo(int(ErrorCode.UNKNOWN_TOPIC), "no such topic")
 
@@ -209,3 +209,9 @@ def test_an_answer_says_whether_it_brought_anything_new() -> None:
     moved = answer(brokers=3)
     moved.controller_id = 2
     assert [cache.apply(moved), cache.apply(moved)] == [True, False]
+
+
+def test_all_that_one_answer_says_is_missing_is_known_to_be() -> None:
+    cache, names = MetadataCache(), [f"t{number}" for number in range(MAX_MISSING + 1)]
+    cache.apply(answer(*(topic(name, error=MISSING) for name in names)))
+    assert all(cache.missing(name) for name in names)
