@@ -114,7 +114,9 @@ class AsyncBatchProducer:
         self._plain_type = intake.plain_type
         self._batches_a_turn = max(1, min(BATCHES_A_TURN, RECORDS_A_TURN // batch_size))
         self._opened = 0
-        """Batches opened since the others were last let run."""
+        """Batches that one task has opened in a row since the others were last let run."""
+        self._opener = 0
+        """Its `id`: the task itself would keep its result alive."""
         self._closed = False
         self._client.attach(self._agent)
         batches = self._accumulator.live
@@ -163,6 +165,9 @@ class AsyncBatchProducer:
         timestamp_ms: int | None = None,
     ) -> AsyncDelivery:
         """Take one record; waits only for room, and for the first word on its topic.
+
+        Calls that run side by side, as in `asyncio.gather`, keep the order in which they began
+        unless one has to wait. Where order matters, await each before the next.
 
         Args:
             topic: its name.
@@ -213,7 +218,8 @@ class AsyncBatchProducer:
         record = intake.take(topic, value, key, headers, partition, timestamp_ms)
         if isinstance(record, Delivery):
             return AsyncDelivery(record.batch, record.index)
-        if self._opened >= self._batches_a_turn:
+        # Another task has just had its turn, and would only be overtaken by those begun behind it.
+        if self._opened >= self._batches_a_turn and self._opener == id(asyncio.current_task()):
             self._opened = 0
             await asyncio.sleep(0)
         place = intake.known(topic, record, partition)
@@ -222,8 +228,11 @@ class AsyncBatchProducer:
         delivery = self._accumulator.offer(place, chosen, record)
         if delivery is None:
             delivery = await self._send_with_room(place, chosen, record)
-        # Its first record opened a batch.
-        self._opened += delivery.index == 0
+        if delivery.index == 0:
+            # Its first record opened a batch.
+            opener = id(asyncio.current_task())
+            self._opened = self._opened + 1 if opener == self._opener else 1
+            self._opener = opener
         return AsyncDelivery(delivery.batch, delivery.index)
 
     async def _send_with_room(self, place: Topic, partition: int, record: Record) -> Delivery:

@@ -209,14 +209,19 @@ async def test_a_send_that_is_cancelled_at_any_moment_was_not_taken(
 ) -> None:
     """Each one opens a batch: the next lets the others run first."""
     monkeypatch.setattr(producer_module, "BATCHES_A_TURN", 1)
-    taken: list[bytes] = []
+    taken = [b"first"]
     cancelled = 0
+
+    async def send_two(value: bytes) -> None:
+        await producer.send("t", b"between")
+        taken.append(b"between")
+        await producer.send("t", value)
+
     async with AsyncBatchProducer(broker.address, batch_size=1) as producer:
+        await producer.send("t", b"first")
         for rounds in range(6):
-            await producer.send("t", b"between")
-            taken.append(b"between")
             value = b"%d" % rounds
-            task = asyncio.create_task(producer.send("t", value))
+            task = asyncio.create_task(send_two(value))
             for _ in range(rounds):
                 await asyncio.sleep(0)
             task.cancel()

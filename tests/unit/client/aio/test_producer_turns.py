@@ -26,3 +26,13 @@ async def test_who_waits_behind_a_large_record_goes_on_when_that_is_cancelled() 
         finally:
             with contextlib.suppress(DeadlineExceeded):
                 await producer.close(timeout=0)
+
+
+@looped
+async def test_sends_that_are_gathered_keep_their_order() -> None:
+    values = [b"%d" % number for number in range(200)]
+    with ScriptedBroker({"t": 1}) as broker:
+        async with AsyncBatchProducer(broker.address, batch_size=10) as producer:
+            await (await producer.send("t", b"first", key=b"k"))
+            await asyncio.gather(*(producer.send("t", value, key=b"k") for value in values))
+        assert broker.values("t") == [b"first", *values]
