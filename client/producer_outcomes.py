@@ -161,8 +161,7 @@ class Outcomes:
         parts = () if batch.unknown else sift(batch, error, limit, self._config.compression)
         if not parts:
             return False
-        lane.replace(batch, parts)
-        self._replace_deadline(lane, batch, parts)
+        self._replace_in_flight(lane, batch, parts)
         self._end(lane, parts[-1], of_the_record(error, limit))
         return True
 
@@ -174,8 +173,7 @@ class Outcomes:
         parts = split_batch(batch, self._config.compression)
         if not parts:
             return False
-        lane.replace(batch, parts)
-        self._replace_deadline(lane, batch, parts)
+        self._replace_in_flight(lane, batch, parts)
         return True
 
     def _fit(self, lane: Lane, batch: Batch, limit_bytes: int) -> None:
@@ -186,10 +184,13 @@ class Outcomes:
         if not parts:
             self._end(lane, batch, too_large(batch, limit_bytes))
             return
-        lane.replace(batch, parts)
-        self._replace_deadline(lane, batch, parts)
+        self._replace_in_flight(lane, batch, parts)
         for part in parts:
             self._fit(lane, part, limit_bytes)
+
+    def _replace_in_flight(self, lane: Lane, batch: Batch, parts: tuple[Batch, ...]) -> None:
+        lane.replace(batch, parts)
+        self._replace_deadline(lane, batch, parts)
 
     def _replace_deadline(self, lane: Lane, batch: Batch, parts: Iterable[Batch]) -> None:
         batch.cancel_deadline()

@@ -189,8 +189,9 @@ class Deliveries:
             self._change(ledger.let_go(member_id))
         elif offset == NO_CARE:
             isolating = self._isolating(member_id)
-            for each in isolating if isolating and self._lots.waive(key, ledger.committed) else ():
-                self._change(end_care(each, member_id, is_shared=self._is_shared))
+            if isolating and self._lots.waive(key, ledger.committed):
+                for each in isolating:
+                    self._change(end_care(each, member_id, is_shared=self._is_shared))
         elif offset != NO_OFFSET:
             now_ms = self._desk.shell.monotonic_ms()
             most = self._lots.size(key, now_ms, request.handlers)
