@@ -8,6 +8,8 @@ import pytest
 from ringlog.tools.local_cluster import LocalCluster
 from tests.cluster.cli_process import CliBroker
 from tests.cluster.replicated_cluster import ReplicatedWorld, replicated_world
+from tests.cutting_proxy import CuttingProxy
+from tests.zookeeper_process import ZooKeeperRoom
 
 
 @pytest.fixture(scope="session")
@@ -31,4 +33,11 @@ def cluster(replicas: ReplicatedWorld) -> Iterator[LocalCluster]:
 def broker(tmp_path: Path) -> Iterator[CliBroker]:
     """One that stands alone, for a test that ends it and starts it again."""
     with CliBroker(tmp_path) as made:
+        yield made
+
+
+@pytest.fixture
+def proxy(zookeeper: ZooKeeperRoom) -> Iterator[CuttingProxy]:
+    """Before ZooKeeper."""
+    with CuttingProxy(zookeeper.server.address) as made:
         yield made

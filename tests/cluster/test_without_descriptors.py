@@ -20,12 +20,6 @@ FEW_FILES = 16
 
 
 @pytest.fixture
-def proxy(zookeeper: ZooKeeperRoom) -> Iterator[CuttingProxy]:
-    with CuttingProxy(zookeeper.server.address) as made:
-        yield made
-
-
-@pytest.fixture
 def cluster(
     tmp_path: Path, zookeeper: ZooKeeperRoom, proxy: CuttingProxy
 ) -> Iterator[LocalCluster]:

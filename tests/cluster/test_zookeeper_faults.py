@@ -41,12 +41,6 @@ from tests.zookeeper_process import ZooKeeperProcess, ZooKeeperRoom
 
 
 @pytest.fixture
-def proxy(zookeeper: ZooKeeperRoom) -> Iterator[CuttingProxy]:
-    with CuttingProxy(zookeeper.server.address) as made:
-        yield made
-
-
-@pytest.fixture
 def cluster(
     tmp_path: Path, zookeeper: ZooKeeperRoom, proxy: CuttingProxy
 ) -> Iterator[LocalCluster]:

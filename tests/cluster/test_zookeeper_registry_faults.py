@@ -36,12 +36,6 @@ def world(zookeeper: ZooKeeperRoom) -> Iterator[World]:
     made.close()
 
 
-@pytest.fixture
-def proxy(zookeeper: ZooKeeperRoom) -> Iterator[CuttingProxy]:
-    with CuttingProxy(zookeeper.server.address) as made:
-        yield made
-
-
 def open_behind(
     world: World, proxy: CuttingProxy, broker_id: int, **more: object
 ) -> ZooKeeperRegistry:

@@ -1,6 +1,5 @@
 """What a producer has to ask a broker before it takes a record, blocking and in a loop."""
 
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TypeVar
@@ -10,7 +9,7 @@ import pytest
 from ringlog.client import Admin, BatchProducer
 from ringlog.client.errors import DeadlineExceeded, RecordTooLarge, UnknownTopic
 from ringlog.tools.loopback import HOST, free_port
-from tests.complaints.clients import Clients
+from tests.complaints.clients import Clients, until_so
 from tests.cutting_proxy import CuttingProxy
 from tests.features.broker_on_loopback import broker_on_loopback
 from tests.features.group_on_loopback import PATIENCE_S, TOPIC
@@ -27,15 +26,16 @@ def clients(request: pytest.FixtureRequest) -> Iterator[Clients]:
 
 def at_last(call: Callable[[], T], passing: type[Exception] = DeadlineExceeded) -> T:
     """Call until it is true, and no longer raises `passing`."""
-    until_s = time.monotonic() + PATIENCE_S
-    while time.monotonic() < until_s:
+
+    def attempt() -> T | None:
         try:
-            if found := call():
-                return found
+            return call()
         except passing:
-            pass
-        time.sleep(0.01)
-    pytest.fail("it never came to pass")
+            return None
+
+    found = until_so(attempt, f"a call that is true, and raises no {passing.__name__}")
+    assert found is not None
+    return found
 
 
 def test_a_producer_that_never_blocks_comes_to_take_records(

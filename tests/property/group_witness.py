@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from ringlog.broker.groups.coordinator import GroupCoordinator
+from ringlog.broker.groups.group import Group
 from ringlog.broker.groups.ledger import Ledger
 from ringlog.client import messages as m
 from ringlog.client.group.flat import pairs
@@ -91,12 +92,16 @@ class Witness:
         self.through.add(place)
         self.guilt[place] += ALWAYS
 
-    def ledgers(self) -> list[Ledger]:
-        """As the coordinator has them."""
+    def group(self) -> Group | None:
+        """As the coordinator has it."""
         host = self.loop.bench.core._groups._host
         coordinator = host.coordinators().get(coordinator_partition(GROUP))
         is_there = isinstance(coordinator, GroupCoordinator)
-        group = coordinator.desk.groups.get(GROUP) if is_there else None  # type: ignore[union-attr]  # see above
+        return coordinator.desk.groups.get(GROUP) if is_there else None  # type: ignore[union-attr]  # see above
+
+    def ledgers(self) -> list[Ledger]:
+        """Those of the group."""
+        group = self.group()
         return [] if group is None else list(group.ledgers.values())
 
     def check_ledgers(self) -> None:

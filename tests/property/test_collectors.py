@@ -54,6 +54,11 @@ class Group:
     def committed(self) -> int:
         return sum(max(0, one.committed) for one in self.witness.ledgers())
 
+    async def await_the_dead(self) -> None:
+        """Until the sessions of the dead have ended; the time of this loop is virtual."""
+        while (found := self.witness.group()) is None or len(found.membership) > 1:
+            await asyncio.sleep(0.1)
+
     def run(
         self, work: Callable[[AsyncConsumer], Awaitable[None]], members: int, until: int
     ) -> None:
@@ -164,7 +169,7 @@ def test_a_killer_among_what_is_settled_at_a_count_only_is_parked_in_the_end(mod
     group = Group(1, 100, group_mode=mode)
 
     async def work(consumer: AsyncConsumer) -> None:
-        await asyncio.sleep(4)  # else it has read all the rest before the last one's session ends
+        await group.await_the_dead()  # else it has read all the rest by then
         while (0, 1) not in map(place_of, await collect(consumer, 10, iterates=False)):
             await consumer.commit()
         raise Died
