@@ -7,6 +7,13 @@ from ringlog.broker.groups.lots import MAX_LOT, QUICK_MS, Lots
 ZERO, ONE = (b"u" * 16, 0), (b"u" * 16, 1)
 
 
+def test_care_is_waived_three_times_at_one_committed_offset_of_a_partition() -> None:
+    lots = Lots()
+    assert [lots.waive(ZERO, 7) for _ in range(5)] == [True, True, True, False, False]
+    assert lots.waive(ONE, 7)
+    assert [lots.waive(ZERO, 8) for _ in range(4)] == [True, True, True, False]
+
+
 def test_lots_double_while_they_are_quick_and_halve_behind_a_slow_one() -> None:
     lots, now_ms, sizes = Lots(), 5, []
     for took_ms in (*[QUICK_MS] * 11, 2 * QUICK_MS, 1):

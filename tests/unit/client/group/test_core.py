@@ -343,6 +343,16 @@ def test_a_refusal_for_good_is_told_once_and_ends_the_membership() -> None:
     assert client.core.assignment == set()
 
 
+def test_who_subscribes_anew_is_not_told_why_it_was_out_before() -> None:
+    world, client = joined(3)
+    world.coordinator.refusal = InvalidGroup("no such thing")
+    world.run(4_000)
+    world.coordinator.refusal = None
+    client.join()
+    assert client.core.is_joined
+    assert [one.error for one in client.attend() if one.error is not None] == []
+
+
 def test_a_coordinator_that_reads_its_state_is_waited_for() -> None:
     world, client = joined(3)
     world.coordinator.refusal = CoordinatorNotReady("reading")
