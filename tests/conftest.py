@@ -1,4 +1,4 @@
-"""Shared pytest configuration: Hypothesis profiles, the marker of the cluster folder, ZooKeeper.
+"""Shared pytest configuration: Hypothesis profiles, the cluster marker, ZooKeeper, clients.
 
 `gate` keeps the property tests within their budget; `long` is the 20,000-example run of
 `tools/test --long`; `unshrunk` is `gate` for `tests.mutation`, which needs no smallest example.
@@ -15,6 +15,7 @@ from hypothesis import HealthCheck, Phase, settings
 
 from ringlog.tools.foreground import ASKED_TO_END
 from ringlog.tools.loopback import keep_to_share
+from tests.complaints.clients import Clients
 from tests.zookeeper_process import ZooKeeperProcess, ZooKeeperRoom
 
 settings.register_profile(
@@ -79,3 +80,11 @@ def no_ignored_signals() -> Iterator[None]:
     yield
     for number, handler in before.items():
         signal.signal(number, handler)
+
+
+@pytest.fixture(params=["blocking", "asyncio"])
+def clients(request: pytest.FixtureRequest) -> Iterator[Clients]:
+    """Clients of both kinds, one after the other."""
+    made = Clients(request.param)
+    yield made
+    made.close()

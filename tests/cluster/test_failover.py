@@ -151,13 +151,14 @@ def test_thirty_leaders_are_killed(
 def test_leadership_is_handed_over_under_load(
     cluster: LocalCluster, replicas: ReplicatedWorld, zookeeper: str
 ) -> None:
+    """Nobody waits for an election. The bar itself is for a quiet machine: the next test."""
     topic = f"transfers-{zookeeper}"
     stopped = replicas.zookeeper if zookeeper == "stopped" else None
     with load_on(cluster, topic, stopped=stopped) as load:
         for number in range(3):
             first_calm(
                 partial(transfer, cluster, topic, load, number),
-                lambda gap: gap <= TRANSFER_BAR_MS,
+                lambda gap: gap < BUSY * TRANSFER_BAR_MS,
             )
 
 

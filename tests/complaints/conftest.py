@@ -6,7 +6,6 @@ import pytest
 
 from ringlog.tools.broker_process import BrokerProcess
 from ringlog.tools.loopback import HOST, free_port
-from tests.complaints.clients import Clients
 from tests.cutting_proxy import CuttingProxy
 
 
@@ -38,11 +37,3 @@ def proxy(broker: str, way: CuttingProxy) -> Iterator[CuttingProxy]:
     yield way
     way.restore()
     way.cut()
-
-
-@pytest.fixture(params=["blocking", "asyncio"])
-def clients(request: pytest.FixtureRequest) -> Iterator[Clients]:
-    """Clients of both kinds, one after the other."""
-    made = Clients(request.param)
-    yield made
-    made.close()

@@ -11,14 +11,6 @@ from tests.cutting_proxy import TO_CLIENT, TO_SERVER, CuttingProxy
 pytestmark = pytest.mark.cluster
 
 
-@pytest.fixture(params=["blocking", "asyncio"])
-def clients(request: pytest.FixtureRequest) -> Iterator[Clients]:
-    """Clients of both kinds, one after the other."""
-    made = Clients(request.param)
-    yield made
-    made.close()
-
-
 @pytest.fixture
 def proxy(broker: CliBroker) -> Iterator[CuttingProxy]:
     """The way to the broker on which a bit is flipped."""

@@ -1,6 +1,6 @@
 """What a producer has to ask a broker before it takes a record, blocking and in a loop."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
@@ -15,13 +15,6 @@ from tests.features.broker_on_loopback import broker_on_loopback
 from tests.features.group_on_loopback import PATIENCE_S, TOPIC
 
 T = TypeVar("T")
-
-
-@pytest.fixture(params=["blocking", "asyncio"])
-def clients(request: pytest.FixtureRequest) -> Iterator[Clients]:
-    made = Clients(request.param)
-    yield made
-    made.close()
 
 
 def at_last(call: Callable[[], T], passing: type[Exception] = DeadlineExceeded) -> T:

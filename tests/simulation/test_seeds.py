@@ -14,7 +14,7 @@ from ringlog.tools.simulator.options import TROUBLES, draw_options
 from ringlog.tools.simulator.runs import Result, run_seed
 
 STEPS = 4_000
-BLOCK = 8
+BLOCK = 4
 
 
 def passes(result: Result) -> bool:
