@@ -223,7 +223,7 @@ class ProducerAgent:
             is_for_it = broker_id in {lane.sent_to, lane.waits_for}
             if is_for_it and batches and batches[0].deadline_ms <= soon_ms:
                 # What has its sequence behind a gap would cross the link only to be refused.
-                numbered = len(lane.in_flight) if self._config.idempotent else 0
+                numbered = len(lane.in_flight) if self._config.enable_idempotence else 0
                 for place, batch in enumerate(batches):
                     if place < numbered or batch.deadline_ms <= soon_ms:
                         self._core.shed(lane, batch, error)

@@ -4,7 +4,7 @@ Owns defaults, limits and how they depend on one another. Must not know what is 
 
 Invariants:
     GP1 A `ProducerConfig` that exists is consistent; what one setting makes of another is here
-        (`in_flight`, `idempotent`) and nowhere else.
+        (`in_flight`) and nowhere else.
 """
 
 import os
@@ -81,15 +81,10 @@ class ProducerConfig:
         return ACKS_ALL if self.acks == "all" else int(self.acks)
 
     @property
-    def idempotent(self) -> bool:
-        """Whether batches carry a producer id and sequences."""
-        return self.enable_idempotence
-
-    @property
     def in_flight(self) -> int:
         """Batches under way per partition."""
         # Without sequences a retry of one of several would change the order, so there is one.
-        return self.max_in_flight if self.idempotent else 1
+        return self.max_in_flight if self.enable_idempotence else 1
 
 
 def configure(arguments: Mapping[str, Any]) -> tuple[ProducerConfig, ClientConfig]:

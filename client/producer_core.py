@@ -247,7 +247,7 @@ class ProducerCore(Outcomes):
             return False
         # A log that does not know the producer takes any first sequence: the second batch, too,
         # should the first be refused. So the first one goes alone until it is acknowledged.
-        is_known = not self._config.idempotent or lane.is_proven(now_ms)
+        is_known = not self._config.enable_idempotence or lane.is_proven(now_ms)
         limit = self._config.in_flight if is_known else 1
         # Whole, whatever room there is: a new epoch waits for the answer to each of them.
         sending = lane.to_resend(limit) if lane.must_resend else []
@@ -285,7 +285,7 @@ class ProducerCore(Outcomes):
 
     def _has_identity(self, lane: Lane) -> bool:
         """Settle under which producer id and epoch the lane goes on; False: wait for an id."""
-        if not self._config.idempotent:
+        if not self._config.enable_idempotence:
             return True
         if lane.producer_id != NO_PRODUCER_ID:
             if not lane.new_epoch or lane.in_doubt:

@@ -105,9 +105,9 @@ class Outcomes:
     ) -> None:
         if isinstance(error, UNKNOWN_OUTCOME):
             batch.unknown = True
-        if batch.unknown and self._config.wire_acks == 0 and not self._config.idempotent:
+        if batch.unknown and self._config.wire_acks == 0 and not self._config.enable_idempotence:
             self._end(lane, batch, error)
-        elif isinstance(error, OutOfOrderSequence) and self._config.idempotent:
+        elif isinstance(error, OutOfOrderSequence) and self._config.enable_idempotence:
             # Before the first in flight nothing of ours is missing: the numbers themselves are
             # off. Behind another one it only has to wait for that one.
             lane.new_epoch = lane.new_epoch or batch is lane.in_flight[0]
@@ -214,7 +214,7 @@ class Outcomes:
         elif batch in lane.in_flight:
             lane.in_flight.remove(batch)
             # Its sequences are used up, and may or may not arrive.
-            lane.new_epoch = self._config.idempotent
+            lane.new_epoch = self._config.enable_idempotence
         else:
             lane.queue.remove(batch)
         if batch.may_be_stored:
