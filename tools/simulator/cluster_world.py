@@ -278,7 +278,7 @@ class ClusterWorld:
             lambda: "BOOT not all brokers serve",
         )
         for topic in self.options.topics:
-            if self.options.acks == 1 and topic.replication_factor > 1:
+            if self.options.acks == 0 or (self.options.acks == 1 and topic.replication_factor > 1):
                 self.history.weak.add(topic.name)
             self.admin.create(topic.name, topic.partitions, topic.replication_factor, topic.config)
             if "retention.bytes" in topic.config:

@@ -22,7 +22,7 @@ from ringlog.client.group_messages import GroupSettings
 from ringlog.client.record import Record
 from ringlog.tools.simulator.group_member import Fate, GroupMember, Habits
 from ringlog.tools.simulator.group_plan import GroupPlan
-from ringlog.tools.simulator.looking import is_reconciling
+from ringlog.tools.simulator.looking import is_connecting, is_reconciling
 
 if TYPE_CHECKING:
     from ringlog.tools.simulator.cluster_world import ClusterWorld
@@ -220,6 +220,9 @@ class Fleet:
             found += [f"{len(self.members)} members do not go"] if self.members else []
         if present != wanted or len(twin.members) != wanted:
             found.append(f"{present} members are in, {len(twin.members)} known, {wanted} wanted")
+        # An attempt that was begun behind a cut lasts to its timeout, which may exceed a session.
+        if any(is_connecting(member.client.session) for member in self.members):
+            found.append("a member is still connecting")
         cores = [broker.core for broker in world.brokers.values() if broker.core is not None]
         if any(is_reconciling(core, GROUP_ID) for core in cores):
             found.append("the group is not at its target")

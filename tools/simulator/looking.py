@@ -1,4 +1,4 @@
-"""What the judges see of a broker that the broker shows nobody.
+"""What the judges see of a broker or a client that it shows nobody.
 
 Owns every look into private parts of the product, so that there is one place that follows them.
 Must not change anything there.
@@ -12,6 +12,8 @@ from ringlog.broker.groups.coordinator import GroupCoordinator
 from ringlog.broker.groups.group import Groups
 from ringlog.broker.partition import Partition
 from ringlog.broker.replica_group import ReplicaGroup
+from ringlog.client.links import LinkState
+from ringlog.client.session import Session
 from ringlog.replication.raft import Raft
 from ringlog.storage.types import Position
 
@@ -56,3 +58,9 @@ def is_reconciling(core: BrokerCore, group_id: str) -> bool:
         if attendance is not None and attendance.reconciler.state == "reconciling":
             return True
     return False
+
+
+def is_connecting(session: Session) -> bool:
+    """Whether an attempt to reach a broker is under way."""
+    links = session._pool.links  # noqa: SLF001  see the module
+    return any(link.state in {LinkState.OPENING, LinkState.GREETING} for link in links)

@@ -98,6 +98,8 @@ def draw_options(seed: int, without: Collection[str] = ()) -> Options:
         troubles=troubles,
         group=draw_group(seed),
     )
+    if options.acks == 1 and random.Random(f"acks {seed}").random() < 0.4:  # noqa: S311  likewise
+        options = msgspec.structs.replace(options, acks=0)
     if MOVE in troubles and brokers == 3:
         rates = (*options.clock_rates, _rate(moves))
         options = msgspec.structs.replace(options, brokers=4, clock_rates=rates)

@@ -11,6 +11,7 @@ Invariants:
 import random
 from collections.abc import Sequence
 from functools import partial
+from typing import Literal
 
 from ringlog.client.accumulator import Accumulator, Record, Topic
 from ringlog.client.delivery import Delivery
@@ -37,6 +38,7 @@ from ringlog.tools.history.checker import History
 from ringlog.tools.simulator.client_process import ClientProcess
 from ringlog.tools.simulator.events import Kind
 
+ACKS: dict[int, Literal[0, 1, "all"]] = {0: 0, 1: 1, -1: "all"}
 DELIVERY_MS = 20_000
 POLL_RECORDS = 500
 LOOK_US = 150_000
@@ -70,7 +72,7 @@ class Producer:
         self._count = 0
         self.is_stopped = False
         config = ProducerConfig(
-            acks=1 if acks == 1 else "all",
+            acks=ACKS[acks],
             batch_size=rng.choice((1, 4, 64)),
             batch_bytes=8 << 10,
             linger_ms=rng.choice((0, 5, 40)),
