@@ -46,6 +46,13 @@ def test_a_damaged_leader_leaves_though_nobody_can_catch_up_with_it() -> None:
     assert passes(run_seed(50_062, 4_000))
 
 
+def test_with_acks_0_an_answer_that_is_lost_stores_nothing_twice() -> None:
+    """Red where such batches had no sequences."""
+    for seed in (427, 914):
+        assert draw_options(seed).acks == 0
+        assert passes(run_seed(seed, 3_000))
+
+
 @pytest.mark.parametrize("seed", [0, 4, 18, 31])
 def test_a_seed_runs_twice_alike(seed: int) -> None:
     one, other = run_seed(seed, 2_500), run_seed(seed, 2_500)
