@@ -22,10 +22,7 @@ from ringlog.client.errors import (
     error_from,
 )
 from ringlog.client.group.group_config import group_settings
-from ringlog.client.group_info import GroupInfo, GroupListing, behind_end
-from ringlog.client.group_messages import (
-    GROUP_PARTITIONS,
-    GROUPS_TOPIC,
+from ringlog.client.group_admin_messages import (
     AlterGroupRequest,
     DeleteGroupRequest,
     DescribeGroupRequest,
@@ -35,8 +32,9 @@ from ringlog.client.group_messages import (
     ListGroupsResponse,
     ResetGroupRequest,
     ResetPartition,
-    coordinator_partition,
 )
+from ringlog.client.group_info import GroupInfo, GroupListing, behind_end
+from ringlog.client.group_messages import GROUP_PARTITIONS, GROUPS_TOPIC, coordinator_partition
 from ringlog.client.messages import (
     EARLIEST,
     LATEST,

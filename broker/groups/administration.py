@@ -22,19 +22,21 @@ from ringlog.broker.groups.ledger import Ledger
 from ringlog.broker.groups.membership import Member
 from ringlog.broker.groups.settings import altered
 from ringlog.client.errors import GroupNotEmpty, InvalidRequest, StaleTopic, UnknownPartition
-from ringlog.client.group_messages import (
-    NO_OFFSET,
+from ringlog.client.group_admin_messages import (
     AlterGroupRequest,
-    CommittedPartition,
     DescribeGroupResponse,
-    FetchCommittedRequest,
-    FetchCommittedResponse,
     GroupPartition,
     GroupRow,
     ListGroupsResponse,
     MemberDescription,
-    PartitionSet,
     ResetGroupRequest,
+)
+from ringlog.client.group_messages import (
+    NO_OFFSET,
+    CommittedPartition,
+    FetchCommittedRequest,
+    FetchCommittedResponse,
+    PartitionSet,
 )
 
 AttendanceOf = Callable[[str], Attendance | None]

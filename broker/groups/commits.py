@@ -30,12 +30,12 @@ from ringlog.client.errors import (
     OffsetOutOfRange,
     UnknownPartition,
 )
+from ringlog.client.group_admin_messages import ResetGroupRequest
 from ringlog.client.group_messages import (
     CommitOffsetsRequest,
     CommitOffsetsResponse,
     CommitPartition,
     CommitResult,
-    ResetGroupRequest,
 )
 from ringlog.client.messages import Done
 

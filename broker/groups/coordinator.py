@@ -33,20 +33,22 @@ from ringlog.broker.groups.settings import Settings, altered
 from ringlog.broker.retention_clock import RetentionClock
 from ringlog.broker.shell import Reply, Timer
 from ringlog.client.errors import BrokerError, LimitExceeded, UnknownGroup, UnknownMember
+from ringlog.client.group_admin_messages import (
+    AlterGroupRequest,
+    DeleteGroupRequest,
+    DescribeGroupRequest,
+    ListGroupsRequest,
+    ResetGroupRequest,
+)
 from ringlog.client.group_messages import (
     FAILING,
     JOINING,
     LEAVING,
     AcquireRequest,
-    AlterGroupRequest,
     CommitOffsetsRequest,
-    DeleteGroupRequest,
-    DescribeGroupRequest,
     FetchCommittedRequest,
     GroupHeartbeatRequest,
     GroupHeartbeatResponse,
-    ListGroupsRequest,
-    ResetGroupRequest,
     SettleRequest,
 )
 from ringlog.client.letter_box import REDRIVE_SUFFIX

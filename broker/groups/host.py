@@ -35,17 +35,19 @@ from ringlog.client.errors import (
     InvalidRequest,
     NotLeader,
 )
+from ringlog.client.group_admin_messages import (
+    AlterGroupRequest,
+    DeleteGroupRequest,
+    DescribeGroupRequest,
+    ListGroupsRequest,
+    ResetGroupRequest,
+)
 from ringlog.client.group_messages import (
     GROUPS_TOPIC,
     AcquireRequest,
-    AlterGroupRequest,
     CommitOffsetsRequest,
-    DeleteGroupRequest,
-    DescribeGroupRequest,
     FetchCommittedRequest,
     GroupHeartbeatRequest,
-    ListGroupsRequest,
-    ResetGroupRequest,
     SettleRequest,
     coordinator_partition,
 )

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from ringlog.broker.groups.ledger import Ledger
 from ringlog.client import TopicPartition, errors, poller
-from ringlog.client import group_messages as g
+from ringlog.client import group_admin_messages as ga
 from ringlog.client import messages as m
 from ringlog.client.deserializing import TAKE_MS
 from tests.property.applications import TOO_LATE, Application
@@ -230,8 +230,8 @@ class Life:
         self.witness.repeatable |= {(number, at) for at in range(1_000)}
         for one in self.applications:
             one.owed.clear()
-        rows = [g.ResetPartition(number, offset)]
-        body = g.ResetGroupRequest(GROUP, TOPIC, self._topic_uuid, rows, force=True)
+        rows = [ga.ResetPartition(number, offset)]
+        body = ga.ResetGroupRequest(GROUP, TOPIC, self._topic_uuid, rows, force=True)
         self.loop.bench.send(m.ApiKey.RESET_GROUP, body)
 
 

@@ -9,6 +9,7 @@ import inspect
 from ringlog.client import (
     cluster_messages,
     errors,
+    group_admin_messages,
     group_messages,
     messages,
     replica_messages,
@@ -52,7 +53,7 @@ def protocol_page() -> str:
         lines.append(f"| {int(key)} | {key.name} | {versions} | {names} |")
     lines += ["", "## Bodies"]
     for name, node in classes.items():
-        if name not in {"ApiKey", "Message", "Api"}:
+        if name not in {"Message", "Api"}:
             lines += ["", *_body(node)]
     return "\n".join([*lines, "", *_error_table()]) + "\n"
 
@@ -60,7 +61,13 @@ def protocol_page() -> str:
 def _classes() -> dict[str, ast.ClassDef]:
     return {
         node.name: node
-        for module in (messages, cluster_messages, replica_messages, group_messages)
+        for module in (
+            messages,
+            cluster_messages,
+            replica_messages,
+            group_messages,
+            group_admin_messages,
+        )
         for node in ast.parse(inspect.getsource(module)).body
         if isinstance(node, ast.ClassDef)
     }

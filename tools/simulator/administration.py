@@ -16,12 +16,8 @@ from ringlog.client.cluster_messages import (
     MakePlanRequest,
     PlanDescription,
 )
-from ringlog.client.group_messages import (
-    GROUPS_TOPIC,
-    ResetGroupRequest,
-    ResetPartition,
-    coordinator_partition,
-)
+from ringlog.client.group_admin_messages import ResetGroupRequest, ResetPartition
+from ringlog.client.group_messages import GROUPS_TOPIC, coordinator_partition
 from ringlog.client.messages import (
     CreateTopicRequest,
     DeleteRecordsRequest,

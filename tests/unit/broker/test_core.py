@@ -12,12 +12,8 @@ from ringlog.broker.dispatch import WRITING_APIS
 from ringlog.broker.groups.courier import NoCourier
 from ringlog.client import messages as m
 from ringlog.client.errors import BrokerStopping, OffsetOutOfRange, RequestTimedOut, StorageFailed
-from ringlog.client.group_messages import (
-    GROUPS_TOPIC,
-    ListGroupsRequest,
-    ListGroupsResponse,
-    PrepareGroupResponse,
-)
+from ringlog.client.group_admin_messages import ListGroupsRequest, ListGroupsResponse
+from ringlog.client.group_messages import GROUPS_TOPIC, PrepareGroupResponse
 from ringlog.client.messages import APIS, ApiKey
 from ringlog.storage.crash_images import CrashMode
 from ringlog.storage.simulated_files import Call, SimulatedDirectory

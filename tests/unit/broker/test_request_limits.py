@@ -11,13 +11,12 @@ import pytest
 
 from ringlog.client import messages as m
 from ringlog.client.errors import BrokerError, ErrorInfo, error_from
+from ringlog.client.group_admin_messages import ResetGroupRequest, ResetPartition
 from ringlog.client.group_messages import (
     MAX_METADATA_BYTES,
     CommitOffsetsRequest,
     CommitOffsetsResponse,
     CommitPartition,
-    ResetGroupRequest,
-    ResetPartition,
 )
 from tests.unit.broker.core_bench import Bench, batch
 from tests.unit.broker.groups.office_bench import GROUP, TOPIC, User, fill, office

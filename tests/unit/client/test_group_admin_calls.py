@@ -10,7 +10,7 @@ from ringlog.client.errors import (
     UnknownGroup,
     UnknownTopic,
 )
-from ringlog.client.group_messages import DeleteGroupRequest, ResetGroupRequest
+from ringlog.client.group_admin_messages import DeleteGroupRequest, ResetGroupRequest
 from ringlog.client.messages import ListOffsetsRequest, Message
 from ringlog.client.requests import Answer
 from tests.unit.broker.core_bench import Bench

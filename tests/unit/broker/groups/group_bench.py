@@ -11,6 +11,7 @@ from ringlog.broker.groups.commands import Command, MemberJoined, MemberLeft
 from ringlog.broker.groups.group_log import DEFAULT_LIMITS, GroupLog, Limits
 from ringlog.broker.groups.host import GroupHost
 from ringlog.broker.shell import Reply
+from ringlog.client import group_admin_messages as ga
 from ringlog.client import group_messages as g
 from ringlog.client.errors import BrokerError
 from ringlog.client.messages import ApiKey
@@ -86,11 +87,11 @@ class Clerk:
     settle = acquire = commit_offsets = fetch_committed = describe = _unused
     alter = reset = delete = _unused
 
-    def list_groups(self, request: g.ListGroupsRequest, reply: Reply) -> None:
+    def list_groups(self, request: ga.ListGroupsRequest, reply: Reply) -> None:
         assert request.partition == self.number
-        rows = [g.GroupRow(name, "empty", "ordered", 0, []) for name in sorted(self.state.groups)]
+        rows = [ga.GroupRow(name, "empty", "ordered", 0, []) for name in sorted(self.state.groups)]
         self.log.confirm(
-            lambda error: reply.fail(error) if error else reply.send(g.ListGroupsResponse(rows))
+            lambda error: reply.fail(error) if error else reply.send(ga.ListGroupsResponse(rows))
         )
 
     def on_topics_changed(self) -> None:

@@ -5,6 +5,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from ringlog.broker.groups.courier import OnAnswer
+from ringlog.client import group_admin_messages as ga
 from ringlog.client import group_messages as g
 from ringlog.client import messages as m
 from ringlog.client.errors import BrokerError, RinglogError
@@ -246,10 +247,10 @@ def nack(start: int, attempt: int, *, kind: int = g.NACK, delay_ms: int = -1) ->
     return g.Failure(start, start + 1, kind, delay_ms, "no good", attempt)
 
 
-def described(bench: Bench, group_id: str = GROUP) -> g.DescribeGroupResponse:
+def described(bench: Bench, group_id: str = GROUP) -> ga.DescribeGroupResponse:
     """What an administrator sees."""
     return bench.ask(
-        m.ApiKey.DESCRIBE_GROUP, g.DescribeGroupRequest(group_id), g.DescribeGroupResponse
+        m.ApiKey.DESCRIBE_GROUP, ga.DescribeGroupRequest(group_id), ga.DescribeGroupResponse
     )
 
 

@@ -2,6 +2,7 @@
 
 import pytest
 
+from ringlog.client import group_admin_messages as ga
 from ringlog.client import group_messages as g
 from ringlog.client import messages as m
 from ringlog.client.errors import (
@@ -29,7 +30,7 @@ def test_a_reset_needs_an_idle_group_or_force_and_tells_the_owner() -> None:
     user.join()
     user.begin()
     user.beat(owned=user.owned())
-    body = g.ResetGroupRequest(GROUP, TOPIC, topic_uuid, [g.ResetPartition(0, 4)], force=False)
+    body = ga.ResetGroupRequest(GROUP, TOPIC, topic_uuid, [ga.ResetPartition(0, 4)], force=False)
     with pytest.raises(GroupNotEmpty, match="has 1 member and"):
         bench.ask(m.ApiKey.RESET_GROUP, body, m.Done)
     body.force = True
@@ -51,8 +52,8 @@ def test_a_reset_that_names_a_partition_twice_is_refused_and_nothing_is_logged()
     user.join()
     user.begin()
     user.beat(owned=user.owned())
-    rows = [g.ResetPartition(0, 0), g.ResetPartition(0, 0)]
-    body = g.ResetGroupRequest(GROUP, TOPIC, topic_uuid, rows, force=True)
+    rows = [ga.ResetPartition(0, 0), ga.ResetPartition(0, 0)]
+    body = ga.ResetGroupRequest(GROUP, TOPIC, topic_uuid, rows, force=True)
     with pytest.raises(InvalidRequest, match="partition 0 is named twice"):
         bench.ask(m.ApiKey.RESET_GROUP, body, m.Done)
 
@@ -72,10 +73,10 @@ def test_settings_are_altered_and_the_mode_only_of_an_empty_group() -> None:
     bench, _, _ = office()
     user = User(bench)
     user.join()
-    body = g.AlterGroupRequest(GROUP, g.GroupSettings(max_attempts=9))
+    body = ga.AlterGroupRequest(GROUP, g.GroupSettings(max_attempts=9))
     bench.ask(m.ApiKey.ALTER_GROUP, body, m.Done)
     assert described(bench).settings.max_attempts == 9
-    shared = g.AlterGroupRequest(GROUP, g.GroupSettings(group_mode="shared"))
+    shared = ga.AlterGroupRequest(GROUP, g.GroupSettings(group_mode="shared"))
     with pytest.raises(GroupNotEmpty):
         bench.ask(m.ApiKey.ALTER_GROUP, shared, m.Done)
     user.beat(epoch=g.LEAVING)
@@ -141,7 +142,7 @@ def test_a_group_is_deleted_when_it_is_empty() -> None:
     bench, _, _ = office()
     user = User(bench)
     user.join()
-    body = g.DeleteGroupRequest(GROUP)
+    body = ga.DeleteGroupRequest(GROUP)
     with pytest.raises(GroupNotEmpty):
         bench.ask(m.ApiKey.DELETE_GROUP, body, m.Done)
     user.beat(epoch=g.LEAVING)
@@ -153,6 +154,6 @@ def test_a_group_is_deleted_when_it_is_empty() -> None:
 def test_a_reset_for_a_topic_that_was_made_anew_is_refused() -> None:
     bench, _, _ = office()
     User(bench).join()
-    body = g.ResetGroupRequest(GROUP, TOPIC, bytes(16), [g.ResetPartition(0, 0)], force=True)
+    body = ga.ResetGroupRequest(GROUP, TOPIC, bytes(16), [ga.ResetPartition(0, 0)], force=True)
     with pytest.raises(StaleTopic):
         bench.ask(m.ApiKey.RESET_GROUP, body, m.Done)

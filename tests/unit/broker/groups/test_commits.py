@@ -10,6 +10,7 @@ from ringlog.broker.groups.courier import OnAnswer
 from ringlog.broker.groups.desk import Desk
 from ringlog.broker.groups.ends import WAIT_MS
 from ringlog.broker.groups.group_log import GroupLog
+from ringlog.client import group_admin_messages as ga
 from ringlog.client import group_messages as g
 from ringlog.client import messages as m
 from ringlog.client.errors import (
@@ -142,8 +143,8 @@ def test_a_reset_behind_the_end_is_refused_whoever_asks_and_moves_nothing() -> N
     ((topic_uuid, _), *_) = user.held
 
     def move(*offsets: int) -> m.Done:
-        rows = [g.ResetPartition(number, offset) for number, offset in enumerate(offsets)]
-        body = g.ResetGroupRequest(GROUP, TOPIC, topic_uuid, rows, force=True)
+        rows = [ga.ResetPartition(number, offset) for number, offset in enumerate(offsets)]
+        body = ga.ResetGroupRequest(GROUP, TOPIC, topic_uuid, rows, force=True)
         return bench.ask(m.ApiKey.RESET_GROUP, body, m.Done)
 
     with pytest.raises(OffsetOutOfRange, match="offset 6 of orders-1 lies behind its end, 5"):
@@ -170,7 +171,7 @@ def test_a_reset_and_the_loss_of_the_owner_are_one_entry(monkeypatch: pytest.Mon
         return append(log, group_id, commands)
 
     monkeypatch.setattr(GroupLog, "append", note)
-    body = g.ResetGroupRequest(GROUP, TOPIC, topic_uuid, [g.ResetPartition(0, 2)], force=True)
+    body = ga.ResetGroupRequest(GROUP, TOPIC, topic_uuid, [ga.ResetPartition(0, 2)], force=True)
     bench.ask(m.ApiKey.RESET_GROUP, body, m.Done)
     assert [one for one in entries if PartitionsReleased in one] == [entries[0]]
     assert OffsetCommitted in entries[0]
@@ -183,7 +184,7 @@ def test_who_waits_for_records_gets_those_that_a_reset_brings_back() -> None:
     waiting = user.acquire(wait_ms=10_000)
     bench.settle()
     assert not waiting.done
-    body = g.ResetGroupRequest(GROUP, TOPIC, topic_uuid, [g.ResetPartition(0, 2)], force=True)
+    body = ga.ResetGroupRequest(GROUP, TOPIC, topic_uuid, [ga.ResetPartition(0, 2)], force=True)
     bench.ask(m.ApiKey.RESET_GROUP, body, m.Done)
     (found,) = waiting.result(g.AcquireResponse).ranges
     assert (found.partition, found.start, found.end) == (0, 2, 5)
@@ -196,7 +197,7 @@ def test_a_shared_group_that_is_reset_below_the_log_start_waits_for_nothing_ther
     gone = m.DeleteRecordsRequest(TOPIC, topic_uuid, 0, 4, 10_000)
     bench.ask(m.ApiKey.DELETE_RECORDS, gone, m.DeleteRecordsResponse)
     bench.advance(6_000)
-    body = g.ResetGroupRequest(GROUP, TOPIC, topic_uuid, [g.ResetPartition(0, 1)], force=True)
+    body = ga.ResetGroupRequest(GROUP, TOPIC, topic_uuid, [ga.ResetPartition(0, 1)], force=True)
     bench.ask(m.ApiKey.RESET_GROUP, body, m.Done)
     assert committed(bench)[0] == 4
 

@@ -7,7 +7,7 @@ from ringlog.broker.groups.condition import condition_of
 from ringlog.broker.groups.desk import Desk
 from ringlog.broker.groups.group import Group
 from ringlog.broker.groups.ledger import MAX_UNSETTLED
-from ringlog.client import group_messages as g
+from ringlog.client import group_admin_messages as ga
 from ringlog.client.group_messages import REJECT
 from ringlog.client.messages import ApiKey, Done
 from tests.unit.broker.groups.ledger_steps import UUID, Steps
@@ -79,7 +79,7 @@ def test_a_log_that_came_back_shorter_is_told_until_the_group_is_reset() -> None
     assert "orders-0 ends at offset 3, below the committed offset 10" in told.why
     assert told.hint.startswith(f"ringlog group reset {GROUP} orders --offset 0=3 --force")
     ((topic_uuid, _),) = user.held
-    reset = g.ResetGroupRequest(GROUP, TOPIC, topic_uuid, [g.ResetPartition(0, 0)], force=True)
+    reset = ga.ResetGroupRequest(GROUP, TOPIC, topic_uuid, [ga.ResetPartition(0, 0)], force=True)
     bench.ask(ApiKey.RESET_GROUP, reset, Done)
     bench.advance(1_000)
     assert described(bench).health == "ok"

@@ -3,6 +3,7 @@
 import pytest
 
 from ringlog.broker.groups.group_log import Ended, GroupLog
+from ringlog.client import group_admin_messages as ga
 from ringlog.client import group_messages as g
 from ringlog.client import messages as m
 from ringlog.client.errors import Busy, NotLeader
@@ -48,15 +49,15 @@ def test_a_question_about_the_state_waits_until_it_is_sure_who_leads(
     User(bench).join()
     asked: list[Ended] = []
     monkeypatch.setattr(GroupLog, "confirm", lambda _log, callback: asked.append(callback))
-    replies = [bench.send(m.ApiKey.DESCRIBE_GROUP, g.DescribeGroupRequest(GROUP)) for _ in "ab"]
+    replies = [bench.send(m.ApiKey.DESCRIBE_GROUP, ga.DescribeGroupRequest(GROUP)) for _ in "ab"]
     bench.settle()
     assert [reply.done for reply in replies] == [False, False]
     asked[0](None)
     asked[1](NotLeader("another leads"))
     bench.settle()
-    assert replies[0].result(g.DescribeGroupResponse).state
+    assert replies[0].result(ga.DescribeGroupResponse).state
     with pytest.raises(NotLeader):
-        replies[1].result(g.DescribeGroupResponse)
+        replies[1].result(ga.DescribeGroupResponse)
 
 
 def test_what_is_not_appended_is_not_applied(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,6 +9,7 @@ from ringlog.broker.groups import group_replay
 from ringlog.broker.groups.group_log import DEFAULT_LIMITS, Limits
 from ringlog.broker.groups.host import GroupHost
 from ringlog.broker.partition import Partition
+from ringlog.client import group_admin_messages as ga
 from ringlog.client import group_messages as g
 from ringlog.client.errors import (
     BrokerStopping,
@@ -115,8 +116,8 @@ def test_payload_frames_are_refused() -> None:
 
 
 def listed(bench: Bench, partition: int) -> list[str]:
-    body = g.ListGroupsRequest(partition)
-    answer = bench.ask(ApiKey.LIST_GROUPS, body, g.ListGroupsResponse)
+    body = ga.ListGroupsRequest(partition)
+    answer = bench.ask(ApiKey.LIST_GROUPS, body, ga.ListGroupsResponse)
     return [row.group_id for row in answer.groups]
 
 

@@ -9,6 +9,7 @@ import pytest
 from ringlog.broker.groups.attendance import HEALTH_AGE_MS
 from ringlog.broker.groups.coordinator import EXPIRY_EVERY_MS
 from ringlog.broker.groups.parking import FIRST_PAUSE_MS, LONGEST_PAUSE_MS
+from ringlog.client import group_admin_messages as ga
 from ringlog.client import group_messages as g
 from ringlog.client import messages as m
 from ringlog.client.errors import (
@@ -109,7 +110,7 @@ def test_a_group_whose_dead_letters_would_go_among_strangers_does_not_begin() ->
         described(bench)
     user.join(dead_letter_topic="letters")
     user.begin()
-    body = g.AlterGroupRequest(GROUP, g.GroupSettings(dead_letter_topic="auto"))
+    body = ga.AlterGroupRequest(GROUP, g.GroupSettings(dead_letter_topic="auto"))
     with pytest.raises(DeadLetterTopicTaken):
         bench.ask(m.ApiKey.ALTER_GROUP, body, m.Done)
     assert described(bench).settings.dead_letter_topic == "letters"
@@ -430,7 +431,7 @@ def test_a_copy_for_a_group_that_is_deleted_holds_up_no_other_of_its_name(
 
     monkeypatch.setattr(courier, "ask", hold_back)
     reject(0)
-    bench.ask(m.ApiKey.DELETE_GROUP, g.DeleteGroupRequest(GROUP), m.Done)
+    bench.ask(m.ApiKey.DELETE_GROUP, ga.DeleteGroupRequest(GROUP), m.Done)
     if is_answered:
         slow[0]()
         bench.settle()
