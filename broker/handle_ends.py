@@ -7,6 +7,8 @@ Invariants:
     HE2 A wait ends at its deadline, at a change of a high watermark, or because a partition went
         away. A log start that moves is told with the next answer.
     HE3 A wait takes the place of a waiting fetch, and is refused where that would be.
+    HE4 Ends of another epoch than the one that is known are told at once, equal ones too, and with
+        the places where epochs begin: they may be of other records.
 """
 
 from typing import NamedTuple
@@ -28,6 +30,8 @@ from ringlog.storage.errors import StorageError
 
 MAX_WATCHED = 100_000
 MAX_WAIT_MS = 30_000
+MAX_EPOCHS = 128
+"""Epochs that are told: a loss before them is taken for one where the first of them begins."""
 
 
 class EndsHandler:
@@ -106,8 +110,7 @@ class _Watch:
                 continue
             watched.append(partition)
             if _differs(partition, target):
-                ends = (partition.log.log_start, partition.high_watermark)
-                changed.append(PartitionEnds(index, *ends))
+                changed.append(_ends_of(index, partition, target))
         return _Found(changed, watched)
 
     def wake(self) -> None:
@@ -126,4 +129,17 @@ def _differs(partition: Partition, target: WatchedPartition) -> bool:
     return (
         partition.high_watermark != target.high_watermark
         or partition.log.log_start != target.log_start
+        or _is_new_epoch(partition, target)
+    )
+
+
+def _is_new_epoch(partition: Partition, target: WatchedPartition) -> bool:
+    return target.leader_epoch not in {None, partition.leader_epoch}
+
+
+def _ends_of(index: int, partition: Partition, target: WatchedPartition) -> PartitionEnds:
+    log = partition.log
+    starts = log.raft_log.epoch_starts()[-MAX_EPOCHS:] if _is_new_epoch(partition, target) else ()
+    return PartitionEnds(
+        index, log.log_start, partition.high_watermark, None, partition.leader_epoch, tuple(starts)
     )

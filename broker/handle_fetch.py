@@ -247,6 +247,7 @@ class _Fetch:
                 target.topic, target.topic_uuid, target.partition
             )
             read.partition = partition
+            _check_shorter(partition, target)
             is_readable = partition.readable_from(Offset(target.offset))
             _check_epoch(partition, target)
             if not is_readable or left <= 0:
@@ -389,15 +390,31 @@ def _check_epoch(partition: Partition, target: FetchPartition) -> None:
     if present != epoch:
         end = log.raft_log.end_of_epoch(LeaderEpoch(epoch))
         part = offset if end is None else min(end, offset)
-        raise LogDiverged(
-            f"partition {partition.key} was read up to offset {offset} (exclusive) with records of "
-            f"epoch {epoch}; offset {offset - 1} is of epoch {present} now: records from offset "
-            f"{part} on that were read are gone, others have their offsets",
-            hint=f"seek to offset {part} to read on; for a group: stop its members, then ringlog "
-            f"group reset to the lower of its committed offset and {part}; this is possible after "
-            "ringlog cluster recover, a repair, or a crash where flush.policy is not majority, "
-            "else it is a bug: report it",
-        )
+        raise _diverged(partition, target, part, f"offset {offset - 1} is of epoch {present} now")
+
+
+def _check_shorter(partition: Partition, target: FetchPartition) -> None:
+    """See that no new records stand below an offset that lies behind the end (G5).
+
+    Told only that it is out of range, a reader would go on at the end, behind them.
+    """
+    log = partition.log
+    if target.leader_epoch < 0 or target.offset <= log.end.offset or not partition.is_ready:
+        return
+    part = log.raft_log.end_of_epoch(LeaderEpoch(target.leader_epoch))
+    if part is not None and part < partition.high_watermark:
+        raise _diverged(partition, target, part, f"it ends at offset {log.end.offset} now")
+
+
+def _diverged(partition: Partition, target: FetchPartition, part: int, found: str) -> LogDiverged:
+    return LogDiverged(
+        f"partition {partition.key} was read up to offset {target.offset} (exclusive) with records "
+        f"of epoch {target.leader_epoch}; {found}: records from offset {part} on that were read "
+        "are gone, others have their offsets",
+        hint=f"seek to offset {part} to read on; a group goes back by itself; this is possible "
+        "after ringlog cluster recover, a repair, or a crash where flush.policy is not majority, "
+        "else it is a bug: report it",
+    )
 
 
 def _result(read: _Read, frame: int) -> FetchResult:

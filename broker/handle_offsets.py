@@ -167,7 +167,8 @@ class _Look:
         if end is None:
             self.confirmed(places, self._not_confirmed(partition))
         else:
-            self.confirmed(places, ListOffsetsResult(end, NO_TIMESTAMP))
+            result = ListOffsetsResult(end, NO_TIMESTAMP, leader_epoch=partition.leader_epoch)
+            self.confirmed(places, result)
 
     def confirmed(self, places: list[int], result: ListOffsetsResult) -> None:
         """The question whether this broker leads has ended."""

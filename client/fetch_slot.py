@@ -18,7 +18,14 @@ from collections import deque
 from collections.abc import Callable
 from typing import Protocol
 
-from ringlog.client.errors import RinglogError, StaleTopic, UnknownPartition, UnknownTopic
+from ringlog.client.epochs import EpochsRead
+from ringlog.client.errors import (
+    LogDiverged,
+    RinglogError,
+    StaleTopic,
+    UnknownPartition,
+    UnknownTopic,
+)
 from ringlog.client.messages import LATEST
 from ringlog.client.metadata import NO_EPOCH, NO_LEADER, SecondLook
 from ringlog.client.record import Record
@@ -30,6 +37,9 @@ NO_OFFSET = -1
 
 GONE = (StaleTopic, UnknownTopic, UnknownPartition)
 """What a broker says of a partition that is not there, or not any more."""
+
+DIVERGED_ATTEMPTS = 30
+"""Fetches that a log refuses before a member gives up hope in its coordinator: some 20 seconds."""
 
 READ_ANEW = "if there is one of that name by now, subscribe again, or seek, to read it"
 
@@ -112,6 +122,7 @@ class Slot:
         "attempts",
         "batch_bytes",
         "chunks",
+        "epochs",
         "error",
         "fetch_from",
         "fetching",
@@ -180,6 +191,8 @@ class Slot:
         """Whether it waits for a leader to be found."""
         self.read_to = (NO_OFFSET, NO_EPOCH)
         """Where what was fetched last ends, and the epoch of the batch that ends there."""
+        self.epochs: EpochsRead | None = None
+        """In a group: takes note of what is fetched, for the coordinator."""
         self.hops = 0
         """Pauses in a row that were cut short because another broker leads now."""
         self.high_watermark = self.log_start = NO_OFFSET
@@ -239,6 +252,8 @@ class Slot:
         self.batch_bytes = largest_bytes
         self.fetch_from = next_offset
         self.read_to = (next_offset, epoch)
+        if self.epochs is not None:
+            self.epochs.note(epoch, next_offset)
         self.is_fresh = False
 
     def drop_last(self) -> int:
@@ -286,7 +301,13 @@ class Slot:
         """Have an error raised that only somebody can mend, once, though it is tried again.
 
         That it is not there is none: who granted it takes it back, or the broker is behind.
+        Nor is a log that has lost what was read: who granted it hears of that, and grants it anew.
         """
+        if isinstance(error, LogDiverged) and self.epochs is not None:
+            self.epochs.is_doubted = True
+            if self.attempts == DIVERGED_ATTEMPTS:
+                self.error = error
+            return
         is_told = type(self.trouble) is type(error)
         if not (is_told or error.retriable or isinstance(error, GONE)):
             self.error = error

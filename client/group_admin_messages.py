@@ -76,6 +76,8 @@ class GroupPartition(Message):
     hint: str
     rejected: Int64 = 0
     """Records that were rejected without dead letters, ever: they were dropped."""
+    rewound: Int64 = 0
+    """Settled records that their log has lost, ever: the group went back for their offsets."""
 
 
 class DescribeGroupResponse(Message):

@@ -74,6 +74,8 @@ class GroupProgress(msgspec.Struct, frozen=True):
     hint: str
     rejected: int = 0
     """Records that were rejected without dead letters, ever: they were dropped."""
+    rewound: int = 0
+    """Settled records that their log has lost, ever: the group went back for their offsets."""
 
     @property
     def lag(self) -> int:
@@ -101,6 +103,7 @@ class GroupProgress(msgspec.Struct, frozen=True):
             row.trouble,
             row.hint,
             row.rejected,
+            row.rewound,
         )
 
 
@@ -239,10 +242,11 @@ def behind_end(
     """(why, what to do) of a group whose partition has come back shorter than it had read."""
     why = (
         f"{topic}-{partition} ends at offset {end}, below the committed offset {committed}: its "
-        f"log has lost records, and new ones up to there are passed over"
+        f"log has lost records"
     )
     hint = (
-        f"ringlog group reset {group_id} {topic} --offset {partition}={end} --force; if records "
-        f"were produced since the loss, give the offset of the first of them"
+        f"with a member the group goes back by itself; if this is still said then, new records are "
+        f"passed over: ringlog group reset {group_id} {topic} --offset {partition}={end} --force, "
+        f"or with the offset of the first record that was produced since the loss"
     )
     return why, hint

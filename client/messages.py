@@ -357,6 +357,8 @@ class ListOffsetsResult(Message):
     offset: Int64
     timestamp_ms: Int64
     error: ErrorInfo | None = None
+    leader_epoch: Int64 = -1
+    """For LATEST: in which the broker leads."""
 
 
 class ListOffsetsResponse(Message):

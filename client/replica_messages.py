@@ -7,6 +7,7 @@ Invariants:
     RB1 A digest is of whole batches as they are stored, so equal logs have equal ones.
 """
 
+from ringlog.client.epochs import NO_EPOCH, EpochOffsets
 from ringlog.client.errors import ErrorInfo
 from ringlog.client.message import Int64, Message
 
@@ -112,6 +113,8 @@ class WatchedPartition(Message):
     partition: Int64
     log_start: Int64
     high_watermark: Int64
+    leader_epoch: Int64 | None = None
+    """As told last. None: it does not ask for epochs."""
 
 
 class WatchEndsRequest(Message):
@@ -128,6 +131,9 @@ class PartitionEnds(Message):
     log_start: Int64
     high_watermark: Int64
     error: ErrorInfo | None = None
+    leader_epoch: Int64 = NO_EPOCH
+    starts: EpochOffsets = ()
+    """Where `leader_epoch` is news: (epoch, first offset) of the newest epochs of the log."""
 
 
 class WatchEndsResponse(Message):

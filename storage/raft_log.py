@@ -276,6 +276,15 @@ class RaftLog:
         place = bisect_right(terms, epoch)
         return offsets[place] if place < len(offsets) else None
 
+    def epoch_starts(self) -> list[tuple[LeaderEpoch, Offset]]:
+        """Return (epoch, first offset) of the last epoch, and of those before that have batches."""
+        last, offsets, terms = self._columns
+        epochs = {self.base.offset: last}
+        for offset, term in zip(offsets, terms, strict=True):
+            if term > last:
+                epochs[offset] = last = term
+        return [(epoch, offset) for offset, epoch in epochs.items()]
+
     def term_before(self, position: Position) -> LeaderEpoch:
         """Return the term of the entry that ends at `position`, which must be in this log."""
         base_term, _offsets, terms = self._columns

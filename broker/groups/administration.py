@@ -162,6 +162,7 @@ def _partition(desk: Desk, group_id: str, group: Group, key: PartitionKey) -> Gr
         trouble=trouble,
         hint=hint,
         rejected=ledger.rejected,
+        rewound=ledger.rewound,
     )
 
 
@@ -204,9 +205,11 @@ def alter(desk: Desk, request: AlterGroupRequest, group: Group) -> list[Command]
 
 
 def reset(
-    desk: Desk, request: ResetGroupRequest, group: Group
+    desk: Desk, request: ResetGroupRequest, group: Group, epoch_of: Callable[[PartitionKey], int]
 ) -> tuple[list[Command], Sequence[PartitionKey]]:
     """Commands that move offsets of a topic, and the partitions.
+
+    `epoch_of`: the leader epoch of the log that an offset is meant in.
 
     Raises:
         GroupNotEmpty: without `force`; StaleTopic, UnknownPartition, InvalidRequest.
@@ -230,7 +233,7 @@ def reset(
         if key in keys:
             raise InvalidRequest(f"partition {row.partition} is named twice")
         keys[key] = None
-        commands += group.ledger(key).commit(row.offset, -1, "")
+        commands += group.ledger(key).commit(row.offset, -1, "", log_epoch=epoch_of(key))
     return commands, list(keys)
 
 

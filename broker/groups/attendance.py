@@ -167,14 +167,14 @@ class Attendance:
             self._lose(member_id, FAILED)
             self.step()
         elif member_id in self.group.membership:
-            let_go: list[Command] = [
-                command
-                for ledger in self.group.ledgers.values()
-                for command in ledger.let_go(member_id)
-            ]
-            self._put_out(member_id, let_go, LEFT)
-            self.step()
+            self.dismiss(member_id)
         self._desk.answer(reply, GroupHeartbeatResponse(LEAVING, 0, self.group.settings.wire(), []))
+
+    def dismiss(self, member_id: str) -> None:
+        """Put out a member that is in, and is not to blame: no attempt counts."""
+        ledgers = self.group.ledgers.values()
+        self._put_out(member_id, [one for each in ledgers for one in each.let_go(member_id)], LEFT)
+        self.step()
 
     def check(self, member_id: str, epoch: int) -> None:
         """See that a member that gives verdicts is in; it has been heard of then.
@@ -386,8 +386,11 @@ class Attendance:
         """What retention took while nobody had the partition is counted when somebody has it."""
         ends = self._desk.ends.known(key)
         if ends is not None and self.group.ledger(key).gone(ends.log_start):
-            now_ms = self._desk.shell.monotonic_ms()
-            self._desk.shell.call_at(now_ms, lambda: self._on_ends(key))
+            self._tell_ends(key)
+
+    def _tell_ends(self, key: PartitionKey) -> None:
+        """Have ends looked at that have not changed, on a turn of its own."""
+        self._desk.shell.call_at(self._desk.shell.monotonic_ms(), lambda: self._on_ends(key))
 
     def health(self) -> Health:
         """How the group gets on, looked at once a second at most."""
@@ -451,6 +454,10 @@ class Attendance:
         for key, name in wanted.items():
             if key not in self._watched:
                 self._desk.ends.watch(name, *key, self._on_ends)
+                # Another group may have followed it to an epoch that this one has not heard of.
+                ledger, epoch = group.ledgers.get(key), self._desk.ends.epoch(key)
+                if ledger is not None and epoch not in {None, ledger.log_epoch}:
+                    self._tell_ends(key)
         self._watched, self._watched_topics = set(wanted), read
 
     def _subscribed(self) -> set[str]:

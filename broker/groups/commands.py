@@ -19,6 +19,7 @@ from collections.abc import Sequence
 import msgspec
 
 from ringlog.broker.groups.settings import Settings
+from ringlog.client.epochs import NO_EPOCH
 from ringlog.client.errors import InvalidGroup
 from ringlog.storage.types import Buffer
 
@@ -94,6 +95,8 @@ class LedgerCommand(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """Base of those that change the ledger of one partition.
 
     Ranges are flat lists as on the wire. Times are wall-clock milliseconds of the coordinator.
+    `log_epoch` is the ledger's from then on (`broker.groups.rewinds`). All commands that settle
+    have it, so that it is not known any more once a broker that knows none has settled anything.
     """
 
     topic_uuid: bytes
@@ -105,6 +108,7 @@ class Begun(LedgerCommand, frozen=True, gc=False, array_like=True, tag=20):
 
     offset: int
     leader_epoch: int
+    log_epoch: int = NO_EPOCH
 
 
 class OffsetCommitted(LedgerCommand, frozen=True, gc=False, array_like=True, tag=21):
@@ -115,6 +119,10 @@ class OffsetCommitted(LedgerCommand, frozen=True, gc=False, array_like=True, tag
     metadata: str
     keeps: bool = False
     """Whether what is known from `offset` on stays instead."""
+    log_epoch: int = NO_EPOCH
+    cut: int | None = None
+    """The log has lost its records from there on: what is known below stays, and nothing else.
+    A broker that does not know this field forgets more, which comes twice then."""
 
 
 class Settled(LedgerCommand, frozen=True, gc=False, array_like=True, tag=22):
@@ -123,6 +131,7 @@ class Settled(LedgerCommand, frozen=True, gc=False, array_like=True, tag=22):
     ranges: list[int]
     rejected: int = 0
     """How many of them were rejected without a dead-letter topic."""
+    log_epoch: int = NO_EPOCH
 
 
 class Retried(LedgerCommand, frozen=True, gc=False, array_like=True, tag=23):
@@ -201,6 +210,8 @@ class LedgerRestored(LedgerCommand, frozen=True, gc=False, array_like=True, tag=
     parked: int
     lost: int
     rejected: int
+    log_epoch: int = NO_EPOCH
+    rewound: int = 0
 
 
 AnyLedgerCommand = (

@@ -11,6 +11,8 @@ Invariants:
         asked after it was named. Where no leader gives it the member is told to ask again.
     CE3 What hinders one partition does not hinder the others of the request, and each row of the
         answer says what became of it. A request that is to be sent again is refused as a whole.
+    CE4 An offset is stored with the epoch of the end that it was held against: else a change of
+        leaders below it would look like a loss (`broker.groups.rewinds`).
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -20,8 +22,10 @@ from ringlog.broker.groups.administration import reset
 from ringlog.broker.groups.assignors import PartitionKey
 from ringlog.broker.groups.attendance import Attendance
 from ringlog.broker.groups.desk import Desk
-from ringlog.broker.groups.ends import NewEnds
+from ringlog.broker.groups.ends import NewEnd, NewEnds
+from ringlog.broker.groups.rewinds import Rewinds
 from ringlog.broker.shell import Reply
+from ringlog.client.epochs import NO_EPOCH
 from ringlog.client.errors import (
     BrokerError,
     Busy,
@@ -51,6 +55,7 @@ class Commits:
         self._attendance = attendance
         self._group = attendance.group
         self._on_moved = on_moved
+        self._rewinds = Rewinds(desk, attendance)
         self._waiting: set[Reply] = set()
 
     def commit(self, request: CommitOffsetsRequest, reply: Reply) -> None:
@@ -65,7 +70,8 @@ class Commits:
 
     def reset(self, request: ResetGroupRequest, reply: Reply) -> None:
         """An administrator moves those of a topic; whoever reads it is told."""
-        reset(self._desk, request, self._group)  # what is refused anyway waits for nobody
+        # What is refused anyway waits for nobody.
+        reset(self._desk, request, self._group, lambda _key: NO_EPOCH)
         asked = {
             (request.topic_uuid, row.partition): request.topic
             for row in request.partitions
@@ -120,32 +126,48 @@ class Commits:
     def _reset(self, request: ResetGroupRequest, reply: Reply, ends: NewEnds) -> None:
         for row in request.partitions:
             _refuse_beyond(request.topic, (request.topic_uuid, row.partition), row.offset, ends)
-        commands, keys = reset(self._desk, request, self._group)
+            self._rewinds.follow((request.topic_uuid, row.partition))
+        commands, keys = reset(self._desk, request, self._group, partial(self._epoch_of, ends))
         self._attendance.change_ledgers(commands, keys)
         self._desk.answer(reply, Done())
         self._on_moved(keys)
 
     def _commit(self, request: CommitOffsetsRequest, reply: Reply, ends: NewEnds) -> None:
+        self._rewinds.hear(request.member_id, request.member_epoch, request.partitions)
         self._attendance.check(request.member_id, request.member_epoch)
         if not request.only_first:
             # Nothing is stored yet, and the client sends all of it again by itself.
             for row in request.partitions:
-                if ends.get((row.topic_uuid, row.partition), 0) is None:
+                if not self._is_told(ends, (row.topic_uuid, row.partition)):
                     raise _silent(row.topic, row.partition)
         results = [self._commit_one(request, row, ends) for row in request.partitions]
         self._desk.answer(reply, CommitOffsetsResponse(results))
         self._on_moved((row.topic_uuid, row.partition) for row in request.partitions)
 
+    def _is_told(self, ends: NewEnds, key: PartitionKey) -> bool:
+        """Whether its end is, if that was asked, and the ledger has followed that leader (RW1)."""
+        if key not in ends:
+            return True
+        end, epoch = ends[key], self._group.ledger(key).log_epoch
+        return end is not None and (epoch == NO_EPOCH or end.epoch <= epoch)
+
+    def _epoch_of(self, ends: NewEnds, key: PartitionKey) -> int:
+        """See CE4."""
+        end, ledger, known = ends.get(key), self._group.ledger(key), self._desk.ends.epoch(key)
+        if end is not None:
+            return end.epoch
+        return ledger.log_epoch if ledger.has_begun or known is None else known
+
     def _commit_one(
         self, request: CommitOffsetsRequest, row: CommitPartition, ends: NewEnds
     ) -> CommitResult:
         key = (row.topic_uuid, row.partition)
-        ledger = self._group.ledger(key)
+        ledger, epoch = self._group.ledger(key), self._epoch_of(ends, key)
         try:
             self._check(request, row)
             _refuse_beyond(row.topic, key, row.offset, ends)
             if request.only_first:
-                commands = ledger.begin(row.offset, row.leader_epoch)
+                commands = ledger.begin(row.offset, row.leader_epoch, log_epoch=epoch)
             else:
                 # What retention has passed meanwhile is no way back.
                 known = self._desk.ends.known(key)
@@ -153,7 +175,9 @@ class Commits:
                     0 if known is None or row.is_seek else min(known.log_start, ledger.committed)
                 )
                 offset = max(row.offset, ledger.committed if row.only_forward else log_start)
-                commands = ledger.commit(offset, row.leader_epoch, row.metadata, keeps=True)
+                commands = ledger.commit(
+                    offset, row.leader_epoch, row.metadata, keeps=True, log_epoch=epoch
+                )
             first = self._group.meet(row.topic, self._desk.topics()[row.topic])
             self._desk.change(self._attendance.group_id, [*first, *commands])
         except NotLeader:
@@ -183,13 +207,13 @@ class Commits:
 
 def _refuse_beyond(topic: str, key: PartitionKey, offset: int, ends: NewEnds) -> None:
     """Raise OffsetOutOfRange behind an end that was asked for, Busy where nobody told it."""
-    end = ends.get(key, offset)
+    end = ends.get(key, NewEnd(offset, NO_EPOCH))
     if end is None:
         raise _silent(topic, key[1])
-    if offset > end:
+    if offset > end.offset:
         raise OffsetOutOfRange(
-            f"offset {offset} of {topic}-{key[1]} lies behind its end, {end}",
-            hint=f"name one up to {end}: records to come would be passed over",
+            f"offset {offset} of {topic}-{key[1]} lies behind its end, {end.offset}",
+            hint=f"name one up to {end.offset}: records to come would be passed over",
         )
 
 

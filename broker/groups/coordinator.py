@@ -22,13 +22,14 @@ from ringlog.broker.groups.administration import (
     refuse_members,
 )
 from ringlog.broker.groups.assignors import PartitionKey
-from ringlog.broker.groups.attendance import Attendance
+from ringlog.broker.groups.attendance import AGAIN_MS, Attendance
 from ringlog.broker.groups.commands import GroupDeleted, GroupMade, TopicForgotten
 from ringlog.broker.groups.commits import Commits
 from ringlog.broker.groups.deliveries import Deliveries
 from ringlog.broker.groups.desk import Desk
 from ringlog.broker.groups.group import Group
 from ringlog.broker.groups.letters import Letters
+from ringlog.broker.groups.rewinds import Rewinds
 from ringlog.broker.groups.settings import Settings, altered
 from ringlog.broker.retention_clock import RetentionClock
 from ringlog.broker.shell import Reply, Timer
@@ -65,23 +66,34 @@ EXPIRY_EVERY_MS = 600_000
 class _Seat:
     """What is volatile of one group."""
 
-    __slots__ = ("attendance", "commits", "deliveries")
+    __slots__ = ("_is_dropped", "attendance", "commits", "deliveries", "rewinds")
 
     def __init__(self, coordinator: "GroupCoordinator", group_id: str, group: Group) -> None:
         desk = coordinator.desk
 
         def on_ends(key: PartitionKey) -> None:
-            self.deliveries.on_ends(key)
+            if self._is_dropped:
+                return
+            try:
+                self.rewinds.follow(key)
+            except BrokerError:
+                # Not appended: too much waits for its commit, or this broker leads no more.
+                desk.shell.call_at(desk.shell.monotonic_ms() + AGAIN_MS, lambda: on_ends(key))
+            else:
+                self.deliveries.on_ends(key)
 
         def park(key: PartitionKey) -> None:
             desk.parker.look(coordinator.letters, group_id, *key)
 
+        self._is_dropped = False
         self.attendance = Attendance(desk, group_id, group, on_ends, park)
+        self.rewinds = Rewinds(desk, self.attendance)
         self.deliveries = Deliveries(desk, self.attendance, park)
         self.commits = Commits(desk, self.attendance, self.deliveries.on_moved)
 
     def drop(self, error: BrokerError) -> None:
         """Answer everybody who waits."""
+        self._is_dropped = True
         self.attendance.drop(error)
         self.deliveries.drop(error)
         self.commits.drop(error)

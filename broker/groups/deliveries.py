@@ -38,6 +38,7 @@ from ringlog.broker.groups.leasing import (
 from ringlog.broker.groups.ledger import Ledger
 from ringlog.broker.groups.lots import Lots
 from ringlog.broker.groups.ranges import RangeSet
+from ringlog.broker.groups.rewinds import Rewinds
 from ringlog.broker.groups.verdicts import Judge, not_held, settle, verdicts_end
 from ringlog.broker.shell import Reply, Timer
 from ringlog.client.errors import BrokerError, Busy, FencedMember, InvalidRequest
@@ -90,6 +91,7 @@ class Deliveries:
         self._desk = desk
         self._attendance = attendance
         self._park = park
+        self._rewinds = Rewinds(desk, attendance)
         self.group_id = attendance.group_id
         self.group = attendance.group
         self._hungry: dict[str, _Hungry] = {}
@@ -119,6 +121,7 @@ class Deliveries:
             early.timer.cancel()
         request = early.request
         try:
+            self._rewinds.hear(request.member_id, request.member_epoch, request.partitions)
             self._attendance.check(request.member_id, request.member_epoch)
             results = [self._settle_one(request, row) for row in request.partitions]
             self._desk.answer(early.reply, SettleResponse(results))
@@ -253,6 +256,8 @@ class Deliveries:
 
     def acquire(self, request: AcquireRequest, reply: Reply) -> None:
         """Lease records to a member; wait while there are none."""
+        for key in self.group.ledgers:
+            self._rewinds.follow(key)
         self._attendance.check(request.member_id, request.member_epoch)
         if not self._is_shared:
             raise InvalidRequest(

@@ -4,8 +4,8 @@ Owns what is known, and the questions to leaders that keep it fresh. Must not kn
 how a question travels (`broker.groups.courier`).
 
 Invariants:
-    EN1 Ends are never taken from a member, only from a leader. They only grow: an answer of a
-        leader that was replaced without knowing takes nothing back.
+    EN1 Ends are never taken from a member, only from a leader. They come down only by the word
+        of a leader of a later epoch: one that was replaced without knowing takes nothing back.
     EN2 One question at a time waits at each leader; a busy leader is asked again after a pause,
         so that the cost does not grow with the rate of records. Once another leads, that one is
         asked, whatever waits at the one before: it may hang.
@@ -22,6 +22,7 @@ from typing import NamedTuple, Protocol
 
 from ringlog.broker.groups.courier import Courier
 from ringlog.broker.shell import Timer
+from ringlog.client.epochs import NO_EPOCH, EpochOffsets, end_of, has_lost
 from ringlog.client.errors import ErrorInfo
 from ringlog.client.messages import (
     LATEST,
@@ -29,7 +30,12 @@ from ringlog.client.messages import (
     ListOffsetsRequest,
     ListOffsetsResponse,
 )
-from ringlog.client.replica_messages import WatchedPartition, WatchEndsRequest, WatchEndsResponse
+from ringlog.client.replica_messages import (
+    PartitionEnds,
+    WatchedPartition,
+    WatchEndsRequest,
+    WatchEndsResponse,
+)
 from ringlog.client.requests import Answer, AtBroker, AtLeader
 
 WAIT_MS = 5_000
@@ -49,7 +55,15 @@ Key = tuple[bytes, int]
 
 OnEnds = Callable[[Key], None]
 
-NewEnds = Mapping[Key, int | None]
+
+class NewEnd(NamedTuple):
+    """Where a partition ends, and the epoch of the leader that says so."""
+
+    offset: int
+    epoch: int
+
+
+NewEnds = Mapping[Key, NewEnd | None]
 """Where partitions end; None: nobody can tell."""
 
 
@@ -77,19 +91,24 @@ LeadersOf = Callable[[str, bytes], Sequence[int | None]]
 class _Watched:
     """One partition."""
 
-    __slots__ = ("asked_of", "ends", "error", "is_doubted", "listeners", "partition", "short_of",
-                 "told_end", "topic", "uuid")  # fmt: skip
+    __slots__ = ("asked_of", "ends", "epoch", "error", "is_doubted", "listeners", "partition",
+                 "short_of", "starts", "told_end", "told_epoch", "topic", "uuid")  # fmt: skip
 
     def __init__(self, topic: str, uuid: bytes, partition: int) -> None:
         self.topic = topic
         self.uuid = uuid
         self.partition = partition
         self.ends: Ends | None = None
+        self.epoch = NO_EPOCH
+        """Of the leader whose log `ends` and `starts` are of."""
+        self.starts: EpochOffsets = ()
         self.error: ErrorInfo | None = None
         self.asked_of: int | None = None
         """Broker at which a question about it waits."""
         self.told_end: int | None = None
         """High watermark of the last answer, also where that is lower than one before."""
+        self.told_epoch = NO_EPOCH
+        """Likewise."""
         self.is_doubted = False
         """Whether its end is being asked anew."""
         self.short_of: int | None = None
@@ -117,6 +136,24 @@ class EndsBook:
         row = self._watched.get(key)
         return row.ends if row is not None else None
 
+    def epoch(self, key: Key) -> int | None:
+        """Leader epoch of what is known; None: nothing is. `NO_EPOCH`: its leader tells none."""
+        row = self._watched.get(key)
+        return row.epoch if row is not None and row.ends is not None else None
+
+    def end_of(self, key: Key, epoch: int) -> int | None:
+        """Where an epoch ends in the log of that leader; None: it is not known to."""
+        row = self._watched.get(key)
+        return None if row is None else end_of(row.starts, epoch)
+
+    def has_lost(self, key: Key, read: EpochOffsets) -> bool:
+        """Whether that log has lost any of what was `read`.
+
+        Not while one of an earlier epoch answers: all that it serves might be refused.
+        """
+        row = self._watched.get(key)
+        return row is not None and row.told_epoch == row.epoch and has_lost(row.starts, read)
+
     def trouble(self, key: Key) -> ErrorInfo | None:
         """Why nothing newer is known, if that is so."""
         row = self._watched.get(key)
@@ -139,7 +176,7 @@ class EndsBook:
         def answered(ends: NewEnds) -> None:
             end = ends[key]
             row.is_doubted = False
-            row.short_of = offset if end is not None and end < offset else None
+            row.short_of = offset if end is not None and end.offset < offset else None
 
         if not row.is_doubted:
             row.is_doubted = True
@@ -166,14 +203,14 @@ class EndsBook:
 
     def ask_anew(self, asked: Mapping[Key, str], on_ends: Callable[[NewEnds], None]) -> None:
         """Where partitions, named with their topics, end by now (EN4), watched or not."""
-        ends: dict[Key, int | None] = {}
+        ends: dict[Key, NewEnd | None] = {}
 
         def answered(topic: str, keys: list[Key], answer: Answer) -> None:
             ends.update(dict.fromkeys(keys))
             if isinstance(answer.body, ListOffsetsResponse):
                 rows = answer.body.results
                 ends.update(
-                    (key, row.offset)
+                    (key, NewEnd(row.offset, row.leader_epoch))
                     for key, row in zip(keys, rows, strict=True)
                     if row.error is None
                 )
@@ -249,7 +286,9 @@ class EndsBook:
         for row in rows:
             row.asked_of = leader
             ends = row.ends or Ends(-1, -1)
-            partitions.append(WatchedPartition(row.topic, row.uuid, row.partition, *ends))
+            partitions.append(
+                WatchedPartition(row.topic, row.uuid, row.partition, *ends, row.told_epoch)
+            )
         # What nothing is known of is not held up by what does not change.
         wait_ms = WAIT_MS if all(row.ends is not None for row in rows) else 0
 
@@ -277,7 +316,7 @@ class EndsBook:
                 row.error = found.error
                 if found.error is not None:
                     pause_ms = FAILED_PAUSE_MS
-                elif self._learn(row, found.log_start, found.high_watermark):
+                elif self._learn(row, found):
                     changed.append(row)
         else:
             pause_ms = FAILED_PAUSE_MS
@@ -288,10 +327,16 @@ class EndsBook:
             for listener in tuple(row.listeners):
                 listener(row.key)
 
-    def _learn(self, row: _Watched, log_start: int, high_watermark: int) -> bool:
-        before, row.told_end = row.ends, high_watermark
-        if before is not None:
-            log_start = max(log_start, before.log_start)
-            high_watermark = max(high_watermark, before.high_watermark)
-        row.ends = Ends(log_start, high_watermark)
-        return row.ends != before
+    def _learn(self, row: _Watched, found: PartitionEnds) -> bool:
+        before = (row.ends, row.epoch)
+        row.told_end, row.told_epoch = found.high_watermark, found.leader_epoch
+        told = Ends(found.log_start, found.high_watermark)
+        known = row.ends or told
+        is_later = found.leader_epoch > row.epoch
+        if is_later and told.high_watermark < known.high_watermark:
+            row.ends = told
+        else:
+            row.ends = Ends(*map(max, told, known))
+        if found.leader_epoch == NO_EPOCH or (found.starts and found.leader_epoch >= row.epoch):
+            row.epoch, row.starts = found.leader_epoch, found.starts
+        return (row.ends, row.epoch) != before

@@ -25,14 +25,13 @@ Invariants:
     LG4 A decision about something that was decided before returns no command: repeated verdicts,
         copies and losses change nothing.
     LG5 The attempts of a record never shrink before it is settled, explicit commits aside.
+    LG6 A cut leaves nothing from its offset on, and all below as it was.
 
 Source: KIP-932 (share-partition states), KIP-98 (numbers that make a copy stored once).
 """
 
 from collections.abc import Iterable, Iterator
 from itertools import chain, islice
-
-import msgspec
 
 from ringlog.broker.groups.commands import (
     AnyLedgerCommand,
@@ -51,7 +50,9 @@ from ringlog.broker.groups.commands import (
 )
 from ringlog.broker.groups.due import DueRetries, Waiting
 from ringlog.broker.groups.ranges import RangeSet
+from ringlog.broker.groups.record_states import Copy, CopyNumbers, Doomed, Lease
 from ringlog.broker.groups.spans import Spans
+from ringlog.client.epochs import NO_EPOCH
 from ringlog.client.errors import InvalidRequest
 from ringlog.client.group_messages import MAX_METADATA_BYTES, NO_OFFSET, LedgerView, Retry
 
@@ -60,41 +61,6 @@ MAX_UNSETTLED = 10_000
 _MAX_OFFSET = 2**62
 _IMAGE_RANGES = 4_096
 """Settled ranges of one command of an image: below 80 KiB."""
-
-
-class Doomed(msgspec.Struct, frozen=True, gc=False):
-    """State of a parking record."""
-
-    attempts: int
-    """Deliveries made."""
-    reason: str
-    member_id: str
-    """Who had it last."""
-    started_ms: int
-
-
-class Lease(msgspec.Struct, frozen=True, gc=False):
-    """Who has a record."""
-
-    member_id: str
-    attempt: int
-    is_alone: bool
-
-
-class CopyNumbers(msgspec.Struct, frozen=True, gc=False):
-    """What makes a repeated copy the same one."""
-
-    producer_id: int
-    producer_epoch: int
-    sequence: int
-
-
-class Copy(msgspec.Struct, frozen=True):
-    """A record that is to be copied; `numbers` None: not numbered yet."""
-
-    offset: int
-    why: Doomed
-    numbers: CopyNumbers | None
 
 
 class Ledger:
@@ -107,6 +73,7 @@ class Ledger:
         "due",
         "leader_epoch",
         "leases",
+        "log_epoch",
         "lost",
         "metadata",
         "parked",
@@ -114,6 +81,7 @@ class Ledger:
         "partition",
         "rejected",
         "retries",
+        "rewound",
         "search_from",
         "settled",
         "topic_uuid",
@@ -125,6 +93,8 @@ class Ledger:
         self.committed = NO_OFFSET
         self.leader_epoch = -1
         self.metadata = ""
+        self.log_epoch = NO_EPOCH
+        """Epoch of the leader in whose log these offsets are; `leader_epoch` is a member's word."""
         self.careful_until = 0
         """Exclusive end of the records that are handed out alone; 0: none are."""
         self.parked = 0
@@ -133,6 +103,8 @@ class Ledger:
         """Records that retention took unsettled, ever."""
         self.rejected = 0
         """Records rejected while there was no dead-letter topic, ever."""
+        self.rewound = 0
+        """Settled records that their log has lost, ever."""
         self.settled = RangeSet()
         self.retries: Spans[Waiting] = Spans()
         self.parking: Spans[Doomed] = Spans()
@@ -219,9 +191,11 @@ class Ledger:
                 parked=self.parked,
                 lost=self.lost,
                 rejected=self.rejected,
+                log_epoch=self.log_epoch,
+                rewound=self.rewound,
             ),
             *(
-                Settled(*key, flat[first : first + 2 * _IMAGE_RANGES])
+                Settled(*key, flat[first : first + 2 * _IMAGE_RANGES], 0, self.log_epoch)
                 for first in range(0, len(flat), 2 * _IMAGE_RANGES)
             ),
             *(
@@ -248,15 +222,23 @@ class Ledger:
 
     # -- Deciding --------------------------------------------------------------------------
 
-    def begin(self, offset: int, leader_epoch: int) -> list[AnyLedgerCommand]:
+    def begin(
+        self, offset: int, leader_epoch: int, *, log_epoch: int = NO_EPOCH
+    ) -> list[AnyLedgerCommand]:
         """Start at `offset`, unless there is a committed offset already. Raises InvalidRequest."""
         _check_offset(offset)
         if self.has_begun:
             return []
-        return [Begun(self.topic_uuid, self.partition, offset, leader_epoch)]
+        return [Begun(self.topic_uuid, self.partition, offset, leader_epoch, log_epoch)]
 
     def commit(
-        self, offset: int, leader_epoch: int, metadata: str, *, keeps: bool = False
+        self,
+        offset: int,
+        leader_epoch: int,
+        metadata: str,
+        *,
+        keeps: bool = False,
+        log_epoch: int = NO_EPOCH,
     ) -> list[AnyLedgerCommand]:
         """Go on at `offset`, below or above: attempts and what is settled above are forgotten.
 
@@ -273,9 +255,8 @@ class Ledger:
                 hint=f"at most {MAX_METADATA_BYTES} are kept",
             )
         keeps = keeps and self.has_begun and offset >= self.committed
-        return [
-            OffsetCommitted(self.topic_uuid, self.partition, offset, leader_epoch, metadata, keeps)
-        ]
+        key = (self.topic_uuid, self.partition)
+        return [OffsetCommitted(*key, offset, leader_epoch, metadata, keeps, log_epoch)]
 
     def gone(self, log_start: int) -> list[AnyLedgerCommand]:
         """Retention took everything below `log_start`."""
@@ -318,6 +299,7 @@ class Ledger:
                 for start, end in _pairs(command.ranges):
                     self._settle(start, end)
                 self.rejected += command.rejected
+                self.log_epoch = command.log_epoch
             case Retried():
                 self._retried(command)
             case Leased():
@@ -342,6 +324,7 @@ class Ledger:
                 if not self.has_begun:
                     self.committed = self.search_from = command.offset
                     self.leader_epoch = command.leader_epoch
+                    self.log_epoch = command.log_epoch
             case OffsetCommitted():
                 self._offset_committed(command)
             case CopyNumbered():
@@ -359,6 +342,10 @@ class Ledger:
     def _offset_committed(self, command: OffsetCommitted) -> None:
         self.leader_epoch = command.leader_epoch
         self.metadata = command.metadata
+        self.log_epoch = command.log_epoch
+        if command.cut is not None:
+            self._cut(command.cut)
+            return
         if command.keeps:
             self._settle(self.committed, command.offset)
             return
@@ -368,6 +355,16 @@ class Ledger:
         self.retries.clear()
         self.leases.clear()
         self.due.clear()
+
+    def _cut(self, cut: int) -> None:
+        self.rewound += max(0, self.committed - cut) + self.settled.record_count
+        self.settled.subtract(cut, _MAX_OFFSET)
+        self.rewound -= self.settled.record_count
+        self._end(cut, _MAX_OFFSET)
+        self.parking.cut(cut, _MAX_OFFSET)
+        self.copies = {at: numbers for at, numbers in self.copies.items() if at < cut}
+        self.committed = self.search_from = min(self.committed, cut)
+        self.careful_until = min(self.careful_until, cut)
 
     def _retried(self, command: Retried) -> None:
         waiting = Waiting(command.attempt, command.not_before_ms, command.reason)
@@ -423,6 +420,8 @@ class Ledger:
         self.parked = command.parked
         self.lost = command.lost
         self.rejected = command.rejected
+        self.log_epoch = command.log_epoch
+        self.rewound = command.rewound
 
     def _settle(self, start: int, end: int) -> None:
         """Records [start, end) are done with, as far as they are not below `committed`."""

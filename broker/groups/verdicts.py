@@ -82,7 +82,7 @@ def settle(
         taken, failures = kept
     commands: list[AnyLedgerCommand] = []
     if taken:
-        commands.append(Settled(ledger.topic_uuid, ledger.partition, taken))
+        commands.append(Settled(ledger.topic_uuid, ledger.partition, taken, 0, ledger.log_epoch))
     for failure, ranges in failures:
         commands.append(_failed(ledger, failure, ranges, member_id, judge))
     return Settlement(commands, is_refused)
@@ -261,7 +261,7 @@ def _failed(
     if judge.settings.dead_letters:
         return _parking(ledger, ranges, failure.attempt, reason, member_id, judge)
     count = sum(end - start for start, end in _pairs(ranges))
-    return Settled(ledger.topic_uuid, ledger.partition, ranges, rejected=count)
+    return Settled(ledger.topic_uuid, ledger.partition, ranges, count, ledger.log_epoch)
 
 
 def _counted(

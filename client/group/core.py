@@ -375,6 +375,7 @@ class GroupCore:
         slot.is_shut = True
         holding.slot = slot
         slot.gate, slot.generation = holding, holding.handed.generation
+        slot.epochs = holding.handed.epochs
         if holding.begun:
             slot.start_at(holding.next_offset(holding.committed))
             self._on_begun(holding)

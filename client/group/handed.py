@@ -17,6 +17,7 @@ import re
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
+from ringlog.client.epochs import EpochsRead
 from ringlog.client.group.listing import Listing
 from ringlog.client.group_messages import GIVEN_BACK, Failure
 from ringlog.client.record import Record
@@ -190,7 +191,8 @@ class Block:
 class Handed:
     """What is handed out of one partition, and the verdicts to be sent."""
 
-    __slots__ = ("acked", "blocks", "end", "failures", "generation", "partition", "stale_end")
+    __slots__ = ("acked", "blocks", "end", "epochs", "failures", "generation", "partition",
+                 "stale_end")  # fmt: skip
 
     def __init__(self, partition: TopicPartition) -> None:
         self.partition = partition
@@ -200,6 +202,8 @@ class Handed:
         self.failures: list[Failure] = []
         self.end = 0
         """First offset behind all that was ever handed out."""
+        self.epochs = EpochsRead()
+        """Which records its offsets stand for."""
         self.generation = 0
         """See `Record`."""
         self.stale_end = 0

@@ -81,7 +81,12 @@ class Holding(SidePath):
         # In mode `shared` the others move the offset too: what is known of it here says nothing.
         only_forward = goes_on and not self._is_shared
         return CommitPartition(
-            self.partition.topic, *self.key, offset, metadata=metadata, only_forward=only_forward
+            self.partition.topic,
+            *self.key,
+            offset,
+            metadata=metadata,
+            only_forward=only_forward,
+            read=self.handed.epochs.ends,
         )
 
     def on_committed(self, row: CommitPartition, ledger: LedgerView, now_ms: int) -> None:
@@ -274,6 +279,7 @@ class Holding(SidePath):
         reach = self._reach()
         if self.sent is None:
             is_due = reach > self.told_end or (self.look_ms is not None and self.look_ms <= now_ms)
+            is_due |= handed.epochs.is_doubted
             if not (is_due or alone != NO_OFFSET or (tells and handed.has_verdicts)):
                 return None
             self.sent = Round(merged(handed.acked), handed.failures)
@@ -282,7 +288,8 @@ class Holding(SidePath):
             return None
         self.told_end = max(self.told_end, reach)
         end = max(self.told_end, handed.end)
-        return self.sent.send(self.key, end, alone, most=self.most)
+        handed.epochs.is_doubted = False
+        return self.sent.send(self.key, end, alone, most=self.most, read=handed.epochs.ends)
 
     def on_lost(self) -> None:
         """What became of the verdicts on their way is not known: they are sent again."""

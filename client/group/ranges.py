@@ -179,6 +179,7 @@ class Reading:
         if slot is None:
             slot = self._slot = fetcher.add(partition, self.topic_uuid)
             slot.gate, slot.generation = self, self._handed.generation
+            slot.epochs = self._handed.epochs
             slot.start_at(self.wanted[0].start)
         if slot.state is SlotState.HALTED:
             if not isinstance(slot.trouble, OffsetOutOfRange):

@@ -10,11 +10,12 @@ Invariants:
 
 from operator import attrgetter
 
+from ringlog.client.epochs import EpochOffsets
 from ringlog.client.group.member import Key
 from ringlog.client.group_messages import Failure, SettlePartition
 from ringlog.client.portions import PORTION_BYTES, size_of
 
-_ROW_BYTES = 100
+_ROW_BYTES = 128
 """More than a part without verdicts has."""
 _RANGE_BYTES = 18
 """Two offsets of the largest kind."""
@@ -32,11 +33,13 @@ class Round:
         self.part: SettlePartition | None = None
         """What is under way."""
 
-    def send(self, key: Key, handed_end: int, alone: int, *, most: int) -> SettlePartition:
+    def send(
+        self, key: Key, handed_end: int, alone: int, *, most: int, read: EpochOffsets = ()
+    ) -> SettlePartition:
         """The next part, of `most` verdicts; the others are as in `SettlePartition`."""
         edges, count = self._fitting(most)
         acked, failed = self.acked[:edges], self.failed[:count]
-        self.part = SettlePartition(*key, acked, failed, handed_end, alone)
+        self.part = SettlePartition(*key, acked, failed, handed_end, alone, read)
         return self.part
 
     @property

@@ -8,9 +8,10 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from ringlog.broker.groups.commands import AnyLedgerCommand, decode_commands, encode_commands
 from ringlog.broker.groups.leasing import acquire, hold_alone
-from ringlog.broker.groups.ledger import CopyNumbers, Ledger
+from ringlog.broker.groups.ledger import Ledger
 from ringlog.broker.groups.losses import REASON, Held, lose
 from ringlog.broker.groups.ranges import RangeSet
+from ringlog.broker.groups.record_states import CopyNumbers
 from ringlog.broker.groups.settings import Settings
 from ringlog.broker.groups.verdicts import Judge, settle
 from ringlog.client.group_messages import REJECT, Failure

@@ -28,7 +28,7 @@ from ringlog.tools.cli.output import counted, print_json, print_table, say, tabl
 
 _WHOLE = ("earliest", "latest")
 _COLUMNS = ("partition", "owner", "committed", "end", "lag")
-_RARE = ("waiting", "retrying", "parking", "parked", "rejected", "lost")
+_RARE = ("waiting", "retrying", "parking", "parked", "rejected", "lost", "rewound")
 """Columns that are shown where one of their numbers is not 0: 80 columns hold the others."""
 
 _SHORT = 8
@@ -76,8 +76,9 @@ def describe(
     `waiting` counts the settled ranges and retries behind an older record that is not settled,
     `retrying` the records that wait for another attempt, `parking` those on their way to the dead
     letters, `parked` all that ever got there, `rejected` those that were dropped because the group
-    has no dead letters, `lost` those that retention took first. With --watch the partitions are
-    shown again and again, until Ctrl-C; with --json too, all of it as one line each time.
+    has no dead letters, `lost` those that retention took first, `rewound` settled ones that their
+    log has lost: the group went back for those that took their offsets. With --watch the partitions
+    are shown again and again, until Ctrl-C; with --json too, all of it as one line each time.
     """
     with admin_of(bootstrap_servers) as admin:
         if watch is not None:
@@ -234,7 +235,15 @@ def _row(row: GroupProgress) -> list[object]:
 
 
 def _rare(row: GroupProgress) -> tuple[int, ...]:
-    return (row.unsettled, row.retrying, row.parking, row.parked, row.rejected, row.lost)
+    return (
+        row.unsettled,
+        row.retrying,
+        row.parking,
+        row.parked,
+        row.rejected,
+        row.lost,
+        row.rewound,
+    )
 
 
 def _troubles(found: GroupInfo) -> list[str]:

@@ -47,10 +47,10 @@ _STOP_CLIENTS = (
     "before a recovery, stop the producers and consumers of these topics (for __groups: the "
     "members of all groups): one that lives through it may stand still, or pass over records"
 )
-_RESET_GROUPS = (
-    "before clients start again, reset every group in each recovered partition to the lower of its "
-    "committed offset and the recovered end, also where that changes no number: ringlog group "
-    "describe GROUP; ringlog group reset GROUP TOPIC --offset PARTITION=OFFSET --force"
+_OFFSETS_AGAIN = (
+    "offsets from a recovered end on go to new records: groups that had read further go back by "
+    "themselves (ringlog group describe GROUP shows it as rewound); offsets that programs keep for "
+    "themselves have to be lowered to that end"
 )
 
 
@@ -219,7 +219,7 @@ def _force_all(admin: Admin, able: list[Left]) -> bool:
     with ThreadPoolExecutor(AT_ONCE) as pool:  # a broker watches a partition for some seconds
         done = list(pool.map(partial(_force, admin), able))
     if any(done):
-        say(_RESET_GROUPS)
+        say(_OFFSETS_AGAIN)
     return all(done)
 
 

@@ -15,7 +15,8 @@ Invariants judged:
     GR4 What goes to the dead letters was rejected, or has failed as often as it may; its copy is
         numbered before it is stored.
     GR5 A lease is given of records that nobody has and that are not done with.
-    GR6 A group begins to read where the log begins; retention takes only what is gone.
+    GR6 A group begins to read where the log begins; retention takes only what is gone. No log of
+        this world loses what was committed, so no change of leaders takes a group back.
 """
 
 from collections import Counter
@@ -237,6 +238,8 @@ class Twin:
     def _offset_committed(self, command: OffsetCommitted) -> None:
         key, ledger = _key(command), self.ledger(_key(command))
         assert not command.keeps, "no application of this world commits by name"
+        if command.cut is not None:
+            raise self.broken("GR6", f"{command} goes back, and nothing was lost")
         ledger.highest = max(ledger.highest, ledger.committed)
         if not self.is_shared:
             # There no epoch tells a verdict that is under way from a later one.

@@ -76,3 +76,21 @@ def test_too_many_at_once_are_refused() -> None:
     bench = Bench()
     reply = watch(bench, *[("a", 0, 0)] * 100_001)
     assert isinstance(reply.error, InvalidRequest)
+
+
+def test_a_new_epoch_is_news_though_the_ends_are_equal_and_comes_with_the_places_of_all() -> None:
+    bench = Bench()
+    bench.create("a")
+    bench.produce(encode_batch([b"1", b"2"]), topic="a")
+    bench = bench.restarted().restarted()
+
+    def ask(end: int, epoch: int | None) -> FakeReply:
+        request = WatchEndsRequest([WatchedPartition("a", b"", 0, 0, end, epoch)], 5_000)
+        return bench.send(m.ApiKey.WATCH_ENDS, request)
+
+    (row,) = ask(2, 1).result(WatchEndsResponse).changed
+    assert (row.leader_epoch, row.starts) == (3, ((1, 0), (3, 2))), "epoch 2 has no record"
+    (row,) = ask(1, 3).result(WatchEndsResponse).changed
+    assert (row.leader_epoch, row.starts) == (3, ())
+    assert not ask(2, 3).done
+    assert not ask(2, None).done, "a coordinator of an older version would ask without end"

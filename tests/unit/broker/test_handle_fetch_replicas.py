@@ -158,3 +158,13 @@ def test_nobody_is_sent_away_while_no_other_leader_is_known(cluster: Replicated)
     else:
         cluster.until(lambda: reply.done)
         assert isinstance(error_of(reply), NotLeader)
+
+
+def test_behind_the_end_a_reader_is_told_of_new_records_below_it(cluster: Replicated) -> None:
+    error = error_of(cluster.bench(2).send_fetch(9, epoch=1))
+    assert isinstance(error, LogDiverged), "out of range, it would go on behind offset 2"
+    assert "it ends at offset 3 now: records from offset 2 on" in error.cause
+    hand_over(cluster, 3)
+    reply = cluster.bench(3).send_fetch(9, epoch=2)
+    cluster.until(lambda: reply.done)
+    assert isinstance(error_of(reply), OffsetOutOfRange), "nothing is new: the end is the place"

@@ -173,7 +173,7 @@ def test_what_to_do_about_clients_is_told_before_and_after(
     run("t", "--unsafe", "--yes")
     told = capsys.readouterr().err
     assert f"its recovered end is offset {END + 1}" in told
-    assert "the lower of its committed offset and the recovered end" in told
+    assert "offsets that programs keep for themselves have to be lowered" in told
 
 
 def test_it_waits_longer_than_a_broker_takes_to_answer() -> None:

@@ -9,6 +9,7 @@ from ringlog.client import group_admin_messages as ga
 from ringlog.client import group_messages as g
 from ringlog.client import messages as m
 from ringlog.client.errors import BrokerError, RinglogError
+from ringlog.client.replica_messages import WatchEndsResponse
 from ringlog.client.requests import API_OF, Answer, Route
 from ringlog.storage.crash_images import CrashMode
 from ringlog.storage.record_codec import Record, decode_records, encode_batch
@@ -45,6 +46,8 @@ class LoopCourier:
         self.refreshed: list[list[str]] = []
         self.asked: list[m.Message] = []
         self.closed = False
+        self.hears_epochs = True
+        """False: leaders answer as those of an older version."""
 
     def ask(
         self,
@@ -65,6 +68,9 @@ class LoopCourier:
             return
 
         def answered(reply: Replying) -> None:
+            if not self.hears_epochs and isinstance(reply.body, WatchEndsResponse):
+                for row in reply.body.changed:
+                    row.leader_epoch, row.starts = -1, ()
             answer = Answer(body=reply.body, frames=reply.frames, error=reply.error)
             bench.post(lambda: on_done(answer))
 
@@ -126,7 +132,7 @@ def again(bench: Bench, courier: LoopCourier, mode: CrashMode = CrashMode.LOSE_A
     return after
 
 
-def shortened() -> Bench:
+def shortened(*, hears_epochs: bool = True) -> Bench:
     """The life after a power cut: the group has settled 10 records, and the log has lost them."""
     bench, _, topic_uuid = office(1)
     body = m.AlterTopicRequest(TOPIC, {"flush.policy": "os"}, 10_000)
@@ -138,7 +144,9 @@ def shortened() -> Bench:
     user.begin()
     user.settle(topic_uuid, [0, 10])
     user.beat(epoch=-1)
-    after = again(bench, LoopCourier())
+    courier = LoopCourier()
+    courier.hears_epochs = hears_epochs
+    after = again(bench, courier)
     assert (committed(after), after.offset_at(m.LATEST, topic=TOPIC)) == ({0: 10}, 0)
     return after
 

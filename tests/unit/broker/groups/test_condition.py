@@ -67,7 +67,8 @@ def test_a_record_on_its_way_to_the_dead_letters_is_waited_for() -> None:
 
 
 def test_a_log_that_came_back_shorter_is_told_until_the_group_is_reset() -> None:
-    bench = shortened()
+    """Where no epoch says from which offset on: else the group goes back by itself."""
+    bench = shortened(hears_epochs=False)
     fill(bench, 3)
     user = User(bench, "next")
     user.join()
@@ -77,7 +78,7 @@ def test_a_log_that_came_back_shorter_is_told_until_the_group_is_reset() -> None
     told = user.beat()
     assert told.health == described(bench).health == "stuck"
     assert "orders-0 ends at offset 3, below the committed offset 10" in told.why
-    assert told.hint.startswith(f"ringlog group reset {GROUP} orders --offset 0=3 --force")
+    assert f"ringlog group reset {GROUP} orders --offset 0=3 --force" in told.hint
     ((topic_uuid, _),) = user.held
     reset = ga.ResetGroupRequest(GROUP, TOPIC, topic_uuid, [ga.ResetPartition(0, 0)], force=True)
     bench.ask(ApiKey.RESET_GROUP, reset, Done)

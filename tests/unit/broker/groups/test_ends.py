@@ -10,6 +10,7 @@ from ringlog.broker.groups.ends import (
     Ends,
     EndsBook,
     Key,
+    NewEnd,
     NewEnds,
 )
 from ringlog.broker.timers import HeapTimer, TimerHeap
@@ -186,7 +187,7 @@ def test_who_asks_anew_is_told_what_the_leader_says_now_or_that_nobody_can_tell(
         assert route == AtLeader("t", 1)
         assert body == m.ListOffsetsRequest([m.ListOffsetsPartition("t", UUID, 1, m.LATEST)])
         on_done(answer)
-    assert told == [{key: 9}, {key: None}, {key: None}]
+    assert told == [{key: NewEnd(9, -1)}, {key: None}, {key: None}]
     # Others lead by now: without a new look the next question would go the same way.
     assert world.refreshed == [["t"]]
 
@@ -224,7 +225,7 @@ def test_each_leader_is_asked_once_for_many_and_all_is_told_together() -> None:
         asked.append(numbers)
         on_done(Answer(body=m.ListOffsetsResponse([m.ListOffsetsResult(n, -1) for n in numbers])))
     assert asked == [[0, 2], [1], [3], [4]]
-    assert told == [{(UUID, number): number for number in range(5)}]
+    assert told == [{(UUID, number): NewEnd(number, -1) for number in range(5)}]
 
 
 def test_the_next_leader_is_asked_at_once_whatever_waits_at_one_that_hangs() -> None:
@@ -256,3 +257,22 @@ def test_a_leader_is_looked_for_until_there_is_one_though_nothing_else_happens()
     world.leaders = [2]
     world.advance(FAILED_PAUSE_MS)
     assert [leader for leader, _, _ in world.asked] == [2]
+
+
+def test_ends_come_down_by_a_later_epoch_alone() -> None:
+    world, key, starts = World(), (UUID, 0), ((1, 0), (3, 5))
+    world.watch(0)
+
+    def tell(found: PartitionEnds) -> tuple[Ends | None, int | None]:
+        world.advance(PAUSE_MS)
+        world.answer(found)
+        return world.book.known(key), world.book.epoch(key)
+
+    assert tell(PartitionEnds(0, 2, 9, None, 1, starts[:1])) == (Ends(2, 9), 1)
+    assert tell(PartitionEnds(0, 0, 7, None, 3, starts)) == (Ends(0, 7), 3)
+    assert world.book.has_lost(key, ((1, 9),))
+    assert tell(PartitionEnds(0, 0, 4, None, 1, starts[:1])) == (Ends(0, 7), 3)
+    assert world.book.end_of(key, 1) == 5
+    assert not world.book.has_lost(key, ((1, 9),)), "that leader may be the only one there is"
+    assert tell(PartitionEnds(0, 0, 8)) == (Ends(0, 8), -1), "an older version leads"
+    assert world.book.end_of(key, 1) is None

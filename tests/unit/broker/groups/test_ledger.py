@@ -3,7 +3,8 @@
 import pytest
 
 from ringlog.broker.groups.commands import Begun, Gone, decode_commands, encode_commands
-from ringlog.broker.groups.ledger import CopyNumbers, Ledger
+from ringlog.broker.groups.ledger import Ledger
+from ringlog.broker.groups.record_states import CopyNumbers
 from ringlog.client.errors import InvalidRequest
 from ringlog.client.group_messages import MAX_METADATA_BYTES, REJECT, Retry
 from tests.unit.broker.groups.ledger_steps import UUID, Steps, failure, nack

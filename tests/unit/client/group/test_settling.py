@@ -4,7 +4,8 @@ import logging
 
 import pytest
 
-from ringlog.client.errors import Busy, InvalidRequest, StaleTopic
+from ringlog.client.errors import Busy, InvalidRequest, LogDiverged, StaleTopic
+from ringlog.client.fetch_slot import DIVERGED_ATTEMPTS
 from ringlog.client.group_messages import NACK, SettleRequest, SettleResponse, SettleResult
 from ringlog.client.portions import size_of
 from ringlog.client.requests import Answer
@@ -142,3 +143,21 @@ def test_a_ledger_at_its_limit_gets_the_oldest_verdict_alone() -> None:
         client.ack(*client.take())
     world.run(1_000)
     assert world.coordinator.ledger().committed == 40
+
+
+def test_a_log_that_parted_from_what_was_read_is_told_to_the_coordinator_before_the_user() -> None:
+    world, client = joined(3)
+    client.take()
+    holding = client.core.holdings[ZERO]
+    assert holding.slot is not None
+    end, epoch = holding.slot.read_to
+    client.asked.clear()
+    holding.slot.tell_once(LogDiverged("others have their offsets"))
+    assert holding.slot.error is None
+    world.run(500)
+    (body,) = [one for one in client.asked if isinstance(one, SettleRequest)]
+    assert [(row.acked, row.read) for row in body.partitions] == [([], ((epoch, end),))]
+    assert holding.commit_row(end).read == ((epoch, end),)
+    holding.slot.attempts = DIVERGED_ATTEMPTS
+    holding.slot.tell_once(error := LogDiverged("no coordinator has mended that"))
+    assert holding.slot.error is error

@@ -1,0 +1,136 @@
+"""A real log comes back shorter and gives its lost offsets to new records: nobody misses those."""
+
+import shutil
+from collections.abc import Callable
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from ringlog.client import Admin, BatchProducer, Consumer, LogDiverged
+from ringlog.tools.broker_process import BrokerProcess
+from tests.cluster.cli_process import CliBroker, ringlog
+from tests.cluster.registry_world import until
+
+TOPIC = "orders"
+KEPT, OLD_END = 10, 20
+"""The log has `OLD_END` records, and comes back with `KEPT`."""
+
+
+def produce(address: str, word: str, count: int) -> list[bytes]:
+    values = [f"{word} {number}".encode() for number in range(count)]
+    with BatchProducer(bootstrap_servers=address) as producer:
+        for delivery in [producer.send(TOPIC, value) for value in values]:
+            delivery.result()
+    return values
+
+
+def read(consumer: Consumer, wanted: list[bytes], *, acks: bool) -> None:
+    """Poll until all of `wanted` has come."""
+    missing = set(wanted)
+
+    def has_all() -> bool:
+        for record in consumer.poll(0.05):
+            missing.discard(record.value)
+            if acks:
+                consumer.ack(record)
+        return not missing
+
+    until(has_all, patience_s=20, seen=lambda: f"for {sorted(missing)}")
+
+
+def segment_of(broker: BrokerProcess) -> Path:
+    (segment,) = (broker.data / f"{TOPIC}-0").glob("*.log")
+    return segment
+
+
+def power_cut(broker: BrokerProcess, kept_bytes: int) -> None:
+    """What `flush.policy=os` has not flushed does not reach the disk."""
+    broker.kill()
+    segment = segment_of(broker)
+    segment.write_bytes(segment.read_bytes()[:kept_bytes])
+
+
+def repair(broker: BrokerProcess, kept_bytes: int) -> None:
+    broker.stop()
+    segment = segment_of(broker)
+    data = bytearray(segment.read_bytes())
+    data[kept_bytes + 30] ^= 1
+    segment.write_bytes(data)
+    done = ringlog("log", "verify", broker.data, "--repair")
+    assert b"LOSES offsets 10 to 20" in done.stdout, done
+
+
+def refill_unseen(broker: BrokerProcess, count: int) -> list[bytes]:
+    """New records come where no client that runs can look."""
+    with CliBroker(broker.folder) as elsewhere:
+        new = produce(elsewhere.address, "new", count)
+    broker.start()
+    return new
+
+
+@pytest.mark.parametrize(("lose", "count"), [(power_cut, 25), (repair, 5)])
+def test_no_reader_passes_over_the_records_that_took_lost_offsets(
+    broker: CliBroker, lose: Callable[[BrokerProcess, int], None], count: int
+) -> None:
+    """With 25 the log has grown past its old end when anybody looks, with 5 it is still shorter."""
+    address = broker.address
+    with Admin(bootstrap_servers=address) as admin, ExitStack() as stack:
+        admin.create_topic(TOPIC, 1, config={"flush.policy": "os"})
+        old = produce(address, "kept", KEPT)
+        kept_bytes = segment_of(broker).stat().st_size
+        old += produce(address, "lost", OLD_END - KEPT)
+
+        def reader(group_id: str | None, mode: str | None = None) -> Consumer:
+            consumer = Consumer(
+                TOPIC,
+                bootstrap_servers=address,
+                group_id=group_id,
+                group_mode=mode,
+                auto_offset_reset="earliest",
+            )
+            return stack.enter_context(consumer)
+
+        plain, idle, slow = reader(None), reader("idle"), reader("slow")
+        groups = {"running": reader("running"), "shared": reader("shared", "shared")}
+        for consumer in (idle, *groups.values()):
+            read(consumer, old, acks=True)
+            consumer.commit()
+        idle.close()
+        read(plain, old, acks=False)
+        read(slow, old, acks=False)  # its ledger knows nothing of what it has in hand
+
+        lose(broker, kept_bytes)
+        new = refill_unseen(broker, count)
+
+        with pytest.raises(LogDiverged, match=f"seek to offset {KEPT} "):
+            read(plain, new, acks=False)
+        plain.seek(TOPIC, 0, KEPT)
+        read(plain, new, acks=False)
+        slow.commit()
+        for group_id, consumer in {**groups, "idle": reader("idle"), "slow": slow}.items():
+            read(consumer, new, acks=True)
+            (row,) = admin.describe_group(group_id).partitions
+            assert row.rewound == (0 if consumer is slow else OLD_END - KEPT), group_id
+
+
+def test_a_group_goes_back_with_the_backup_that_holds_it(broker: CliBroker, tmp_path: Path) -> None:
+    address = broker.address
+    with Admin(bootstrap_servers=address) as admin:
+        admin.create_topic(TOPIC, 1)
+
+    def consume(wanted: list[bytes]) -> None:
+        with Consumer(TOPIC, bootstrap_servers=address, group_id="idle") as consumer:
+            read(consumer, wanted, acks=True)
+            consumer.commit()
+
+    consume(produce(address, "kept", KEPT))
+    broker.stop()
+    backup = shutil.copytree(broker.data, tmp_path / "backup")
+    broker.start()
+    consume(produce(address, "lost", OLD_END - KEPT))
+    broker.stop()
+    shutil.rmtree(broker.data)
+    backup.rename(broker.data)
+    broker.start()
+    consume(produce(address, "new", 25))
