@@ -17,7 +17,6 @@ Source: KIP-848 (one heartbeat for join, leave and reconciliation), KIP-932 (acq
 
 import zlib
 
-from ringlog.client.epochs import EpochOffsets
 from ringlog.client.errors import ErrorInfo
 from ringlog.client.message import Int64, Message
 
@@ -223,7 +222,7 @@ class SettlePartition(Message):
     alone: Int64 = NO_OFFSET
     """Below `careful_until`: the first record of the next lot, handed out once this is answered.
     -2 (`NO_LOT`): the last one is over. -3 (`NO_CARE`): so is care, in all the member reads."""
-    read: EpochOffsets = ()
+    read: tuple[tuple[Int64, Int64], ...] = ()
     """(leader epoch, exclusive end) of what it has fetched since the grant, of the newest epochs.
     Where the log has lost any of that, the member is fenced: it has other records in hand."""
 
@@ -333,7 +332,7 @@ class CommitPartition(Message):
     """It never goes back: sent again, it may meet the offset that it has led to."""
     is_seek: bool = False
     """The member reads from there: it counts as it is, also where retention has passed it."""
-    read: EpochOffsets = ()
+    read: tuple[tuple[Int64, Int64], ...] = ()
     """As in `SettlePartition`."""
 
 

@@ -7,7 +7,6 @@ Invariants:
     RB1 A digest is of whole batches as they are stored, so equal logs have equal ones.
 """
 
-from ringlog.client.epochs import NO_EPOCH, EpochOffsets
 from ringlog.client.errors import ErrorInfo
 from ringlog.client.message import Int64, Message
 
@@ -131,8 +130,8 @@ class PartitionEnds(Message):
     log_start: Int64
     high_watermark: Int64
     error: ErrorInfo | None = None
-    leader_epoch: Int64 = NO_EPOCH
-    starts: EpochOffsets = ()
+    leader_epoch: Int64 = -1
+    starts: tuple[tuple[Int64, Int64], ...] = ()
     """Where `leader_epoch` is news: (epoch, first offset) of the newest epochs of the log."""
 
 
