@@ -32,6 +32,13 @@ GIB = 1 << 30
 
 MIN_COPY_BYTES_PER_SECOND = 64 * KIB
 """Slower, a new replica would never be filled."""
+MIN_CONNECTIONS = 2
+
+_AT_LEAST = (
+    ("max_session_bytes", "max_message_bytes", "the largest frame would never fit"),
+    ("max_request_bytes", "max_session_bytes", "one connection could never use its share"),
+    ("max_session_outbound_bytes", "max_message_bytes", "a batch could never be fetched"),
+)
 
 
 class ConfigError(RinglogError):
@@ -47,12 +54,11 @@ def setting(
     limits: tuple[int, int] | None = None,
     choices: tuple[str, ...] = (),
     longest: int | None = None,
+    too_low: str = "",
 ) -> Any:  # noqa: ANN401  as dataclasses.field, whose result takes the field's type
-    """Declare a field with its documentation. `limits` and `longest` (characters) are inclusive."""
-    return dataclasses.field(
-        default=default,
-        metadata={"text": text, "limits": limits, "choices": choices, "longest": longest},
-    )
+    """Declare a field. `limits` and `longest` (characters) are inclusive; `too_low` says why."""
+    rules = {"limits": limits, "choices": choices, "longest": longest, "too_low": too_low}
+    return dataclasses.field(default=default, metadata={"text": text, **rules})
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True, slots=True)
@@ -149,7 +155,8 @@ class BrokerConfig:
     max_connections: int = setting(
         1000,
         "Connections kept; further ones are closed. Lowered to fit the limit on open files.",
-        limits=(1, 100_000),
+        limits=(MIN_CONNECTIONS, 100_000),
+        too_low="the coordinator of a group needs a connection beside that of its member",
     )
     max_message_bytes: int = setting(
         10 * MIB + 64 * KIB,
@@ -171,7 +178,10 @@ class BrokerConfig:
 
     # What one peer, and all together, may hold.
     max_session_requests: int = setting(
-        256, "Unanswered requests of one connection; more get BUSY.", limits=(1, 100_000)
+        256,
+        "Unanswered requests of one connection; more get BUSY.",
+        limits=(3, 100_000),
+        too_low="a member of a group keeps two requests waiting, and needs a third to get on",
     )
     max_session_bytes: int = setting(
         64 * MIB,
@@ -280,24 +290,12 @@ class BrokerConfig:
             raise ConfigError("data_dir is empty", hint="name a directory; . is the current one")
         self._check_listener()
         self._check_cluster()
-        if self.max_session_bytes < self.max_message_bytes:
-            raise ConfigError(
-                f"max_session_bytes = {self.max_session_bytes} is below max_message_bytes = "
-                f"{self.max_message_bytes}: the largest frame would never fit",
-                hint="raise max_session_bytes or lower max_message_bytes",
-            )
-        if self.max_request_bytes < self.max_session_bytes:
-            raise ConfigError(
-                f"max_request_bytes = {self.max_request_bytes} is below max_session_bytes = "
-                f"{self.max_session_bytes}: one connection could never use its share",
-                hint="raise max_request_bytes or lower max_session_bytes",
-            )
-        if self.max_session_outbound_bytes < self.max_message_bytes:
-            raise ConfigError(
-                f"max_session_outbound_bytes = {self.max_session_outbound_bytes} is below "
-                f"max_message_bytes = {self.max_message_bytes}: a batch could never be fetched",
-                hint="raise max_session_outbound_bytes or lower max_message_bytes",
-            )
+        for name, other, why in _AT_LEAST:
+            if (value := getattr(self, name)) < (least := getattr(self, other)):
+                raise ConfigError(
+                    f"{name} = {value} is below {other} = {least}: {why}",
+                    hint=f"raise {name} or lower {other}",
+                )
 
     @property
     def listen_endpoint(self) -> Endpoint:
@@ -472,10 +470,11 @@ def _check_field(field: "dataclasses.Field[Any]", value: object) -> None:
         )
     limits = field.metadata["limits"]
     if limits is not None and isinstance(value, int) and not limits[0] <= value <= limits[1]:
-        raise ConfigError(
-            f"{field.name} = {value} is outside {limits[0]} to {limits[1]}",
-            hint=f"the default is {field.default!r}",
-        )
+        text = f"{field.name} = {value} is outside {limits[0]} to {limits[1]}"
+        hint = f"the default is {field.default!r}"
+        if value < limits[0] and (why := field.metadata["too_low"]):
+            text, hint = f"{text}: {why}", f"raise it; {hint}"
+        raise ConfigError(text, hint=hint)
     longest = field.metadata["longest"]
     if longest is not None and isinstance(value, str):
         if len(value) > longest:

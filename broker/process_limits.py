@@ -14,7 +14,7 @@ import os
 import resource
 import threading
 
-from ringlog.broker.config import BrokerConfig, ConfigError
+from ringlog.broker.config import MIN_CONNECTIONS, BrokerConfig, ConfigError
 
 RESERVED_FILES = 128
 """Descriptors for sockets, pipes, directories, state files and connections not yet counted."""
@@ -70,14 +70,14 @@ def connection_cap(config: BrokerConfig, open_files_limit: int) -> int:
     """Connections this broker keeps: `max_connections`, or what the file limit leaves.
 
     Raises:
-        ConfigError: the limit leaves none.
+        ConfigError: the limit leaves too few.
     """
     left = open_files_limit - config.max_open_files - RESERVED_FILES
     if config.zookeeper:
         left -= PEER_FILES
     if open_files_limit == resource.RLIM_INFINITY or left >= config.max_connections:
         return config.max_connections
-    if left < 1:
+    if left < MIN_CONNECTIONS:
         raise ConfigError(
             f"the limit of {open_files_limit} open files leaves no room for connections beside "
             f"max_open_files = {config.max_open_files}",

@@ -103,6 +103,14 @@ def test_limits_that_contradict_one_another_are_refused(values: dict[str, int]) 
         build(**values)
 
 
+@pytest.mark.parametrize(("name", "least"), [("max_session_requests", 3), ("max_connections", 2)])
+def test_caps_with_which_no_group_works_are_refused(name: str, least: int) -> None:
+    build(**{name: least})
+    with pytest.raises(ConfigError, match=rf"{name} = {least - 1} .* of a group") as caught:
+        build(**{name: least - 1})
+    assert "raise it" in caught.value.hint
+
+
 def test_a_config_cannot_be_changed() -> None:
     with pytest.raises(dataclasses.FrozenInstanceError):
         BrokerConfig().listen = "0.0.0.0:1"  # type: ignore[misc]  # the point of the test

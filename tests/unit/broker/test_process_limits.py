@@ -25,7 +25,7 @@ def test_a_high_limit_allows_what_is_configured() -> None:
 def test_a_low_limit_lowers_the_cap_and_keeps_the_reserve() -> None:
     config = BrokerConfig(max_connections=1000, max_open_files=512)
     assert connection_cap(config, 1024) == 1024 - 512 - RESERVED_FILES
-    assert connection_cap(config, 512 + RESERVED_FILES + 1) == 1
+    assert connection_cap(config, 512 + RESERVED_FILES + 2) == 2
 
 
 def test_in_a_cluster_other_brokers_have_their_own() -> None:
@@ -33,9 +33,9 @@ def test_in_a_cluster_other_brokers_have_their_own() -> None:
     assert connection_cap(config, 1024) == 1024 - 512 - RESERVED_FILES - PEER_FILES
 
 
-def test_a_limit_that_leaves_nothing_is_refused() -> None:
-    with pytest.raises(ConfigError, match="640 open files") as caught:
-        connection_cap(BrokerConfig(max_open_files=512), 512 + RESERVED_FILES)
+def test_a_limit_that_leaves_too_little_is_refused() -> None:
+    with pytest.raises(ConfigError, match="641 open files") as caught:
+        connection_cap(BrokerConfig(max_open_files=512), 512 + RESERVED_FILES + 1)
     assert "ulimit -n" in caught.value.hint
 
 
