@@ -10,6 +10,7 @@ Room. A batch counts for what its records take, and for the slots that wait for 
 for the largest record that may come that way, twice as large as the batch's first. How many such
 slots it gets depends on what it may still hold, on what is free and on how many batches are being
 filled. Whoever finds none left asks for more; with little room each record is counted by itself.
+While anybody is in the line for room (`client.room`), whoever asks gets in behind.
 
 Invariants:
     U1  At most one batch per partition takes records at a time; records that one thread gives
@@ -22,6 +23,8 @@ Invariants:
     U5  The IO thread never waits for a thread that fills, and a thread that comes in twice, by a
         signal handler or by a `__del__`, neither waits for itself nor sees what is half done: its
         record gets a batch of its own (`_add_aside`).
+    U6  No slot waits while somebody in the line has no room yet, or `keeps_order`. Else who is
+        served gets some: senders in a loop would go on taking turns, record by record, for ever.
 """
 
 import contextlib
@@ -35,6 +38,7 @@ from ringlog.client.delivery import Delivery
 from ringlog.client.errors import BufferFull, RinglogError
 from ringlog.client.health import Health
 from ringlog.client.producer_config import ProducerConfig
+from ringlog.client.room import Room, Ticket
 from ringlog.client.serializers import Headers
 from ringlog.storage.types import NO_TIMESTAMP
 
@@ -113,8 +117,7 @@ class Accumulator:
         """Topic -> the batch that takes records without a key."""
         self.live: dict[Batch, None] = {}
         """Batches that have not ended, oldest first."""
-        self.room = Completion()
-        """Ends when room was given back, or none will be any more; then there is another."""
+        self.room = Room(config.buffer_memory, config.batch_bytes)
         self.refusal: RinglogError | None = None
         """Why no more records are taken."""
         self._filling: dict[Batch, None] = {}
@@ -134,9 +137,6 @@ class Accumulator:
         self._clock = clock
         self._rng = rng
         self._config = config
-        self._used_bytes = 0
-        self._wanted_bytes = 0
-        """So much has to be free before anybody goes on; 0: nobody waits."""
 
     # -- any thread -------------------------------------------------------------------------
 
@@ -146,53 +146,65 @@ class Accumulator:
         Raises:
             BufferFull: no room within `max_block_ms`; the record was not taken.
         """
-        until_ms: int | None = None
-        while True:
-            # Taken before the look: what is given back behind it ends this wait.
-            room = self.room
-            delivery = self.offer(topic, partition, record)
-            if delivery is not None:
-                if delivery.index == 0 and len(self._behind) > AHEAD and not self._is_io_thread():
-                    self._caught_up.wait(CATCH_UP_S)
-                return delivery
-            until_ms = until_ms or self._clock() + self._config.max_block_ms
-            try:
-                if not room.wait(max(0, until_ms - self._clock()) / 1000):
-                    raise self.full_error()
-            except BaseException:
-                self.gave_up(record)
-                raise
+        delivery = self.offer(topic, partition, record) or self._wait(topic, partition, record)
+        if delivery.index == 0 and len(self._behind) > AHEAD and not self._is_io_thread():
+            self._caught_up.wait(CATCH_UP_S)
+        return delivery
 
-    def offer(self, topic: Topic, partition: int, record: Record) -> Delivery | None:
+    def _wait(self, topic: Topic, partition: int, record: Record) -> Delivery:
+        until_ms = self._clock() + self._config.max_block_ms
+        waiter = threading.Lock()
+        waiter.acquire()
+        ticket = Ticket(waiter)
+        try:
+            while (delivery := self.offer(topic, partition, record, ticket)) is None:
+                if not waiter.acquire(timeout=max(0, until_ms - self._clock()) / 1000):
+                    break
+            self.leave(ticket)
+        except BaseException:
+            self.leave(ticket)  # no `finally`: Ctrl-C may come amid the first
+            raise
+        if delivery is None:
+            raise self.full_error()
+        return delivery
+
+    def offer(
+        self, topic: Topic, partition: int, record: Record, ticket: Ticket | None = None
+    ) -> Delivery | None:
         """`add` for a caller that may not block.
 
         Returns:
-            None: there is no room just now, the record was not taken; `room` will tell.
+            None: the record was not taken. A `ticket` is in the line then: offer it again when its
+            waiter was released, and `leave` in the end.
         """
         if not self._is_io_thread():
             with self._lock:
-                return self._add_once(topic, partition, record)
+                return self._add_once(topic, partition, record, ticket)
         if not self._lock.acquire(timeout=STUCK_S):
-            return self._add_aside(topic, partition, record)
+            return self._add_aside(topic, partition, record, ticket)
         try:
-            return self._add_once(topic, partition, record)
+            return self._add_once(topic, partition, record, ticket)
         finally:
             self._lock.release()
 
-    def gave_up(self, record: Record) -> None:
-        """`record` waits for room no more: nobody is to be held up for its sake."""
-        # Who still waits is woken, and asks anew: so not for each of a crowd that leaves.
-        is_largest = record.size_bytes >= self._wanted_bytes > self._config.batch_bytes
-        if is_largest or not self.room.waiters:
-            self._end_wait()
+    def leave(self, ticket: Ticket) -> None:
+        """It waits no more, served or not. Idempotent."""
+        had_room = ticket in self.room.granted
+        self.room.leave(ticket)
+        if had_room and self.room.asking and not self.room.granted:
+            # What those who were served have opened must not linger: the rest waits for its room.
+            with contextlib.suppress(RinglogError):  # they hear of it themselves
+                self._on_short()
 
     def full_error(self) -> BufferFull:
         """What is said when no room came within `max_block_ms`."""
         health = self._health()
         why = f"; {health.why}" if health.why else ""
+        line = f", {waiting} more send(s) for room" if (waiting := self.room.waiting) else ""
         return BufferFull(
-            f"no room within max_block_ms = {self._config.max_block_ms}: {self._used_bytes} of "
-            f"buffer_memory = {self._config.buffer_memory} bytes wait to be acknowledged{why}",
+            f"no room within max_block_ms = {self._config.max_block_ms}: {self.room.used_bytes} of "
+            f"buffer_memory = {self._config.buffer_memory} bytes wait to be acknowledged"
+            f"{line}{why}",
             hint=health.hint or "send slower, or raise buffer_memory",
         )
 
@@ -200,7 +212,7 @@ class Accumulator:
         """Take no more records: every `add` from now on raises `error`."""
         self.refusal = error
         self.sticky.clear()
-        self._end_wait()
+        self.room.end()
 
     def forked(self, error: RinglogError) -> None:
         """In the child of a fork: refuse everything; the lock may be held by nobody that lives."""
@@ -215,39 +227,41 @@ class Accumulator:
         """A batch was encoded, and holds this much from now on."""
         self._encoded(batch)
         # In one piece: see `batch`.
-        self._used_bytes += size_bytes - batch.reserved_bytes
+        self.room.used_bytes += size_bytes - batch.reserved_bytes
         batch.reserved_bytes = size_bytes
-        self._tell_of_room()
+        self.room.grant()
 
     def ended(self, batch: Batch) -> None:
         """A batch has ended: give back its room."""
         self.live.pop(batch, None)
         self._encoded(batch)
         # In one piece: see `batch`.
-        self._used_bytes -= batch.reserved_bytes
+        self.room.used_bytes -= batch.reserved_bytes
         batch.reserved_bytes = 0
-        self._tell_of_room()
+        self.room.grant()
 
     def _encoded(self, batch: Batch) -> None:
         self._filling.pop(batch, None)
         self._behind.pop(batch, None)
         if self._caught_up.waiters and len(self._behind) <= AHEAD // 2:
             following = Completion()
-            # In one piece, as in `_end_wait`.
+            # In one piece: two threads may be here, and each ends another one.
             caught_up = self._caught_up
             self._caught_up = following
             caught_up.complete()
 
     # -- under the lock ---------------------------------------------------------------------
 
-    def _add_once(self, topic: Topic, partition: int, record: Record) -> Delivery | None:
+    def _add_once(
+        self, topic: Topic, partition: int, record: Record, ticket: Ticket | None
+    ) -> Delivery | None:
         if self._is_busy:
-            return self._add_aside(topic, partition, record)
+            return self._add_aside(topic, partition, record, ticket)
         self._is_busy = True
         try:
             if self.refusal is not None:
                 raise self.refusal.with_traceback(None)
-            if not self._has_room(record.size_bytes):
+            if not self._has_room(record.size_bytes, ticket):
                 return None
             delivery, wanted = None, partition
             if partition == ANY_PARTITION:
@@ -317,7 +331,9 @@ class Accumulator:
             raise
         return Delivery(batch, 0)
 
-    def _add_aside(self, topic: Topic, partition: int, record: Record) -> Delivery | None:
+    def _add_aside(
+        self, topic: Topic, partition: int, record: Record, ticket: Ticket | None
+    ) -> Delivery | None:
         """Give the record a batch of its own, whatever stands half done beside it.
 
         What is open in its partition goes first, and takes no more: what this thread sends later
@@ -325,8 +341,11 @@ class Accumulator:
         """
         if self.refusal is not None:
             raise self.refusal.with_traceback(None)
-        if record.size_bytes > self._free_bytes:
-            self._ask_for_room(record.size_bytes)
+        if record.size_bytes > self.room.unused_bytes:
+            if ticket is not None:
+                ticket.is_urgent = True
+                self._on_short()
+                self.room.enter(ticket, record.size_bytes, is_short=False)
             return None
         wanted = self._next_partition(topic) if partition == ANY_PARTITION else partition
         before = topic.open.get(wanted)
@@ -337,7 +356,7 @@ class Accumulator:
         batch = self._new_batch(topic, wanted, record, 0)
         batch.close()
         # In one piece: see `batch`.
-        self._used_bytes += record.size_bytes
+        self.room.used_bytes += record.size_bytes
         batch.reserved_bytes = record.size_bytes
         self.live[batch] = None
         self._on_opened(batch)
@@ -358,10 +377,6 @@ class Accumulator:
 
     # -- room -------------------------------------------------------------------------------
 
-    @property
-    def _free_bytes(self) -> int:
-        return self._config.buffer_memory - self._used_bytes
-
     def _spare_slots(
         self, slot_bytes: int, record: Record, held_bytes: int = 0, expected: int = 0
     ) -> int:
@@ -375,43 +390,33 @@ class Accumulator:
             held_bytes: what is in the batch.
             expected: batches that will soon be filled side by side, as far as is known.
         """
+        room = self.room
+        if room.asking or room.keeping_order:
+            return 0
         left_bytes = self._config.batch_bytes - held_bytes - record.size_bytes
-        sharing = max(len(self._filling), expected) + 1
-        part_bytes = (self._free_bytes - record.size_bytes) // (2 * sharing)
+        sharing = max(len(self._filling), expected) + max(1, len(room.granted))
+        part_bytes = (room.free_bytes - record.size_bytes) // (2 * sharing)
         return max(0, min(left_bytes, part_bytes)) // (slot_bytes + SLOT_OVERHEAD_BYTES)
 
-    def _has_room(self, need_bytes: int) -> bool:
-        if not self._wanted_bytes:
-            if need_bytes <= self._free_bytes:
-                return True
+    def _has_room(self, need_bytes: int, ticket: Ticket | None) -> bool:
+        room = self.room
+        # With room that was granted it looks too: a record aside may have taken that.
+        is_its_turn = ticket in room.granted or not (room.asking or room.granted)
+        if is_its_turn and need_bytes <= room.unused_bytes:
+            return True
+        if ticket is None:
+            return False
+        need_bytes += SLOT_OVERHEAD_BYTES  # adds up when many are granted at once
+        is_short = not room.asking and need_bytes > room.free_bytes
+        if is_short or (ticket.keeps_order and not room.keeping_order):
             # Slots that may stay empty take nothing from those who have a record.
             for batch in list(self._filling):
                 self._close(batch)
-            # Room for a whole batch: else each answer would let a few records pass, and they would
-            # leave by themselves.
-            need_bytes = max(need_bytes, self._config.batch_bytes)
-            if need_bytes <= self._free_bytes:
-                return True
-        self._ask_for_room(need_bytes)
+        room.enter(ticket, need_bytes, is_short=is_short)
+        # The IO thread is told there that it cannot wait.
+        if ticket in room.asking and (len(room.asking) == 1 or self._is_io_thread()):
+            self._on_short()
         return False
-
-    def _ask_for_room(self, need_bytes: int) -> None:
-        self._on_short()
-        self._wanted_bytes = max(self._wanted_bytes, need_bytes)
-        # It may have come before anybody knew that it is wanted.
-        self._tell_of_room()
-
-    def _tell_of_room(self) -> None:
-        if self._wanted_bytes and self._wanted_bytes <= self._free_bytes:
-            self._end_wait()
-
-    def _end_wait(self) -> None:
-        self._wanted_bytes = 0
-        following = Completion()
-        # In one piece: two threads may be here, and each ends another one.
-        room = self.room
-        self.room = following
-        room.complete()
 
     def _close(self, batch: Batch) -> None:
         batch.close()
@@ -431,7 +436,7 @@ class Accumulator:
     def _count(self, batch: Batch, size_bytes: int) -> None:
         # In one piece. The IO thread may have encoded, and counted, it meanwhile.
         if batch in self._filling:
-            self._used_bytes += size_bytes - batch.reserved_bytes
+            self.room.used_bytes += size_bytes - batch.reserved_bytes
             batch.reserved_bytes = size_bytes
 
 

@@ -33,7 +33,8 @@ class Completion:
 
     def __init__(self) -> None:
         self.done = False
-        self.waiters: list[Waiter] = []
+        self.waiters: dict[Waiter, None] = {}
+        """In the order of coming. No list: each of a crowd that gives up would search it."""
         self.callbacks: deque[Callable[[], object]] = deque()
 
     def on_wait(self) -> None:
@@ -43,7 +44,7 @@ class Completion:
         """End: wake whoever waits, run the callbacks."""
         assert not self.done, "it ends once"
         self.done = True
-        waiters, self.waiters = self.waiters, []
+        waiters, self.waiters = self.waiters, {}
         for waiter in waiters:
             waiter.release()
         self.run_callbacks()
@@ -58,15 +59,14 @@ class Completion:
             return True
         waiter = threading.Lock()
         waiter.acquire()
-        self.waiters.append(waiter)
+        self.waiters[waiter] = None
         if self.has_ended():
-            # It ended before the list could hold us, or has just released us: either is fine.
+            # It ended before we were among them, or has just released us: either is fine.
             return True
         self.on_wait()
         if waiter.acquire(timeout=-1 if timeout is None else max(0.0, timeout)):
             return True
-        if waiter in self.waiters:
-            self.waiters.remove(waiter)
+        self.waiters.pop(waiter, None)
         return self.has_ended()
 
     def has_ended(self) -> bool:

@@ -16,6 +16,7 @@ Invariants:
     AC3 A call that is cancelled leaves nothing behind but the request that is on its way.
     AC4 Every wait ends with its deadline, a cancellation, or the end of the client.
     AC5 After a fork the child's copy refuses every call; it touches neither sockets nor loop.
+    AC6 At most `CALLS_AT_ONCE` calls are under way; others wait in order, within their own time.
 """
 
 import asyncio
@@ -42,7 +43,7 @@ from ringlog.client.engine import (
     monotonic_ms,
     request_of,
 )
-from ringlog.client.errors import InternalError, InvalidArgument, RinglogError
+from ringlog.client.errors import DeadlineExceeded, InternalError, InvalidArgument, RinglogError
 from ringlog.client.messages import Message
 from ringlog.client.requests import Answer, Request, Route
 from ringlog.client.steps import Steps
@@ -50,6 +51,9 @@ from ringlog.client.wires import Wire
 from ringlog.storage.types import Buffer
 
 T = TypeVar("T")
+
+CALLS_AT_ONCE = 64
+"""Of thousands at a broker each would be late, be asked again, and make the others later."""
 
 log = logging.getLogger("ringlog.client")
 
@@ -82,6 +86,7 @@ class AsyncClient(Engine):
         self._dials: set[asyncio.Task[Dialled]] = set()
         self._left: asyncio.Future[None] | None = None
         """Done when what lingered at the end has left."""
+        self._turns = asyncio.Semaphore(CALLS_AT_ONCE)
         _clients.add(self)
 
     @property
@@ -134,12 +139,31 @@ class AsyncClient(Engine):
     ) -> list[Answer]:
         """Send requests side by side; `answers[i]`, which may hold an error, is to question i."""
         self.check_loop()
-        waiting = [asyncio.get_running_loop().create_future() for _ in questions]
-        for future, question in zip(waiting, questions, strict=True):
-            on_done = partial(_answered, future)
-            self.submit(request_of(question, on_done, timeout_ms=timeout_ms, retry=retry))
-        # The session answers by the deadline.
-        return [await future for future in waiting]
+        if not self._turns.locked():
+            await self._turns.acquire()
+        else:
+            until_ms = monotonic_ms() + timeout_ms
+            try:
+                async with asyncio.timeout(timeout_ms / 1000):
+                    await self._turns.acquire()
+            except TimeoutError:
+                return [Answer(error=self._no_turn(timeout_ms), sent=False) for _ in questions]
+            timeout_ms = max(1, until_ms - monotonic_ms())
+        try:
+            waiting = [asyncio.get_running_loop().create_future() for _ in questions]
+            for future, question in zip(waiting, questions, strict=True):
+                on_done = partial(_answered, future)
+                self.submit(request_of(question, on_done, timeout_ms=timeout_ms, retry=retry))
+            # The session answers by the deadline.
+            return [await future for future in waiting]
+        finally:
+            self._turns.release()
+
+    def _no_turn(self, timeout_ms: int) -> DeadlineExceeded:
+        text = f"not sent within {timeout_ms} ms: {CALLS_AT_ONCE} earlier calls are under way"
+        if (error := self.session.out_of_reach) is not None:
+            return DeadlineExceeded(f"{text}: {error.cause}", hint=error.hint)
+        return DeadlineExceeded(text, hint="make fewer calls at once, or give them more time")
 
     def attach(self, agent: Agent) -> None:
         """Drive `agent` from the first call on; before that call only."""

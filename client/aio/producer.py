@@ -16,6 +16,7 @@ import asyncio
 import os
 import random
 import types
+import weakref
 from collections.abc import Sequence
 from typing import Self
 
@@ -23,13 +24,13 @@ from ringlog.client.accumulator import Record, Topic
 from ringlog.client.aio import at_loop_end
 from ringlog.client.aio.client import AsyncClient
 from ringlog.client.aio.delivery import AsyncDelivery
-from ringlog.client.aio.waiting import ended
+from ringlog.client.aio.waiting import LoopWaiter, ended, released
 from ringlog.client.arguments import existing_topic, optional_timeout
 from ringlog.client.at_exit import yielding_to
 from ringlog.client.batch import NO_BATCH
 from ringlog.client.delivery import Delivery
 from ringlog.client.engine import forked_error, monotonic_ms, wall_ms
-from ringlog.client.errors import BufferFull, ClientForked, DeadlineExceeded
+from ringlog.client.errors import ClientForked, DeadlineExceeded
 from ringlog.client.health import Health
 from ringlog.client.intake import (
     INTERRUPTED_TIMEOUT_S,
@@ -39,6 +40,7 @@ from ringlog.client.intake import (
 )
 from ringlog.client.partitioners import Partitioner, PartitionerName
 from ringlog.client.producer_config import MIB, Acks, Compression, configure
+from ringlog.client.room import Ticket
 from ringlog.client.serializers import HeadersLike, Serializer
 
 BATCHES_A_TURN = 3
@@ -117,6 +119,8 @@ class AsyncBatchProducer:
         """Batches that one task has opened in a row since the others were last let run."""
         self._opener = 0
         """Its `id`: the task itself would keep its result alive."""
+        self._have_waited: weakref.WeakSet[asyncio.Task[object]] = weakref.WeakSet()
+        """Tasks that were in the line for room: one that comes again sends in a loop."""
         self._closed = False
         self._client.attach(self._agent)
         batches = self._accumulator.live
@@ -166,8 +170,9 @@ class AsyncBatchProducer:
     ) -> AsyncDelivery:
         """Take one record; waits only for room, and for the first word on its topic.
 
-        Calls that run side by side, as in `asyncio.gather`, keep the order in which they began
-        unless one has to wait. Where order matters, await each before the next.
+        Calls that are each a task, as in `asyncio.gather`, keep the order in which they began, also
+        while they wait for room; one that waits for word on its topic may be passed by one that
+        begins later. A task that sends several records keeps their order, not that among tasks.
 
         Args:
             topic: its name.
@@ -237,18 +242,21 @@ class AsyncBatchProducer:
 
     async def _send_with_room(self, place: Topic, partition: int, record: Record) -> Delivery:
         until_ms = monotonic_ms() + self._intake.max_block_ms
-        while True:
-            left_s = max(0, until_ms - monotonic_ms()) / 1000
-            try:
-                # Nobody else gives room back before this task waits: all of it runs in the loop.
-                if not await ended(self._accumulator.room, left_s):
-                    raise self._accumulator.full_error()
-            except (BufferFull, asyncio.CancelledError):
-                self._accumulator.gave_up(record)
-                raise
-            delivery = self._accumulator.offer(place, partition, record)
-            if delivery is not None:
-                return delivery
+        accumulator, waiter, task = self._accumulator, LoopWaiter(), asyncio.current_task()
+        ticket = Ticket(waiter, keeps_order=task not in self._have_waited)
+        if task is not None:
+            self._have_waited.add(task)
+        try:
+            while (delivery := accumulator.offer(place, partition, record, ticket)) is None:
+                await released(waiter, (until_ms - monotonic_ms()) / 1000)
+                if ticket not in accumulator.room.granted:
+                    break
+                ticket.waiter = waiter = LoopWaiter()
+        finally:
+            accumulator.leave(ticket)
+        if delivery is None:
+            raise accumulator.full_error()
+        return delivery
 
     async def _look_up(self, name: str, record: Record, partition: int | None) -> Topic:
         existing_topic(name)

@@ -28,7 +28,7 @@ class LoopWaiter:
 
     def release(self) -> None:
         """Let it go on (`completion.Waiter`)."""
-        if not self.future.done():
+        if not (self.future.done() or self.future.get_loop().is_closed()):
             self.future.set_result(None)
 
 
@@ -42,13 +42,12 @@ async def ended(completion: Completion, timeout: float | None) -> bool:
     if completion.done:
         return True
     waiter = LoopWaiter()
-    completion.waiters.append(waiter)
+    completion.waiters[waiter] = None
     try:
         completion.on_wait()
-        await _released(waiter, timeout)
+        await released(waiter, timeout)
     finally:
-        if waiter in completion.waiters:
-            completion.waiters.remove(waiter)
+        completion.waiters.pop(waiter, None)
     return completion.has_ended()
 
 
@@ -68,7 +67,7 @@ class Crowd:
         waiter = LoopWaiter()
         self._waiters[waiter] = None
         try:
-            await _released(waiter, timeout)
+            await released(waiter, timeout)
         finally:
             self._waiters.pop(waiter, None)
 
@@ -78,7 +77,11 @@ class Crowd:
             waiter.release()
 
 
-async def _released(waiter: LoopWaiter, timeout: float | None) -> None:
+async def released(waiter: LoopWaiter, timeout: float | None) -> None:
+    """Wait until it is released, or `timeout` seconds; behind all that were released before it."""
+    if waiter.future.done():
+        await asyncio.sleep(0)
+        return
     if timeout is None:
         await waiter.future
         return

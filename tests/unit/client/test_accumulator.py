@@ -246,7 +246,7 @@ def test_what_is_counted_bounds_what_is_held_up_to_the_last_record(partitions: i
             world.send(b"x" * int(rng.paretovariate(1) * 200 % 20_000), partition)
             batch = world.topic.open[partition]
             assert batch.weigh() <= batch.reserved_bytes
-            assert world.accumulator._used_bytes <= (1 << 20) + SLOT_OVERHEAD_BYTES
+            assert world.accumulator.room.used_bytes <= (1 << 20) + SLOT_OVERHEAD_BYTES
 
     for seed in range(20):
         world = World(**settings, max_block_ms=0)
@@ -264,7 +264,7 @@ def test_new_slots_leave_room_for_the_record_that_asked_for_them() -> None:
     for index in batch.slots:
         batch.values[index] = b"x" * 200
     assert world.add(b"x" * 50_000).batch is batch
-    assert world.accumulator._used_bytes <= 100_000
+    assert world.accumulator.room.used_bytes <= 100_000
 
 
 def test_whoever_waits_for_room_asks_for_everything_to_be_sent_and_is_woken() -> None:

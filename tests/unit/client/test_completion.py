@@ -29,7 +29,7 @@ def test_a_wait_gives_up_at_its_timeout_and_leaves_nothing_behind() -> None:
     completion = Completion()
     assert not completion.wait(0)
     assert not completion.wait(-1)
-    assert completion.waiters == []
+    assert completion.waiters == {}
 
 
 def test_whoever_is_about_to_block_is_announced() -> None:

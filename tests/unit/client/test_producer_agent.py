@@ -95,11 +95,11 @@ def test_from_the_record_to_its_offset() -> None:
     world.give_id()
     sent = world.produced()
     assert (sent.address, len(sent.frames)) == ("a:1", 1)
-    held = world.accumulator._used_bytes
+    held = world.accumulator.room.used_bytes
     assert 0 < held < 200, "a closed batch holds what it needs"
     world.reply(sent, ProduceResponse([ProduceResult(9, 0)]))
     assert delivery.result(timeout=0).offset == 9
-    assert world.accumulator._used_bytes == 0
+    assert world.accumulator.room.used_bytes == 0
     assert not world.accumulator.live
 
 
@@ -112,7 +112,7 @@ def test_a_failure_is_logged_and_gives_its_room_back(caplog: pytest.LogCaptureFi
         world.reply(world.produced(), ProduceResponse([refused]))
     assert isinstance(delivery.exception(timeout=0), BatchTooLarge)
     assert "1 record(s) to t-0: at most nothing" in caplog.text
-    assert world.accumulator._used_bytes == 0
+    assert world.accumulator.room.used_bytes == 0
 
 
 def test_however_many_batches_fail_the_log_hears_of_it_once_a_minute(
@@ -145,7 +145,7 @@ def test_the_room_of_a_divided_batch_comes_back_with_its_last_part() -> None:
     assert world.accumulator.live, "half of it is still under way"
     world.reply(world.produced(), ProduceResponse([ProduceResult(1, 0)]))
     assert [one.result(timeout=0).offset for one in deliveries] == [0, 1, 2]
-    assert world.accumulator._used_bytes == 0
+    assert world.accumulator.room.used_bytes == 0
     assert not world.accumulator.live
 
 
@@ -226,7 +226,7 @@ def test_when_the_client_ends_so_does_every_delivery() -> None:
     deliveries = [world.send(), world.send(partition=1)]
     world.agent.on_client_ended(ClientClosed("closed"))
     assert all(isinstance(one.exception(timeout=0), ClientClosed) for one in deliveries)
-    assert world.accumulator._used_bytes == 0
+    assert world.accumulator.room.used_bytes == 0
 
 
 def health(world: World) -> Health:

@@ -8,7 +8,7 @@ import threading
 
 import pytest
 
-from ringlog.client.aio.client import AsyncClient
+from ringlog.client.aio.client import CALLS_AT_ONCE, AsyncClient
 from ringlog.client.config import ClientConfig
 from ringlog.client.engine import MESSAGES_PER_ROUND, monotonic_ms
 from ringlog.client.errors import (
@@ -83,13 +83,13 @@ async def test_more_answers_than_a_round_takes_all_come() -> None:
         client._arm = lambda *_: None  # type: ignore[method-assign]  # switched off
         # Of any broker it would ask another one after a quarter of a second, by a timer.
         route = AtAddress(broker.address)
-        calls = [asyncio.create_task(client.call(route, ID)) for _ in range(count)]
+        calls = asyncio.create_task(client.call_all([(route, ID, ())] * count, timeout_ms=30_000))
         for _ in range(3):
             await asyncio.sleep(0)
         while len(broker.seen) < count:
             pass
         threading.Event().wait(0.05)
-        await asyncio.wait_for(asyncio.gather(*calls), 60)
+        await asyncio.wait_for(calls, 60)
         await client.close()
 
 
@@ -390,3 +390,27 @@ async def test_a_round_that_is_due_earlier_than_the_timer_says_is_taken_then() -
         client._arm(now_ms + later_ms, now_ms)
     await asyncio.wait_for(taken.wait(), 30)
     await client.close()
+
+
+@looped
+async def test_of_a_crowd_of_calls_few_are_under_way_and_the_others_keep_their_time() -> None:
+    dropped = ApiKey.INIT_PRODUCER_ID
+    with ScriptedBroker({}) as broker:
+        broker.script = lambda request, _: "drop" if request.api_key == dropped else None
+        client = client_of(broker.address)
+        try:
+            first = [
+                asyncio.create_task(client.call(ANY_BROKER, ID, timeout_ms=60_000))
+                for _ in range(CALLS_AT_ONCE)
+            ]
+            await asyncio.sleep(0)
+            late = await client.call(ANY_BROKER, MetadataRequest([]), timeout_ms=20)
+            assert isinstance(late.error, DeadlineExceeded)
+            assert "earlier calls are under way" in late.error.cause
+            assert not late.sent
+            patient = asyncio.create_task(client.call(ANY_BROKER, MetadataRequest([])))
+            first[0].cancel()
+            assert isinstance((await patient).body, MetadataResponse)
+        finally:
+            await client.close()
+        await asyncio.wait(first)

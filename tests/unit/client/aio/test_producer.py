@@ -169,7 +169,7 @@ async def test_without_room_it_waits_and_then_says_so(broker: ScriptedBroker) ->
     await producer.send("t", b"x" * 900)
     with pytest.raises(BufferFull, match="max_block_ms = 50"):
         await producer.send("t", b"x" * 900)
-    assert len(producer._accumulator.room.waiters) == 0
+    assert producer._accumulator.room.waiting == 0
     with pytest.raises(DeadlineExceeded, match="given up"):
         await producer.close(timeout=0.05)
 
@@ -181,7 +181,7 @@ async def test_room_that_comes_back_is_given_to_whoever_waits(broker: ScriptedBr
         sends = [asyncio.create_task(producer.send("t", b"%900d" % n)) for n in range(40)]
         deliveries = await asyncio.gather(*sends)
         await asyncio.gather(*deliveries)
-        assert producer._accumulator._used_bytes == 0
+        assert producer._accumulator.room.used_bytes == 0
     assert len(broker.values("t")) == 40
 
 
@@ -191,12 +191,12 @@ async def test_a_send_that_is_cancelled_was_not_taken(broker: ScriptedBroker) ->
     producer = AsyncBatchProducer(broker.address, **full(buffer_memory=2048))  # type: ignore[arg-type]  # by name
     first = await producer.send("t", b"x" * 1500)
     waiting = [asyncio.create_task(producer.send("t", b"no" * 400)) for _ in range(3)]
-    while len(producer._accumulator.room.waiters) < 3:
+    while producer._accumulator.room.waiting < 3:
         await asyncio.sleep(0)
     for task in waiting:
         task.cancel()
     await asyncio.wait(waiting)
-    assert len(producer._accumulator.room.waiters) == 0
+    assert producer._accumulator.room.waiting == 0
     assert [batch.taken() for batch in producer._accumulator.live] == [1]
     with pytest.raises(DeadlineExceeded):
         await producer.close(timeout=0)
@@ -312,7 +312,7 @@ async def test_close_wakes_whoever_waits_for_room(broker: ScriptedBroker) -> Non
     producer = AsyncBatchProducer(broker.address, **full())  # type: ignore[arg-type]  # by name
     await producer.send("t", b"x" * 900)
     waiting = asyncio.create_task(producer.send("t", b"x" * 900))
-    while not len(producer._accumulator.room.waiters):
+    while not producer._accumulator.room.waiting:
         await asyncio.sleep(0)
     with pytest.raises(DeadlineExceeded):
         await producer.close(timeout=0)

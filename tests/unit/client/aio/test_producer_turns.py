@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+from unittest import mock
 
 from ringlog.client.aio.producer import AsyncBatchProducer
 from ringlog.client.errors import DeadlineExceeded
@@ -20,7 +21,7 @@ async def test_who_waits_behind_a_large_record_goes_on_when_that_is_cancelled() 
             large = asyncio.create_task(producer.send("t", bytes(7_000)))
             small = asyncio.create_task(producer.send("t", b"small"))
             await asyncio.sleep(0)
-            assert len(producer._accumulator.room.waiters) == 2
+            assert producer._accumulator.room.waiting == 2
             large.cancel()
             await asyncio.wait_for(small, 5)
         finally:
@@ -36,3 +37,59 @@ async def test_sends_that_are_gathered_keep_their_order() -> None:
             await (await producer.send("t", b"first", key=b"k"))
             await asyncio.gather(*(producer.send("t", value, key=b"k") for value in values))
         assert broker.values("t") == [b"first", *values]
+
+
+@looped
+async def test_sends_that_wait_for_room_keep_their_order_and_each_waits_once() -> None:
+    """Also beside those that begin while others are served."""
+    values = [b"%d" % number + bytes(number % 5 * 300) for number in range(400)]
+    with ScriptedBroker({"t": 1}) as broker:
+        settings = {"batch_bytes": 4_096, "buffer_memory": 16_384}
+        async with AsyncBatchProducer(broker.address, **settings) as producer:  # type: ignore[arg-type]  # by name
+            await (await producer.send("t", b"first"))
+            room = producer._accumulator.room
+            with mock.patch.object(room, "enter", wraps=room.enter) as enter:
+                sends = [asyncio.create_task(producer.send("t", one)) for one in values[:60]]
+                for value in values[60:]:
+                    while room.asking:
+                        await asyncio.sleep(0)
+                    sends.append(asyncio.create_task(producer.send("t", value)))
+                await asyncio.gather(*sends)
+            assert 30 < enter.call_count <= len(values)
+        assert broker.values("t") == [b"first", *values]
+
+
+@looped
+async def test_a_send_that_is_cancelled_as_it_is_granted_room_passes_it_on() -> None:
+    with ScriptedBroker({"t": 1}) as broker:
+        async with AsyncBatchProducer(
+            broker.address, batch_bytes=1_024, buffer_memory=8_192
+        ) as one:
+            room = one._accumulator.room
+            await (await one.send("t", b"first"))
+            room.used_bytes += 8_000
+            sends = [asyncio.create_task(one.send("t", name * 5_000)) for name in (b"a", b"b")]
+            await asyncio.sleep(0)
+            room.used_bytes -= 8_000
+            room.grant()
+            assert (len(room.granted), len(room.asking)) == (1, 1)
+            sends[0].cancel()
+            await (await asyncio.wait_for(sends[1], 20))
+            assert room.free_bytes == 8_192
+        assert broker.values("t") == [b"first", b"b" * 5_000]
+
+
+@looped
+async def test_a_send_that_has_room_at_once_stays_behind_one_that_was_just_woken() -> None:
+    with ScriptedBroker({"t": 1}) as broker:
+        async with AsyncBatchProducer(broker.address) as producer:
+            room = producer._accumulator.room
+            await (await producer.send("t", b"first"))
+            room.used_bytes += 1 << 30
+            earlier = asyncio.create_task(producer.send("t", b"earlier"))
+            await asyncio.sleep(0)
+            room.used_bytes -= 1 << 30
+            room.grant()
+            await producer.send("t", b"later")
+            await earlier
+        assert broker.values("t") == [b"first", b"earlier", b"later"]

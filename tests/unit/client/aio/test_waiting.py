@@ -29,7 +29,7 @@ async def test_a_wait_gives_up_at_its_time_and_leaves_nothing_behind() -> None:
     assert not await ended(completion, 0)
     assert not await ended(completion, -1)
     assert not await ended(completion, 0.001)
-    assert completion.waiters == []
+    assert completion.waiters == {}
 
 
 @looped
@@ -56,7 +56,7 @@ async def test_one_that_was_woken_may_be_cancelled_before_it_runs() -> None:
     for wait in waits:
         wait.cancel()
     await asyncio.wait(waits)
-    assert (completion.waiters, len(crowd)) == ([], 0)
+    assert (completion.waiters, len(crowd)) == ({}, 0)
 
 
 @looped
@@ -81,7 +81,7 @@ async def test_an_announcement_that_fails_leaves_nothing_behind() -> None:
     completion = Refused()
     with pytest.raises(RuntimeError):
         await ended(completion, None)
-    assert completion.waiters == []
+    assert completion.waiters == {}
 
 
 @looped
