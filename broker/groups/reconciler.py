@@ -24,6 +24,8 @@ Invariants:
     REC5 Until the first target nothing is told and nothing granted.
     REC6 A member whose handlers hang keeps what it says that they are busy with, and nothing else
         that another member can have.
+    REC7 A target of another mode is replaced without a pause: by that of mode `shared` whoever
+        joins would be told to hold what it does not own.
 
 Source: KIP-848 (reconciliation, rebalance timeout).
 """
@@ -137,7 +139,8 @@ class Reconciler:
             self._set_debts(
                 {debt: since_ms for debt, since_ms in self._debts.items() if self._owes(debt)}
             )
-        if self._due_ms is None or now_ms < self._due_ms:
+        is_of_other_mode = settings.group_mode != self._settings.group_mode  # REC7
+        if self._due_ms is None or (now_ms < self._due_ms and not is_of_other_mode):
             return
         members = self._membership.members
         before = {member_id: self._shown(member_id) for member_id in members}

@@ -361,3 +361,20 @@ def test_a_member_that_never_gives_back_is_put_out() -> None:
         first.heard(reply)
         bench.advance(5_000)
     assert [member.member_id for member in described(bench).members] == ["b"]
+
+
+@pytest.mark.parametrize("mode", ["ordered", "exclusive"])
+def test_who_joins_right_behind_a_change_of_mode_owns_what_it_is_told(mode: str) -> None:
+    bench, _, topic_uuid = office(1)
+    fill(bench, 3)
+    first, second = User(bench, "a"), User(bench, "b")
+    first.join(group_mode="shared")
+    first.begin()
+    first.beat(epoch=g.LEAVING)
+    body = g.AlterGroupRequest(GROUP, g.GroupSettings(group_mode=mode))
+    bench.ask(m.ApiKey.ALTER_GROUP, body, m.Done)
+    second.join()
+    assert all(second.settle(uuid, [0, 1]).error is None for uuid, _ in second.held)
+    bench.advance(100)
+    second.beat()
+    assert second.settle(topic_uuid, [0, 3]).committed == 3
