@@ -16,7 +16,7 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
 from functools import partial
-from types import CodeType
+from types import AsyncGeneratorType, CodeType, CoroutineType, GeneratorType
 
 from ringlog.client.errors import InvalidArgument
 
@@ -120,6 +120,27 @@ def check_functions(*, awaited: bool = False, **given: object) -> None:
     for name, value in given.items():
         if value is not None:
             check_function(name, value, awaited=awaited)
+
+
+def refuse_unrun(name: str, result: object) -> None:
+    """Refuse the `result` of a function of the application's if it is a body that has not run.
+
+    `check_function` cannot see that of a lambda around `async def`.
+
+    Raises:
+        InvalidArgument: it is; the function is called `name`.
+    """
+    if isinstance(result, CoroutineType):
+        result.close()
+        raise InvalidArgument(
+            f"{name} gave a coroutine, and nobody would await it",
+            hint="give a function that does its work itself, and calls none with `async def`",
+        )
+    if isinstance(result, (GeneratorType, AsyncGeneratorType)):
+        raise InvalidArgument(
+            f"{name} gave a generator, and nobody would run it",
+            hint="give a function that does its work itself, without `yield`",
+        )
 
 
 def bootstrap_addresses(

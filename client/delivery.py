@@ -14,7 +14,7 @@ import msgspec
 
 from ringlog.client.arguments import optional_timeout
 from ringlog.client.batch import NO_OFFSET, Batch
-from ringlog.client.config import check_function
+from ringlog.client.config import check_function, refuse_unrun
 from ringlog.client.errors import DeadlineExceeded, RinglogError
 
 
@@ -101,4 +101,4 @@ class Delivery(msgspec.Struct, gc=False, eq=False):
         An exception it raises is logged.
         """
         check_function("callback", callback)
-        self.batch.add_callback(lambda: callback(self))
+        self.batch.add_callback(lambda: refuse_unrun("callback", callback(self)))

@@ -27,10 +27,12 @@ import sys
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import partial
+from types import CoroutineType
 from typing import NamedTuple
 
 from msgspec import structs
 
+from ringlog.client.config import refuse_unrun
 from ringlog.client.consumer_config import Deserializer
 from ringlog.client.deserializing import Deserializing
 from ringlog.client.engine import monotonic_ms
@@ -102,7 +104,7 @@ class HandOut:
 
         Raises:
             DeserializationFailed: the next record's deserializer raised, and nothing came before.
-            InvalidArgument: called by a deserializer.
+            InvalidArgument: called by a deserializer, or one gave a coroutine.
         """
         if self._is_busy:
             raise InvalidArgument(
@@ -302,6 +304,11 @@ class HandOut:
                 log.warning("%s", error.cause)
                 spoiled.append((record, error.cause))
             else:
+                # No fault of the record, which must not be passed over or parked for it.
+                if isinstance(key, CoroutineType):
+                    refuse_unrun("key_deserializer", key)
+                if isinstance(value, CoroutineType):
+                    refuse_unrun("value_deserializer", value)
                 done.append(structs.replace(record, key=key, value=value))
         return _Made(done, len(records), spoiled, None)
 

@@ -19,7 +19,7 @@ import zlib
 from collections.abc import Callable
 from typing import Literal
 
-from ringlog.client.config import as_int, check_function
+from ringlog.client.config import as_int, check_function, refuse_unrun
 from ringlog.client.errors import InvalidArgument, UnknownPartition
 
 Partitioner = Callable[[bytes, int], int]
@@ -97,6 +97,7 @@ def _checked(own: Partitioner) -> Partitioner:
         number = as_int(result)
         wanted = f"return an int from 0 to {partitions - 1}, such as zlib.crc32(key) % partitions"
         if isinstance(number, bool) or not isinstance(number, int):
+            refuse_unrun(f"the partitioner {name}", result)
             raise InvalidArgument(
                 f"the partitioner {name} returned {result!r}, not an integer", hint=wanted
             )

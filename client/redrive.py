@@ -23,10 +23,18 @@ Source: KIP-98 (what is numbered is stored once).
 """
 
 import hashlib
+import inspect
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
-from ringlog.client.errors import OffsetOutOfRange, OutcomeUnknown, RinglogError, error_from
+from ringlog.client.config import refuse_unrun
+from ringlog.client.errors import (
+    InvalidArgument,
+    OffsetOutOfRange,
+    OutcomeUnknown,
+    RinglogError,
+    error_from,
+)
 from ringlog.client.group_info import DeadLetter, RedriveResult
 from ringlog.client.letter_box import Brought, LetterBox, Piece, read_pieces
 from ringlog.client.messages import (
@@ -88,7 +96,7 @@ class Counts:
         """So many more."""
         self._looked_at += letters
         if letters and self._on_progress is not None:
-            self._on_progress(self._looked_at, self._total)
+            refuse_unrun("on_progress", self._on_progress(self._looked_at, self._total))
 
     def result(self) -> RedriveResult:
         """As it is now."""
@@ -174,7 +182,7 @@ class Redrive:
                 counts.already += 1
             elif letter is None or not self._is_ours(letter):
                 counts.strange += 1
-            elif match is not None and not match(letter):
+            elif match is not None and not _is_yes(match(letter)):
                 counts.unmatched += 1
             else:
                 chosen.append(letter)
@@ -327,6 +335,17 @@ def redriven_headers(letter: DeadLetter) -> list[tuple[str, bytes | None]]:
     first = before.get(TIMESTAMP) or str(letter.timestamp_ms).encode()
     count = _count(before.get(COUNT)) + 1
     return [*own, (COUNT, str(count).encode()), (FROM, place.encode()), (TIMESTAMP, first)]
+
+
+def _is_yes(said: object) -> bool:
+    """What `match` gave. Raises InvalidArgument: an answer that is yet to come, and always true."""
+    refuse_unrun("match", said)
+    if inspect.isawaitable(said):
+        raise InvalidArgument(
+            f"match gave a {type(said).__name__}, and nobody would await it",
+            hint="give a function that returns True or False itself",
+        )
+    return bool(said)
 
 
 def _count(text: bytes | None) -> int:

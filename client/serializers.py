@@ -11,6 +11,7 @@ Invariants:
 
 from collections.abc import Callable, Iterable, Mapping
 
+from ringlog.client.config import refuse_unrun
 from ringlog.client.errors import InvalidArgument, SerializationFailed
 
 Serializer = Callable[[object], bytes | str | None]
@@ -41,6 +42,8 @@ def to_bytes(what: str, value: object, serializer: Serializer | None) -> bytes |
         return _utf8(what, value)
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(memoryview(value))
+    if serializer is not None:
+        refuse_unrun(f"{what}_serializer", value)
     raise InvalidArgument(
         f"the {what} is a {type(value).__name__}",
         hint=f"give bytes, text or None, or set {what}_serializer",

@@ -14,6 +14,7 @@ import types
 from collections.abc import Callable, Generator
 from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 
+from ringlog.client.config import refuse_unrun
 from ringlog.client.engine import monotonic_ms
 from ringlog.client.steps import Ask, Caller
 
@@ -53,7 +54,7 @@ class Until(NamedTuple):
 
 
 class Told(NamedTuple):
-    """Call a function of the application; what it gives is of no interest."""
+    """Call a function of the application; what it gives is of no interest, if it has run."""
 
     call: Callable[[], object]
 
@@ -90,5 +91,5 @@ def _wait(client: Caller, changed: Changed, wanted: Ask | Until | Told) -> objec
         case Until(until_ms):
             changed.wait(max(0, until_ms - monotonic_ms()) / 1000)
         case Told(call):
-            call()
+            refuse_unrun("a callback", call())
     return None

@@ -16,7 +16,7 @@ from ringlog.client.aio.at_loop_end import call_back
 from ringlog.client.aio.waiting import ended
 from ringlog.client.arguments import optional_timeout
 from ringlog.client.batch import Batch
-from ringlog.client.config import check_function
+from ringlog.client.config import check_function, refuse_unrun
 from ringlog.client.delivery import RecordMetadata, not_ended, outcome, state
 from ringlog.client.errors import RinglogError
 
@@ -71,5 +71,8 @@ class AsyncDelivery(msgspec.Struct, gc=False, eq=False):
         deliveries that have ended are told.
         """
         check_function("callback", callback)
-        call = partial(callback, self)
+
+        def call() -> None:
+            refuse_unrun("callback", callback(self))
+
         self.batch.add_callback(call if self.batch.done else partial(call_back, call))

@@ -14,6 +14,7 @@ import types
 from typing import Protocol
 
 from ringlog.client.aio.waiting import Crowd
+from ringlog.client.config import refuse_unrun
 from ringlog.client.engine import Question, monotonic_ms
 from ringlog.client.requests import Answer
 from ringlog.client.steps import Ask
@@ -100,5 +101,6 @@ async def _wait(client: AsyncCaller, changed: LoopChanged, wanted: Ask | Until |
         case Told(call):
             told = call()
             if inspect.isawaitable(told):
-                await told
+                told = await told
+            refuse_unrun("a callback", told)
     return None

@@ -1,12 +1,21 @@
 """Dead letters brought back: what goes, how it looks, and that it goes once."""
 
+import asyncio
 import random
+from collections.abc import Callable, Iterator
+from functools import partial
 
 import pytest
 
 from ringlog.broker.groups.coordinator import EXPIRY_EVERY_MS
 from ringlog.broker.groups.ledger import Ledger
-from ringlog.client.errors import BatchTooLarge, InternalError, OutcomeUnknown, UnknownGroup
+from ringlog.client.errors import (
+    BatchTooLarge,
+    InternalError,
+    InvalidArgument,
+    OutcomeUnknown,
+    UnknownGroup,
+)
 from ringlog.client.group_info import RedriveResult
 from ringlog.client.group_messages import FetchCommittedRequest
 from ringlog.client.message import Message
@@ -327,3 +336,21 @@ def test_letters_that_are_purged_under_a_run_end_it_with_a_word() -> None:
     desk.lose = purge
     assert "deleted meanwhile" in whole_result(desk).stopped
     assert redrive(desk) == (1, 0, 0)
+
+
+class Later:
+    """As a task or a future."""
+
+    def __await__(self) -> Iterator[None]:
+        yield
+
+
+@pytest.mark.parametrize("make", [partial(asyncio.sleep, 0), Later, Later().__await__])
+def test_an_answer_that_is_yet_to_come_is_no_match(make: Callable[[], object]) -> None:
+    desk = Desk()
+    parked(desk, 3)
+    with pytest.raises(InvalidArgument, match="match gave a"):
+        redrive(desk, match=lambda _: make())
+    with pytest.raises(InvalidArgument, match="on_progress gave a coroutine"):
+        redrive(desk, dry_run=True, on_progress=lambda *_: asyncio.sleep(0))
+    assert redrive(desk) == (3, 0, 0)
