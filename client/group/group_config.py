@@ -20,6 +20,8 @@ from ringlog.client.group_messages import GroupSettings
 
 AckPolicy = Literal["manual", "after"]
 ACK_POLICIES = ("manual", "after")
+WORDS_FOR_OFF = ("none", "null", "off", "false")
+"""Who gives one as `dead_letter_topic`, in whatever case, means no topic of that name."""
 _SETTINGS = GroupSettings.__struct_fields__
 _TEXTS = ("group_mode", "assignor", "retry_order", "dead_letter_topic")
 
@@ -65,6 +67,11 @@ def group_settings(named: Mapping[str, object]) -> GroupSettings:
             )
         if name == "dead_letter_topic" and value is None:
             settings.dead_letter_topic = ""
+        elif name == "dead_letter_topic" and str(value).lower() in WORDS_FOR_OFF:
+            raise InvalidArgument(
+                f"{name} is {value!r}, which is taken for no name",
+                hint="None, without quotes, turns dead letters off",
+            )
         elif name not in _TEXTS:
             setattr(settings, name, check_number(name, value, 0, 2**53))
         elif isinstance(value, str):

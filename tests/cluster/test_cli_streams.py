@@ -12,8 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from ringlog.client import Admin, BatchProducer
+from ringlog.client import Admin, BatchProducer, Consumer
 from tests.cluster.cli_process import PATIENCE_S, CliBroker, command, environment, running
+from tests.complaints.clients import until_so
 
 
 @pytest.fixture
@@ -224,3 +225,26 @@ def test_a_group_in_a_pipe_goes_on_where_it_stopped(broker: CliBroker) -> None:
         assert (first, rest) == (b"0\n1\n", b"2\n3\n4\n")
         (row,) = admin.describe_group("g").partitions
         assert (row.committed, row.lag) == (5, 0)
+
+
+def test_a_reader_that_ends_amid_a_record_costs_it_no_attempt(broker: CliBroker) -> None:
+    broker.output_of("produce", "lines", stdin=b"x" * 500_000)  # more than a pipe holds
+    with running("consume", "lines", "--group", "g", "-b", broker.address) as consuming:
+        assert consuming.stdout is not None
+        assert consuming.stdout.read(1) == b"x"
+        consuming.stdout.close()
+        assert consuming.wait(PATIENCE_S) == 0
+    with Consumer("lines", group_id="g", bootstrap_servers=broker.address) as consumer:
+        assert [one.attempt for one in consumer.poll(PATIENCE_S)] == [1]
+
+
+def test_dead_letters_are_read_in_a_group(broker: CliBroker) -> None:
+    broker.output_of("produce", "lines", stdin=b"bad\n")
+    with Consumer("lines", group_id="g", bootstrap_servers=broker.address) as consumer:
+        consumer.reject(consumer.poll(PATIENCE_S)[0])
+        until_so(lambda: consumer.committed("lines", 0) == 1, "it is parked")
+    typed = ("consume", "lines.g.dlq", "--until-end", "--group")
+    assert broker.output_of(*typed, "new") == b"bad\n"
+    hint = broker.run(*typed, "g").stderr.decode().partition("or: ringlog ")[2]
+    broker.output_of(*hint.split())
+    assert broker.output_of(*typed, "g") == b"bad\n"

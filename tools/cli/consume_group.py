@@ -8,20 +8,29 @@ Invariants:
         the output ends early, the group gets the rest another time. What a pipe has taken has left.
     CG2 With an end to reach it goes on until all that was there is settled, by whichever member:
         what waits for another attempt counts, too.
+    CG3 Output that is slow, stands still or fails is no failure of a record: no attempt counts.
 """
 
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from itertools import groupby
+from operator import attrgetter
 
 from ringlog.client import Admin, Consumer, Record
-from ringlog.client.errors import InvalidArgument, UnknownGroup
+from ringlog.client.errors import InvalidArgument, InvalidGroup, UnknownGroup
+from ringlog.client.group.calls import MAX_DELAY_MS
 from ringlog.client.group_info import GroupProgress
+from ringlog.client.letter_box import DEAD_LETTER_OF
+from ringlog.client.topic_info import TopicInfo
 from ringlog.tools.cli.options import BOOTSTRAP_TIMEOUT_MS
 from ringlog.tools.cli.output import refuse_unread
 from ringlog.tools.cli.waiting import waits_told
 
 POLL_S = 0.25
 POLL_RECORDS = 500
+PIECE_BYTES = 4_096
+"""What a pipe takes whole or not at all: no record that has left waits for others to follow."""
 
 
 def read_as_member(
@@ -38,17 +47,22 @@ def read_as_member(
     with Admin(bootstrap_servers, bootstrap_timeout_ms=BOOTSTRAP_TIMEOUT_MS) as admin:
         if from_beginning:
             _refuse_known(admin, group_id, topic)
-        ends = _ends(admin, topic) if until_end else {}
+        found = admin.describe_topic(topic)
+        if is_of_letters := DEAD_LETTER_OF in found.config:
+            _refuse_own_letters(admin, group_id, topic)
+        ends = _ends(found) if until_end else {}
 
         def why_not() -> str:
             return _unsettled(admin, group_id, topic, ends) if until_end else "no end is asked for"
 
+        unwritten: OSError | None = None
         with Consumer(
             topic,
             group_id=group_id,
             bootstrap_servers=bootstrap_servers,
             client_id="ringlog-consume",
             bootstrap_timeout_ms=BOOTSTRAP_TIMEOUT_MS,
+            dead_letter_topic=None if is_of_letters else "auto",
         ) as consumer:
             written = 0
 
@@ -61,28 +75,69 @@ def read_as_member(
                 return "; ".join(filter(None, (health.why, health.hint))) or why_not()
 
             with waits_told(waits_at, why):
-                while max_records is None or written < max_records:
+                while unwritten is None and (max_records is None or written < max_records):
                     refuse_unread()
                     most = POLL_RECORDS if max_records is None else max_records - written
                     records = consumer.poll(POLL_S, min(most, POLL_RECORDS))
-                    _write(consumer, records, write)
-                    written += len(records)
+                    try:
+                        written += _write(consumer, records, write)
+                    except OSError as error:
+                        unwritten = error  # CG3: who closes amid an error has failed
                     if not records and not why_not():
                         return
+        if unwritten is not None:
+            raise unwritten
 
 
-def _write(consumer: Consumer, records: list[Record], write: Callable[[Record], bytes]) -> None:
-    """CG1."""
-    for record in records:
-        sys.stdout.buffer.write(write(record))
-    sys.stdout.buffer.flush()
-    for record in records:
-        consumer.ack(record)
+def _refuse_own_letters(admin: Admin, group_id: str, topic: str) -> None:
+    """There are no dead letters of dead letters; the broker's hint is one for programs."""
+    with suppress(UnknownGroup):
+        if admin.describe_group(group_id).settings["dead_letter_topic"]:
+            raise InvalidGroup(
+                f"topic {topic!r} holds dead letters, and group {group_id!r} makes its own",
+                hint=f"name a new group, or: ringlog group alter {group_id} --config "
+                "dead_letter_topic=off",
+            )
 
 
-def _ends(admin: Admin, topic: str) -> dict[int, int]:
+def _write(consumer: Consumer, records: list[Record], write: Callable[[Record], bytes]) -> int:
+    """CG1, CG3. Returns how many were written: not those that are another member's by now."""
+    pieces = []
+    # In a list time runs for the first record without a verdict, and that always begins a piece:
+    # it is acked last. All at once, for a partition may be lost while a write blocks.
+    for piece, data in _pieces(records, write):
+        consumer.extend(piece[0], MAX_DELAY_MS)
+        pieces.append((piece, data))
+    out, count, is_all_held = sys.stdout.buffer, 0, True
+    for piece, data in pieces:
+        held = piece if is_all_held else [r for r in piece if consumer.extend(r, MAX_DELAY_MS)]
+        out.write(data if is_all_held else b"".join(map(write, held)))
+        out.flush()
+        is_all_held &= sum(map(consumer.ack, reversed(held))) == len(held)
+        count += len(held)
+    return count
+
+
+def _pieces(
+    records: list[Record], write: Callable[[Record], bytes]
+) -> Iterator[tuple[list[Record], bytearray]]:
+    """Records of one partition that leave together, and their bytes."""
+    for _, run in groupby(records, attrgetter("partition")):
+        piece: list[Record] = []
+        data = bytearray()
+        for record in run:
+            line = write(record)
+            if len(data) + len(line) > PIECE_BYTES and piece:
+                yield piece, data
+                piece, data = [], bytearray()
+            piece.append(record)
+            data += line
+        yield piece, data
+
+
+def _ends(topic: TopicInfo) -> dict[int, int]:
     """The end of each partition that holds records, exclusive; raises what one says without."""
-    rows = admin.describe_topic(topic).partitions
+    rows = topic.partitions
     for row in rows:
         if row.error is not None:
             raise row.error

@@ -15,7 +15,7 @@ from rich.console import Console
 from rich.live import Live
 
 from ringlog.client import Admin
-from ringlog.client.group.group_config import group_settings
+from ringlog.client.group.group_config import WORDS_FOR_OFF, group_settings
 from ringlog.client.group_info import GroupInfo, GroupProgress
 from ringlog.tools.cli.options import (
     FiniteRange,
@@ -157,7 +157,7 @@ def reset(
 )
 @bootstrap_option
 def alter(group_id: str, pairs: tuple[str, ...], bootstrap_servers: str | None) -> None:
-    """Change settings of GROUP_ID; `dead_letter_topic=` turns dead letters off.
+    """Change settings of GROUP_ID; `dead_letter_topic=off`, or `=none`, turns dead letters off.
 
     Example: ringlog group alter billing --config max_attempts=10
     """
@@ -165,6 +165,8 @@ def alter(group_id: str, pairs: tuple[str, ...], bootstrap_servers: str | None) 
         name: int(text) if text.isdecimal() and name != "dead_letter_topic" else text
         for name, text in settings_from(pairs).items()
     }
+    if str(settings.get("dead_letter_topic", "")).lower() in WORDS_FOR_OFF:
+        settings["dead_letter_topic"] = ""
     group_settings(settings)  # first: as a keyword, a name such as `group_id` is a TypeError
     with admin_of(bootstrap_servers) as admin:
         admin.alter_group(group_id, **settings)

@@ -2,17 +2,21 @@
 
 import io
 import sys
+from bisect import insort
+from collections.abc import Callable
 from typing import ClassVar, Self
 
 import pytest
 
 from ringlog.client import Record
 from ringlog.client.errors import LeaderNotAvailable, RinglogError, UnknownGroup
+from ringlog.client.group.listing import Listing
 from ringlog.client.group_info import GroupInfo, GroupProgress
 from ringlog.client.health import Health
 from ringlog.client.topic_info import PartitionInfo, TopicInfo
 from ringlog.tools.cli import consume_group, main
 from ringlog.tools.cli.exits import Exit
+from tests.unit.client.group.group_world import joined
 
 
 class World:
@@ -47,8 +51,12 @@ class Consumer:
         self._at += len(found)
         return found
 
-    def ack(self, record: Record) -> None:
-        World.acked.append(record.offset)
+    def ack(self, record: Record) -> bool:
+        insort(World.acked, record.offset)
+        return True
+
+    def extend(self, _record: Record, _time_ms: int) -> bool:
+        return True
 
     def health(self) -> Health:
         return Health("ok", 0, "", "")
@@ -162,3 +170,71 @@ def test_an_end_that_nobody_knows_is_named_before_anything_is_read(world: type[W
 
 def test_partitions_are_not_chosen_in_a_group() -> None:
     assert main(["consume", "t", "--group", "g", "--partition", "0"]) == Exit.USAGE
+
+
+class Slow(Consumer):
+    """A real core, with a list of 20 records of each of two partitions, before a slow pipe."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, on_flush: Callable[[], None]) -> None:
+        self.world, self.client = joined(20, 2, ack_timeout_ms=200, max_processing_ms=200)
+        self.lines: list[bytes] = []
+        self.buffer, self.flush = self, on_flush
+        monkeypatch.setattr(consume_group, "Consumer", lambda *_, **__: self)
+        monkeypatch.setattr(sys, "stdout", self)
+
+    def write(self, data: bytes) -> None:
+        self.lines += bytes(data).split()
+
+    def poll(self, timeout: float, max_records: int) -> list[Record]:
+        del timeout
+        assert not self.lines, "there is one list"
+        self.client.core.held.listing = Listing(self.world.now_ms)
+        return self.client.take(max_records)
+
+    def ack(self, record: Record) -> bool:
+        return self.client.core.held.ack(record)
+
+    def extend(self, record: Record, time_ms: int) -> bool:
+        return self.client.core.held.extend(record, self.world.now_ms, time_ms)
+
+    def copy(self, count: int) -> None:
+        """Four records fill a piece."""
+
+        def line(record: Record) -> bytes:
+            return (b"%d:%d" % (record.partition, record.offset)).ljust(1_000)
+
+        consume_group.read_as_member(
+            "t", "g", None, line, max_records=count, from_beginning=False, until_end=False
+        )
+
+
+def test_a_slow_reader_fails_no_record_and_what_it_has_is_acked_meanwhile(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    stored: list[int] = []
+
+    def on_flush() -> None:
+        slow.world.run(600)
+        stored.append(sum(one.committed for one in slow.world.coordinator.ledgers.values()))
+
+    slow = Slow(monkeypatch, on_flush)
+    slow.copy(40)
+    assert stored == list(range(0, 40, 4))
+    assert len(set(slow.lines)) == len(slow.lines) == 40
+    assert not any(one.reasons for one in slow.world.coordinator.ledgers.values())
+
+
+def test_what_became_another_members_while_the_reader_stood_is_not_written(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def on_flush() -> None:
+        if slow.world.coordinator.pinned is None:
+            kept = 1 - int(slow.lines[0][:1])
+            slow.world.coordinator.pinned = {("t", kept): slow.client.member.member_id}
+            slow.world.run(6_000)
+
+    slow = Slow(monkeypatch, on_flush)
+    with pytest.raises(AssertionError, match="one list"):
+        slow.copy(40)
+    assert len(slow.lines) == 4 + 20
+    assert not any(one.reasons for one in slow.world.coordinator.ledgers.values())

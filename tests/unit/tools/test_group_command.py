@@ -152,8 +152,9 @@ def test_a_reset_to_nowhere_is_usage(admin: type[Admin], typed: str) -> None:
     assert admin.calls == []
 
 
-def test_settings_are_altered_and_groups_deleted(admin: type[Admin]) -> None:
-    typed = ["--config", "max_attempts=9", "--config", "dead_letter_topic="]
+@pytest.mark.parametrize("off", ["", "None", "off", "null"])
+def test_settings_are_altered_and_groups_deleted(admin: type[Admin], off: str) -> None:
+    typed = ["--config", "max_attempts=9", "--config", f"dead_letter_topic={off}"]
     assert main(["group", "alter", "billing", *typed]) == Exit.DONE
     assert main(["group", "delete", "billing"]) == Exit.DONE
     assert admin.calls == [

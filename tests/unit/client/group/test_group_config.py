@@ -48,3 +48,9 @@ def test_a_consumer_refuses_a_setting_of_another_kind_before_anything_is_asked(
 ) -> None:
     with pytest.raises(InvalidArgument, match=next(iter(named))):
         consumer(group_id="g", **named)
+
+
+@pytest.mark.parametrize("word", ["None", "none", "OFF", "null"])
+def test_a_word_for_off_names_no_topic_for_dead_letters(word: str) -> None:
+    with pytest.raises(InvalidArgument, match="without quotes"):
+        group_settings({"dead_letter_topic": word})
