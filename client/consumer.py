@@ -167,7 +167,8 @@ class Consumer(Reader):
         """Read all partitions of `topics`, those they gain later too, instead of what was read.
 
         In a group: this member's part of them. It returns when the member is let in; what it gets
-        comes later. The functions are called by the thread that polls.
+        comes later. Nothing more is handed out of a topic that is left; verdicts on its records
+        count as after any revocation. The functions are called by the thread that polls.
 
         Raises:
             UnknownTopic: one of them does not exist; nothing is changed then.
@@ -358,7 +359,8 @@ class Consumer(Reader):
         offsets of the others are stored all the same.
 
         Raises:
-            InvalidArgument: no group, or an offset that cannot be.
+            InvalidArgument: no group, or an offset that cannot be; any offset in mode `shared`,
+                where it would settle what other members hold.
             OffsetOutOfRange: one lies behind the end: records to come would be passed over.
             FencedMember: a partition is another's by now.
             DeadlineExceeded: that took longer than `request_timeout_ms`.

@@ -110,8 +110,7 @@ class Positions:
             if self._group is not None:
                 core = self._group.core
                 core.paused.update(self._held(partitions))
-                core.give_back(self._ahead.drop(core.paused))
-                core.shut()
+                core.shut(self._ahead)
                 self._group.wake()
                 return
             slots = self._slots(partitions)

@@ -30,6 +30,7 @@ from ringlog.client.errors import (
     BrokerError,
     Busy,
     FencedMember,
+    InvalidRequest,
     NotLeader,
     OffsetOutOfRange,
     UnknownPartition,
@@ -192,6 +193,11 @@ class Commits:
             key, name = (row.topic_uuid, row.partition), f"{row.topic}-{row.partition}"
             member_id, epoch = request.member_id, request.member_epoch
             self._group.membership.check_owner(member_id, epoch, key, name=name)
+        elif not request.only_first:
+            raise InvalidRequest(
+                "members of mode `shared` commit no offsets: others hold records below them",
+                hint="ack each record, or commit() without offsets; reset_group moves the group",
+            )
         shape = self._desk.topics().get(row.topic)
         if shape is None or shape.topic_uuid != row.topic_uuid:
             raise FencedMember(

@@ -208,6 +208,11 @@ class GroupCalls:
         group = self._in_group("commit")
         self._check_open()
         self._client.refuse_io_thread("commit()")
+        if offsets and group.core.is_shared:
+            raise InvalidArgument(
+                "members of mode `shared` commit no offsets: others hold records below them",
+                hint="ack each record, or commit() without offsets; reset_group moves the group",
+            )
         self._give()
         until_ms = monotonic_ms() + self._client.config.request_timeout_ms
         with self._agent.changed:
@@ -340,6 +345,9 @@ class GroupCalls:
                 )
             if member.failure is not None:
                 raise member.failure
+            # The coordinator revokes the topics that were left only later.
+            core.shut(self._ahead)
+        group.wake()
 
     def _is_waited_for(self) -> bool:
         """Whether this runs in a function that closing waits for; nothing more is begun then."""

@@ -12,18 +12,13 @@ Invariants:
         stored, or after `REVOKE_PATIENCE_MS` at most; its records that nobody saw go back at once.
     GC3 While a lot is handed out alone, nothing else is, of any partition.
     GC4 Nothing is handed out while the session may have ended, nor after `stop`.
+    GC5 A topic that is subscribed to no more stands as if it were paused, until it is revoked.
 """
 
 from collections.abc import Iterable, Sequence
 
 from ringlog.client.ahead import Ahead
-from ringlog.client.errors import (
-    CoordinatorNotReady,
-    FencedMember,
-    InvalidArgument,
-    RinglogError,
-    UnknownTopic,
-)
+from ringlog.client.errors import CoordinatorNotReady, RinglogError, UnknownTopic
 from ringlog.client.fetcher import Fetcher
 from ringlog.client.group.alone import Solo
 from ringlog.client.group.beginnings import Beginnings
@@ -31,7 +26,7 @@ from ringlog.client.group.gates import holds_side_path, set_gate
 from ringlog.client.group.handed import Block
 from ringlog.client.group.hanging import MAX_PROCESSING_MS
 from ringlog.client.group.held import Held
-from ringlog.client.group.holding import Holding
+from ringlog.client.group.holding import Holding, not_held
 from ringlog.client.group.leases import Leases
 from ringlog.client.group.line import Ask, Line
 from ringlog.client.group.listing import Listing
@@ -123,7 +118,7 @@ class GroupCore:
     def stop(self) -> None:
         """Hand out nothing more."""
         self._stopped = True
-        self._open_and_shut(0)
+        self._open_and_shut(0, set())
 
     @property
     def is_shared(self) -> bool:
@@ -167,9 +162,17 @@ class GroupCore:
         """What is held, and not on its way to another."""
         return {one.partition for one in self.holdings.values() if not one.is_revoked}
 
-    def shut(self) -> None:
-        """What is paused is handed out no more, from now on."""
-        for partition in self.paused & self.holdings.keys():
+    @property
+    def unwanted(self) -> set[TopicPartition]:
+        """What is held and not to be handed out: paused, or of a topic that was left (GC5)."""
+        topics = set(self.member.topics)
+        return {one for one in self.holdings if one.topic not in topics or one in self.paused}
+
+    def shut(self, ahead: Ahead) -> None:
+        """What is `unwanted` is handed out no more, from now on: what nobody saw goes back."""
+        unwanted = self.unwanted
+        self.give_back(ahead.drop(unwanted))
+        for partition in unwanted:
             self.holdings[partition].stand()
 
     def sought(self, partition: TopicPartition, dropped: Iterable[Record]) -> None:
@@ -260,15 +263,16 @@ class GroupCore:
         if self.member.state is not MemberState.IN:
             return asks
         self.woke |= self._beginnings.turn(asks, self.holdings, now_ms)
+        unwanted = self.unwanted
         for holding in self.holdings.values():
-            self._read_again(holding, now_ms)
+            self._read_again(holding, now_ms, unwanted)
         is_open = not self.is_still(now_ms)
-        alone = self._solo.turn(self.holdings, self.paused, now_ms, is_open=is_open)
+        alone = self._solo.turn(self.holdings, unwanted, now_ms, is_open=is_open)
         self._settling.turn(asks, self.holdings, alone, now_ms, tells=is_due)
         self._release(now_ms)
         if self.is_shared and is_open:
-            self.woke |= self._leases.turn(asks, self.holdings, now_ms, self.paused)
-        self._open_and_shut(now_ms)
+            self.woke |= self._leases.turn(asks, self.holdings, now_ms, unwanted)
+        self._open_and_shut(now_ms, unwanted)
         return asks
 
     def _collect(self, now_ms: int) -> None:
@@ -321,18 +325,9 @@ class GroupCore:
             InvalidArgument: it never was.
         """
         holding = self.holdings.get(partition)
-        if holding is not None:
-            return holding.key
-        if (why := self._gone.get(partition)) is not None:
-            raise FencedMember(
-                f"{partition} is this member's no more: {why}",
-                hint="drop its records, they come again; `ringlog group describe "
-                f"{self.member.group_id}` shows who has it",
-            )
-        raise InvalidArgument(
-            f"{partition} is not assigned to this member",
-            hint="commit what is in `assignment`; `ringlog group reset` moves the others",
-        )
+        if holding is None:
+            raise not_held(partition, self._gone.get(partition), self.member.group_id)
+        return holding.key
 
     def _follow_member(self, now_ms: int) -> None:
         for event in self.member.take_events():
@@ -459,7 +454,7 @@ class GroupCore:
 
     # -- What is read ------------------------------------------------------------------------
 
-    def _read_again(self, holding: Holding, now_ms: int) -> None:
+    def _read_again(self, holding: Holding, now_ms: int, unwanted: set[TopicPartition]) -> None:
         reading = holding.reading
         if reading is None or not (holding.retries or reading.is_used):
             return  # one of thousands, perhaps: most of them have nothing that comes again
@@ -468,9 +463,9 @@ class GroupCore:
                 self._fetcher.rewind(holding.slot, first)
             for due in holding.take_due(now_ms):
                 reading.want(Wanted(due.start, due.end, due.attempt))
-        if self.is_shared and holding.partition in self.paused:
+        if self.is_shared and holding.partition in unwanted:
             reading.give_away()
-        stands = self.is_still(now_ms) or holding.partition in self.paused
+        stands = self.is_still(now_ms) or holding.partition in unwanted
         reading.is_held_back = holds_side_path(holding, self._solo.holding, stands=stands)
         reading.turn(self._ranges, holding.partition)
         holding.pass_gone()
@@ -479,11 +474,11 @@ class GroupCore:
         """Whether nothing at all is handed out."""
         return self._stopped or self.member.is_lapsed(now_ms)
 
-    def _open_and_shut(self, now_ms: int) -> None:
+    def _open_and_shut(self, now_ms: int, unwanted: set[TopicPartition]) -> None:
         """Let through what may be handed out, and nothing else."""
         is_still = self.is_still(now_ms)
         for holding in self.holdings.values():
-            stands = is_still or holding.partition in self.paused
+            stands = is_still or holding.partition in unwanted
             self.woke |= set_gate(holding, self._solo.holding, stands=stands)
         self.woke |= self._ranges.has_records or bool(self._ranges.lost)
 

@@ -18,6 +18,7 @@ import sys
 from bisect import bisect_right
 from collections.abc import Callable, Iterable
 
+from ringlog.client.errors import FencedMember, InvalidArgument, RinglogError
 from ringlog.client.fetcher import Fetcher
 from ringlog.client.group.flat import ended, holds, merged
 from ringlog.client.group.handed import Block, Handed
@@ -38,6 +39,7 @@ from ringlog.client.group_messages import (
 )
 from ringlog.client.portions import PORTION_BYTES
 from ringlog.client.record import Record
+from ringlog.storage.types import TopicPartition
 
 log = logging.getLogger("ringlog.client")
 
@@ -78,14 +80,12 @@ class Holding(SidePath):
         """The application commits by name. Whether that goes back is decided here, and once."""
         goes_on = offset >= self.committed or (offset, self.committed) == self._named
         self.commits_to, self._stood_at = offset, NO_OFFSET
-        # In mode `shared` the others move the offset too: what is known of it here says nothing.
-        only_forward = goes_on and not self._is_shared
         return CommitPartition(
             self.partition.topic,
             *self.key,
             offset,
             metadata=metadata,
-            only_forward=only_forward,
+            only_forward=goes_on,
             read=self.handed.epochs.ends,
         )
 
@@ -346,3 +346,17 @@ class Holding(SidePath):
         """The verdicts on their way came too late; so does all that was handed out before."""
         self.sent = self.look_ms = None
         self.rounds += 1
+
+
+def not_held(partition: TopicPartition, why: str | None, group_id: str) -> RinglogError:
+    """What is said of a partition that is not held; `why` no more, None: it never was."""
+    if why is not None:
+        return FencedMember(
+            f"{partition} is this member's no more: {why}",
+            hint=f"drop its records, they come again; `ringlog group describe {group_id}` shows "
+            "who has it",
+        )
+    return InvalidArgument(
+        f"{partition} is not assigned to this member",
+        hint="commit what is in `assignment`; `ringlog group reset` moves the others",
+    )

@@ -78,6 +78,6 @@ class ListCalls(GroupCalls):
 
 def _still_held(core: GroupCore, records: list[Record]) -> list[Record]:
     """LT2; the others go back."""
-    wanted = set() if core.is_still(monotonic_ms()) else core.assignment - core.paused
+    wanted = set() if core.is_still(monotonic_ms()) else core.assignment - core.unwanted
     core.give_back([one for one in records if (one.topic, one.partition) not in wanted])
     return list(filter(core.held.is_open, records))

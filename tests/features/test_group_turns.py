@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from ringlog.client import Admin, BatchProducer, Consumer, Record, errors
+from ringlog.client import Admin, BatchProducer, Consumer, Record, TopicPartition, errors
 from ringlog.client.engine import monotonic_ms
 from ringlog.client.group.member import MemberState
 from ringlog.client.group.stock import PATIENCE_MS, PERIOD_MS
@@ -40,6 +40,48 @@ def test_verdicts_on_a_topic_count_when_another_is_subscribed_to(tmp_path: Path,
         assert all(map(consumer.ack, records))
         consumer.commit()
         assert consumer.committed(TOPIC, 0) == 3
+
+
+@pytest.mark.parametrize("iterates", [False, True])
+@pytest.mark.parametrize("mode", ["ordered", "shared"])
+def test_nothing_comes_of_a_topic_that_was_left_and_all_of_it_to_who_comes_back(
+    tmp_path: Path, mode: str, *, iterates: bool
+) -> None:
+    with (
+        broker_with_topic(tmp_path, records=200) as address,
+        member(address, group_mode=mode) as consumer,
+        Admin(address) as admin,
+        BatchProducer(address) as producer,
+    ):
+        admin.create_topic("other")
+        producer.send("other", b"x").result()
+        iteration = iter(consumer)
+
+        def next_one() -> Record:
+            (record,) = [next(iteration)] if iterates else consumer.poll(PATIENCE_S, 1)
+            assert consumer.ack(record)
+            return record
+
+        seen = [next_one() for _ in range(20)]
+        consumer.subscribe("other")
+        assert next_one().topic == "other"
+        for _ in range(3):
+            consumer.subscribe(TOPIC)
+            seen += [next_one() for _ in range(60)]
+            consumer.subscribe("other")
+            assert consumer.poll(0) == []
+        assert sorted((one.offset, one.attempt) for one in seen) == [(n, 1) for n in range(200)]
+
+
+def test_in_mode_shared_no_offset_is_committed_over_what_others_hold(tmp_path: Path) -> None:
+    with (
+        broker_with_topic(tmp_path, records=3) as address,
+        member(address, group_mode="shared") as consumer,
+    ):
+        take(consumer, 3)
+        with pytest.raises(errors.InvalidArgument, match=r"commit\(\) without .* reset_group"):
+            consumer.commit({TopicPartition(TOPIC, 0): 3})
+        assert consumer.committed(TOPIC, 0) == 0
 
 
 def test_a_group_that_begins_at_the_end_has_begun_when_its_member_is_made(tmp_path: Path) -> None:

@@ -98,8 +98,7 @@ class World:
             core.paused.clear()
         else:
             core.paused.add(TopicPartition("t", self.rng.randrange(2)))
-            core.give_back(self.client.ahead.drop(core.paused))
-            core.shut()
+            core.shut(self.client.ahead)
         self.group.run()
 
     def go_on(self, handler: int, is_well: bool) -> None:

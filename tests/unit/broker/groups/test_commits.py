@@ -16,6 +16,7 @@ from ringlog.client import messages as m
 from ringlog.client.errors import (
     BrokerStopping,
     Busy,
+    InvalidRequest,
     NoBrokerReachable,
     NotLeader,
     OffsetOutOfRange,
@@ -48,6 +49,14 @@ def with_member(**settings: Any) -> tuple[Bench, LoopCourier, User]:  # noqa: AN
     user.begin()
     bench.advance(100)
     return bench, courier, user
+
+
+def work_off(user: User) -> None:
+    """Mode `shared`: lease and acknowledge all there is."""
+    user.acquire()
+    user.bench.settle()
+    for topic_uuid, number in user.held:
+        assert user.settle(topic_uuid, [0, 5], partition=number).committed == 5
 
 
 def send_commit(user: User, offsets: dict[int, int], *, only_first: bool = False) -> FakeReply:
@@ -130,11 +139,17 @@ def test_a_beginning_behind_the_end_is_refused_and_one_without_a_leader_holds_up
     assert commit(user, {1: 50}, only_first=True) == [5]
 
 
+def test_in_mode_shared_no_member_commits_an_offset() -> None:
+    bench, _, user = with_member(group_mode="shared")
+    assert commit(user, {0: 2, 1: 50}) == [InvalidRequest, InvalidRequest]
+    assert committed(bench) == {0: 0, 1: 0}
+
+
 def test_a_partition_that_the_topic_does_not_have_is_refused_in_mode_shared_too() -> None:
     bench, courier, user = with_member(group_mode="shared")
     courier.asked.clear()
-    assert commit(user, {7: 3, 1: 2}) == [UnknownPartition, 2]
-    assert committed(bench) == {0: 0, 1: 2}
+    assert commit(user, {7: 3, 1: 2}, only_first=True) == [UnknownPartition, 0]
+    assert committed(bench) == {0: 0, 1: 0}
     assert not any(isinstance(body, m.ListOffsetsRequest) for body in courier.asked)
 
 
@@ -180,7 +195,7 @@ def test_a_reset_and_the_loss_of_the_owner_are_one_entry(monkeypatch: pytest.Mon
 def test_who_waits_for_records_gets_those_that_a_reset_brings_back() -> None:
     bench, _, user = with_member(group_mode="shared")
     ((topic_uuid, _), *_) = user.held
-    assert commit(user, {0: 5, 1: 5}) == [5, 5]
+    work_off(user)
     waiting = user.acquire(wait_ms=10_000)
     bench.settle()
     assert not waiting.done
@@ -193,7 +208,7 @@ def test_who_waits_for_records_gets_those_that_a_reset_brings_back() -> None:
 def test_a_shared_group_that_is_reset_below_the_log_start_waits_for_nothing_there() -> None:
     bench, _, user = with_member(group_mode="shared")
     ((topic_uuid, _), *_) = user.held
-    assert commit(user, {0: 5}) == [5]
+    work_off(user)
     gone = m.DeleteRecordsRequest(TOPIC, topic_uuid, 0, 4, 10_000)
     bench.ask(m.ApiKey.DELETE_RECORDS, gone, m.DeleteRecordsResponse)
     bench.advance(6_000)

@@ -393,7 +393,7 @@ def test_what_is_paused_or_sought_away_from_comes_again_in_order() -> None:
     client.fill()
     client.core.paused.add(ZERO)
     client.core.give_back(client.ahead.drop({ZERO}))
-    client.core.shut()
+    client.core.shut(client.ahead)
     assert client.offsets() == []
     client.core.paused.clear()
     world.run()
