@@ -98,7 +98,7 @@ class ClusterHandlers:
                 partitions=sum(len(topic.partitions) for topic in view.topics.values()),
                 troubles=troubles[:MAX_TROUBLES],
                 pending_deletions=len(view.deleted),
-                warnings=warnings[:MAX_WARNINGS],
+                warnings=_told(warnings, len(troubles)),
                 moves=list(self._moves(view, members))[:MAX_TROUBLES],
             )
         )
@@ -331,3 +331,10 @@ def _stopping(without_vote: int, stopped_by_one: int) -> str:
         return f"{'it stands' if without_vote == 1 else 'they stand'} the loss of one broker less"
     some = "them" if stopped_by_one == without_vote else f"{stopped_by_one} of them"
     return f"the loss of another broker stops {'it' if without_vote == 1 else some}"
+
+
+def _told(warnings: list[str], troubles: int) -> list[str]:
+    """The warnings that an answer holds, and behind them what it leaves out."""
+    counts = (("warnings", MAX_WARNINGS, len(warnings)), ("troubles", MAX_TROUBLES, troubles))
+    cuts = [f"{most} of {count} {what} are told" for what, most, count in counts if count > most]
+    return warnings[:MAX_WARNINGS] + cuts

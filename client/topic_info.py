@@ -67,7 +67,7 @@ class TopicInfo(msgspec.Struct, frozen=True):
     config: Mapping[str, str]
     """Every setting with the value in force."""
     overrides: tuple[str, ...]
-    """Settings that were set by hand."""
+    """Settings that this topic has of its own; the others are defaults."""
     partitions: tuple[PartitionInfo, ...]
     warnings: tuple[str, ...] = ()
     """What works and should be known, such as 2 replicas or a weak flush policy."""

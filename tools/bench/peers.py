@@ -16,7 +16,7 @@ from typing import NamedTuple, Protocol
 import msgspec
 
 from ringlog.client import Admin, BatchProducer
-from ringlog.tools.bench import nats_peer, raw_loop, raw_read, redis_peer
+from ringlog.tools.bench import nats_peer, plot, raw_loop, raw_read, redis_peer
 from ringlog.tools.bench.consume import fill, rate_of, read_in_group, segments
 from ringlog.tools.bench.contest import Comparison, Side, compare
 from ringlog.tools.bench.produce import TOPIC, fitting, raw_rate, send_all
@@ -68,7 +68,7 @@ def missing() -> dict[str, str]:
     for peer in PEERS:
         lacks = [] if shutil.which(peer.SERVER) else [f"no {peer.SERVER} ({peer.INSTALL})"]
         if absent := [name for name in peer.MODULES if importlib.util.find_spec(name) is None]:
-            lacks.append(f"no Python package {', '.join(absent)} (pip install 'ringlog[bench]')")
+            lacks.append(f"no Python package {', '.join(absent)} ({plot.INSTALL})")
         if lacks:
             found[peer.NAME] = "; ".join(lacks)
     return found

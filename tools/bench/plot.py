@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-INSTALL = "pip install 'ringlog[bench]'"
+INSTALL = "pip install '.[bench]' in ringlog's checkout"
 WIDTH, HEIGHT = 90, 22
 """Of a terminal's picture, in characters."""
 

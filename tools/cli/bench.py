@@ -111,7 +111,14 @@ def _sizes(function: F) -> F:
 
 @click.group(name="bench")
 def command() -> None:
-    """Measure beside a raw loop, in turns; quote the ratios, machines differ."""
+    """Measure beside a raw loop, in turns; quote the ratios, machines differ.
+
+    The raw loop is a bare program that moves the same records over the same kind of socket and
+    through the same file system, without topics, retries or recovery: what this machine can do.
+    A column such as `group / this` is the rate of the first row divided by that of each row: below
+    1 the first is slower. `by processor time` is that ratio for records per second of processor
+    time, of all processes of a row together; other work on the machine disturbs it less.
+    """
     show_steps("ringlog.tools.bench")
 
 
@@ -427,6 +434,12 @@ def _print_comparison(figures: Comparison) -> None:
     )
     for name, settings in figures.settings.items():
         say(f"{name}: {settings}")
+    say(
+        f"{first} / this: the first row's rate divided by this row's, median (lowest to highest); "
+        "by processor time: the same for each second of processor time"
+    )
+    if any(side.name == "raw loop" for side in figures.sides):
+        say("raw loop: a bare program that moves the same records, what this machine can do")
 
 
 def _draw(chart: Chart, png: Path | None, *, as_json: bool) -> None:

@@ -109,9 +109,9 @@ def describe(name: str, bootstrap_servers: str | None, *, as_json: bool) -> None
     if troubles:
         print_table(("#", "trouble"), troubles)
     print_table(
-        ("setting", "value", "set by"),
+        ("setting", "value", "from"),
         [
-            (key, value, "hand" if key in topic.overrides else "default")
+            (key, value, "this topic" if key in topic.overrides else "default")
             for key, value in sorted(topic.config.items())
         ],
     )

@@ -253,3 +253,12 @@ def test_republishing_is_the_registrys_to_refuse() -> None:
     cluster = ClusterBench(2)
     with pytest.raises(RegistryUnavailable):
         cluster.brokers[2].ask(m.ApiKey.REPUBLISH, c.RepublishRequest(1000), m.Done)
+
+
+def test_an_answer_that_leaves_troubles_out_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = Replicated()
+    cluster.part(1, 2)
+    cluster.settle()
+    assert "troubles are told" not in str(describe(cluster.bench(2)).warnings)
+    monkeypatch.setattr("ringlog.broker.handle_cluster.MAX_TROUBLES", 0)
+    assert describe(cluster.bench(2)).warnings[-1] == "0 of 1 troubles are told"

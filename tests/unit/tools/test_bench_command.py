@@ -109,6 +109,8 @@ def test_rates_are_printed_with_the_ratio(
     )
     assert "load average 1.5" in " ".join(found.out.split())
     assert "raw: set" in found.err
+    for explained in (" / this: the first row's", "by processor time: the", "raw loop: a bare"):
+        assert explained in found.err
     assert main(["bench", name, "--runs", "2", "--json"]) == Exit.DONE
     values = json.loads(capsys.readouterr().out)
     assert (values["runs"], values["sides"][1]["ratio"]) == (2, list(RATIO))
@@ -132,7 +134,8 @@ def test_a_server_that_is_there_is_not_said_to_be_missing(
     monkeypatch.setattr("shutil.which", lambda name: name)
     monkeypatch.setattr("ringlog.tools.bench.redis_peer.MODULES", ("json", "not_there"))
     assert main(["bench", "peers"]) == Exit.DONE
-    said = "Redis Streams is left out: no Python package not_there (pip install 'ringlog[bench]')"
+    install = "pip install '.[bench]' in ringlog's checkout"
+    said = f"Redis Streams is left out: no Python package not_there ({install})"
     assert said in capsys.readouterr().err.splitlines()
 
 
@@ -179,10 +182,10 @@ def test_without_the_libraries_a_file_is_refused_before_anything_is_measured(
     monkeypatch.setattr(plot, "is_installed", lambda: False)
     assert main(["bench", "load", "--png", "x.png"]) == Exit.USAGE
     assert measured == []
-    assert "ringlog[bench]" in capsys.readouterr().err
+    assert ".[bench]" in capsys.readouterr().err
     assert main(["bench", "load"]) == Exit.DONE
     found = capsys.readouterr()
-    assert "ringlog[bench]" in found.err
+    assert ".[bench]" in found.err
     assert ["100", "raw loop", "100", "0.62", "0.62", "0.62"] in rows_of(found.out)
 
 

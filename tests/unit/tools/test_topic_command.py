@@ -161,7 +161,7 @@ def test_describe_shows_partitions_trouble_and_settings(
         ["0", "replica on broker 4: not there"],
         ["1", "orders-1 is damaged"],
     ]
-    assert ["retention.ms", "60000", "hand"] in rows
+    assert ["retention.ms", "60000", "this topic"] in rows
     assert ["flush.policy", "majority", "default"] in rows
 
 
