@@ -10,7 +10,7 @@ Invariants:
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from ringlog.client.config import check_number, check_text
+from ringlog.client.config import check_number, check_text, refuse_settings
 from ringlog.client.errors import InvalidArgument, UnknownTopic
 from ringlog.client.record import Record
 from ringlog.storage.types import TopicPartition
@@ -21,6 +21,8 @@ MAX_TIMEOUT_S = 2**31 / 1000
 TOPIC_RULE = "a topic name has 1 to 249 characters of A-Z a-z 0-9 . _ -"
 
 _PAIR_LENGTH = 2
+_EARLY_MS = 10**11
+"""In 1973. As seconds it is 3,000 years ahead, and few partitions come to such an offset."""
 
 
 def check_timeout(timeout: object) -> float:
@@ -43,6 +45,11 @@ def check_timeout(timeout: object) -> float:
 def optional_timeout(timeout: object) -> float | None:
     """The same, where None stands for a limit of its own."""
     return None if timeout is None else check_timeout(timeout)
+
+
+def is_too_early(time_ms: int) -> bool:
+    """Whether a timestamp looks like seconds or an offset; 0 is the beginning in any unit."""
+    return 0 < time_ms < _EARLY_MS
 
 
 def topic_name(name: object) -> str:
@@ -78,6 +85,7 @@ def topic_names(topics: object) -> tuple[str, ...]:
     """One name or several, without duplicates, in the order given. Raises like `existing_topic`."""
     if isinstance(topics, str):
         return (existing_topic(topics),)
+    refuse_settings("topics", topics)
     if isinstance(topics, bytes) or not isinstance(topics, Iterable):
         raise InvalidArgument(f"topics are {topics!r}", hint="give a name, or a list of names")
     return tuple(dict.fromkeys([existing_topic(one) for one in topics]))
@@ -94,6 +102,11 @@ def one_partition(partition: object) -> TopicPartition:
     raise InvalidArgument(
         f"{partition!r} is not a partition", hint=f'give TopicPartition("{name}", 0) and its like'
     )
+
+
+def named_partition(topic: object, partition: object) -> TopicPartition:
+    """A topic and a number, or a pair and None, as a `TopicPartition`. Raises InvalidArgument."""
+    return one_partition(topic if partition is None else (existing_topic(topic), partition))
 
 
 def several_partitions(partitions: object) -> list[TopicPartition]:

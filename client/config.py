@@ -143,6 +143,20 @@ def refuse_unrun(name: str, result: object) -> None:
         )
 
 
+def refuse_settings(name: str, value: object) -> None:
+    """Refuse a mapping as the first argument, where other clients take their settings.
+
+    Raises:
+        InvalidArgument: without what is in it, which may be secret.
+    """
+    if isinstance(value, Mapping):
+        raise InvalidArgument(
+            f"a mapping was given as {name}",
+            hint="settings are keyword arguments, with _ for a dot: "
+            f'bootstrap_servers="{DEFAULT_BOOTSTRAP}"',
+        )
+
+
 def bootstrap_addresses(
     servers: str | Sequence[str] | None, environment: Mapping[str, str]
 ) -> tuple[str, ...]:
@@ -156,6 +170,7 @@ def bootstrap_addresses(
         InvalidArgument: an address that does not parse, or none at all.
     """
     origin = "bootstrap_servers"
+    refuse_settings(origin, servers)
     if servers is None:
         servers = environment.get(BOOTSTRAP_VARIABLE) or DEFAULT_BOOTSTRAP
         if BOOTSTRAP_VARIABLE in environment:

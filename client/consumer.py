@@ -168,7 +168,9 @@ class Consumer(Reader):
 
         In a group: this member's part of them. It returns when the member is let in; what it gets
         comes later. Nothing more is handed out of a topic that is left; verdicts on its records
-        count as after any revocation. The functions are called by the thread that polls.
+        count as after any revocation. `on_assign` and `on_revoke` (each a `Callback`) are called
+        by the thread that polls, with one argument: the list of the `TopicPartition`s that came, or
+        that go.
 
         Raises:
             UnknownTopic: one of them does not exist; nothing is changed then.
@@ -261,8 +263,10 @@ class Consumer(Reader):
         Args:
             topic: its name.
             start: first offset by partition (inclusive), one timestamp in ms (first record at or
-                after it), or None: the earliest.
-            end: the same, exclusive; None: what is there when the replay begins.
+                after it), or None: the earliest. A bare number is never an offset: the log warns
+                of one before 1974. Partitions left out of a mapping are read from their earliest.
+            end: the same, exclusive; None, and for partitions left out: what is there when the
+                replay begins.
         """
         self._check_open()
         patience_ms = self._client.config.request_timeout_ms
@@ -315,10 +319,13 @@ class Consumer(Reader):
         self._run(self._do_look_for(partitions, LATEST))
 
     def seek_to_timestamp(self, timestamp_ms: int, *partitions: TopicPartition) -> None:
-        """Go on at the first record with at least this timestamp; without one, at the end."""
+        """Go on at the first record with at least this timestamp; without one, at the end.
+
+        Of a time before 1974, which is rather seconds or an offset, the log warns once.
+        """
         self._run(self._do_seek_time(timestamp_ms, partitions))
 
-    def position(self, topic: str, partition: int) -> int:
+    def position(self, topic: str | TopicPartition, partition: int | None = None) -> int:
         """Offset of the next record that is handed out. Waits until it is known."""
         return self._run(self._do_position(topic, partition))
 
@@ -339,8 +346,12 @@ class Consumer(Reader):
     def lag(self) -> dict[TopicPartition, int]:
         """Records between each position and the end of its partition, asked now.
 
-        In a group: between what is settled without a gap and the end. A partition of which that
-        is not known (yet, or because of an error) is left out.
+        In a group: between what is settled without a gap and the end, of this member's partitions.
+        One that has just joined waits for them: empty means that the group has none for it. A
+        partition of which it is not known because of an error is left out.
+
+        Raises:
+            DeadlineExceeded: the group has not handed them out within `request_timeout_ms`.
         """
         return self._run(self._do_lag())
 
@@ -367,7 +378,7 @@ class Consumer(Reader):
         """
         self._run(self._do_commit(offsets, metadata))
 
-    def committed(self, topic: str, partition: int) -> int | None:
+    def committed(self, topic: str | TopicPartition, partition: int | None = None) -> int | None:
         """First offset that is not settled, as the group's coordinator has it; None: none yet."""
         return self._run(self._do_committed(topic, partition))
 
@@ -379,7 +390,8 @@ class Consumer(Reader):
         Idempotent; nothing can be lost by it, whatever the timeout. A member of a group begins
         nothing more, gives handlers of `run` half of that time to end, sends its verdicts and
         leaves, for which it takes up to a quarter of a second if need be; what it holds without one
-        goes back without an attempt. What `on_revoke` raises comes out when all that is done.
+        goes back without an attempt. So does the record of a handler that takes longer, and the log
+        warns of it. What `on_revoke` raises comes out when all that is done.
 
         Called by a handler of `run` it returns at once: `run` ends when that is done, and the
         handler's verdict counts. So it does in a signal handler that interrupts a call of this

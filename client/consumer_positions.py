@@ -9,11 +9,18 @@ Invariants:
         position, under the lock: nothing of the old place is handed out behind it.
 """
 
+import logging
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from ringlog.client.ahead import Ahead
-from ringlog.client.arguments import one_partition, partition_numbers, several_partitions
+from ringlog.client.arguments import (
+    is_too_early,
+    named_partition,
+    one_partition,
+    partition_numbers,
+    several_partitions,
+)
 from ringlog.client.config import check_number
 from ringlog.client.engine import Driver
 from ringlog.client.errors import InvalidArgument, UnknownPartition
@@ -28,6 +35,8 @@ from ringlog.storage.types import TopicPartition
 if TYPE_CHECKING:
     from ringlog.client.group.agent import GroupAgent
 
+log = logging.getLogger("ringlog.client")
+
 MAX_TIMESTAMP_MS = 2**48 - 1
 
 
@@ -39,6 +48,7 @@ class Positions:
     _agent: FetchAgent
     _ahead: Ahead
     _group: "GroupAgent | None"
+    _has_doubted_time = False
 
     def _check_open(self) -> None:
         raise NotImplementedError
@@ -46,13 +56,20 @@ class Positions:
     def _learn_new(self, partitions: Collection[TopicPartition]) -> Waits[None]:
         raise NotImplementedError
 
+    def _await_share(self) -> Waits[None]:
+        raise NotImplementedError
+
     def _committed_here(self) -> Waits[dict[TopicPartition, int]]:
         raise NotImplementedError
 
     # -- Positions ---------------------------------------------------------------------------
 
-    def seek(self, topic: str, partition: int, offset: int) -> None:
+    def seek(
+        self, topic: str | TopicPartition, partition: int | None = None, offset: int | None = None
+    ) -> None:
         """Go on at `offset`. One outside the log is reported by the next poll.
+
+        Call it as `seek("orders", 0, 42)` or as `seek(TopicPartition("orders", 0), 42)`.
 
         In a group, going back to before its committed offset moves that, too: what comes from there
         on is the group's work again, with attempts and dead letters. So do the other seeks.
@@ -60,21 +77,24 @@ class Positions:
         Of seeks with no record between them the last one counts.
         In mode `shared` all of them raise InvalidArgument.
         """
-        check_number("offset", offset, 0, 2**63 - 1)
+        if offset is None and not isinstance(topic, str):
+            partition, offset = None, partition
+        where = named_partition(topic, partition)
+        offset = check_number("offset", offset, 0, 2**63 - 1)
         with self._changed:
-            slot = self._slot(topic, partition)
+            slot = self._slot(*where)
             self._sought(slot)
             self._fetcher.seek(slot, offset)
             self._landed([slot])
         self._agent.wake()
 
-    def _do_position(self, topic: str, partition: int) -> Waits[int]:
-        where = TopicPartition(topic, partition)
+    def _do_position(self, topic: str | TopicPartition, partition: int | None) -> Waits[int]:
+        where = named_partition(topic, partition)
         with self._changed:
-            self._slot(topic, partition)
+            self._slot(*where)
         yield from self._await_positions([where])
         with self._changed:
-            offset = self._position(self._slot(topic, partition))
+            offset = self._position(self._slot(*where))
             trouble = self._fetcher.slots[where].trouble
         if offset == NO_OFFSET and trouble is not None:
             raise trouble
@@ -88,7 +108,9 @@ class Positions:
     def _do_find_times(
         self, times: Mapping[TopicPartition, int]
     ) -> Waits[dict[TopicPartition, int | None]]:
-        found = yield from self._do_find(partition_numbers("times", times, MAX_TIMESTAMP_MS))
+        times = partition_numbers("times", times, MAX_TIMESTAMP_MS)
+        self._doubt(times.values())
+        found = yield from self._do_find(times)
         return {partition: None if offset < 0 else offset for partition, offset in found.items()}
 
     def _do_lag(self) -> Waits[dict[TopicPartition, int]]:
@@ -96,6 +118,7 @@ class Positions:
             # Positions first: they only move towards the ends that are asked for then.
             known = {one: self._position(slot) for one, slot in self._fetcher.slots.items()}
         if self._group is not None:
+            yield from self._await_share()
             known = yield from self._committed_here()
         positions = {one: offset for one, offset in known.items() if offset != NO_OFFSET}
         ends = yield from self._do_find_each(positions, LATEST)
@@ -174,7 +197,19 @@ class Positions:
 
     def _do_seek_time(self, timestamp_ms: int, partitions: Sequence[TopicPartition]) -> Waits[None]:
         check_number("timestamp_ms", timestamp_ms, 0, MAX_TIMESTAMP_MS)
+        self._doubt([timestamp_ms])
         return self._do_look_for(partitions, timestamp_ms)
+
+    def _doubt(self, times_ms: Iterable[int]) -> None:
+        """Warn of what is hardly a time. Once, and no refusal: records may be dated so."""
+        early_ms = next(filter(is_too_early, times_ms), None)
+        if early_ms is not None and not self._has_doubted_time:
+            self._has_doubted_time = True
+            log.warning(
+                "%d is taken as milliseconds since 1970, a time before 1974: multiply seconds by "
+                "1000; give an offset to seek(), or to replay() as {partition: offset}",
+                early_ms,
+            )
 
     def _do_look_for(self, partitions: Sequence[TopicPartition], target_ms: int) -> Waits[None]:
         with self._changed:

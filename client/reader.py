@@ -23,13 +23,15 @@ from ringlog.client.config import check_functions, check_number
 from ringlog.client.consumer_config import ConsumerConfig
 from ringlog.client.consumer_positions import Positions
 from ringlog.client.engine import Driver, forked_error, monotonic_ms, wall_ms
-from ringlog.client.errors import ClientClosed, InvalidArgument, error_from
+from ringlog.client.errors import ClientClosed, DeadlineExceeded, InvalidArgument, error_from
 from ringlog.client.fetch_agent import Callback, FetchAgent
 from ringlog.client.fetcher import RESETS, Lost
 from ringlog.client.group.crew import Bell, Crew, serving
 from ringlog.client.group.group_health import health_in_group
+from ringlog.client.group.holding import Holding
 from ringlog.client.group.lists import ListCalls
 from ringlog.client.group.overseer import Overseer
+from ringlog.client.group_messages import DescribeGroupRequest, DescribeGroupResponse
 from ringlog.client.health import Health, dated, health_of
 from ringlog.client.messages import EARLIEST, LATEST, MetadataRequest, MetadataResponse
 from ringlog.client.offsets import refuse_unknown, unknown_topics
@@ -131,6 +133,43 @@ class Reader(ListCalls, Positions):
             with self._changed:
                 self._check_open()
                 yield Until(min(until_ms, monotonic_ms() + pause_ms))
+            pause_ms = min(2 * pause_ms, PATIENCE_MS)
+
+    def _await_share(self) -> Waits[None]:
+        """Until this member has partitions and knows where they begin, or is to have none.
+
+        To be told of none says nothing yet: another member may still have to give them back.
+        """
+        group = self._in_group("lag")
+        self._client.refuse_io_thread("lag()")
+        core, member = group.core, group.core.member
+        until_ms, pause_ms = monotonic_ms() + self._client.config.request_timeout_ms, 10
+
+        def is_known() -> bool:
+            self._check_open()
+            held = core.holdings.values()
+            return member.is_gone or (bool(held) and not any(map(_is_beginning, held)))
+
+        while True:
+            with self._changed:
+                if (
+                    yield from group.wait_until(is_known, min(until_ms, monotonic_ms() + pause_ms))
+                ):
+                    return
+                has_some = bool(core.holdings)
+            if not (has_some or core.is_shared):
+                answer = yield from self._ask_coordinator(DescribeGroupRequest(member.group_id))
+                found = answer.expect(DescribeGroupResponse)
+                owned = {row.member_id: row.owned for row in found.members}
+                if found.state == "stable" and owned.get(member.member_id) == []:
+                    return
+            if monotonic_ms() >= until_ms:
+                if has_some:
+                    return
+                raise DeadlineExceeded(
+                    f"group {member.group_id!r} has not handed out its partitions yet",
+                    hint=f"ask again; ringlog group describe {member.group_id} shows who has them",
+                )
             pause_ms = min(2 * pause_ms, PATIENCE_MS)
 
     def _do_assign(self, partitions: Iterable[TopicPartition]) -> Waits[None]:
@@ -304,3 +343,9 @@ class Reader(ListCalls, Positions):
             raise forked_error()
         if self._agent.failure is not None:
             raise self._agent.failure
+
+
+def _is_beginning(holding: Holding) -> bool:
+    """Whether the group is about to store where it begins there, and nothing hinders that."""
+    is_hindered = holding.slot is not None and holding.slot.trouble is not None
+    return not (holding.begun or holding.is_revoked or is_hindered)

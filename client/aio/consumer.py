@@ -289,7 +289,7 @@ class AsyncConsumer(Reader):
         """See `Consumer.seek_to_timestamp`."""
         await self._run(self._do_seek_time(timestamp_ms, partitions))
 
-    async def position(self, topic: str, partition: int) -> int:
+    async def position(self, topic: str | TopicPartition, partition: int | None = None) -> int:
         """See `Consumer.position`."""
         return await self._run(self._do_position(topic, partition))
 
@@ -321,7 +321,9 @@ class AsyncConsumer(Reader):
         """See `Consumer.commit`."""
         await self._run(self._do_commit(offsets, metadata))
 
-    async def committed(self, topic: str, partition: int) -> int | None:
+    async def committed(
+        self, topic: str | TopicPartition, partition: int | None = None
+    ) -> int | None:
         """See `Consumer.committed`."""
         return await self._run(self._do_committed(topic, partition))
 

@@ -13,6 +13,7 @@ Invariants:
 """
 
 import contextlib
+import logging
 import random
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -20,7 +21,7 @@ from functools import partial
 
 from ringlog.client import at_exit
 from ringlog.client.ahead import Ahead
-from ringlog.client.arguments import check_record, existing_topic, partition_numbers
+from ringlog.client.arguments import check_record, named_partition, partition_numbers
 from ringlog.client.config import check_number, check_text
 from ringlog.client.consumer_config import ConsumerConfig
 from ringlog.client.engine import Driver, forked_error, monotonic_ms
@@ -54,6 +55,8 @@ from ringlog.client.retry import Backoff
 from ringlog.client.steps import ask
 from ringlog.client.waits import Told, Until, Waits
 from ringlog.storage.types import TopicPartition
+
+log = logging.getLogger("ringlog.client")
 
 MAX_DELAY_MS = 7 * 86_400_000
 LAST_WORD_MS = 250
@@ -141,6 +144,7 @@ class GroupCalls:
         """
         check_record("nack", record)
         if delay_ms is not None:
+            _refuse_reason(delay_ms)
             check_number("delay_ms", delay_ms, 0, MAX_DELAY_MS)
         return self._fail("nack", record, NACK, -1 if delay_ms is None else delay_ms, reason)
 
@@ -230,9 +234,9 @@ class GroupCalls:
             finally:
                 group.wake()  # what it has passed may have held others up
 
-    def _do_committed(self, topic: str, partition: int) -> Waits[int | None]:
-        found = yield from self._committed_in([existing_topic(topic)])
-        return found.get(TopicPartition(topic, partition))
+    def _do_committed(self, topic: object, partition: int | None) -> Waits[int | None]:
+        where = named_partition(topic, partition)
+        return (yield from self._committed_in([where.topic])).get(where)
 
     def _committed_here(self) -> Waits[dict[TopicPartition, int]]:
         """First offset that is not settled, of each partition that is held and has one."""
@@ -415,7 +419,9 @@ class GroupCalls:
         reason = reason_of(error) if error and is_cause else None
         if self._is_dropped:
             reason = self._presence.end
-        core.give_back([turn.record for turn in self._ahead.in_hand])
+        in_hand = [turn.record for turn in self._ahead.in_hand]
+        _tell_of_unfinished([one for one in in_hand if core.held.late_ms(one) is not None])
+        core.give_back(in_hand)
         give_up(core, self._ahead, reason)
 
     def _await_handlers(self, group: GroupAgent, until_ms: int) -> Waits[None]:
@@ -449,3 +455,25 @@ class GroupCalls:
         config = self._config.group
         assert config is not None, "in a group"
         return AtLeader(GROUPS_TOPIC, coordinator_partition(config.group_id))
+
+
+def _refuse_reason(delay_ms: object) -> None:
+    if isinstance(delay_ms, str | BaseException):
+        raise InvalidArgument(
+            f"delay_ms is {delay_ms!r}, not an integer",
+            hint='give a reason as text, by its name: nack(record, reason="...")',
+        )
+
+
+def _tell_of_unfinished(records: Sequence[Record]) -> None:
+    """Their handlers go on, and would seem to have succeeded."""
+    if records:
+        first = records[0]
+        log.warning(
+            "%s-%d: close() did not wait for the handler at offset %d%s: its verdict will not "
+            "count, and the record comes again; close(timeout) gives handlers half of that time",
+            first.topic,
+            first.partition,
+            first.offset,
+            f" (nor for {len(records) - 1} more)" if len(records) > 1 else "",
+        )

@@ -13,6 +13,14 @@ from ringlog.client.group.member import Health as Told
 from ringlog.client.group.member import MemberState
 from ringlog.client.health import Health
 
+_LEFT_OUT = Told(
+    "ok",
+    "this member has no partition: the group has more members than partitions, or another member "
+    "has yet to give one back",
+    "it takes over when a member leaves; to give it work now: ringlog topic add-partitions, or "
+    'group_mode="shared"',
+)
+
 
 def health_in_group(core: GroupCore, reading: Health, now_ms: int) -> Health:
     """Judge all of it; `reading` is what the partitions say that are read."""
@@ -42,6 +50,7 @@ def health_in_group(core: GroupCore, reading: Health, now_ms: int) -> Health:
     trouble = core.line.trouble
     if trouble is not None:
         return reading._replace(state="waiting", why=trouble.cause, hint=trouble.hint)
+    told = _LEFT_OUT if told.state == "ok" and member.is_left_out else told
     return reading._replace(state=told.state, why=told.why, hint=told.hint)
 
 

@@ -266,6 +266,12 @@ class Member:
         return self.state in {MemberState.OUT, MemberState.LEAVING}
 
     @property
+    def is_left_out(self) -> bool:
+        """Whether it was told what to hold, and that is nothing."""
+        epoch, named = self._told
+        return epoch != JOINING and not named
+
+    @property
     def owned(self) -> set[Key]:
         """What the coordinator is told to be held."""
         return set(self._owned)

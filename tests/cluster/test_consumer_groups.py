@@ -162,7 +162,7 @@ def back_once(cluster: LocalCluster, topic: str) -> list[bytes | None]:
                 came.append(record.value)
                 consumer.ack(record)
             consumer.commit()
-            lag = consumer.lag()  # empty until the partition is given to this member
+            lag = consumer.lag()
             return lag.get(TopicPartition(topic, 0)) == 0 and len(came) >= count
 
         until(are_all_back, patience_s=PATIENCE_S)

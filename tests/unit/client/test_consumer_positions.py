@@ -67,3 +67,31 @@ def test_a_member_pauses_what_it_holds_and_goes_on_where_it_was(
         member.resume(*named)
         assert not member.paused
         assert member.poll(FAR_S, 1)[0].offset == 1
+
+
+def test_seconds_or_an_offset_for_a_time_are_warned_of_once(
+    consumer: Consumer, caplog: pytest.LogCaptureFixture
+) -> None:
+    consumer.seek_to_timestamp(0)
+    consumer.seek_to_timestamp(1_800_000_000_000)
+    consumer.seek_to_timestamp(1_800_000_000)
+    consumer.seek_to_timestamp(5)
+    list(consumer.replay("t", start=3, end=3))
+    assert [said.partition(" is taken as milliseconds")[0] for said in caplog.messages] == [
+        "1800000000",
+        "3",
+    ]
+
+
+def test_a_partition_may_be_named_as_one_argument() -> None:
+    world = World()
+    with world.broker, world.consumer() as member:
+        assert member.poll(FAR_S, 1)
+        member.seek(T, 4)
+        assert member.position(T) == 4
+        member.seek(T, offset=6)
+        assert (member.position(T), member.committed(T)) == (6, 0)
+        with pytest.raises(InvalidArgument, match="'t' is not a partition"):
+            member.position("t")
+        with pytest.raises(InvalidArgument, match="offset is None"):
+            member.seek("t", 0)

@@ -137,3 +137,9 @@ def test_a_consumer_shows_what_it_reads(broker: ScriptedBroker, consumer: Consum
     assert repr(consumer) == f"<Consumer of {broker.address}: t-0>"
     consumer.close()
     assert repr(consumer) == f"<Consumer of {broker.address}: closed>"
+
+
+@pytest.mark.parametrize("kind", [Admin, BatchProducer, Consumer, ringlog.client.AsyncConsumer])
+def test_settings_in_a_mapping_are_told_to_be_keywords(kind: Callable[[object], object]) -> None:
+    with pytest.raises(InvalidArgument, match=r"settings are keyword.*bootstrap_servers="):
+        kind({"bootstrap.servers": "127.0.0.1:5555"})

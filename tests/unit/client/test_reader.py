@@ -1,9 +1,15 @@
 """What both consumers are, without waiting; the calls that wait are in the tests of the façades."""
 
+import itertools
+
 import pytest
 
+from ringlog.client import TopicPartition
 from ringlog.client.consumer import Consumer
-from ringlog.client.errors import ClientClosed, InvalidArgument
+from ringlog.client.engine import monotonic_ms
+from ringlog.client.errors import ClientClosed, DeadlineExceeded, InvalidArgument
+from ringlog.client.group_messages import DescribeGroupRequest
+from tests.unit.client.group.calls_world import World
 from tests.unit.client.scripted_broker import ScriptedBroker
 
 
@@ -44,3 +50,31 @@ def test_partitions_that_go_and_come_are_told_in_this_order() -> None:
         consumer.subscribe("t", on_revoke=lambda gone: told.append(f"out {len(gone)}"))
         consumer.subscribe("two", on_assign=lambda new: told.append(f"in {len(new)}"))
     assert told == ["out 1", "in 2"]
+
+
+def test_the_lag_of_a_new_member_waits_for_its_partitions(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = World()
+    coordinator, describe = world.coordinator, world.coordinator.describe
+    coordinator.pinned = {("t", 0): "one that has yet to give it back"}
+
+    def hand_over(body: DescribeGroupRequest) -> object:
+        found, coordinator.pinned = describe(body), None
+        return found
+
+    monkeypatch.setattr(coordinator, "describe", hand_over)
+    with world.broker, world.consumer() as consumer:
+        assert consumer.lag() == {TopicPartition("t", 0): 10}
+
+
+def test_no_lag_is_told_only_of_a_member_that_is_to_have_no_partition() -> None:
+    world = World()
+    world.coordinator.pinned = {}
+    with world.broker, world.consumer() as consumer:
+        assert consumer.lag() == {}
+        world.coordinator.pinned = {("t", 0): "one that has yet to give it back"}
+        # Each look at the clock finds an hour gone.
+        with pytest.MonkeyPatch.context() as patch:
+            hours = itertools.count(monotonic_ms() - 2 * 3_600_000, 3_600_000)
+            patch.setattr("ringlog.client.reader.monotonic_ms", lambda: next(hours))
+            with pytest.raises(DeadlineExceeded, match="has not handed out its partitions"):
+                consumer.lag()

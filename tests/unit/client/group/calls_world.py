@@ -17,6 +17,7 @@ GROUP_APIS = {
     ApiKey.ACQUIRE,
     ApiKey.COMMIT_OFFSETS,
     ApiKey.FETCH_COMMITTED,
+    ApiKey.DESCRIBE_GROUP,
 }
 
 

@@ -22,6 +22,8 @@ from ringlog.client.group_messages import (
     CommitOffsetsResponse,
     CommitResult,
     CommittedPartition,
+    DescribeGroupRequest,
+    DescribeGroupResponse,
     FetchCommittedRequest,
     FetchCommittedResponse,
     Grant,
@@ -29,6 +31,8 @@ from ringlog.client.group_messages import (
     GroupHeartbeatResponse,
     GroupSettings,
     LedgerView,
+    MemberDescription,
+    PartitionSet,
     PrepareGroupRequest,
     PrepareGroupResponse,
     Retry,
@@ -221,7 +225,25 @@ class Coordinator:
                 self.missing = False
                 return PrepareGroupResponse([])
             case _:
-                raise AssertionError(body)
+                assert isinstance(body, DescribeGroupRequest), body
+                return self.describe(body)
+
+    def describe(self, body: DescribeGroupRequest) -> Message:
+        """Its state and who owns what."""
+        rows = [
+            MemberDescription(
+                name,
+                "",
+                one.epoch,
+                one.topics,
+                [PartitionSet(t, UUID, [n]) for t, n in one.told],
+                0,
+            )
+            for name, one in self.members.items()
+        ]
+        is_stable = self.owners() == {place: {name} for place, name in self.target().items()}
+        state = "stable" if is_stable else "reconciling"
+        return DescribeGroupResponse(body.group_id, state, self.settings, rows, [], 1, "ok", "", "")
 
     def nothing_new(self, body: Message) -> Message:
         """The answer to what was held back long enough."""

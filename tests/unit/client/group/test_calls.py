@@ -480,3 +480,8 @@ def test_a_poll_may_be_interrupted_anywhere_by_a_verdict(world: World) -> None:
         consumer.commit()
         assert [record.offset for record in got] == list(range(len(got)))
         assert world.coordinator.ledger().committed == len(got)
+
+
+def test_a_reason_in_the_place_of_the_delay_is_told_its_name(world: World) -> None:
+    with world.consumer() as consumer, pytest.raises(InvalidArgument, match="reason="):
+        consumer.nack(consumer.poll(FAR_S)[0], "boom")  # type: ignore[arg-type]  # wrong on purpose

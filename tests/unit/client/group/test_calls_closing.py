@@ -96,3 +96,27 @@ async def test_closing_stores_verdicts_that_no_request_holds(
         for record in await other.poll(FAR_S):
             assert other.nack(record, reason="E" * 300)
     assert world.coordinator.ledger().retries == dict.fromkeys(range(10), 3)
+
+
+@pytest.mark.parametrize("has_verdict", [False, True])
+@looped
+async def test_a_handler_that_closing_does_not_wait_for_is_named(
+    world: World, caplog: pytest.LogCaptureFixture, *, has_verdict: bool
+) -> None:
+    consumer = AsyncConsumer("t", bootstrap_servers=world.broker.address, group_id="g")
+    begun, goes_on = asyncio.Event(), asyncio.Event()
+
+    async def handler(record: Record) -> None:
+        if has_verdict:
+            consumer.ack(record)
+        begun.set()
+        await goes_on.wait()
+
+    running = asyncio.create_task(consumer.run(handler))
+    await asyncio.wait_for(begun.wait(), FAR_S)
+    await consumer.close(0)
+    goes_on.set()
+    await asyncio.wait_for(running, FAR_S)
+    said = [text for text in caplog.messages if "close(timeout)" in text]
+    named = "t-0: close() did not wait for the handler at offset 0:"
+    assert [text.startswith(named) for text in said] == ([] if has_verdict else [True])

@@ -48,3 +48,14 @@ def test_each_trouble_in_its_order() -> None:
 def test_who_is_not_in_yet_waits() -> None:
     client = GroupWorld().client()
     assert health_in_group(client.core, OK, 0).state == "waiting"
+
+
+def test_a_member_without_a_partition_is_well_and_says_why_it_gets_nothing() -> None:
+    world, first = joined(3)
+    world.coordinator.pinned = {("t", 0): first.core.member.member_id}
+    second = world.client()
+    second.join()
+    found = health_in_group(second.core, OK, world.now_ms)
+    assert (found.state, "more members than partitions" in found.why) == ("ok", True)
+    assert 'add-partitions, or group_mode="shared"' in found.hint
+    assert health_in_group(first.core, OK, world.now_ms) == OK
