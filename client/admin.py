@@ -329,7 +329,13 @@ class Admin:
         self._run(self._calls.alter_group(group_id, settings))
 
     def reset_group(
-        self, group_id: str, topic: str, to: ResetTarget, *, force: bool = False
+        self,
+        group_id: str,
+        topic: str,
+        to: ResetTarget,
+        *,
+        force: bool = False,
+        dry_run: bool = False,
     ) -> dict[int, int]:
         """Let a group go on elsewhere in a topic: what it had settled there is forgotten.
 
@@ -338,10 +344,13 @@ class Admin:
                 from there within a heartbeat.
             topic: its name. In one that the group never read this sets where it will begin, and
                 a warning in the log says so.
-            to: `earliest`, `latest`, a timestamp in ms since 1970 (the first record at or after
-                it, else the end), or an offset by partition.
+            to: `earliest`, `latest`, a time (the first record at or after it, else the end), or an
+                offset by partition; partitions left out stay where they are. A time is a
+                `datetime`, or ms since 1970; before 1974 only the former or 0, for such a number
+                is rather seconds or an offset.
             force: also while the group has members. In mode `shared` what they acknowledge just
                 then may not come again.
+            dry_run: only look where it would go on, whether or not it has members.
 
         Returns:
             The offset each partition goes on at.
@@ -351,7 +360,7 @@ class Admin:
             OutcomeUnknown.
             OffsetOutOfRange: an offset behind the end; records to come would be passed over.
         """
-        return self._run(self._calls.reset_group(group_id, topic, to, force=force))
+        return self._run(self._calls.reset_group(group_id, topic, to, force=force, dry_run=dry_run))
 
     def delete_group(self, group_id: str) -> None:
         """Forget a group without members, and its offsets. Raises UnknownGroup, GroupNotEmpty."""
@@ -360,7 +369,7 @@ class Admin:
     # -- dead letters -----------------------------------------------------------------------
 
     def list_dead_letters(
-        self, topic: str, group_id: str, max_records: int = 500
+        self, topic: str, group_id: str, max_records: int | None = None, *, pending: bool = False
     ) -> list[DeadLetter]:
         """Dead letters of a topic and a group, the oldest first, in whatever topics they lie.
 
@@ -369,12 +378,21 @@ class Admin:
         Args:
             topic: where the records failed.
             group_id: the group that could not process them.
-            max_records: no more than so many.
+            max_records: no more than so many; None: 500, and the log warns if there are more.
+            pending: only those that no redrive has brought back.
 
         Raises:
-            UnknownTopic, UnknownGroup: and there are no letters of it either; InvalidArgument.
+            UnknownTopic, UnknownGroup: and there are no letters of it either.
+            InvalidArgument: the group has never read the topic, as when that is the dead-letter
+                topic itself.
         """
-        return self._run(self._calls.list_dead_letters(topic, group_id, max_records))
+        return self._run(
+            self._calls.list_dead_letters(topic, group_id, max_records, pending=pending)
+        )
+
+    def count_dead_letters(self, topic: str, group_id: str, *, pending: bool = False) -> int:
+        """How many `list_dead_letters` would give without a limit. Raises as that does."""
+        return self._run(self._calls.count_dead_letters(topic, group_id, pending=pending))
 
     def purge_dead_letters(self, topic: str, group_id: str) -> int:
         """Remove the dead letters of a topic and a group, brought back or not; returns how many.

@@ -5,6 +5,8 @@ Owns those calls, as `client.admin_calls` owns the others. Must not know who wai
 Invariants:
     DC1 What was brought back is told by the ledger of the redrive's own group, and by it alone.
     DC2 Letters are removed by a purge, and by nothing else here.
+    DC3 "No letters" is said of a group that reads the topic; of any other it would be a false
+        all-clear.
 """
 
 import logging
@@ -22,7 +24,7 @@ from ringlog.client.group_messages import (
     FetchCommittedRequest,
     FetchCommittedResponse,
 )
-from ringlog.client.letter_box import Brought, LetterBox, boxes_of, ends_of, read_pieces
+from ringlog.client.letter_box import Brought, LetterBox, box_of, boxes_of, ends_of, read_pieces
 from ringlog.client.messages import (
     DeleteRecordsRequest,
     DeleteRecordsResponse,
@@ -30,6 +32,7 @@ from ringlog.client.messages import (
     DescribeTopicResponse,
     MetadataRequest,
     MetadataResponse,
+    TopicMetadata,
 )
 from ringlog.client.redrive import Counts, Limits, Redrive
 from ringlog.client.redrive_member import Kept, RedriveMember
@@ -39,6 +42,7 @@ from ringlog.client.steps import Ask, Steps, ask
 log = logging.getLogger("ringlog.client")
 
 MOST_LETTERS = 1_000_000
+USUAL_LETTERS = 500
 
 
 class DeadLetterCalls(GroupAdminCalls):
@@ -49,19 +53,31 @@ class DeadLetterCalls(GroupAdminCalls):
     _make_id: Callable[[], bytes]
 
     def list_dead_letters(
-        self, topic: str, group_id: str, max_records: int = 500
+        self, topic: str, group_id: str, max_records: int | None = None, *, pending: bool = False
     ) -> Steps[list[DeadLetter]]:
         """See `Admin.list_dead_letters`."""
-        check_number("max_records", max_records, 1, MOST_LETTERS)
+        most = USUAL_LETTERS if max_records is None else max_records
+        check_number("max_records", most, 1, MOST_LETTERS)
         letters: list[DeadLetter] = []
-        for box in (yield from self._letter_boxes(topic, group_id)):
-            letters += yield from self._letters_in(box, max_records)
-        return sorted(letters, key=lambda letter: letter.parked_ms)[:max_records]
+        boxes = yield from self._letter_boxes(topic, group_id)
+        for box in boxes:
+            letters += yield from self._letters_in(box, most, pending=pending)
+        if max_records is None and len(letters) >= most:
+            count = yield from self._count(boxes, pending=pending)
+            if count > most:
+                text = "the oldest %d of %d dead letters of %s are listed: give max_records"
+                log.warning(text, most, count, topic)
+        return sorted(letters, key=lambda letter: letter.parked_ms)[:most]
+
+    def count_dead_letters(self, topic: str, group_id: str, *, pending: bool = False) -> Steps[int]:
+        """See `Admin.count_dead_letters`."""
+        boxes = yield from self._letter_boxes(topic, group_id)
+        return (yield from self._count(boxes, pending=pending))
 
     def purge_dead_letters(self, topic: str, group_id: str) -> Steps[int]:
         """See `Admin.purge_dead_letters`."""
         count = 0
-        for box in (yield from self._letter_boxes(topic, group_id)):
+        for box in (yield from self._letter_boxes(topic, group_id, "purge")):
             count += yield from self._purge(box)
         return count
 
@@ -79,7 +95,7 @@ class DeadLetterCalls(GroupAdminCalls):
         check_functions(match=match, on_progress=on_progress)
         if rate is not None and (isinstance(rate, bool) or not 0 < rate < 1e9):
             raise InvalidArgument(f"rate is {rate!r}", hint="give records a second, above 0")
-        boxes = yield from self._letter_boxes(topic, group_id)
+        boxes = yield from self._letter_boxes(topic, group_id, "redrive")
         if not boxes:
             return RedriveResult(0, 0, 0, 0)
         found = yield from self._described(topic)  # one that was deleted takes nothing back
@@ -101,10 +117,14 @@ class DeadLetterCalls(GroupAdminCalls):
 
     # -- one dead-letter topic --------------------------------------------------------------
 
-    def _letters_in(self, box: LetterBox, max_records: int) -> Steps[list[DeadLetter]]:
+    def _letters_in(
+        self, box: LetterBox, max_records: int, *, pending: bool
+    ) -> Steps[list[DeadLetter]]:
         """The oldest letters, in the order of their parking."""
         brought = yield from self._brought(box)
         ends = yield from ends_of(box, self._timeout_ms)
+        if pending:
+            ends = [(max(start, brought[n].committed), end) for n, (start, end) in enumerate(ends)]
         places = {number: start for number, (start, end) in enumerate(ends) if start < end}
         waiting: dict[int, deque[DeadLetter]] = {}
         letters: list[DeadLetter] = []
@@ -129,7 +149,9 @@ class DeadLetterCalls(GroupAdminCalls):
             oldest = min(ready, key=lambda row: (row[0].parked_ms, row[0].partition))
             letter = oldest.popleft()
             number, offset = letter.record.partition, letter.record.offset
-            letters.append(structs.replace(letter, redriven=offset in brought[number]))
+            is_back = offset in brought[number]
+            if not (pending and is_back):
+                letters.append(structs.replace(letter, redriven=is_back))
         return letters
 
     def _purge(self, box: LetterBox) -> Steps[int]:
@@ -193,11 +215,24 @@ class DeadLetterCalls(GroupAdminCalls):
 
     # -- steps ------------------------------------------------------------------------------
 
-    def _letter_boxes(self, topic: str, group_id: str) -> Steps[list[LetterBox]]:
-        """Where the letters are; none: there are a topic and a group, and never was a letter.
+    def _count(self, boxes: Sequence[LetterBox], *, pending: bool) -> Steps[int]:
+        """How many letters there are, without reading one."""
+        count = 0
+        for box in boxes:
+            brought = (yield from self._brought(box)) if pending else {}
+            for number, (start, end) in enumerate((yield from ends_of(box, self._timeout_ms))):
+                count += brought.get(number, Brought()).left_of(start, end)
+        return count
+
+    def _letter_boxes(
+        self, topic: str, group_id: str, command: str = "show"
+    ) -> Steps[list[LetterBox]]:
+        """Where the letters are; none: the group reads the topic, and there never was a letter.
+
+        `command`: that of `ringlog dlq` which does the same, for hints.
 
         Raises:
-            UnknownTopic, UnknownGroup: and there are no letters of it either.
+            UnknownTopic, UnknownGroup, InvalidArgument (DC3): and there are no letters of it.
         """
         topic_name(topic)
         check_text("group_id", group_id)
@@ -210,11 +245,36 @@ class DeadLetterCalls(GroupAdminCalls):
             except UnknownTopic as error:
                 raise (yield from self._mistaken(error, group_id, first="topic")) from None
         try:
-            _tell_of_parking(topic, (yield from self.describe_group(group_id)))
+            group = yield from self.describe_group(group_id)
         except UnknownGroup:
-            if not boxes:
-                raise
+            if boxes:
+                return boxes
+            yield from self._refuse_box(topics, topic, command)
+            raise
+        read = sorted({row.topic for row in group.partitions})
+        if not boxes and topic not in read:
+            yield from self._refuse_box(topics, topic, command)
+            raise InvalidArgument(
+                f"group {group_id!r} has never read {topic!r} (its topics: "
+                f"{', '.join(read) or 'none'})",
+                # Only to look: which topic was meant is a guess.
+                hint=f"ringlog dlq show {read[0]} {group_id}"
+                if len(read) == 1
+                else "ringlog dlq list shows the topics and groups that have dead letters",
+            )
+        _tell_of_parking(topic, group)
         return boxes
+
+    def _refuse_box(self, topics: Sequence[TopicMetadata], name: str, command: str) -> Steps[None]:
+        """Raise InvalidArgument where `name` holds letters, instead of being where they failed."""
+        for row in topics:
+            if row.name == name and row.dead_letter_of:
+                box = yield from box_of(row, topics, self._timeout_ms)
+                raise InvalidArgument(
+                    f"{name!r} is the dead-letter topic of group {box.group_id!r}",
+                    hint="name the topic in which the records failed: "
+                    f"ringlog dlq {command} {box.topic or 'TOPIC'} {box.group_id}",
+                )
 
     def _described(self, topic: str) -> Steps[DescribeTopicResponse]:
         """Look a topic up without making it. Raises UnknownTopic."""

@@ -10,12 +10,14 @@ Invariants:
 
 import logging
 from collections.abc import Mapping, Sequence
+from datetime import datetime
 from typing import TypeAlias
 
-from ringlog.client.arguments import topic_name
+from ringlog.client.arguments import is_too_early, topic_name
 from ringlog.client.config import check_number, check_text
 from ringlog.client.errors import (
     InvalidArgument,
+    OffsetOutOfRange,
     OutcomeUnknown,
     UnknownGroup,
     UnknownTopic,
@@ -52,8 +54,8 @@ from ringlog.client.steps import Ask, Steps, ask
 
 log = logging.getLogger("ringlog.client")
 
-ResetTarget: TypeAlias = str | int | Mapping[int, int]
-"""`earliest`, `latest`, a timestamp in milliseconds since 1970, or an offset by partition."""
+ResetTarget: TypeAlias = str | int | datetime | Mapping[int, int]
+"""`earliest`, `latest`, a time (a number: milliseconds since 1970), or an offset by partition."""
 
 WHOLE = {"earliest": EARLIEST, "latest": LATEST}
 
@@ -111,7 +113,7 @@ class GroupAdminCalls:
         answer.expect(Done)
 
     def reset_group(
-        self, group_id: str, topic: str, to: ResetTarget, *, force: bool
+        self, group_id: str, topic: str, to: ResetTarget, *, force: bool, dry_run: bool = False
     ) -> Steps[dict[int, int]]:
         """See `Admin.reset_group`."""
         _check_target(to)
@@ -121,8 +123,14 @@ class GroupAdminCalls:
         except UnknownTopic as error:
             raise (yield from self._mistaken(error, group_id, first="group")) from None
         offsets = yield from self._targets(found, to)
-        answer = yield from self._ask_coordinator(group_id, DescribeGroupRequest(group_id))
-        read = {row.topic for row in answer.expect(DescribeGroupResponse).partitions}
+        try:
+            answer = yield from self._ask_coordinator(group_id, DescribeGroupRequest(group_id))
+            read = {row.topic for row in answer.expect(DescribeGroupResponse).partitions}
+        except UnknownGroup as error:
+            raise UnknownGroup(error.cause, hint=_how_to_begin(group_id, topic, to)) from None
+        if dry_run:
+            _refuse_behind(topic, offsets, (yield from self._offsets(found, [LATEST])))
+            return offsets
         body = ResetGroupRequest(
             group_id,
             topic,
@@ -200,6 +208,8 @@ class GroupAdminCalls:
                 check_number("partition", number, 0, len(topic.partitions) - 1)
                 check_number(f"offset of partition {number}", offset, 0, 2**63 - 1)
             return dict(to)
+        if isinstance(to, datetime):
+            to = round(to.timestamp() * 1000)
         target = WHOLE[to] if isinstance(to, str) else check_number("to", to, 0, 2**48 - 1)
         # Where no record is that young it goes on at the end. One request names both as of one
         # moment, and the end only where a leader is sure to be one.
@@ -231,11 +241,36 @@ class GroupAdminCalls:
 
 
 def _check_target(to: object) -> None:
-    if to not in WHOLE if isinstance(to, str) else not isinstance(to, int | Mapping):
+    if to not in WHOLE if isinstance(to, str) else not isinstance(to, int | datetime | Mapping):
         raise InvalidArgument(
             f"to is {to!r}",
             hint=f"give {' or '.join(WHOLE)}, a timestamp in ms, or offsets by partition",
         )
+    if isinstance(to, int) and is_too_early(to):
+        raise InvalidArgument(
+            f"to is {to}, which as milliseconds is a time before 1974",
+            hint="give milliseconds since 1970, a datetime, or offsets as {partition: offset}",
+        )
+
+
+def _how_to_begin(group_id: str, topic: str, to: ResetTarget) -> str:
+    """A reset makes no group: its first member does, and with that decides its settings."""
+    member = f"its first member makes it: Consumer({topic!r}, group_id={group_id!r}"
+    if isinstance(to, str):
+        way = f"{member}, auto_offset_reset={to!r}) begins there"
+    else:
+        way = f"{member}, auto_offset_reset='latest').close(), then reset it"
+    return f"{way}; ringlog group list shows all"
+
+
+def _refuse_behind(topic: str, offsets: Mapping[int, int], ends: Mapping[int, int]) -> None:
+    """What the coordinator would refuse, for a dry run."""
+    for number, offset in offsets.items():
+        if offset > ends[number]:
+            raise OffsetOutOfRange(
+                f"offset {offset} of {topic}-{number} lies behind its end, {ends[number]}",
+                hint="records to come would be passed over",
+            )
 
 
 def _offset_of(answer: Answer) -> int:

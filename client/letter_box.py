@@ -84,6 +84,12 @@ class Brought(NamedTuple):
             return False
         return offset < self.committed or bisect_right(self.settled, offset) % 2 == 1
 
+    def left_of(self, start: int, end: int) -> int:
+        """How many letters of [start, end) were not."""
+        start = min(end, max(start, self.committed))
+        edges = [min(end, max(start, edge)) for edge in self.settled]
+        return end - start - sum(edges[1::2]) + sum(edges[::2])
+
 
 class Piece(NamedTuple):
     """Records [first offset asked, end) of a partition."""
@@ -107,19 +113,24 @@ def boxes_of(
     There are several where the group's setting was changed between two letters, or the topic was
     made again. Whose letters are of a topic that was deleted, they say themselves.
     """
-    names = {row.topic_uuid.hex(): row.name for row in topics}
     found = []
     for row in topics:
         source, _, owner = row.dead_letter_of.partition(":")
-        if not source or owner != group_id:
-            continue
-        box = LetterBox(row.name, row.topic_uuid, len(row.partitions), topic, group_id)
-        name = names.get(source)
-        if name is None:
-            name = yield from _source_of(box, timeout_ms)
-        if name == topic:
-            found.append(box)
+        if source and owner == group_id:
+            box = yield from box_of(row, topics, timeout_ms)
+            if box.topic == topic:
+                found.append(box)
     return found
+
+
+def box_of(
+    row: TopicMetadata, topics: Sequence[TopicMetadata], timeout_ms: int
+) -> Steps[LetterBox]:
+    """Whose letters the dead-letter topic `row` holds; `topic` empty: nobody knows any more."""
+    source, _, owner = row.dead_letter_of.partition(":")
+    name = next((one.name for one in topics if one.topic_uuid.hex() == source), "")
+    box = LetterBox(row.name, row.topic_uuid, len(row.partitions), name, owner)
+    return box if name else box._replace(topic=(yield from _source_of(box, timeout_ms)))
 
 
 def _source_of(box: LetterBox, timeout_ms: int) -> Steps[str]:

@@ -204,28 +204,18 @@ class AsyncAdmin:
         await self._run(self._calls.alter_group(group_id, settings))
 
     async def reset_group(
-        self, group_id: str, topic: str, to: ResetTarget, *, force: bool = False
+        self,
+        group_id: str,
+        topic: str,
+        to: ResetTarget,
+        *,
+        force: bool = False,
+        dry_run: bool = False,
     ) -> dict[int, int]:
-        """Let a group go on elsewhere in a topic: what it had settled there is forgotten.
-
-        Args:
-            group_id: the group, which has no members, or with `force` may have some: they go on
-                from there within a heartbeat.
-            topic: its name. In one that the group never read this sets where it will begin, and
-                a warning in the log says so.
-            to: `earliest`, `latest`, a timestamp in ms since 1970 (the first record at or after
-                it, else the end), or an offset by partition.
-            force: also while the group has members.
-
-        Returns:
-            The offset each partition goes on at.
-
-        Raises:
-            UnknownGroup, UnknownTopic, UnknownPartition, GroupNotEmpty, InvalidArgument,
-            OutcomeUnknown.
-            OffsetOutOfRange: an offset behind the end; records to come would be passed over.
-        """
-        return await self._run(self._calls.reset_group(group_id, topic, to, force=force))
+        """See `Admin.reset_group`."""
+        return await self._run(
+            self._calls.reset_group(group_id, topic, to, force=force, dry_run=dry_run)
+        )
 
     async def delete_group(self, group_id: str) -> None:
         """Forget a group without members, and its offsets. Raises UnknownGroup, GroupNotEmpty."""
@@ -234,10 +224,16 @@ class AsyncAdmin:
     # -- dead letters -----------------------------------------------------------------------
 
     async def list_dead_letters(
-        self, topic: str, group_id: str, max_records: int = 500
+        self, topic: str, group_id: str, max_records: int | None = None, *, pending: bool = False
     ) -> list[DeadLetter]:
         """See `Admin.list_dead_letters`."""
-        return await self._run(self._calls.list_dead_letters(topic, group_id, max_records))
+        return await self._run(
+            self._calls.list_dead_letters(topic, group_id, max_records, pending=pending)
+        )
+
+    async def count_dead_letters(self, topic: str, group_id: str, *, pending: bool = False) -> int:
+        """See `Admin.count_dead_letters`."""
+        return await self._run(self._calls.count_dead_letters(topic, group_id, pending=pending))
 
     async def purge_dead_letters(self, topic: str, group_id: str) -> int:
         """See `Admin.purge_dead_letters`."""

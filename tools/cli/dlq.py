@@ -9,12 +9,16 @@ from contextlib import ExitStack
 
 import click
 
+from ringlog.client import Admin, RinglogError
 from ringlog.client.group_info import DeadLetter
 from ringlog.client.letter_box import DEAD_LETTER_OF
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.json_records import json_record
 from ringlog.tools.cli.options import FiniteRange, admin_of, bootstrap_option, json_option
 from ringlog.tools.cli.output import bar, counted, is_confirmed, print_json, print_table, say
+
+_SHOWN_BYTES = 80
+"""Of a key or a value in a table; `--json` has all."""
 
 
 @click.group(name="dlq")
@@ -28,7 +32,7 @@ def command() -> None:
 def list_topics(bootstrap_servers: str | None, *, as_json: bool) -> None:
     """List the topics that hold dead letters, whose these are, and their number.
 
-    Letters that were brought back count until they are purged; `redrive --dry-run` counts the rest.
+    Letters that were brought back count until they are purged; `show --pending` has the rest.
     """
     with admin_of(bootstrap_servers) as admin:
         topics = [admin.describe_topic(name) for name in admin.list_topics()]
@@ -62,21 +66,38 @@ def list_topics(bootstrap_servers: str | None, *, as_json: bool) -> None:
     show_default=True,
     help="No more than so many.",
 )
+@click.option("--pending", is_flag=True, help="Only those that were not brought back.")
 @bootstrap_option
 @json_option
 def show(
-    topic: str, group_id: str, max_records: int, bootstrap_servers: str | None, *, as_json: bool
+    topic: str,
+    group_id: str,
+    max_records: int,
+    bootstrap_servers: str | None,
+    *,
+    pending: bool,
+    as_json: bool,
 ) -> None:
     """Show records of TOPIC that GROUP_ID could not process, the oldest first, and why."""
     with admin_of(bootstrap_servers) as admin:
-        letters = admin.list_dead_letters(topic, group_id, max_records)
+        letters = admin.list_dead_letters(topic, group_id, max_records, pending=pending)
+        count = len(letters)
+        if count == max_records:
+            count = admin.count_dead_letters(topic, group_id, pending=pending)
     if as_json:
         for letter in letters:
             print_json(_as_json(letter))
-        return
-    if not letters:
-        say(f"{group_id} has no dead letters of {topic}")
-        return
+    elif letters:
+        _print_letters(letters)
+    else:
+        which = " that were not brought back" if pending else ""
+        say(f"{group_id} has no dead letters of {topic}{which}")
+    if count > len(letters):
+        rest = "" if pending else ", --pending only those that were not brought back"
+        say(f"{len(letters)} of {count} shown, the oldest; --max-records {count} shows all{rest}")
+
+
+def _print_letters(letters: list[DeadLetter]) -> None:
     print_table(
         ("from", "attempts", "reason", "key", "value", "brought back"),
         [
@@ -114,16 +135,19 @@ def redrive(
     Every group that reads the topic gets them. What is left out stays for another run.
     """
     chosen = _matching(match)
-    with admin_of(bootstrap_servers) as admin, ExitStack() as stack:
-        progress = _Progress(stack)
-        found = admin.redrive(
-            topic, group_id, match=chosen, rate=rate, dry_run=dry_run, on_progress=progress.at
+    with admin_of(bootstrap_servers) as admin:
+        with ExitStack() as stack:
+            progress = _Progress(stack)
+            found = admin.redrive(
+                topic, group_id, match=chosen, rate=rate, dry_run=dry_run, on_progress=progress.at
+            )
+        verb = "would go back" if dry_run else "went back"
+        say(
+            f"{counted(found.redriven, 'record')} {verb}; left out: {found.unmatched}, "
+            f"back before: {found.already}"
         )
-    verb = "would go back" if dry_run else "went back"
-    say(
-        f"{counted(found.redriven, 'record')} {verb}; left out: {found.unmatched}, "
-        f"back before: {found.already}"
-    )
+        if found.redriven:
+            _tell_of_others(admin, topic, group_id, "would get" if dry_run else "get")
     if found.refused:
         say(f"{counted(found.refused, 'record')} cannot go back: {found.why}")
     if found.stopped:
@@ -164,6 +188,19 @@ class _Progress:
         self._done = done
 
 
+def _tell_of_others(admin: Admin, topic: str, group_id: str, verb: str) -> None:
+    """What goes back is a new record of the topic, also to groups that have processed it."""
+    try:
+        groups = admin.list_groups()
+    except RinglogError as error:
+        # The redrive is done: it is not to look failed.
+        say(f"warning: other groups that read {topic} {verb} them again; not known which: {error}")
+        return
+    others = [row.group_id for row in groups if topic in row.topics and row.group_id != group_id]
+    if others:
+        say(f"warning: other groups read {topic}, and {verb} them again: {', '.join(others)}")
+
+
 def _matching(pattern: str | None) -> Callable[[DeadLetter], object] | None:
     if pattern is None:
         return None
@@ -191,4 +228,6 @@ def _as_json(letter: DeadLetter) -> dict[str, object]:
 
 
 def _text(data: bytes | None) -> str:
-    return "" if data is None else data[:80].decode(errors="backslashreplace")
+    data = data or b""
+    text = data[:_SHOWN_BYTES].decode(errors="backslashreplace")
+    return text if len(data) <= _SHOWN_BYTES else f"{text}... ({len(data):,} bytes)"

@@ -5,7 +5,7 @@ Owns the commands' arguments and what they print. Must not know the wire: `clien
 
 import sys
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import datetime
 
@@ -14,8 +14,10 @@ import msgspec
 from rich.console import Console
 from rich.live import Live
 
-from ringlog.client import Admin
+from ringlog.client import Admin, UnknownGroup
+from ringlog.client.arguments import is_too_early
 from ringlog.client.group.group_config import WORDS_FOR_OFF, group_settings
+from ringlog.client.group_admin_calls import ResetTarget
 from ringlog.client.group_info import GroupInfo, GroupProgress
 from ringlog.tools.cli.options import (
     FiniteRange,
@@ -90,13 +92,14 @@ def describe(
         return
     _print_progress(found)
     if found.members:
+        without = "shared" if found.settings.get("group_mode") == "shared" else "none"
         print_table(
             ("member", "client", "partitions", "silent for"),
             [
                 (
                     row.member_id[:_SHORT],
                     row.client_id,
-                    " ".join(map(str, row.partitions)) or "shared",
+                    " ".join(map(str, row.partitions)) or without,
                     f"{row.idle_ms / 1000:.1f} s",
                 )
                 for row in found.members
@@ -117,6 +120,7 @@ def describe(
     "--offset", "offsets", multiple=True, metavar="PARTITION=OFFSET", help="Exactly there."
 )
 @click.option("--force", is_flag=True, help="Also while the group has members.")
+@click.option("--dry-run", is_flag=True, help="Only show where it would go on.")
 @bootstrap_option
 def reset(
     group_id: str,
@@ -126,16 +130,18 @@ def reset(
     bootstrap_servers: str | None,
     *,
     force: bool,
+    dry_run: bool,
 ) -> None:
     """Let GROUP_ID go on elsewhere in TOPIC.
 
     A time is this machine's unless it names a zone (2026-01-31T08:00Z), or milliseconds since 1970.
+    Partitions that --offset leaves out stay where they are.
 
     Example: ringlog group reset billing orders --to earliest
     """
     if (place is None) == (not offsets):
         raise click.UsageError("say where: --to PLACE, or --offset PARTITION=OFFSET")
-    target: str | int | Mapping[int, int]
+    target: ResetTarget
     if place is None:
         target = {
             _number(name, "a partition"): _number(text, "an offset")
@@ -144,10 +150,26 @@ def reset(
             ).items()
         }
     else:
-        target = place if place in _WHOLE else _time_ms(place)
+        target = place if place in _WHOLE else _time(place)
     with admin_of(bootstrap_servers) as admin:
-        moved = admin.reset_group(group_id, topic, target, force=force)
-    print_table(("partition", "goes on at"), sorted(moved.items()))
+        try:
+            before = admin.describe_group(group_id)
+        except UnknownGroup:
+            before = None  # the reset says it, and what to do
+        moved = admin.reset_group(group_id, topic, target, force=force, dry_run=dry_run)
+    rows = before.partitions if before else ()
+    old = {
+        row.partition: row.committed for row in rows if row.topic == topic and row.committed >= 0
+    }
+    print_table(
+        ("partition", "is at", "would go on at")
+        if dry_run
+        else ("partition", "was at", "goes on at"),
+        [(number, old.get(number, "-"), offset) for number, offset in sorted(moved.items())],
+    )
+    if dry_run:
+        is_busy = before and before.members and not force
+        say("nothing was changed" + ("; stop its members first, or add --force" if is_busy else ""))
 
 
 @command.command()
@@ -257,17 +279,17 @@ def _troubles(found: GroupInfo) -> list[str]:
     return rows or ([f"{found.why} ({found.hint})"] if found.health != "ok" else [])
 
 
-def _time_ms(text: str) -> int:
+def _time(text: str) -> int | datetime:
     if text.isdecimal():
-        if 0 < int(text) < 10**11:
+        if is_too_early(int(text)):
             raise click.UsageError(
                 f"{text} ms is a time before 1974: give milliseconds since 1970, a date as "
                 "2026-01-31, or --offset"
             )
         return int(text)
     try:
-        return int(datetime.fromisoformat(text).timestamp() * 1000)
-    except ValueError as error:
+        return datetime.fromisoformat(text).astimezone()
+    except (ValueError, OverflowError) as error:
         raise click.UsageError(
             f"{text!r} is not earliest, latest or a time, as 2026-01-31T08:00"
         ) from error

@@ -117,6 +117,7 @@ def test_letters_of_another_topic_are_neither_shown_nor_sent_nor_purged(letters:
     desk = Desk()
     desk.bench.create("other")
     parked(desk, 3, letters=letters)
+    desk.go(desk.calls.reset_group(GROUP, "other", "earliest", force=False))
     for call in (desk.calls.list_dead_letters, desk.calls.purge_dead_letters):
         assert not desk.go(call("other", GROUP))
         with pytest.raises(UnknownTopic):
@@ -165,3 +166,57 @@ def test_letters_of_a_deleted_topic_are_found_by_its_name_and_go_back_to_the_nex
     desk.bench.create(TOPIC)
     assert redriven(desk) == 2
     assert [record.value for record in records_of(desk.bench, TOPIC)] == [b"0", b"1"]
+
+
+def test_letters_that_are_not_back_are_listed_and_counted_past_those_that_are() -> None:
+    desk = Desk()
+    parked(desk, 6)
+    calls = desk.calls
+    desk.go(
+        calls.redrive(
+            TOPIC,
+            GROUP,
+            match=lambda one: one.offset in {0, 1, 3},
+            rate=None,
+            dry_run=False,
+            on_progress=None,
+        )
+    )
+    found = desk.go(calls.list_dead_letters(TOPIC, GROUP, 2, pending=True))
+    assert [row.offset for row in found] == [2, 4]
+    assert desk.go(calls.count_dead_letters(TOPIC, GROUP)) == 6
+    assert desk.go(calls.count_dead_letters(TOPIC, GROUP, pending=True)) == 3
+    desk.go(calls.purge_dead_letters(TOPIC, GROUP))
+    assert desk.go(calls.count_dead_letters(TOPIC, GROUP, pending=True)) == 0
+
+
+def test_a_limit_that_nobody_named_is_told_where_it_cuts(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    desk = Desk()
+    parked(desk, 3)
+    desk.go(desk.calls.list_dead_letters(TOPIC, GROUP, 2))
+    for most in (3, 2):
+        monkeypatch.setattr("ringlog.client.dead_letter_calls.USUAL_LETTERS", most)
+        assert len(desk.go(desk.calls.list_dead_letters(TOPIC, GROUP))) == most
+    (said,) = caplog.messages
+    assert "the oldest 2 of 3 dead letters" in said
+
+
+def test_a_topic_that_the_group_never_read_gets_no_all_clear() -> None:
+    desk = Desk()
+    desk.bench.create("other")
+    parked(desk, 1)
+    box = f"{TOPIC}.{GROUP}.dlq"
+    for topic, why in ((box, "is the dead-letter topic"), ("other", "has never read 'other'")):
+        purge, redrive = ("purge", "redrive") if topic == box else ("show", "show")
+        with pytest.raises(InvalidArgument, match=f"{why}.*ringlog dlq show {TOPIC} {GROUP}"):
+            desk.go(desk.calls.list_dead_letters(topic, GROUP))
+        with pytest.raises(InvalidArgument, match=f"{why}.*ringlog dlq {purge} {TOPIC} {GROUP}"):
+            desk.go(desk.calls.purge_dead_letters(topic, GROUP))
+        with pytest.raises(InvalidArgument, match=f"{why}.*ringlog dlq {redrive} {TOPIC} {GROUP}"):
+            redriven(desk, topic)
+    with pytest.raises(InvalidArgument, match=f"ringlog dlq show {TOPIC} {GROUP}"):
+        desk.go(desk.calls.list_dead_letters(box, "nobody"))
+    desk.go(desk.calls.reset_group(GROUP, box, "earliest", force=False))
+    assert desk.go(desk.calls.list_dead_letters(box, GROUP)) == [], "a group may read letters"

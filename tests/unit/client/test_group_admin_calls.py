@@ -1,5 +1,7 @@
 """What administrators ask about groups, against a broker."""
 
+from datetime import UTC, datetime
+
 import pytest
 
 from ringlog.client.errors import (
@@ -13,6 +15,7 @@ from ringlog.client.errors import (
 from ringlog.client.group_admin_messages import DeleteGroupRequest, ResetGroupRequest
 from ringlog.client.messages import ListOffsetsRequest, Message
 from ringlog.client.requests import Answer
+from ringlog.storage.record_codec import encode_batch
 from tests.unit.broker.core_bench import Bench
 from tests.unit.broker.groups.office_bench import GROUP, TOPIC, User, fill, shortened
 from tests.unit.client.steps_bench import Desk
@@ -148,3 +151,33 @@ def test_where_nobody_has_ever_joined_there_are_no_groups() -> None:
 def test_a_group_that_is_gone_behind_an_unanswered_attempt_was_deleted() -> None:
     _, asked = play(CALLS.delete_group(GROUP), Answer(error=UnknownGroup("none"), lost=True))
     assert [body for _, body in asked] == [DeleteGroupRequest(GROUP)]
+
+
+def test_a_reset_takes_neither_seconds_nor_an_offset_for_a_time() -> None:
+    desk, _ = with_group()
+    desk.bench.produce(
+        encode_batch([b"a", b"b"], timestamps=[1_000, 3_000]), topic=TOPIC, partition=1
+    )
+    for slip in (3, 1_800_000_000):
+        with pytest.raises(InvalidArgument, match=r"before 1974.*a datetime"):
+            desk.go(desk.calls.reset_group(GROUP, TOPIC, slip, force=True))
+    for to, offset in ((0, 0), (datetime.fromtimestamp(2, UTC), 1)):
+        assert desk.go(desk.calls.reset_group(GROUP, TOPIC, to, force=True))[1] == offset
+
+
+def test_a_dry_run_of_a_reset_finds_the_places_and_moves_nothing() -> None:
+    desk, _ = with_group()
+    assert (
+        desk.go(desk.calls.reset_group(GROUP, TOPIC, "latest", force=True, dry_run=True))[0] == 10
+    )
+    assert desk.go(desk.calls.describe_group(GROUP)).partitions[0].committed == 0
+    with pytest.raises(OffsetOutOfRange, match="offset 11 of orders-0 lies behind its end, 10"):
+        desk.go(desk.calls.reset_group(GROUP, TOPIC, {0: 11}, force=False, dry_run=True))
+
+
+def test_a_reset_of_a_group_that_is_not_there_says_how_one_begins_there() -> None:
+    desk, _ = with_group()
+    with pytest.raises(UnknownGroup, match=r"group_id='new', auto_offset_reset='latest'\) begins"):
+        desk.go(desk.calls.reset_group("new", TOPIC, "latest", force=False))
+    with pytest.raises(UnknownGroup, match="then reset it"):
+        desk.go(desk.calls.reset_group("new", TOPIC, {0: 1}, force=False))

@@ -6,9 +6,11 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import ClassVar, Self
 
+import msgspec
 import pytest
 
-from ringlog.client.group_info import DeadLetter, RedriveResult
+from ringlog.client.errors import Busy
+from ringlog.client.group_info import DeadLetter, GroupListing, RedriveResult
 from ringlog.client.record import Record
 from ringlog.tools.cli import main
 from ringlog.tools.cli.exits import Exit
@@ -25,6 +27,7 @@ class Admin:
     stopped: ClassVar[str] = ""
     refused: ClassVar[int] = 0
     letters: ClassVar[list[DeadLetter]] = []
+    groups: ClassVar[list[tuple[str, str]]] = [("billing", "orders"), ("far", "other")]
     source_uuid: ClassVar[bytes] = b"\xaa"
 
     def __init__(self, servers: str | None, **settings: object) -> None:
@@ -50,9 +53,17 @@ class Admin:
             name=name, topic_uuid=topic_uuid, config=owner, partitions=partitions
         )
 
-    def list_dead_letters(self, topic: str, group_id: str, max_records: int) -> list[DeadLetter]:
+    def list_dead_letters(
+        self, topic: str, group_id: str, max_records: int, *, pending: bool
+    ) -> list[DeadLetter]:
         self.calls.append(("list", topic, group_id, max_records))
-        return self.letters
+        return [one for one in self.letters if not (pending and one.redriven)][:max_records]
+
+    def count_dead_letters(self, topic: str, group_id: str, *, pending: bool) -> int:
+        return len(self.list_dead_letters(topic, group_id, 1_000, pending=pending))
+
+    def list_groups(self) -> list[GroupListing]:
+        return [GroupListing(name, "empty", "ordered", 0, (read,)) for name, read in self.groups]
 
     def redrive(
         self,
@@ -174,3 +185,42 @@ def test_a_question_without_a_yes_is_no_interrupt(
 ) -> None:
     monkeypatch.setattr("sys.stdin", io.StringIO(typed))
     assert main(["dlq", "purge", "orders", "billing"]) == code
+
+
+@pytest.mark.parametrize("form", [[], ["--json"]])
+def test_a_listing_that_is_cut_says_so_and_how_to_see_the_rest(
+    admin: type[Admin], capsys: pytest.CaptureFixture[str], form: list[str]
+) -> None:
+    admin.letters = [*[msgspec.structs.replace(LETTER, redriven=True, reason="old")] * 2, LETTER]
+    typed = ["dlq", "show", "orders", "billing", "--max-records", "1", *form]
+    assert main(typed) == Exit.DONE
+    said = "1 of 3 shown, the oldest; --max-records 3 shows all, --pending only those"
+    assert capsys.readouterr().err.startswith(said)
+    assert main([*typed, "--pending"]) == Exit.DONE
+    out, err = capsys.readouterr()
+    assert ("boom" in out, err) == (True, "")
+
+
+def test_a_value_that_is_cut_says_so(
+    admin: type[Admin], capsys: pytest.CaptureFixture[str]
+) -> None:
+    record = Record("orders.billing.dlq", 0, 3, 99, b"k" * 81, None, ADDED)
+    admin.letters = [msgspec.structs.replace(LETTER, record=record)]
+    assert main(["dlq", "show", "orders", "billing"]) == Exit.DONE
+    assert "k... (81 bytes)" in capsys.readouterr().out
+
+
+def test_a_redrive_names_the_other_groups_that_get_the_records(
+    admin: type[Admin], capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(admin, "groups", [*admin.groups, ("audit", "orders"), ("mail", "orders")])
+    for typed, verb in (([], "get"), (["--dry-run"], "would get")):
+        assert main(["dlq", "redrive", "orders", "billing", *typed]) == Exit.DONE
+        assert capsys.readouterr().err.endswith(f"and {verb} them again: audit, mail\n")
+
+    def refuse(_self: object) -> None:
+        raise Busy("no coordinator")
+
+    monkeypatch.setattr(admin, "list_groups", refuse)
+    assert main(["dlq", "redrive", "orders", "billing"]) == Exit.DONE
+    assert "not known which: no coordinator" in capsys.readouterr().err

@@ -2,6 +2,7 @@
 
 import io
 import json
+from datetime import UTC, datetime
 from types import SimpleNamespace
 from typing import ClassVar, Self
 
@@ -56,9 +57,11 @@ class Admin:
         self._call("describe", group_id)
         return FOUND
 
-    def reset_group(self, group_id: str, topic: str, to: object, *, force: bool) -> dict[int, int]:
-        self._call("reset", group_id, topic, to, force)
-        return {0: 7}
+    def reset_group(
+        self, group_id: str, topic: str, to: object, *, force: bool, dry_run: bool
+    ) -> dict[int, int]:
+        self._call("look" if dry_run else "reset", group_id, topic, to, force)
+        return {0: 7, 1: 8}
 
     def alter_group(self, group_id: str, **settings: object) -> None:
         self._call("alter", group_id, settings)
@@ -132,15 +135,17 @@ def test_what_was_rejected_and_what_is_on_its_way_is_shown(
         ("--to earliest", "earliest"),
         ("--to latest", "latest"),
         ("--to 1700000000017", 1_700_000_000_017),
-        ("--to 1970-01-01T00:01Z", 60_000),
-        ("--to 1970-01-01T01:01:02.5+01:00", 62_500),
+        ("--to 1970-01-01T00:01Z", datetime.fromtimestamp(60, UTC)),
+        ("--to 1970-01-01T01:01:02.5+01:00", datetime.fromtimestamp(62.5, UTC)),
         ("--offset 0=5 --offset 2=9", {0: 5, 2: 9}),
     ],
 )
 def test_a_reset_says_where(admin: type[Admin], typed: str, to: object) -> None:
     assert main(["group", "reset", "billing", "orders", *typed.split()]) == Exit.DONE
     assert main(["group", "reset", "billing", "orders", *typed.split(), "--force"]) == Exit.DONE
-    assert admin.calls == [("reset", "billing", "orders", to, force) for force in (False, True)]
+    assert admin.calls[1::2] == [
+        ("reset", "billing", "orders", to, force) for force in (False, True)
+    ]
 
 
 @pytest.mark.parametrize(
@@ -221,3 +226,31 @@ def test_watching_on_a_terminal_overwrites_the_table(monkeypatch: pytest.MonkeyP
     line_up = b"\x1b[1A"
     assert [line_up in one for one in watched(monkeypatch)] == [False, True, True]
     assert b"\x1b" not in watched(monkeypatch, "--json")[-1]
+
+
+@pytest.mark.parametrize(("typed", "call"), [([], "reset"), (["--dry-run"], "look")])
+def test_a_reset_shows_where_the_group_was(
+    admin: type[Admin], capsys: pytest.CaptureFixture[str], typed: list[str], call: str
+) -> None:
+    assert main(["group", "reset", "billing", "orders", "--to", "latest", *typed]) == Exit.DONE
+    out, err = capsys.readouterr()
+    rows = [[cell.strip() for cell in line.split("│")[1:-1]] for line in out.splitlines()]
+    assert [row for row in rows if row] == [["0", "4", "7"], ["1", "-", "8"]]
+    assert [one[0] for one in admin.calls] == ["describe", call]
+    assert ("nothing was changed; stop its members first" in err) == bool(typed)
+
+
+@pytest.mark.parametrize(("mode", "shown"), [("ordered", "none"), ("shared", "shared")])
+def test_a_member_without_partitions_shares_only_in_that_mode(
+    admin: type[Admin],
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+    mode: str,
+    shown: str,
+) -> None:
+    members = (GroupMember("m2", "idle", ("orders",), (), 0),)
+    found = msgspec.structs.replace(FOUND, members=members, settings={"group_mode": mode})
+    monkeypatch.setattr(admin, "describe_group", lambda _self, _group_id: found)
+    assert main(["group", "describe", "billing"]) == Exit.DONE
+    (row,) = [line for line in capsys.readouterr().out.splitlines() if "idle" in line]
+    assert row.split("│")[3].strip() == shown
