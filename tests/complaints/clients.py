@@ -84,7 +84,7 @@ class Clients:
         settings["bootstrap_servers"] = address
         made = cast("Consumer", self._in_loop(AsyncConsumer, topics, **settings))
         if topics:
-            made.poll(0)
+            made.subscribe(topics)  # not by a poll, which may take records
         return made
 
     def _in_loop(self, kind: Callable[..., object], *arguments: object, **named: object) -> object:
