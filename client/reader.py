@@ -31,7 +31,7 @@ from ringlog.client.group.group_health import health_in_group
 from ringlog.client.group.holding import Holding
 from ringlog.client.group.lists import ListCalls
 from ringlog.client.group.overseer import Overseer
-from ringlog.client.group_messages import DescribeGroupRequest, DescribeGroupResponse
+from ringlog.client.group_admin_messages import DescribeGroupRequest, DescribeGroupResponse
 from ringlog.client.health import Health, dated, health_of
 from ringlog.client.messages import EARLIEST, LATEST, MetadataRequest, MetadataResponse
 from ringlog.client.offsets import refuse_unknown, unknown_topics

@@ -8,7 +8,7 @@ from ringlog.client import TopicPartition
 from ringlog.client.consumer import Consumer
 from ringlog.client.engine import monotonic_ms
 from ringlog.client.errors import ClientClosed, DeadlineExceeded, InvalidArgument
-from ringlog.client.group_messages import DescribeGroupRequest
+from ringlog.client.group_admin_messages import DescribeGroupRequest
 from tests.unit.client.group.calls_world import World
 from tests.unit.client.scripted_broker import ScriptedBroker
 

@@ -15,6 +15,7 @@ from ringlog.client.errors import (
     LimitExceeded,
     UnknownMember,
 )
+from ringlog.client.group_admin_messages import AlterGroupRequest
 from tests.unit.broker.groups.office_bench import (
     GROUP,
     TOPIC,
@@ -371,7 +372,7 @@ def test_who_joins_right_behind_a_change_of_mode_owns_what_it_is_told(mode: str)
     first.join(group_mode="shared")
     first.begin()
     first.beat(epoch=g.LEAVING)
-    body = g.AlterGroupRequest(GROUP, g.GroupSettings(group_mode=mode))
+    body = AlterGroupRequest(GROUP, g.GroupSettings(group_mode=mode))
     bench.ask(m.ApiKey.ALTER_GROUP, body, m.Done)
     second.join()
     assert all(second.settle(uuid, [0, 1]).error is None for uuid, _ in second.held)

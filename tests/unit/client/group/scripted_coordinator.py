@@ -7,6 +7,11 @@ from collections import Counter
 
 from ringlog.client.errors import BrokerError, FencedMember, UnknownMember
 from ringlog.client.group.flat import holds
+from ringlog.client.group_admin_messages import (
+    DescribeGroupRequest,
+    DescribeGroupResponse,
+    MemberDescription,
+)
 from ringlog.client.group_messages import (
     FAILING,
     GIVEN_BACK,
@@ -22,8 +27,6 @@ from ringlog.client.group_messages import (
     CommitOffsetsResponse,
     CommitResult,
     CommittedPartition,
-    DescribeGroupRequest,
-    DescribeGroupResponse,
     FetchCommittedRequest,
     FetchCommittedResponse,
     Grant,
@@ -31,7 +34,6 @@ from ringlog.client.group_messages import (
     GroupHeartbeatResponse,
     GroupSettings,
     LedgerView,
-    MemberDescription,
     PartitionSet,
     PrepareGroupRequest,
     PrepareGroupResponse,
