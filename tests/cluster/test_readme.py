@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from ringlog.client import Admin
+from ringlog.client import Admin, BatchProducer
 from ringlog.tools.loopback import HOST, free_port
 from tests.cluster.registry_world import until
 from tests.zookeeper_process import ZooKeeperRoom
@@ -33,6 +33,11 @@ def blocks(kind: str) -> list[str]:
     """The code blocks of that kind in the README and the guides behind it."""
     text = "".join((ROOT / name).read_text(encoding="utf-8") for name in GUIDES)
     return [body for name, body in BLOCK.findall(text) if name == kind]
+
+
+def is_worker(block: str) -> bool:
+    """Whether that Python goes on until it is stopped."""
+    return "SIGTERM" in block
 
 
 def commands() -> list[str]:
@@ -91,7 +96,7 @@ def test_the_commands_of_the_readme_do_what_it_says(tmp_path: Path) -> None:
 
 def test_the_python_of_the_readme_does_what_it_says(tmp_path: Path) -> None:
     address = free_address()
-    code = "\n".join(blocks("python"))
+    code = "\n".join(block for block in blocks("python") if not is_worker(block))
     assert code.count("127.0.0.1:5555") == 6
     with broker_from("ringlog broker", tmp_path, environment(address)):
         done = subprocess.run(
@@ -109,6 +114,33 @@ def test_the_python_of_the_readme_does_what_it_says(tmp_path: Path) -> None:
     assert read == f"{stored.split()[1]} 0 b'anna' b'12.50' (('trace_id', b'abc'),)"
     assert handled == ["b'12.50' 1"] * 3
     assert (group.state, group.lag) == ("empty", 0)
+
+
+@pytest.mark.parametrize(("number", "group_id"), [(0, "warehouse"), (1, "couriers")])
+def test_the_workers_of_the_guide_park_what_is_no_json_and_leave_at_sigterm(
+    tmp_path: Path, number: int, group_id: str
+) -> None:
+    address = free_address()
+    code = list(filter(is_worker, blocks("python")))[number].replace("127.0.0.1:5555", address)
+    with broker_from("ringlog broker", tmp_path, environment(address)), Admin(address) as admin:
+        admin.create_topic("parcels")
+        admin.create_topic("shipped")
+        with BatchProducer(address) as producer:
+            for value in (b"no JSON", b'{"item": "book"}'):
+                producer.send("parcels", value)
+        words = [sys.executable, "-W", "error", "-c", code]
+        with subprocess.Popen(words, stdout=subprocess.PIPE, text=True) as worker:
+            try:
+                assert worker.stdout is not None
+                assert worker.stdout.readline() == "shipped book\n"
+                worker.send_signal(signal.SIGTERM)
+                assert worker.wait(60) == 0
+            finally:
+                worker.kill()
+        assert admin.describe_group(group_id).state == "empty"
+        until(lambda: admin.describe_group(group_id).lag == 0)
+        letters = admin.list_dead_letters("parcels", group_id)
+    assert [letter.offset for letter in letters] == [0]
 
 
 def test_the_brokers_of_the_cluster_meet(tmp_path: Path, zookeeper: ZooKeeperRoom) -> None:
