@@ -117,10 +117,8 @@ class Block:
         return is_open
 
     def note_progress(self, reached: tuple[int, int], now_ms: int) -> None:
-        """How far the application is with it, before its acks are collected."""
+        """How far the application is with it; of a list only verdicts tell that."""
         if self.listing is not None:
-            if (place := self.marks.rfind(ACKED)) >= 0:
-                self.listing.note_verdict(self.serial, place)
             return
         seen = self.count_seen(reached)
         if seen > (self.seen[-1][0] if self.seen else 0):
@@ -272,6 +270,8 @@ class Handed:
                     start, end = run.span()
                     self.add_acked(block.base + start, block.base + end)
                     marks[start:end] = bytes((TAKEN,)) * (end - start)
+                    if block.listing is not None:
+                        block.listing.note_verdict(block.serial, end - 1)
             # Asked again: a verdict may have come in between.
             through |= OPEN not in marks and ACKED not in marks
         if through:

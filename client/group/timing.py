@@ -13,7 +13,7 @@ Invariants:
 import logging
 from collections.abc import Iterable, Sequence
 
-from ringlog.client.group.handed import NOT_SEEN, OPEN, Block, Handed
+from ringlog.client.group.handed import ACKED, NOT_SEEN, OPEN, Block, Handed
 from ringlog.client.group.listing import Listing, Overdue
 from ringlog.client.group_messages import ACK_TIMEOUT, GIVEN_BACK
 from ringlog.storage.types import TopicPartition
@@ -113,6 +113,9 @@ class Timing:
     ) -> None:
         handed, block = min(blocks, key=lambda one: one[1].serial)
         place = block.marks.find(OPEN)
+        if ACKED in block.marks:
+            # It came since they were collected: the time of the one before is not this one's.
+            listing.goes_on = True
         own = block.extended.get(place)
         time_ms, until_ms = (timeout_ms, 0) if own is None else (own.time_ms, own.late_ms)
         overdue = listing.overdue(now_ms, time_ms, longest_ms, until_ms)

@@ -2,13 +2,15 @@
 
 import pytest
 
+from ringlog.client.group.handed import Handed
 from ringlog.client.group.held import Held
 from ringlog.client.group.listing import Listing
+from ringlog.client.group.timing import Timing
 from tests.unit.client.group.test_held import LONG_MS, ZERO, record
 
 TIMEOUT_MS = 1_000
 
-pytestmark = pytest.mark.parametrize("is_list", [False, True])
+both_ways = pytest.mark.parametrize("is_list", [False, True])
 
 
 def waiting(*, is_list: bool) -> Held:
@@ -28,6 +30,7 @@ def fails_at(held: Held, now_ms: int) -> bool:
     return bool(held.partitions[ZERO].failures)
 
 
+@both_ways
 def test_the_time_of_who_is_starved_begins_anew(*, is_list: bool) -> None:
     held = waiting(is_list=is_list)
     assert (fails_at(held, 999), held.timing.starved) == (False, None)
@@ -36,6 +39,7 @@ def test_the_time_of_who_is_starved_begins_anew(*, is_list: bool) -> None:
     assert [fails_at(held, now_ms) for now_ms in (1_999, 2_000)] == [False, True]
 
 
+@both_ways
 def test_a_refusal_holds_for_the_next_that_is_late_and_no_longer(*, is_list: bool) -> None:
     held = waiting(is_list=is_list)
     held.timing.is_refused = True
@@ -43,6 +47,7 @@ def test_a_refusal_holds_for_the_next_that_is_late_and_no_longer(*, is_list: boo
     assert (fails_at(held, 1_000), held.timing.is_refused) == (True, False)
 
 
+@both_ways
 def test_who_asked_for_time_is_at_work_and_not_starved(*, is_list: bool) -> None:
     held = waiting(is_list=is_list)
     held.extend(record(0), 0, 1_500)
@@ -50,3 +55,23 @@ def test_who_asked_for_time_is_at_work_and_not_starved(*, is_list: bool) -> None
         held.ack(record(1))
     assert (fails_at(held, 1_000), fails_at(held, 1_500)) == (False, True)
     assert held.timing.starved is None
+
+
+@pytest.mark.parametrize(("owner", "step"), [(Handed, "collect"), (Timing, "look")])
+def test_an_ack_amid_the_look_at_a_list_gives_the_next_record_its_time(
+    monkeypatch: pytest.MonkeyPatch, owner: type, step: str
+) -> None:
+    """`ack` takes no lock: it may come between any two steps of the IO thread."""
+    held = waiting(is_list=True)
+    held.timing.is_isolating = False
+    held.extend(record(0), 0, 9_000)
+    goes_on = getattr(owner, step)
+
+    def ack_first(*arguments: object, **keywords: object) -> object:
+        held.ack(record(0))
+        return goes_on(*arguments, **keywords)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(owner, step, ack_first)
+        assert not fails_at(held, 5_000)
+    assert [fails_at(held, now_ms) for now_ms in (5_000, 5_999, 6_000)] == [False, False, True]
