@@ -180,8 +180,8 @@ class BrokerConfig:
     max_session_requests: int = setting(
         256,
         "Unanswered requests of one connection; more get BUSY.",
-        limits=(3, 100_000),
-        too_low="a member of a group keeps two requests waiting, and needs a third to get on",
+        limits=(16, 100_000),
+        too_low="a member of a group keeps heartbeats and fetches waiting, and needs more beside",
     )
     max_session_bytes: int = setting(
         64 * MIB,

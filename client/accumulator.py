@@ -129,6 +129,8 @@ class Accumulator:
         """Of whoever fills."""
         self._is_busy = False
         """Whether the thread that holds the lock is at work, and not only about to begin."""
+        self._in_line = threading.local()
+        """`ticket`: the last with which this thread began to wait."""
         self._owner = owner
         self._on_opened = on_opened
         self._on_short = on_short
@@ -156,6 +158,10 @@ class Accumulator:
         waiter = threading.Lock()
         waiter.acquire()
         ticket = Ticket(waiter)
+        # U5: a send that this one has interrupted cannot take up what it is granted meanwhile.
+        ticket.is_urgent = self.room.has(getattr(self._in_line, "ticket", None))
+        if not ticket.is_urgent:
+            self._in_line.ticket = ticket
         try:
             while (delivery := self.offer(topic, partition, record, ticket)) is None:
                 if not waiter.acquire(timeout=max(0, until_ms - self._clock()) / 1000):
@@ -400,6 +406,8 @@ class Accumulator:
 
     def _has_room(self, need_bytes: int, ticket: Ticket | None) -> bool:
         room = self.room
+        if ticket in room.granted and ticket.keeps_order:
+            return True  # whatever has grown since: those behind it have their room, and would pass
         # With room that was granted it looks too: a record aside may have taken that.
         is_its_turn = ticket in room.granted or not (room.asking or room.granted)
         if is_its_turn and need_bytes <= room.unused_bytes:
@@ -414,7 +422,8 @@ class Accumulator:
                 self._close(batch)
         room.enter(ticket, need_bytes, is_short=is_short)
         # The IO thread is told there that it cannot wait.
-        if ticket in room.asking and (len(room.asking) == 1 or self._is_io_thread()):
+        is_first = len(room.asking) == 1 or ticket.is_urgent
+        if ticket in room.asking and (is_first or self._is_io_thread()):
             self._on_short()
         return False
 

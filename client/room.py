@@ -66,6 +66,10 @@ class Room:
         """What of that was not granted."""
         return self._size_bytes - self.used_bytes - self._granted_bytes
 
+    def has(self, ticket: Ticket | None) -> bool:
+        """Whether it is in the line, with room or without."""
+        return ticket in self.asking or ticket in self.granted
+
     def enter(self, ticket: Ticket, size_bytes: int, *, is_short: bool) -> None:
         """Get in line, or back to its head if what was granted is gone. `is_short`: see ROM3."""
         is_first = ticket.is_urgent or ticket in self.granted

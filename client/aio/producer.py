@@ -17,7 +17,7 @@ import os
 import random
 import types
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Self
 
 from ringlog.client.accumulator import Record, Topic
@@ -117,8 +117,8 @@ class AsyncBatchProducer:
         self._batches_a_turn = max(1, min(BATCHES_A_TURN, RECORDS_A_TURN // batch_size))
         self._opened = 0
         """Batches that one task has opened in a row since the others were last let run."""
-        self._opener = 0
-        """Its `id`: the task itself would keep its result alive."""
+        self._opener: Callable[[], object] = lambda: None
+        """Gives it: the task itself would keep its result alive, and a later one gets its `id`."""
         self._have_waited: weakref.WeakSet[asyncio.Task[object]] = weakref.WeakSet()
         """Tasks that were in the line for room: one that comes again sends in a loop."""
         self._closed = False
@@ -224,7 +224,7 @@ class AsyncBatchProducer:
         if isinstance(record, Delivery):
             return AsyncDelivery(record.batch, record.index)
         # Another task has just had its turn, and would only be overtaken by those begun behind it.
-        if self._opened >= self._batches_a_turn and self._opener == id(asyncio.current_task()):
+        if self._opened >= self._batches_a_turn and self._opener() is asyncio.current_task():
             self._opened = 0
             await asyncio.sleep(0)
         place = intake.known(topic, record, partition)
@@ -233,11 +233,10 @@ class AsyncBatchProducer:
         delivery = self._accumulator.offer(place, chosen, record)
         if delivery is None:
             delivery = await self._send_with_room(place, chosen, record)
-        if delivery.index == 0:
+        if delivery.index == 0 and (task := asyncio.current_task()) is not None:
             # Its first record opened a batch.
-            opener = id(asyncio.current_task())
-            self._opened = self._opened + 1 if opener == self._opener else 1
-            self._opener = opener
+            self._opened = self._opened + 1 if self._opener() is task else 1
+            self._opener = weakref.ref(task)
         return AsyncDelivery(delivery.batch, delivery.index)
 
     async def _send_with_room(self, place: Topic, partition: int, record: Record) -> Delivery:

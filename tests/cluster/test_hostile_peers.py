@@ -191,12 +191,12 @@ def test_a_frame_over_the_limit_ends_the_connection_only(tmp_path: Path) -> None
 
 
 def test_too_many_requests_at_once_get_busy(tmp_path: Path) -> None:
-    with serving(tmp_path, max_session_requests=3) as broker, broker.client() as client:
-        for _ in range(5):
+    with serving(tmp_path, max_session_requests=16) as broker, broker.client() as client:
+        for _ in range(18):
             client.request(ApiKey.FETCH, FetchRequest(600_000, 1, 1, []))
         assert [client.refusal()[0] for _ in range(2)] == [ErrorCode.BUSY] * 2
         broker.core.answer_soon()
-        assert [client.receive()[0].error for _ in range(3)] == [None] * 3
+        assert [client.receive()[0].error for _ in range(16)] == [None] * 16
 
 
 # -- Peers that do not read, or leave (W1, W2) -------------------------------------------

@@ -103,7 +103,7 @@ def test_limits_that_contradict_one_another_are_refused(values: dict[str, int]) 
         build(**values)
 
 
-@pytest.mark.parametrize(("name", "least"), [("max_session_requests", 3), ("max_connections", 2)])
+@pytest.mark.parametrize(("name", "least"), [("max_session_requests", 16), ("max_connections", 2)])
 def test_caps_with_which_no_group_works_are_refused(name: str, least: int) -> None:
     build(**{name: least})
     with pytest.raises(ConfigError, match=rf"{name} = {least - 1} .* of a group") as caught:

@@ -235,10 +235,10 @@ def test_a_bug_after_the_answer_sends_no_second_one() -> None:
 
 
 def test_an_answer_that_comes_later_gives_the_credit_back_once() -> None:
-    bench = Bench(max_session_requests=3)
+    bench = Bench(max_session_requests=16)
     bench.answers = False
     header = encoded(ApiKey.PRODUCE, PRODUCE)
-    for _ in range(4):
+    for _ in range(17):
         bench.send(header)
     assert bench.refusal()[0] is ErrorCode.BUSY
     reply = bench.calls[0][2]
@@ -246,7 +246,7 @@ def test_an_answer_that_comes_later_gives_the_credit_back_once() -> None:
     with pytest.raises(AssertionError, match="B3"):
         reply.send(Done())
     bench.send(header)
-    assert len(bench.calls) == 4
+    assert len(bench.calls) == 17
 
 
 def test_while_stopping_what_writes_is_refused_and_what_reads_is_not() -> None:

@@ -5,8 +5,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from ringlog.client.accumulator import Record
+from ringlog.client.accumulator import Record, Topic
 from ringlog.client.batch import Batch
+from ringlog.client.delivery import Delivery
 from ringlog.client.errors import BufferFull, ClientClosed
 from ringlog.client.room import Ticket
 from ringlog.storage.record_codec import record_size_bound
@@ -131,6 +132,38 @@ def test_a_record_sent_amid_another_waits_for_nobody_who_waits_for_its_thread() 
     assert senders[0].offer() is None, "what it was granted is gone"
     world.end(taken)
     assert woken(senders) == [2, 0]
+
+
+def test_a_record_sent_amid_a_wait_for_room_does_not_wait_behind_that() -> None:
+    """As a signal handler does it: the room of the send beneath lies idle until it returns."""
+    world, first = full(max_block_ms=5_000)
+    accumulator = world.accumulator
+    offer = accumulator.offer
+    others: list[Sender] = []
+
+    def offer_and_be_interrupted(
+        topic: Topic, partition: int, record: Record, ticket: Ticket | None = None
+    ) -> Delivery | None:
+        delivery = offer(topic, partition, record, ticket)
+        if accumulator.room.waiting:
+            del accumulator.offer
+            others.append(Sender(world, 5000))
+            world.end(first)
+            world.end(world.add(b"of the handler").batch)
+        return delivery
+
+    accumulator.offer = offer_and_be_interrupted  # type: ignore[method-assign]  # once
+    world.end(world.add(bytes(5000)).batch)
+    assert woken(others) == [1]
+
+
+def test_who_keeps_order_has_its_room_although_batches_have_grown_since() -> None:
+    world, first = full()
+    senders = [Sender(world, size, keeps_order=True) for size in (3000, 4000, 10)]
+    world.end(first)
+    world.accumulator.measured(senders[0].go_on(), 5000)
+    assert woken(senders) == [1, 1, 1]
+    senders[1].go_on()
 
 
 def test_ctrl_c_anywhere_in_a_send_that_is_granted_room_leaves_none_granted() -> None:

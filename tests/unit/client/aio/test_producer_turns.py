@@ -40,6 +40,19 @@ async def test_sends_that_are_gathered_keep_their_order() -> None:
 
 
 @looped
+async def test_a_task_is_not_taken_for_one_that_has_ended() -> None:
+    """It may get the same address, and was made to give way as one that sends in a loop."""
+    values = [b"%d" % number for number in range(60)]
+    with ScriptedBroker({"t": 1}) as broker:
+        async with AsyncBatchProducer(broker.address, batch_size=4_096) as producer:
+            await (await producer.send("t", b"first", key=b"k"))
+            for pair in zip(values[::2], values[1::2], strict=True):
+                await asyncio.gather(*(producer.send("t", value, key=b"k") for value in pair))
+                await producer.flush()
+        assert broker.values("t") == [b"first", *values]
+
+
+@looped
 async def test_sends_that_wait_for_room_keep_their_order_and_each_waits_once() -> None:
     """Also beside those that begin while others are served."""
     values = [b"%d" % number + bytes(number % 5 * 300) for number in range(400)]
