@@ -248,3 +248,24 @@ def test_dead_letters_are_read_in_a_group(broker: CliBroker) -> None:
     hint = broker.run(*typed, "g").stderr.decode().partition("or: ringlog ")[2]
     broker.output_of(*hint.split())
     assert broker.output_of(*typed, "g") == b"bad\n"
+
+
+def test_what_a_full_file_did_not_take_is_not_acknowledged(
+    broker: CliBroker, tmp_path: Path
+) -> None:
+    """Unbuffered, as in many containers, a write takes a part and raises nothing."""
+    broker.output_of("produce", "lines", stdin=(b"x" * 99 + b"\n") * 1_000)
+    typed = command("consume", "lines", "--group", "g", "--until-end", "-b", broker.address)
+    with (tmp_path / "out").open("wb") as out:
+        done = subprocess.run(
+            ["bash", "-c", 'ulimit -f 10; exec "$@"', "bash", *typed],
+            stdout=out,
+            stderr=subprocess.PIPE,
+            env=environment(PYTHONUNBUFFERED="1"),
+            timeout=PATIENCE_S,
+            check=False,
+        )
+    assert done.returncode == 1, done.stderr
+    with Admin(broker.address) as admin:
+        committed = 1_000 - admin.describe_group("g").lag
+    assert 0 < committed <= (tmp_path / "out").read_bytes().count(b"\n")

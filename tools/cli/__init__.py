@@ -5,14 +5,17 @@ lives in the module of its name and is loaded when it is called.
 
 Invariants:
     CL1 Only commands that exist are listed.
+    CL2 What a command writes leaves whole, or the command fails.
 """
 
 import importlib
+import io
 import os
 import signal
 import sys
 from collections.abc import Sequence
 from pathlib import Path
+from typing import TextIO
 
 import click
 
@@ -77,6 +80,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 def _run_to_its_end(arguments: Sequence[str] | None) -> int:
     if sys.stderr is None:  # closed by whoever started us: nobody wants to be told
         sys.stderr = Path(os.devnull).open("w", encoding="utf-8")  # noqa: SIM115  open to the end
+    stdout = _buffer_stdout()
     code: int = Exit.DONE
     problem: BaseException | None = None
     try:
@@ -86,7 +90,7 @@ def _run_to_its_end(arguments: Sequence[str] | None) -> int:
         if os.environ.get("RINGLOG_DEBUG") and not isinstance(error, KeyboardInterrupt):
             raise
         problem = error
-    unwritten = _flush_stdout()  # first: what was written comes before the line on what failed
+    unwritten = _flush(stdout)  # first: what was written comes before the line on what failed
     problem = problem or unwritten
     if problem is None or isinstance(problem, BrokenPipeError):
         # The reader has seen enough (`| head`): nothing to report, nobody to report to.
@@ -116,9 +120,22 @@ def _run(arguments: Sequence[str] | None) -> int:
     return code if isinstance(code, int) else Exit.DONE
 
 
-def _flush_stdout() -> OSError | None:
+def _buffer_stdout() -> TextIO | None:
+    """The process's standard output, with a buffer also under PYTHONUNBUFFERED (CL2).
+
+    Without one a write may take a part, and says so only by its count. Lines still leave at once.
+    """
+    given = sys.__stdout__
+    if given is None or given is not sys.stdout or not isinstance(given.buffer, io.RawIOBase):
+        return given
+    sys.stdout = open(  # noqa: SIM115  open to the end
+        given.fileno(), "w", 1, given.encoding, given.errors, closefd=False
+    )
+    return sys.stdout
+
+
+def _flush(stdout: TextIO | None) -> OSError | None:
     """Write what waits. What cannot be written is dropped: the interpreter would try it again."""
-    stdout = sys.__stdout__
     if stdout is None:
         return None
     try:
