@@ -314,15 +314,15 @@ class Accumulator:
         spare = self._spare_slots(slot_bytes, record, expected=len(topic.open))
         batch = self._new_batch(topic, partition, record, spare)
         batch.slot_bytes = slot_bytes
-        self._filling[batch] = None
-        self._weigh(batch)
         before = topic.open.get(partition)
         if before is not None:
             self._close(before)
-        # Known to `flush` before anybody can add to it, and to the core before it is sticky.
-        self.live[batch] = None
+        # In one piece: whatever is counted is `live`, and ends. Known to `flush` before anybody can
+        # add to it, and to the core before it is sticky.
+        self._filling[batch] = self.live[batch] = None
         topic.open[partition] = batch
         try:
+            self._weigh(batch)
             self._on_opened(batch)
         except RinglogError as error:
             # Unless a signal handler has sent it, and closed the producer, in between.
@@ -332,10 +332,15 @@ class Accumulator:
                 self.ended(batch)
                 raise
         except BaseException:
-            with contextlib.suppress(RinglogError):  # its handler may have closed the producer
-                self._on_opened(batch)  # Ctrl-C: later records will be added to it
+            self._tell_after_all(batch)
             raise
         return Delivery(batch, 0)
+
+    def _tell_after_all(self, batch: Batch) -> None:
+        """Ctrl-C came between a batch's getting `live` and the word of it: it has to end."""
+        self._weigh(batch)
+        with contextlib.suppress(RinglogError):  # its handler may have closed the producer
+            self._on_opened(batch)
 
     def _add_aside(
         self, topic: Topic, partition: int, record: Record, ticket: Ticket | None
@@ -365,7 +370,11 @@ class Accumulator:
         self.room.used_bytes += record.size_bytes
         batch.reserved_bytes = record.size_bytes
         self.live[batch] = None
-        self._on_opened(batch)
+        try:
+            self._on_opened(batch)
+        except BaseException:
+            self._tell_after_all(batch)
+            raise
         return Delivery(batch, 0)
 
     def _new_batch(self, topic: Topic, partition: int, record: Record, spare: int) -> Batch:

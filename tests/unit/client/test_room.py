@@ -186,6 +186,30 @@ def test_ctrl_c_anywhere_in_a_send_that_is_granted_room_leaves_none_granted() ->
         assert room.unused_bytes - room.free_bytes == next(iter(room.granted)).size_bytes
 
 
+@pytest.mark.parametrize("is_aside", [False, True])
+def test_ctrl_c_anywhere_in_a_send_that_opens_a_batch_leaves_no_room_taken(is_aside: bool) -> None:
+    worlds: list[World] = []
+
+    def begin() -> None:
+        worlds.append(world := World(batch_size=1))
+        world.add(b"before")
+        world.accumulator._is_busy = is_aside
+
+        def on_opened(batch: Batch) -> None:  # in Python, where Ctrl-C can come
+            world.opened.append(batch)
+
+        world.accumulator._on_opened = on_opened
+
+    def ctrl_c() -> None:
+        raise KeyboardInterrupt
+
+    assert interrupt_everywhere(lambda: worlds[-1].add(b"v"), ctrl_c, begin=begin) > 20
+    for world in worlds:
+        for batch in dict.fromkeys(world.opened):
+            world.end(batch)
+        assert (world.accumulator.room.used_bytes, world.accumulator.live) == (0, {})
+
+
 def test_threads_that_send_without_a_pause_take_turns() -> None:
     """There is room for one record at a time, and it comes when all of them wait."""
     world, _ = full(max_block_ms=60_000, batch_size=1)
