@@ -80,7 +80,10 @@ def test_a_benchmark_leaves_neither_processes_nor_data(
     assert processes_at(tmp_path)
     end(program)
     _, said = program.communicate(timeout=PATIENCE_S)
-    assert (program.returncode, said.strip()) == (code, b"")
+    assert said.strip() == b""
+    # A second Ctrl-C may find only the interpreter's own end left, and kill it: 130 to a shell.
+    killed = -signal.SIGINT if end is by_somebody_who_insists else code
+    assert program.returncode in {code, killed}
     assert not processes_at(tmp_path)
     assert not list(tmp_path.iterdir())
 

@@ -196,7 +196,7 @@ def test_ctrl_c_anywhere_in_a_send_that_opens_a_batch_leaves_no_room_taken(is_as
         world.accumulator._is_busy = is_aside
 
         def on_opened(batch: Batch) -> None:  # in Python, where Ctrl-C can come
-            world.opened.append(batch)
+            world.opened.extend([batch])
 
         world.accumulator._on_opened = on_opened
 
