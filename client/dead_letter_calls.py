@@ -107,8 +107,9 @@ class DeadLetterCalls(GroupAdminCalls):
         total = sum(end - start for rows in ends.values() for start, end in rows)
         counts = Counts(total, on_progress)
         for box, rows in ends.items():
+            # Also before a real run: the question takes the ledger back where letters were lost.
+            brought = yield from self._brought(box)
             if dry_run:
-                brought = yield from self._brought(box)
                 kept = [Kept(brought[number], 0) for number in range(box.partitions)]
                 yield from self._redrive(box, None, limits, counts).run(rows, kept)
             else:

@@ -143,7 +143,7 @@ def _member(
 
 def _partition(desk: Desk, group_id: str, group: Group, key: PartitionKey) -> GroupPartition:
     ledger = group.ledger(key)
-    ends = desk.ends.known(key)
+    ends = desk.ends_for(ledger)
     trouble, hint = _trouble(desk, group_id, key, ledger)
     return GroupPartition(
         _name_of(desk, group, key[0]),

@@ -287,10 +287,10 @@ class Attendance:
         return self._is_shared or self.group.membership.owners.get(key) == member_id
 
     def _handed_end(self, member_id: str, key: PartitionKey) -> int:
-        ends = self._desk.ends.known(key)
+        ledger = self.group.ledger(key)
+        ends = self._desk.ends_for(ledger)
         if ends is None:
             return 0  # nobody reads what no leader tells of
-        ledger = self.group.ledger(key)
         # One that has not said yet: what it had beyond this is found by one more loss.
         unknown = ledger.careful_until or ledger.committed + UNKNOWN_HAND
         handed = self.handed.get((member_id, key), unknown)

@@ -11,8 +11,8 @@ Invariants:
         asked after it was named. Where no leader gives it the member is told to ask again.
     CE3 What hinders one partition does not hinder the others of the request, and each row of the
         answer says what became of it. A request that is to be sent again is refused as a whole.
-    CE4 An offset is stored with the epoch of the end that it was held against: else a change of
-        leaders below it would look like a loss (`broker.groups.rewinds`).
+    CE4 An offset is stored with the epoch of the end that it was held against, or a later one that
+        is known by then: else a change of leaders would look like a loss (`broker.groups.rewinds`).
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -49,14 +49,18 @@ class Commits:
     """See the module."""
 
     def __init__(
-        self, desk: Desk, attendance: Attendance, on_moved: Callable[[Iterable[PartitionKey]], None]
+        self,
+        desk: Desk,
+        attendance: Attendance,
+        rewinds: Rewinds,
+        on_moved: Callable[[Iterable[PartitionKey]], None],
     ) -> None:
         """`on_moved` is told where offsets have moved: there may be records to hand out."""
         self._desk = desk
         self._attendance = attendance
         self._group = attendance.group
         self._on_moved = on_moved
-        self._rewinds = Rewinds(desk, attendance)
+        self._rewinds = rewinds
         self._waiting: set[Reply] = set()
 
     def commit(self, request: CommitOffsetsRequest, reply: Reply) -> None:
@@ -126,8 +130,13 @@ class Commits:
 
     def _reset(self, request: ResetGroupRequest, reply: Reply, ends: NewEnds) -> None:
         for row in request.partitions:
-            _refuse_beyond(request.topic, (request.topic_uuid, row.partition), row.offset, ends)
-            self._rewinds.follow((request.topic_uuid, row.partition))
+            key = (request.topic_uuid, row.partition)
+            _refuse_beyond(request.topic, key, row.offset, ends)
+            self._rewinds.follow(key)
+            if self._group.ledger(key).parking and not self._is_told(ends, key):
+                # These outlive the reset, and would pass for records of its epoch.
+                self._rewinds.catch_up([key])
+                raise _silent(request.topic, row.partition)
         commands, keys = reset(self._desk, request, self._group, partial(self._epoch_of, ends))
         self._attendance.change_ledgers(commands, keys)
         self._desk.answer(reply, Done())
@@ -156,7 +165,7 @@ class Commits:
         """See CE4."""
         end, ledger, known = ends.get(key), self._group.ledger(key), self._desk.ends.epoch(key)
         if end is not None:
-            return end.epoch
+            return end.epoch if known is None or end.epoch == NO_EPOCH else max(end.epoch, known)
         return ledger.log_epoch if ledger.has_begun or known is None else known
 
     def _commit_one(
@@ -171,7 +180,7 @@ class Commits:
                 commands = ledger.begin(row.offset, row.leader_epoch, log_epoch=epoch)
             else:
                 # What retention has passed meanwhile is no way back.
-                known = self._desk.ends.known(key)
+                known = self._desk.ends_for(ledger)
                 log_start = (
                     0 if known is None or row.is_seek else min(known.log_start, ledger.committed)
                 )

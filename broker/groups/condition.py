@@ -39,7 +39,7 @@ def condition_of(group_id: str, group: Group, desk: Desk, subscribed: Iterable[s
             letters = "1 record" if count == 1 else f"{count} records"
             why = f"{letters} of {name} cannot be parked: {trouble.cause}"
             return Health("stuck", why, trouble.hint)
-        end = desk.ends.end_below(key, ledger.committed)
+        end = desk.ends.end_below(key, ledger.committed) if desk.ends_for(ledger) else None
         if end is not None:
             topic = group.topics.get(key[0], "")
             return Health("stuck", *behind_end(group_id, topic, key[1], ledger.committed, end))

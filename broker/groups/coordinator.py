@@ -29,6 +29,7 @@ from ringlog.broker.groups.deliveries import Deliveries
 from ringlog.broker.groups.desk import Desk
 from ringlog.broker.groups.group import Group
 from ringlog.broker.groups.letters import Letters
+from ringlog.broker.groups.parking import Letter
 from ringlog.broker.groups.rewinds import Rewinds
 from ringlog.broker.groups.settings import Settings, altered
 from ringlog.broker.retention_clock import RetentionClock
@@ -87,9 +88,9 @@ class _Seat:
 
         self._is_dropped = False
         self.attendance = Attendance(desk, group_id, group, on_ends, park)
-        self.rewinds = Rewinds(desk, self.attendance)
-        self.deliveries = Deliveries(desk, self.attendance, park)
-        self.commits = Commits(desk, self.attendance, self.deliveries.on_moved)
+        self.rewinds = Rewinds(desk, self.attendance, park)
+        self.deliveries = Deliveries(desk, self.attendance, self.rewinds, park)
+        self.commits = Commits(desk, self.attendance, self.rewinds, self.deliveries.on_moved)
 
     def drop(self, error: BrokerError) -> None:
         """Answer everybody who waits."""
@@ -97,6 +98,7 @@ class _Seat:
         self.attendance.drop(error)
         self.deliveries.drop(error)
         self.commits.drop(error)
+        self.rewinds.drop(error)
 
 
 class GroupCoordinator:
@@ -108,7 +110,7 @@ class GroupCoordinator:
         """Go on where the state in `desk` stands."""
         self.desk = desk
         self._retention_clock = retention_clock
-        self.letters = Letters(desk, self._on_settled, self._on_trouble)
+        self.letters = Letters(desk, self._on_settled, self._on_trouble, self._on_unread)
         self._offsets_retention_ms = offsets_retention_ms
         self._seats: dict[str, _Seat] = {}
         self._expiry: Timer | None = None
@@ -157,9 +159,10 @@ class GroupCoordinator:
 
     def fetch_committed(self, request: FetchCommittedRequest, reply: Reply) -> None:
         """Read committed offsets; a group that is not there has none."""
-        desk = self.desk
-        desk.answer_read(
-            reply, lambda: committed_offsets(desk, desk.groups.get(request.group_id), request)
+        desk, group_id = self.desk, request.group_id
+        teller = desk if desk.groups.get(group_id) is None else self._seat(group_id).rewinds
+        teller.answer_read(
+            reply, lambda: committed_offsets(desk, desk.groups.get(group_id), request)
         )
 
     def list_groups(self, request: ListGroupsRequest, reply: Reply) -> None:
@@ -175,8 +178,7 @@ class GroupCoordinator:
             seat = self._seat(request.group_id)
             return describe(self.desk, request.group_id, group, seat.attendance)
 
-        self._group(request.group_id)
-        self.desk.answer_read(reply, make)
+        self._seat(request.group_id).rewinds.answer_read(reply, make)
 
     def alter(self, request: AlterGroupRequest, reply: Reply) -> None:
         """Change settings."""
@@ -225,6 +227,12 @@ class GroupCoordinator:
         seat = self._seats.get(group_id)
         if seat is not None:
             seat.attendance.tell_health()
+
+    def _on_unread(self, letter: Letter) -> None:
+        """A record is not there to be copied: its log may have lost it."""
+        seat = self._seats.get(letter.group_id)
+        if seat is not None:
+            seat.rewinds.catch_up([(letter.topic_uuid, letter.partition)])
 
     # -- groups ----------------------------------------------------------------------------
 

@@ -85,13 +85,17 @@ class Deliveries:
     """See the module."""
 
     def __init__(
-        self, desk: Desk, attendance: Attendance, park: Callable[[PartitionKey], None]
+        self,
+        desk: Desk,
+        attendance: Attendance,
+        rewinds: Rewinds,
+        park: Callable[[PartitionKey], None],
     ) -> None:
         """Begin with what the ledgers hold. `park` is called where records wait for copies."""
         self._desk = desk
         self._attendance = attendance
         self._park = park
-        self._rewinds = Rewinds(desk, attendance)
+        self._rewinds = rewinds
         self.group_id = attendance.group_id
         self.group = attendance.group
         self._hungry: dict[str, _Hungry] = {}
@@ -147,7 +151,7 @@ class Deliveries:
         ledger = self.group.ledger(key)
         try:
             self._refuse_stranger(request.member_id, request.member_epoch, ledger, row)
-            ends = self._desk.ends.known(key)
+            ends = self._desk.ends_for(ledger)
             if ends is None:
                 raise Busy(
                     "the leader of the partition does not say how far its log goes",
@@ -306,7 +310,7 @@ class Deliveries:
             for key in keys:
                 if left <= 0:
                     return found
-                ends = self._desk.ends.known(key)
+                ends = self._desk.ends_for(group.ledger(key))
                 if ends is None:
                     continue
                 lot = self._lots.size(key, now_ms, request.handlers)
@@ -344,7 +348,8 @@ class Deliveries:
 
     def _has_lot(self, key: PartitionKey) -> bool:
         """Whether a partition has something to be given out alone now."""
-        ledger, ends = self.group.ledger(key), self._desk.ends.known(key)
+        ledger = self.group.ledger(key)
+        ends = self._desk.ends_for(ledger)
         if ends is None or not ledger.has_begun:
             return False
         return first_careful(ledger, ends.high_watermark, self._desk.log.now_ms()) is not None
@@ -428,11 +433,11 @@ class Deliveries:
 
     def _pass_gone(self, key: PartitionKey) -> None:
         """Nobody waits for what retention took."""
-        ends = self._desk.ends.known(key)
-        ledger = self.group.ledgers.get(key)
+        ledger = self.group.ledger(key)
+        ends = self._desk.ends_for(ledger)
         # Until an owner was told the offset it stays: a reader that begins there meets the gap.
         is_met = self._is_shared or self._attendance.is_told(key)
-        if ends is None or ledger is None or not is_met:
+        if ends is None or not is_met:
             return
         gone = ledger.gone(ends.log_start)
         missed = ledger.unsettled(0, ends.log_start) if gone and self._is_shared else ()

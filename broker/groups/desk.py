@@ -7,6 +7,8 @@ Invariants:
         is not applied.
     DK2 An answer leaves only once everything that was appended before it was made is committed;
         with an error its outcome is unknown, and the error says so.
+    DK3 A ledger is judged by, and grows under, `ends_for` alone: none of a leader that it has yet
+        to follow. What it took from those would look lost (`broker.groups.rewinds`).
 """
 
 import random
@@ -15,11 +17,13 @@ from typing import Protocol
 
 from ringlog.broker.groups.assignors import PartitionKey, TopicShape
 from ringlog.broker.groups.commands import Command
-from ringlog.broker.groups.ends import EndsBook
+from ringlog.broker.groups.ends import Ends, EndsBook
 from ringlog.broker.groups.group import Groups
 from ringlog.broker.groups.group_log import GroupLog
+from ringlog.broker.groups.ledger import Ledger
 from ringlog.broker.groups.parking import Parker
 from ringlog.broker.shell import Reply, Shell
+from ringlog.client.epochs import NO_EPOCH
 from ringlog.client.errors import BrokerError
 from ringlog.client.message import Message
 
@@ -83,6 +87,14 @@ class Desk:
         self.rng = rng
         self.broker_id = broker_id
         self.is_dropped = False
+
+    def ends_for(self, ledger: Ledger) -> Ends | None:
+        """What is known of its partition; None too until it has followed that leader (DK3)."""
+        key = (ledger.topic_uuid, ledger.partition)
+        epoch, own = self.ends.epoch(key), ledger.log_epoch
+        if epoch is not None and own != NO_EPOCH and (epoch > own or epoch == NO_EPOCH):
+            return None
+        return self.ends.known(key)
 
     def change(self, group_id: str, commands: Sequence[Command]) -> None:
         """Append commands and apply them (DK1).

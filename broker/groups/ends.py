@@ -50,6 +50,9 @@ ASK_TIMEOUT_MS = 3 * WAIT_MS + 5_000
 ANEW_TIMEOUT_MS = 3_000
 """How long somebody waits for the answer to `EndsBook.ask_anew`."""
 
+GLANCE_MS = 1_500
+"""How long somebody waits in `EndsBook.when_known`: time for a second and a third question."""
+
 Key = tuple[bytes, int]
 """(topic UUID, partition)."""
 
@@ -200,6 +203,33 @@ class EndsBook:
                 row.listeners.discard(on_ends)
                 if not row.listeners:
                     del self._watched[key]
+
+    def when_known(self, asked: Mapping[Key, str], then: Callable[[], None]) -> None:
+        """Follow partitions, named with their topics, until `then` has had a look at them.
+
+        That is once all are known, at once if they are, and after `GLANCE_MS` at the latest.
+        Nobody waits for a leader that is known not to answer.
+        """
+        missing = {key for key in asked if self.known(key) is None and self.trouble(key) is None}
+        if not missing:
+            then()
+            return
+
+        def heard(key: Key) -> None:
+            missing.discard(key)
+            if not missing:
+                timer.cancel()
+                look()
+
+        def look() -> None:
+            try:
+                then()
+            finally:
+                self.forget(asked, heard)
+
+        timer = self._clock.call_at(self._clock.monotonic_ms() + GLANCE_MS, look)
+        for key, topic in asked.items():
+            self.watch(topic, *key, heard)
 
     def ask_anew(self, asked: Mapping[Key, str], on_ends: Callable[[NewEnds], None]) -> None:
         """Where partitions, named with their topics, end by now (EN4), watched or not."""

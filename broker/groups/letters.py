@@ -26,11 +26,18 @@ OnGroup = Callable[[str], None]
 class Letters:
     """One per coordinator (`broker.groups.parking.Owner`)."""
 
-    def __init__(self, desk: Desk, on_settled: OnGroup, on_trouble: OnGroup) -> None:
-        """Told are groups of which a record was settled, and such as wait for copies in vain."""
+    def __init__(
+        self,
+        desk: Desk,
+        on_settled: OnGroup,
+        on_trouble: OnGroup,
+        on_unread: Callable[[Letter], None],
+    ) -> None:
+        """Told are groups that settled a record or wait for copies in vain, and letters unread."""
         self._desk = desk
         self._on_settled = on_settled
         self.troubled = on_trouble
+        self.unread = on_unread
 
     def next_letter(self, group_id: str, topic_uuid: bytes, partition: int) -> Letter | None:
         """The first record of a ledger that is to be copied."""
@@ -57,6 +64,7 @@ class Letters:
                 if numbers is None
                 else Numbers(numbers.producer_id, numbers.producer_epoch, numbers.sequence),
                 has_topic=self._desk.has_letters(letters, (topic_uuid, partition), group_id),
+                log_epoch=ledger.log_epoch,
             )
         return None
 

@@ -17,6 +17,8 @@ Invariants:
         parked; nothing is gone but what lies below a log start, for all before it goes with it.
     PK5 A dead-letter topic that is not there, or has fewer partitions than its source by now, is
         made or grown by the controller before the copy: the first dead letter makes it.
+    PK6 A record of a later epoch than its ledger is not the one that failed, and is not copied: it
+        has taken the offset of one that the log has lost.
 
 Source: KIP-1191 (dead letters of share groups) for the idea of the broker as the writer.
 """
@@ -28,6 +30,7 @@ from typing import NamedTuple, Protocol
 
 from ringlog.broker.groups.courier import Courier
 from ringlog.broker.shell import Timer
+from ringlog.client.epochs import NO_EPOCH
 from ringlog.client.errors import (
     BatchTooLarge,
     BrokerError,
@@ -49,6 +52,7 @@ from ringlog.client.messages import (
 )
 from ringlog.client.requests import AT_CONTROLLER, Answer, AtLeader, Route
 from ringlog.storage.errors import CodecMissing, CorruptBatch
+from ringlog.storage.record_batch import read_header
 from ringlog.storage.record_codec import Record, decode_records, encode_batch
 from ringlog.storage.types import NO_TIMESTAMP, Buffer
 
@@ -87,6 +91,8 @@ class Letter(NamedTuple):
     """None: the copy was never numbered."""
     has_topic: bool = True
     """Whether the dead-letter topic is there, has that partition, and is the group's own."""
+    log_epoch: int = NO_EPOCH
+    """Of its ledger: the record was written in this epoch or before."""
 
 
 class Owner(Protocol):
@@ -105,6 +111,9 @@ class Owner(Protocol):
 
     def gone(self, letter: Letter, log_start: int) -> None:
         """Retention took the record. Raises as `parked`."""
+
+    def unread(self, letter: Letter) -> None:
+        """The record could not be read; that is tried again, unless its copies are stopped."""
 
     def troubled(self, group_id: str) -> None:
         """Copies of a group do not get on, since now."""
@@ -156,7 +165,13 @@ class Parker:
     def forget(self, group_id: str) -> None:
         """A group is deleted: what is under way for it is nothing to the next one of its name."""
         for key in [key for key in self._copiers if key[0] == group_id]:
-            self._copiers.pop(key).stop()
+            self.stop(*key)
+
+    def stop(self, group_id: str, topic_uuid: bytes, partition: int) -> None:
+        """Give up what is under way for a ledger; `look` begins anew, as after a failover."""
+        copier = self._copiers.pop((group_id, topic_uuid, partition), None)
+        if copier is not None:
+            copier.stop()
 
     def ended(self, key: tuple[str, bytes, int]) -> None:
         """A ledger has nothing to copy any more."""
@@ -238,9 +253,9 @@ class _Copier:
             if result.error is not None and letter.offset >= result.log_start:
                 raise error_from(result.error)
             frame = answer.frames[result.frame] if result.frame >= 0 else b""
-            record = _record_at(letter.offset, frame)
+            record = _record_of(letter, frame)
         except RinglogError as error:
-            self._failed(letter, error)
+            self._unread(letter, error)
             return
         except (CorruptBatch, CodecMissing) as error:
             self._failed(
@@ -253,11 +268,15 @@ class _Copier:
             self._settle(partial(self._owner.gone, letter, letter.offset + 1))
         elif record is None:
             # Compaction took it, or the leader does not know its high watermark yet.
-            self._failed(letter, RinglogError(f"offset {letter.offset} could not be read"))
+            self._unread(letter, RinglogError(f"offset {letter.offset} could not be read"))
         elif letter.numbers is None:
             self._number(letter, record)
         else:
             self._write(letter, record, letter.numbers)
+
+    def _unread(self, letter: Letter, error: RinglogError) -> None:
+        self._failed(letter, error)
+        self._owner.unread(letter)
 
     def _number(self, letter: Letter, record: Record) -> None:
         numbers = Numbers(self._producer_id, 0, self._sequence)
@@ -378,10 +397,16 @@ def _silence(route: Route) -> RinglogError:
     )
 
 
-def _record_at(offset: int, frame: Buffer) -> Record | None:
-    """The record at `offset` in the first batch of an answer."""
+def _record_of(letter: Letter, frame: Buffer) -> Record | None:
+    """Its record in the first batch of an answer. Raises RinglogError: another is there (PK6)."""
     if len(frame) == 0:
         return None
+    offset = letter.offset
+    if NO_EPOCH < letter.log_epoch < read_header(frame).leader_epoch:
+        raise RinglogError(
+            f"the log has lost the record at offset {offset}",
+            hint="the group goes back by itself once the leader says where its log parts",
+        )
     return next((one for one in decode_records(frame) if one.offset == offset), None)
 
 

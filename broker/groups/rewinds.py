@@ -11,20 +11,26 @@ Invariants:
     RW3 What a member says it has read costs that member its partition at most, and moves no offset.
     RW4 Where an epoch is not known, because an older broker leads or has coordinated, nothing is
         taken back.
+    RW5 A ledger that no member reads follows when somebody asks about it, or its copies fail. No
+        copy that was begun before it went back settles anything after.
 
 Source: KIP-320; decision 0069.
 """
 
 import logging
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from contextlib import suppress
 
 from ringlog.broker.groups.assignors import PartitionKey
 from ringlog.broker.groups.attendance import Attendance
 from ringlog.broker.groups.commands import OffsetCommitted, Settled
 from ringlog.broker.groups.desk import Desk
 from ringlog.broker.groups.ledger import Ledger
+from ringlog.broker.shell import Reply
 from ringlog.client.epochs import NO_EPOCH
+from ringlog.client.errors import BrokerError
 from ringlog.client.group_messages import CommitPartition, SettlePartition
+from ringlog.client.message import Message
 
 _log = logging.getLogger(__name__)
 
@@ -32,10 +38,16 @@ _log = logging.getLogger(__name__)
 class Rewinds:
     """Of one group, while this broker coordinates it. Calls raise BrokerError: not logged."""
 
-    def __init__(self, desk: Desk, attendance: Attendance) -> None:
+    def __init__(
+        self, desk: Desk, attendance: Attendance, park: Callable[[PartitionKey], None]
+    ) -> None:
+        """`park` is called where records may wait for copies."""
         self._desk = desk
         self._attendance = attendance
         self._group = attendance.group
+        self._park = park
+        self._waiting: set[Reply] = set()
+        self._is_dropped = False
 
     def follow(self, key: PartitionKey) -> None:
         """Bring a ledger to the epoch of the ends that are known, before it is judged by them."""
@@ -50,6 +62,45 @@ class Rewinds:
                 self._rewind(ledger, cut, epoch)
                 return
         self._desk.change(self._attendance.group_id, [Settled(*key, [], log_epoch=epoch)])
+
+    def catch_up(
+        self, keys: Iterable[PartitionKey], then: Callable[[], None] = lambda: None
+    ) -> None:
+        """Follow leaders that nobody may be listening to (RW5), as far as they answer soon."""
+        group, topics = self._group, self._desk.topics()
+        asked = {
+            key: name
+            for key in keys
+            if (name := group.topics.get(key[0], "")) in topics
+            and topics[name].topic_uuid == key[0]
+        }
+
+        def known() -> None:
+            if self._is_dropped:
+                return
+            with suppress(BrokerError):  # a group is to be described also while its log is full
+                for key in asked:
+                    self.follow(key)
+            then()
+
+        self._desk.ends.when_known(asked, known)
+
+    def answer_read(self, reply: Reply, make: Callable[[], Message]) -> None:
+        """`Desk.answer_read` for offsets: they are to be of the logs that there are now."""
+
+        def answer() -> None:
+            self._waiting.remove(reply)
+            self._desk.answer_read(reply, make)
+
+        self._waiting.add(reply)
+        self.catch_up(self._group.ledgers, answer)
+
+    def drop(self, error: BrokerError) -> None:
+        """Answer everybody who waits with `error`."""
+        self._is_dropped = True
+        waiting, self._waiting = self._waiting, set()
+        for reply in waiting:
+            reply.fail(error)
 
     def hear(
         self, member_id: str, member_epoch: int, rows: Iterable[SettlePartition | CommitPartition]
@@ -79,6 +130,8 @@ class Rewinds:
         said = (ledger.leader_epoch, ledger.metadata) if before <= cut else (NO_EPOCH, "")
         back = OffsetCommitted(*key, min(before, cut), *said, log_epoch=epoch, cut=cut)
         self._attendance.change_ledgers([*let_go, back], [key])
+        self._desk.parker.stop(self._attendance.group_id, *key)
+        self._park(key)
         _log.warning(
             "%s has lost its records from offset %d on: group %r, whose committed offset was %d, "
             "gets those that take their offsets",

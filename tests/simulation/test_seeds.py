@@ -46,6 +46,11 @@ def test_a_damaged_leader_leaves_though_nobody_can_catch_up_with_it() -> None:
     assert passes(run_seed(50_062, 4_000))
 
 
+def test_new_leaders_of_many_partitions_take_no_group_of_mode_shared_back() -> None:
+    """Red where news of one partition leased records of another that had yet to follow (GR6)."""
+    assert passes(run_seed(1_760, 5_000))
+
+
 def test_with_acks_0_an_answer_that_is_lost_stores_nothing_twice() -> None:
     """Red where such batches had no sequences."""
     for seed in (427, 914):

@@ -329,7 +329,7 @@ def test_letters_that_are_purged_under_a_run_end_it_with_a_word() -> None:
     parked(desk, 3)
 
     def purge(body: Message) -> bool:
-        if isinstance(body, FetchCommittedRequest):
+        if isinstance(body, FetchCommittedRequest) and not body.with_settled:  # as a member
             desk.bench.delete_records(2, topic=f"{TOPIC}.{GROUP}.dlq")
         return False
 

@@ -132,8 +132,11 @@ def again(bench: Bench, courier: LoopCourier, mode: CrashMode = CrashMode.LOSE_A
     return after
 
 
-def shortened(*, hears_epochs: bool = True) -> Bench:
-    """The life after a power cut: the group has settled 10 records, and the log has lost them."""
+def shortened() -> Bench:
+    """The life after a power cut: the group has settled 10 records, and the log has lost them.
+
+    Its leader tells no epochs, or the group would go back.
+    """
     bench, _, topic_uuid = office(1)
     body = m.AlterTopicRequest(TOPIC, {"flush.policy": "os"}, 10_000)
     bench.send(m.ApiKey.ALTER_TOPIC, body)
@@ -145,7 +148,7 @@ def shortened(*, hears_epochs: bool = True) -> Bench:
     user.settle(topic_uuid, [0, 10])
     user.beat(epoch=-1)
     courier = LoopCourier()
-    courier.hears_epochs = hears_epochs
+    courier.hears_epochs = False
     after = again(bench, courier)
     assert (committed(after), after.offset_at(m.LATEST, topic=TOPIC)) == ({0: 10}, 0)
     return after

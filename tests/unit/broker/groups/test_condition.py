@@ -59,8 +59,8 @@ def test_a_record_on_its_way_to_the_dead_letters_is_waited_for() -> None:
     group = Group(steps.settings)
     group.ledgers[UUID, 0] = steps.ledger
     parker = SimpleNamespace(trouble=lambda *_: None)
-    ends, log = SimpleNamespace(end_below=lambda *_: None), SimpleNamespace(now_ms=lambda: 0)
-    desk = SimpleNamespace(parker=parker, topics=dict, ends=ends, log=log)
+    log = SimpleNamespace(now_ms=lambda: 0)
+    desk = SimpleNamespace(parker=parker, topics=dict, ends_for=lambda _: None, log=log)
     found = condition_of("g", group, cast("Desk", desk), [])
     assert found.state == "waiting"
     assert "on its way to the dead letters" in found.why
@@ -68,7 +68,7 @@ def test_a_record_on_its_way_to_the_dead_letters_is_waited_for() -> None:
 
 def test_a_log_that_came_back_shorter_is_told_until_the_group_is_reset() -> None:
     """Where no epoch says from which offset on: else the group goes back by itself."""
-    bench = shortened(hears_epochs=False)
+    bench = shortened()
     fill(bench, 3)
     user = User(bench, "next")
     user.join()

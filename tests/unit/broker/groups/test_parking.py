@@ -110,6 +110,9 @@ class World:
         self.waiting.remove(letter.offset)
         self.log.append(f"gone below {log_start}")
 
+    def unread(self, letter: Letter) -> None:
+        """No log of this world loses records."""
+
     def troubled(self, group_id: str) -> None:
         self.troubled_groups.append(group_id)
 

@@ -1,6 +1,7 @@
 """Groups go back where a log has lost records, and nowhere else."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from typing import Any
 
 import msgspec
 import pytest
@@ -13,12 +14,14 @@ from ringlog.broker.groups.commands import (
     encode_commands,
 )
 from ringlog.broker.groups.desk import Desk
+from ringlog.broker.groups.ends import GLANCE_MS, EndsBook, NewEnd, NewEnds
 from ringlog.broker.groups.ledger import Ledger
+from ringlog.broker.groups.parking import LONGEST_PAUSE_MS
 from ringlog.client import group_admin_messages as ga
 from ringlog.client import group_messages as g
 from ringlog.client import messages as m
 from ringlog.client.epochs import EpochOffsets
-from ringlog.client.errors import Busy, FencedMember, UnknownMember, error_from
+from ringlog.client.errors import BrokerStopping, Busy, FencedMember, UnknownMember, error_from
 from ringlog.client.replica_messages import WatchEndsRequest
 from tests.unit.broker.core_bench import FakeReply
 from tests.unit.broker.groups import ledger_steps
@@ -28,14 +31,18 @@ from tests.unit.broker.groups.office_bench import (
     LoopCourier,
     User,
     again,
+    committed,
     described,
     fill,
     nack,
     office,
+    records_of,
 )
 
 OLD = ((1, 20),)
 """What a member has read of the first life."""
+
+DLQ = f"{TOPIC}.{GROUP}.dlq"
 
 
 class Lives:
@@ -90,6 +97,32 @@ class Lives:
         before = self.user.epoch
         self.user.beat()
         return self.user.held[self.uuid, 0].ledger if self.user.epoch > before else None
+
+
+def deaf_to(kind: type[m.Message], courier: LoopCourier | None = None) -> LoopCourier:
+    """Requests of that kind reach nobody."""
+    courier = courier or LoopCourier()
+    courier.refuse = lambda body: Busy("later") if isinstance(body, kind) else None
+    return courier
+
+
+def hold_back(
+    monkeypatch: pytest.MonkeyPatch, courier: LoopCourier, kind: type[m.Message]
+) -> list[Callable[[], None]]:
+    """The first answer to a request of that kind comes when what is in the list is called."""
+    ask = courier.ask
+    late: list[Callable[[], None]] = []
+    held: list[m.Message] = []
+
+    def slowly(*asked: Any, **named: Any) -> None:  # noqa: ANN401  as `ask` takes them
+        if isinstance(asked[1], kind) and not held:
+            held.append(asked[1])
+            on_done = named["on_done"]
+            named["on_done"] = lambda answer: late.append(lambda: on_done(answer))
+        ask(*asked, **named)
+
+    monkeypatch.setattr(courier, "ask", slowly)
+    return late
 
 
 def refuse(monkeypatch: pytest.MonkeyPatch, kind: type[Command]) -> None:
@@ -205,8 +238,7 @@ def test_an_offset_that_was_reset_to_is_taken_back_by_a_later_loss() -> None:
 
 
 def test_a_commit_ahead_waits_until_the_ledger_has_followed_its_leader() -> None:
-    lives, courier = Lives(policy="majority"), LoopCourier()
-    courier.refuse = lambda body: Busy("later") if isinstance(body, WatchEndsRequest) else None
+    lives, courier = Lives(policy="majority"), deaf_to(WatchEndsRequest)
     lives.power_cut(courier=courier)
     assert isinstance(lives.commit(40).error, Busy)
     courier.refuse = lambda _body: None
@@ -243,6 +275,125 @@ def test_nothing_is_leased_before_the_ledger_has_followed(monkeypatch: pytest.Mo
     refuse(monkeypatch, Settled)
     lives.power_cut()
     assert isinstance(lives.user.acquire(100).error, Busy)
+
+
+def test_news_of_one_partition_leases_nothing_of_another_that_has_yet_to_follow() -> None:
+    bench, _, _ = office(2)
+    user = User(bench)
+    user.join(group_mode="shared")
+    user.begin()
+    courier = deaf_to(WatchEndsRequest)
+    bench = user.bench = again(bench, courier)
+    for partition in (0, 1):
+        fill(bench, 3, partition)
+    waiting = user.acquire(100, wait_ms=5_000)
+    courier.refuse = lambda _body: None
+    bench.advance(1_000)  # one answer tells of both
+    assert waiting.result(g.AcquireResponse).ranges
+    assert len(described(bench).members) == 1, "nothing was lost, so nobody is put out"
+
+
+def test_an_end_that_was_told_before_a_change_of_leaders_takes_no_ledger_back_to_that_epoch(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    lives, courier = Lives(policy="majority"), deaf_to(WatchEndsRequest)
+    ask_anew = EndsBook.ask_anew
+
+    def of_the_first_life(book: EndsBook, asked: Any, then: Callable[[NewEnds], None]) -> None:  # noqa: ANN401  passed on
+        ask_anew(book, asked, lambda _: late.append(lambda: then({(lives.uuid, 0): NewEnd(20, 1)})))
+
+    late: list[Callable[[], None]] = []
+    monkeypatch.setattr(EndsBook, "ask_anew", of_the_first_life)
+    lives.power_cut(courier=courier)
+    reply = lives.commit(20)
+    courier.refuse = lambda _body: None
+    lives.bench.advance(1_000)
+    lives.user.settle(lives.uuid, [30, 45])
+    late[0]()
+    lives.user.settle(lives.uuid, [20, 30])
+    assert reply.result(g.CommitOffsetsResponse).results[0].error is None
+    assert lives.progress == (45, 0)
+
+
+def parking_lives() -> Lives:
+    """A group without members that has yet to copy records 8 to 11."""
+    lives = Lives()
+    deaf_to(m.FetchRequest, lives.courier)
+    lives.user.settle(lives.uuid, [0, 8], [nack(at, 1, kind=g.REJECT) for at in range(8, 12)])
+    lives.leave()
+    return lives
+
+
+@pytest.mark.parametrize("new", [0, 25])
+def test_a_group_without_members_copies_what_failed_and_not_what_took_its_offset(new: int) -> None:
+    lives, courier = parking_lives(), deaf_to(g.PrepareGroupRequest)
+    lives.bench.advance(100)
+    lives.bench.delete(DLQ)  # so nothing is read before the new records are there
+    lives.bench = again(lives.bench, courier)
+    if new:
+        fill(lives.bench, new)
+    courier.refuse = lambda _body: None
+    lives.bench.advance(2 * LONGEST_PAUSE_MS)
+    assert [one.value for one in records_of(lives.bench, DLQ)] == [b"8", b"9"]
+    asked = len(courier.asked)
+    lives.bench.advance(4 * LONGEST_PAUSE_MS)
+    assert len(courier.asked) == asked, "nothing is left to copy, and nobody listens on"
+
+
+def test_a_reset_does_not_make_lost_records_that_are_parking_pass_for_new_ones() -> None:
+    lives, courier = parking_lives(), deaf_to(g.PrepareGroupRequest)
+    lives.bench.advance(100)
+    lives.bench.delete(DLQ)
+    lives.power_cut(courier=courier)
+    reset = ga.ResetGroupRequest(GROUP, TOPIC, lives.uuid, [ga.ResetPartition(0, 5)], force=False)
+    with pytest.raises(Busy):
+        lives.bench.ask(m.ApiKey.RESET_GROUP, reset, m.Done)
+    lives.bench.advance(100)
+    lives.bench.ask(m.ApiKey.RESET_GROUP, reset, m.Done)
+    courier.refuse = lambda _body: None
+    lives.bench.advance(2 * LONGEST_PAUSE_MS)
+    assert [one.value for one in records_of(lives.bench, DLQ)] == [b"8", b"9"]
+
+
+def test_a_copy_of_a_lost_record_that_is_under_way_settles_no_new_one(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    lives = Lives()
+    late = hold_back(monkeypatch, lives.courier, m.ProduceRequest)
+    lives.user.settle(lives.uuid, [0, 12], [nack(12, 1, kind=g.REJECT)])
+    lives.bench.advance(100)
+    # The coordinator lives on, as in a cluster, and hears of a leader that has only 10 of them.
+    monkeypatch.setattr(EndsBook, "epoch", lambda _book, _key: 2)
+    monkeypatch.setattr(EndsBook, "end_of", lambda _book, _key, _epoch: 10)
+    assert lives.progress == (10, 2)
+    lives.user.beat()
+    lives.user.settle(lives.uuid, [], [nack(12, 1, kind=g.REJECT)])
+    late[0]()
+    lives.bench.advance(100)
+    assert len(records_of(lives.bench, DLQ)) == 2
+
+
+@pytest.mark.parametrize("by_describe", [False, True])
+def test_a_group_without_members_goes_back_when_it_is_asked_about(*, by_describe: bool) -> None:
+    lives = Lives()
+    lives.user.settle(lives.uuid, [0, 20])
+    lives.leave()
+    lives.power_cut()
+    assert (lives.progress[0] if by_describe else committed(lives.bench)[0]) == 10
+
+
+@pytest.mark.parametrize("stops", [False, True])
+def test_who_asks_about_it_waits_only_a_moment_for_a_silent_leader(*, stops: bool) -> None:
+    lives = Lives()
+    lives.leave()
+    lives.power_cut(courier=deaf_to(WatchEndsRequest))
+    reply = lives.bench.send(m.ApiKey.DESCRIBE_GROUP, ga.DescribeGroupRequest(GROUP))
+    if stops:
+        lives.bench.stop()
+        assert isinstance(reply.error, BrokerStopping)
+    else:
+        lives.bench.advance(GLANCE_MS)
+        assert reply.result(ga.DescribeGroupResponse).partitions[0].committed == 0
 
 
 def test_a_cut_leaves_nothing_from_its_offset_on_and_an_image_says_the_same() -> None:
