@@ -175,7 +175,7 @@ class Consumer(Reader):
         Raises:
             UnknownTopic: one of them does not exist; nothing is changed then.
             GroupTaken, GroupSettingsDiffer, InvalidGroup, DeadLetterTopicTaken: the group does
-                not let it in.
+                not let it in. A member that is in goes on with what it had subscribed to.
             NoBrokerReachable, DeadlineExceeded, ClientClosed, ClientForked.
         """
         self._run(self._do_subscribe(topics, on_assign, on_revoke))
@@ -373,7 +373,8 @@ class Consumer(Reader):
             InvalidArgument: no group, or an offset that cannot be; any offset in mode `shared`,
                 where it would settle what other members hold.
             OffsetOutOfRange: one lies behind the end: records to come would be passed over.
-            FencedMember: a partition is another's by now.
+            FencedMember: a partition is another's by now; or its log has lost records that the
+                offset may stem from, and those that take their offsets were not polled yet.
             DeadlineExceeded: that took longer than `request_timeout_ms`.
         """
         self._run(self._do_commit(offsets, metadata))

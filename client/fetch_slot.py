@@ -128,7 +128,7 @@ class Slot:
         "fetching",
         "found",
         "gate",
-        "generation",
+        "generation_of",
         "had",
         "high_watermark",
         "hops",
@@ -167,8 +167,8 @@ class Slot:
         self.version = 0
         self.paused = False
         self.gate: Gate | None = None
-        self.generation = 0
-        """See `Record`."""
+        self.generation_of: Callable[[int, int], int] | None = None
+        """In a group: `Record.generation` of a batch, by its epoch and its base offset."""
         self.is_shut = False
         """Whether its gate lets nothing through just now; it is fetched from all the same."""
         self.fetching = False

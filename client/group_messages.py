@@ -123,6 +123,8 @@ class LedgerView(Message):
     careful_until: Int64
     """Below this offset records are handed out alone: each is named as `SettlePartition.alone`
     before, and while it is out the member hands out nothing else of any partition."""
+    log_epoch: Int64 = -1
+    """Leader epoch of the log that its offsets are of; -1: not known."""
 
 
 class Grant(Message):
@@ -334,6 +336,9 @@ class CommitPartition(Message):
     """The member reads from there: it counts as it is, also where retention has passed it."""
     read: tuple[tuple[Int64, Int64], ...] = ()
     """As in `SettlePartition`."""
+    read_before: tuple[tuple[Int64, Int64], ...] = ()
+    """The same of earlier grants, as far as `offset` may stem from it. Where the log has lost any
+    of that and the commit would pass its offsets, it is refused; the member keeps the partition."""
 
 
 class CommitOffsetsRequest(Message):

@@ -241,8 +241,9 @@ class HandOut:
             )
             problem.__cause__ = error
         else:
-            if slot.generation:
-                batch = [structs.replace(one, generation=slot.generation) for one in batch]
+            ask = slot.generation_of
+            if ask is not None and (generation := ask(header.leader_epoch, header.base_offset)):
+                batch = [structs.replace(one, generation=generation) for one in batch]
             end_bytes = chunk.position_bytes + header.size_bytes
             chunk.batch, chunk.index, chunk.position_bytes = batch, 0, end_bytes
             if chunk.batch:

@@ -25,4 +25,4 @@ class Record(msgspec.Struct, gc=False, frozen=True):
     attempt: int = 1
     """1 on the first delivery. Without a group there is no other."""
     generation: int = 0
-    """In a group: how often this member saw the topic made again. Tells equal offsets apart."""
+    """In a group: tells equal offsets apart, where a topic was made again or a log lost records."""

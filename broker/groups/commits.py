@@ -175,6 +175,7 @@ class Commits:
         ledger, epoch = self._group.ledger(key), self._epoch_of(ends, key)
         try:
             self._check(request, row)
+            self._rewinds.refuse_lost(row)
             _refuse_beyond(row.topic, key, row.offset, ends)
             if request.only_first:
                 commands = ledger.begin(row.offset, row.leader_epoch, log_epoch=epoch)

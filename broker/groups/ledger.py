@@ -157,6 +157,7 @@ class Ledger:
             ],
             parking=_from(self.parking.flat(), self.committed),
             careful_until=self.careful_until,
+            log_epoch=self.log_epoch,
         )
 
     def to_copy(self, most: int) -> list[Copy]:

@@ -28,7 +28,7 @@ from ringlog.broker.groups.desk import Desk
 from ringlog.broker.groups.ledger import Ledger
 from ringlog.broker.shell import Reply
 from ringlog.client.epochs import NO_EPOCH
-from ringlog.client.errors import BrokerError
+from ringlog.client.errors import BrokerError, FencedMember
 from ringlog.client.group_messages import CommitPartition, SettlePartition
 from ringlog.client.message import Message
 
@@ -116,6 +116,20 @@ class Rewinds:
                 self._attendance.dismiss(member_id)
             elif key in member.owned and member.owned[key] <= member_epoch:
                 self._attendance.change_ledgers(self._group.ledger(key).let_go(member_id), [key])
+
+    def refuse_lost(self, row: CommitPartition) -> None:
+        """Raise FencedMember where a commit may be of records lost under an earlier grant.
+
+        The grant stands: an application that commits in `on_revoke` would lose one after the other.
+        """
+        key = (row.topic_uuid, row.partition)
+        committed = self._group.ledger(key).committed
+        if self._desk.ends.has_lost(key, tuple(at for at in row.read_before if at[1] > committed)):
+            raise FencedMember(
+                f"{row.topic}-{row.partition} has lost records below offset {row.offset}, and this "
+                "member has not got those that take their offsets",
+                hint="drop what was polled before, and poll: the new records come",
+            )
 
     def _rewind(self, ledger: Ledger, cut: int, epoch: int) -> None:
         key, group = (ledger.topic_uuid, ledger.partition), self._group

@@ -332,15 +332,25 @@ class GroupCalls:
         core, member = group.core, group.core.member
         until_ms = monotonic_ms() + self._client.config.request_timeout_ms
         with self._agent.changed:
+            before = group.on_assign, group.on_revoke
             group.on_assign, group.on_revoke = on_assign, on_revoke
             counts = {self._topic_uuids[topic]: self._known_topics[topic] for topic in topics}
             core.join(topics, counts)
 
             def is_over() -> bool:
                 self._check_open()
-                return core.is_joined or member.failure is not None
+                return core.is_joined or bool(member.failure or member.refusal)
 
-            if not (yield from group.wait_until(is_over, until_ms)):
+            core.subscribers += 1
+            try:
+                is_answered = yield from group.wait_until(is_over, until_ms)
+            finally:
+                core.subscribers -= 1
+            if (refusal := member.refusal) is not None:
+                member.refusal = None
+                group.on_assign, group.on_revoke = before
+                raise refusal
+            if not is_answered:
                 self._check_open()
                 why = "no answer came" if member.trouble is None else member.trouble.cause
                 raise DeadlineExceeded(

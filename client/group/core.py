@@ -53,6 +53,9 @@ REVOKE_PATIENCE_MS = 10_000
 class GroupCore:
     """See the module."""
 
+    subscribers = 0
+    """Calls that wait for a subscription: a refusal is theirs to raise, and else a poll's."""
+
     def __init__(
         self,
         member: Member,
@@ -138,7 +141,7 @@ class GroupCore:
     @property
     def is_joined(self) -> bool:
         """Whether the member is in, with the subscription it wants."""
-        return self.member.state is MemberState.IN and not self._preparation.is_under_way
+        return self.member.is_subscribed and not self._preparation.is_under_way
 
     def may_begin(self, now_ms: int) -> bool:
         """Whether the application may begin with what was taken out for it.
@@ -342,7 +345,10 @@ class GroupCore:
         if self._has_new_failure:
             self._failure = self.member.failure
             self._notify(Notice([], [], self._failure))
-        self.woke |= is_in != self._was_in or self.member.failure is not None
+        if self.member.refusal is not None and not self.subscribers:
+            self._notify(Notice([], [], self.member.refusal))
+            self.member.refusal = None
+        self.woke |= is_in != self._was_in or bool(self.member.failure or self.member.refusal)
         is_lapsed = self.member.is_lapsed(now_ms)
         if is_lapsed and not self._was_lapsed and self.holdings:
             self._give_back.update(self.holdings)  # GC4: an iteration looks at no clock
@@ -369,7 +375,7 @@ class GroupCore:
         slot = self._fetcher.add(partition, grant.topic_uuid)
         slot.is_shut = True
         holding.slot = slot
-        slot.gate, slot.generation = holding, holding.handed.generation
+        slot.gate, slot.generation_of = holding, holding.handed.past.generation_of
         slot.epochs = holding.handed.epochs
         if holding.begun:
             slot.start_at(holding.next_offset(holding.committed))
@@ -433,9 +439,9 @@ class GroupCore:
     def _drop(self, holding: Holding, why: str) -> None:
         del self.holdings[holding.partition]
         self._gone[holding.partition] = why
+        holding.end(self._ranges, why)
         self.held.drop(holding.partition)
         self._fetcher.remove(holding.partition)
-        holding.end(self._ranges, why)
 
     @property
     def _revoke_patience_ms(self) -> int:

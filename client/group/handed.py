@@ -19,6 +19,7 @@ from typing import NamedTuple
 
 from ringlog.client.epochs import EpochsRead
 from ringlog.client.group.listing import Listing
+from ringlog.client.group.past import Past
 from ringlog.client.group_messages import GIVEN_BACK, Failure
 from ringlog.client.record import Record
 from ringlog.storage.types import TopicPartition
@@ -52,6 +53,7 @@ class Block:
         "attempt",
         "base",
         "extended",
+        "generation",
         "is_spoiled",
         "keys",
         "listing",
@@ -84,6 +86,8 @@ class Block:
         self.size = size
         self.marks = bytearray(size)
         self.attempt = attempt
+        self.generation = 0
+        """See `Record`."""
         self.serial = serial
         """Place in the order of handing out."""
         self.listing = listing
@@ -189,11 +193,11 @@ class Block:
 class Handed:
     """What is handed out of one partition, and the verdicts to be sent."""
 
-    __slots__ = ("acked", "blocks", "end", "epochs", "failures", "generation", "partition",
-                 "stale_end")  # fmt: skip
+    __slots__ = ("acked", "blocks", "end", "epochs", "failures", "partition", "past")
 
-    def __init__(self, partition: TopicPartition) -> None:
+    def __init__(self, partition: TopicPartition, past: Past | None = None) -> None:
         self.partition = partition
+        self.past = past or Past()
         self.blocks: list[Block] = []
         self.acked: list[int] = []
         """Flat ranges to be sent, in the order of the verdicts."""
@@ -202,10 +206,6 @@ class Handed:
         """First offset behind all that was ever handed out."""
         self.epochs = EpochsRead()
         """Which records its offsets stand for."""
-        self.generation = 0
-        """See `Record`."""
-        self.stale_end = 0
-        """Below it the application may still have records of an older generation."""
 
     @property
     def has_open(self) -> bool:
@@ -223,6 +223,13 @@ class Handed:
             if block.listing is not None:
                 for at in range(max(block.base, offset + 1), block.base + block.size):
                     yield block, at
+
+    def unseen(self, reached: tuple[int, int]) -> Iterator[int]:
+        """Of each block of the main path the first offset that the application has yet to get."""
+        for block in self.blocks:
+            place = block.marks.find(OPEN, block.count_seen(reached))
+            if place >= 0 and not block.of_ranges:
+                yield block.base + place
 
     def open_retries(self) -> Iterator[tuple[int, int]]:
         """(offset, attempt) of what was read as a range of its own and waits for its verdict."""
@@ -313,8 +320,8 @@ class Handed:
 
     def find(self, record: Record) -> Block | None:
         """The block of this delivery of a record; None: it is through, or not from here."""
-        for block in reversed(self.blocks) if record.generation == self.generation else ():
-            if block.place_of(record) >= 0:
+        for block in reversed(self.blocks):
+            if block.place_of(record) >= 0 and block.generation == record.generation:
                 # An older one has ended, by its time: what is said of it now is no word on this.
                 return block if block.attempt == record.attempt else None
         return None

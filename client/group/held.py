@@ -6,18 +6,18 @@ Everything but a verdict on the last block is called with the lock of the consum
 
 Invariants:
     HL1 The first verdict on a delivery stands; a later one changes nothing, nor does one on a
-        delivery whose record has come again since, or whose topic was made again.
+        delivery whose record has come again since, or whose offset is another record's by now.
     HL2 The time of a record begins when the application gets it, not when it is taken out.
 """
 
 from collections.abc import Iterable
 from itertools import groupby
-from typing import NamedTuple
 
 from ringlog.client.ahead import stored_bytes
 from ringlog.client.group.handed import ACKED, OPEN, OPEN_RUNS, TAKEN, Allowance, Block, Handed
 from ringlog.client.group.hanging import MAX_ATTEMPTS, Limits
 from ringlog.client.group.listing import Listing
+from ringlog.client.group.past import Past
 from ringlog.client.group.reasons import sendable
 from ringlog.client.group.timing import Timing
 from ringlog.client.group_messages import ACK_TIMEOUT, NACK, REJECT
@@ -26,16 +26,6 @@ from ringlog.storage.types import TopicPartition
 
 _SPOILED = "no deserializer took it, and it got no verdict"
 _NOWHERE = Block(TopicPartition("", -1), 0, 0, attempt=1, serial=0, listing=None, of_ranges=False)
-
-
-class _Life(NamedTuple):
-    """What outlasts the grant of a partition."""
-
-    topic_uuid: bytes
-    generation: int = 0
-    stale_end: int = 0
-    end: int = 0
-    """Behind all that was handed out under earlier grants."""
 
 
 class Held:
@@ -66,7 +56,7 @@ class Held:
         self.timing = Timing()
         self._is_over = False
         self._careful: set[TopicPartition] = set()
-        self._lives: dict[TopicPartition, _Life] = {}
+        self._pasts: dict[TopicPartition, Past] = {}
         self._serial = 0
         self._reached_by: Record | None = None
         """The last record that the application got, as far as `_reached` knows."""
@@ -75,21 +65,17 @@ class Held:
 
     def hold(self, partition: TopicPartition, topic_uuid: bytes = b"") -> Handed:
         """Begin with a partition that was granted."""
-        life = self._lives.setdefault(partition, _Life(topic_uuid))
-        if life.topic_uuid != topic_uuid:
-            life = self._lives[partition] = _Life(
-                topic_uuid, life.generation + 1, life.end, life.end
-            )
-        handed = self.partitions[partition] = Handed(partition)
-        handed.generation, handed.stale_end = life.generation, life.stale_end
+        past = self._pasts.setdefault(partition, Past(topic_uuid))
+        if past.topic_uuid != topic_uuid:
+            past = self._pasts[partition] = past.made_again(topic_uuid)
+        handed = self.partitions[partition] = Handed(partition, past)
         return handed
 
     def drop(self, partition: TopicPartition) -> None:
         """The partition is another's: verdicts on its records count no more."""
         self.reached()
         if (handed := self.partitions.pop(partition, None)) is not None:
-            life = self._lives[partition]
-            self._lives[partition] = life._replace(end=max(life.end, handed.end))
+            handed.past.note_handed(handed.epochs.ends, handed.end)
         self._careful.discard(partition)
         if self.last.partition == partition:
             self.last = _NOWHERE
@@ -146,6 +132,7 @@ class Held:
                     of_ranges=of_ranges,
                 )
             )
+            handed.blocks[-1].generation = records[start].generation
             if self.keeps_keys:
                 handed.blocks[-1].keys = [one.key for one in records[start:end]]
             if self.keeps_sizes and self.listing is None:
@@ -177,7 +164,8 @@ class Held:
         if block is None or block.attempt > 1 or block.partition in self._careful:
             # An ack in a careful partition comes this way each time: the last is sent at once.
             return block
-        if block.base >= self.partitions[block.partition].stale_end:
+        # An ack that finds `last` compares no generations: the application may have older ones.
+        if not block.generation or block.base >= self.partitions[block.partition].past.end:
             self.last = block
         return block
 

@@ -18,6 +18,7 @@ import sys
 from bisect import bisect_right
 from collections.abc import Callable, Iterable
 
+from ringlog.client.epochs import NO_EPOCH
 from ringlog.client.errors import FencedMember, InvalidArgument, RinglogError
 from ringlog.client.fetcher import Fetcher
 from ringlog.client.group.flat import ended, holds, merged
@@ -29,7 +30,9 @@ from ringlog.client.group.ranges import Wanted
 from ringlog.client.group.round import Round
 from ringlog.client.group.side_path import SidePath
 from ringlog.client.group_messages import (
+    NACK,
     NO_OFFSET,
+    REJECT,
     CommitPartition,
     Grant,
     GroupSettings,
@@ -72,6 +75,7 @@ class Holding(SidePath):
         """
         super().__init__(handed, held, settings)
         self.key = Key(grant.topic_uuid, grant.partition)
+        self._granted = grant.ledger
         self.revoked_ms = 0
         self.rounds = 0
         """How many rounds of verdicts were stored, or came too late."""
@@ -87,7 +91,16 @@ class Holding(SidePath):
             metadata=metadata,
             only_forward=goes_on,
             read=self.handed.epochs.ends,
+            read_before=self.handed.past.behind(offset, self._got),
         )
+
+    @property
+    def _got(self) -> int:
+        """How far the application has evidently got under this grant."""
+        if self.slot is None:
+            return 0
+        unseen = self.handed.unseen(self._held.reached())
+        return min([self.handed.end, self.first_unseen(self.slot.position), *unseen])
 
     def on_committed(self, row: CommitPartition, ledger: LedgerView, now_ms: int) -> None:
         """That is stored; what is read goes on where it is."""
@@ -146,6 +159,12 @@ class Holding(SidePath):
     def is_behind(self) -> bool:
         """Whether there are more verdicts than one request takes: nothing adds to them then."""
         return self.sent is not None and self.sent.has_more
+
+    @property
+    def has_own_verdicts(self) -> bool:
+        """Whether the application has given verdicts that are not stored."""
+        is_acked = self.handed.acked or (self.sent is not None and self.sent.acked)
+        return bool(is_acked) or any(one.kind in {NACK, REJECT} for one in self.failing)
 
     @property
     def is_settled(self) -> bool:
@@ -335,12 +354,19 @@ class Holding(SidePath):
 
     def end(self, ranges: Fetcher, why: str) -> None:
         """It is held no more; `ranges` has read what came again."""
-        if self.handed.acked or self.failing or (self.sent is not None and self.sent.acked):
+        if self.has_own_verdicts:
             log.warning(
                 "%s: records may come again despite their verdicts: %s", self.partition, why
             )
         if self.reading is not None:
             self.reading.stop(ranges, self.partition)
+        handed, ledger = self.handed, self._granted
+        if handed.end and ledger is not None:
+            read = [(epoch, min(end, handed.end)) for epoch, end in handed.epochs.ends]
+            if ledger.log_epoch != NO_EPOCH:
+                # Granted before the group went back, it began behind records that nobody has got.
+                read.append((ledger.log_epoch, ledger.committed))
+            handed.past.note_got(tuple(read), range(max(0, ledger.committed), self._got))
 
     def on_refused(self) -> None:
         """The verdicts on their way came too late; so does all that was handed out before."""

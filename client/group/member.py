@@ -22,6 +22,8 @@ Invariants:
     ME6 No heartbeat is to wait for more than half of what is left of the session: the next one is
         answered before it ends.
     ME7 A setting that was altered while it was in is named with that value when it joins again.
+    ME8 Where a subscription is refused, the one that was accepted before goes on, with all that
+        is held.
 
 Source: KIP-848, for one heartbeat that carries everything.
 """
@@ -130,6 +132,10 @@ class Member:
     """When `due` was asked last, if it was to be asked again before the session ends."""
     _named_in = 0
     """Number of the last heartbeat that named the subscription."""
+    _accepted: tuple[str, ...] | None = None
+    """The last subscription that the coordinator took; None: none since it came."""
+    refusal: RinglogError | None = None
+    """Why it stays with the subscription before (ME8); who tells of that takes it."""
     handlers = 1
     """How many records its application works on at once."""
     is_deserted = False
@@ -178,19 +184,19 @@ class Member:
         self._owned: dict[Key, _Owned] = {}
         self._revoking: set[Key] = set()
         self._events: list[Event] = []
-        self._has_news = False
+        self._has_news = self._names_topics = False
         self._reported: tuple[int, set[Key]] = JOINING, set()
         """Epoch and partitions as the coordinator was told last."""
         self._told: tuple[int, set[Key]] = JOINING, set()
         """The same as the coordinator told them last."""
-        self._names_topics = False
         self._sent: dict[int, int] = {}
         """Heartbeats under way: number -> when they left (ms)."""
-        self._numbers = 0
+        self._naming: dict[int, tuple[str, ...]] = {}
+        """Those of them that name a subscription."""
         self._farewell = LEAVING
         self._goodbye = 0
         """Number of the heartbeat that says goodbye; 0: not sent."""
-        self._failed = self._not_before_ms = 0
+        self._numbers = self._failed = self._not_before_ms = 0
         self._ask_again_ms: int | None = None
         self.confirmed_ms: int | None = None
         """When the last heartbeat left that was answered well."""
@@ -204,6 +210,7 @@ class Member:
         self.failure = None
         self.is_deserted = False
         if self.is_gone:
+            self._accepted = None
             self._start_anew()
 
     def hangs(self, hanging: Hanging | None) -> None:
@@ -256,6 +263,11 @@ class Member:
         return self._left_ms(now_ms) <= 0
 
     @property
+    def is_subscribed(self) -> bool:
+        """Whether it is in, and the coordinator has taken the subscription that it wants."""
+        return self.state is MemberState.IN and self.topics == self._accepted
+
+    @property
     def is_out(self) -> bool:
         """Whether it is not in the group, and not on its way there."""
         return self.state is MemberState.OUT
@@ -296,6 +308,8 @@ class Member:
         request = self._request(0 if self._has_news else max(0, self._left_ms(now_ms)) // 2)
         if self._names_topics:
             self._named_in = self._numbers
+        if request.topics is not None:
+            self._naming[self._numbers] = self.topics
         self._has_news = self._names_topics = False
         return self._numbers, request
 
@@ -323,11 +337,11 @@ class Member:
         now_ms: int,
     ) -> None:
         """What became of heartbeat `number`."""
-        sent_ms = self._sent.pop(number, None)
+        sent_ms, topics = self._sent.pop(number, None), self._naming.pop(number, None)
         if sent_ms is None:
             return  # of another life of this member
         if isinstance(answer, RinglogError):
-            self._on_error(number, answer, now_ms)
+            self._on_error(number, topics, answer, now_ms)
             return
         self.trouble = None
         self._failed = self._not_before_ms = 0
@@ -335,6 +349,10 @@ class Member:
             if number == self._goodbye:
                 self._go_out()
             return
+        if topics is not None:
+            self._accepted = topics
+            if topics != self.topics:  # it may have come behind the one that was to replace it
+                self._has_news = self._names_topics = True
         if answer.member_epoch < self.epoch:
             return
         self.state = MemberState.IN
@@ -378,7 +396,9 @@ class Member:
             self._events.append(Granted(grant))
             self._has_news = True
 
-    def _on_error(self, number: int, error: RinglogError, now_ms: int) -> None:
+    def _on_error(
+        self, number: int, topics: tuple[str, ...] | None, error: RinglogError, now_ms: int
+    ) -> None:
         self.trouble = error
         if self.state is MemberState.LEAVING:
             # Told or not: the session ends by itself.
@@ -387,6 +407,16 @@ class Member:
             return
         if isinstance(error, UnknownMember | FencedMember):
             self.forget(error.cause)
+            return
+        if (
+            not error.retriable
+            and self._accepted is not None
+            and topics not in {None, self._accepted}
+        ):
+            if topics == self.topics:
+                self.topics, self.refusal = self._accepted, error
+            self.trouble = None
+            self._has_news = self._names_topics = True
             return
         waits = isinstance(error, GroupTaken) and self.confirmed_ms is None
         if waits or not error.retriable:

@@ -40,13 +40,14 @@ class Preparation:
     def start(self, topics: Sequence[str]) -> None:
         """Look what there is; then the member joins."""
         self._topics = tuple(topics)
-        self._member.failure = None
+        self._member.failure = self._member.refusal = None
         self._look()
 
     def again(self, now_ms: int) -> None:
         """The topic that was there is there no more."""
         if not self.is_under_way and now_ms - self._asked_ms >= AGAIN_MS:
             self._asked_ms = now_ms
+            self._topics = self._member.topics  # not those that were refused
             self._look()
 
     def turn(self) -> list[Row]:
@@ -81,4 +82,8 @@ class Preparation:
 
     def _fail(self, answer: Answer) -> None:
         self.is_under_way = False
-        self._member.failure = answer.error or InternalError("an answer to something else")
+        member, error = self._member, answer.error or InternalError("an answer to something else")
+        if member.is_gone or member.topics == self._topics:
+            member.failure = error
+        else:
+            member.refusal = error

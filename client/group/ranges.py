@@ -178,7 +178,7 @@ class Reading:
         slot = self._slot
         if slot is None:
             slot = self._slot = fetcher.add(partition, self.topic_uuid)
-            slot.gate, slot.generation = self, self._handed.generation
+            slot.gate, slot.generation_of = self, self._handed.past.generation_of
             slot.epochs = self._handed.epochs
             slot.start_at(self.wanted[0].start)
         if slot.state is SlotState.HALTED:

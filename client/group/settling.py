@@ -119,10 +119,12 @@ class Settling:
             holding.most = 1
             self._line.failed(error, now_ms)
             return
-        log.warning(
-            "%s: verdicts came too late; their records come again, if they are still there: %s",
-            holding.partition,
-            error,
-        )
+        # A request may tell no more than how far records are handed out.
+        if holding.has_own_verdicts:
+            log.warning(
+                "%s: verdicts came too late; their records come again, if they are still there: %s",
+                holding.partition,
+                error,
+            )
         holding.on_refused()
         self._on_late(holding)

@@ -7,7 +7,15 @@ from pathlib import Path
 
 import pytest
 
-from ringlog.client import Admin, BatchProducer, Consumer, LogDiverged
+from ringlog.client import (
+    Admin,
+    BatchProducer,
+    Consumer,
+    FencedMember,
+    LogDiverged,
+    Record,
+    TopicPartition,
+)
 from ringlog.tools.broker_process import BrokerProcess
 from tests.cluster.cli_process import CliBroker, ringlog
 from tests.cluster.registry_world import until
@@ -112,6 +120,51 @@ def test_no_reader_passes_over_the_records_that_took_lost_offsets(
             read(consumer, new, acks=True)
             (row,) = admin.describe_group(group_id).partitions
             assert row.rewound == (0 if consumer is slow else OLD_END - KEPT), group_id
+
+
+def in_hand(consumer: Consumer, value: bytes) -> Record:
+    """Poll until that has come, and give no verdict."""
+    got: dict[bytes, Record] = {}
+
+    def has_come() -> bool:
+        got.update((record.value, record) for record in consumer.poll(0.05))
+        return value in got
+
+    until(has_come, patience_s=20)
+    return got[value]
+
+
+@pytest.mark.parametrize("mode", ["ordered", "shared"])
+def test_what_is_said_of_lost_records_is_not_taken_for_new_ones(
+    broker: CliBroker, mode: str
+) -> None:
+    address, partition = broker.address, TopicPartition(TOPIC, 0)
+    with Admin(bootstrap_servers=address) as admin:
+        admin.create_topic(TOPIC, 1, config={"flush.policy": "os"})
+    produce(address, "kept", KEPT)
+    kept_bytes = segment_of(broker).stat().st_size
+    last = produce(address, "lost", OLD_END - KEPT)[-1]
+    commits: list[bool] = []
+
+    def commit(_partitions: object = None) -> None:
+        try:
+            consumer.commit({partition: OLD_END})
+            commits.append(True)
+        except FencedMember:
+            commits.append(False)
+
+    with Consumer(TOPIC, bootstrap_servers=address, group_id="g", group_mode=mode) as consumer:
+        lost = in_hand(consumer, last)
+        if mode == "ordered":
+            consumer.subscribe(TOPIC, on_assign=commit)
+        power_cut(broker, kept_bytes)
+        new = in_hand(consumer, refill_unseen(broker, 25)[lost.offset - KEPT])
+        assert (consumer.ack(lost), consumer.reject(lost)) == (False, False)
+        assert consumer.ack(new)
+        if mode == "ordered":
+            assert set(commits) == {False}
+            commit()
+            assert commits[-1]
 
 
 def test_a_group_goes_back_with_the_backup_that_holds_it(broker: CliBroker, tmp_path: Path) -> None:

@@ -429,3 +429,29 @@ def test_what_an_older_coordinator_settles_leaves_the_epoch_unknown() -> None:
     assert isinstance(command, Settled)
     ledger.apply(command)
     assert (ledger.committed, ledger.log_epoch) == (9, -1)
+
+
+@pytest.mark.parametrize(
+    ("committed", "before", "is_taken"), [(0, 20, False), (0, 10, True), (20, 20, True)]
+)
+def test_a_commit_that_would_pass_new_records_for_lost_ones_is_refused_and_the_grant_stands(
+    committed: int, before: int, *, is_taken: bool
+) -> None:
+    lives = Lives()
+    lives.power_cut()
+    lives.commit(committed)
+    lives.granted()
+    row = g.CommitPartition(TOPIC, lives.uuid, 0, 22, read_before=((1, before),))
+    body = g.CommitOffsetsRequest(GROUP, "m", lives.user.epoch, [row])
+    lives._ask(m.ApiKey.COMMIT_OFFSETS, body)
+    assert lives.progress == (22 if is_taken else committed, 0)
+    assert lives.granted() is None
+
+
+def test_a_grant_says_which_log_its_offsets_are_of() -> None:
+    lives = Lives()
+    lives.commit(20)
+    lives.power_cut()
+    ledger = lives.granted()
+    assert ledger is not None
+    assert (ledger.committed, ledger.log_epoch) == (10, 2)

@@ -161,3 +161,12 @@ def test_a_log_that_parted_from_what_was_read_is_told_to_the_coordinator_before_
     holding.slot.attempts = DIVERGED_ATTEMPTS
     holding.slot.tell_once(error := LogDiverged("no coordinator has mended that"))
     assert holding.slot.error is error
+
+
+def test_nobody_is_warned_of_verdicts_who_gave_none(caplog: pytest.LogCaptureFixture) -> None:
+    world, _ = joined(0)
+    world.coordinator.settle_errors = [InvalidRequest("granted anew")]
+    world.append(3)
+    world.run(500)
+    assert not world.coordinator.settle_errors
+    assert "verdicts" not in caplog.text

@@ -1,0 +1,66 @@
+"""A member that is in subscribes to something else, and is refused."""
+
+import pytest
+
+from ringlog.client.errors import BrokerError, DeadLetterTopicTaken, NoBrokerReachable
+from ringlog.client.group_messages import LEAVING, GroupHeartbeatRequest
+from ringlog.client.messages import Message
+from ringlog.client.requests import Answer
+from tests.unit.client.group.calls_world import FAR_S, World
+from tests.unit.client.group.group_world import ZERO, joined
+from tests.unit.client.group.scripted_coordinator import Coordinator
+
+OTHER = "t.g.dlq"
+
+
+def refuse_other(coordinator: Coordinator) -> None:
+    serve = coordinator.heartbeat
+
+    def heartbeat(body: GroupHeartbeatRequest) -> Message | BrokerError | None:
+        return DeadLetterTopicTaken("taken") if OTHER in (body.topics or ()) else serve(body)
+
+    coordinator.heartbeat = heartbeat  # type: ignore[method-assign]  # of this one
+
+
+def test_a_refused_subscribe_raises_and_changes_nothing(world: World) -> None:
+    refuse_other(world.coordinator)
+    revoked: list[object] = []
+    with world.consumer() as consumer:
+        consumer.subscribe("t", on_revoke=revoked.append)
+        (record,) = consumer.poll(FAR_S, 1)
+        with pytest.raises(DeadLetterTopicTaken):
+            consumer.subscribe(OTHER)
+        assert consumer.ack(record)
+        assert [one.offset for one in consumer.poll(FAR_S, 1)] == [1]
+    assert revoked == [[ZERO]]
+    assert world.goodbye() == (LEAVING, {})
+
+
+def test_a_refusal_that_no_call_waits_for_is_told_once_and_not_asked_for_again() -> None:
+    world, client = joined(3)
+    refuse_other(world.coordinator)
+    client.attend()
+    client.join(OTHER)
+    assert [type(one.error) for one in client.attend()] == [DeadLetterTopicTaken]
+    client.core._preparation.again(world.now_ms)
+    world.run(100)
+    assert client.attend() == []
+    assert client.offsets() == [0, 1, 2]
+
+
+def test_a_subscription_that_cannot_be_prepared_is_no_failure_of_the_member() -> None:
+    _, client = joined(3)
+    client.core.join([OTHER], {})
+    client.core._preparation.turn()[0][3](Answer(error=(error := NoBrokerReachable("cut"))), 0)
+    assert (client.member.failure, client.member.refusal) == (None, error)
+
+
+def test_a_subscription_is_not_taken_before_the_coordinator_has_answered() -> None:
+    world, client = joined(3)
+    client.lost = True
+    client.member.join([OTHER])
+    world.run(100)
+    joins = [client.core.is_joined]
+    client.lost = False
+    world.run(100)
+    assert [*joins, client.core.is_joined] == [False, True]
