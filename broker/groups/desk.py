@@ -123,12 +123,16 @@ class Desk:
         """Answer a question about the state once it is sure that this broker leads."""
 
         def confirmed(error: BrokerError | None) -> None:
-            if error is not None:
+            if error is None:
+                self.answer_with(reply, make)
+            else:
                 reply.fail(error)
-                return
-            try:
-                self.answer(reply, make())
-            except BrokerError as refusal:
-                reply.fail(refusal)
 
         self.log.confirm(confirmed)
+
+    def answer_with(self, reply: Reply, make: Callable[[], Message]) -> None:
+        """`answer` with what `make` gives now; what it raises is the answer at once."""
+        try:
+            self.answer(reply, make())
+        except BrokerError as refusal:
+            reply.fail(refusal)

@@ -90,10 +90,20 @@ class Rewinds:
 
         def answer() -> None:
             self._waiting.remove(reply)
-            self._desk.answer_read(reply, make)
+            self._desk.answer_with(reply, make)
+
+        # In this order: ends that nobody listens to are kept only while `answer` runs.
+        def confirmed(error: BrokerError | None) -> None:
+            if self._is_dropped:
+                return
+            if error is None:
+                self.catch_up(self._group.ledgers, answer)
+            else:
+                self._waiting.remove(reply)
+                reply.fail(error)
 
         self._waiting.add(reply)
-        self.catch_up(self._group.ledgers, answer)
+        self._desk.log.confirm(confirmed)
 
     def drop(self, error: BrokerError) -> None:
         """Answer everybody who waits with `error`."""

@@ -332,6 +332,15 @@ class GroupCalls:
         core, member = group.core, group.core.member
         until_ms = monotonic_ms() + self._client.config.request_timeout_ms
         with self._agent.changed:
+            # One at a time: else one would hear the answer to the other.
+            if core.subscribers and not (
+                yield from group.wait_until(lambda: not core.subscribers, until_ms)
+            ):
+                self._check_open()
+                raise DeadlineExceeded(
+                    "another subscribe() of this consumer has not ended; nothing was changed",
+                    hint="make one call after the other",
+                )
             before = group.on_assign, group.on_revoke
             group.on_assign, group.on_revoke = on_assign, on_revoke
             counts = {self._topic_uuids[topic]: self._known_topics[topic] for topic in topics}
@@ -346,6 +355,7 @@ class GroupCalls:
                 is_answered = yield from group.wait_until(is_over, until_ms)
             finally:
                 core.subscribers -= 1
+                self._agent.changed.notify_all()
             if (refusal := member.refusal) is not None:
                 member.refusal = None
                 group.on_assign, group.on_revoke = before

@@ -45,7 +45,7 @@ def health_in_group(core: GroupCore, reading: Health, now_ms: int) -> Health:
     if reading.state != "ok":
         return reading
     for one in core.holdings.values():
-        if one.is_full or one.is_pinned:
+        if one.is_full or one.is_pinned or _has_silent_list(one):
             return _pause_of(one, reading, told)
     trouble = core.line.trouble
     if trouble is not None:
@@ -54,14 +54,21 @@ def health_in_group(core: GroupCore, reading: Health, now_ms: int) -> Health:
     return reading._replace(state=told.state, why=told.why, hint=told.hint)
 
 
+def _has_silent_list(holding: Holding) -> bool:
+    return any(block.listing and block.listing.is_stuck for block in holding.handed.blocks)
+
+
 def _pause_of(holding: Holding, reading: Health, told: Told) -> Health:
-    """The oldest record of a partition was left behind, or holds up a ledger at its limit."""
+    """The oldest records were left behind, get no verdict, or hold up a ledger at its limit."""
     oldest = holding.committed
     why = f"{holding.partition}: too many settled ranges wait for offset {oldest}"
     hint = "it goes on by itself once that record is processed"
     if holding.is_pinned:
         why = f"{holding.partition}: a seek or a commit has left offset {oldest} behind, unsettled"
         hint = "the group's offset stays there: commit({partition: offset}) passes it for good"
+    elif not holding.is_full:
+        why = f"{holding.partition}: a poll's records have got no verdict within ack_timeout_ms"
+        hint = "ack, nack or reject each; the rest of them comes again after max_processing_ms"
     elif holding.handed.is_open(oldest):
         hint = "settle the oldest records: ack, nack or reject them"
     elif told.state == "waiting":

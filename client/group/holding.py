@@ -96,11 +96,12 @@ class Holding(SidePath):
 
     @property
     def _got(self) -> int:
-        """How far the application has evidently got under this grant."""
+        """How far the application has evidently got under this grant, or has gone by a seek."""
         if self.slot is None:
             return 0
         unseen = self.handed.unseen(self._held.reached())
-        return min([self.handed.end, self.first_unseen(self.slot.position), *unseen])
+        end = self.slot.position if self._has_sought else self.handed.end
+        return min([end, self.first_unseen(self.slot.position), *unseen])
 
     def on_committed(self, row: CommitPartition, ledger: LedgerView, now_ms: int) -> None:
         """That is stored; what is read goes on where it is."""

@@ -22,7 +22,8 @@ log = logging.getLogger("ringlog.client")
 
 _NEVER_ACKS = (
     "%s: record %d got no verdict within %d ms, nor did any other that this consumer handed out: "
-    "call ack(record) for each, or set ack_policy='after'"
+    "call ack(record) for each, or set ack_policy='after'; who collects records over several polls "
+    "has to settle them sooner, or raise ack_timeout_ms"
 )
 _STARVED = (
     "%s: record %d got no verdict within %d ms, and behind a crash nothing more comes before it "

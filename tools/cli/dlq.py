@@ -146,6 +146,8 @@ def redrive(
             f"{counted(found.redriven, 'record')} {verb}; left out: {found.unmatched}, "
             f"back before: {found.already}"
         )
+        if found.unmatched and not found.redriven and match and re.escape(match) != match:
+            say("--match is a regular expression: ( ) [ ] ? and their like need a \\ before them")
         if found.redriven:
             _tell_of_others(admin, topic, group_id, "would get" if dry_run else "get")
     if found.refused:

@@ -150,6 +150,16 @@ def test_a_redrive_says_what_went_back(
     assert admin.calls[-1] == ("redrive", "orders", "billing", None, None, False)
 
 
+def test_a_reason_that_was_copied_into_match_gets_a_hint(
+    admin: type[Admin], capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    none = RedriveResult(redriven=0, unmatched=2, already=0, strange=0)
+    monkeypatch.setattr(admin, "redrive", lambda *_, **__: none)
+    for match, is_hinted in (("KeyError('item')", True), ("other", False)):
+        assert main(["dlq", "redrive", "orders", "billing", "--match", match]) == Exit.DONE
+        assert ("regular expression" in capsys.readouterr().err) == is_hinted
+
+
 def test_a_redrive_that_had_to_stop_fails_and_says_why(
     admin: type[Admin], capsys: pytest.CaptureFixture[str]
 ) -> None:

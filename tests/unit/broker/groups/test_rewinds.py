@@ -1,6 +1,7 @@
 """Groups go back where a log has lost records, and nowhere else."""
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -15,6 +16,7 @@ from ringlog.broker.groups.commands import (
 )
 from ringlog.broker.groups.desk import Desk
 from ringlog.broker.groups.ends import GLANCE_MS, EndsBook, NewEnd, NewEnds
+from ringlog.broker.groups.group_log import GroupLog
 from ringlog.broker.groups.ledger import Ledger
 from ringlog.broker.groups.parking import LONGEST_PAUSE_MS
 from ringlog.client import group_admin_messages as ga
@@ -382,6 +384,22 @@ def test_a_group_without_members_goes_back_when_it_is_asked_about(*, by_describe
     assert (lives.progress[0] if by_describe else committed(lives.bench)[0]) == 10
 
 
+def test_it_is_told_with_its_ends_though_the_lead_takes_time_to_confirm(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """As with replicas on other brokers."""
+    lives = Lives()
+    lives.leave()
+    lives.power_cut()
+    confirm, waiting = GroupLog.confirm, list[Callable[[], None]]()
+    monkeypatch.setattr(GroupLog, "confirm", lambda *of: waiting.append(partial(confirm, *of)))
+    reply = lives.bench.send(m.ApiKey.DESCRIBE_GROUP, ga.DescribeGroupRequest(GROUP))
+    lives.bench.settle()
+    waiting.pop()()
+    lives.bench.settle()
+    assert reply.result(ga.DescribeGroupResponse).partitions[0].high_watermark == 35
+
+
 @pytest.mark.parametrize("stops", [False, True])
 def test_who_asks_about_it_waits_only_a_moment_for_a_silent_leader(*, stops: bool) -> None:
     lives = Lives()
@@ -392,6 +410,7 @@ def test_who_asks_about_it_waits_only_a_moment_for_a_silent_leader(*, stops: boo
         lives.bench.stop()
         assert isinstance(reply.error, BrokerStopping)
     else:
+        lives.bench.settle()
         lives.bench.advance(GLANCE_MS)
         assert reply.result(ga.DescribeGroupResponse).partitions[0].committed == 0
 

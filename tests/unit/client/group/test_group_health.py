@@ -2,6 +2,7 @@
 
 from ringlog.client.errors import Busy, InvalidGroup
 from ringlog.client.group.group_health import health_in_group
+from ringlog.client.group.listing import Listing
 from ringlog.client.group.member import Health as Told
 from ringlog.client.health import Health
 from tests.unit.client.group.group_world import ZERO, GroupWorld, joined
@@ -59,3 +60,16 @@ def test_a_member_without_a_partition_is_well_and_says_why_it_gets_nothing() -> 
     assert (found.state, "more members than partitions" in found.why) == ("ok", True)
     assert 'add-partitions, or group_mode="shared"' in found.hint
     assert health_in_group(first.core, OK, world.now_ms) == OK
+
+
+def test_a_list_that_gets_no_verdict_is_told_until_one_comes() -> None:
+    world, client = joined(3, ack_timeout_ms=1_000)
+    core = client.core
+    core.held.listing = Listing(world.now_ms)
+    records = client.take()
+    core.held.listing = None
+    world.run(1_200)
+    assert "no verdict" in health_in_group(core, OK, world.now_ms).why
+    client.ack(records[1])
+    world.run(100)
+    assert "no verdict" not in health_in_group(core, OK, world.now_ms).why

@@ -68,6 +68,16 @@ def test_a_commit_names_what_it_may_stem_from_until_the_application_got_that_far
     assert before(client, 10) == ((2, 10),), "the last that it got there are of the new log"
 
 
+def test_who_has_sought_under_the_new_grant_may_commit_that_far() -> None:
+    _, client, _ = granted_anew(5)
+    client.attend()
+    holding = client.core.holdings[ZERO]
+    assert holding.slot is not None
+    client.core.sought(ZERO, [])
+    holding.slot.start_at(8)
+    assert [before(client, at) for at in (8, 10)] == [(), ((1, 10),)]
+
+
 def test_who_began_where_the_group_stood_before_it_went_back_names_that_too() -> None:
     world, client = joined(13)
     ledger = LedgerView(10, -1, [], [], [], 0, log_epoch=0)

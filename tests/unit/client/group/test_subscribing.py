@@ -1,5 +1,7 @@
 """A member that is in subscribes to something else, and is refused."""
 
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 
 from ringlog.client.errors import BrokerError, DeadLetterTopicTaken, NoBrokerReachable
@@ -64,3 +66,12 @@ def test_a_subscription_is_not_taken_before_the_coordinator_has_answered() -> No
     client.lost = False
     world.run(100)
     assert [*joins, client.core.is_joined] == [False, True]
+
+
+def test_of_two_calls_side_by_side_each_hears_its_own_answer(world: World) -> None:
+    refuse_other(world.coordinator)
+    with world.consumer() as consumer, ThreadPoolExecutor(2) as pool:
+        consumer.subscribe("t")
+        for _ in range(5):
+            calls = [pool.submit(consumer.subscribe, OTHER) for _ in range(2)]
+            assert [type(call.exception()) for call in calls] == [DeadLetterTopicTaken] * 2
