@@ -434,8 +434,8 @@ class Batch(Completion):
 
     def on_wait(self) -> None:
         """Somebody waits: do not wait for more records."""
-        if self.owner is not None:
-            self.owner.hurry(self)
+        if (owner := self.owner) is not None:
+            owner.hurry(self)
 
     @property
     def may_be_stored(self) -> bool:
@@ -482,7 +482,7 @@ class Batch(Completion):
         self.base_offset = base_offset
         self.error = error
         self.payload = b""
-        self.body = None
+        self.body = self.owner = None  # the second: V2 of `client.delivery`
         self.free_records()
         self.complete()
         parent = self.parent

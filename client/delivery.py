@@ -6,8 +6,11 @@ that ending a batch costs the same for one record as for a thousand.
 Invariants:
     V1  A delivery ends exactly once: with metadata, or with an error that says what is known.
         `DeliveryUnknown` is the only one after which the record may be stored.
+    V2  Deliveries are not seen by the garbage collector, for speed, so no cycle may lead through
+        one: a batch that has ended knows no producer, and its error is handed out as a copy.
 """
 
+import copy
 from collections.abc import Callable
 
 import msgspec
@@ -28,12 +31,20 @@ class RecordMetadata(msgspec.Struct, frozen=True, gc=False):
     """Milliseconds since 1970."""
 
 
+def failure(batch: Batch, index: int) -> RinglogError | None:
+    """The error that a record has ended with, for one caller to keep or raise (V2)."""
+    error = batch.error_of(index)
+    if error is None:
+        return None
+    own = copy.copy(error)
+    own.__cause__ = error.__cause__
+    return own
+
+
 def outcome(batch: Batch, index: int) -> RecordMetadata:
     """What became of a record whose batch has ended. Raises the error it ended with."""
-    error = batch.error_of(index)
-    if error is not None:
-        # Shared by all records of the batch: without this every raise would lengthen it.
-        raise error.with_traceback(None)
+    if (error := failure(batch, index)) is not None:
+        raise error
     return RecordMetadata(
         batch.topic, batch.partition, batch.offset_of(index), batch.timestamp_of(index)
     )
@@ -92,7 +103,7 @@ class Delivery(msgspec.Struct, gc=False, eq=False):
         """Wait for the end; the error it ended with, or None. Raises DeadlineExceeded."""
         if not self.batch.done and not self.batch.wait(optional_timeout(timeout)):
             raise not_ended(timeout)
-        return self.batch.error_of(self.index)
+        return failure(self.batch, self.index)
 
     def add_done_callback(self, callback: Callable[["Delivery"], object]) -> None:
         """Call `callback(delivery)` once it has ended; at once when it has.

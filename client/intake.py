@@ -43,7 +43,7 @@ from ringlog.storage.record_codec import MAX_TIMESTAMP, record_size_bound
 from ringlog.storage.types import NO_TIMESTAMP
 
 INTERRUPTED_TIMEOUT_S = 5.0
-"""Longest flush of a `with` block that is left by Ctrl-C or by the end of the program."""
+"""Longest flush of a `with` block that is left by Ctrl-C or a cancellation."""
 
 
 class _Never:

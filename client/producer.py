@@ -126,9 +126,9 @@ class BatchProducer:
         error: BaseException | None,
         traceback: types.TracebackType | None,
     ) -> None:
-        interrupted = error is not None and not isinstance(error, Exception)
+        timeout = at_exit.DRAIN_S if isinstance(error, SystemExit) else INTERRUPTED_TIMEOUT_S
         with at_exit.yielding_to(error, self):
-            self.close(INTERRUPTED_TIMEOUT_S if interrupted else None)
+            self.close(None if error is None or isinstance(error, Exception) else timeout)
 
     # -- sending ----------------------------------------------------------------------------
 

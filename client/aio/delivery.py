@@ -17,7 +17,7 @@ from ringlog.client.aio.waiting import ended
 from ringlog.client.arguments import optional_timeout
 from ringlog.client.batch import Batch
 from ringlog.client.config import check_function, refuse_unrun
-from ringlog.client.delivery import RecordMetadata, not_ended, outcome, state
+from ringlog.client.delivery import RecordMetadata, failure, not_ended, outcome, state
 from ringlog.client.errors import RinglogError
 
 
@@ -61,7 +61,7 @@ class AsyncDelivery(msgspec.Struct, gc=False, eq=False):
         """Wait for the end; the error it ended with, or None. Raises DeadlineExceeded."""
         if not await ended(self.batch, optional_timeout(timeout)):
             raise not_ended(timeout)
-        return self.batch.error_of(self.index)
+        return failure(self.batch, self.index)
 
     def add_done_callback(self, callback: Callable[["AsyncDelivery"], object]) -> None:
         """Call `callback(delivery)` once it has ended; at once when it has.

@@ -5,6 +5,7 @@ import queue
 import subprocess
 import sys
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -41,12 +42,23 @@ def test_records_that_are_given_up_replace_an_exit_but_no_ctrl_c(
     seen: type[BaseException],
 ) -> None:
     monkeypatch.setattr("ringlog.client.producer.INTERRUPTED_TIMEOUT_S", 0.05)
+    monkeypatch.setattr("ringlog.client.at_exit.DRAIN_S", 0.05)
     with broker_with_topic(tmp_path) as address:
         producer = BatchProducer(address)
         producer.send(TOPIC, b"stored").result()
     producer.send(TOPIC, b"open")
     with pytest.raises(seen), producer:
         raise cause
+
+
+def test_an_exit_gives_records_the_time_of_the_end_of_a_program() -> None:
+    """Not that of Ctrl-C: `with` is to be no worse than not to close at all."""
+    producer, in_loop = BatchProducer("127.0.0.1:1"), AsyncBatchProducer("127.0.0.1:1")
+    with mock.patch.object(producer, "close", wraps=producer.close) as close:
+        producer.__exit__(SystemExit, SystemExit(0), None)
+    with mock.patch.object(in_loop, "close", wraps=in_loop.close) as close_in_loop:
+        asyncio.run(in_loop.__aexit__(SystemExit, SystemExit(0), None))
+    assert close.call_args == close_in_loop.call_args == mock.call(30.0)
 
 
 @pytest.mark.parametrize("is_leaving", [False, True])

@@ -94,6 +94,7 @@ def connected(address: str) -> Iterator[raw_loop.Socket]:
     socket: raw_loop.Socket = zmq.Context.instance().socket(zmq.DEALER)
     try:
         socket.setsockopt(zmq.RCVTIMEO, TIMEOUT_MS)
+        socket.setsockopt(zmq.SNDTIMEO, TIMEOUT_MS)
         socket.connect(f"tcp://{address}")
         socket.send(Link(address).greeting("ringlog-bench", __version__))
         assert decode_response(socket.recv()).error is None, "the broker is of this version"

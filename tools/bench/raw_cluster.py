@@ -63,6 +63,7 @@ def running(folder: Path, *, replicas: int) -> Iterator[Socket]:
     dealer: Socket
     with zmq.Context.instance().socket(zmq.DEALER) as dealer:
         dealer.setsockopt(zmq.RCVTIMEO, 60_000)  # a process that died must not hang the run
+        dealer.setsockopt(zmq.SNDTIMEO, 60_000)
         dealer.setsockopt(zmq.LINGER, 0)
         up, *downs = (f"{HOST}:{dealer.bind_to_random_port(HOST)}" for _ in range(replicas))
         for address in downs:

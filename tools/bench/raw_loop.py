@@ -53,6 +53,7 @@ def running(folder: Path, *, flush: bool = True) -> Iterator[Socket]:
     dealer: Socket
     with zmq.Context.instance().socket(zmq.DEALER) as dealer:
         dealer.setsockopt(zmq.RCVTIMEO, 60_000)  # a server that died must not hang the run
+        dealer.setsockopt(zmq.SNDTIMEO, 60_000)
         dealer.setsockopt(zmq.LINGER, 0)
         address = f"tcp://127.0.0.1:{dealer.bind_to_random_port('tcp://127.0.0.1')}"
         with serving(serve, (address, f"{folder}/raw.log", flush)):

@@ -62,6 +62,7 @@ def running(files: list[Path]) -> Iterator[Socket]:
     dealer: Socket
     with zmq.Context.instance().socket(zmq.DEALER) as dealer:
         dealer.setsockopt(zmq.RCVTIMEO, 60_000)  # a server that died must not hang the run
+        dealer.setsockopt(zmq.SNDTIMEO, 60_000)
         dealer.setsockopt(zmq.RCVHWM, AHEAD)
         dealer.setsockopt(zmq.LINGER, 0)
         address = f"tcp://127.0.0.1:{dealer.bind_to_random_port('tcp://127.0.0.1')}"

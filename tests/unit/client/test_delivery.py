@@ -1,6 +1,7 @@
 """The handle of one record."""
 
 import gc
+import weakref
 
 import pytest
 
@@ -68,3 +69,31 @@ def test_handles_are_equal_only_to_themselves() -> None:
     batch, deliveries = opened()
     assert deliveries[0] != Delivery(batch, 0)
     assert len(set(deliveries)) == 3
+
+
+class Application:
+    """Keeps a delivery, and is what that was sent by."""
+
+    def __init__(self) -> None:
+        batch, (self.delivery,) = opened(1)
+        batch.owner = self
+        batch.finish(-1, DeliveryUnknown("no answer", hint="look"))
+
+    def hurry(self, batch: Batch) -> None:
+        raise AssertionError(batch)
+
+    def reraise(self) -> None:
+        raise self.delivery.exception() or AssertionError
+
+
+@pytest.mark.parametrize("how", ["keeps", "result", "exception"])
+def test_a_delivery_that_has_ended_keeps_nobody_alive(how: str) -> None:
+    def use(application: Application) -> "weakref.ref[Application]":
+        if how != "keeps":
+            with pytest.raises(DeliveryUnknown, match=r"^no answer \(look\)$"):
+                application.delivery.result() if how == "result" else application.reraise()
+        return weakref.ref(application)
+
+    gone = use(Application())
+    gc.collect()
+    assert gone() is None
