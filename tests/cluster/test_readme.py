@@ -8,11 +8,10 @@ import sys
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from ringlog.client import Admin, BatchProducer, Consumer, Record
+from ringlog.client import Admin, BatchProducer
 from ringlog.tools.loopback import HOST, free_port
 from tests.cluster.registry_world import until
 from tests.zookeeper_process import ZooKeeperRoom
@@ -144,30 +143,31 @@ def test_the_workers_of_the_guide_park_what_is_no_json_and_leave_at_sigterm(
     assert [letter.offset for letter in letters] == [0]
 
 
+TRICKLE = """
+from ringlog.client import BatchProducer, Consumer
+
+class Trickled(Consumer):
+    def poll(self, timeout):
+        producer.send("t", b"drop").result()
+        return super().poll(60)
+
+def write(batch):
+    print(len(batch))
+    raise SystemExit
+
+with BatchProducer() as producer, Trickled("t", group_id="g") as consumer:
+    write_in_bulk(consumer, write, most_s=0.01)
+"""
+
+
 def test_who_writes_in_bulk_does_so_also_while_records_trickle(tmp_path: Path) -> None:
     """No poll is empty, and 200 records would take longer than the first has for its verdict."""
-    address, names = free_address(), dict[str, Any]()
+    address = free_address()
     (code,) = [block for block in blocks("python") if "def write_in_bulk" in block]
-    exec(code, names)
-
-    class Trickled(Consumer):
-        def poll(self, timeout: float = 0.0, max_records: int = 500) -> list[Record]:
-            del timeout
-            producer.send("t", b"drop").result()
-            return super().poll(60, max_records)
-
-    def write(batch: list[Record]) -> None:
-        raise StopIteration(len(batch))
-
     with broker_from("ringlog broker", tmp_path, environment(address)), Admin(address) as admin:
         admin.create_topic("t")
-        with (
-            BatchProducer(address) as producer,
-            Trickled("t", group_id="g", bootstrap_servers=address) as consumer,
-            pytest.raises(StopIteration) as written,
-        ):
-            names["write_in_bulk"](consumer, write, most_s=0.01)
-    assert 0 < written.value.value < 200
+        words = [sys.executable, "-c", code + TRICKLE]
+        assert 0 < int(subprocess.check_output(words, env=environment(address))) < 200
 
 
 def test_the_brokers_of_the_cluster_meet(tmp_path: Path, zookeeper: ZooKeeperRoom) -> None:
