@@ -145,6 +145,14 @@ def yielding_to(error: BaseException | None, client: object) -> Iterator[None]:
         log.error("%r: %s", client, failure)
 
 
+def is_orderly(error: BaseException | None) -> bool:
+    """Whether it is a generator's end, `sys.exit`, or what `asyncio.run` cancels for that."""
+    if isinstance(error, KeyboardInterrupt):
+        return False
+    behind = None if error is None else error.__context__
+    return isinstance(error, SystemExit | GeneratorExit) or isinstance(behind, SystemExit)
+
+
 def is_interrupted() -> bool:
     """Whether Ctrl-C ends the program: it has, or is still on its way, as in children and loops."""
     return KeyboardInterrupt in {getattr(sys, "last_type", None), type(sys.exception())}

@@ -126,7 +126,7 @@ class BatchProducer:
         error: BaseException | None,
         traceback: types.TracebackType | None,
     ) -> None:
-        timeout = at_exit.DRAIN_S if isinstance(error, SystemExit) else INTERRUPTED_TIMEOUT_S
+        timeout = at_exit.DRAIN_S if at_exit.is_orderly(error) else INTERRUPTED_TIMEOUT_S
         with at_exit.yielding_to(error, self):
             self.close(None if error is None or isinstance(error, Exception) else timeout)
 

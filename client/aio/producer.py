@@ -26,7 +26,7 @@ from ringlog.client.aio.client import AsyncClient
 from ringlog.client.aio.delivery import AsyncDelivery
 from ringlog.client.aio.waiting import LoopWaiter, ended, released
 from ringlog.client.arguments import existing_topic, optional_timeout
-from ringlog.client.at_exit import DRAIN_S, yielding_to
+from ringlog.client.at_exit import DRAIN_S, is_orderly, yielding_to
 from ringlog.client.batch import NO_BATCH
 from ringlog.client.delivery import Delivery
 from ringlog.client.engine import forked_error, monotonic_ms, wall_ms
@@ -144,7 +144,7 @@ class AsyncBatchProducer:
         error: BaseException | None,
         traceback: types.TracebackType | None,
     ) -> None:
-        timeout: float | None = DRAIN_S if isinstance(error, SystemExit) else INTERRUPTED_TIMEOUT_S
+        timeout: float | None = DRAIN_S if is_orderly(error) else INTERRUPTED_TIMEOUT_S
         try:
             if error is None or isinstance(error, Exception):
                 # Not in `close`: cancelled here, as by the end of `asyncio.run`, it still has time.

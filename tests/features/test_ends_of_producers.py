@@ -51,14 +51,32 @@ def test_records_that_are_given_up_replace_an_exit_but_no_ctrl_c(
         raise cause
 
 
-def test_an_exit_gives_records_the_time_of_the_end_of_a_program() -> None:
+@pytest.mark.parametrize("kind", [SystemExit, GeneratorExit])
+def test_an_exit_gives_records_the_time_of_the_end_of_a_program(kind: type[BaseException]) -> None:
     """Not that of Ctrl-C: `with` is to be no worse than not to close at all."""
     producer, in_loop = BatchProducer("127.0.0.1:1"), AsyncBatchProducer("127.0.0.1:1")
     with mock.patch.object(producer, "close", wraps=producer.close) as close:
-        producer.__exit__(SystemExit, SystemExit(0), None)
+        producer.__exit__(kind, kind(), None)
     with mock.patch.object(in_loop, "close", wraps=in_loop.close) as close_in_loop:
-        asyncio.run(in_loop.__aexit__(SystemExit, SystemExit(0), None))
+        asyncio.run(in_loop.__aexit__(kind, kind(), None))
     assert close.call_args == close_in_loop.call_args == mock.call(30.0)
+
+
+def test_so_does_an_exit_elsewhere_in_the_loop() -> None:
+    """As of a signal handler: the task with the producer is only cancelled."""
+    producer = AsyncBatchProducer("127.0.0.1:1")
+
+    async def main() -> None:
+        async with producer:
+            asyncio.get_running_loop().call_soon(sys.exit)
+            await asyncio.Event().wait()
+
+    with (
+        mock.patch.object(producer, "close", wraps=producer.close) as close,
+        pytest.raises(SystemExit),
+    ):
+        asyncio.run(main())
+    assert close.call_args_list[0] == mock.call(30.0)
 
 
 @pytest.mark.parametrize("is_leaving", [False, True])
