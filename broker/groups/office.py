@@ -49,6 +49,8 @@ class GroupOffice:
         )
         self._seen: RegistryState | None = None
         self._topics: Mapping[str, TopicShape] = {}
+        self._announced: Mapping[str, TopicShape] = {}
+        """As coordinators were told last: whoever asks for `topics` may see a change before."""
         self._uuids: frozenset[bytes] = frozenset()
         """Of all topics that there are, online or not."""
         self._host: GroupHost[Groups] = GroupHost(context.shell, partitions, Groups, self._appoint)
@@ -60,8 +62,8 @@ class GroupOffice:
     def on_cluster_change(self) -> None:
         """Topics, or who leads, have changed."""
         self._ends.on_leaders_changed()
-        before = self._topics
-        if self.topics() != before:
+        before, self._announced = self._announced, self.topics()
+        if self._announced != before:
             self._host.on_topics_changed()
 
     def stop(self, error: BrokerError) -> None:

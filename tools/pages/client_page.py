@@ -59,7 +59,7 @@ the variable `RINGLOG_BOOTSTRAP_SERVERS`, then 127.0.0.1:5555.
   asks for each result before the next `send` gets no batches. Send first, then `flush`, then look.
 - **A producer's `with`** waits for what is open: 30 seconds at most when `sys.exit` ends the
   program or a generator is left early, 5 after Ctrl-C or a cancellation. With asyncio, `sys.exit`
-  in an awaited task and the end of the loop amid a generator's closing count as one: `flush` before.
+  in an awaited task and the end of the loop amid a generator's closing are one: `flush` before.
 - **What nobody closed** delivers what was sent at the end of the program, for 30 seconds at most,
   and leaves its group; so it is in children of `multiprocessing`, and at the end of `asyncio.run`.
   An event loop that is closed by hand loses what is open, and the log says how many records. A

@@ -1,5 +1,8 @@
 """What is lent to coordinators: topics that are online, leaders, and an end for all."""
 
+import pytest
+
+from ringlog.broker.groups.office import GroupOffice
 from ringlog.client import messages as m
 from tests.unit.broker.core_bench import Bench
 from tests.unit.broker.groups.office_bench import TOPIC, User, office
@@ -19,6 +22,17 @@ def test_a_topic_that_grows_is_shared_out_anew() -> None:
     bench.advance(100)
     user.beat()
     assert user.numbers == [0, 1, 2, 3, 4]
+
+
+def test_so_it_is_where_somebody_has_seen_that_first(monkeypatch: pytest.MonkeyPatch) -> None:
+    told = GroupOffice.on_cluster_change
+
+    def asked_before(office: GroupOffice) -> None:
+        office.topics()
+        told(office)
+
+    monkeypatch.setattr(GroupOffice, "on_cluster_change", asked_before)
+    test_a_topic_that_grows_is_shared_out_anew()
 
 
 def test_a_topic_that_is_deleted_is_taken_back_and_its_next_life_is_another() -> None:
