@@ -17,7 +17,8 @@ from functools import partial
 from ringlog.client.ahead import Ahead
 from ringlog.client.engine import Host, monotonic_ms
 from ringlog.client.errors import ClientClosed, RinglogError
-from ringlog.client.fetch_agent import Callback, FetchAgent
+from ringlog.client.fetch_agent import FetchAgent
+from ringlog.client.group.callbacks import Callbacks, Offers
 from ringlog.client.group.core import TICK_MS, GroupCore
 from ringlog.client.group.line import Ask
 from ringlog.client.group.notices import Notice
@@ -30,8 +31,7 @@ class GroupAgent:
 
     def __init__(self, client: Host, agent: FetchAgent, core: GroupCore) -> None:
         self.core = core
-        self.on_assign: Callback | None = None
-        self.on_revoke: Callback | None = None
+        self.callbacks = Offers(core.member.is_taken)
         self._client = client
         self._agent = agent
         self._next_turn_ms: int | None = None
@@ -90,7 +90,7 @@ class GroupAgent:
 
     def attend(self, ahead: Ahead) -> Waits[None]:
         """See `GroupSide`."""
-        return self._tell(self.core.take_notice(ahead))
+        return self._tell(self.core.take_notice(ahead), self.callbacks.in_force())
 
     def wake(self) -> None:
         """Make the IO thread take a turn, unless it has ended: that was its last."""
@@ -106,17 +106,17 @@ class GroupAgent:
             yield Until(until_ms)
         return True
 
-    def _tell(self, notice: Notice | None) -> Waits[None]:
+    def _tell(self, notice: Notice | None, callbacks: Callbacks) -> Waits[None]:
         if notice is None:
             return
         if notice.error is not None:
             raise notice.error
         try:
-            if notice.assigned and self.on_assign is not None:
-                yield Told(partial(self.on_assign, sorted(notice.assigned)))
-            if notice.revoked and self.on_revoke is not None:
+            if notice.assigned and callbacks.on_assign is not None:
+                yield Told(partial(callbacks.on_assign, sorted(notice.assigned)))
+            if notice.revoked and callbacks.on_revoke is not None:
                 revoked = sorted(one.partition for one in notice.revoked)
-                yield Told(partial(self.on_revoke, revoked))
+                yield Told(partial(callbacks.on_revoke, revoked))
         finally:
             with self._agent.changed:
                 for holding in notice.revoked:

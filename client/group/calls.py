@@ -29,6 +29,7 @@ from ringlog.client.errors import DeadlineExceeded, InvalidArgument, error_from
 from ringlog.client.fetch_agent import Callback, FetchAgent
 from ringlog.client.fetcher import RESETS, Fetcher
 from ringlog.client.group.agent import GroupAgent
+from ringlog.client.group.callbacks import Callbacks
 from ringlog.client.group.core import GroupCore
 from ringlog.client.group.crew import serving
 from ringlog.client.group.handed import ACKED
@@ -341,8 +342,7 @@ class GroupCalls:
                     "another subscribe() of this consumer has not ended; nothing was changed",
                     hint="make one call after the other",
                 )
-            before = group.on_assign, group.on_revoke
-            group.on_assign, group.on_revoke = on_assign, on_revoke
+            group.callbacks.offer(topics, Callbacks(on_assign, on_revoke))
             counts = {self._topic_uuids[topic]: self._known_topics[topic] for topic in topics}
             core.join(topics, counts)
 
@@ -358,7 +358,6 @@ class GroupCalls:
                 self._agent.changed.notify_all()
             if (refusal := member.refusal) is not None:
                 member.refusal = None
-                group.on_assign, group.on_revoke = before
                 raise refusal
             if not is_answered:
                 self._check_open()
@@ -408,12 +407,12 @@ class GroupCalls:
             core.stop()
             yield from self._await_handlers(group, until_ms)
             until_ms = max(until_ms, monotonic_ms() + LAST_WORD_MS)
-            assigned = sorted(core.assignment)
+            assigned, on_revoke = sorted(core.assignment), group.callbacks.in_force().on_revoke
         before = serving.get()
         try:
-            if assigned and group.on_revoke is not None:
+            if assigned and on_revoke is not None:
                 serving.set(self._ahead)
-                yield Told(partial(group.on_revoke, assigned))
+                yield Told(partial(on_revoke, assigned))
         finally:
             serving.set(before)
             self._closed = True

@@ -228,6 +228,8 @@ class Handed:
         """Of each block of the main path the first offset that the application has yet to get."""
         for block in self.blocks:
             place = block.marks.find(OPEN, block.count_seen(reached))
+            while place in block.extended:  # a handler has begun with it
+                place = block.marks.find(OPEN, place + 1)
             if place >= 0 and not block.of_ranges:
                 yield block.base + place
 

@@ -267,6 +267,17 @@ class Member:
         """Whether it is in, and the coordinator has taken the subscription that it wants."""
         return self.state is MemberState.IN and self.topics == self._accepted
 
+    def is_taken(self, topics: tuple[str, ...]) -> bool:
+        """Whether a subscription is in force, or there is none to go on if it is refused.
+
+        A grant may show that before the answer does: two heartbeats are under way (ME2).
+        """
+        if self._accepted is None:
+            return topics == self.topics
+        granted = {one.topic for key, one in self._owned.items() if key not in self._revoking}
+        is_granted = not granted.isdisjoint({*topics} - {*self._accepted})
+        return topics == self._accepted or (topics == self.topics and is_granted)
+
     @property
     def is_out(self) -> bool:
         """Whether it is not in the group, and not on its way there."""

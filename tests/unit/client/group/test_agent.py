@@ -10,6 +10,7 @@ from ringlog.client.ahead import Ahead
 from ringlog.client.connection import Client
 from ringlog.client.errors import GroupTaken
 from ringlog.client.group.agent import GroupAgent
+from ringlog.client.group.callbacks import Callbacks
 from ringlog.client.group.core import GroupCore
 from ringlog.client.group.line import Ask
 from ringlog.client.group.notices import Notice
@@ -34,6 +35,7 @@ class World(AgentWorld):
             turn=self.take_asks,
             next_deadline_ms=lambda now_ms: now_ms + 7,
             take_notice=lambda _ahead: self.notice,
+            member=SimpleNamespace(is_taken=lambda _topics: True),
             woke=False,
             attention=True,
             is_idle=False,
@@ -112,10 +114,13 @@ def test_the_application_is_told_in_order_and_only_then_is_a_partition_given_bac
     world = World()
     told: list[object] = []
     holdings = [SimpleNamespace(partition=each, is_reported=False) for each in (ONE, ZERO)]
-    world.group.on_assign = lambda which: told.append(("in", which, is_locked(world)))
-    world.group.on_revoke = lambda which: told.append(
-        ("out", which, is_locked(world), [each.is_reported for each in holdings])
+    callbacks = Callbacks(
+        lambda which: told.append(("in", which, is_locked(world))),
+        lambda which: told.append(
+            ("out", which, is_locked(world), [each.is_reported for each in holdings])
+        ),
     )
+    world.group.callbacks.offer(("t",), callbacks)
     world.notice = Notice([ONE, ZERO], holdings)  # type: ignore[arg-type]  # what is used of them
     world.attend()
     assert told == [
@@ -133,7 +138,7 @@ def test_what_a_function_raises_comes_out_and_holds_up_nothing() -> None:
     def fail(_which: list[TopicPartition]) -> None:
         raise ValueError("mine")
 
-    world.group.on_revoke = fail
+    world.group.callbacks.offer(("t",), Callbacks(on_revoke=fail))
     world.notice = Notice([], [holding])  # type: ignore[list-item]  # what is used of it
     with pytest.raises(ValueError, match="mine"):
         world.attend()

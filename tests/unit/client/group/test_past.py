@@ -3,8 +3,9 @@
 import pytest
 
 from ringlog.client.epochs import EpochOffsets
+from ringlog.client.group.hanging import Limits
 from ringlog.client.group.past import Past
-from ringlog.client.group_messages import REJECT, Grant, LedgerView
+from ringlog.client.group_messages import ACK_TIMEOUT, REJECT, Grant, LedgerView
 from ringlog.client.messages import FetchRequest
 from ringlog.client.record import Record
 from tests.unit.client.group.group_world import ZERO, Client, GroupWorld, joined
@@ -66,6 +67,19 @@ def test_a_commit_names_what_it_may_stem_from_until_the_application_got_that_far
     world.coordinator.reset(0)
     world.run(100)
     assert before(client, 10) == ((2, 10),), "the last that it got there are of the new log"
+
+
+def test_what_a_handler_has_begun_with_it_has_got() -> None:
+    _, client, _ = granted_anew(5)
+    client.attend()
+    client.fill()
+    held = client.core.held
+    *done, running = client.ahead.take(7)
+    for record in done:
+        held.ack(record)
+    assert before(client, 7) == ((1, 7),)
+    held.begin(running, 0, Limits(1_000, 2_000, ACK_TIMEOUT))
+    assert [before(client, at) for at in (7, 8)] == [(), ((1, 8),)]
 
 
 def test_who_has_sought_under_the_new_grant_may_commit_that_far() -> None:
