@@ -259,21 +259,19 @@ class GroupCalls:
     def _commit_at(
         self, group: GroupAgent, offsets: Mapping[TopicPartition, int], metadata: str
     ) -> Waits[None]:
-        rows, held = [], []
-        member = group.core.member
-        for (topic, partition), offset in offsets.items():
-            place = TopicPartition(topic, partition)
-            with self._agent.changed:
-                group.core.held_key(place)
-                held.append(group.core.holdings[place])
-                rows.append(held[-1].commit_row(offset, metadata))
+        member, named = group.core.member, []
+        with self._agent.changed:
+            for place, offset in offsets.items():
+                named.append((group.core.holding_of(TopicPartition(*place)), offset))
+                named[-1][0].check_commit(offset)
+            rows = [one.commit_row(offset, metadata) for one, offset in named]
         refusal = None
         for part in portions(rows):
             body = CommitOffsetsRequest(member.group_id, member.member_id, member.epoch, rows[part])
             answer = yield from self._ask_coordinator(body)
             results = answer.expect(CommitOffsetsResponse).results
             with self._agent.changed:
-                for one, row, result in zip(held[part], rows[part], results, strict=True):
+                for (one, _), row, result in zip(named[part], rows[part], results, strict=True):
                     one.commits_to = 0
                     if result.error is not None:
                         refusal = refusal or error_from(result.error)

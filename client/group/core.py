@@ -320,8 +320,8 @@ class GroupCore:
 
     # -- What is held ------------------------------------------------------------------------
 
-    def held_key(self, partition: TopicPartition) -> Key:
-        """What the coordinator calls a partition that is held.
+    def holding_of(self, partition: TopicPartition) -> Holding:
+        """That of a partition that is held.
 
         Raises:
             FencedMember: it was held, and is another's by now.
@@ -330,7 +330,7 @@ class GroupCore:
         holding = self.holdings.get(partition)
         if holding is None:
             raise not_held(partition, self._gone.get(partition), self.member.group_id)
-        return holding.key
+        return holding
 
     def _follow_member(self, now_ms: int) -> None:
         for event in self.member.take_events():

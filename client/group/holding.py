@@ -80,6 +80,15 @@ class Holding(SidePath):
         self.rounds = 0
         """How many rounds of verdicts were stored, or came too late."""
 
+    def check_commit(self, offset: int) -> None:
+        """Raise FencedMember where a commit may be of the deleted topic of this name (PST2)."""
+        if 0 < offset <= self.handed.past.deleted_end and offset > max(self._got, self.committed):
+            raise FencedMember(
+                f"{self.partition} was deleted and made again, and this member has not got its "
+                f"new records below offset {offset}",
+                hint="drop what was polled before, and poll; to pass the new ones, seek there",
+            )
+
     def commit_row(self, offset: int, metadata: str = "") -> CommitPartition:
         """The application commits by name. Whether that goes back is decided here, and once."""
         goes_on = offset >= self.committed or (offset, self.committed) == self._named

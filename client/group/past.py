@@ -7,7 +7,7 @@ Invariants:
     PST1 A record that has taken the offset of one that was handed out before has a higher
         generation. Where no log has lost anything and no topic was made again, it is 0.
     PST2 A commit names the earlier records that it may stem from, until the application has got
-        others up to there. Whether those are lost, the coordinator knows.
+        others up to there. Whether those are lost, the coordinator knows; a deleted topic's are.
 """
 
 from ringlog.client.epochs import EpochOffsets, has_lost
@@ -28,6 +28,8 @@ class Past:
         self.topic_uuid = topic_uuid
         self.end = 0
         """Behind all that was handed out, in earlier lives too."""
+        self.deleted_end = 0
+        """The same, in earlier lives only."""
         self._first = 0
         """Generation with which this life began."""
         self._partings: set[int] = set()
@@ -39,7 +41,8 @@ class Past:
     def made_again(self, topic_uuid: bytes) -> "Past":
         """That of the topic which has the name now."""
         past = Past(topic_uuid)
-        past.end, past._first = self.end, self._first + len(self._partings) + 1
+        past.end = past.deleted_end = self.end
+        past._first = self._first + len(self._partings) + 1
         return past
 
     def generation_of(self, epoch: int, base_offset: int) -> int:

@@ -263,10 +263,10 @@ def test_who_does_not_settle_gives_a_partition_back_after_a_while() -> None:
     late = next(one for one in records if one.partition == 1)
     assert not first.core.held.ack(late)
     with pytest.raises(FencedMember, match="t-1 is this member's no more: the group gave it"):
-        first.core.held_key(ONE)
+        first.core.holding_of(ONE)
     with pytest.raises(InvalidArgument, match="t-7 is not assigned to this member"):
-        first.core.held_key(TopicPartition("t", 7))
-    assert first.core.held_key(ZERO) == (UUID, 0)
+        first.core.holding_of(TopicPartition("t", 7))
+    assert first.core.holding_of(ZERO).key == (UUID, 0)
 
 
 def test_members_that_lose_nothing_are_not_disturbed() -> None:

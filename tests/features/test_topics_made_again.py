@@ -1,0 +1,28 @@
+"""A topic is deleted and made again under a member that has records of the old one in hand."""
+
+from pathlib import Path
+
+import pytest
+
+from ringlog.client import Admin, TopicPartition
+from ringlog.client.errors import FencedMember
+from tests.features.group_on_loopback import PATIENCE_S, TOPIC, broker_with_topic, fill, member
+
+ZERO = TopicPartition(TOPIC, 0)
+
+
+def test_a_commit_of_old_records_passes_no_new_ones(tmp_path: Path) -> None:
+    with broker_with_topic(tmp_path, records=5) as address, member(address) as consumer:
+        old = [consumer.poll(PATIENCE_S, 1)[0] for _ in range(5)]
+        with Admin(address) as admin:
+            admin.delete_topic(TOPIC)
+            admin.create_topic(TOPIC)
+        fill(address, 8)
+        (first,) = consumer.poll(PATIENCE_S, 1)
+        with pytest.raises(FencedMember, match="made again"):
+            consumer.commit({ZERO: old[-1].offset + 1})
+        consumer.commit({ZERO: first.offset + 1})
+        assert consumer.committed(TOPIC, 0) == 1
+        consumer.seek(TOPIC, 0, 4)
+        consumer.commit({ZERO: 4})
+        assert consumer.committed(TOPIC, 0) == 4, "on purpose"
