@@ -1,7 +1,7 @@
 """Clients that nobody closed: at the end of the program, and when the last reference goes.
 
-Owns who is asked to close, in which order, and how long all of them may take together. Must not
-know what closing is.
+Owns who is asked to close, in which order, and how long all of them may take together; and how
+long a producer's `with` waits. Must not know what closing is.
 
 Invariants:
     EX1 At the end members of groups say goodbye, which takes `GOODBYES_S` at most, all together;
@@ -14,6 +14,10 @@ Invariants:
         daemons, whatever it was started with.
     EX4 A close in the background for which no thread can be started costs its client nothing: it is
         tried again each `RETRY_MS`, and the end of the program makes up for it.
+    EX5 Whatever cuts a producer short, its records have `DRAIN_S`, or `INTERRUPTED_S` after Ctrl-C.
+        A cancellation does not tell what is behind it, so it gives nothing up: its `with` waits
+        `CANCELLED_S`, and the rest of the time passes in the background, or as the end of the loop
+        or the program says.
 """
 
 import atexit
@@ -38,6 +42,9 @@ log = io_log.log
 GOODBYES_S = 5.0
 DRAIN_S = 30.0
 INTERRUPTED_S = 5.0
+CANCELLED_S = 1.0
+"""Not nothing: behind a cancelled task its loop may be closed by hand, or its process be ended."""
+
 KEPT_S = 1.0
 """Kept for each client that is still to be closed; half of the time at most, for all of them.
 
@@ -86,7 +93,7 @@ def abandoned(client: Closing, post: Post) -> None:
     main = threading.main_thread()
     if threading.current_thread() is main and not main.is_alive():
         # In a function of `atexit`: nobody may wait behind it, so it has a time of its own.
-        _close(client, INTERRUPTED_S if is_interrupted() else DRAIN_S)
+        _close(client, drain_s())
     else:
         close_soon(client, post, DRAIN_S)
     text = f"{client!r} was not closed: use it in `with`, or call close()"
@@ -145,17 +152,22 @@ def yielding_to(error: BaseException | None, client: object) -> Iterator[None]:
         log.error("%r: %s", client, failure)
 
 
-def is_orderly(error: BaseException | None) -> bool:
-    """Whether it is a generator's end, `sys.exit`, or what `asyncio.run` cancels for that."""
-    if isinstance(error, KeyboardInterrupt):
-        return False
-    behind = None if error is None else error.__context__
-    return isinstance(error, SystemExit | GeneratorExit) or isinstance(behind, SystemExit)
+def drain_s() -> float:
+    """See EX5. Ctrl-C has ended the program, or is on its way, as in `with`, children and loops."""
+    errors = (getattr(sys, "last_value", None), sys.exception())
+    return INTERRUPTED_S if any(isinstance(one, KeyboardInterrupt) for one in errors) else DRAIN_S
 
 
-def is_interrupted() -> bool:
-    """Whether Ctrl-C ends the program: it has, or is still on its way, as in children and loops."""
-    return KeyboardInterrupt in {getattr(sys, "last_type", None), type(sys.exception())}
+def timeout_of_with(error: BaseException | None) -> float | None:
+    """How long a producer's `with` waits that `error` leaves; None: as long as deliveries take."""
+    if is_cancellation(error):
+        return CANCELLED_S
+    return None if error is None or isinstance(error, Exception) else drain_s()
+
+
+def is_cancellation(error: BaseException | None) -> bool:
+    """Whether it is none of Python's own ways out of a block, as that of asyncio is none."""
+    return not isinstance(error, Exception | SystemExit | GeneratorExit | KeyboardInterrupt | None)
 
 
 def error_in_flight(*, of_main: bool = True) -> BaseException | None:
@@ -173,7 +185,7 @@ def close_all() -> None:
     try:
         _within(GOODBYES_S, members)
         senders = dict.fromkeys([*producers, *_threadless])
-        _within(INTERRUPTED_S if is_interrupted() else DRAIN_S, senders)
+        _within(drain_s(), senders)
     except KeyboardInterrupt:
         log.error("interrupted: what was not delivered yet is given up")
 

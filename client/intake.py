@@ -42,9 +42,6 @@ from ringlog.storage.record_batch import HEADER_SIZE
 from ringlog.storage.record_codec import MAX_TIMESTAMP, record_size_bound
 from ringlog.storage.types import NO_TIMESTAMP
 
-INTERRUPTED_TIMEOUT_S = 5.0
-"""Longest flush of a `with` block that is left by Ctrl-C or a cancellation."""
-
 
 class _Never:
     """No value has this type: with serializers everything goes through `take`."""
@@ -216,7 +213,8 @@ def closed_error() -> ClientClosed:
 
 def still_open(open_records: int, timeout: float | None) -> DeadlineExceeded:
     """What `flush` says when time is up."""
+    after = f" after {timeout} s" if timeout else ""  # 0: whoever asks has waited before
     return DeadlineExceeded(
-        f"{open_records} deliveries are still open after {timeout} s",
+        f"{open_records} deliveries are still open{after}",
         hint="they go on; call flush again, or look at each delivery",
     )

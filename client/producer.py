@@ -27,12 +27,7 @@ from ringlog.client.delivery import Delivery
 from ringlog.client.engine import wall_ms
 from ringlog.client.errors import ClientClosed, ClientForked, DeadlineExceeded
 from ringlog.client.health import Health
-from ringlog.client.intake import (
-    INTERRUPTED_TIMEOUT_S,
-    Intake,
-    closed_error,
-    still_open,
-)
+from ringlog.client.intake import Intake, closed_error, still_open
 from ringlog.client.partitioners import Partitioner, PartitionerName
 from ringlog.client.producer_config import MIB, Acks, Compression, configure
 from ringlog.client.serializers import HeadersLike, Serializer
@@ -126,9 +121,15 @@ class BatchProducer:
         error: BaseException | None,
         traceback: types.TracebackType | None,
     ) -> None:
-        timeout = at_exit.DRAIN_S if at_exit.is_orderly(error) else INTERRUPTED_TIMEOUT_S
+        timeout = at_exit.timeout_of_with(error)
         with at_exit.yielding_to(error, self):
-            self.close(None if error is None or isinstance(error, Exception) else timeout)
+            if at_exit.is_cancellation(error):
+                try:
+                    self.flush(timeout)
+                except DeadlineExceeded:
+                    self._close_soon(at_exit.DRAIN_S)
+                    return
+            self.close(timeout)
 
     # -- sending ----------------------------------------------------------------------------
 
@@ -265,10 +266,7 @@ class BatchProducer:
             self._await_close(timeout)
             return
         if self._client.is_io_thread:
-            if self._accumulator.refusal is None:
-                self._accumulator.refuse(closed_error())
-                left_s = at_exit.DRAIN_S if timeout is None else timeout
-                at_exit.close_soon(self, self._client.post, left_s)
+            self._close_soon(at_exit.DRAIN_S if timeout is None else timeout)
             return
         self._closed = True
         self._accumulator.refuse(closed_error())
@@ -281,6 +279,11 @@ class BatchProducer:
             raise DeadlineExceeded(error.cause, hint="they were given up") from error
         finally:
             self._client.close(CLOSE_TIMEOUT_S)
+
+    def _close_soon(self, timeout: float) -> None:
+        if self._accumulator.refusal is None:
+            self._accumulator.refuse(closed_error())
+            at_exit.close_soon(self, self._client.post, timeout)
 
     def _await_close(self, timeout: float | None) -> None:
         """Another thread may be at it, which the end of the program does not wait for."""

@@ -7,7 +7,8 @@ Invariants:
     ALE1 A loop that closes its asynchronous generators, as `asyncio.run` does behind all tasks,
          closes members of groups first and then producers, each kind within its time. So does the
          end of the program with a loop that runs in another thread.
-    ALE2 A client that nobody refers to any more is closed in the background, or at that end.
+    ALE2 A client that nobody refers to any more is closed in the background, or at that end. So is
+         a producer whose `async with` was cancelled.
     ALE3 Records that were open when a loop ended otherwise are told of, with their number.
     ALE4 `sys.exit` in a callback leaves the loop between two rounds, and behind the closing of
          ALE1 if that is near. Only the first does: the next would cut that closing short.
@@ -49,6 +50,7 @@ class AtWork(Protocol):
 
 
 Clients = weakref.WeakKeyDictionary[Closing, AtWork]
+Flush = Callable[[float], Awaitable[None]]
 
 members: Clients = weakref.WeakKeyDictionary()
 """Consumers: closed first, since what they call then may still send records."""
@@ -71,7 +73,7 @@ class LoopEnd:
 
     async def aclose(self) -> None:
         """The loop ends."""
-        drain_s = at_exit.INTERRUPTED_S if at_exit.is_interrupted() else at_exit.DRAIN_S
+        drain_s = at_exit.drain_s()
         self._is_closing = True
         try:
             for clients, timeout in ((members, at_exit.GOODBYES_S), (producers, drain_s)):
@@ -150,12 +152,7 @@ def call_back(callback: Callable[[], object]) -> None:
         _ends[asyncio.get_running_loop()].exit_soon(error)
 
 
-def abandoned(
-    client: Closing,
-    clients: Clients,
-    work: AtWork,
-    flush: Callable[[float], Awaitable[None]] | None = None,
-) -> None:
+def abandoned(client: Closing, clients: Clients, work: AtWork, flush: Flush | None = None) -> None:
     """The last reference to an open client goes (`__del__`), in whichever thread: see ALE2."""
     loop = work.loop
     if loop is None or sys.is_finalizing():
@@ -165,21 +162,28 @@ def abandoned(
         return
     clients[client], _leaving[client] = work, None
 
-    async def leave() -> None:
+    def begin() -> None:
+        if client in _leaving:
+            leave(client, flush)
+
+    loop.call_soon_threadsafe(begin)
+    text = f"{client!r} was not closed: use it in `async with`, or await its close()"
+    warnings.warn(text, ResourceWarning, source=client, stacklevel=3)
+
+
+def leave(client: Closing, flush: Flush | None) -> "asyncio.Task[None]":
+    """Close a client in the background, and keep it until then: see ALE2."""
+
+    async def flush_and_close() -> None:
         if flush is not None:
             # A cancellation here leaves what is open to the end of the loop; in `close` it would
             # be given up.
             with contextlib.suppress(RinglogError):
                 await flush(at_exit.DRAIN_S)
-        await _close(client, at_exit.GOODBYES_S)
+        await _close(client, at_exit.GOODBYES_S if flush is None else 0)
 
-    def begin() -> None:
-        if client in _leaving:
-            _leaving[client] = asyncio.create_task(leave())
-
-    loop.call_soon_threadsafe(begin)
-    text = f"{client!r} was not closed: use it in `async with`, or await its close()"
-    warnings.warn(text, ResourceWarning, source=client, stacklevel=3)
+    task = _leaving[client] = asyncio.create_task(flush_and_close())
+    return task
 
 
 def close_soon(client: Closing, timeout: float) -> None:

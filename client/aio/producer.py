@@ -13,6 +13,7 @@ Invariants:
 """
 
 import asyncio
+import contextlib
 import os
 import random
 import types
@@ -20,24 +21,19 @@ import weakref
 from collections.abc import Callable, Sequence
 from typing import Self
 
+from ringlog.client import at_exit
 from ringlog.client.accumulator import Record, Topic
 from ringlog.client.aio import at_loop_end
 from ringlog.client.aio.client import AsyncClient
 from ringlog.client.aio.delivery import AsyncDelivery
 from ringlog.client.aio.waiting import LoopWaiter, ended, released
 from ringlog.client.arguments import existing_topic, optional_timeout
-from ringlog.client.at_exit import DRAIN_S, is_orderly, yielding_to
 from ringlog.client.batch import NO_BATCH
 from ringlog.client.delivery import Delivery
 from ringlog.client.engine import forked_error, monotonic_ms, wall_ms
 from ringlog.client.errors import ClientForked, DeadlineExceeded
 from ringlog.client.health import Health
-from ringlog.client.intake import (
-    INTERRUPTED_TIMEOUT_S,
-    Intake,
-    closed_error,
-    still_open,
-)
+from ringlog.client.intake import Intake, closed_error, still_open
 from ringlog.client.partitioners import Partitioner, PartitionerName
 from ringlog.client.producer_config import MIB, Acks, Compression, configure
 from ringlog.client.room import Ticket
@@ -144,18 +140,19 @@ class AsyncBatchProducer:
         error: BaseException | None,
         traceback: types.TracebackType | None,
     ) -> None:
-        timeout: float | None = DRAIN_S if is_orderly(error) else INTERRUPTED_TIMEOUT_S
+        timeout = at_exit.timeout_of_with(error)
         try:
-            if error is None or isinstance(error, Exception):
-                # Not in `close`: cancelled here, as by the end of `asyncio.run`, it still has time.
-                await self.flush()
-                timeout = None
-        except asyncio.CancelledError as cancelled:
-            error = cancelled
-            raise
+            if not at_exit.is_cancellation(error):
+                # Not in `close`, where a cancellation would give up what is open.
+                with contextlib.suppress(DeadlineExceeded):
+                    await self.flush(timeout)
+                with at_exit.yielding_to(error, self):
+                    await self.close(None if timeout is None else 0)
         finally:
-            with yielding_to(error, self):
-                await self.close(timeout)
+            if not self._closed:  # cancelled, in the block or just now
+                self._accumulator.refuse(closed_error())
+                leaving = at_loop_end.leave(self, self.flush)
+                await asyncio.wait([leaving], timeout=at_exit.CANCELLED_S)
 
     # -- sending ------------------------------------------------------------------------------
 
@@ -259,7 +256,7 @@ class AsyncBatchProducer:
 
     async def _look_up(self, name: str, record: Record, partition: int | None) -> Topic:
         existing_topic(name)
-        if self._closed:
+        if self._accumulator.refusal is not None:
             raise closed_error()
         intake = self._intake
         until_ms = monotonic_ms() + intake.max_block_ms
@@ -308,7 +305,7 @@ class AsyncBatchProducer:
         """Take no more records, flush, and give everything back. Idempotent.
 
         While another task closes it, this waits as `flush` does. A close that is cancelled counts
-        as one whose time is up; `async with` has 5 s more then.
+        as one whose time is up; an `async with` that is cancelled goes on in the background.
 
         Args:
             timeout: seconds; None: as long as deliveries take (`delivery_timeout_ms`).

@@ -1,17 +1,33 @@
 """A producer ends with records open: amid an interruption, and behind the end of the program."""
 
 import asyncio
+import contextlib
 import queue
+import signal
 import subprocess
 import sys
+import threading
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from pathlib import Path
-from unittest import mock
 
 import pytest
 
-from ringlog.client import Admin, AsyncBatchProducer, BatchProducer, Delivery
+from ringlog.client import (
+    Admin,
+    AsyncBatchProducer,
+    AsyncDelivery,
+    BatchProducer,
+    Delivery,
+    at_exit,
+)
 from ringlog.client.errors import ClientClosed, DeadlineExceeded
+from ringlog.client.messages import ApiKey
+from ringlog.client.wire import RequestHeader
 from tests.features.group_on_loopback import TOPIC, broker_with_topic
+from tests.looped import looped
+from tests.unit.client.scripted_broker import ScriptedBroker
+
+PATIENCE_S = 20
 
 LAST_WORDS = """
 import atexit, sys
@@ -41,7 +57,7 @@ def test_records_that_are_given_up_replace_an_exit_but_no_ctrl_c(
     cause: type[BaseException],
     seen: type[BaseException],
 ) -> None:
-    monkeypatch.setattr("ringlog.client.producer.INTERRUPTED_TIMEOUT_S", 0.05)
+    monkeypatch.setattr("ringlog.client.at_exit.INTERRUPTED_S", 0.05)
     monkeypatch.setattr("ringlog.client.at_exit.DRAIN_S", 0.05)
     with broker_with_topic(tmp_path) as address:
         producer = BatchProducer(address)
@@ -51,54 +67,184 @@ def test_records_that_are_given_up_replace_an_exit_but_no_ctrl_c(
         raise cause
 
 
+@pytest.fixture
+def broker(monkeypatch: pytest.MonkeyPatch) -> Iterator[ScriptedBroker]:
+    """It is slow: only who has the time of an orderly end gets an answer."""
+    monkeypatch.setattr(at_exit, "INTERRUPTED_S", 0)
+    monkeypatch.setattr(at_exit, "CANCELLED_S", 0)
+    with ScriptedBroker({"t": 1}) as running:
+        hold_back(running, 0.05)
+        yield running
+
+
+def hold_back(broker: ScriptedBroker, at_most_s: float = PATIENCE_S) -> threading.Event:
+    """No record is answered until this is set."""
+    gate = threading.Event()
+
+    def late(request: RequestHeader, _count: int) -> None:
+        if request.api_key == ApiKey.PRODUCE:
+            gate.wait(at_most_s)
+
+    broker.script = late
+    return gate
+
+
 @pytest.mark.parametrize("kind", [SystemExit, GeneratorExit])
-def test_an_exit_gives_records_the_time_of_the_end_of_a_program(kind: type[BaseException]) -> None:
+def test_an_exit_gives_records_the_time_of_the_end_of_a_program(
+    broker: ScriptedBroker, kind: type[BaseException]
+) -> None:
     """Not that of Ctrl-C: `with` is to be no worse than not to close at all."""
-    producer, in_loop = BatchProducer("127.0.0.1:1"), AsyncBatchProducer("127.0.0.1:1")
-    with mock.patch.object(producer, "close", wraps=producer.close) as close:
-        producer.__exit__(kind, kind(), None)
-    with mock.patch.object(in_loop, "close", wraps=in_loop.close) as close_in_loop:
-        asyncio.run(in_loop.__aexit__(kind, kind(), None))
-    assert close.call_args == close_in_loop.call_args == mock.call(30.0)
+    producer = BatchProducer(broker.address, linger_ms=60_000)
+    delivery = producer.send("t", b"x")
+    with pytest.raises(kind), producer:
+        raise kind
+    assert delivery.result(0).offset == 0
 
 
-def test_so_does_an_exit_elsewhere_in_the_loop() -> None:
-    """As of a signal handler: the task with the producer is only cancelled."""
-    producer = AsyncBatchProducer("127.0.0.1:1")
+class Program:
+    """Each public method is a way to end with a record open."""
 
-    async def main() -> None:
-        async with producer:
-            asyncio.get_running_loop().call_soon(sys.exit)
+    def __init__(self, broker: ScriptedBroker) -> None:
+        self.producer = AsyncBatchProducer(broker.address, linger_ms=60_000)
+        self.sent: list[AsyncDelivery] = []
+        self.generator = self._generator()
+
+    async def _send(self) -> None:
+        self.sent.append(await self.producer.send("t", b"x"))
+
+    async def _generator(self) -> AsyncIterator[None]:
+        async with self.producer:
+            await self._send()
+            yield
+
+    async def exit_in_the_block(self) -> None:
+        async with self.producer:
+            await self._send()
+            sys.exit()
+
+    async def exit_without_a_block(self) -> None:
+        await self._send()
+        asyncio.get_running_loop().call_soon(sys.exit)  # as of a signal handler
+        await asyncio.Event().wait()
+
+    async def exit_elsewhere(self) -> None:
+        async with self.producer:
+            await self.exit_without_a_block()
+
+    async def exit_in_an_awaited_task(self) -> None:
+        async def leave() -> None:
+            sys.exit()
+
+        async with self.producer:
+            await self._send()
+            await asyncio.gather(leave())
+
+    async def generator_left(self) -> None:
+        async for _ in self._generator():
+            break
+
+    async def generator_amid_its_end(self) -> None:
+        await self.generator_left()
+        for _ in range(2):  # its task is made, and begins
+            await asyncio.sleep(0)
+
+    async def generator_kept(self) -> None:
+        await anext(self.generator)
+
+    async def ctrl_c(self) -> None:
+        async with self.producer:
+            await self._send()
+            signal.raise_signal(signal.SIGINT)
             await asyncio.Event().wait()
 
-    with (
-        mock.patch.object(producer, "close", wraps=producer.close) as close,
-        pytest.raises(SystemExit),
-    ):
-        asyncio.run(main())
-    assert close.call_args_list[0] == mock.call(30.0)
+    async def ctrl_c_beside_a_generator(self) -> None:
+        await self.generator_kept()
+        signal.raise_signal(signal.SIGINT)
+        await asyncio.Event().wait()
+
+
+@pytest.mark.parametrize("end", [one for one in vars(Program) if one.startswith(("exit", "gen"))])
+def test_so_does_every_orderly_end_of_a_loop(broker: ScriptedBroker, end: str) -> None:
+    program = Program(broker)
+    with pytest.raises(SystemExit) if end.startswith("exit") else contextlib.nullcontext():
+        asyncio.run(getattr(program, end)())
+    assert "stored at offset 0" in repr(program.sent)
+
+
+@pytest.mark.parametrize("end", [Program.ctrl_c, Program.ctrl_c_beside_a_generator])
+def test_ctrl_c_does_not_wait_for_that_in_a_loop(
+    broker: ScriptedBroker,
+    end: Callable[[Program], Coroutine[None, None, None]],
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    program, gate = Program(broker), hold_back(broker)
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)  # ignored in the background
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            asyncio.run(end(program))
+    finally:
+        signal.signal(signal.SIGINT, before)
+        gate.set()
+    assert "failed" in repr(program.sent)
+    assert "1 deliveries are still open (they were given up)" in caplog.text
 
 
 @pytest.mark.parametrize("is_leaving", [False, True])
-def test_nor_a_cancellation(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, is_leaving: bool
+@looped
+async def test_a_timeout_returns_and_the_records_go_on(
+    broker: ScriptedBroker, *, is_leaving: bool
 ) -> None:
-    monkeypatch.setattr("ringlog.client.aio.producer.INTERRUPTED_TIMEOUT_S", 0.05)
+    producer, gate = AsyncBatchProducer(broker.address), hold_back(broker)
+    delivery = await producer.send("t", b"x")
 
-    async def main() -> None:
-        with broker_with_topic(tmp_path) as address:
-            producer = AsyncBatchProducer(address)
-            await (await producer.send(TOPIC, b"stored"))
-        async with producer:
-            delivery = await producer.send(TOPIC, b"open")
-            task = asyncio.current_task()
-            assert task is not None
-            task.cancel()
+    async def block() -> None:
+        async with asyncio.timeout(0), producer:
             if not is_leaving:
                 await delivery
 
-    with pytest.raises(asyncio.CancelledError):
-        asyncio.run(main())
+    with pytest.raises(TimeoutError):
+        await block()
+    assert not delivery.done()
+    for topic in ("t", "other"):
+        with pytest.raises(ClientClosed):
+            await producer.send(topic, b"late")
+    gate.set()
+    await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()})
+    assert (await delivery).offset == 0
+    assert producer._client.loop is None
+
+
+def test_so_it_is_with_a_producer_of_threads_in_a_task(broker: ScriptedBroker) -> None:
+    producer, gate = BatchProducer(broker.address), hold_back(broker)
+    delivery, others = producer.send("t", b"x"), set(at_exit._leaving)
+    with pytest.raises(asyncio.CancelledError), producer:
+        raise asyncio.CancelledError
+    assert not delivery.done()
+    with pytest.raises(ClientClosed):
+        producer.send("t", b"late")
+    (leaving,) = at_exit._leaving - others
+    gate.set()
+    assert leaving.wait(PATIENCE_S)
+    assert delivery.result(0).offset == 0
+
+
+def test_a_cancelled_block_delivers_before_its_loop_is_closed_by_hand(
+    broker: ScriptedBroker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(at_exit, "CANCELLED_S", PATIENCE_S)
+    program = Program(broker)
+
+    async def main() -> None:
+        async with program.producer:
+            await program._send()
+            raise asyncio.CancelledError
+
+    with (
+        contextlib.closing(asyncio.new_event_loop()) as loop,
+        pytest.raises(asyncio.CancelledError),
+    ):
+        loop.run_until_complete(main())
+    assert "stored at offset 0" in repr(program.sent)
 
 
 def test_a_close_in_a_callback_gives_up_nothing(tmp_path: Path) -> None:

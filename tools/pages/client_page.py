@@ -57,9 +57,9 @@ the variable `RINGLOG_BOOTSTRAP_SERVERS`, then 127.0.0.1:5555.
   in seconds.
 - **`send` returns before the record is stored.** `Delivery.result` waits and raises; a loop that
   asks for each result before the next `send` gets no batches. Send first, then `flush`, then look.
-- **A producer's `with`** waits for what is open: 30 seconds at most when `sys.exit` ends the
-  program or a generator is left early, 5 after Ctrl-C or a cancellation. With asyncio, `sys.exit`
-  in an awaited task and the end of the loop amid a generator's closing are one: `flush` before.
+- **A producer's `with`** waits for what is open. Whatever cuts it short (`sys.exit`, a generator
+  that is left, a cancellation), records have 30 seconds, and 5 after Ctrl-C. A cancelled block
+  waits for the first second only: the rest passes in the background, as for what nobody closed.
 - **What nobody closed** delivers what was sent at the end of the program, for 30 seconds at most,
   and leaves its group; so it is in children of `multiprocessing`, and at the end of `asyncio.run`.
   An event loop that is closed by hand loses what is open, and the log says how many records. A

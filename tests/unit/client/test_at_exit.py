@@ -56,7 +56,7 @@ def test_after_ctrl_c_the_end_comes_sooner(monkeypatch: pytest.MonkeyPatch) -> N
     log: list[tuple[str, float]] = []
     producer = Client(log, "producer")
     at_exit.producers.add(producer)
-    monkeypatch.setattr(sys, "last_type", KeyboardInterrupt, raising=False)
+    monkeypatch.setattr(sys, "last_value", KeyboardInterrupt(), raising=False)
     at_exit.close_all()
     assert log[0][1] <= at_exit.INTERRUPTED_S
 

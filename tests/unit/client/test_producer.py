@@ -284,7 +284,7 @@ def test_after_close_nothing_is_taken(broker: ScriptedBroker) -> None:
 def test_leaving_the_block_by_ctrl_c_does_not_wait_for_two_minutes(
     broker: ScriptedBroker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ringlog.client.producer.INTERRUPTED_TIMEOUT_S", 0.05)
+    monkeypatch.setattr("ringlog.client.at_exit.INTERRUPTED_S", 0.05)
     broker.script = silent
     began = time.monotonic()
 
