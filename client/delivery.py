@@ -10,7 +10,6 @@ Invariants:
         one: a batch that has ended knows no producer, and its error is handed out as a copy.
 """
 
-import copy
 from collections.abc import Callable
 
 import msgspec
@@ -18,7 +17,7 @@ import msgspec
 from ringlog.client.arguments import optional_timeout
 from ringlog.client.batch import NO_OFFSET, Batch
 from ringlog.client.config import check_function, refuse_unrun
-from ringlog.client.errors import DeadlineExceeded, RinglogError
+from ringlog.client.errors import DeadlineExceeded, RinglogError, own_copy
 
 
 class RecordMetadata(msgspec.Struct, frozen=True, gc=False):
@@ -34,11 +33,7 @@ class RecordMetadata(msgspec.Struct, frozen=True, gc=False):
 def failure(batch: Batch, index: int) -> RinglogError | None:
     """The error that a record has ended with, for one caller to keep or raise (V2)."""
     error = batch.error_of(index)
-    if error is None:
-        return None
-    own = copy.copy(error)
-    own.__cause__ = error.__cause__
-    return own
+    return None if error is None else own_copy(error)
 
 
 def outcome(batch: Batch, index: int) -> RecordMetadata:

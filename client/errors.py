@@ -24,6 +24,7 @@ Invariants:
         failure.
 """
 
+import copy
 import enum
 from typing import ClassVar
 
@@ -110,6 +111,13 @@ class RinglogError(Exception):
         super().__init__(f"{cause} ({hint})" if hint else cause)
         self.cause = cause
         self.hint = hint
+
+
+def own_copy(error: RinglogError) -> RinglogError:
+    """For one of several callers: a traceback holds the variables of whoever it was raised to."""
+    own = copy.copy(error)
+    own.__cause__ = error.__cause__
+    return own
 
 
 class BrokerError(RinglogError):

@@ -11,7 +11,6 @@ Invariants:
         reached.
 """
 
-import copy
 from collections import OrderedDict
 from collections.abc import Callable
 from functools import partial
@@ -19,7 +18,7 @@ from functools import partial
 from ringlog.client.accumulator import Topic
 from ringlog.client.completion import Completion
 from ringlog.client.engine import Host, monotonic_ms
-from ringlog.client.errors import DeadlineExceeded, NoBrokerReachable, RinglogError
+from ringlog.client.errors import DeadlineExceeded, NoBrokerReachable, RinglogError, own_copy
 from ringlog.client.health import Health
 from ringlog.client.messages import MetadataRequest
 from ringlog.client.requests import ANY_BROKER, PATIENCE_MS, Answer, Request
@@ -81,8 +80,7 @@ class LookUps:
         if last is None or (last is not look and monotonic_ms() - last.ended_ms > FRESH_MS):
             raise self._not_yet(look, last)
         if isinstance(last.outcome, RinglogError):
-            # Each has a traceback of their own, which holds their record.
-            raise copy.copy(last.outcome) from last.outcome.__cause__
+            raise own_copy(last.outcome)
         assert last.outcome is not None, "it has ended"
         return last.outcome
 

@@ -62,3 +62,11 @@ def test_every_error_says_what_it_is() -> None:
     for one in [*subclasses(BrokerError), *subclasses(ClientError)]:
         assert one.__doc__, one
         assert one.__module__ == errors.__name__, "the tree of errors is in one place"
+
+
+def test_a_copy_has_the_cause_and_not_the_traceback() -> None:
+    with pytest.raises(errors.BufferFull) as caught:
+        raise errors.BufferFull("no room", hint="wait") from KeyError()
+    own = errors.own_copy(caught.value)
+    assert (type(own), str(own), own.hint) == (errors.BufferFull, "no room (wait)", "wait")
+    assert (own.__cause__, own.__traceback__) == (caught.value.__cause__, None)
