@@ -22,6 +22,7 @@ from ringlog.client.arguments import check_timeout
 from ringlog.client.config import check_function, check_number
 from ringlog.client.connection import Client, monotonic_ms
 from ringlog.client.consumer_config import (
+    AS_THE_GROUP_HAS,
     ConsumerConfig,
     DeserializationErrors,
     Deserializer,
@@ -83,7 +84,7 @@ class Consumer(Reader):
         ack_timeout_ms: int | None = None,
         max_processing_ms: int | None = None,
         session_timeout_ms: int | None = None,
-        dead_letter_topic: str | None = "auto",
+        dead_letter_topic: str | None = AS_THE_GROUP_HAS,
         ack_policy: AckPolicy = "manual",
         deserialization_errors: DeserializationErrors = "fail",
         fetch_min_bytes: int = 1,
@@ -217,7 +218,7 @@ class Consumer(Reader):
 
         What `poll` raises, this raises too, and ends; a new iteration goes on behind it.
         """
-        return self._iterate() if self._group is None else self._iterate_in_group()
+        return self._iterate() if self._group is None else self._note_loop(self._iterate_in_group())
 
     def _iterate(self) -> Iterator[Record]:
         pop = self._ahead.pop
@@ -259,6 +260,8 @@ class Consumer(Reader):
         end: Mapping[int, int] | int | None = None,
     ) -> Iterator[Record]:
         """Read a bounded range of `topic`, beside and without touching this consumer's positions.
+
+        It parks nothing: `deserialization_errors="dead-letter"` is `"skip"` here.
 
         Args:
             topic: its name.

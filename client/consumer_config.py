@@ -35,6 +35,16 @@ DESERIALIZATION_ERRORS = ("fail", "skip", "dead-letter")
 Deserializer = Callable[[bytes | None], object]
 
 
+class _Default(str):
+    """Equal to the same word of a caller's, and told from it by `is`."""
+
+    __slots__ = ()
+
+
+AS_THE_GROUP_HAS = _Default("auto")
+"""`dead_letter_topic` of a member that names none: None is taken, it means off."""
+
+
 @dataclass(frozen=True, slots=True)
 class ConsumerConfig:
     """How a `Consumer` fetches and decodes: its arguments of the same names. Sizes in bytes."""
@@ -149,8 +159,7 @@ def configure(arguments: Mapping[str, Any]) -> tuple[ConsumerConfig, ClientConfi
 
 def _group_of(arguments: Mapping[str, Any]) -> GroupConfig | None:
     named = {name: arguments[name] for name in _OF_GROUP if arguments[name] is not None}
-    if arguments["dead_letter_topic"] != "auto":
-        # "auto" is what a group has unless it is told otherwise.
+    if arguments["dead_letter_topic"] is not AS_THE_GROUP_HAS:
         named["dead_letter_topic"] = arguments["dead_letter_topic"]
     settings = group_settings(named)
     if arguments["group_id"] is None:

@@ -301,7 +301,10 @@ class Reader(ListCalls, Positions):
 
     def _reader_config(self) -> ConsumerConfig:
         """Settings of a consumer that replays beside this one."""
-        return replace(self._config, auto_offset_reset="none", group=None)
+        config = self._config
+        if config.deserialization_errors == "dead-letter":
+            config = replace(config, deserialization_errors="skip")  # to park is the group's matter
+        return replace(config, auto_offset_reset="none", group=None)
 
     # -- State -------------------------------------------------------------------------------
 

@@ -25,6 +25,7 @@ from ringlog.client.aio.workers import AsyncWorkers
 from ringlog.client.arguments import check_timeout, topic_names
 from ringlog.client.config import check_function, check_number
 from ringlog.client.consumer_config import (
+    AS_THE_GROUP_HAS,
     ConsumerConfig,
     DeserializationErrors,
     Deserializer,
@@ -85,7 +86,7 @@ class AsyncConsumer(Reader):
         ack_timeout_ms: int | None = None,
         max_processing_ms: int | None = None,
         session_timeout_ms: int | None = None,
-        dead_letter_topic: str | None = "auto",
+        dead_letter_topic: str | None = AS_THE_GROUP_HAS,
         ack_policy: AckPolicy = "manual",
         deserialization_errors: DeserializationErrors = "fail",
         fetch_min_bytes: int = 1,
@@ -193,7 +194,9 @@ class AsyncConsumer(Reader):
 
         What `poll` raises, this raises too, and ends; a new iteration goes on behind it.
         """
-        return self._iterate() if self._config.group is None else self._iterate_in_group()
+        if self._config.group is None:
+            return self._iterate()
+        return self._note_loop(self._iterate_in_group())
 
     async def _iterate(self) -> AsyncIterator[Record]:
         pop = self._ahead.pop

@@ -35,9 +35,9 @@ class GroupConfig:
     """Those of the group that this member names."""
     ack_policy: AckPolicy = "manual"
     """Who gives the verdicts: `manual`: the application, on each record; `after`: asking for the
-    next record (with `poll`: the next list) acks the one before. What a loop was left in by `break`
-    or `close` comes again, with both. `after` is not for threads or tasks that poll side by side:
-    each would ack the list of another."""
+    next record (with `poll`: the next list) acks the one before. What a loop was left at comes
+    again, with both; with `after` the next loop, `poll` or `run` nacks it. `after` is not for
+    threads or tasks that poll side by side: each would ack the list of another."""
 
     def __post_init__(self) -> None:
         """Check every value. Raises InvalidArgument."""

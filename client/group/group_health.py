@@ -42,11 +42,17 @@ def health_in_group(core: GroupCore, reading: Health, now_ms: int) -> Health:
         why = "the group's coordinator has not let this member in yet"
         hint = "" if trouble is None else trouble.hint
         return reading._replace(state="waiting", why=trouble.cause if trouble else why, hint=hint)
-    if reading.state != "ok":
-        return reading
+    return _health_of_held(core, reading, now_ms) if reading.state == "ok" else reading
+
+
+def _health_of_held(core: GroupCore, reading: Health, now_ms: int) -> Health:
+    """It is in the group, and nothing is in the way of reading."""
+    member, told = core.member, core.member.health
     for one in core.holdings.values():
         if one.is_full or one.is_pinned or _has_silent_list(one):
             return _pause_of(one, reading, told)
+        if one.retries and one.retries[0].due_ms > now_ms and one.is_blocked:
+            return _block_of(one, reading, now_ms)
     trouble = core.line.trouble
     if trouble is not None:
         return reading._replace(state="waiting", why=trouble.cause, hint=trouble.hint)
@@ -56,6 +62,17 @@ def health_in_group(core: GroupCore, reading: Health, now_ms: int) -> Health:
 
 def _has_silent_list(holding: Holding) -> bool:
     return any(block.listing and block.listing.is_stuck for block in holding.handed.blocks)
+
+
+def _block_of(holding: Holding, reading: Health, now_ms: int) -> Health:
+    """A record that has failed holds its partition up."""
+    first = holding.retries[0]
+    return reading._replace(
+        state="waiting",
+        why=f"{holding.partition}: later records wait for offset {first.start}, whose attempt "
+        f"{first.attempt} is due in {(first.due_ms - now_ms) / 1000:.1f} s",
+        hint=f"retry_order is {holding.retry_order!r}: it goes on once that is processed or parked",
+    )
 
 
 def _pause_of(holding: Holding, reading: Health, told: Told) -> Health:

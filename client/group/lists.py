@@ -1,12 +1,18 @@
 """What `poll` does in a group: a list is taken out, and its time begins.
 
-Owns that; it is a base class of both consumers and nothing of its own. Must not know when a list
-has taken too long (`client.group.listing`).
+Owns that, and what `ack_policy` after says of the list or loop before; it is a base class of both
+consumers and nothing of its own. Must not know when a list has taken too long
+(`client.group.listing`).
 
 Invariants:
     LT1 No time runs for a list while it is made.
     LT2 What the member has lost or has to give up while deserializers made the list is not in it.
+    LT3 With `ack_policy` after, the record that a loop was left at has failed before another is
+        taken out: else those that have to wait for it would overtake it.
 """
+
+import weakref
+from typing import TypeVar
 
 from ringlog.client.engine import monotonic_ms
 from ringlog.client.group.agent import GroupAgent
@@ -19,9 +25,41 @@ from ringlog.client.waits import Waits
 FAR_MS = 2**62
 """When the time of a list begins that is not whole yet."""
 
+LEFT = "the loop was left at this record"
+_Loop = TypeVar("_Loop")
+
 
 class ListCalls(GroupCalls):
     """See the module."""
+
+    _loops: "weakref.WeakSet[object] | None" = None
+    """Iterations that somebody still refers to; None: no record can have been left by one.
+
+    An asynchronous generator itself hears only later that its loop was left.
+    """
+
+    def _note_loop(self, loop: _Loop) -> _Loop:
+        """An iteration begins."""
+        if self._acks_after:
+            self._fail_left_record()
+            with self._agent.changed:
+                self._loops = self._loops or weakref.WeakSet()
+                self._loops.add(loop)
+        return loop
+
+    def _fail_left_record(self) -> None:
+        """LT3."""
+        if self._loops is None:
+            return
+        self._give()
+        with self._agent.changed:
+            if self._loops:
+                return
+            self._loops, record = None, self._marks.current
+            if record is None or not self._marks.is_open(record):
+                return
+        if all(one is not record for one in self._unsettled):
+            self.nack(record, reason=LEFT)
 
     def _poll_in_group(self, max_records: int, wait_ms: int) -> Waits[list[Record]]:
         group, listing = self._in_group("poll"), Listing(FAR_MS, is_returned=False)
@@ -37,6 +75,7 @@ class ListCalls(GroupCalls):
 
     def _ack_last_list(self) -> None:
         """`ack_policy` after: before more is taken out, which may be the same records again."""
+        self._fail_left_record()
         for record in self._unsettled:
             self.ack(record)
         self._unsettled = ()

@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 
 from ringlog.client import Admin, BatchProducer, Consumer, Record, TopicPartition
-from ringlog.client.errors import ClientForked
+from ringlog.client.errors import ClientForked, GroupSettingsDiffer
 from tests.features.group_on_loopback import (
+    PATIENCE_S,
     TOPIC,
     broker_with_topic,
     fill,
@@ -162,7 +163,8 @@ def test_the_acks_of_a_list_do_not_fall_on_what_an_iteration_took_out_again(tmp_
     ):
         assert len(consumer.poll(60)) == 9
         consumer.seek(*ZERO, 0)
-        assert next(iter(consumer)).offset == 0
+        loop = iter(consumer)
+        assert next(loop).offset == 0
         assert consumer.poll(60, max_records=1)[0].offset == 1
         consumer.commit()
         assert consumer.committed(*ZERO) == 2
@@ -271,3 +273,34 @@ def test_nor_is_the_position_behind_what_waits_for_its_key(tmp_path: Path) -> No
         consumer.nack(consumer.poll(60, max_records=1)[0], delay_ms=600_000)
         assert take(consumer, 1)[0].offset == 2
         assert consumer.position(*ZERO) == 1
+
+
+def test_a_replay_passes_over_what_the_group_would_park(tmp_path: Path) -> None:
+    with (
+        broker_with_topic(tmp_path, records=3) as address,
+        member(
+            address,
+            value_deserializer=lambda value: 2 // (int(value) - 1),
+            deserialization_errors="dead-letter",
+        ) as consumer,
+    ):
+        assert [one.offset for one in consumer.replay(TOPIC)] == [0, 2]
+
+
+def test_who_names_auto_is_not_let_in_where_dead_letters_are_off(tmp_path: Path) -> None:
+    with broker_with_topic(tmp_path) as address, member(address, dead_letter_topic=None):
+        member(address).close()
+        with pytest.raises(GroupSettingsDiffer, match="dead_letter_topic"):
+            member(address, dead_letter_topic="auto")
+
+
+def test_health_names_the_record_that_a_partition_waits_for(tmp_path: Path) -> None:
+    with (
+        broker_with_topic(tmp_path, records=3) as address,
+        member(address, retry_order="block") as consumer,
+    ):
+        consumer.nack(consumer.poll(PATIENCE_S, 1)[0], delay_ms=3_600_000)
+        consumer.commit()
+        health = consumer.health()
+        assert health.state == "waiting"
+        assert "wait for offset 0, whose attempt 2 is due in 3" in health.why

@@ -18,6 +18,7 @@ from itertools import groupby
 from operator import attrgetter
 
 from ringlog.client import Admin, Consumer, Record
+from ringlog.client.consumer_config import AS_THE_GROUP_HAS
 from ringlog.client.errors import InvalidArgument, InvalidGroup, UnknownGroup
 from ringlog.client.group.calls import MAX_DELAY_MS
 from ringlog.client.group_info import GroupProgress
@@ -62,7 +63,7 @@ def read_as_member(
             bootstrap_servers=bootstrap_servers,
             client_id="ringlog-consume",
             bootstrap_timeout_ms=BOOTSTRAP_TIMEOUT_MS,
-            dead_letter_topic=None if is_of_letters else "auto",
+            dead_letter_topic=None if is_of_letters else AS_THE_GROUP_HAS,
         ) as consumer:
             written = 0
 
