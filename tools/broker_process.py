@@ -13,8 +13,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from ringlog.broker.config_sources import PREFIX
@@ -206,15 +205,3 @@ class BrokerProcess:
         """The error that says so, with the end of the log."""
         who = self.name.replace("-", " ")
         return BrokerFailed(f"{who} {what}", hint=f"read {self.log_path}", log=self.log_end())
-
-
-@contextmanager
-def running_broker(folder: Path) -> Iterator[str]:
-    """A broker with its data in `folder`, for as long as the block runs: its address."""
-    broker = BrokerProcess(folder)
-    try:
-        broker.start()
-        yield broker.address
-        broker.stop()
-    finally:
-        broker.kill()

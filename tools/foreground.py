@@ -48,7 +48,7 @@ _last_words: list[Callable[[], object]] = []
 _ending = threading.Lock()
 """Held, and never given back, by who ends the process at once."""
 
-_heard: signal.Signals = signal.SIGINT
+_heard: signal.Signals | None = None
 """Which signal has interrupted."""
 
 
@@ -63,7 +63,7 @@ def interrupted_by(*numbers: signal.Signals, hear: Callable[[], object] = _raise
     `hear` is called in the place of that, between any two steps of the main thread.
     """
     global _heard
-    _heard, is_heard = signal.SIGINT, False
+    _heard, is_heard = None, False
 
     def interrupt(number: int, _frame: FrameType | None) -> None:
         global _heard
@@ -154,11 +154,16 @@ def last_word(tell: Callable[[], object]) -> Iterator[None]:
 
 def exit_code() -> int:
     """Of a program that a signal has interrupted, as shells tell it: 130 for Ctrl-C."""
-    return 128 + _heard
+    return 128 + (_heard or signal.SIGINT)
 
 
-def end_at_once() -> None:
-    """End this process and all that it has started (FG3)."""
+def is_interrupted() -> bool:
+    """Whether a signal has been heard: the end is under way."""
+    return _heard is not None
+
+
+def end_at_once(*more_words: Callable[[], object], code: int | None = None) -> None:
+    """End this process and all that it has started (FG3), with `code` or that of the signal."""
     _ending.acquire()
     started: set[int] = set()
     # What stands still starts nothing more, so that nobody is overlooked.
@@ -172,11 +177,11 @@ def end_at_once() -> None:
         shutil.rmtree(name, ignore_errors=True)
     if sys.stderr.isatty():  # a bar may have hidden it
         os.write(sys.stderr.fileno(), _SHOW_CURSOR)
-    for tell in _last_words:
+    for tell in (*_last_words, *more_words):
         speaker = threading.Thread(target=tell, daemon=True)
         speaker.start()
         speaker.join(LAST_WORD_S)
-    os._exit(exit_code())
+    os._exit(exit_code() if code is None else code)
 
 
 def _send(process: int, number: signal.Signals) -> None:

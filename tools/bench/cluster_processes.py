@@ -1,18 +1,21 @@
-"""A cluster in processes of its own, for benchmarks.
+"""A broker or a cluster in processes of its own, for benchmarks.
 
 Owns start and stop of ZooKeeper and the brokers, and when they count as ready. Must not know what
 is measured.
 
 Invariants:
     BC1 The processes this module started have ended before the context ends.
+    BC2 They are watched as long as they are needed (`watch`).
 """
 
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
 
 from ringlog.client import Admin
+from ringlog.tools.bench.watch import watched
+from ringlog.tools.broker_process import BrokerProcess
 from ringlog.tools.local_cluster import LocalCluster
 from ringlog.tools.loopback import free_port
 from ringlog.tools.zookeeper_server import ZooKeeperServer
@@ -23,6 +26,24 @@ TOPIC_TIMEOUT_MS = 180_000
 _POLL_S = 0.2
 
 
+def needed(broker: BrokerProcess) -> AbstractContextManager[None]:
+    """A block in which a broker that has been started must not end."""
+    return watched(broker.name.replace("-", " "), broker.pid, broker.log_path)
+
+
+@contextmanager
+def running_broker(folder: Path) -> Iterator[str]:
+    """A broker with its data in `folder`, for as long as the block runs: its address."""
+    broker = BrokerProcess(folder)
+    try:
+        broker.start()
+        with needed(broker):
+            yield broker.address
+        broker.stop()
+    finally:
+        broker.kill()
+
+
 @contextmanager
 def running_cluster(folder: Path) -> Iterator[LocalCluster]:
     """Start ZooKeeper and three brokers with their data in `folder`; each knows all of them."""
@@ -30,7 +51,13 @@ def running_cluster(folder: Path) -> Iterator[LocalCluster]:
     zookeeper.folder.mkdir()
     try:
         zookeeper.start()
-        with LocalCluster(folder, zookeeper.address, brokers=BROKERS) as cluster:
+        with (
+            watched("ZooKeeper", zookeeper.pid, zookeeper.log_path),
+            LocalCluster(folder, zookeeper.address, brokers=BROKERS) as cluster,
+            ExitStack() as watches,
+        ):
+            for broker in cluster.brokers:
+                watches.enter_context(needed(broker))
             for address in cluster.addresses:
                 _wait_until_settled(address)
             yield cluster

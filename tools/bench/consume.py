@@ -13,9 +13,9 @@ from pathlib import Path
 
 from ringlog.client import Admin, AsyncConsumer, BatchProducer, Consumer
 from ringlog.tools.bench import raw_read
+from ringlog.tools.bench.cluster_processes import running_broker
 from ringlog.tools.bench.contest import Comparison, Side, compare
 from ringlog.tools.bench.produce import FLUSH_TIMEOUT_S, TOPIC, fitting
-from ringlog.tools.broker_process import running_broker
 from ringlog.tools.foreground import temporary_folder
 
 POLL_S = 60.0

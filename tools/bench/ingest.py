@@ -26,9 +26,9 @@ from ringlog.client.messages import (
 from ringlog.client.wire import decode_body, decode_response, encode_request
 from ringlog.storage.record_codec import encode_batch
 from ringlog.tools.bench import raw_loop
+from ringlog.tools.bench.cluster_processes import running_broker
 from ringlog.tools.bench.contest import Comparison, Side, compare
 from ringlog.tools.bench.produce import TOPIC
-from ringlog.tools.broker_process import running_broker
 from ringlog.tools.foreground import temporary_folder
 
 TIMEOUT_MS = 60_000

@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from ringlog.client import Admin, BatchProducer
+from ringlog.tools.bench.cluster_processes import running_broker
 from ringlog.tools.bench.consume import read_in_group
 from ringlog.tools.bench.contest import Comparison, Side, compare
 from ringlog.tools.bench.produce import FLUSH_TIMEOUT_S, TOPIC
-from ringlog.tools.broker_process import running_broker
 from ringlog.tools.foreground import temporary_folder
 
 SAMPLE_BYTES = 1 << 20

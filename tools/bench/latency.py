@@ -13,8 +13,8 @@ import msgspec
 
 from ringlog.client import Admin, BatchProducer
 from ringlog.tools.bench import raw_loop
+from ringlog.tools.bench.cluster_processes import running_broker
 from ringlog.tools.bench.spread import Spread, percentile, ratios, spread
-from ringlog.tools.broker_process import running_broker
 from ringlog.tools.foreground import temporary_folder
 
 TOPIC = "bench"

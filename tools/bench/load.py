@@ -18,10 +18,10 @@ import msgspec
 from ringlog.client import Admin, BatchProducer
 from ringlog.storage.record_codec import encode_batch
 from ringlog.tools.bench import raw_loop
+from ringlog.tools.bench.cluster_processes import running_broker
 from ringlog.tools.bench.plot import Chart, Line
 from ringlog.tools.bench.produce import FLUSH_TIMEOUT_S, TOPIC
 from ringlog.tools.bench.spread import Spread, percentile, spread
-from ringlog.tools.broker_process import running_broker
 from ringlog.tools.foreground import temporary_folder
 
 _log = logging.getLogger(__name__)

@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from ringlog.tools.bench.watch import watched
 from ringlog.tools.loopback import HOST, free_port
 
 if TYPE_CHECKING:
@@ -93,7 +94,7 @@ def running(folder: Path) -> Iterator[Peer]:
     with (folder / "nats.log").open("wb") as log:
         process = subprocess.Popen(["nats-server", "-c", str(settings)], stderr=log)
     try:
-        with asyncio.Runner() as loop:
+        with watched(SERVER, process.pid, Path(log.name)), asyncio.Runner() as loop:
             client = loop.run(_connect(f"nats://{HOST}:{port}"))
             stream = client.jetstream()
             loop.run(stream.add_stream(name=SUBJECT, subjects=[SUBJECT]))

@@ -17,10 +17,10 @@ import msgspec
 
 from ringlog.client import Admin, BatchProducer
 from ringlog.tools.bench import nats_peer, plot, raw_loop, raw_read, redis_peer
+from ringlog.tools.bench.cluster_processes import running_broker
 from ringlog.tools.bench.consume import fill, rate_of, read_in_group, segments
 from ringlog.tools.bench.contest import Comparison, Side, compare
 from ringlog.tools.bench.produce import TOPIC, fitting, raw_rate, send_all
-from ringlog.tools.broker_process import running_broker
 from ringlog.tools.foreground import temporary_folder
 
 BATCH_RECORDS = 1024

@@ -15,8 +15,8 @@ from ringlog.client import Admin, AsyncBatchProducer, AsyncDelivery, BatchProduc
 from ringlog.client.batch import SLOT_OVERHEAD_BYTES
 from ringlog.client.producer_config import ProducerConfig
 from ringlog.tools.bench import raw_loop
+from ringlog.tools.bench.cluster_processes import running_broker
 from ringlog.tools.bench.contest import Comparison, Side, compare
-from ringlog.tools.broker_process import running_broker
 from ringlog.tools.foreground import temporary_folder
 
 TOPIC = "bench"

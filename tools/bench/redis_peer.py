@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from ringlog.tools.bench.watch import watched
 from ringlog.tools.loopback import HOST, free_port
 
 if TYPE_CHECKING:
@@ -73,19 +74,21 @@ def running(folder: Path) -> Iterator[Peer]:
                 *("--appendonly", "yes", "--appendfsync", "always", "--save", ""),
             ],
             stdout=log,
+            stderr=log,
         )
     client = redis.Redis(HOST, port, protocol=2)
     try:
-        deadline_s = time.monotonic() + START_TIMEOUT_S
-        while True:
-            try:
-                client.ping()
-                break
-            except redis.ConnectionError:
-                if process.poll() is not None or time.monotonic() > deadline_s:
-                    raise
-                time.sleep(0.02)
-        yield Peer(client)
+        with watched(SERVER, process.pid, Path(log.name)):
+            deadline_s = time.monotonic() + START_TIMEOUT_S
+            while True:
+                try:
+                    client.ping()
+                    break
+                except redis.ConnectionError:
+                    if time.monotonic() > deadline_s:
+                        raise
+                    time.sleep(0.02)
+            yield Peer(client)
     finally:
         client.close()
         process.terminate()

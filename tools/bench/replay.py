@@ -11,10 +11,10 @@ from pathlib import Path
 
 from ringlog.client import Consumer
 from ringlog.tools.bench import raw_read
+from ringlog.tools.bench.cluster_processes import running_broker
 from ringlog.tools.bench.consume import fill, rate_of, segments
 from ringlog.tools.bench.contest import Comparison, Side, compare
 from ringlog.tools.bench.produce import TOPIC, fitting
-from ringlog.tools.broker_process import running_broker
 from ringlog.tools.foreground import temporary_folder
 
 

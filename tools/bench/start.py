@@ -21,6 +21,7 @@ import msgspec
 from ringlog.broker.config import BrokerConfig
 from ringlog.client import Admin, BatchProducer
 from ringlog.client.errors import RinglogError
+from ringlog.tools.bench.cluster_processes import needed
 from ringlog.tools.bench.process_usage import open_files_of, usage_of
 from ringlog.tools.bench.produce import TOPIC
 from ringlog.tools.bench.replay import forget
@@ -102,7 +103,8 @@ class _Filled:
             producer.flush(LONGEST_MS / 1000)
 
     def restart(self, end: Callable[[], None]) -> "_Restart":
-        self.send(1, b"x")
+        with needed(self.broker):
+            self.send(1, b"x")
         ended_s = _seconds(end)
         if self._cold:
             forget(path for path in self.broker.data.rglob("*") if path.is_file())
@@ -131,12 +133,13 @@ def measure(
         filled = _Filled(place, partitions, cold=cold)
         broker = filled.broker
         try:
-            _log.info("creating %s partitions", f"{partitions:,}")
-            made_s = _seconds(filled.create)
-            _log.info("sending %s records to each", f"{records:,}")
-            filled_s = _seconds(lambda: filled.send(records, value))
-            filled_rss_bytes = usage_of(broker.pid).rss_bytes
-            filled_files = open_files_of(broker.pid)
+            with needed(broker):
+                _log.info("creating %s partitions", f"{partitions:,}")
+                made_s = _seconds(filled.create)
+                _log.info("sending %s records to each", f"{records:,}")
+                filled_s = _seconds(lambda: filled.send(records, value))
+                filled_rss_bytes = usage_of(broker.pid).rss_bytes
+                filled_files = open_files_of(broker.pid)
             data_bytes = sum(path.stat().st_size for path in broker.data.glob("*/*.log"))
             stops, kills = [], []
             for number in range(runs):

@@ -32,8 +32,12 @@ from ringlog.tools.bench.cluster_processes import BROKERS
 from ringlog.tools.bench.contest import Comparison
 from ringlog.tools.bench.plot import Chart
 from ringlog.tools.bench.spread import Spread
+from ringlog.tools.bench.watch import given_up_by
+from ringlog.tools.cli.exits import exit_of, one_line
 from ringlog.tools.cli.options import json_option
 from ringlog.tools.cli.output import print_json, print_table, say, show_steps
+from ringlog.tools.failed_process import ProcessFailed
+from ringlog.tools.foreground import end_at_once, is_interrupted
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -120,6 +124,12 @@ def command() -> None:
     time, of all processes of a row together; other work on the machine disturbs it less.
     """
     show_steps("ringlog.tools.bench")
+    click.get_current_context().with_resource(given_up_by(_give_up))
+
+
+def _give_up(failure: ProcessFailed) -> None:
+    if not is_interrupted():  # terminals and `timeout` send their signal to children, too
+        end_at_once(lambda: say(f"ringlog: {one_line(failure)}"), code=exit_of(failure))
 
 
 @command.command()
