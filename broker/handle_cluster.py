@@ -35,6 +35,7 @@ from ringlog.registry.plan import Move, MoveState
 from ringlog.registry.registry import Membership
 
 MAX_TROUBLES = 1000
+MAX_MOVES = 1000
 MAX_WARNINGS = 100
 FEATURE_LEVEL = 1
 """What may be written by every broker of a cluster; see the design's rolling upgrades."""
@@ -71,6 +72,7 @@ class ClusterHandlers:
         }
         leading = Counter(row.broker_id for rows in leaders.values() for row in rows)
         troubles = list(self._troubles(view, members, leaders))
+        moves = list(self._moves(view, members))
         warnings = [
             *self._missing(view, members),
             *self._without_space(members),
@@ -98,8 +100,8 @@ class ClusterHandlers:
                 partitions=sum(len(topic.partitions) for topic in view.topics.values()),
                 troubles=troubles[:MAX_TROUBLES],
                 pending_deletions=len(view.deleted),
-                warnings=_told(warnings, len(troubles)),
-                moves=list(self._moves(view, members))[:MAX_TROUBLES],
+                warnings=_told(warnings, len(troubles), len(moves)),
+                moves=moves[:MAX_MOVES],
             )
         )
 
@@ -333,8 +335,12 @@ def _stopping(without_vote: int, stopped_by_one: int) -> str:
     return f"the loss of another broker stops {'it' if without_vote == 1 else some}"
 
 
-def _told(warnings: list[str], troubles: int) -> list[str]:
+def _told(warnings: list[str], troubles: int, moves: int) -> list[str]:
     """The warnings that an answer holds, and behind them what it leaves out."""
-    counts = (("warnings", MAX_WARNINGS, len(warnings)), ("troubles", MAX_TROUBLES, troubles))
+    counts = (
+        ("warnings", MAX_WARNINGS, len(warnings)),
+        ("troubles", MAX_TROUBLES, troubles),
+        ("moves", MAX_MOVES, moves),
+    )
     cuts = [f"{most} of {count} {what} are told" for what, most, count in counts if count > most]
     return warnings[:MAX_WARNINGS] + cuts

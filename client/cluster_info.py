@@ -112,14 +112,14 @@ class ClusterStatus(msgspec.Struct, frozen=True):
     topics: int
     partitions: int
     troubles: tuple[TopicTrouble, ...]
-    """At most 1,000."""
+    """At most 1,000; where there are more, a warning says how many."""
     pending_deletions: int
     """Deleted topics whose directories some absent broker still holds."""
     warnings: tuple[str, ...]
     """What works and should be known, such as topics with a weak flush policy."""
     moves: tuple[PlanMove, ...] = ()
     """Partitions that move to other brokers now, also where the plans cannot be read; at most
-    1,000."""
+    1,000, as `troubles`."""
 
     @property
     def is_healthy(self) -> bool:

@@ -164,7 +164,7 @@ def _look(
     """Partitions that nobody leads, with their topics; and a line for each that is not certain."""
     seen: list[list[tuple[str, int]]] = []
     while True:
-        names = _names(admin) if topic is None else [topic]
+        names, cuts = _names(admin) if topic is None else ([topic], [])
         rows = [
             (name, row)
             for name in names
@@ -175,14 +175,20 @@ def _look(
         seen.append([(name, row.partition) for name, row in found])
         is_steady = not unsure and seen[-STEADY_LOOKS:] == seen[-1:] * STEADY_LOOKS
         if is_steady or len(seen) == MOST_LOOKS or not (found or unsure or any(seen)):
-            return found, unsure
+            return found, unsure + cuts
         time.sleep(LOOK_EVERY_S)
 
 
-def _names(admin: Admin) -> list[str]:
-    """All topics, and internal ones that are in trouble."""
-    troubles = admin.cluster_status().troubles
-    return sorted({*admin.list_topics(), *(one.topic for one in troubles if one.partition >= 0)})
+def _names(admin: Admin) -> tuple[list[str], list[str]]:
+    """All topics, and internal ones that are in trouble; and a line if those may not be all."""
+    status = admin.cluster_status()
+    troubled = (one.topic for one in status.troubles if one.partition >= 0)
+    cuts = [
+        f"{text}: internal topics may be missing here; run it again when these are recovered"
+        for text in status.warnings
+        if text.endswith(" troubles are told")
+    ]
+    return sorted({*admin.list_topics(), *troubled}), cuts
 
 
 def _doubt(row: PartitionInfo) -> str:

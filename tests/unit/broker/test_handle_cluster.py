@@ -17,6 +17,7 @@ from ringlog.client.errors import (
 from ringlog.storage.simulated_files import Call
 from tests.unit.broker.cluster_bench import ClusterBench
 from tests.unit.broker.core_bench import Bench
+from tests.unit.broker.plans_bench import apply, four, plan
 from tests.unit.broker.replicated import Replicated
 from tests.unit.broker.test_controller import create
 
@@ -262,3 +263,15 @@ def test_an_answer_that_leaves_troubles_out_says_so(monkeypatch: pytest.MonkeyPa
     assert "troubles are told" not in str(describe(cluster.bench(2)).warnings)
     monkeypatch.setattr("ringlog.broker.handle_cluster.MAX_TROUBLES", 0)
     assert describe(cluster.bench(2)).warnings[-1] == "0 of 1 troubles are told"
+
+
+def test_so_does_one_that_leaves_moves_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = four()
+    cluster.bench(4).hold_flushes = True
+    apply(cluster, plan(cluster, "replace", 3, by=4))
+    cluster.advance(2_000)
+    monkeypatch.setattr("ringlog.broker.handle_cluster.MAX_MOVES", 1)
+    assert "moves are told" not in str(describe(cluster.bench(2)).warnings)
+    monkeypatch.setattr("ringlog.broker.handle_cluster.MAX_MOVES", 0)
+    found = describe(cluster.bench(2))
+    assert (found.moves, found.warnings[-1:]) == ([], ["0 of 1 moves are told"])

@@ -3,6 +3,7 @@
 import time
 
 import click
+import msgspec
 import pytest
 
 from ringlog.broker.handle_recovery import DURABLE_MS, LOOK_MS, WATCH_MS
@@ -178,3 +179,18 @@ def test_what_to_do_about_clients_is_told_before_and_after(
 
 def test_it_waits_longer_than_a_broker_takes_to_answer() -> None:
     assert recover.ANSWER_MS > WATCH_MS + DURABLE_MS + 2 * LOOK_MS
+
+
+@pytest.mark.usefixtures("brokers")
+def test_it_says_where_it_may_have_overlooked_an_internal_topic(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert run() == Exit.DONE
+    assert "nothing to recover" in capsys.readouterr().out
+    cut = "1000 of 1001 troubles are told"
+    status = msgspec.structs.replace(BenchAdmin().cluster_status(), warnings=(cut,))
+    monkeypatch.setattr(BenchAdmin, "cluster_status", lambda _: status)
+    assert run() == Exit.FAILED
+    out, err = capsys.readouterr()
+    assert "nothing to recover" not in out
+    assert err.count(f"{cut}: internal topics may be missing") == 1
