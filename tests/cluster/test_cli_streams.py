@@ -269,3 +269,20 @@ def test_what_a_full_file_did_not_take_is_not_acknowledged(
     with Admin(broker.address) as admin:
         committed = 1_000 - admin.describe_group("g").lag
     assert 0 < committed <= (tmp_path / "out").read_bytes().count(b"\n")
+
+
+@pytest.mark.parametrize("variables", [{}, {"PYTHONUNBUFFERED": "1"}])
+@pytest.mark.parametrize("options", [("--from-beginning",), ("--group", "g")])
+def test_a_line_leaves_before_the_next_record_comes(
+    broker: CliBroker, variables: dict[str, str], options: tuple[str, ...]
+) -> None:
+    typed = ("consume", "lines", *options, "-b", broker.address)
+    with (
+        running(*typed, shell=environment(**variables)) as reader,
+        BatchProducer(broker.address) as producer,
+    ):
+        assert reader.stdout is not None
+        for value in (b"first", b"second"):
+            producer.send("lines", value).result(PATIENCE_S)
+            assert select.select([reader.stdout], [], [], PATIENCE_S)[0], "it is kept in a buffer"
+            assert reader.stdout.readline() == value + b"\n"

@@ -123,16 +123,19 @@ def test_the_workers_of_the_guide_park_what_is_no_json_and_leave_at_sigterm(
     address = free_address()
     code = list(filter(is_worker, blocks("python")))[number].replace("127.0.0.1:5555", address)
     with broker_from("ringlog broker", tmp_path, environment(address)), Admin(address) as admin:
-        admin.create_topic("parcels")
-        admin.create_topic("shipped")
-        with BatchProducer(address) as producer:
-            for value in (b"no JSON", b'{"item": "book"}'):
-                producer.send("parcels", value)
+        (typed,) = [block for block in blocks("sh") if "parcels" in block]
+        subprocess.run(
+            ["bash", "-eo", "pipefail", "-c", typed], env=environment(address), check=True
+        )
         words = [sys.executable, "-W", "error", "-c", code]
         with subprocess.Popen(words, stdout=subprocess.PIPE, text=True) as worker:
             try:
                 assert worker.stdout is not None
                 assert worker.stdout.readline() == "shipped book\n"
+                with BatchProducer(address) as producer:
+                    bad = producer.send("parcels", b"no JSON", partition=0)
+                    producer.send("parcels", b'{"item": "pen"}', partition=0)
+                assert worker.stdout.readline() == "shipped pen\n"
                 worker.send_signal(signal.SIGTERM)
                 assert worker.wait(60) == 0
             finally:
@@ -140,7 +143,7 @@ def test_the_workers_of_the_guide_park_what_is_no_json_and_leave_at_sigterm(
         assert admin.describe_group(group_id).state == "empty"
         until(lambda: admin.describe_group(group_id).lag == 0)
         letters = admin.list_dead_letters("parcels", group_id)
-    assert [letter.offset for letter in letters] == [0]
+    assert [letter.offset for letter in letters] == [bad.result().offset]
 
 
 TRICKLE = """

@@ -225,12 +225,11 @@ def _follow(
         for record in _poll(consumer, left, trouble):
             sys.stdout.buffer.write(write(record))
             written += 1
-        # Somebody watches: show what came before waiting for more.
-        sys.stdout.buffer.flush()
     return written
 
 
 def _poll(consumer: Consumer, most: int, trouble: list[RinglogError]) -> list[Record]:
+    sys.stdout.buffer.flush()  # somebody watches: show what came before waiting for more
     refuse_unread()
     try:
         return consumer.poll(POLL_S, most)

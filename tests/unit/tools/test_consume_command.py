@@ -169,6 +169,23 @@ def test_a_partition_between_two_leaders_is_waited_for(
     assert log.leaderless == set()
 
 
+@pytest.mark.parametrize("typed", [ALL, ALL[:-1]])
+def test_what_came_has_left_before_more_is_waited_for(
+    log: type[Log], monkeypatch: pytest.MonkeyPatch, typed: tuple[str, ...]
+) -> None:
+    left, poll = io.BytesIO(), log.poll
+    lines_at_polls = []
+
+    def counting(self: Log, timeout: float, _most: int) -> list[Record]:
+        lines_at_polls.append(left.getvalue().count(b"\n"))
+        return poll(self, timeout, 1)
+
+    monkeypatch.setattr(log, "poll", counting)
+    monkeypatch.setattr(sys, "stdout", io.TextIOWrapper(io.BufferedWriter(left)))
+    assert main([*typed, "--max-records", "3"]) == Exit.DONE
+    assert lines_at_polls == [0, 1, 2]
+
+
 def test_until_end_is_the_end_there_was_at_the_start(log: type[Log], output: Captured) -> None:
     log.late = [record(5, b"late"), record(0, b"late", 1), record(3, b"late", 2)]
     assert main(ALL) == Exit.DONE

@@ -1,0 +1,97 @@
+"""Every name, keyword and value that the table of docs/from-kafka.md gives as ringlog's is one."""
+
+import ast
+import inspect
+import re
+from typing import Any, get_args
+
+import pytest
+
+from ringlog import client
+from ringlog.broker.config import BrokerConfig
+from ringlog.broker.groups.settings import CHOICES
+from ringlog.client import BatchProducer, Consumer, Delivery, Record
+from ringlog.client.consumer_config import OffsetReset
+from ringlog.client.errors import InvalidArgument
+from ringlog.client.partitioners import PartitionerName
+from ringlog.client.producer_config import Compression
+from tests.repo.source_tree import ROOT, assert_none
+from tests.repo.test_commands import ALL
+
+PRODUCER = inspect.signature(BatchProducer).parameters
+SETTINGS = {*PRODUCER, *inspect.signature(Consumer).parameters, *dir(BrokerConfig())}
+VALUES = {*get_args(OffsetReset), *get_args(PartitionerName), *get_args(Compression)}
+CALLBACKS = {"f", "g"}
+"""The reader's own."""
+
+
+def named(node: ast.expr) -> object:
+    """What that stands for. Raises AttributeError or TypeError where it is nothing of ours."""
+    match node:
+        case ast.Name("record"):
+            return Record
+        case ast.Name(name):
+            owners = (owner for owner in (Consumer, BatchProducer) if hasattr(owner, name))
+            return getattr(next(owners, client), name)
+        case ast.Attribute(owner, name):
+            return getattr(named(owner), name)
+        case ast.Call(called, arguments, keywords):
+            found = named(called)
+            itself = [] if inspect.isclass(found) else [None]
+            by_name = {str(each.arg): None for each in keywords}
+            assert callable(found)
+            inspect.signature(found).bind(*itself, *arguments, **by_name)
+            return Delivery if found is BatchProducer.send else None
+        case _:
+            raise TypeError(f"{ast.unparse(node)} is not understood")
+
+
+def is_ours(code: str) -> bool:
+    """Whether a command, a setting, a value, a name or a call can be used as it is written."""
+    if code.startswith("ringlog "):
+        return tuple(code.split()[1:]) in ALL
+    try:
+        match ast.parse(code.replace("…", "...").replace("send(...)", "send(t, v)")).body:
+            case [ast.Assign([ast.Name(name)], ast.Constant(choice))] if name in CHOICES:
+                in_group({name: choice}).close()
+                return choice in CHOICES[name]  # brokers judge these
+            case [ast.Assign([ast.Name(name)], value)]:
+                setting = {name: ast.literal_eval(value)}
+                made = BatchProducer(**setting) if name in PRODUCER else in_group(setting)
+                made.close()
+            case [ast.Expr(ast.Constant(choice))]:
+                return choice in VALUES
+            case [ast.Expr(ast.Name(name) | ast.Call(ast.Name(name)))] if name in CALLBACKS:
+                pass
+            case [ast.Expr(ast.Name(name))] if name in SETTINGS:
+                pass
+            case [ast.Expr(value)]:
+                named(value)
+            case _:
+                return False
+    except (AttributeError, TypeError, InvalidArgument):
+        return False
+    return True
+
+
+def in_group(setting: dict[str, Any]) -> Consumer:
+    """Without topics it asks no broker."""
+    return Consumer(group_id="g", **setting)
+
+
+def test_the_table_speaks_of_what_there_is() -> None:
+    lines = (ROOT / "docs/from-kafka.md").read_text(encoding="utf-8").splitlines()
+    ours = "".join(line.split("|")[2] for line in lines if line.startswith("| "))
+    written = re.findall(r"`(.+?)`", ours)
+    assert len(written) > 30
+    assert_none([code for code in written if not is_ours(code)])
+
+
+@pytest.mark.parametrize(
+    "code",
+    ["ringlog groups", "Producer", "Admin.make_topic", "record.payload", "send(...).get(timeout)",
+     "poll(timeout_ms=…)", "ack()", "compression_type", '"zstd"', 'group_mode="share"',
+     'partitioner="murmur"', 'enable_auto_commit=True'],
+)  # fmt: skip
+def test_what_there_is_not_is_noticed(code: str) -> None:
+    assert not is_ours(code)
