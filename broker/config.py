@@ -24,6 +24,7 @@ from ringlog.broker.endpoint import (
     parse_zookeeper,
 )
 from ringlog.client.errors import RinglogError
+from ringlog.client.wire import MAX_FRAME_BYTES
 from ringlog.registry.model import MAX_WEIGHT
 
 KIB = 1 << 10
@@ -160,8 +161,8 @@ class BrokerConfig:
     )
     max_message_bytes: int = setting(
         10 * MIB + 64 * KIB,
-        "Largest frame accepted; a topic's `max.message.bytes` must fit.",
-        limits=(64 * KIB, GIB),
+        "Largest batch taken from a client; a topic's `max.message.bytes` must fit.",
+        limits=(64 * KIB, MAX_FRAME_BYTES),
     )
     send_queue: int = setting(
         8, "Replies of one connection handed to ZeroMQ at once (ZMQ_SNDHWM).", limits=(1, 1000)
@@ -215,7 +216,9 @@ class BrokerConfig:
         10_000, "Fetches and watches that wait for records; more get BUSY.", limits=(1, 1_000_000)
     )
     fetch_max_bytes: int = setting(
-        50 * MIB, "Most bytes one fetch answers with (one batch always fits).", limits=(MIB, GIB)
+        50 * MIB,
+        "Most bytes one fetch answers with (one batch always fits).",
+        limits=(MIB, MAX_FRAME_BYTES),
     )
     fetch_max_wait_ms: int = setting(
         30_000, "Longest a fetch waits, whatever it asks for.", limits=(0, 600_000)

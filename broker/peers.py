@@ -18,8 +18,9 @@ Invariants:
         it, looked for each `UNPROVEN_LOOK_MS`, and after `UNPROVEN_HANDSHAKES` handshake timeouts
         whatever came. So strangers do not keep brokers out, and hold no more than 4 MiB each and
         what the network brings in a tenth of a second.
-    PS6 A frame has at most `largest_frame` bytes. A message with more than `MAX_FRAMES` frames or
-        `largest_message` bytes is read without being kept, a bounded number of frames per turn.
+    PS6 A frame has at most `MAX_FRAME_BYTES`, whatever `max_message_bytes` is here and now: a log
+        holds what its leaders took at their time. A message with more than `MAX_FRAMES` frames or
+        `LARGEST_MESSAGE_BYTES` is read without being kept, a bounded number of frames per turn.
 
 Source: zmq_setsockopt(3), zmq_socket_monitor(3); libzmq issues 4364 and 4767 for PS4.
 """
@@ -41,6 +42,7 @@ from ringlog.broker.reactor import (
     open_monitor,
 )
 from ringlog.broker.timers import HeapTimer
+from ringlog.client.wire import MAX_FRAME_BYTES
 from ringlog.client.wires import is_readable
 from ringlog.storage.types import Buffer
 
@@ -52,8 +54,8 @@ BULK_SEND_QUEUE = 4
 MAX_FRAMES = 1024
 """Frames of a message that are handed on; a broker sends fewer."""
 
-APPEND_BYTES = 1 << 20
-"""Most of a frame that holds several batches; the rest of a frame's size is for its own words."""
+LARGEST_MESSAGE_BYTES = MAX_FRAME_BYTES + (3 << 20)
+"""Its frames together: the largest batch, small ones before it, and the words about them."""
 
 MESSAGES_PER_TURN = 64
 BYTES_PER_TURN = 8 << 20
@@ -64,23 +66,12 @@ UNPROVEN_BYTES = 4 << 20
 UNPROVEN_LOOK_MS = 100
 
 
-def largest_frame(config: BrokerConfig) -> int:
-    """Bytes of the largest frame that is taken: a batch of `max_message_bytes`, or many small."""
-    return max(config.max_message_bytes, APPEND_BYTES) + APPEND_BYTES
-
-
-def largest_message(config: BrokerConfig) -> int:
-    """Bytes of the largest message that is kept, its frames together."""
-    return largest_frame(config) + 2 * APPEND_BYTES
-
-
 class Peers:
     """All sockets to and from other brokers (`broker.links.Links`). Reactor thread."""
 
     def __init__(self, reactor: Reactor, config: BrokerConfig) -> None:
         self._reactor = reactor
         self._config = config
-        self._largest_message = largest_message(config)
         self._router = reactor.make_socket(zmq.ROUTER)
         self._monitor = open_monitor(self._router, zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED)
         self._events: PeerEvents | None = None
@@ -108,7 +99,7 @@ class Peers:
         for option, value in (
             (zmq.RCVHWM, 0),  # PS4
             (zmq.HEARTBEAT_TIMEOUT, 0),  # none: `connections` ends silent ones (CN2)
-            (zmq.MAXMSGSIZE, largest_frame(self._config)),
+            (zmq.MAXMSGSIZE, MAX_FRAME_BYTES),
             (zmq.BACKLOG, MAX_PEER_CONNECTIONS),
             (zmq.IPV6, int(":" in endpoint.host)),
         ):
@@ -219,7 +210,7 @@ class Peers:
         frames: list[Buffer] = []
         size_bytes, descriptor = 0, -1
         more = True
-        while more and len(frames) < MAX_FRAMES and size_bytes <= self._largest_message:
+        while more and len(frames) < MAX_FRAMES and size_bytes <= LARGEST_MESSAGE_BYTES:
             frame = self._router.recv(copy=False)
             more, descriptor = frame.more, descriptor_of(frame)
             size_bytes += len(frame.buffer)
@@ -227,7 +218,7 @@ class Peers:
             is_large = len(frame.buffer) >= ZERO_COPY_BYTES
             frames.append(frame.buffer if is_large else bytes(frame.buffer))
         self._skipping = more
-        if more or size_bytes > self._largest_message:
+        if more or size_bytes > LARGEST_MESSAGE_BYTES:
             frames.clear()
         assert self._events is not None
         if self._events.on_message(connection, frames):

@@ -11,8 +11,8 @@ Invariants:
     RX1 The socket is touched by the thread of `run` only (after `bind`).
     RX2 Nothing in a turn waits but the poll.
     RX3 A message with more than `MAX_PAYLOAD_FRAMES` payload frames, or more payload bytes than
-        a session may hold, is read to its end without being kept, a bounded number of frames
-        per turn, and answered.
+        a batch or a session may have, is read to its end without being kept, a bounded number of
+        frames per turn, and answered. ZeroMQ hangs up on a frame too large for batch and header.
     RX4 A callback that raises is our bug in the middle of a state change: it goes to
         `on_broken`, which ends the broker.
     RX5 The receive queue has no bound of ZeroMQ's (ZMQ_RCVHWM 0): libzmq 4.3.5 aborts the process
@@ -332,10 +332,9 @@ class Reactor:
             more = frame.more
             size_bytes += len(frame.buffer)
             taken_bytes += wire_bytes(len(frame.buffer))
-            if len(frames) >= MAX_PAYLOAD_FRAMES or size_bytes > self._config.max_session_bytes:
+            if refusal := self._refusal(len(frames) + 1, size_bytes, len(frame.buffer)):
                 self._read_ahead.took(peer, descriptor, taken_bytes, len(frames) + 2)
-                cause, hint = self._refusal(len(frames) + 1, size_bytes)
-                self._skipping = _Skipped(peer, descriptor, header, cause, hint)
+                self._skipping = _Skipped(peer, descriptor, header, *refusal)
                 return self._skip() if more else self._end_skipping()
             frames.append(
                 frame.buffer if len(frame.buffer) >= ZERO_COPY_BYTES else memoryview(_kept(frame))
@@ -348,14 +347,17 @@ class Reactor:
         assert self._on_message is not None
         self._on_message(peer, header, frames)
 
-    def _refusal(self, frames: int, size_bytes: int) -> tuple[str, str]:
-        """(cause, hint) for a message with so many payload frames and bytes."""
+    def _refusal(self, frames: int, size_bytes: int, last_bytes: int) -> tuple[str, str] | None:
+        """(cause, hint) for a message with so many payload frames and bytes; None: it passes."""
         if frames > MAX_PAYLOAD_FRAMES:
             cause = f"the message has more than {MAX_PAYLOAD_FRAMES} payload frames"
             return cause, "send fewer batches at once"
-        limit = self._config.max_session_bytes
-        cause = f"the message has more than {limit} payload bytes (read {size_bytes})"
-        return cause, "send fewer batches at once, or raise max_session_bytes on the broker"
+        if last_bytes > (limit := self._config.max_message_bytes):
+            return f"a batch has more than {limit} bytes", "raise max_message_bytes on the broker"
+        if size_bytes > (limit := self._config.max_session_bytes):
+            cause = f"the message has more than {limit} payload bytes (read {size_bytes})"
+            return cause, "send fewer batches at once, or raise max_session_bytes on the broker"
+        return None
 
     def _skip(self) -> bool:
         """Read on without keeping. False: the message goes on in the next turn."""
@@ -445,7 +447,7 @@ class Reactor:
             (zmq.ROUTER_MANDATORY, 1),
             (zmq.RCVHWM, 0),  # RX5
             (zmq.SNDHWM, config.send_queue),
-            (zmq.MAXMSGSIZE, config.max_message_bytes),
+            (zmq.MAXMSGSIZE, max(config.max_message_bytes, MAX_HEADER_BYTES)),
             (zmq.HANDSHAKE_IVL, config.handshake_timeout_ms),
             (zmq.HEARTBEAT_IVL, config.heartbeat_interval_ms),
             (zmq.HEARTBEAT_TIMEOUT, 0),  # none: `connections` ends silent ones (CN2)

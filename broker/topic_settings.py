@@ -21,6 +21,7 @@ from difflib import get_close_matches
 
 from ringlog.client.errors import InvalidConfig
 from ringlog.client.letter_box import DEAD_LETTER_OF
+from ringlog.client.wire import MAX_FRAME_BYTES
 from ringlog.storage.log_config import FlushPolicy, LogConfig
 
 _DAY_MS = 86_400_000
@@ -66,7 +67,7 @@ SETTINGS: dict[str, Setting] = {
     "max.message.bytes": Setting(
         str(10 << 20),
         "Largest record batch. The broker's `max_message_bytes` must let it through.",
-        limits=(1 << 10, 1 << 30),
+        limits=(1 << 10, MAX_FRAME_BYTES),
     ),
     "flush.policy": Setting(
         "majority",

@@ -164,11 +164,14 @@ class Link:
     def encode(self, request: Request, client_version: str) -> list[Buffer]:
         """The frames of a request. Raises UnsupportedVersion, InvalidArgument."""
         version = self.version_of(request.api, client_version)
-        if request.is_divisible and any(
-            len(one) > self.max_message_bytes for one in request.frames
-        ):
+        # The broker would hang up, and on all else that is under way to it.
+        if (size_bytes := max(map(len, request.frames), default=0)) > self.max_message_bytes:
             request.frame_limit_bytes = self.max_message_bytes
-            raise InvalidArgument(f"a batch exceeds max_message_bytes of {self.address}")
+            raise InvalidArgument(
+                f"a batch has {size_bytes} bytes, max_message_bytes of {self.address} is "
+                f"{self.max_message_bytes}",
+                hint="raise max_message_bytes of the brokers",
+            )
         header = encode_request(request.api, version, request.correlation_id, request.body)
         if len(header) > MAX_HEADER_BYTES - SEAL_BYTES:
             raise InvalidArgument(

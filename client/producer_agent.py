@@ -210,7 +210,7 @@ class ProducerAgent:
             on_done=on_done,
             retry=False,
         )
-        request.most_ms, request.is_divisible = left_ms, True
+        request.most_ms = left_ms
         for batch in produce.batches:
             batch.carrier = request
         self._client.session.submit(request, now_ms)

@@ -130,7 +130,6 @@ class Request:
         "frame_limit_bytes",
         "frames",
         "hops",
-        "is_divisible",
         "last_error",
         "late_ms",
         "look",
@@ -182,10 +181,8 @@ class Request:
         """Time from submit beyond which not even a slow link puts its end off."""
         self.outran = False
         """Whether its time ended before its link, which was at work, had carried it."""
-        self.is_divisible = False
-        """Whether it is to end unsent, rather than have a broker hang up on a frame."""
         self.frame_limit_bytes = 0
-        """The limit of the broker, when it has ended so."""
+        """The limit of the broker, when it has ended unsent for a frame above that."""
         self.on_done = on_done
         self.retry = retry
         self.look_ms = look_ms

@@ -26,11 +26,15 @@ from ringlog.storage.types import Buffer
 
 T = TypeVar("T")
 
+MAX_FRAME_BYTES = 1 << 30
+"""The most that a setting may allow of a batch or a fetch, and so what clients and other brokers
+take of a broker whatever their own settings: what was stored once has to reach them."""
+
 MAX_HEADER_BYTES = 1 << 20
 """A request's header above this is refused before it is decoded."""
 
-MAX_ANSWER_BYTES = 64 << 20
-"""The same for a response's: that about a topic of 100,000 partitions has 10 MB."""
+MAX_ANSWER_BYTES = MAX_FRAME_BYTES
+"""The same for a response's: that about the 1,000,000 partitions a broker may have has 100 MB."""
 
 MAX_PAYLOAD_FRAMES = 1024
 """More payload frames than this in one message are refused."""

@@ -23,6 +23,7 @@ import zmq
 
 from ringlog.client.links import ACCEPTS, NO_THREAD
 from ringlog.client.traffic import TCP_INFO, Counted, Traffic, Transit
+from ringlog.client.wire import MAX_FRAME_BYTES
 from ringlog.storage.types import Buffer
 
 # Plain integers: an operation on pyzmq's flags runs 1 us of Python, more than a send takes.
@@ -30,7 +31,6 @@ AT_ONCE = int(zmq.NOBLOCK)
 AT_ONCE_AND_MORE = int(zmq.NOBLOCK | zmq.SNDMORE)
 READABLE = int(zmq.POLLIN)
 
-MAX_FRAME_BYTES = 256 * 1024 * 1024
 SPARE_DESCRIPTORS = 10
 """What a context and its first connection take."""
 SPARE_THREADS = 4

@@ -184,8 +184,8 @@ def test_a_message_over_the_bytes_of_a_session_is_refused_without_being_kept(
 
 
 def test_a_frame_over_the_limit_ends_the_connection_only(tmp_path: Path) -> None:
-    with serving(tmp_path, max_message_bytes=64 << 10) as broker, broker.client() as client:
-        client.send([valid_header(), bytes((64 << 10) + 1)])
+    with serving(tmp_path, max_message_bytes=1 << 20) as broker, broker.client() as client:
+        client.send([valid_header(), bytes((1 << 20) + 1)])
         with pytest.raises(TimeoutError):
             client.receive(patience_ms=300)
 

@@ -4,6 +4,7 @@ import contextlib
 import random
 import signal
 import socket
+import struct
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
@@ -22,12 +23,13 @@ from ringlog.broker.peer_messages import (
     Wish,
     encode,
 )
-from ringlog.broker.peers import SEND_QUEUE, SKIPPED_FRAMES_PER_TURN, Peers, largest_frame
+from ringlog.broker.peers import SEND_QUEUE, SKIPPED_FRAMES_PER_TURN, Peers
 from ringlog.broker.reactor import Reactor
+from ringlog.client.wire import MAX_FRAME_BYTES
 from ringlog.registry.model import BrokerInfo
 from ringlog.storage.types import Buffer
 from tests.cluster.mesh_node import LOOPBACK, TOPIC, MeshNode, leading, running
-from tests.cluster.peer_strangers import dealer, hello, is_hung_up, process, until
+from tests.cluster.peer_strangers import dealer, hello, is_hung_up, process, shaken_hands, until
 
 NEVER_MS = 600_000
 
@@ -439,11 +441,10 @@ def test_strangers_of_old_protocols_are_hung_up_on_and_end_nobody(text: bytes) -
 
 
 def test_a_frame_over_the_limit_ends_its_connection_only() -> None:
-    with pair() as node, dealer(node.endpoint, RECONNECT_IVL=-1) as stranger:
-        monitor: zmq.Socket[bytes] = stranger.get_monitor_socket(zmq.EVENT_DISCONNECTED)
-        stranger.send(bytes(largest_frame(node.config) + 1))
-        assert monitor.poll(20_000)
-        monitor.close(linger=0)
+    with pair() as node, shaken_hands(str(node.endpoint)) as stranger:
+        stranger.sendall(struct.pack(">BQ", 2, MAX_FRAME_BYTES + 1))  # it is only announced
+        assert is_hung_up(stranger)
+        assert node.do(lambda: node.peers.connections.strangers) == 0, "not for its silence"
         assert node.mesh.refused == {}
 
 

@@ -28,8 +28,8 @@ frames:
     response header = msgpack [correlation id, error or nil, body, checksum]
     error           = msgpack [code, cause, hint]
 
-The header of a request has at most {wire.MAX_HEADER_BYTES:,} bytes, that of a response
-{wire.MAX_ANSWER_BYTES:,}; at most {wire.MAX_PAYLOAD_FRAMES:,} payload frames follow it. Bodies are
+The header of a request has at most {wire.MAX_HEADER_BYTES:,} bytes, each frame of a response
+{wire.MAX_FRAME_BYTES:,}; at most {wire.MAX_PAYLOAD_FRAMES:,} payload frames follow it. Bodies are
 msgpack arrays: the fields below in their order. A newer version only adds fields at the end, with
 defaults; a reader ignores what it does not know. Numbers are signed and have 64 bits. Payload
 frames carry record batches (Kafka's v2 format) untouched.

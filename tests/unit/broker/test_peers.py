@@ -7,9 +7,11 @@ import pytest
 import zmq
 
 from ringlog.broker import peers
+from ringlog.broker.bulk_queue import MESSAGE_BYTES
 from ringlog.broker.endpoint import ListenFailed
 from ringlog.broker.links import PeerEvents
 from ringlog.storage.types import Buffer
+from tests.unit.broker.setting_limits import most_of
 from tests.unit.broker.socket_bench import ANY_PORT, SocketBench, is_ended, socket_bench
 
 
@@ -84,18 +86,19 @@ def test_too_many_frames_are_not_kept_and_the_next_message_is(node: Node, beyond
     assert node.hear(3) == [most, [], [b"next"]]
 
 
-def test_too_many_bytes_are_not_kept_and_too_large_a_frame_ends_the_connection(node: Node) -> None:
-    dealer, config = node.bench.dealer(node.endpoint), node.bench.config
-    dealer.send(b"hello")
-    node.hear(1)
-    frame = bytes(peers.largest_frame(config))
-    rest = bytes(peers.largest_message(config) - len(frame))
+def test_too_many_bytes_are_not_kept(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(peers, "LARGEST_MESSAGE_BYTES", 10)
+    dealer = node.bench.dealer(node.endpoint)
     for last in (b"", b"x"):
-        dealer.send_multipart([frame, rest, last])
+        dealer.send_multipart([bytes(6), bytes(4), last])
     assert [len(frames) for frames in node.hear(2)] == [3, 0]
-    dealer.send(frame + b"x")
-    node.bench.until(lambda: not node.connections)
-    assert node.heard == []
+
+
+def test_the_largest_batch_of_any_broker_is_taken_whatever_this_one_allows(node: Node) -> None:
+    largest_bytes = most_of("max_message_bytes")
+    assert node.bench.config.max_message_bytes < largest_bytes
+    assert node.peers._router.getsockopt(zmq.MAXMSGSIZE) == largest_bytes
+    assert largest_bytes + 2 * MESSAGE_BYTES <= peers.LARGEST_MESSAGE_BYTES
 
 
 def test_a_turn_ends_with_its_bytes(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -100,6 +100,15 @@ def test_too_large_a_frame_ends_the_connection(loop: Loop) -> None:
     assert loop.heard == []
 
 
+def test_a_low_limit_on_batches_is_none_on_headers() -> None:
+    most_bytes, header = 64 << 10, bytes(MAX_HEADER_BYTES)
+    with socket_bench(max_message_bytes=most_bytes) as bench:
+        loop = Loop(bench)
+        loop.dealer.send_multipart([b"a", bytes(most_bytes + 1)])
+        loop.dealer.send_multipart([header, bytes(most_bytes)])
+        assert loop.hear(2) == [(b"a", f"a batch has more than {most_bytes} bytes"), (header, 1)]
+
+
 def test_a_flooder_is_ended_and_nobody_is_let_in_until_its_rest_is_read(loop: Loop) -> None:
     loop.bench.turn(LOOK_MS)
     for _ in range(2):

@@ -3,7 +3,7 @@
 import pytest
 
 from ringlog.client import wire
-from ringlog.client.errors import Busy, UnsupportedVersion
+from ringlog.client.errors import Busy, InvalidArgument, UnsupportedVersion
 from ringlog.client.links import GREETING_ID, Link, read_reply
 from ringlog.client.messages import (
     APIS,
@@ -69,6 +69,15 @@ def test_a_request_is_a_header_and_its_frames() -> None:
     header, *frames = greeted(ROWS).encode(one, "0.1.0")
     assert wire.decode_request(bytes(header)).correlation_id == 12
     assert frames == [b"p"]
+
+
+def test_no_request_leaves_with_a_frame_that_the_broker_would_hang_up_on() -> None:
+    one, link = request(), greeted(ROWS)
+    one.frames = [b"p", bytes(77)]
+    assert len(link.encode(one, "0.1.0")) == 3
+    one.frames = [b"p", bytes(78)]
+    with pytest.raises(InvalidArgument, match="78 bytes, max_message_bytes of a:1 is 77"):
+        link.encode(one, "0.1.0")
 
 
 def test_replies_are_typed_by_what_was_asked() -> None:

@@ -6,7 +6,9 @@ from collections.abc import Iterator
 import pytest
 import zmq
 
+from ringlog.client.wire import MAX_ANSWER_BYTES
 from ringlog.client.wires import WireMaker
+from tests.unit.broker.setting_limits import most_of
 
 
 class Peer:
@@ -50,6 +52,18 @@ def test_messages_go_and_come_whole(maker: WireMaker, peer: Peer) -> None:
     assert [bytes(frame) for frame in wire.receive()] == [b"a", b"b"]
     assert not wire.has_message()
     wire.close(0)
+
+
+def test_the_largest_frame_that_settings_allow_is_taken(maker: WireMaker, peer: Peer) -> None:
+    wire = maker.connect(f"tcp://127.0.0.1:{peer.port}")
+    taken_bytes = wire.dealer.getsockopt(zmq.MAXMSGSIZE)
+    wire.close(0)
+    assert isinstance(taken_bytes, int)
+    for name in ("max.message.bytes", "max_message_bytes", "fetch_max_bytes"):
+        assert most_of(name) <= taken_bytes, name
+    # A row of a partition has about 100 bytes, a name up to 249.
+    assert 100 * most_of("max_partitions") + 300 * most_of("max_topics") <= MAX_ANSWER_BYTES
+    assert taken_bytes >= MAX_ANSWER_BYTES
 
 
 def test_the_files_become_readable_with_a_message_and_with_the_end(

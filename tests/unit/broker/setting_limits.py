@@ -1,0 +1,13 @@
+"""What settings may be at most, for tests of those who have to take it."""
+
+import dataclasses
+
+from ringlog.broker.config import BrokerConfig
+from ringlog.broker.topic_settings import SETTINGS
+
+
+def most_of(name: str) -> int:
+    """The upper limit of a setting of brokers or of topics."""
+    limits = {one.name: one.metadata["limits"] for one in dataclasses.fields(BrokerConfig)}
+    limits |= {key: one.limits for key, one in SETTINGS.items()}
+    return int(limits[name][1])
