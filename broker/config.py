@@ -250,7 +250,8 @@ class BrokerConfig:
         512 * MIB,
         "Free space below which produce is refused with DISK_FULL. Below half of it replicas store "
         "no records either, and catch up when there is room. What is kept lets retention, "
-        "deletes and a stop still write what frees space; with 0 a full disk can refuse those too.",
+        "deletes and a stop still write what frees space; with 0 a full disk can refuse those too. "
+        "For each 16 KiB of it an inode is kept in the same way, an eighth of all at most.",
         limits=(0, 1024 * GIB),
     )
     disk_check_interval_ms: int = setting(

@@ -40,6 +40,7 @@ from ringlog.broker.shell import Handler, Timer
 from ringlog.broker.worker_turns import WorkerTurns
 from ringlog.client.errors import BrokerError, BrokerStopping, RequestTimedOut
 from ringlog.client.messages import ApiKey
+from ringlog.storage.files import Inodes
 
 RETENTION_SLICE = 64
 """Partitions looked at in one tick of a retention round."""
@@ -246,17 +247,18 @@ class BrokerCore:
     def _measure_space(self, then: Callable[[], None]) -> None:
         token = self._space.begin_measurement(self.metrics.unstored_bytes_now)
 
-        def measured(free_bytes: int | None, error: Exception | None) -> None:
-            if free_bytes is None:
+        def measured(found: tuple[int, Inodes | None] | None, error: Exception | None) -> None:
+            if found is None:
                 # The last measurement, minus what was appended since, goes on to hold.
                 _log.warning("free space of the data directory cannot be told: %s", error)
             else:
-                self._space.measured(free_bytes, token)
+                free_bytes, inodes = found
+                self._space.measured(free_bytes, token, inodes)
             if not self._stopped and self.cluster.space.look():
                 self._care.make_way()
             then()
 
-        self._shell.run(self.partitions.files.free_bytes, measured)
+        self._shell.run(self.partitions.files.space, measured)
 
     # -- retention -------------------------------------------------------------------------
 

@@ -10,10 +10,13 @@ Invariants:
         refused and an eighth of the reserve besides: leadership is not to come and go with it.
     V3  Leaders refuse batches at the reserve, replicas store none below half of it. So a producer
         hears of it first, and what frees space can always be written.
+    V4  All of this holds for inodes, where a file system has a limit on them: deleting makes files
+        too. Their reserve follows from that of bytes, but is an eighth of all at most.
 """
 
 from ringlog.client.errors import DiskFull
 from ringlog.storage.errors import DiskFull as StorageFull
+from ringlog.storage.files import Inodes
 
 WARN_EVERY_MS = 30_000
 """How often a full disk is logged, however many requests it costs."""
@@ -24,17 +27,32 @@ CALM_MEASUREMENTS = 10
 NEW_PARTITION_BYTES = 64 * 1024
 """Space that the files of one new partition take, with room for its first job."""
 
+NEW_PARTITION_INODES = 10
+SEGMENT_INODES = 4
+"""The log, two indexes and the seal."""
+
+BYTES_PER_INODE = 16 * 1024
+"""For so much of the reserve one inode is kept: ext4 is made with as many."""
+
+INODES_HINT = (
+    "remove files there (df -i counts them), delete topics or records, lower retention.ms or "
+    "retention.bytes, or raise segment.bytes"
+)
+
 
 class DiskSpace:
     """One per data directory. Sizes in bytes."""
 
-    __slots__ = ("_appended_bytes", "_calm", "_free_bytes", "_is_full", "_refused_bytes",
-                 "_warn_from_ms", "reserve_bytes")  # fmt: skip
+    __slots__ = ("_appended_bytes", "_calm", "_free_bytes", "_inodes", "_is_full",
+                 "_refused_bytes", "_taken_inodes", "_warn_from_ms", "reserve_bytes")  # fmt: skip
 
     def __init__(self, reserve_bytes: int) -> None:
         self.reserve_bytes = reserve_bytes
         self._free_bytes: int | None = None
         self._appended_bytes = 0
+        self._inodes: Inodes | None = None
+        self._taken_inodes = 0.0
+        """What `_appended_bytes` may take of them, and what was promised."""
         self._warn_from_ms = 0
         self._is_full = False
         self._refused_bytes = 0
@@ -65,6 +83,21 @@ class DiskSpace:
         """What of it is above the reserve."""
         return max(0, self.free_bytes - self.reserve_bytes)
 
+    @property
+    def free_inodes(self) -> int | None:
+        """By estimate; None: there is no limit, or none is known."""
+        return None if self._inodes is None else max(0, self._inodes.free - int(self._taken_inodes))
+
+    @property
+    def reserve_inodes(self) -> int:
+        """How many are kept (V4)."""
+        total = 0 if self._inodes is None else self._inodes.total
+        return min(self.reserve_bytes // BYTES_PER_INODE, total // 8)
+
+    def _lacks_inodes(self, count: int) -> bool:
+        free = self.free_inodes
+        return free is not None and free < count
+
     def begin_measurement(self, unstored_bytes: int) -> int:
         """Note that a measurement begins; returns the token that `measured` takes.
 
@@ -72,14 +105,21 @@ class DiskSpace:
         """
         return self._appended_bytes - unstored_bytes
 
-    def measured(self, free_bytes: int, token: int) -> None:
-        """A measurement that began with `token` found `free_bytes`."""
-        self._free_bytes = free_bytes
+    def measured(self, free_bytes: int, token: int, inodes: Inodes | None = None) -> None:
+        """A measurement that began with `token` found `free_bytes` and `inodes`."""
+        self._free_bytes, self._inodes = free_bytes, inodes
+        # Bytes that still count keep their share.
+        counted = max(1, self._appended_bytes)
+        self._taken_inodes *= min(1, max(0, self._appended_bytes - token) / counted)
         self._appended_bytes -= token
         left = free_bytes - self._appended_bytes - self.reserve_bytes
-        if left < 0:
+        if left < 0 or self._lacks_inodes(self.reserve_inodes):
             self.refused(0)
-        elif self._is_full and left >= self._refused_bytes + self.reserve_bytes // 8:
+        elif (
+            self._is_full
+            and left >= self._refused_bytes + self.reserve_bytes // 8
+            and not self._lacks_inodes(self.reserve_inodes * 9 // 8)
+        ):
             self._calm += 1
             if self._calm >= CALM_MEASUREMENTS:
                 self._is_full, self._refused_bytes = False, 0
@@ -92,8 +132,8 @@ class DiskSpace:
         self._refused_bytes = max(self._refused_bytes, size_bytes)
         self._calm = 0
 
-    def check(self, size_bytes: int) -> None:
-        """Let a batch of `size_bytes` pass. Raises DiskFull; unknown space passes."""
+    def check(self, size_bytes: int, inodes: int = 0) -> None:
+        """Let pass what takes `size_bytes` and `inodes`. Raises DiskFull; unknown space passes."""
         if self._free_bytes is None:
             return
         left = self._free_bytes - self._appended_bytes - size_bytes
@@ -104,15 +144,34 @@ class DiskSpace:
                 hint="free some space, lower retention.ms or retention.bytes, delete records "
                 "(only whole segments go), or lower disk_reserve_bytes",
             )
+        if self._lacks_inodes(self.reserve_inodes + inodes):
+            raise DiskFull(
+                f"about {self.free_inodes} inodes are free in the broker's data directory, and "
+                f"disk_reserve_bytes keeps {self.reserve_inodes} of them"
+                + (f"; {inodes} are needed" if inodes else ""),
+                hint=INODES_HINT,
+            )
 
     def why_not_stored(self) -> StorageFull | None:
         """What keeps a replica from storing batches that a leader took; None: nothing (V3)."""
+        if self._lacks_inodes(self.reserve_inodes // 2):
+            return StorageFull(
+                f"about {self.free_inodes} inodes are free, less than half of the "
+                f"{self.reserve_inodes} that disk_reserve_bytes keeps",
+                hint=INODES_HINT,
+            )
         if self._free_bytes is None or 2 * self.free_bytes >= self.reserve_bytes:
             return None
         return StorageFull(
             f"about {self.free_bytes} bytes are free, less than half of disk_reserve_bytes"
         )
 
-    def appended(self, size_bytes: int) -> None:
-        """A batch of `size_bytes` was appended."""
+    def appended(self, size_bytes: int, segment_bytes: int) -> None:
+        """A batch of `size_bytes` was appended to a log with segments of `segment_bytes`."""
         self._appended_bytes += size_bytes
+        # A batch begins one segment at most, and two in a row hold more than `segment_bytes`.
+        self._taken_inodes += SEGMENT_INODES * min(1, 2 * size_bytes / segment_bytes)
+
+    def promised(self, inodes: int) -> None:
+        """Files are about to be made: they count until the next measurement."""
+        self._taken_inodes += inodes

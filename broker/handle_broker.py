@@ -81,5 +81,7 @@ class BrokerHandlers:
                 warnings=[warning for warning in warnings if warning],
                 checked_ms=self._scrubber.state.whole_ms,
                 damage_met=partitions.damage_notes.rows(),
+                free_inodes=partitions.space.free_inodes,
+                reserve_inodes=partitions.space.reserve_inodes,
             )
         )

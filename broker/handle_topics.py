@@ -18,7 +18,6 @@ from collections.abc import Callable, Mapping, Sequence
 from ringlog.broker.config import BrokerConfig
 from ringlog.broker.context import Context
 from ringlog.broker.controller import Controller, Ended
-from ringlog.broker.disk_space import NEW_PARTITION_BYTES
 from ringlog.broker.error_codes import broker_error
 from ringlog.broker.groups.internal_topics import Wanted, refuse_internal, wanted
 from ringlog.broker.hosting import replication_factor_of
@@ -137,7 +136,7 @@ class TopicHandlers:
             factor = self._factor(replication_factor, config)
             self._check_batch_size(config)
             self._check_caps(partitions * factor, new_topic=True)
-            self._partitions.check_space(max(0, partitions) * NEW_PARTITION_BYTES)
+            self._partitions.check_space_for(max(0, partitions))
             assignments = self._placed(name, partitions, factor)
         return self._info(name, config, assignments, request_id, now_ms)
 
@@ -263,7 +262,7 @@ class TopicHandlers:
             if more:
                 check(factor, len(self._context.registry.membership().brokers))
             self._check_caps(more * factor, new_topic=False)
-            self._partitions.check_space(more * NEW_PARTITION_BYTES)
+            self._partitions.check_space_for(more)
             added = self._placed(topic.name, more, factor, topic.partitions)
             self._controller.add_partitions(request.name, added, count, ended)
 
@@ -302,7 +301,7 @@ class TopicHandlers:
             factor = self._factor(need.replication_factor, need.config) if more else 0
             if more and need.owner:
                 self._check_caps(more * factor, new_topic=present is None)
-                self._partitions.check_space(more * NEW_PARTITION_BYTES)
+                self._partitions.check_space_for(more)
             if present is None:
                 rows = self._placed(need.name, more, factor)
                 info = self._info(need.name, need.config, rows, need.request_id, now_ms)

@@ -71,7 +71,7 @@ class Listener(Protocol):
     def on_storage_failed(self, partition: "Partition", error: Exception) -> None:
         """A write or flush failed."""
 
-    def on_taken(self, size_bytes: int) -> None:
+    def on_taken(self, partition: "Partition", size_bytes: int) -> None:
         """A batch of a leader was appended here and waits to be stored."""
 
     def on_leader(self, partition: "Partition") -> None:
@@ -415,7 +415,7 @@ class Partition:
 
     def on_taken(self, size_bytes: int) -> None:
         """Pass on that a leader's batch takes room until it is stored."""
-        self._listener.on_taken(size_bytes)
+        self._listener.on_taken(self, size_bytes)
 
     def on_stored(self, position: Position) -> None:
         """End the waits that have waited for it; others may have committed it before."""

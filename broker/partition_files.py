@@ -33,7 +33,7 @@ from ringlog.storage.errors import (
     ReadFailed,
     UncutLog,
 )
-from ringlog.storage.files import MAX_NAME_BYTES, Directory
+from ringlog.storage.files import MAX_NAME_BYTES, Directory, Inodes
 from ringlog.storage.log import PartitionLog
 from ringlog.storage.log_config import LogConfig
 from ringlog.storage.memory_files import MemoryDirectory, MemoryTree
@@ -264,9 +264,9 @@ class Files:
             and _may_hold_partition(self.root.subdirectory(name))
         ]
 
-    def free_bytes(self) -> int:
-        """Free space of the data directory."""
-        return self.root.free_bytes()
+    def space(self) -> tuple[int, Inodes | None]:
+        """Free bytes of the data directory, and its inodes."""
+        return self.root.free_bytes(), self.root.inodes()
 
     def memory_free_bytes(self) -> int:
         """Room left for partitions in memory. Never waits."""

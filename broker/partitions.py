@@ -22,7 +22,7 @@ from typing import Protocol
 from ringlog.broker.copy_pace import CopyPace
 from ringlog.broker.damage_notes import DamageNotes
 from ringlog.broker.damaged_logs import DamagedLogs
-from ringlog.broker.disk_space import DiskSpace
+from ringlog.broker.disk_space import NEW_PARTITION_BYTES, NEW_PARTITION_INODES, DiskSpace
 from ringlog.broker.error_codes import DAMAGE, broker_error
 from ringlog.broker.metrics import CoreMetrics
 from ringlog.broker.partition import Partition
@@ -296,10 +296,11 @@ class Partitions:
 
     # -- told by partitions ----------------------------------------------------------------
 
-    def on_taken(self, size_bytes: int) -> None:
+    def on_taken(self, partition: Partition, size_bytes: int) -> None:
         """A leader's batch takes room until it is stored."""
         self.metrics.unstored_bytes_now += size_bytes
-        self.space.appended(size_bytes)
+        if not partition.settings.in_memory:
+            self.space.appended(size_bytes, partition.settings.log.segment_size_bytes)
 
     def on_leader(self, partition: Partition) -> None:
         """Tell others, and let readers go where the new leader is, once one is known."""
@@ -357,13 +358,18 @@ class Partitions:
         else:
             self.shell.fatal(error)
 
-    def check_space(self, size_bytes: int) -> None:
-        """Let a request that needs `size_bytes` pass. Raises DiskFull, logged now and then."""
+    def check_space(self, size_bytes: int, inodes: int = 0) -> None:
+        """Let a request that needs so much pass. Raises DiskFull, logged now and then."""
         try:
-            self.space.check(size_bytes)
+            self.space.check(size_bytes, inodes)
         except DiskFull as error:
             self._warn_full(f"requests are refused: {error.cause}")
             raise
+
+    def check_space_for(self, count: int) -> None:
+        """As `check_space`, for `count` new partitions, which count from now on."""
+        self.check_space(count * NEW_PARTITION_BYTES, count * NEW_PARTITION_INODES)
+        self.space.promised(count * NEW_PARTITION_INODES)
 
     def _warn_full(self, text: str) -> None:
         if self.space.is_warning_due(self.shell.monotonic_ms()):
@@ -407,7 +413,7 @@ class Partitions:
         """A batch was appended: count it, and see that a weak policy flushes in time."""
         self.metrics.unstored_bytes_now += size_bytes
         if not partition.settings.in_memory:
-            self.space.appended(size_bytes)
+            self.space.appended(size_bytes, partition.settings.log.segment_size_bytes)
         log = partition.settings.log
         if log.flush_policy == "interval" and partition not in self._flush_timers:
             self._flush_timers.add(partition)

@@ -83,9 +83,11 @@ class SpaceNews:
 
     def _full_row(self) -> Holding:
         space = self._space
+        inodes = f"; of inodes {space.free_inodes}, and it keeps {space.reserve_inodes}"
         error = DiskFull(
             f"broker {self._broker_id} has no space for records: about {space.free_bytes} bytes "
-            f"were free in its data directory, and disk_reserve_bytes keeps {space.reserve_bytes}",
+            f"were free in its data directory, and disk_reserve_bytes keeps {space.reserve_bytes}"
+            + ("" if space.free_inodes is None else inodes),
             hint="free some space there, lower retention.ms or retention.bytes, or give it a "
             "larger disk",
         )

@@ -414,6 +414,9 @@ class DescribeBrokerResponse(Message):
     """All segments closed by then were read and checked since; 0: not yet."""
     damage_met: tuple[DamageMet, ...] = ()
     """Of the last month, the newest last; other replicas may have made it good."""
+    free_inodes: Int64 | None = None
+    """None: the file system has no limit on them."""
+    reserve_inodes: Int64 = 0
 
 
 class Api(NamedTuple):

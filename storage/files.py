@@ -19,7 +19,7 @@ Invariants:
 """
 
 from collections.abc import Sequence
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from ringlog.storage.types import Buffer
 
@@ -28,6 +28,13 @@ COPY_SUFFIX: Final = ".copy"
 
 MAX_NAME_BYTES: Final = 255
 """Longest name of one directory entry, in bytes of UTF-8 (Linux NAME_MAX)."""
+
+
+class Inodes(NamedTuple):
+    """How many more files and directories a file system can have, and how many in all."""
+
+    free: int
+    total: int
 
 
 def check_name(name: str) -> str:
@@ -169,6 +176,9 @@ class Directory(Protocol):
 
     def free_bytes(self) -> int:
         """Space left for this process on the file system, in bytes."""
+
+    def inodes(self) -> Inodes | None:
+        """Those of the file system; None: it has no such limit."""
 
     def lock(self) -> DirectoryLock:
         """Claim this directory for this process until `release` or the end of the process.

@@ -21,7 +21,7 @@ from ringlog.storage.errors import (
     FileMissing,
     LogDirFailed,
 )
-from ringlog.storage.files import check_name
+from ringlog.storage.files import Inodes, check_name
 from ringlog.storage.types import Buffer
 
 DEFAULT_CAPACITY_BYTES: Final = 1 << 40
@@ -313,6 +313,10 @@ class MemoryDirectory:
     def free_bytes(self) -> int:
         """See `Directory.free_bytes`."""
         return self._tree.free_bytes()
+
+    def inodes(self) -> Inodes | None:
+        """See `Directory.inodes`."""
+        return None
 
     def lock(self) -> "MemoryLock":
         """See `Directory.lock`."""

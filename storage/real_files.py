@@ -45,7 +45,7 @@ from ringlog.storage.errors import (
     LogDirFailed,
     ReadFailed,
 )
-from ringlog.storage.files import check_name
+from ringlog.storage.files import Inodes, check_name
 from ringlog.storage.types import Buffer
 
 DEFAULT_HANDLE_LIMIT: Final = 512
@@ -376,6 +376,14 @@ class RealDirectory:
         with seam_errors("asking for free space in", self.path):
             status = os.statvfs(self._path)
         return status.f_bavail * status.f_frsize
+
+    def inodes(self) -> Inodes | None:
+        """See `Directory.inodes`."""
+        with seam_errors("asking for free inodes in", self.path):
+            status = os.statvfs(self._path)
+        free, total = status.f_favail, status.f_files
+        # Without a limit btrfs says 0 in all, and others -1 (also without its sign) for either.
+        return Inodes(free, total) if 0 <= free <= total and 0 < total < 2**63 else None
 
     def lock(self) -> "FlockedDirectory":
         """See `Directory.lock`."""

@@ -4,6 +4,7 @@ import json
 import socket
 from pathlib import Path
 
+from ringlog.storage.real_files import RealDirectory
 from tests.cluster.cli_process import CliBroker, Result, ringlog
 
 
@@ -18,7 +19,8 @@ def test_a_healthy_broker_gets_exit_0_and_its_facts(tmp_path: Path) -> None:
         rows = rows_of(examined)
         assert examined.stderr == b""
         assert {what for _where, what in rows} == {
-            *("dial", "advertised", "version", "clock", "space", "files", "flush", "partitions")
+            *("dial", "advertised", "version", "clock", "space", "files", "flush", "partitions"),
+            *(["inodes"] if RealDirectory(str(tmp_path)).inodes() else []),
         }
         assert str(broker.data) in rows[broker.address, "space"]["text"]
         broker.output_of("topic", "create", "weak", "--config", "flush.policy=os")

@@ -3,6 +3,7 @@
 A file system that is written to cannot be made read-only on command: that is done in simulation.
 """
 
+import contextlib
 import os
 import resource
 import subprocess
@@ -12,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from ringlog.client import Admin, BatchProducer, DeadlineExceeded
 from tests.cluster.cli_process import PATIENCE_S, CliBroker, running
 from tests.cluster.registry_world import until
 
@@ -56,6 +58,27 @@ def test_d01_a_disk_runs_full_and_the_producer_goes_on_once_it_has_room(mount: P
             assert producing.communicate(timeout=PATIENCE_S)[1].count(b"waiting") <= 1
             assert producing.returncode == 0, "the producer has waited and gone on"
         assert broker.everything_in("t") == lines
+
+
+def test_a_disk_that_runs_out_of_inodes_refuses_records_and_still_deletes(mount: Path) -> None:
+    subprocess.run(["mount", "-o", "remount,nr_inodes=150", mount], check=True, timeout=60)
+    # Never measured again: the estimate alone has to stop the producer.
+    settings = {"DISK_RESERVE_BYTES": str(8 * MIB), "DISK_CHECK_INTERVAL_MS": "600000"}
+    broker = CliBroker(mount, **{f"RINGLOG_{name}": value for name, value in settings.items()})
+    with broker, Admin(broker.address) as admin:
+        admin.create_topic("t", config={"segment.bytes": "16384"})
+        producer = BatchProducer(broker.address, batch_size=1)
+        try:
+            sent = [producer.send("t", bytes(9000)) for _ in range(150)]
+            sent[5].result(PATIENCE_S)
+            until(lambda: "inodes are free" in broker.log(), patience_s=PATIENCE_S)
+        finally:
+            with contextlib.suppress(DeadlineExceeded):  # what was refused is given up
+                producer.close(timeout=0)
+        admin.delete_records("t", 0, 5)
+        admin.delete_topic("t")
+        until(lambda: os.statvfs(mount).f_ffree > 100, patience_s=PATIENCE_S)
+        assert "ENOSPC" not in broker.log()
 
 
 def test_d11_a_broker_that_may_open_few_files_serves_more_partitions(tmp_path: Path) -> None:

@@ -64,6 +64,7 @@ def broker_checks(asked: Asked, version: str) -> list[Check]:
         _version(asked.answer, version),
         _clock(asked),
         _space(asked.answer),
+        *_inodes(asked.answer),
         _files(asked.answer),
         _policy(asked.answer),
         *_damage(asked.answer),
@@ -218,6 +219,21 @@ def _space(answer: DescribeBrokerResponse) -> _Judged:
     if answer.free_bytes < max(2 * answer.reserve_bytes, 2 * LOW_SPACE_BYTES):
         return "space", Level.NOTE, f"{text}: produce is refused soon; free space"
     return "space", Level.OK, text
+
+
+def _inodes(answer: DescribeBrokerResponse) -> Iterator[_Judged]:
+    """Nothing of a file system that has no limit on them."""
+    free, reserve = answer.free_inodes, answer.reserve_inodes
+    if free is None:
+        return
+    text = f"{free:,} free in {answer.data_directory}, reserve {reserve:,}"
+    step = "remove files there, delete topics or records, or raise segment.bytes"
+    if free < max(reserve, 1):
+        yield "inodes", Level.WRONG, f"{text}: produce is refused; {step}"
+    elif free < 2 * reserve:
+        yield "inodes", Level.NOTE, f"{text}: produce is refused soon; {step}"
+    else:
+        yield "inodes", Level.OK, text
 
 
 def _files(answer: DescribeBrokerResponse) -> _Judged:

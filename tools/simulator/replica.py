@@ -218,8 +218,9 @@ class Replica:
         """See `Listener`."""
         self.unstored_bytes -= size_bytes
 
-    def on_taken(self, size_bytes: int) -> None:
+    def on_taken(self, partition: Partition, size_bytes: int) -> None:
         """See `Listener`."""
+        del partition
         self.unstored_bytes += size_bytes
 
     def on_readable(self, partition: Partition, size_bytes: int) -> None:

@@ -11,11 +11,18 @@ from ringlog.broker.core import RETENTION_SLICE
 from ringlog.broker.dispatch import WRITING_APIS
 from ringlog.broker.groups.courier import NoCourier
 from ringlog.client import messages as m
-from ringlog.client.errors import BrokerStopping, OffsetOutOfRange, RequestTimedOut, StorageFailed
+from ringlog.client.errors import (
+    BrokerStopping,
+    DiskFull,
+    OffsetOutOfRange,
+    RequestTimedOut,
+    StorageFailed,
+)
 from ringlog.client.group_admin_messages import ListGroupsRequest, ListGroupsResponse
 from ringlog.client.group_messages import GROUPS_TOPIC, PrepareGroupResponse
 from ringlog.client.messages import APIS, ApiKey
 from ringlog.storage.crash_images import CrashMode
+from ringlog.storage.files import Inodes
 from ringlog.storage.simulated_files import Call, SimulatedDirectory
 from tests.unit.broker.cluster_bench import ClusterBench
 from tests.unit.broker.core_bench import Bench, batch, sized
@@ -203,6 +210,23 @@ def test_free_space_is_measured_again_and_again() -> None:
     bench.disk.give_back(1 << 20)
     bench.advance(100)
     assert bench.core._space.free_bytes == first
+
+
+def test_inodes_are_measured_kept_and_told_of() -> None:
+    with mock.patch.object(SimulatedDirectory, "inodes", return_value=Inodes(115, 800)) as inodes:
+        bench = Bench(disk_check_interval_ms=100, disk_reserve_bytes=8 << 20)
+        with pytest.raises(DiskFull, match="20 are needed"):
+            bench.create(partitions=2)
+        bench.create(segment_bytes="16384")
+        bench.produce(batch(bytes(9000)))
+        told = bench.ask(
+            ApiKey.DESCRIBE_BROKER, m.DescribeBrokerRequest(), m.DescribeBrokerResponse
+        )
+        assert (told.free_inodes, told.reserve_inodes) == (101, 100)
+        inodes.return_value = Inodes(99, 800)
+        bench.advance(100)
+    (said,) = bench.core.cluster.space.full().values()
+    assert "of inodes 99, and it keeps 100" in said.cause
 
 
 def test_a_start_that_fails_says_why() -> None:

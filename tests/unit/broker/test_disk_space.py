@@ -4,6 +4,9 @@ import pytest
 
 from ringlog.broker.disk_space import CALM_MEASUREMENTS, DiskSpace
 from ringlog.client.errors import DiskFull
+from ringlog.storage.files import Inodes
+
+SEGMENT_BYTES = 1000
 
 
 def is_full(space: DiskSpace) -> bool:
@@ -32,14 +35,14 @@ def test_nothing_is_free_before_a_measurement_on_a_full_disk_and_beyond() -> Non
     assert space.free_bytes == 0
     measured(space, 0)
     assert space.free_bytes == 0
-    space.appended(10)
+    space.appended(10, SEGMENT_BYTES)
     assert space.free_bytes == 0
 
 
 def test_what_is_appended_counts_until_it_was_measured() -> None:
     space = DiskSpace(100)
     measured(space, 200)
-    space.appended(80)
+    space.appended(80, SEGMENT_BYTES)
     assert space.free_bytes == 120
     with pytest.raises(DiskFull):
         space.check(21)
@@ -50,7 +53,7 @@ def test_what_is_appended_counts_until_it_was_measured() -> None:
 def test_what_was_not_written_when_measured_still_counts() -> None:
     space = DiskSpace(100)
     measured(space, 200)
-    space.appended(80)
+    space.appended(80, SEGMENT_BYTES)
     measured(space, 200, unstored_bytes=80)
     assert space.free_bytes == 120
 
@@ -58,7 +61,7 @@ def test_what_was_not_written_when_measured_still_counts() -> None:
 def test_what_is_appended_during_a_measurement_still_counts() -> None:
     space = DiskSpace(100)
     token = space.begin_measurement(0)
-    space.appended(30)
+    space.appended(30, SEGMENT_BYTES)
     space.measured(200, token)
     assert space.free_bytes == 170
 
@@ -75,7 +78,7 @@ def test_a_disk_is_full_once_less_than_the_reserve_was_measured() -> None:
 def test_what_is_not_written_yet_counts_against_the_reserve() -> None:
     space = DiskSpace(800)
     measured(space, 850)
-    space.appended(51)
+    space.appended(51, SEGMENT_BYTES)
     measured(space, 850, unstored_bytes=51)
     assert is_full(space)
 
@@ -124,7 +127,54 @@ def test_replicas_store_down_to_half_of_the_reserve() -> None:
     assert space.why_not_stored() is None
     with pytest.raises(DiskFull):
         space.check(1)
-    space.appended(1)
+    space.appended(1, SEGMENT_BYTES)
     assert "49 bytes are free" in str(space.why_not_stored()), "V1: what was taken since counts"
     measured(space, 49)
     assert "49 bytes are free" in str(space.why_not_stored())
+
+
+def with_inodes(free: int, total: int = 800, reserve_bytes: int = 512 << 20) -> DiskSpace:
+    space = DiskSpace(reserve_bytes)
+    counted(space, free, total)
+    return space
+
+
+def counted(space: DiskSpace, free: int, total: int = 800, unstored_bytes: int = 0) -> None:
+    space.measured(1 << 40, space.begin_measurement(unstored_bytes), Inodes(free, total))
+
+
+def test_the_reserve_of_inodes_follows_that_of_bytes_and_leaves_a_small_disk_usable() -> None:
+    assert with_inodes(1, total=10**8).reserve_inodes == 32_768
+    assert with_inodes(1, total=150).reserve_inodes == 18
+    with_inodes(0, reserve_bytes=0).check(1)
+
+
+def test_leaders_refuse_at_the_reserve_of_inodes_and_replicas_at_half_of_it() -> None:
+    with_inodes(100).check(1)
+    with pytest.raises(DiskFull, match=r"99 inodes are free.* keeps 100"):
+        with_inodes(99).check(1)
+    with pytest.raises(DiskFull, match="10 are needed"):
+        with_inodes(109).check(1, inodes=10)
+    assert with_inodes(50).why_not_stored() is None
+    assert "49 inodes" in str(with_inodes(49).why_not_stored())
+
+
+def test_segments_that_batches_may_begin_count_until_they_were_measured() -> None:
+    space = with_inodes(200)
+    for size_bytes in (250, 250, 3500):
+        space.appended(size_bytes, SEGMENT_BYTES)
+    assert space.free_inodes == 192
+    counted(space, 196, unstored_bytes=2000)
+    assert space.free_inodes == 192
+    counted(space, 195)
+    assert space.free_inodes == 195
+
+
+def test_a_disk_without_inodes_is_full_until_it_has_some_besides() -> None:
+    assert not is_full(with_inodes(100))
+    space = with_inodes(99)
+    for free in (111, 112):
+        assert is_full(space)
+        for _ in range(CALM_MEASUREMENTS):
+            counted(space, free)
+        assert is_full(space) == (free == 111)

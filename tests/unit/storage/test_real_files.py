@@ -404,6 +404,18 @@ def test_a_file_system_without_locks_is_a_failure(
     assert {fd.name for fd in Path("/proc/self/fd").iterdir()} == before
 
 
+@pytest.mark.parametrize(
+    ("free", "total", "is_limit"),
+    [(0, 9, True), (9, 9, True), (0, 0, False), (-1, 9, False), (10, 9, False), (5, 2**63, False)],
+)
+def test_inodes_are_a_limit_only_where_their_counts_make_sense(
+    root: RealDirectory, monkeypatch: pytest.MonkeyPatch, free: int, total: int, *, is_limit: bool
+) -> None:
+    status = os.statvfs_result((4096, 4096, 1, 1, 1, total, free, free, 0, 255))
+    monkeypatch.setattr(os, "statvfs", lambda _path: status)
+    assert root.inodes() == ((free, total) if is_limit else None)
+
+
 def test_free_bytes_is_that_of_the_file_system(root: RealDirectory) -> None:
     status = os.statvfs(root.path)
     assert abs(root.free_bytes() - status.f_bavail * status.f_frsize) < 1 << 30
