@@ -8,13 +8,13 @@ Invariants:
         files wait (FD7 of `storage.descriptors`) and links to brokers are dialled again.
 """
 
-import ctypes
 import faulthandler
 import os
 import resource
 import threading
 
 from ringlog.broker.config import MIN_CONNECTIONS, BrokerConfig, ConfigError
+from ringlog.storage import libc
 
 RESERVED_FILES = 128
 """Descriptors for sockets, pipes, directories, state files and connections not yet counted."""
@@ -34,7 +34,7 @@ def limit_arenas() -> None:
     over ten minutes of mixed load: 1.07 times the memory without this, 0.99 times with it. Call
     it before threads start. Without glibc nothing happens.
     """
-    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
+    mallopt = libc.function("mallopt")
     if mallopt is not None:
         mallopt(_M_ARENA_MAX, ARENAS)
 

@@ -56,6 +56,7 @@ from ringlog.broker.timers import HeapTimer
 from ringlog.broker.workers import Workers
 from ringlog.client.errors import BrokerError, BrokerStopping, StorageFailed
 from ringlog.client.messages import ApiKey
+from ringlog.client.runtime import check_runtime
 from ringlog.registry.errors import RegistryAway
 from ringlog.registry.model import BrokerInfo
 from ringlog.registry.registry import Registry
@@ -98,7 +99,11 @@ class Server:
             announce: gets the lines a person should see at start.
             give_up: told once, when an end begins, after how many seconds to force it:
                 `stop_timeout_ms` and a little, for a disk may never answer.
+
+        Raises:
+            UnsupportedRuntime: no GIL, or patched threads.
         """
+        check_runtime()
         self._config = config
         self._build_core = build_core
         self._announce = announce

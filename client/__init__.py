@@ -71,6 +71,7 @@ if TYPE_CHECKING:
         UnknownMember,
         UnknownPartition,
         UnknownTopic,
+        UnsupportedRuntime,
         UnsupportedVersion,
     )
     from ringlog.client.health import Health
@@ -146,6 +147,7 @@ __all__ = [
     "UnknownMember",
     "UnknownPartition",
     "UnknownTopic",
+    "UnsupportedRuntime",
     "UnsupportedVersion",
 ]
 

@@ -50,6 +50,7 @@ from ringlog.client.links import NO_THREAD
 from ringlog.client.messages import Message
 from ringlog.client.pool import out_of_reach
 from ringlog.client.requests import Answer, Request, Route
+from ringlog.client.runtime import check_runtime
 from ringlog.client.wires import Wire
 from ringlog.storage.types import Buffer
 
@@ -213,6 +214,7 @@ class Client(Engine):
         if self.forked:
             raise forked_error()
         if self._thread is None and self._failure is None:
+            check_runtime()  # again: a server may load the application, fork, and patch then
             try:
                 begun = self._start_thread()
             except OSError as error:

@@ -26,6 +26,7 @@ from ringlog.client.errors import ClientClosed, ClientForked, RinglogError
 from ringlog.client.messages import Message
 from ringlog.client.pool import Answered, Close, Effect, Open, Send
 from ringlog.client.requests import AtLeader, Request, Route
+from ringlog.client.runtime import check_runtime
 from ringlog.client.session import Session
 from ringlog.client.traffic import Transit
 from ringlog.client.wires import HEARTBEAT_MS, SILENT, SILENT_MS, Wire, WireMaker
@@ -121,6 +122,7 @@ class Engine:
 
     def __init__(self, config: ClientConfig, rng: random.Random | None = None) -> None:
         """Begin with nothing open; `rng` is for jitter and choice of addresses."""
+        check_runtime()
         self.config = config
         # Nothing secret depends on it.
         rng = rng or random.Random()  # noqa: S311 not for cryptography

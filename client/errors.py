@@ -11,6 +11,7 @@
         ├── NoBrokerReachable       also a ConnectionError; each address with its reason
         ├── ClientClosed            the object was closed
         ├── ClientForked            the object belongs to the parent process
+        ├── UnsupportedRuntime      no GIL, or threads that gevent or eventlet has patched
         └── DeadlineExceeded        also a TimeoutError
             ├── BufferFull          no room came free in time; the record was not taken
             ├── OutcomeUnknown      no answer in time: the change may have been carried out
@@ -412,6 +413,10 @@ class ClientClosed(ClientError):
 
 class ClientForked(ClientError):
     """The object was made before a fork; make a new one in this process."""
+
+
+class UnsupportedRuntime(ClientError):
+    """This Python runs without the GIL, or gevent or eventlet has patched its threads."""
 
 
 class DeadlineExceeded(ClientError, TimeoutError, retriable=True):

@@ -4,7 +4,8 @@ Owns, with `storage.descriptors`, every call to the operating system's files. Mu
 what the bytes mean.
 
 Invariants (F1 to F5 are those of `storage.files`):
-    RF1 `pread_cached` never opens a descriptor and never waits for a disk.
+    RF1 `pread_cached` never opens a descriptor and never waits for a disk. Where the process
+        has no `preadv2` it gives nothing; only where a file system refuses the flag it reads.
     RF2 A file that is a symbolic link, or not a regular file, is refused.
     RF3 Files are made with mode 0600 and directories with 0700.
     RF4 A secret is read only from a regular file that nobody but this user can open. Links are
@@ -46,6 +47,7 @@ from ringlog.storage.errors import (
     ReadFailed,
 )
 from ringlog.storage.files import Inodes, check_name
+from ringlog.storage.libc import RWF_NOWAIT, find_preadv2
 from ringlog.storage.types import Buffer
 
 DEFAULT_HANDLE_LIMIT: Final = 512
@@ -75,6 +77,7 @@ class _Scratch(threading.local):
 
 
 _scratch = _Scratch()
+_preadv2 = os.preadv if hasattr(os, "RWF_NOWAIT") else find_preadv2()
 
 
 class RealFile:
@@ -112,6 +115,8 @@ class RealFile:
     def pread_cached(self, size_bytes: int, position: int) -> bytes | None:
         """See `File.pread_cached`."""
         assert not self._closed, self.name
+        if _preadv2 is None:
+            return None
         fd = self._descriptors.pin_if_open(self._handle)
         if fd < 0:
             return None
@@ -119,7 +124,7 @@ class RealFile:
             if not self._descriptors.nowait_supported:
                 return self.pread(size_bytes, position)
             with _scratch.view(size_bytes) as view:
-                count = os.preadv(fd, [view], position, os.RWF_NOWAIT)
+                count = _preadv2(fd, [view], position, RWF_NOWAIT)
                 if count < size_bytes and position + count < os.fstat(fd).st_size:
                     return None
                 return bytes(view[:count])

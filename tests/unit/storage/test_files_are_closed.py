@@ -10,6 +10,7 @@ from unittest import mock
 import pytest
 
 from ringlog.broker.ready_file import ReadyFile
+from ringlog.storage import real_files
 from ringlog.storage.errors import AccessRefused, DirectoryInUse, LogDirFailed, ReadFailed
 from ringlog.storage.files import File
 from ringlog.storage.real_files import RealDirectory, read_secret_file
@@ -18,7 +19,7 @@ from tests.unit.broker.core_bench import Bench, sized
 
 CALLS: list[tuple[Callable[[File], object], str, type[Exception]]] = [
     (lambda file: file.pread(3, 0), "pread", ReadFailed),
-    (lambda file: file.pread_cached(3, 0), "preadv", ReadFailed),
+    (lambda file: file.pread_cached(3, 0), "_preadv2", ReadFailed),
     (lambda file: file.size_bytes(), "fstat", ReadFailed),
     (lambda file: file.pwrite([b"x"], 0), "pwritev", LogDirFailed),
     (lambda file: file.truncate(1), "ftruncate", LogDirFailed),
@@ -43,9 +44,10 @@ def test_a_call_that_fails_says_so_and_holds_nothing(
     system_call: str,
     error: type[Exception],
 ) -> None:
+    home = real_files if system_call == "_preadv2" else os
     with (
         contextlib.closing(directory.open("a")) as file,
-        mock.patch.object(os, system_call, side_effect=BROKEN),
+        mock.patch.object(home, system_call, side_effect=BROKEN),
         pytest.raises(error, match="EIO"),
     ):
         call(file)

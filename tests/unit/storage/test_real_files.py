@@ -11,6 +11,7 @@ from typing import NoReturn
 
 import pytest
 
+from ringlog.storage import real_files
 from ringlog.storage.errors import (
     AccessRefused,
     DirectoryInUse,
@@ -161,7 +162,7 @@ def test_a_failed_read_is_the_loss_of_a_replica_only(
 ) -> None:
     file = root.open("a", create=True)
     monkeypatch.setattr(os, "pread", fail_with(errno.EIO))
-    monkeypatch.setattr(os, "preadv", fail_with(errno.EIO))
+    monkeypatch.setattr(real_files, "_preadv2", fail_with(errno.EIO))
     reads: list[Callable[[], object]] = [
         lambda: file.pread(9, 7),
         lambda: file.pread_cached(9, 7),
@@ -285,7 +286,7 @@ def test_a_cold_page_is_not_waited_for(
 ) -> None:
     file = root.open("a", create=True)
     file.pwrite([b"abc"], 0)
-    monkeypatch.setattr(os, "preadv", fail_with(errno.EAGAIN))
+    monkeypatch.setattr(real_files, "_preadv2", fail_with(errno.EAGAIN))
     monkeypatch.setattr(os, "pread", fail_with(errno.EIO))
     assert file.pread_cached(3, 0) is None
 
@@ -320,7 +321,9 @@ def test_a_half_cached_read_is_none_but_the_end_of_the_file_is_short(
     file.pwrite([b"abcdef"], 0)
     real = os.preadv
     assert file.pread_cached(100, 2) == b"cdef"
-    monkeypatch.setattr(os, "preadv", lambda fd, views, at, flags: real(fd, [views[0][:2]], at))
+    monkeypatch.setattr(
+        real_files, "_preadv2", lambda fd, views, at, flags: real(fd, [views[0][:2]], at)
+    )
     assert file.pread_cached(4, 1) is None
     assert file.pread_cached(4, 4) == b"ef"
 
@@ -335,9 +338,9 @@ def test_the_kernel_is_asked_not_to_wait(
         flags.append(flag)
         return 0
 
-    monkeypatch.setattr(os, "preadv", nothing)
+    monkeypatch.setattr(real_files, "_preadv2", nothing)
     file.pread_cached(1, 0)
-    assert flags == [os.RWF_NOWAIT]
+    assert flags == [getattr(os, "RWF_NOWAIT", 8)]
 
 
 @pytest.mark.parametrize("code", [errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS])
@@ -347,7 +350,7 @@ def test_where_the_kernel_can_not_say_it_reads(
     file = root.open("a", create=True)
     file.pwrite([b"abc"], 0)
     calls: list[int] = []
-    monkeypatch.setattr(os, "preadv", fail_with(code, calls))
+    monkeypatch.setattr(real_files, "_preadv2", fail_with(code, calls))
     assert file.pread_cached(3, 0) == b"abc"
     assert file.pread_cached(3, 0) == b"abc"
     assert calls == [code], "asked once only"
@@ -495,6 +498,6 @@ def test_what_nobody_asked_for_leaves_the_page_cache_as_it_was(
     monkeypatch.setattr(os, "posix_fadvise", lambda _fd, at, size, _how: dropped.append((at, size)))
     assert file.pread_once(4, 1) == b"bcde"
     assert dropped == [], "others use it"
-    monkeypatch.setattr(os, "preadv", fail_with(errno.EAGAIN))
+    monkeypatch.setattr(real_files, "_preadv2", fail_with(errno.EAGAIN))
     assert file.pread_once(4, 1) == b"bcde"
     assert dropped == [(1, 4)]
