@@ -77,6 +77,7 @@ class _Interruption:
             gc.enable()
 
     def _trace(self, frame: types.FrameType, event: str, _: object) -> "TraceFunction":
+        frame.f_trace = self._trace  # from 3.13 on, a frame without one gets no opcodes
         frame.f_trace_opcodes, frame.f_trace_lines = True, False
         if event == "opcode" and not self.where:
             behind = self._behind.get(frame, "")

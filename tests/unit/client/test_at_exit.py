@@ -143,8 +143,12 @@ CHILDREN = """
 import multiprocessing.util, threading
 
 class Client:
-    def close(self, timeout):
-        print("closed", flush=True)
+    closed = False
+
+    def close(self, timeout):  # once, as real ones: from 3.13 on a child runs `atexit`, too
+        if not self.closed:
+            print("closed", flush=True)
+        self.closed = True
 
 client = Client()
 
