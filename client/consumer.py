@@ -237,6 +237,7 @@ class Consumer(Reader):
         assert self._group is not None, "in a group"
         pop, held, core = self._ahead.pop, self._marks, self._group.core
         acks = self._acks_after
+        self._fail_left_record(by_loop=True)
         while not self._closed:
             if core.attention:
                 self._run(self._poller.report())
@@ -371,6 +372,8 @@ class Consumer(Reader):
         undoes all verdicts from there on, for the next owner: what is read goes on where it is.
         `metadata`: up to 4,096 bytes, kept with the offsets. If one partition is refused, the
         offsets of the others are stored all the same.
+
+        It acks nothing itself in the `on_revoke` of a member that closes because of an error.
 
         Raises:
             InvalidArgument: no group, or an offset that cannot be; any offset in mode `shared`,

@@ -215,6 +215,7 @@ class AsyncConsumer(Reader):
         assert self._group is not None, "in a group"
         pop, held, core = self._ahead.pop, self._marks, self._group.core
         acks = self._acks_after
+        self._fail_left_record(by_loop=True)
         while not self._closed:
             if core.attention:
                 await self._run(self._poller.report())

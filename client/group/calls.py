@@ -10,11 +10,14 @@ Invariants:
         another's by now, or the consumer is closed) is answered with False, never raised: it
         comes again elsewhere. Amid another call of its thread (a signal handler, a `__del__`) it
         is given a moment later, and answered with True.
+    CA3 A `commit` does not acknowledge what the application has evidently failed at: anything while
+        it closes because of an error, and amid an exception the record that a loop was left at.
 """
 
 import contextlib
 import logging
 import random
+import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
@@ -34,9 +37,9 @@ from ringlog.client.group.core import GroupCore
 from ringlog.client.group.crew import serving
 from ringlog.client.group.handed import ACKED
 from ringlog.client.group.held import Held
+from ringlog.client.group.loops import Loops
 from ringlog.client.group.member import Member, MemberState
-from ringlog.client.group.presence import Presence, give_up
-from ringlog.client.group.reasons import reason_of
+from ringlog.client.group.presence import Presence
 from ringlog.client.group_messages import (
     GROUPS_TOPIC,
     NACK,
@@ -84,6 +87,8 @@ class GroupCalls:
     _given_amid: deque[Callable[[], bool]]
     _is_dropped = False
     """Whether it is closed because nobody refers to it any more."""
+    _leaves_failing = False
+    _loops: Loops
     _leaves: bool
     """Whether somebody closes it: one alone says goodbye."""
     _has_left: bool
@@ -222,7 +227,7 @@ class GroupCalls:
         until_ms = monotonic_ms() + self._client.config.request_timeout_ms
         with self._agent.changed:
             if offsets is None:
-                self._marks.ack_seen(self._ahead.out_of_turn)
+                self._ack_seen()
             if not (yield from self._flush(group, until_ms)):
                 why = group.core.line.trouble
                 raise DeadlineExceeded(
@@ -234,6 +239,12 @@ class GroupCalls:
                 yield from self._commit_at(group, offsets, metadata)
             finally:
                 group.wake()  # what it has passed may have held others up
+
+    def _ack_seen(self) -> None:
+        """What `commit` says of records without a verdict (CA3)."""
+        left = self._loops.left_at() if sys.exception() else None
+        if not self._leaves_failing:
+            self._marks.ack_seen([*self._ahead.out_of_turn, *filter(None, [left])])
 
     def _do_committed(self, topic: object, partition: int | None) -> Waits[int | None]:
         where = named_partition(topic, partition)
@@ -288,7 +299,7 @@ class GroupCalls:
         """Make the core of a member, when there is a group; before the client runs."""
         config, io_config = self._config.group, self._client.config
         self._group, self._marks, self._unsettled = None, Held(), ()
-        self._given_amid = deque()
+        self._given_amid, self._loops = deque(), Loops(self._marks)
         self._leaves = self._has_left = False
         self._begun_amid = id(at_exit.error_in_flight())
         if config is None:
@@ -314,7 +325,7 @@ class GroupCalls:
         if self._config.key_deserializer is not None:
             core.held.keeps_keys = True
             self._ahead.key_of = core.held.stored_key
-        self._marks, core.stock.ahead = core.held, self._ahead
+        self._marks, self._loops, core.stock.ahead = core.held, Loops(core.held), self._ahead
         self._agent.finders.append(ranges)
         self._group = GroupAgent(self._client, self._agent, core)
         self._presence = Presence(core, self._ahead, self._agent)
@@ -400,7 +411,8 @@ class GroupCalls:
         group = self._in_group("close")
         self._give()
         core = group.core
-        error = at_exit.error_in_flight(of_main=self._presence.is_of_main)
+        reason = self._presence.why_left(self._begun_amid, is_dropped=self._is_dropped)
+        self._leaves_failing = reason is not None
         with self._agent.changed:
             core.stop()
             yield from self._await_handlers(group, until_ms)
@@ -417,29 +429,12 @@ class GroupCalls:
             if core.member.state is not MemberState.OUT and not self._client.is_io_thread:
                 with self._agent.changed:
                     self._agent.changed.notify_all()
-                    self._give_up(core, error)
+                    self._presence.leave(reason)
                     # Before the last verdicts are collected: none can come behind them.
                     self._marks.end()
                     yield from self._flush(group, until_ms)
                     core.member.leave()
                     yield from group.wait_until(lambda: core.member.is_out, until_ms)
-
-    def _give_up(self, core: GroupCore, error: BaseException | None) -> None:
-        """Who closes because of an error: what the application was busy with has failed.
-
-        But for records that handlers of `run` still have: an error of theirs is a verdict.
-        """
-        if isinstance(error, SystemExit):
-            # `sys.exit` in an `except`: the program ends because of what it caught.
-            error = error.__context__
-        is_cause = isinstance(error, Exception) and id(error) != self._begun_amid
-        reason = reason_of(error) if error and is_cause else None
-        if self._is_dropped:
-            reason = self._presence.end
-        in_hand = [turn.record for turn in self._ahead.in_hand]
-        _tell_of_unfinished([one for one in in_hand if core.held.late_ms(one) is not None])
-        core.give_back(in_hand)
-        give_up(core, self._ahead, reason)
 
     def _await_handlers(self, group: GroupAgent, until_ms: int) -> Waits[None]:
         """Give the handlers of `run` half of the time to end, so that their verdicts count."""
@@ -479,18 +474,4 @@ def _refuse_reason(delay_ms: object) -> None:
         raise InvalidArgument(
             f"delay_ms is {delay_ms!r}, not an integer",
             hint='give a reason as text, by its name: nack(record, reason="...")',
-        )
-
-
-def _tell_of_unfinished(records: Sequence[Record]) -> None:
-    """Their handlers go on, and would seem to have succeeded."""
-    if records:
-        first = records[0]
-        log.warning(
-            "%s-%d: close() did not wait for the handler at offset %d%s: its verdict will not "
-            "count, and the record comes again; close(timeout) gives handlers half of that time",
-            first.topic,
-            first.partition,
-            first.offset,
-            f" (nor for {len(records) - 1} more)" if len(records) > 1 else "",
         )

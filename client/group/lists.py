@@ -11,7 +11,6 @@ Invariants:
         taken out: else those that have to wait for it would overtake it.
 """
 
-import weakref
 from typing import TypeVar
 
 from ringlog.client.engine import monotonic_ms
@@ -19,52 +18,41 @@ from ringlog.client.group.agent import GroupAgent
 from ringlog.client.group.calls import GroupCalls
 from ringlog.client.group.core import GroupCore
 from ringlog.client.group.listing import Listing
+from ringlog.client.group.loops import LEFT
 from ringlog.client.record import Record
 from ringlog.client.waits import Waits
 
 FAR_MS = 2**62
 """When the time of a list begins that is not whole yet."""
 
-LEFT = "the loop was left at this record"
-_Loop = TypeVar("_Loop")
+_Iterator = TypeVar("_Iterator")
 
 
 class ListCalls(GroupCalls):
     """See the module."""
 
-    _loops: "weakref.WeakSet[object] | None" = None
-    """Iterations that somebody still refers to; None: no record can have been left by one.
-
-    An asynchronous generator itself hears only later that its loop was left.
-    """
-
-    def _note_loop(self, loop: _Loop) -> _Loop:
-        """An iteration begins."""
+    def _note_loop(self, iterator: _Iterator) -> _Iterator:
+        """An iteration is made."""
         if self._acks_after:
-            self._fail_left_record()
             with self._agent.changed:
-                self._loops = self._loops or weakref.WeakSet()
-                self._loops.add(loop)
-        return loop
+                self._loops.iterators.add(iterator)
+        return iterator
 
-    def _fail_left_record(self) -> None:
-        """LT3."""
-        if self._loops is None:
-            return
-        self._give()
-        with self._agent.changed:
-            if self._loops:
-                return
-            self._loops, record = None, self._marks.current
-            if record is None or not self._marks.is_open(record):
-                return
-        if all(one is not record for one in self._unsettled):
-            self.nack(record, reason=LEFT)
+    def _fail_left_record(self, *, by_loop: bool = False) -> None:
+        """LT3; `by_loop`: an iteration takes its first step."""
+        if self._acks_after and (by_loop or self._loops.was_last):
+            self._give()
+            with self._agent.changed:
+                record = self._loops.left_at(besides=by_loop)
+                self._loops.was_last = bool(self._loops.iterators)
+            if record is not None:
+                self.nack(record, reason=LEFT)
 
     def _poll_in_group(self, max_records: int, wait_ms: int) -> Waits[list[Record]]:
         group, listing = self._in_group("poll"), Listing(FAR_MS, is_returned=False)
         group.core.stock.list_size = max_records
         self._give()
+        self._fail_left_record()
         self._ack_last_list()
         try:
             return (yield from self._take_list(group, listing, max_records, wait_ms))
@@ -75,7 +63,6 @@ class ListCalls(GroupCalls):
 
     def _ack_last_list(self) -> None:
         """`ack_policy` after: before more is taken out, which may be the same records again."""
-        self._fail_left_record()
         for record in self._unsettled:
             self.ack(record)
         self._unsettled = ()
@@ -101,7 +88,7 @@ class ListCalls(GroupCalls):
                 held.put_in(listing, records)
             listing.since_ms = monotonic_ms()
             listing.is_single = len(records) == 1
-            held.current = records[-1]
+            held.current = self._loops.listed = records[-1]
             if self._acks_after:
                 self._unsettled = tuple(records)  # the list is the application's
             if held.acks_lists:

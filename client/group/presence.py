@@ -21,14 +21,18 @@ import logging
 import threading
 import types
 import weakref
+from collections.abc import Sequence
 
+from ringlog.client import at_exit
 from ringlog.client.ahead import Ahead
 from ringlog.client.engine import monotonic_ms
 from ringlog.client.errors import RinglogError
 from ringlog.client.fetch_agent import FetchAgent
 from ringlog.client.group.core import GroupCore
 from ringlog.client.group.hanging import MAX_ATTEMPTS
+from ringlog.client.group.reasons import reason_of
 from ringlog.client.group.timing import promised_ms
+from ringlog.client.record import Record
 
 log = logging.getLogger("ringlog.client")
 
@@ -114,6 +118,34 @@ class Presence:
     def _is_busy(self) -> bool:
         return any(one.has_open for one in self._core.held.partitions.values())
 
+    # -- Whoever closes ------------------------------------------------------------------------
+
+    def why_left(self, begun_amid: int, *, is_dropped: bool) -> str | None:
+        """The failure of the application because of which it closes; None: there is none.
+
+        Args:
+            begun_amid: id of an error that was being handled when the consumer was made.
+            is_dropped: whether it is closed because nobody refers to it any more.
+        """
+        if is_dropped:
+            return self.end
+        error = at_exit.error_in_flight(of_main=self.is_of_main)
+        if isinstance(error, SystemExit):
+            # `sys.exit` in an `except`: the program ends because of what it caught.
+            error = error.__context__
+        is_cause = isinstance(error, Exception) and id(error) != begun_amid
+        return reason_of(error) if error and is_cause else None
+
+    def leave(self, reason: str | None) -> None:
+        """What the application was busy with has failed, if there is a `reason`.
+
+        But for records that handlers of `run` still have: an error of theirs is a verdict.
+        """
+        core, in_hand = self._core, [turn.record for turn in self._ahead.in_hand]
+        _tell_of_unfinished([one for one in in_hand if core.held.late_ms(one) is not None])
+        core.give_back(in_hand)
+        give_up(core, self._ahead, reason)
+
     # -- The IO thread -------------------------------------------------------------------------
 
     def turn(self, now_ms: int) -> int | None:
@@ -160,3 +192,17 @@ def give_up(core: GroupCore, ahead: Ahead, reason: str | None) -> bool:
     if not is_known:
         core.member.fail()
     return is_known
+
+
+def _tell_of_unfinished(records: Sequence[Record]) -> None:
+    """Their handlers go on, and would seem to have succeeded."""
+    if records:
+        first = records[0]
+        log.warning(
+            "%s-%d: close() did not wait for the handler at offset %d%s: its verdict will not "
+            "count, and the record comes again; close(timeout) gives handlers half of that time",
+            first.topic,
+            first.partition,
+            first.offset,
+            f" (nor for {len(records) - 1} more)" if len(records) > 1 else "",
+        )

@@ -6,13 +6,15 @@ from pathlib import Path
 
 import pytest
 
-from ringlog.client import AsyncConsumer, Consumer
+from ringlog.client import AsyncConsumer, Consumer, Record
 from tests.features.group_on_loopback import (
     GROUP,
     PATIENCE_S,
     TOPIC,
     broker_with_topic,
+    group_when,
     member,
+    read,
 )
 
 IN_ORDER = [(0, 1), (1, 2), (2, 1), (3, 1)]
@@ -83,3 +85,72 @@ def test_a_record_that_somebody_may_still_work_on_is_left_alone(
             del beside
         assert next(iter(consumer)).offset == 1
         assert consumer.ack(first)
+
+
+def test_an_iterator_that_has_a_name_is_left_when_the_next_takes_that(tmp_path: Path) -> None:
+    with (
+        broker_with_topic(tmp_path, records=2) as address,
+        member(address, ack_policy="after", retry_order="block") as consumer,
+    ):
+        records = iter(consumer)
+        assert next(records).offset == 0
+        records = iter(consumer)
+        again = next(records)
+        assert (again.offset, again.attempt) == (0, 2)
+
+
+def test_no_handler_of_run_begins_before_it(tmp_path: Path) -> None:
+    done: list[tuple[int, int]] = []
+
+    def handle(record: Record) -> None:
+        done.append((record.offset, record.attempt))
+        if len(done) == len(IN_ORDER):
+            consumer.close()
+
+    with (
+        broker_with_topic(tmp_path, records=4) as address,
+        member(address, ack_policy="after", retry_order="block") as consumer,
+    ):
+        with pytest.raises(LookupError):
+            loop(consumer, done)
+        consumer.run(handle)
+    assert done == IN_ORDER
+
+
+def test_a_poll_in_the_body_of_a_loop_fails_nothing(tmp_path: Path) -> None:
+    with (
+        broker_with_topic(tmp_path, records=3) as address,
+        member(address, ack_policy="after", retry_order="block") as consumer,
+    ):
+        for first in consumer:
+            assert consumer.poll(PATIENCE_S, 1)[0].offset == 1
+            assert consumer.ack(first)
+            break
+        assert consumer.poll(PATIENCE_S, 1)[0].offset == 2
+
+
+@pytest.mark.parametrize(("fails", "committed"), [(True, 1), (False, 2)])
+def test_a_commit_amid_an_exception_spares_it(
+    tmp_path: Path, *, fails: bool, committed: int
+) -> None:
+    with (
+        broker_with_topic(tmp_path, records=4) as address,
+        member(address, ack_policy="after") as consumer,
+    ):
+        try:
+            loop(consumer, [])
+        except LookupError:
+            if fails:
+                consumer.commit()
+        if not fails:
+            consumer.commit()
+        assert consumer.committed(TOPIC, 0) == committed
+
+
+def test_a_commit_in_on_revoke_acknowledges_nothing_for_who_has_failed(tmp_path: Path) -> None:
+    with broker_with_topic(tmp_path, records=4) as address:
+        with contextlib.suppress(LookupError), member(address) as consumer:
+            consumer.subscribe(TOPIC, on_revoke=lambda _partitions: consumer.commit())
+            consumer.ack(read(consumer, lambda found: len(found) == 4)[0])
+            raise LookupError
+        assert group_when(address, lambda group: not group.members).lag == 3
