@@ -76,6 +76,9 @@ class Held:
         self.reached()
         if (handed := self.partitions.pop(partition, None)) is not None:
             handed.past.note_handed(handed.epochs.ends, handed.end)
+            for block in handed.blocks:
+                if block.listing is not None and OPEN in block.marks:
+                    block.listing.has_gaps = True
         self._careful.discard(partition)
         if self.last.partition == partition:
             self.last = _NOWHERE

@@ -18,8 +18,8 @@ Invariants:
     LI2 What is left of a list that is given up comes again, and no attempt counts.
     LI3 Time that is asked for a record counts when that is in turn: it is no sign, and moves no
         other's.
-    LI4 Where it may be a record that was taken back which takes so long, the one in turn comes
-        again, and no attempt counts.
+    LI4 Where it may be a record that was taken back, or whose partition is lost, which takes so
+        long, the one in turn comes again, and no attempt counts.
 """
 
 import enum

@@ -427,3 +427,13 @@ def test_what_no_deserializer_took_passes_over_nothing(*, rejects: bool) -> None
     held.rejects_spoiled = rejects
     held.spoil(record(7), "bad")
     assert timed_out(held, 0, 100, 200, 300) == [0]
+
+
+def test_a_list_that_may_be_at_a_record_of_a_lost_partition_blames_no_other() -> None:
+    held = Held()
+    held.listing = Listing(0)
+    for partition in (ONE, ZERO):
+        held.hand(held.hold(partition), [record(0, partition.partition)])
+    held.drop(ONE)
+    held.collect(100, 100, LONG_MS)
+    assert [one.kind for one in held.partitions[ZERO].failures] == [GIVEN_BACK]
