@@ -13,6 +13,7 @@ Invariants:
 """
 
 import os
+import threading
 import types
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Self, TypeVar
@@ -33,6 +34,7 @@ from ringlog.client.errors import InvalidArgument
 from ringlog.client.fetch_agent import Callback
 from ringlog.client.fetcher import Lost
 from ringlog.client.group.group_config import AckPolicy
+from ringlog.client.group.loops import Loop
 from ringlog.client.group.workers import Workers
 from ringlog.client.messages import EARLIEST, LATEST
 from ringlog.client.reader import CLOSE_TIMEOUT_S, Reader
@@ -218,7 +220,7 @@ class Consumer(Reader):
 
         What `poll` raises, this raises too, and ends; a new iteration goes on behind it.
         """
-        return self._iterate() if self._group is None else self._note_loop(self._iterate_in_group())
+        return self._iterate() if self._group is None else self._iterate_in_group()
 
     def _iterate(self) -> Iterator[Record]:
         pop = self._ahead.pop
@@ -236,8 +238,8 @@ class Consumer(Reader):
     def _iterate_in_group(self) -> Iterator[Record]:
         assert self._group is not None, "in a group"
         pop, held, core = self._ahead.pop, self._marks, self._group.core
-        acks = self._acks_after
-        self._fail_left_record(by_loop=True)
+        acks, loop = self._acks_after, _loop_here()
+        self._begin_loop(loop)
         while not self._closed:
             if core.attention:
                 self._run(self._poller.report())
@@ -246,7 +248,7 @@ class Consumer(Reader):
             except IndexError:
                 pass  # no wait in here: this would be the context of whatever ends it
             else:
-                held.current = record
+                held.current = loop.at = record
                 yield record
                 if acks:
                     self.ack(record)
@@ -308,6 +310,7 @@ class Consumer(Reader):
         self._in_group("run")
         check_function("handler", handler)
         check_number("concurrency", concurrency, 1, 1_000)
+        self._begin_loop(_loop_here())
         workers = Workers(self, handler, concurrency, self._make_crew, lambda: self._closes_soon)
         with workers as crew:
             self._run(self._do_feed(crew))
@@ -373,7 +376,8 @@ class Consumer(Reader):
         `metadata`: up to 4,096 bytes, kept with the offsets. If one partition is refused, the
         offsets of the others are stored all the same.
 
-        It acks nothing itself in the `on_revoke` of a member that closes because of an error.
+        It acks nothing itself in the `on_revoke` of a member that closes because of an error, nor
+        with `ack_policy="after"` while an exception is raised or handled.
 
         Raises:
             InvalidArgument: no group, or an offset that cannot be; any offset in mode `shared`,
@@ -428,3 +432,7 @@ class Consumer(Reader):
             self._client.close(timeout)
         finally:
             self._tell_end()
+
+
+def _loop_here() -> Loop[threading.Thread]:
+    return Loop(threading.current_thread(), threading.Thread.is_alive)

@@ -271,7 +271,6 @@ class Reader(ListCalls, Positions):
             )
         core = self._in_group("run").core
         config = self._config
-        self._fail_left_record()  # before any handler begins
         with self._changed:
             self._ahead.max_aside_bytes, self._ahead.size_of = config.buffer_memory, stored_bytes
             if self._poller.deserializes:

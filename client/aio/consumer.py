@@ -36,6 +36,7 @@ from ringlog.client.engine import monotonic_ms
 from ringlog.client.fetch_agent import Callback
 from ringlog.client.fetcher import Lost
 from ringlog.client.group.group_config import AckPolicy
+from ringlog.client.group.loops import Loop
 from ringlog.client.messages import EARLIEST, LATEST
 from ringlog.client.reader import CLOSE_TIMEOUT_S, Reader
 from ringlog.client.record import Record
@@ -194,9 +195,7 @@ class AsyncConsumer(Reader):
 
         What `poll` raises, this raises too, and ends; a new iteration goes on behind it.
         """
-        if self._config.group is None:
-            return self._iterate()
-        return self._note_loop(self._iterate_in_group())
+        return self._iterate() if self._config.group is None else self._iterate_in_group()
 
     async def _iterate(self) -> AsyncIterator[Record]:
         pop = self._ahead.pop
@@ -214,8 +213,8 @@ class AsyncConsumer(Reader):
     async def _iterate_in_group(self) -> AsyncIterator[Record]:
         assert self._group is not None, "in a group"
         pop, held, core = self._ahead.pop, self._marks, self._group.core
-        acks = self._acks_after
-        self._fail_left_record(by_loop=True)
+        acks, loop = self._acks_after, _loop_here()
+        self._begin_loop(loop)
         while not self._closed:
             if core.attention:
                 await self._run(self._poller.report())
@@ -224,7 +223,7 @@ class AsyncConsumer(Reader):
             except IndexError:
                 pass  # no wait in here: this would be the context of whatever ends it
             else:
-                held.current = record
+                held.current = loop.at = record
                 yield record
                 if acks:
                     self.ack(record)
@@ -276,6 +275,7 @@ class AsyncConsumer(Reader):
         self._in_group("run")
         check_function("handler", handler, awaited=True)
         check_number("concurrency", concurrency, 1, 1_000)
+        self._begin_loop(_loop_here())
         async with AsyncWorkers(self, handler, concurrency, self._make_crew) as crew:
             await self._run(self._do_feed(crew))
 
@@ -355,3 +355,9 @@ class AsyncConsumer(Reader):
                 await self._client.close()
             finally:
                 self._tell_end()
+
+
+def _loop_here() -> "Loop[asyncio.Task[object]]":
+    task = asyncio.current_task()
+    assert task is not None, "coroutines run in tasks"
+    return Loop(task, lambda task: not task.done())

@@ -10,8 +10,9 @@ Invariants:
         another's by now, or the consumer is closed) is answered with False, never raised: it
         comes again elsewhere. Amid another call of its thread (a signal handler, a `__del__`) it
         is given a moment later, and answered with True.
-    CA3 A `commit` does not acknowledge what the application has evidently failed at: anything while
-        it closes because of an error, and amid an exception the record that a loop was left at.
+    CA3 A `commit` does not acknowledge what the application may have failed at: nothing while it
+        closes because of an error; with `ack_policy` after nothing amid an exception, and no record
+        of a loop but the last that was handed out.
 """
 
 import contextlib
@@ -21,6 +22,7 @@ import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
+from typing import Any
 
 from ringlog.client import at_exit
 from ringlog.client.ahead import Ahead
@@ -37,7 +39,7 @@ from ringlog.client.group.core import GroupCore
 from ringlog.client.group.crew import serving
 from ringlog.client.group.handed import ACKED
 from ringlog.client.group.held import Held
-from ringlog.client.group.loops import Loops
+from ringlog.client.group.loops import Loop
 from ringlog.client.group.member import Member, MemberState
 from ringlog.client.group.presence import Presence
 from ringlog.client.group_messages import (
@@ -88,7 +90,7 @@ class GroupCalls:
     _is_dropped = False
     """Whether it is closed because nobody refers to it any more."""
     _leaves_failing = False
-    _loops: Loops
+    _loops: list[Loop[Any]]
     _leaves: bool
     """Whether somebody closes it: one alone says goodbye."""
     _has_left: bool
@@ -225,9 +227,9 @@ class GroupCalls:
             )
         self._give()
         until_ms = monotonic_ms() + self._client.config.request_timeout_ms
+        if offsets is None:
+            self._ack_for_commit()
         with self._agent.changed:
-            if offsets is None:
-                self._ack_seen()
             if not (yield from self._flush(group, until_ms)):
                 why = group.core.line.trouble
                 raise DeadlineExceeded(
@@ -240,11 +242,18 @@ class GroupCalls:
             finally:
                 group.wake()  # what it has passed may have held others up
 
-    def _ack_seen(self) -> None:
+    def _ack_for_commit(self) -> None:
         """What `commit` says of records without a verdict (CA3)."""
-        left = self._loops.left_at() if sys.exception() else None
-        if not self._leaves_failing:
-            self._marks.ack_seen([*self._ahead.out_of_turn, *filter(None, [left])])
+        if self._leaves_failing or (self._acks_after and sys.exception()):
+            return
+        with self._agent.changed:
+            held = self._marks
+            older = (one.at for one in self._loops if one.at and one.at is not held.current)
+            held.ack_seen([*self._ahead.out_of_turn, *filter(held.is_open_alone, older)])
+
+    @property
+    def _acks_after(self) -> bool:
+        return self._config.group is not None and self._config.group.ack_policy == "after"
 
     def _do_committed(self, topic: object, partition: int | None) -> Waits[int | None]:
         where = named_partition(topic, partition)
@@ -299,7 +308,7 @@ class GroupCalls:
         """Make the core of a member, when there is a group; before the client runs."""
         config, io_config = self._config.group, self._client.config
         self._group, self._marks, self._unsettled = None, Held(), ()
-        self._given_amid, self._loops = deque(), Loops(self._marks)
+        self._given_amid, self._loops = deque(), []
         self._leaves = self._has_left = False
         self._begun_amid = id(at_exit.error_in_flight())
         if config is None:
@@ -325,7 +334,7 @@ class GroupCalls:
         if self._config.key_deserializer is not None:
             core.held.keeps_keys = True
             self._ahead.key_of = core.held.stored_key
-        self._marks, self._loops, core.stock.ahead = core.held, Loops(core.held), self._ahead
+        self._marks, core.stock.ahead = core.held, self._ahead
         self._agent.finders.append(ranges)
         self._group = GroupAgent(self._client, self._agent, core)
         self._presence = Presence(core, self._ahead, self._agent)

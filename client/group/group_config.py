@@ -36,10 +36,10 @@ class GroupConfig:
     ack_policy: AckPolicy = "manual"
     """Who gives the verdicts: `manual`: the application, on each record; `after`: asking for the
     next record (with `poll`: the next list) acks the one before. What a loop was left at comes
-    again, with both, unless it is acked. With `after` it is nacked by the next loop, `poll` or
-    `run`, once nothing refers to that loop's iterator: take chunks from one `iter(consumer)` that
-    you keep, or by `poll`. `after` is not for threads or tasks that poll side by side: each would
-    ack the list of another."""
+    again, with both, unless it is acked. With `after` it is nacked when the same thread or task
+    begins another loop or `run` (any other, once that has ended): take chunks from one
+    `iter(consumer)` that you keep, or by `poll`. `after` is not for threads or tasks that poll side
+    by side: each would ack the list of another."""
 
     def __post_init__(self) -> None:
         """Check every value. Raises InvalidArgument."""

@@ -185,6 +185,11 @@ class Held:
         """Whether a delivery is held, and has no verdict."""
         return self._open(record) is not None
 
+    def is_open_alone(self, record: Record) -> bool:
+        """The same, unless it is a list's: behind a seek that may have the same offset."""
+        found = self._open(record)
+        return found is not None and found[0].listing is None
+
     def ack(self, record: Record) -> bool:
         """The record was processed. False: it has a verdict, or is not held any more."""
         found = self._open(record)

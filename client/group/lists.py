@@ -1,58 +1,47 @@
 """What `poll` does in a group: a list is taken out, and its time begins.
 
-Owns that, and what `ack_policy` after says of the list or loop before; it is a base class of both
+Owns that, and what `ack_policy` after says of the loop before; it is a base class of both
 consumers and nothing of its own. Must not know when a list has taken too long
 (`client.group.listing`).
 
 Invariants:
     LT1 No time runs for a list while it is made.
     LT2 What the member has lost or has to give up while deserializers made the list is not in it.
-    LT3 With `ack_policy` after, the record that a loop was left at has failed before another is
-        taken out: else those that have to wait for it would overtake it.
+    LT3 With `ack_policy` after, the record that a loop was left at has failed before the next loop
+        or `run` takes another: else those that have to wait for it would overtake it.
 """
 
-from typing import TypeVar
+from typing import Any
 
 from ringlog.client.engine import monotonic_ms
 from ringlog.client.group.agent import GroupAgent
 from ringlog.client.group.calls import GroupCalls
 from ringlog.client.group.core import GroupCore
 from ringlog.client.group.listing import Listing
-from ringlog.client.group.loops import LEFT
+from ringlog.client.group.loops import LEFT, Loop, follow
 from ringlog.client.record import Record
 from ringlog.client.waits import Waits
 
 FAR_MS = 2**62
 """When the time of a list begins that is not whole yet."""
 
-_Iterator = TypeVar("_Iterator")
-
 
 class ListCalls(GroupCalls):
     """See the module."""
 
-    def _note_loop(self, iterator: _Iterator) -> _Iterator:
-        """An iteration is made."""
+    def _begin_loop(self, loop: Loop[Any]) -> None:
+        """An iteration takes its first step, or `run` begins (LT3)."""
         if self._acks_after:
-            with self._agent.changed:
-                self._loops.iterators.add(iterator)
-        return iterator
-
-    def _fail_left_record(self, *, by_loop: bool = False) -> None:
-        """LT3; `by_loop`: an iteration takes its first step."""
-        if self._acks_after and (by_loop or self._loops.was_last):
             self._give()
             with self._agent.changed:
-                record = self._loops.left_at(besides=by_loop)
-                self._loops.was_last = bool(self._loops.iterators)
-            if record is not None:
+                left = list(filter(self._marks.is_open_alone, follow(self._loops, loop)))
+            for record in left:
                 self.nack(record, reason=LEFT)
 
     def _poll_in_group(self, max_records: int, wait_ms: int) -> Waits[list[Record]]:
         group, listing = self._in_group("poll"), Listing(FAR_MS, is_returned=False)
         group.core.stock.list_size = max_records
         self._give()
-        self._fail_left_record()
         self._ack_last_list()
         try:
             return (yield from self._take_list(group, listing, max_records, wait_ms))
@@ -88,7 +77,7 @@ class ListCalls(GroupCalls):
                 held.put_in(listing, records)
             listing.since_ms = monotonic_ms()
             listing.is_single = len(records) == 1
-            held.current = self._loops.listed = records[-1]
+            held.current = records[-1]
             if self._acks_after:
                 self._unsettled = tuple(records)  # the list is the application's
             if held.acks_lists:
@@ -96,10 +85,6 @@ class ListCalls(GroupCalls):
                 listing.since_ms += (len(records) - 1) * group.core.ack_timeout_ms
         listing.is_returned = True
         return records
-
-    @property
-    def _acks_after(self) -> bool:
-        return self._config.group is not None and self._config.group.ack_policy == "after"
 
 
 def _still_held(core: GroupCore, records: list[Record]) -> list[Record]:

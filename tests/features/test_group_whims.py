@@ -163,9 +163,9 @@ def test_the_acks_of_a_list_do_not_fall_on_what_an_iteration_took_out_again(tmp_
     ):
         assert len(consumer.poll(60)) == 9
         consumer.seek(*ZERO, 0)
-        loop = iter(consumer)
-        assert next(loop).offset == 0
-        assert consumer.poll(60, max_records=1)[0].offset == 1
+        first = next(iter(consumer))
+        assert (first.offset, consumer.poll(60, max_records=1)[0].offset) == (0, 1)
+        assert consumer.ack(first)
         consumer.commit()
         assert consumer.committed(*ZERO) == 2
 

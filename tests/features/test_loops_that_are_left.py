@@ -2,11 +2,13 @@
 
 import asyncio
 import contextlib
+from collections.abc import AsyncIterator, Iterable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
-from ringlog.client import AsyncConsumer, Consumer, Record
+from ringlog.client import AsyncConsumer, Record
 from tests.features.group_on_loopback import (
     GROUP,
     PATIENCE_S,
@@ -20,8 +22,8 @@ from tests.features.group_on_loopback import (
 IN_ORDER = [(0, 1), (1, 2), (2, 1), (3, 1)]
 
 
-def loop(consumer: Consumer, done: list[tuple[int, int]]) -> None:
-    for record in consumer:
+def loop(records: Iterable[Record], done: list[tuple[int, int]]) -> None:
+    for record in records:
         if (record.offset, record.attempt) == (1, 1):
             raise LookupError
         done.append((record.offset, record.attempt))
@@ -29,24 +31,28 @@ def loop(consumer: Consumer, done: list[tuple[int, int]]) -> None:
             return
 
 
-@pytest.mark.parametrize("goes_on_by", ["loop", "poll"])
-def test_with_after_it_has_failed_before_any_other_comes(tmp_path: Path, goes_on_by: str) -> None:
+@pytest.mark.parametrize("in_thread", [False, True])
+def test_with_after_it_has_failed_before_any_other_comes(
+    tmp_path: Path, *, in_thread: bool
+) -> None:
     done: list[tuple[int, int]] = []
     with (
         broker_with_topic(tmp_path, records=4) as address,
         member(address, ack_policy="after", retry_order="block") as consumer,
     ):
-        with pytest.raises(LookupError):
-            loop(consumer, done)
-        if goes_on_by == "loop":
-            loop(consumer, done)
-        while done[-1][0] < 3:
-            done += [(one.offset, one.attempt) for one in consumer.poll(PATIENCE_S)]
+        kept = iter(consumer)
+        with ThreadPoolExecutor(1) as pool, pytest.raises(LookupError):
+            pool.submit(loop, kept, done).result() if in_thread else loop(kept, done)
+        loop(consumer, done)
     assert done == IN_ORDER
 
 
 def test_so_it_has_in_asyncio(tmp_path: Path) -> None:
     done: list[tuple[int, int]] = []
+
+    async def wrapped(consumer: AsyncConsumer) -> AsyncIterator[Record]:
+        async for record in consumer:
+            yield record
 
     async def work(address: str) -> None:
         async with AsyncConsumer(
@@ -59,7 +65,7 @@ def test_so_it_has_in_asyncio(tmp_path: Path) -> None:
         ) as consumer:
             while True:
                 with contextlib.suppress(LookupError):
-                    async for record in consumer:
+                    async for record in wrapped(consumer):
                         if (record.offset, record.attempt) == (1, 1):
                             raise LookupError
                         done.append((record.offset, record.attempt))
@@ -79,24 +85,12 @@ def test_a_record_that_somebody_may_still_work_on_is_left_alone(
         broker_with_topic(tmp_path, records=2) as address,
         member(address, ack_policy=policy) as consumer,
     ):
-        beside = iter(consumer)
-        first = next(beside)
-        if policy == "manual":
-            del beside
-        assert next(iter(consumer)).offset == 1
+        first = next(iter(consumer))
+        with ThreadPoolExecutor(1) as pool:
+            records = iter(consumer)
+            second = pool.submit(next, records).result() if policy == "after" else next(records)
+        assert second.offset == 1
         assert consumer.ack(first)
-
-
-def test_an_iterator_that_has_a_name_is_left_when_the_next_takes_that(tmp_path: Path) -> None:
-    with (
-        broker_with_topic(tmp_path, records=2) as address,
-        member(address, ack_policy="after", retry_order="block") as consumer,
-    ):
-        records = iter(consumer)
-        assert next(records).offset == 0
-        records = iter(consumer)
-        again = next(records)
-        assert (again.offset, again.attempt) == (0, 2)
 
 
 def test_no_handler_of_run_begins_before_it(tmp_path: Path) -> None:
@@ -117,18 +111,6 @@ def test_no_handler_of_run_begins_before_it(tmp_path: Path) -> None:
     assert done == IN_ORDER
 
 
-def test_a_poll_in_the_body_of_a_loop_fails_nothing(tmp_path: Path) -> None:
-    with (
-        broker_with_topic(tmp_path, records=3) as address,
-        member(address, ack_policy="after", retry_order="block") as consumer,
-    ):
-        for first in consumer:
-            assert consumer.poll(PATIENCE_S, 1)[0].offset == 1
-            assert consumer.ack(first)
-            break
-        assert consumer.poll(PATIENCE_S, 1)[0].offset == 2
-
-
 @pytest.mark.parametrize(("fails", "committed"), [(True, 1), (False, 2)])
 def test_a_commit_amid_an_exception_spares_it(
     tmp_path: Path, *, fails: bool, committed: int
@@ -137,8 +119,9 @@ def test_a_commit_amid_an_exception_spares_it(
         broker_with_topic(tmp_path, records=4) as address,
         member(address, ack_policy="after") as consumer,
     ):
+        records = iter(consumer)
         try:
-            loop(consumer, [])
+            loop(records, [])
         except LookupError:
             if fails:
                 consumer.commit()
@@ -154,3 +137,25 @@ def test_a_commit_in_on_revoke_acknowledges_nothing_for_who_has_failed(tmp_path:
             consumer.ack(read(consumer, lambda found: len(found) == 4)[0])
             raise LookupError
         assert group_when(address, lambda group: not group.members).lag == 3
+
+
+def test_a_commit_behind_later_records_spares_it(tmp_path: Path) -> None:
+    with (
+        broker_with_topic(tmp_path, records=2) as address,
+        member(address, ack_policy="after") as consumer,
+    ):
+        next(iter(consumer))
+        assert consumer.poll(PATIENCE_S)[0].offset == 1
+        consumer.commit()
+        assert consumer.committed(TOPIC, 0) == 0
+
+
+def test_what_a_list_has_at_its_offset_is_another_delivery(tmp_path: Path) -> None:
+    with (
+        broker_with_topic(tmp_path, records=2) as address,
+        member(address, ack_policy="after", retry_order="block") as consumer,
+    ):
+        next(iter(consumer))
+        consumer.seek(TOPIC, 0, 0)
+        assert consumer.poll(PATIENCE_S, 1)[0].offset == 0
+        assert next(iter(consumer)).offset == 1
