@@ -93,8 +93,8 @@ class DeadLetterCalls(GroupAdminCalls):
     ) -> Steps[RedriveResult]:
         """See `Admin.redrive`."""
         check_functions(match=match, on_progress=on_progress)
-        if rate is not None and (isinstance(rate, bool) or not 0 < rate < 1e9):
-            raise InvalidArgument(f"rate is {rate!r}", hint="give records a second, above 0")
+        if rate is not None and (isinstance(rate, bool) or not 1e-9 < rate < 1e9):
+            raise InvalidArgument(f"rate is {rate!r}", hint="give records a second, 1e-9 to 1e9")
         boxes = yield from self._letter_boxes(topic, group_id, "redrive")
         if not boxes:
             return RedriveResult(0, 0, 0, 0)

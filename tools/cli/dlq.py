@@ -208,7 +208,7 @@ def _matching(pattern: str | None) -> Callable[[DeadLetter], object] | None:
         return None
     try:
         found = re.compile(pattern)
-    except re.error as error:
+    except (re.error, OverflowError, RecursionError) as error:
         raise click.UsageError(f"--match is no regular expression: {error}") from error
     return lambda letter: found.search(letter.reason)
 

@@ -162,7 +162,9 @@ def test_a_payload_that_has_not_left_in_its_time_takes_the_connection_with_it(
 ) -> None:
     world = ready()
     first, second = (
-        Request(LEADER, ID, [bytes(50_000)], timeout_ms=ms, on_done=lambda *_: None, retry=False)
+        Request(
+            LEADER, ID, [bytes(1_000)] * 50, timeout_ms=ms, on_done=lambda *_: None, retry=False
+        )
         for ms in (1_000, 9_000)
     )
     first.most_ms = 1_700

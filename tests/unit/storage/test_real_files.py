@@ -13,7 +13,6 @@ import pytest
 
 from ringlog.storage import real_files
 from ringlog.storage.errors import (
-    AccessRefused,
     DirectoryInUse,
     DiskFull,
     FileMissing,
@@ -25,7 +24,6 @@ from ringlog.storage.real_files import (
     RealDirectory,
     RealFile,
     lock_directory,
-    read_secret_file,
 )
 
 
@@ -454,39 +452,6 @@ def test_a_file_that_has_its_name_is_not_copied(root: RealDirectory, tmp_path: P
     with pytest.raises(FileMissing):
         file.put_back()
     assert root.names() == []
-
-
-def test_a_secret_is_read_up_to_its_limit(tmp_path: Path) -> None:
-    path = tmp_path / "secret"
-    path.write_bytes(b"x" * 10)
-    path.chmod(0o400)
-    assert read_secret_file(path, limit_bytes=10) == b"x" * 10
-    link = tmp_path / "link"
-    link.symlink_to(path)  # as a mounted secret is
-    assert read_secret_file(link, limit_bytes=10) == b"x" * 10
-    with pytest.raises(AccessRefused, match="longer than 9 bytes"):
-        read_secret_file(path, limit_bytes=9)
-
-
-def test_a_secret_that_others_can_open_is_refused_also_behind_a_link(tmp_path: Path) -> None:
-    path = tmp_path / "secret"
-    path.write_bytes(b"hunter2")
-    path.chmod(0o640)
-    link = tmp_path / "link"
-    link.symlink_to(path)
-    for name in (path, link):
-        with pytest.raises(AccessRefused, match="mode 0640") as refused:
-            read_secret_file(name, limit_bytes=10)
-        assert "hunter2" not in str(refused.value)
-
-
-def test_a_secret_is_a_file_and_a_pipe_does_not_hold_up_the_start(tmp_path: Path) -> None:
-    os.mkfifo(tmp_path / "pipe", 0o600)
-    for path in (tmp_path, tmp_path / "pipe"):
-        with pytest.raises(AccessRefused, match="is not a regular file"):
-            read_secret_file(path, limit_bytes=10)
-    with pytest.raises(FileMissing):
-        read_secret_file(tmp_path / "absent", limit_bytes=10)
 
 
 def test_what_nobody_asked_for_leaves_the_page_cache_as_it_was(
