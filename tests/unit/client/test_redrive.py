@@ -273,6 +273,12 @@ def test_letters_of_partitions_that_are_gone_wait_for_new_ones() -> None:
     assert len(records_of(desk.bench, TOPIC, 2)) == 2
 
 
+@pytest.mark.parametrize("rate", [0, 1e-320, 1e300])
+def test_a_rate_that_cannot_be_kept_is_refused(rate: float) -> None:
+    with pytest.raises(InvalidArgument, match="rate is"):
+        redrive(Desk(), rate=rate)
+
+
 def test_a_rate_is_kept_evenly() -> None:
     desk = Desk()
     parked(desk, 8)

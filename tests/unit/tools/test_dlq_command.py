@@ -177,7 +177,8 @@ def test_a_redrive_says_what_the_topic_cannot_take(
 
 
 def test_a_pattern_that_is_none_is_usage(admin: type[Admin]) -> None:
-    assert main(["dlq", "redrive", "orders", "billing", "--match", "("]) == Exit.USAGE
+    for pattern in ("(", "a{99999999999}"):
+        assert main(["dlq", "redrive", "orders", "billing", "--match", pattern]) == Exit.USAGE
     assert admin.calls == []
 
 
