@@ -22,6 +22,7 @@ Invariants:
 
 import atexit
 import contextlib
+import contextvars
 import functools
 import os
 import sys
@@ -78,6 +79,9 @@ producers: "weakref.WeakSet[Closing]" = weakref.WeakSet()
 
 _ended_by: BaseException | None = None
 """What nobody caught, once the program ends."""
+
+called_amid = contextvars.ContextVar[BaseException | None]("called_amid", default=None)
+"""What was being handled where a coroutine was made that runs in another task (`aio.amid`)."""
 
 _leaving: set[threading.Event] = set()
 """Of clients that are closed in the background: each is set when that has ended."""
@@ -175,7 +179,7 @@ def error_in_flight(*, of_main: bool = True) -> BaseException | None:
 
     If it is a matter `of_main`, the main thread, also what ended that and with it the program.
     """
-    return sys.exception() or (_ended_by if of_main else None)
+    return sys.exception() or called_amid.get() or (_ended_by if of_main else None)
 
 
 def close_all() -> None:

@@ -252,6 +252,8 @@ class Consumer(Reader):
                 yield record
                 if acks:
                     self.ack(record)
+                    if self._unsettled:
+                        self._ack_last_list()
                 continue
             if not self._run(self._do_fill()):
                 return

@@ -20,6 +20,7 @@ from typing import Self, TypeVar
 
 from ringlog.client.aio import at_loop_end
 from ringlog.client.aio import waits as loop_waits
+from ringlog.client.aio.amid import knows_its_error
 from ringlog.client.aio.client import AsyncClient
 from ringlog.client.aio.workers import AsyncWorkers
 from ringlog.client.arguments import check_timeout, topic_names
@@ -227,6 +228,8 @@ class AsyncConsumer(Reader):
                 yield record
                 if acks:
                     self.ack(record)
+                    if self._unsettled:
+                        self._ack_last_list()
                 continue
             if not await self._fill():
                 return
@@ -333,6 +336,7 @@ class AsyncConsumer(Reader):
 
     # -- The end -----------------------------------------------------------------------------
 
+    @knows_its_error
     async def close(self, timeout: float | None = None) -> None:
         """See `Consumer.close`. A close that is cancelled counts as one whose time is up."""
         timeout = CLOSE_TIMEOUT_S if timeout is None else check_timeout(timeout)

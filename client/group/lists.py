@@ -37,6 +37,7 @@ class ListCalls(GroupCalls):
                 left = list(filter(self._marks.is_open_alone, follow(self._loops, loop)))
             for record in left:
                 self.nack(record, reason=LEFT)
+            self._ack_last_list()
 
     def _poll_in_group(self, max_records: int, wait_ms: int) -> Waits[list[Record]]:
         group, listing = self._in_group("poll"), Listing(FAR_MS, is_returned=False)

@@ -30,6 +30,7 @@ from ringlog.client.errors import RinglogError
 from ringlog.client.fetch_agent import FetchAgent
 from ringlog.client.group.core import GroupCore
 from ringlog.client.group.hanging import MAX_ATTEMPTS
+from ringlog.client.group.loops import LEFT
 from ringlog.client.group.reasons import reason_of
 from ringlog.client.group.timing import promised_ms
 from ringlog.client.record import Record
@@ -130,6 +131,8 @@ class Presence:
         if is_dropped:
             return self.end
         error = at_exit.error_in_flight(of_main=self.is_of_main)
+        if isinstance(error, GeneratorExit):
+            return LEFT  # whoever took records from that generator may have failed
         if isinstance(error, SystemExit):
             # `sys.exit` in an `except`: the program ends because of what it caught.
             error = error.__context__

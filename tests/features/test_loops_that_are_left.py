@@ -2,7 +2,7 @@
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -159,3 +159,47 @@ def test_what_a_list_has_at_its_offset_is_another_delivery(tmp_path: Path) -> No
         consumer.seek(TOPIC, 0, 0)
         assert consumer.poll(PATIENCE_S, 1)[0].offset == 0
         assert next(iter(consumer)).offset == 1
+
+
+def test_the_next_step_of_a_loop_acknowledges_what_its_body_has_polled(tmp_path: Path) -> None:
+    with (
+        broker_with_topic(tmp_path, records=3) as address,
+        member(address, ack_policy="after") as consumer,
+    ):
+        records = iter(consumer)
+        next(records)
+        (polled,) = consumer.poll(PATIENCE_S, 1)
+        next(records)
+        assert not consumer.ack(polled)
+
+
+def fail_in_a_generator(address: str) -> None:
+    def records() -> Iterable[Record]:
+        with member(address) as consumer:
+            yield from consumer
+
+    for _ in records():
+        raise LookupError
+
+
+async def fail_and_close_in_a_task(address: str) -> None:
+    consumer = AsyncConsumer(TOPIC, bootstrap_servers=address, group_id=GROUP)
+    try:
+        async for _ in consumer:
+            raise LookupError
+    finally:
+        await asyncio.gather(consumer.close())
+
+
+@pytest.mark.parametrize(
+    "fail", [fail_in_a_generator, lambda address: asyncio.run(fail_and_close_in_a_task(address))]
+)
+def test_an_error_counts_though_close_does_not_run_amid_it(
+    tmp_path: Path, fail: Callable[[str], None]
+) -> None:
+    with broker_with_topic(tmp_path, records=1) as address:
+        member(address).close()
+        with pytest.raises(LookupError):
+            fail(address)
+        with member(address) as consumer:
+            assert consumer.poll(PATIENCE_S)[0].attempt == 2

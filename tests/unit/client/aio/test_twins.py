@@ -43,8 +43,8 @@ def surface(cls: type) -> dict[str, object]:
     for one in reversed(cls.__mro__[:-1]):
         found |= vars(one)
     return {
-        name: value
-        for name, value in found.items()
+        name: getattr(cls, name)
+        for name in found
         if not name.startswith("_") or (name in specials and name not in vars(object))
     }
 

@@ -1,0 +1,30 @@
+"""A method hears of its caller's error in another task."""
+
+import asyncio
+import inspect
+
+from ringlog.client import at_exit
+from ringlog.client.aio.amid import knows_its_error
+from tests.looped import looped
+
+
+class Closing:
+    def __init__(self) -> None:
+        self.heard: list[BaseException | None] = []
+
+    @knows_its_error
+    async def close(self) -> None:
+        self.heard.append(at_exit.error_in_flight())
+
+
+@looped
+async def test_it_is_heard_of_in_a_task_of_its_own_and_by_no_later_call() -> None:
+    closing, error = Closing(), LookupError()
+    try:
+        raise error
+    except LookupError:
+        assert inspect.iscoroutinefunction(closing.close)
+        await asyncio.gather(closing.close())
+        await closing.close()
+    await closing.close()
+    assert closing.heard == [error, error, None]
