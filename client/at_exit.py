@@ -27,6 +27,7 @@ import functools
 import os
 import sys
 import threading
+import traceback
 import types
 import warnings
 import weakref
@@ -206,7 +207,7 @@ def _within(timeout: float, clients: Iterable[Closing]) -> None:
 
 def _close_all_of_child() -> None:
     """A child of `multiprocessing` has done its work; its threads may still send."""
-    if sys.modules["multiprocessing"].get_start_method() == "spawn":
+    if _is_spawned():
         return  # It runs the functions of `atexit` behind this: others may send, and ours is there.
 
     def close() -> None:
@@ -220,6 +221,18 @@ def _close_all_of_child() -> None:
         threading.Thread(target=close, name="ringlog-leave").start()
     else:
         close()
+
+
+def _is_spawned() -> bool:
+    """Whether the finalizers return to `spawn_main`, which ends by `sys.exit`. In doubt: no.
+
+    The start method does not tell: it is that of children to come, and anybody may set it.
+    """
+    frames = traceback.walk_stack(sys._getframe())  # noqa: SLF001 documented; `inspect` is slow to load
+    modules = (frame.f_globals.get("__name__") for frame, _line in frames)
+    between = (__name__, "multiprocessing.util", "multiprocessing.process")
+    # The nearest two: a fork server calls `spawn._main` as well, and a fork keeps its parent's.
+    return [name for name in modules if name not in between][:2] == ["multiprocessing.spawn"] * 2
 
 
 def _other_threads() -> list[threading.Thread]:

@@ -4,6 +4,7 @@ import subprocess
 import sys
 import threading
 import weakref
+from pathlib import Path
 from unittest import mock
 
 import pytest
@@ -176,3 +177,48 @@ for work in (begin, begin_with_a_thread):
 def test_a_child_closes_behind_its_threads_whoever_imported_the_client() -> None:
     said = subprocess.check_output([sys.executable, "-c", CHILDREN], text=True, timeout=PATIENCE_S)
     assert said.split() == ["closed", "sent", "closed"]
+
+
+MISLEADING = """
+import atexit, multiprocessing, sys
+from ringlog.client import at_exit
+
+class Client:
+    closed = False
+
+    def close(self, timeout):
+        if not self.closed:
+            print("closed", flush=True)
+        self.closed = True
+
+def run(method, work):
+    child = multiprocessing.get_context(method).Process(target=work)
+    child.start()
+    child.join()
+
+def begin(method="spawn"):
+    global client
+    multiprocessing.set_start_method(method, force=True)
+    at_exit.producers.add(client := Client())
+
+def spawned():
+    run("fork", begin)
+    begin("fork")
+    atexit.register(print, "sent", flush=True)
+
+if __name__ == "__main__":
+    run(sys.argv[1], spawned if sys.argv[1] == "spawn" else begin)
+"""
+
+
+@pytest.mark.parametrize(
+    ("method", "expected"),
+    [("fork", "closed"), ("forkserver", "closed"), ("spawn", "closed sent closed")],
+)
+def test_a_child_ends_as_it_was_started_whatever_start_method_it_sets(
+    tmp_path: Path, method: str, expected: str
+) -> None:
+    program = tmp_path / "program.py"
+    program.write_text(MISLEADING)
+    said = subprocess.check_output([sys.executable, program, method], text=True, timeout=PATIENCE_S)
+    assert said.split() == expected.split()
