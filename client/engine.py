@@ -12,8 +12,10 @@ Invariants:
 """
 
 import logging
+import os
 import random
 import time
+import weakref
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -117,6 +119,24 @@ def wall_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
+_rngs: "weakref.WeakSet[random.Random]" = weakref.WeakSet()
+
+
+def new_rng() -> random.Random:
+    """For jitter and choices, nothing secret. Each child of a fork draws numbers of its own."""
+    rng = random.Random()  # noqa: S311 not for cryptography
+    _rngs.add(rng)
+    return rng
+
+
+def _after_fork_in_child() -> None:
+    for rng in list(_rngs):
+        rng.seed()
+
+
+os.register_at_fork(after_in_child=_after_fork_in_child)
+
+
 class Engine:
     """See the module. One thread at a time calls what begins with an underscore."""
 
@@ -124,8 +144,7 @@ class Engine:
         """Begin with nothing open; `rng` is for jitter and choice of addresses."""
         check_runtime()
         self.config = config
-        # Nothing secret depends on it.
-        rng = rng or random.Random()  # noqa: S311 not for cryptography
+        rng = rng or new_rng()
         self.session = Session(config, rng, client_version=__version__, transit=self._transit)
         self._agents: list[Agent] = []
         self._inbox: deque[Callable[[int], None]] = deque()

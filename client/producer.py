@@ -13,7 +13,6 @@ Invariants:
 
 import contextlib
 import os
-import random
 import types
 from collections.abc import Sequence
 from typing import Self
@@ -24,7 +23,7 @@ from ringlog.client.arguments import existing_topic, optional_timeout
 from ringlog.client.batch import NO_BATCH
 from ringlog.client.connection import Client, forked_error, monotonic_ms
 from ringlog.client.delivery import Delivery
-from ringlog.client.engine import wall_ms
+from ringlog.client.engine import new_rng, wall_ms
 from ringlog.client.errors import ClientClosed, ClientForked, DeadlineExceeded
 from ringlog.client.health import Health
 from ringlog.client.intake import Intake, closed_error, still_open
@@ -86,7 +85,7 @@ class BatchProducer:
             self._client,
             config,
             # Jitter and choice of partitions: nothing secret depends on it.
-            rng=random.Random(),  # noqa: S311 not for cryptography
+            rng=new_rng(),
             wall_ms=wall_ms,
             partitioner=partitioner,
             key_serializer=key_serializer,

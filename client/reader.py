@@ -11,7 +11,6 @@ Invariants:
 """
 
 import logging
-import random
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -22,7 +21,7 @@ from ringlog.client.arguments import check_timeout, several_partitions, topic_na
 from ringlog.client.config import check_functions, check_number
 from ringlog.client.consumer_config import ConsumerConfig
 from ringlog.client.consumer_positions import Positions
-from ringlog.client.engine import Driver, forked_error, monotonic_ms, wall_ms
+from ringlog.client.engine import Driver, forked_error, monotonic_ms, new_rng, wall_ms
 from ringlog.client.errors import ClientClosed, DeadlineExceeded, InvalidArgument, error_from
 from ringlog.client.fetch_agent import Callback, FetchAgent
 from ringlog.client.fetcher import RESETS, Lost
@@ -69,7 +68,7 @@ class Reader(ListCalls, Positions):
         check_functions(awaited=self._awaits, on_lost=on_lost)
         self._config, io_config = config, client.config
         # Jitter and member ids: nothing secret depends on it.
-        rng = self._rng = random.Random()  # noqa: S311 not for cryptography
+        rng = self._rng = new_rng()
         self._fetcher = config.fetcher(io_config, rng)
         self._agent = FetchAgent(
             client, self._fetcher, max_wait_ms=config.fetch_max_wait_ms, changed=changed
@@ -112,7 +111,7 @@ class Reader(ListCalls, Positions):
         check_functions(awaited=self._awaits, on_assign=on_assign, on_revoke=on_revoke)
         found = yield from self._learn(names)
         if self._group is not None:
-            self._rng.seed()  # a fork may have copied it since, and each child needs its own id
+            self._rng.seed()  # a server in C may fork without Python's hooks: ids must differ
             yield from self._join_group(names, on_assign, on_revoke)
             if RESETS[self._config.auto_offset_reset] == LATEST:
                 yield from self._await_beginnings(found)

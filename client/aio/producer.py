@@ -15,7 +15,6 @@ Invariants:
 import asyncio
 import contextlib
 import os
-import random
 import types
 import weakref
 from collections.abc import Callable, Sequence
@@ -30,7 +29,7 @@ from ringlog.client.aio.waiting import LoopWaiter, ended, released
 from ringlog.client.arguments import existing_topic, optional_timeout
 from ringlog.client.batch import NO_BATCH
 from ringlog.client.delivery import Delivery
-from ringlog.client.engine import forked_error, monotonic_ms, wall_ms
+from ringlog.client.engine import forked_error, monotonic_ms, new_rng, wall_ms
 from ringlog.client.errors import ClientForked, DeadlineExceeded
 from ringlog.client.health import Health
 from ringlog.client.intake import Intake, closed_error, still_open
@@ -96,7 +95,7 @@ class AsyncBatchProducer:
             self._client,
             config,
             # Jitter and choice of partitions: nothing secret depends on it.
-            rng=random.Random(),  # noqa: S311 not for cryptography
+            rng=new_rng(),
             wall_ms=wall_ms,
             partitioner=partitioner,
             key_serializer=key_serializer,

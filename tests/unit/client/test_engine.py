@@ -1,5 +1,7 @@
 """The round of a client, on wires that are values."""
 
+import subprocess
+import sys
 from collections.abc import Sequence
 from typing import cast
 
@@ -189,3 +191,23 @@ def test_an_endpoint_is_tried_in_vain_until_a_broker_greets_there(
         engine._settle(200 * step)
         told.append("".join(engine.in_vain))
     assert told == ["x", "xy", "yx", "x"]
+
+
+DRAWS = """
+import os
+from ringlog.client import AsyncBatchProducer, BatchProducer, Consumer
+
+producer, other = BatchProducer("127.0.0.1:1"), AsyncBatchProducer("127.0.0.1:1")
+consumer = Consumer(bootstrap_servers="127.0.0.1:1")
+owners = (producer._accumulator, other._accumulator, producer._client.session, consumer)
+for _ in range(2):
+    if os.fork() == 0:
+        print(*(owner._rng.getrandbits(64) for owner in owners), flush=True)
+        os._exit(0)
+    os.wait()
+"""
+
+
+def test_children_of_a_fork_draw_numbers_of_their_own() -> None:
+    said = subprocess.check_output([sys.executable, "-c", DRAWS], text=True, timeout=60)
+    assert len(set(said.split())) == 8
