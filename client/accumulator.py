@@ -125,6 +125,8 @@ class Accumulator:
         self._behind: dict[Batch, None] = {}
         """Those that are full, and not encoded."""
         self._caught_up = Completion()
+        self._encodings = 0
+        self._encodings_at_pause = -1
         self._lock = threading.RLock()
         """Of whoever fills."""
         self._is_busy = False
@@ -150,8 +152,15 @@ class Accumulator:
         """
         delivery = self.offer(topic, partition, record) or self._wait(topic, partition, record)
         if delivery.index == 0 and len(self._behind) > AHEAD and not self._is_io_thread():
-            self._caught_up.wait(CATCH_UP_S)
+            self._let_catch_up()
         return delivery
+
+    def _let_catch_up(self) -> None:
+        """Pause, unless the IO thread has encoded nothing since the last pause began."""
+        encodings = self._encodings
+        if encodings != self._encodings_at_pause and self._config.max_block_ms:
+            self._caught_up.wait(min(CATCH_UP_S, self._config.max_block_ms / 1000))
+            self._encodings_at_pause = encodings
 
     def _wait(self, topic: Topic, partition: int, record: Record) -> Delivery:
         until_ms = self._clock() + self._config.max_block_ms
@@ -231,6 +240,7 @@ class Accumulator:
 
     def measured(self, batch: Batch, size_bytes: int) -> None:
         """A batch was encoded, and holds this much from now on."""
+        self._encodings += 1
         self._encoded(batch)
         # In one piece: see `batch`.
         self.room.used_bytes += size_bytes - batch.reserved_bytes

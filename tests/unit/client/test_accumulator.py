@@ -305,6 +305,25 @@ def test_whoever_is_far_ahead_lets_the_io_thread_catch_up(monkeypatch: pytest.Mo
     assert not thread.is_alive()
 
 
+@pytest.mark.parametrize(("max_block_ms", "pause"), [(60_000, [0.01]), (3, [0.003]), (0, [])])
+def test_nobody_pauses_in_vain_twice_nor_longer_than_allowed(
+    monkeypatch: pytest.MonkeyPatch, max_block_ms: int, pause: list[float]
+) -> None:
+    monkeypatch.setattr(accumulator, "AHEAD", 2)
+    world = World(batch_size=1, batch_bytes=1024, buffer_memory=1 << 20, max_block_ms=max_block_ms)
+    pauses: list[float] = []
+    world.accumulator._caught_up = mock.Mock(wait=pauses.append)
+    for _ in range(10):
+        world.add()
+    world.end(world.opened[0])  # its time is up: no sign of a broker
+    world.add()
+    assert pauses == pause
+    world.accumulator.measured(world.opened[1], 100)
+    for _ in range(10):
+        world.add()
+    assert pauses == 2 * pause
+
+
 def test_room_that_comes_while_somebody_asks_for_it_is_not_missed() -> None:
     world = World(max_block_ms=60_000)
     batch = world.add(b"x" * 8000).batch
