@@ -29,6 +29,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Protocol, TypeVar
 
+from ringlog.broker.error_codes import once_begun
 from ringlog.broker.holdings import MADE, WHOLE_TOPIC, Holding, HoldingState
 from ringlog.broker.hosting import replication_factor_of
 from ringlog.broker.replication_factor import fragility
@@ -268,7 +269,7 @@ class Controller:
         elif failure is not None:
             grows, task.grows = task.grows, []
             for ended in grows:
-                ended(None, failure)
+                ended(None, once_begun(failure))
         elif all(self._is_ready(topic, number, broker) for number, broker in _growing(topic)):
             self._decide(task, lambda: self._registry.set_online(topic.name, topic.topic_uuid))
 
@@ -308,7 +309,7 @@ class Controller:
         """A broker cannot put it aside now; it tries again by itself."""
         deletes, task.deletes = task.deletes, []
         for ended in deletes:
-            ended(None, error_from(info))
+            ended(None, once_begun(error_from(info)))
 
     def _finish(self, task: _Task) -> None:
         """It is online and whole."""
@@ -402,7 +403,7 @@ class Controller:
             return
         _log.warning("topic %s is %s: %s", task.topic.name, task.topic.state, error)
         for ended in [*task.creates, *task.grows, *task.deletes]:
-            ended(None, task.failure or error)
+            ended(None, task.failure or once_begun(error))
         task.creates, task.grows, task.deletes = [], [], []
         if isinstance(error, DiskFull):
             self._later()

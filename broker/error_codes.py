@@ -75,6 +75,15 @@ def broker_error(error: Exception) -> wire.BrokerError:
     )
 
 
+def once_begun(error: Exception) -> wire.BrokerError:
+    """`broker_error` for a change that goes on: DISK_FULL would say that nothing was stored."""
+    told = broker_error(error)
+    if isinstance(told, wire.DiskFull):
+        cause = f"{told.cause}; the change was begun, and may go on when there is space"
+        return wire.RequestTimedOut(cause, hint=told.hint)
+    return told
+
+
 def is_known(error: Exception) -> bool:
     """Whether `error` is an operating error rather than our bug."""
     return isinstance(error, (wire.BrokerError, storage.StorageError, registry.RegistryError))

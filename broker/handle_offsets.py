@@ -21,7 +21,7 @@ from collections import Counter
 from functools import partial
 from typing import NamedTuple
 
-from ringlog.broker.error_codes import DAMAGE, broker_error
+from ringlog.broker.error_codes import DAMAGE, broker_error, once_begun
 from ringlog.broker.groups.internal_topics import refuse_internal
 from ringlog.broker.partition import Partition
 from ringlog.broker.partitions import Partitions
@@ -276,7 +276,7 @@ class _DeleteWait:
         if self._reply.done:
             return
         if error is not None:
-            self._reply.fail(error)
+            self._reply.fail(once_begun(error))
         else:
             self._reply.send(DeleteRecordsResponse(self._partition.log.log_start))
 

@@ -10,7 +10,7 @@ Invariants:
     P2  Nothing at or above the high watermark is readable.
     P3  Once `closed_by` is set no request gets in, and every wait has ended.
     P4  A delete of records ends well only when its move of the log start is committed, applied
-        and durable.
+        and durable. One that is repeated on a full disk does not wait for `start-state`.
     P5  When this replica ceases to lead every wait ends: the outcome is unknown.
     P6  A confirmation ends well only if this replica led after it was asked for.
     P7  Who waits for records hears of them once they are committed and written here, whichever

@@ -146,7 +146,7 @@ class Admin:
             The log start offset in force, committed.
 
         Raises:
-            UnknownTopic, UnknownPartition, OffsetOutOfRange.
+            UnknownTopic, UnknownPartition, OffsetOutOfRange, OutcomeUnknown.
         """
         return self._run(self._calls.delete_records(topic, partition, before_offset))
 

@@ -30,6 +30,7 @@ from ringlog.client.config import check_number, check_text, parse_address
 from ringlog.client.dead_letter_calls import DeadLetterCalls
 from ringlog.client.errors import (
     DeadlineExceeded,
+    DiskFull,
     InvalidArgument,
     InvalidPartitions,
     InvalidRequest,
@@ -369,8 +370,9 @@ class AdminCalls(DeadLetterCalls):
 
     def _change(self, route: Route, body: _Change, *, retry: bool = True) -> Steps[Answer]:
         answer = yield from ask(route, body, timeout_ms=body.timeout_ms, retry=retry)
-        if isinstance(answer.error, DeadlineExceeded | NoBrokerReachable) and answer.lost:
-            error = answer.error
+        error = answer.error
+        # A refusal for want of space tells of the last attempt alone.
+        if isinstance(error, DeadlineExceeded | NoBrokerReachable | DiskFull) and answer.lost:
             raise OutcomeUnknown(
                 f"{error.cause}; it may have been carried out",
                 hint="look before you repeat it",

@@ -7,7 +7,7 @@ import pytest
 
 from ringlog.broker.controller import RETRY_MS
 from ringlog.client import messages as m
-from ringlog.client.errors import DiskFull
+from ringlog.client.errors import DiskFull, RequestTimedOut
 from ringlog.registry.errors import ChangeUnknown, RegistryAway
 from ringlog.storage import errors as storage
 from tests.unit.broker.cluster_bench import ClusterBench
@@ -63,6 +63,18 @@ def test_a_change_without_room_is_refused_and_changes_nothing(
     with refusing(bench, step, FULL), pytest.raises(DiskFull):
         bench.ask(*change, m.Done)
     assert (bench.produce(batch()), bench.failure) == ([0], None)
+
+
+@pytest.mark.parametrize(
+    ("step", "change"), [("remove_topic", CHANGES[1]), ("set_online", CHANGES[3])]
+)
+def test_a_change_whose_last_step_finds_no_room_is_not_called_refused(
+    step: str, change: tuple[m.ApiKey, m.Message]
+) -> None:
+    bench = Bench()
+    bench.create()
+    with refusing(bench, step, FULL), pytest.raises(RequestTimedOut, match=r"no room.*was begun"):
+        bench.ask(*change, m.Done)
 
 
 def test_that_a_late_broker_has_cleared_up_is_noted_once_the_registry_is_back() -> None:

@@ -7,7 +7,7 @@ import pytest
 
 from ringlog.broker.partitions import DISK_FULL_RETRY_MS, DISK_FULL_TOLD_MS
 from ringlog.client import messages as m
-from ringlog.client.errors import DiskFull, ErrorCode
+from ringlog.client.errors import DiskFull, ErrorCode, RequestTimedOut
 from ringlog.storage.crash_images import CrashMode
 from ringlog.storage.errors import DiskFull as StorageFull
 from ringlog.storage.simulated_files import Call
@@ -71,7 +71,8 @@ def test_growth_that_finds_no_space_is_refused_and_leaves_no_log_open(name: str)
     bench.create()
     fail(bench, name)
     grow = m.AddPartitionsRequest("t", 3, 10_000)
-    with pytest.raises(DiskFull):
+    # Behind the registry it is decided, and "nothing was stored" would not be true.
+    with pytest.raises(DiskFull if name == "registry.json" else RequestTimedOut, match="ENOSPC"):
         bench.ask(m.ApiKey.ADD_PARTITIONS, grow, m.Done)
     bench.ask(m.ApiKey.ADD_PARTITIONS, grow, m.Done)
     bench.advance(5_000)
@@ -96,6 +97,16 @@ def test_a_start_without_space_serves_the_other_partitions(name: str) -> None:
     assert after.fetch() == [0]
 
 
+def test_a_delete_of_a_topic_that_finds_no_space_says_that_it_goes_on() -> None:
+    bench = Bench()
+    bench.create()
+    bench.disk.fail(Call.RENAME, name="t-0", code=errno.ENOSPC)
+    with pytest.raises(RequestTimedOut, match=r"ENOSPC.*was begun"):
+        bench.ask(m.ApiKey.DELETE_TOPIC, m.DeleteTopicRequest("t", b"", 10_000), m.Done)
+    bench.advance(5_000)
+    assert not bench.registry.view().topics
+
+
 def delete_records(bench: Bench) -> FakeReply:
     body = m.DeleteRecordsRequest("t", b"", 0, 1, 10_000)
     reply = bench.send(m.ApiKey.DELETE_RECORDS, body)
@@ -109,7 +120,7 @@ def test_delete_records_without_space_says_so_and_goes_on(name: str) -> None:
     bench.create()
     bench.produce(batch(b"a"), batch(b"b"))
     fail(bench, name, times=2)
-    with pytest.raises(DiskFull):
+    with pytest.raises(RequestTimedOut, match=r"ENOSPC.*was begun"):
         delete_records(bench).result(m.DeleteRecordsResponse)
     bench.advance(5_000)
     assert delete_records(bench).result(m.DeleteRecordsResponse).log_start == 1

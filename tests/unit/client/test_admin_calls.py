@@ -5,6 +5,7 @@ import pytest
 from ringlog.client.admin_calls import AdminCalls
 from ringlog.client.errors import (
     DeadlineExceeded,
+    DiskFull,
     InvalidPartitions,
     InvalidRequest,
     LeaderNotAvailable,
@@ -85,7 +86,9 @@ def test_a_lost_growth_that_is_refused_is_looked_up_at_the_controller() -> None:
         play(CALLS.add_partitions("t", 3), refused, Answer(topic_of(4)))
 
 
-@pytest.mark.parametrize("error", [DeadlineExceeded("late"), NoBrokerReachable("gone")])
+@pytest.mark.parametrize(
+    "error", [DeadlineExceeded("late"), NoBrokerReachable("gone"), DiskFull("full")]
+)
 def test_a_change_without_an_answer_may_have_been_carried_out(error: RinglogError) -> None:
     with pytest.raises(OutcomeUnknown, match="may have been carried out"):
         play(CALLS.alter_topic("t", {}), Answer(error=error, lost=True))
