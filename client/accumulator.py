@@ -18,7 +18,7 @@ Invariants:
     U2  What is counted never passes `buffer_memory`. Before anybody waits for room, or is refused,
         every slot that nobody has taken was given back. No batch of several records holds twice
         `batch_bytes`.
-    U3  Every batch that opened is in `live` until it has ended.
+    U3  Every batch that opened is in `live` until it has ended, and its callbacks have run.
     U4  A closed accumulator has no sticky batch, so the fast path ends in `add`, which says why.
     U5  The IO thread never waits for a thread that fills, and a thread that comes in twice, by a
         signal handler or by a `__del__`, neither waits for itself nor sees what is half done: its

@@ -37,6 +37,7 @@ from typing import Literal, Protocol
 
 from msgspec import structs
 
+from ringlog.client.callback_watch import CallbackWatch
 from ringlog.client.completion import Completion
 from ringlog.client.errors import RinglogError
 from ringlog.client.requests import Request
@@ -102,6 +103,8 @@ class Columns:
 
 class Owner(Protocol):
     """Whoever sends batches: the producer."""
+
+    watch: CallbackWatch
 
     def hurry(self, batch: "Batch") -> None:
         """Send `batch` without waiting for more records; somebody waits for it."""

@@ -6,8 +6,9 @@ what it is that ends.
 Invariants:
     J1  It ends once. Whoever waits before or after is woken; nobody is missed in between.
     J2  Callbacks run exactly once each, in the order added, and under no lock; what one raises
-        is logged and does not stop the next.
+        is logged and does not stop the next. One added behind the end runs at once, by itself.
     J3  A wait can be interrupted: a signal handler's exception ends it at once.
+    J4  It is `told` once every callback that was added before the end has returned.
 """
 
 import logging
@@ -29,10 +30,10 @@ class Waiter(Protocol):
 class Completion:
     """See the module."""
 
-    __slots__ = ("callbacks", "done", "waiters")
+    __slots__ = ("callbacks", "done", "told", "waiters")
 
     def __init__(self) -> None:
-        self.done = False
+        self.done = self.told = False
         self.waiters: dict[Waiter, None] = {}
         """In the order of coming. No list: each of a crowd that gives up would search it."""
         self.callbacks: deque[Callable[[], object]] = deque()
@@ -44,53 +45,73 @@ class Completion:
         """End: wake whoever waits, run the callbacks."""
         assert not self.done, "it ends once"
         self.done = True
+        self.told = not self.callbacks
+        self._wake()
+        if self.told:
+            return
+        try:
+            while self.callbacks:
+                try:
+                    callback = self.callbacks.popleft()
+                except IndexError:  # whoever added it has taken it back
+                    break
+                _call(callback)
+        finally:
+            self.told = True
+            self._wake()
+
+    def _wake(self) -> None:
         waiters, self.waiters = self.waiters, {}
         for waiter in waiters:
             waiter.release()
-        self.run_callbacks()
 
-    def wait(self, timeout: float | None) -> bool:
+    def wait(self, timeout: float | None, *, told: bool = False, again: bool = False) -> bool:
         """Wait until it has ended; interruptible. Returns whether it has.
 
         Args:
-            timeout: seconds; None waits as long as it takes (the delivery deadline bounds it).
+            timeout: seconds; None waits as long as it takes.
+            told: until its callbacks have run, too; `timeout` begins anew at the end.
+            again: this thread has waited before, and `on_wait` has heard of it.
         """
-        if self.done:
-            return True
-        waiter = threading.Lock()
-        waiter.acquire()
-        self.waiters[waiter] = None
-        if self.has_ended():
-            # It ended before we were among them, or has just released us: either is fine.
-            return True
-        self.on_wait()
-        if waiter.acquire(timeout=-1 if timeout is None else max(0.0, timeout)):
-            return True
-        self.waiters.pop(waiter, None)
-        return self.has_ended()
+        while not self.has_ended(told=told):
+            waiter = threading.Lock()
+            waiter.acquire()
+            self.waiters[waiter] = None
+            if self.has_ended(told=told):
+                # It ended before we were among them, or has just released us: either is fine.
+                break
+            if not again:
+                self.on_wait()
+            if not waiter.acquire(timeout=-1 if timeout is None else max(0.0, timeout)):
+                self.waiters.pop(waiter, None)
+                return self.has_ended(told=told)
+        return True
 
-    def has_ended(self) -> bool:
-        """`done`, read anew: another thread sets it."""
-        return self.done
+    def has_ended(self, *, told: bool = False) -> bool:
+        """`done`, or `told`, read anew: another thread sets it."""
+        return self.told if told else self.done
 
     def add_callback(self, callback: Callable[[], object]) -> None:
         """Call back once it has ended; at once when it has."""
-        self.callbacks.append(callback)
-        if self.done:
-            self.run_callbacks()
-
-    def run_callbacks(self) -> None:
-        """Run what was added. Taking one is atomic, so none runs twice."""
-        while self.callbacks:
-            try:
-                callback = self.callbacks.popleft()
-            except IndexError:
+        if not self.done:
+            self.callbacks.append(callback)
+            if not self.has_ended():
                 return
             try:
-                callback()
-            except BaseException as error:
-                # `sys.exit` ends a program in its main thread; elsewhere it would end the client.
-                is_main = threading.current_thread() is threading.main_thread()
-                if is_main and isinstance(error, KeyboardInterrupt | SystemExit):
-                    raise
-                log.exception("a delivery callback raised")
+                # It ended in between. Taking one is atomic, so none runs twice.
+                self.callbacks.remove(callback)
+            except ValueError:
+                return
+        # Never those of others: nobody would know when they have returned (J4).
+        _call(callback)
+
+
+def _call(callback: Callable[[], object]) -> None:
+    try:
+        callback()
+    except BaseException as error:
+        # `sys.exit` ends a program in its main thread; elsewhere it would end the client.
+        is_main = threading.current_thread() is threading.main_thread()
+        if is_main and isinstance(error, KeyboardInterrupt | SystemExit):
+            raise
+        log.exception("a delivery callback raised")

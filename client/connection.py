@@ -171,6 +171,11 @@ class Client(Engine):
         return self._thread is not None and self._failure is None and not self.forked
 
     @property
+    def has_thread(self) -> bool:
+        """Whether its IO thread is there, if only to finish."""
+        return self._thread is not None and not self.forked and self._thread.is_alive()
+
+    @property
     def is_io_thread(self) -> bool:
         """Whether this is called on the IO thread, by a callback."""
         return threading.current_thread() is self._thread

@@ -16,6 +16,7 @@ import msgspec
 
 from ringlog.client.arguments import optional_timeout
 from ringlog.client.batch import NO_OFFSET, Batch
+from ringlog.client.callback_watch import held_up
 from ringlog.client.config import check_function, refuse_unrun
 from ringlog.client.errors import DeadlineExceeded, RinglogError, own_copy
 
@@ -64,6 +65,15 @@ def not_ended(timeout: float | None) -> DeadlineExceeded:
     )
 
 
+def _wait(batch: Batch, timeout: float | None) -> None:
+    """Until it has ended. Raises DeadlineExceeded."""
+    if (owner := batch.owner) is None:
+        if not batch.wait(timeout):
+            raise not_ended(timeout)
+    elif not owner.watch.wait(batch, batch.opened_ms, timeout, told=False):
+        raise held_up(1) if timeout is None else not_ended(timeout)
+
+
 class Delivery(msgspec.Struct, gc=False, eq=False):
     """The handle that `send` returns."""
 
@@ -82,29 +92,30 @@ class Delivery(msgspec.Struct, gc=False, eq=False):
         """Wait for the end; the batch is sent at once.
 
         Args:
-            timeout: seconds; None waits for `delivery_timeout_ms` at most.
+            timeout: seconds; None waits for `delivery_timeout_ms` at most, and beyond it only
+                while callbacks hold up the IO thread, none of them for as long as that.
 
         Raises:
-            DeadlineExceeded: not ended within `timeout`; it goes on and may end later.
+            DeadlineExceeded: not ended in that time; it goes on and may end later.
             DeliveryUnknown: no answer came; the record may be stored.
             RinglogError: any other: the record is definitely not stored.
         """
         batch = self.batch
-        if not batch.done and not batch.wait(optional_timeout(timeout)):
-            raise not_ended(timeout)
+        if not batch.done:
+            _wait(batch, optional_timeout(timeout))
         return outcome(batch, self.index)
 
     def exception(self, timeout: float | None = None) -> RinglogError | None:
         """Wait for the end; the error it ended with, or None. Raises DeadlineExceeded."""
-        if not self.batch.done and not self.batch.wait(optional_timeout(timeout)):
-            raise not_ended(timeout)
+        if not self.batch.done:
+            _wait(self.batch, optional_timeout(timeout))
         return failure(self.batch, self.index)
 
     def add_done_callback(self, callback: Callable[["Delivery"], object]) -> None:
         """Call `callback(delivery)` once it has ended; at once when it has.
 
         Runs on the client's IO thread, which it holds up: hand longer work to another thread.
-        An exception it raises is logged.
+        An exception it raises is logged. `flush` and `close` wait for it, `result` does not.
         """
         check_function("callback", callback)
         self.batch.add_callback(lambda: refuse_unrun("callback", callback(self)))

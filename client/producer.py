@@ -8,10 +8,10 @@ Invariants:
     BP2 Every call ends within its deadline; every delivery ends within `delivery_timeout_ms`.
     BP3 What was sent before `close` or the end of the program is delivered or reported, as far
         as the timeout allows.
-    BP4 Callbacks run on the IO thread under no lock.
+    BP4 Callbacks run on the IO thread under no lock. When `flush` or `close` returns, those of the
+        records sent before it have run; what they do to BP2 says `callback_watch`.
 """
 
-import contextlib
 import os
 import types
 from collections.abc import Sequence
@@ -20,7 +20,8 @@ from typing import Self
 from ringlog.client import at_exit
 from ringlog.client.accumulator import Record, Topic
 from ringlog.client.arguments import existing_topic, optional_timeout
-from ringlog.client.batch import NO_BATCH
+from ringlog.client.batch import NO_BATCH, Batch
+from ringlog.client.callback_watch import LOOK_MS, held_up
 from ringlog.client.connection import Client, forked_error, monotonic_ms
 from ringlog.client.delivery import Delivery
 from ringlog.client.engine import new_rng, wall_ms
@@ -32,7 +33,7 @@ from ringlog.client.producer_config import MIB, Acks, Compression, configure
 from ringlog.client.serializers import HeadersLike, Serializer
 
 CLOSE_TIMEOUT_S = 5.0
-"""Longest time `close` waits for the IO thread once nothing is open."""
+"""Longest time `close` waits for the IO thread once nothing is open, or its time is up."""
 
 
 class BatchProducer:
@@ -227,13 +228,15 @@ class BatchProducer:
     def flush(self, timeout: float | None = None) -> None:
         """Send everything at once and wait until every delivery has ended, well or not.
 
-        With `acks=0` too: a delivery ends well once the leader has taken its record.
+        Their callbacks have run by then: hold no lock that one of them needs. With `acks=0` too a
+        delivery ends well once the leader has taken its record.
 
         Args:
-            timeout: seconds; None: as long as deliveries take (`delivery_timeout_ms`).
+            timeout: seconds; None: as long as deliveries take (`delivery_timeout_ms`) and their
+                callbacks, of which each may take as long.
 
         Raises:
-            DeadlineExceeded: some are still open; the text has their number.
+            DeadlineExceeded: some are still open, or their callbacks; the text has their number.
         """
         timeout = optional_timeout(timeout)
         batches = list(self._accumulator.live)
@@ -241,11 +244,17 @@ class BatchProducer:
             return
         self._client.refuse_io_thread("flush()")
         self._agent.hurry_all()
+        watch = self._agent.watch
         until_ms = None if timeout is None else monotonic_ms() + int(timeout * 1000)
         for batch in batches:
             left_s = None if until_ms is None else max(0, until_ms - monotonic_ms()) / 1000
-            if not batch.wait(left_s):
-                raise still_open(sum(one.taken() for one in batches if not one.done), timeout)
+            if watch.wait(batch, batch.opened_ms, left_s, told=True):
+                continue
+            open_records, callbacks = _left(batches)
+            if callbacks or (open_records and (timeout is None or watch.call is not None)):
+                raise held_up(open_records, callbacks)
+            if open_records:
+                raise still_open(open_records, timeout)
 
     def close(self, timeout: float | None = None) -> None:
         """Take no more records, flush, and give everything back. Idempotent.
@@ -254,11 +263,13 @@ class BatchProducer:
         returns at once, and closes in the background: within 30 s unless `timeout` says otherwise.
 
         Args:
-            timeout: seconds; None: as long as deliveries take (`delivery_timeout_ms`).
+            timeout: seconds; None: as for `flush`. The callbacks of what is given up then have up
+                to 5 s more, unless callbacks are what it was waiting for, or one blocks.
 
         Raises:
             DeadlineExceeded: some were still open and were given up; each of them has its error,
-                DeliveryUnknown where it may be stored.
+                DeliveryUnknown where it may be stored. Or callbacks have not finished: they go on
+                while the program does, and what is open ends behind them.
         """
         timeout = optional_timeout(timeout)
         if self._closed:
@@ -269,15 +280,38 @@ class BatchProducer:
             return
         self._closed = True
         self._accumulator.refuse(closed_error())
+        open_records = 0
         try:
             self.flush(timeout)
         except ClientForked:
             return
-        except DeadlineExceeded as error:
+        except DeadlineExceeded:
             # The end of the client, below, ends them.
-            raise DeadlineExceeded(error.cause, hint="they were given up") from error
+            open_records, _ = _left(list(self._accumulator.live))
         finally:
-            self._client.close(CLOSE_TIMEOUT_S)
+            self._stop()
+        self._check_told()
+        if open_records:
+            raise _given_up(open_records, timeout)
+
+    def _stop(self) -> None:
+        """End the IO thread, and wait for that unless callbacks hold it up."""
+        watch = self._agent.watch
+        first = before = watch.call
+        for _ in range(round(CLOSE_TIMEOUT_S * 1000 / LOOK_MS)):
+            self._client.close(LOOK_MS / 1000)
+            call = watch.call
+            if not self._client.has_thread or (call and (first or call == before)):
+                return
+            before = call
+
+    def _check_told(self) -> None:
+        """Raise DeadlineExceeded when the IO thread was left at work."""
+        open_records, callbacks = _left(list(self._accumulator.live))
+        if callbacks:
+            raise held_up(open_records, callbacks)
+        if open_records and self._client.has_thread:
+            raise _given_up(open_records, None)
 
     def _close_soon(self, timeout: float) -> None:
         if self._accumulator.refusal is None:
@@ -287,14 +321,29 @@ class BatchProducer:
     def _await_close(self, timeout: float | None) -> None:
         """Another thread may be at it, which the end of the program does not wait for."""
         if not self._client.is_io_thread:
-            with contextlib.suppress(ClientClosed):
+            try:
                 self.flush(timeout)
-            self._client.close(CLOSE_TIMEOUT_S)
+            except ClientClosed:
+                # The IO thread is at its end, and at the callbacks of what was given up.
+                most_s = self._agent.watch.timeout_ms / 1000
+                self._client.close(most_s if timeout is None else timeout)
+            self._stop()
+            self._check_told()
 
     def on_forked(self) -> None:
         """In the child of a fork: refuse, unless nothing was started yet."""
         if self._client.forked:
             self._accumulator.forked(forked_error())
+
+
+def _given_up(open_records: int, timeout: float | None) -> DeadlineExceeded:
+    return DeadlineExceeded(still_open(open_records, timeout).cause, hint="they were given up")
+
+
+def _left(batches: list[Batch]) -> tuple[int, int]:
+    """How many of their deliveries are open, and how many callbacks of the others unfinished."""
+    open_records = sum(one.taken() for one in batches if not one.done)
+    return open_records, sum(len(one.callbacks) + 1 for one in batches if one.done and not one.told)
 
 
 def _after_fork_in_child() -> None:

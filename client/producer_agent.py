@@ -12,14 +12,16 @@ Invariants:
         half of theirs end too. Else the oldest would always be next, and always end on its way.
 """
 
+import contextlib
 import logging
 import random
 from collections.abc import Callable
 
 from ringlog.client.accumulator import Accumulator, Topic
 from ringlog.client.batch import Batch
+from ringlog.client.callback_watch import CallbackWatch
 from ringlog.client.engine import Host
-from ringlog.client.errors import DeadlineExceeded, RinglogError
+from ringlog.client.errors import ClientClosed, DeadlineExceeded, RinglogError
 from ringlog.client.health import Health
 from ringlog.client.late_answers import outran
 from ringlog.client.messages import InitProducerIdRequest, InitProducerIdResponse
@@ -70,6 +72,7 @@ class ProducerAgent:
         self.accumulator: Accumulator | None = None
         self.failure: RinglogError | None = None
         """Why the client ended."""
+        self.watch = CallbackWatch(config.delivery_timeout_ms)
         self.well_ms = 0
         """When a batch was last acknowledged (monotonic clock); 0: never."""
         self._failed: Health | None = None
@@ -82,7 +85,7 @@ class ProducerAgent:
         self._wall_ms = wall_ms
         self._seen_answers = 0
         self._pace = Pace()
-        self._now_ms = 0
+        self._now_ms = self._turn_wall_ms = 0
         """Of the last turn."""
         self._core = ProducerCore(
             config,
@@ -101,7 +104,9 @@ class ProducerAgent:
     def hurry(self, batch: Batch) -> None:
         """Send `batch` as soon as may be: a thread is about to wait for it."""
         self._client.refuse_io_thread("waiting for a delivery")
-        self._client.post(lambda now_ms: self._core.on_hurry(batch, now_ms))
+        # Its turn to end comes behind the callbacks of others, and it may be stored.
+        with contextlib.suppress(ClientClosed):
+            self._client.post(lambda now_ms: self._core.on_hurry(batch, now_ms))
 
     def hurry_all(self) -> None:
         """Send everything as soon as may be."""
@@ -114,6 +119,9 @@ class ProducerAgent:
 
     def health(self, batches: list[Batch], now_ms: int, since_ms: int) -> Health:
         """How `batches`, which have not ended, get on; see `producer_health`."""
+        if (held := self.watch.health(self._now_ms, now_ms)) is not None:
+            return held
+        batches = [batch for batch in batches if not batch.done]
         otherwise = self._last_failure(now_ms) or Health("ok", self.well_ms or since_ms, "", "")
         metadata = self._client.session.metadata
         return producer_health(batches, self._core.lanes, metadata, now_ms, otherwise)
@@ -139,7 +147,8 @@ class ProducerAgent:
         due_ms = core.next_deadline_ms()
         if due_ms is not None and due_ms <= now_ms:
             core.on_deadline(now_ms)
-        core.turn(now_ms, self._wall_ms())
+        self._turn_wall_ms = self._wall_ms()
+        core.turn(now_ms, self._turn_wall_ms)
         for effect in core.take_effects():
             self._execute(effect, now_ms)
         return core.next_deadline_ms()
@@ -167,7 +176,9 @@ class ProducerAgent:
             self.well_ms, self._failed = now_ms, None
             return
         lane = self._core.lanes[batch.topic, batch.partition]
-        found = health_after(batch, error, lane, self._client.session.metadata, now_ms)
+        found = self.watch.health_after(batch.opened_ms, now_ms) or health_after(
+            batch, error, lane, self._client.session.metadata, now_ms
+        )
         if found is not None:
             self._keep_failure(found, now_ms)
 
@@ -246,10 +257,16 @@ class ProducerAgent:
     def _ended(self, batch: Batch, base_offset: int, error: RinglogError | None) -> None:
         if error is not None:
             self._tell(batch, error)
-        batch.finish(base_offset, error)
         whole = batch
         while whole.parent is not None:
             whole = whole.parent
+        self.watch.ending, has_callbacks = whole, bool(whole.callbacks)
+        batch.finish(base_offset, error)
+        self.watch.ending = None
+        if has_callbacks:
+            # The one clock that can be read here; should it jump, only the words of `health` err.
+            took_ms = self._wall_ms() - self._turn_wall_ms
+            self.watch.on_called(self._now_ms, self._now_ms + took_ms)
         if whole.done:
             self._accumulator().ended(whole)
 

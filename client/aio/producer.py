@@ -280,7 +280,8 @@ class AsyncBatchProducer:
     async def flush(self, timeout: float | None = None) -> None:
         """Send everything at once and wait until every delivery has ended, well or not.
 
-        With `acks=0` too: a delivery ends well once the leader has taken its record.
+        Their callbacks have run by then. With `acks=0` too a delivery ends well once the leader
+        has taken its record.
 
         Args:
             timeout: seconds; None: as long as deliveries take (`delivery_timeout_ms`).

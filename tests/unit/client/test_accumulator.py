@@ -10,6 +10,7 @@ import pytest
 from ringlog.client import accumulator
 from ringlog.client.accumulator import ANY_PARTITION, Accumulator, Record, Topic
 from ringlog.client.batch import SLOT_OVERHEAD_BYTES, Batch
+from ringlog.client.callback_watch import CallbackWatch
 from ringlog.client.completion import Completion
 from ringlog.client.delivery import Delivery
 from ringlog.client.errors import BufferFull, ClientClosed
@@ -39,6 +40,7 @@ class World:
             config=ProducerConfig(**values),  # type: ignore[arg-type]  # by name
         )
         self.topic = Topic("t", 3, [0, 1, 2])
+        self.watch = CallbackWatch(1000)
 
     def hurry(self, batch: Batch) -> None:
         self.hurried.append(batch)

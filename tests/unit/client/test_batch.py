@@ -5,6 +5,7 @@ import threading
 import pytest
 
 from ringlog.client.batch import EMPTY, NO_OFFSET, Batch
+from ringlog.client.callback_watch import CallbackWatch
 from ringlog.client.errors import Busy
 from ringlog.storage.record_codec import decode_records, encode_body, seal_batch
 from ringlog.storage.types import NO_TIMESTAMP
@@ -206,6 +207,8 @@ def test_a_batch_in_parts_ends_with_its_last_part() -> None:
 
 def test_who_waits_hurries_the_owner() -> None:
     class Owner:
+        watch = CallbackWatch(1000)
+
         def __init__(self) -> None:
             self.hurried: list[Batch] = []
 

@@ -6,6 +6,7 @@ import weakref
 import pytest
 
 from ringlog.client.batch import Batch
+from ringlog.client.callback_watch import CallbackWatch
 from ringlog.client.delivery import Delivery, RecordMetadata
 from ringlog.client.errors import DeadlineExceeded, DeliveryUnknown
 
@@ -73,6 +74,8 @@ def test_handles_are_equal_only_to_themselves() -> None:
 
 class Application:
     """Keeps a delivery, and is what that was sent by."""
+
+    watch = CallbackWatch(1000)
 
     def __init__(self) -> None:
         batch, (self.delivery,) = opened(1)

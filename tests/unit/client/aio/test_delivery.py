@@ -6,12 +6,15 @@ import pytest
 
 from ringlog.client.aio.delivery import AsyncDelivery
 from ringlog.client.batch import Batch
+from ringlog.client.callback_watch import CallbackWatch
 from ringlog.client.delivery import RecordMetadata
 from ringlog.client.errors import DeadlineExceeded, DeliveryUnknown
 from tests.looped import looped
 
 
 class Hurried:
+    watch = CallbackWatch(1000)
+
     def __init__(self) -> None:
         self.batches: list[Batch] = []
 
