@@ -6,7 +6,7 @@ not know what a batch holds, and ends none: its outcome stays open.
 Invariants:
     CBW1 A wait without a timeout is given up only behind the deadline of its batch, and only for
          one and the same callback that has run for `delivery_timeout_ms`: many slow ones get on.
-    CBW2 Only time in which somebody was looking counts: a stopped process has not blocked.
+    CBW2 For that only time in which somebody looked counts: a stopped process has not blocked.
 """
 
 from ringlog.client.completion import Completion
@@ -35,6 +35,8 @@ class CallbackWatch:
         self.timeout_ms = delivery_timeout_ms
         self._seen: tuple[Call | None, int, int] = (None, 0, 0)
         """What ran at the last look, when that was, and for how long it has. One value: no lock."""
+        self._asked: tuple[Call | None, int] = (None, 0)
+        """What `health` has found running, and when first."""
         self._held = (0, 0)
         """From when to when callbacks last made a turn late."""
 
@@ -46,6 +48,10 @@ class CallbackWatch:
             return None
         return ending, len(ending.callbacks)
 
+    @property
+    def _patience_ms(self) -> int:
+        return max(self.timeout_ms, BLOCKED_LEAST_MS)
+
     def is_blocked(self, now_ms: int) -> bool:
         """Take a look: whether one callback has been seen to run for too long."""
         call = self.call
@@ -53,7 +59,7 @@ class CallbackWatch:
         is_same = call is not None and call == before
         held_ms = held_ms + min(now_ms - looked_ms, 2 * LOOK_MS) if is_same else 0
         self._seen = call, now_ms, held_ms
-        return held_ms >= max(self.timeout_ms, BLOCKED_LEAST_MS)
+        return held_ms >= self._patience_ms
 
     def wait(self, batch: Completion, opened_ms: int, timeout: float | None, *, told: bool) -> bool:
         """Wait for the end of a batch, with `told` for its callbacks too; whether that came."""
@@ -74,7 +80,12 @@ class CallbackWatch:
         """What is said when the turn that began at `turn_ms` is still at callbacks, and late."""
         if self.call is None or now_ms - turn_ms < PATIENCE_MS:
             return None
-        return _health("stuck" if self.is_blocked(now_ms) else "waiting", turn_ms, now_ms)
+        call, since_ms = self._asked
+        if call != self.call:
+            self._asked = _, since_ms = self.call, now_ms
+        # However seldom it is asked: to say so wrongly of a stopped process ends no wait.
+        is_stuck = self.is_blocked(now_ms) or now_ms - since_ms >= self._patience_ms
+        return _health("stuck" if is_stuck else "waiting", turn_ms, now_ms)
 
     def on_called(self, turn_ms: int, now_ms: int) -> None:
         """Callbacks of the turn that began at `turn_ms` have returned."""

@@ -115,7 +115,9 @@ class Delivery(msgspec.Struct, gc=False, eq=False):
         """Call `callback(delivery)` once it has ended; at once when it has.
 
         Runs on the client's IO thread, which it holds up: hand longer work to another thread.
-        An exception it raises is logged. `flush` and `close` wait for it, `result` does not.
+        An exception it raises is logged. `flush` and `close` wait for it, `result` does not. It
+        cannot wait itself: its `send` raises InvalidArgument where the buffer is full, or this
+        producer has not sent to that topic yet.
         """
         check_function("callback", callback)
         self.batch.add_callback(lambda: refuse_unrun("callback", callback(self)))

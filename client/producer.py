@@ -204,7 +204,7 @@ class BatchProducer:
         existing_topic(name)
         if self._closed:
             raise closed_error()
-        self._client.refuse_io_thread("a blocking call")
+        self._client.refuse_io_thread(f"send() to a topic that is yet to be looked up ({name})")
         intake = self._intake
         until_ms = monotonic_ms() + intake.max_block_ms
         look, is_own = intake.looks.join(name)
@@ -261,10 +261,11 @@ class BatchProducer:
 
         While another thread closes it, this waits as `flush` does. In a delivery's callback it
         returns at once, and closes in the background: within 30 s unless `timeout` says otherwise.
+        Cut short by Ctrl-C or `sys.exit`, it goes on there too: for 5 s, or 30.
 
         Args:
             timeout: seconds; None: as for `flush`. The callbacks of what is given up then have up
-                to 5 s more, unless callbacks are what it was waiting for, or one blocks.
+                to 5 s more, unless callbacks are what it was waiting for, or one takes over 0.25 s.
 
         Raises:
             DeadlineExceeded: some were still open and were given up; each of them has its error,
@@ -284,12 +285,19 @@ class BatchProducer:
         try:
             self.flush(timeout)
         except ClientForked:
+            self._stop()
             return
         except DeadlineExceeded:
             # The end of the client, below, ends them.
             open_records, _ = _left(list(self._accumulator.live))
-        finally:
-            self._stop()
+        except BaseException as error:
+            if isinstance(error, Exception) or isinstance(error.__context__, KeyboardInterrupt):
+                self._stop()
+            else:  # a signal's, and not a second Ctrl-C: the records keep their time (EX5)
+                self._closed = False
+                at_exit.close_soon(self, self._client.post, at_exit.drain_s())
+            raise
+        self._stop()
         self._check_told()
         if open_records:
             raise _given_up(open_records, timeout)

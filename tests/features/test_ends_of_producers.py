@@ -101,6 +101,29 @@ def test_an_exit_gives_records_the_time_of_the_end_of_a_program(
     assert delivery.result(0).offset == 0
 
 
+@pytest.mark.parametrize("kind", [SystemExit, KeyboardInterrupt])
+def test_a_signal_amid_the_wait_of_close_gives_nothing_up(
+    broker: ScriptedBroker, monkeypatch: pytest.MonkeyPatch, kind: type[BaseException]
+) -> None:
+    def interrupted(_timeout: float | None) -> None:
+        patch.undo()
+        raise kind
+
+    monkeypatch.setattr(at_exit, "INTERRUPTED_S", PATIENCE_S)
+    gate = hold_back(broker)
+    producer = BatchProducer(broker.address)
+    delivery = producer.send("t", b"x")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(producer, "flush", interrupted)
+        with pytest.raises(kind):
+            producer.close()
+    with pytest.raises(ClientClosed):
+        producer.send("t", b"y")
+    gate.set()
+    assert delivery.result(PATIENCE_S).offset == 0
+    producer.close()
+
+
 class Program:
     """Each public method is a way to end with a record open."""
 

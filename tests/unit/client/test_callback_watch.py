@@ -40,3 +40,13 @@ def test_callbacks_are_blamed_for_a_batch_whose_time_they_took_and_for_no_other(
     assert "callbacks have held up the client for 3000 ms" in found.why
     assert watch.health_after(12_500, 14_500) is None
     assert watch.health_after(11_500, 13_001) is None
+
+
+def test_health_tells_of_one_that_blocks_however_seldom_it_is_asked() -> None:
+    watch, completion = CallbackWatch(120_000), Completion()
+    watch.ending = completion
+    told = (watch.health(0, now_ms) for now_ms in (60_000, 120_000, 180_000))
+    states: list[str] = []
+    completion.add_callback(lambda: states.extend(one.state for one in told if one))
+    completion.complete()
+    assert states == ["waiting", "waiting", "stuck"]
