@@ -65,6 +65,9 @@ def _pause_of(name: str, ledger: Ledger, now_ms: int, ack_timeout_ms: int) -> He
         if now_ms < retry.not_before_ms + ack_timeout_ms:
             why += f": that record failed, and comes again at {_time(retry.not_before_ms)}"
             return Health("waiting", why, "it goes on by itself once that record is processed")
+        # Its member may have thousands that were due as early.
+        why += f": that record failed, and is due since {_time(retry.not_before_ms)}"
+        return Health("waiting", why, "if that offset stays, see that a member polls the partition")
     if any(ledger.parking.within(oldest, oldest + 1)):
         why += ": that record is on its way to the dead letters"
         return Health("waiting", why, "it goes on by itself once that is there")

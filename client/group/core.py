@@ -467,8 +467,7 @@ class GroupCore:
         if not holding.is_careful and holding.slot is not None:
             if (first := holding.end_lines()) is not None:
                 self._fetcher.rewind(holding.slot, first)
-            for due in holding.take_due(now_ms):
-                reading.want(Wanted(due.start, due.end, due.attempt))
+            reading.want_in_order([Wanted(*due[:3]) for due in holding.take_due(now_ms)])
         if self.is_shared and holding.partition in unwanted:
             reading.give_away()
         stands = self.is_still(now_ms) or holding.partition in unwanted

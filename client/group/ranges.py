@@ -63,6 +63,13 @@ class Reading:
         self.wanted.append(one)
         self.stamp += 1
 
+    def want_in_order(self, ranges: list[Wanted]) -> None:
+        """Read these too, and the oldest of all first: the committed offset waits for that one."""
+        if ranges:
+            every = [*self.wanted, *ranges]
+            self.wanted = deque(every if self.is_looking else sorted(every))
+            self.stamp += 1
+
     def want_again(self, one: Wanted) -> None:
         """Read a range that was taken back, before the others."""
         self.wanted.appendleft(one)

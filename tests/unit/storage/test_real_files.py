@@ -2,6 +2,7 @@
 
 import errno
 import os
+import resource
 import stat
 import subprocess
 import sys
@@ -299,7 +300,10 @@ def test_pages_are_forgotten_and_the_bytes_come_from_the_disk(root: RealDirector
         pytest.skip("this file system does not tell what is in memory")
     for _ in range(100):  # a page may be in use for a moment
         root.forget_pages()
-        if file.pread_cached(3, 0) is None:
+        blocks = resource.getrusage(resource.RUSAGE_THREAD).ru_inblock
+        # A read that may not wait asks the disk all the same, and a quick one answers in time.
+        is_cold = file.pread_cached(3, 0) is None
+        if is_cold or resource.getrusage(resource.RUSAGE_THREAD).ru_inblock > blocks:
             break
     else:
         assert _is_memory(root.path), "a file system in memory has no other place"

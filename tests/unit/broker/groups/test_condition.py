@@ -46,7 +46,8 @@ def test_a_partition_at_its_limit_says_what_its_oldest_record_waits_for() -> Non
     for _ in range(12):
         bench.advance(5_000)
         user.beat()
-    assert described(bench).health == "stuck", "a member has it, and says nothing"
+    found = described(bench)
+    assert (found.health, "is due since" in found.why) == ("waiting", True)
     bench.advance(1_000)
     assert user.settle(topic_uuid, [0, 2]).error is None
     assert described(bench).health == "ok"

@@ -189,3 +189,10 @@ def test_a_reading_that_was_stopped_can_begin_anew() -> None:
         assert world.take(1) == [(offset, 2)]
         world.reading.stop(world.fetcher, ZERO)
         assert not world.reading.is_used
+
+
+def test_what_became_due_in_any_order_is_read_oldest_first() -> None:
+    world = World()
+    for offset in (50, 3, 90, 20):
+        world.reading.want_in_order([Wanted(offset, offset + 1, 2)])
+    assert [offset for offset, _ in world.take()] == [3, 20, 50, 90]
