@@ -55,7 +55,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
             time_ns=lambda: self.bench.wall_ms * 10**6,
         )
         patch.setattr("ringlog.client.engine.time", clock)
-        patch.setattr("ringlog.client.reader.random", SimpleNamespace(Random=seeded))
+        patch.setattr("ringlog.client.reader.new_rng", seeded)
         patch.setattr("ringlog.client.aio.consumer.AsyncClient", partial(LineClient, self))
 
     def time(self) -> float:
