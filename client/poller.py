@@ -10,6 +10,8 @@ Invariants:
     PO3 An error is raised only when nothing can be handed out before it.
     PO4 Who takes records out wakes the IO thread if that made room, if none are left, or if the
         group would not hear of it soon. Not else: a turn costs as much as 300 records.
+    PO5 What comes again is taken first, unless it has filled the take before: else records that
+        keep failing would starve all others.
 """
 
 import logging
@@ -95,6 +97,8 @@ class Poller:
         self.deserializing = Deserializing()
         self.was_slow = False
         """Whether deserializers used up the time of the last take: much may have changed since."""
+        self._was_crowded = False
+        """Whether what comes again has filled the last take (PO5)."""
         self.deserializes = key is not None or value is not None
         self._make = partial(
             HandOut,
@@ -171,10 +175,13 @@ class Poller:
         count, until_ms = 0, monotonic_ms() + TAKE_MS if self.deserializes else sys.maxsize
         try:
             self.ahead.is_taking = True
-            for _, hand_out in self._sources:
+            sources = self._sources[::-1] if self._was_crowded else self._sources
+            self._was_crowded = False
+            for fetcher, hand_out in sources:
                 count += hand_out.take(most - count, sink, raises=not count, until_ms=until_ms)
                 self.was_slow = monotonic_ms() >= until_ms
-                if count and self.was_slow:
+                if count and (self.was_slow or count >= most):
+                    self._was_crowded = fetcher is not self._fetcher
                     break
         finally:
             self.ahead.is_taking = False

@@ -64,10 +64,12 @@ class Reading:
         self.stamp += 1
 
     def want_in_order(self, ranges: list[Wanted]) -> None:
-        """Read these too, and the oldest of all first: the committed offset waits for that one."""
+        """Read these too, in sweeps over the log: a step back costs a fetch, and none starves."""
         if ranges:
-            every = [*self.wanted, *ranges]
-            self.wanted = deque(every if self.is_looking else sorted(every))
+            every, here = [*self.wanted, *ranges], self.wanted[0].start if self.wanted else 0
+            if not self.is_looking:
+                every.sort(key=lambda one: (one.start < here, one))
+            self.wanted = deque(every)
             self.stamp += 1
 
     def want_again(self, one: Wanted) -> None:

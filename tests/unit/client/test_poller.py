@@ -47,6 +47,13 @@ def test_what_is_there_comes_at_once_and_nothing_when_time_is_up() -> None:
     assert world.poll() == []
 
 
+def test_what_comes_again_is_first_but_starves_nothing() -> None:
+    world, again = PollerWorld(), PollerWorld()
+    again.poll(5)
+    world.poller._sources.insert(0, again.poller._sources[0])
+    assert [world.poll(2) for _ in range(6)] == [[5, 6], [0, 1], [7, 8], [2, 3], [9, 4], [5, 6]]
+
+
 def test_what_is_taken_out_makes_room_for_more_at_once() -> None:
     world = PollerWorld()
     world.leader.append(0, 5)

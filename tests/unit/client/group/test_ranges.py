@@ -191,8 +191,8 @@ def test_a_reading_that_was_stopped_can_begin_anew() -> None:
         assert not world.reading.is_used
 
 
-def test_what_became_due_in_any_order_is_read_oldest_first() -> None:
+def test_what_became_due_in_any_order_is_read_in_sweeps() -> None:
     world = World()
-    for offset in (50, 3, 90, 20):
+    for offset in (50, 20, 90, 3, 70):
         world.reading.want_in_order([Wanted(offset, offset + 1, 2)])
-    assert [offset for offset, _ in world.take()] == [3, 20, 50, 90]
+    assert [offset for offset, _ in world.take()] == [50, 70, 90, 3, 20]
