@@ -20,6 +20,8 @@ Invariants:
     HO6 Other threads see which deserializer is at work, and with what. One that hangs can be gone
         round: what it makes after that is dropped.
     HO7 When the time of a take is up, no deserializer is begun but for its first record.
+    HO8 A take that has records ends once it has unpacked `UNPACKED_BYTES` from compressed batches
+        of few records: `buffer_memory` counts them as they are stored.
 """
 
 import logging
@@ -32,6 +34,7 @@ from typing import NamedTuple
 
 from msgspec import structs
 
+from ringlog.client.ahead import stored_bytes
 from ringlog.client.config import refuse_unrun
 from ringlog.client.consumer_config import Deserializer
 from ringlog.client.deserializing import Deserializing
@@ -49,6 +52,10 @@ log = logging.getLogger("ringlog.client")
 
 MAX_LEFT = 4
 """Decoded batches are not counted in `buffer_memory`, and may be many times their stored size."""
+
+UNPACKED_BYTES = 16 << 20
+FEW_RECORDS = 128
+"""Of batches with more, a take of the usual size opens a handful: to weigh them would only cost."""
 
 Sink = Callable[[list[Record]], object]
 """Gets records, in order per partition, with the lock held; built in, so that it is one step."""
@@ -94,6 +101,7 @@ class HandOut:
         self._open: list[Chunk] = []
         """Where a batch may be handed out in part, in the order in which they were begun."""
         self._is_busy = False
+        self._unpacked_bytes = 0
 
     def take(
         self, max_records: int, sink: Sink, *, raises: bool = True, until_ms: int = sys.maxsize
@@ -118,8 +126,8 @@ class HandOut:
             self._is_busy = False
 
     def _take(self, max_records: int, sink: Sink, until_ms: int, *, raises: bool) -> int:
-        count = 0
-        while count < max_records and not (count and monotonic_ms() >= until_ms):
+        count = self._unpacked_bytes = 0
+        while count < max_records and not (count and self._has_had_enough(until_ms)):
             chunk = self._next_chunk()
             if chunk is None:
                 break
@@ -142,6 +150,9 @@ class HandOut:
                     raise made.error
                 break
         return count
+
+    def _has_had_enough(self, until_ms: int) -> bool:
+        return self._unpacked_bytes >= UNPACKED_BYTES or monotonic_ms() >= until_ms
 
     def _next_chunk(self) -> Chunk | None:
         with self._lock:
@@ -241,6 +252,8 @@ class HandOut:
             )
             problem.__cause__ = error
         else:
+            if header.codec and len(batch) < FEW_RECORDS:
+                self._unpacked_bytes += sum(map(stored_bytes, batch))
             ask = slot.generation_of
             if ask is not None and (generation := ask(header.leader_epoch, header.base_offset)):
                 batch = [structs.replace(one, generation=generation) for one in batch]

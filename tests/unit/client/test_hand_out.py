@@ -1,6 +1,7 @@
 """Decoding, deserializers, and when a position moves."""
 
 import contextlib
+import random
 from collections.abc import Callable
 
 import msgspec
@@ -8,7 +9,7 @@ import pytest
 
 from ringlog.client.errors import CorruptRecord, DeserializationFailed, InvalidArgument
 from ringlog.client.fetch_slot import Chunk
-from ringlog.client.hand_out import MAX_LEFT, HandOut
+from ringlog.client.hand_out import MAX_LEFT, UNPACKED_BYTES, HandOut
 from ringlog.client.messages import FetchResult
 from ringlog.client.record import Record
 from ringlog.storage.record_batch import HEADER_SIZE, pack_header, read_header
@@ -35,6 +36,16 @@ def test_records_come_whole_and_move_the_position() -> None:
     assert world.take() == [Record("t", 0, 0, 7, b"k", b"v", (("h", b"1"),))]
     assert world.slot().position == 1
     assert world.fetcher.buffered_bytes == 0
+
+
+def test_a_take_unpacks_only_so_much() -> None:
+    world = FetchWorld()
+    world.assign(0)
+    world.go_on(1)
+    value = random.Random(0).randbytes(1024) * (UNPACKED_BYTES // 4096)
+    data = b"".join(encode_batch([value], base_offset=at, compression="lz4") for at in range(6))
+    world.reply(world.one(), fetched(FetchResult(6, 0, 0), frames=[data]))
+    assert [world.offsets(), world.offsets()] == [[0, 1, 2, 3], [4, 5]]
 
 
 def test_a_batch_is_handed_out_in_parts() -> None:
