@@ -23,6 +23,7 @@ import sys
 import tempfile
 import threading
 import time
+import warnings
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -53,7 +54,23 @@ _heard: signal.Signals | None = None
 
 
 def _raise() -> None:
-    raise KeyboardInterrupt
+    """In an event loop between two callbacks: amid one it would leave a client half way."""
+    # It may come between the call of a coroutine function and what was to run that.
+    warnings.filterwarnings("ignore", "coroutine .* was never awaited", RuntimeWarning)
+    asyncio = sys.modules.get("asyncio")  # most commands never load it
+    try:
+        loop = None if asyncio is None else asyncio.get_running_loop()
+    except (RuntimeError, AttributeError):  # none runs; it is being loaded
+        loop = None
+    if asyncio is None or loop is None:
+        raise KeyboardInterrupt
+
+    def stop() -> None:
+        for task in asyncio.all_tasks(loop):
+            task.cancel()
+        raise KeyboardInterrupt
+
+    loop.call_soon_threadsafe(stop)
 
 
 @contextmanager

@@ -1,5 +1,6 @@
 """The first signal interrupts, and the end it begins is left alone; a later one ends all."""
 
+import asyncio
 import select
 import signal
 import subprocess
@@ -45,6 +46,21 @@ def test_the_first_signal_interrupts_and_those_behind_it_are_ignored(
         run()
     assert cleaned_up
     assert [signal.getsignal(each) for each in ASKED_TO_END] == before
+
+
+def test_a_loop_is_interrupted_between_two_steps_and_its_tasks_are_cancelled() -> None:
+    steps: list[str] = []
+
+    async def work() -> None:
+        send(signal.SIGTERM)
+        steps.append("went on")
+        await asyncio.Event().wait()
+
+    with asyncio.Runner() as runner:
+        task = runner.get_loop().create_task(work())
+        with pytest.raises(KeyboardInterrupt), interrupted_by(signal.SIGTERM):
+            runner.get_loop().run_until_complete(task)
+        assert (steps, task.cancelling()) == (["went on"], 1)
 
 
 def test_the_first_signal_may_be_heard_in_another_way() -> None:
