@@ -16,7 +16,6 @@ Invariants:
 """
 
 import contextlib
-import logging
 import random
 import sys
 from collections import deque
@@ -61,8 +60,6 @@ from ringlog.client.retry import Backoff
 from ringlog.client.steps import ask
 from ringlog.client.waits import Told, Until, Waits
 from ringlog.storage.types import TopicPartition
-
-log = logging.getLogger("ringlog.client")
 
 MAX_DELAY_MS = 7 * 86_400_000
 LAST_WORD_MS = 250
