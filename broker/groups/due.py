@@ -32,7 +32,7 @@ class Waiting(msgspec.Struct, frozen=True, gc=False):
 class DueRetries:
     """See the module. Whoever changes retries or leases says so, after the change."""
 
-    __slots__ = ("_due", "_free", "_later", "_retries")
+    __slots__ = ("_due", "_free", "_later", "_retries", "sweep_from")
 
     def __init__(
         self, retries: Spans[Waiting], free: Callable[[int, int], Iterator[tuple[int, int]]]
@@ -43,6 +43,8 @@ class DueRetries:
         self._due = RangeSet()
         self._later: list[tuple[int, int, int]] | None = None
         """Heap of (not before, start, end). None: nobody has asked yet."""
+        self.sweep_from = 0
+        """Where `by` goes on, while anything is due from there on."""
 
     def put(self, start: int, end: int) -> None:
         """Records began to wait, or came back from who held them."""
@@ -65,9 +67,13 @@ class DueRetries:
         self._later = None
 
     def by(self, now_ms: int) -> Iterator[tuple[int, int]]:
-        """What is due, in order, in ranges of one attempt. The ledger must not change meanwhile."""
+        """What is due in this sweep, in order, in ranges of one attempt.
+
+        The ledger must not change meanwhile.
+        """
         self._look(now_ms)
-        for start, end in self._due:
+        goes_on = any(self._due.parts_from(self.sweep_from))
+        for start, end in self._due.parts_from(self.sweep_from if goes_on else 0):
             for first, last, _ in self._retries.within(start, end):
                 yield first, last
 

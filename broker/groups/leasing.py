@@ -15,12 +15,16 @@ Invariants:
     LE3 With `retry_order` `block` or `key` nothing fresh is given while a record is retrying.
         (Keys are not known here; in the other modes the client keeps `key`.) One that was only
         given back holds up nothing: members that are slow give back all the time.
+    LE4 Records that keep failing starve nobody: retries go out in sweeps over the log, and for each
+        that has failed twice a fresh record gets its turn.
 """
 
 from ringlog.broker.groups.commands import AnyLedgerCommand, CareEnded, Leased, LetGo
 from ringlog.broker.groups.ledger import MAX_UNSETTLED, Ledger
 from ringlog.broker.groups.ranges import RangeSet
 from ringlog.broker.groups.settings import Settings
+
+_SECOND = 2
 
 
 def acquire(
@@ -43,27 +47,67 @@ def acquire(
     if not ledger.has_begun or max_records < 1:
         return []
     careful = first_careful(ledger, high_watermark, now_ms)
-    if careful is not None:
-        end = _lot_end(ledger, careful, high_watermark, most_alone)
-        return [_lease(ledger, careful, end, member_id, is_alone=True)] if is_idle else []
-    found: list[Leased] = []
+    if careful is not None and not is_idle:
+        return []
+
+    def lot(start: int) -> list[Leased]:
+        end = _lot_end(ledger, start, high_watermark, most_alone)
+        return [_lease(ledger, start, end, member_id, is_alone=True)]
+
+    def fresh(most: int, leases: int) -> list[Leased]:
+        has_failed = (waiting.attempt > 1 for _, _, waiting in ledger.retries)
+        if settings.retry_order != "continue" and any(has_failed):
+            return []
+        room = max_unsettled - ledger.unsettled_ranges - len(ledger.leases) - leases
+        return _lease_fresh(ledger, member_id, most, high_watermark, room)
+
+    left = 0  # room behind the last retry of a sweep
+    if ledger.fresh_owed and (found := fresh(min(ledger.fresh_owed, max_records), 0)):
+        if found[0].start < ledger.careful_until:
+            found = lot(found[0].start)
+    elif careful is not None:
+        found, ledger.fresh_owed = lot(careful), 0
+    else:
+        found, ledger.fresh_owed = _lease_due(ledger, member_id, max_records, now_ms), 0
+        left = max_records - sum(each.end - each.start for each in found)
+        found += fresh(left, len(found)) if left else ()
+    _count_turn(ledger, found)
+    if left:
+        ledger.due.sweep_from = 0
+    return found
+
+
+def _lease_due(ledger: Ledger, member_id: str, most: int, now_ms: int) -> list[Leased]:
+    found = []
     for start, end in ledger.due.by(now_ms):
-        upto = min(end, start + max_records)
-        found.append(_lease(ledger, start, upto, member_id))
-        max_records -= upto - start
-        if not max_records:
-            return found
-    kept = ledger.unsettled_ranges + len(ledger.leases) + len(found)
-    has_failed = (waiting.attempt > 1 for _, _, waiting in ledger.retries)
-    is_blocked = settings.retry_order != "continue" and any(has_failed)
+        found.append(_lease(ledger, start, min(end, start + most), member_id))
+        most -= found[-1].end - start
+        if not most:
+            break
+    return found
+
+
+def _lease_fresh(
+    ledger: Ledger, member_id: str, most: int, high_watermark: int, most_leases: int
+) -> list[Leased]:
+    found: list[Leased] = []
     start = _first_fresh(ledger)
-    while max_records and start < high_watermark and not is_blocked and kept < max_unsettled:
-        end = min(_fresh_end(ledger, start, high_watermark), start + max_records)
+    while most and start < high_watermark and len(found) < most_leases:
+        end = min(_fresh_end(ledger, start, high_watermark), start + most)
         found.append(_lease(ledger, start, end, member_id))
-        max_records -= end - start
-        kept += 1
+        most -= end - start
         start = _first_fresh(ledger, end)
     return found
+
+
+def _count_turn(ledger: Ledger, found: list[Leased]) -> None:
+    """LE4. A second delivery does not count: there are no more of those than of first ones."""
+    for each in found:
+        if each.attempt > _SECOND:
+            ledger.due.sweep_from = each.end
+            ledger.fresh_owed += each.end - each.start
+        elif each.start not in ledger.retries:
+            ledger.fresh_owed = max(0, ledger.fresh_owed - (each.end - each.start))
 
 
 def hold_alone(

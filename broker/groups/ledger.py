@@ -71,6 +71,7 @@ class Ledger:
         "committed",
         "copies",
         "due",
+        "fresh_owed",
         "leader_epoch",
         "leases",
         "log_epoch",
@@ -114,6 +115,8 @@ class Ledger:
         """Retries by time. Follows from the rest, no state."""
         self.search_from = 0
         """Nothing below is free: where `leasing` looks first. Follows from the rest, no state."""
+        self.fresh_owed = 0
+        """Fresh records whose turn it is in `leasing`. No state: another coordinator owes none."""
 
     # -- Reading ---------------------------------------------------------------------------
 

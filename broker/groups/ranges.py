@@ -76,6 +76,12 @@ class RangeSet:
             yield start, upto
             start = upto
 
+    def parts_from(self, offset: int) -> Iterator[tuple[int, int]]:
+        """What of the set is at or above `offset`, in order. It must not change meanwhile."""
+        bounds = self._bounds
+        for place in range(bisect_right(bounds, offset) // 2 * 2, len(bounds), 2):
+            yield max(offset, bounds[place]), bounds[place + 1]
+
     def growth(self, start: int, end: int) -> int:
         """By how many ranges `add` would make it longer; negative: shorter."""
         first = bisect_left(self._bounds, start)

@@ -14,7 +14,7 @@ from ringlog.broker.groups.ranges import RangeSet
 from ringlog.broker.groups.record_states import CopyNumbers
 from ringlog.broker.groups.settings import Settings
 from ringlog.broker.groups.verdicts import Judge, settle
-from ringlog.client.group_messages import REJECT, Failure
+from ringlog.client.group_messages import NACK, REJECT, Failure
 from tests.property.ledger_twin import Again, LedgerTwin, Lent, Out
 
 UUID = b"0123456789abcdef"
@@ -217,6 +217,15 @@ class LedgerMachine(RuleBasedStateMachine):
         for offset, attempt in expected.items():
             self.twin.lent[offset] = Lent(member_id, attempt, is_alone)
 
+    @precondition(lambda self: self.is_shared)
+    @rule(member_id=MEMBERS, sizes=st.lists(st.integers(1, 4), min_size=3, max_size=6))
+    def keeps_failing(self, member_id: str, sizes: list[int]) -> None:
+        """Single steps hardly ever come to a third delivery."""
+        for most in sizes:
+            self.acquires(member_id, most, most)
+            held = [at for at, lease in self.twin.lent.items() if lease.member_id == member_id]
+            self.verdicts([], [(at, 1, NACK, 0, "again", 0) for at in held], member_id)
+
     @precondition(lambda self: not self.is_shared)
     @rule(member_id=MEMBERS, offset=OFFSETS, most=st.integers(1, 9))
     def holds_alone(self, member_id: str, offset: int, most: int) -> None:
@@ -251,7 +260,8 @@ class LedgerMachine(RuleBasedStateMachine):
         again = {at: each for at, each in self.twin.again.items() if at not in self.twin.lent}
         later = [each.not_before_ms for each in again.values() if each.not_before_ms > self.now_ms]
         found = [at for start, end in due.by(self.now_ms) for at in range(start, end)]
-        assert found == sorted(at for at in again if again[at].not_before_ms <= self.now_ms)
+        all_due = sorted(at for at in again if again[at].not_before_ms <= self.now_ms)
+        assert found == self.twin.in_sweep(all_due)
         next_ms = due.next_ms(self.now_ms)
         assert next_ms is None or next_ms > self.now_ms
         assert not later or (next_ms is not None and next_ms <= min(later))
@@ -264,6 +274,7 @@ class LedgerMachine(RuleBasedStateMachine):
         assert moved.image() == self.ledger.image()
         assert moved.view(self.now_ms) == self.ledger.view(self.now_ms)
         self.ledger = moved
+        self.twin.sweep = self.twin.owed = 0
 
     @invariant()
     def the_twin_agrees(self) -> None:

@@ -1,5 +1,7 @@
 """What a member is given: mode `shared`, and records that go out alone."""
 
+from collections import Counter
+
 import pytest
 
 from ringlog.broker.groups.leasing import acquire, held_alone, hold_alone, holds
@@ -175,3 +177,34 @@ def test_where_to_look_is_no_state() -> None:
     moved.ledger = Ledger(UUID, 0)
     moved.run(steps.ledger.image())
     assert steps.acquire(30) == moved.acquire(30) == [(0, 3, 1, False), (5, 32, 1, False)]
+
+
+@pytest.mark.parametrize("most", [1, 3, 21])
+@pytest.mark.parametrize("crashed", [0, 10, 20, 30])
+def test_records_that_keep_failing_starve_nobody(most: int, crashed: int) -> None:
+    """The first twenty fail for ever and are due at once; one in ten of the others fails thrice."""
+    steps = Steps(Settings(dead_letter_topic=""))
+    if crashed:
+        steps.acquire(crashed, "lost")
+        steps.lose(None, "lost")
+    given: Counter[int] = Counter()
+    while given.total() < 1_200:
+        leased = steps.acquire(most)
+        assert leased
+        for start, end, attempt, is_alone in leased:
+            assert is_alone == (start < crashed)
+            for at in range(start, end):
+                given[at] += 1
+                if at < 20 or (at % 10 == 0 and attempt < 4):
+                    steps.settle([], nack(at, attempt=attempt, delay_ms=0))
+                else:
+                    steps.settle([at, at + 1])
+    assert steps.ledger.is_settled(20, 200)
+    assert min(given[at] for at in range(20)) >= 10
+
+
+def test_a_turn_that_no_fresh_record_can_take_holds_up_no_retry() -> None:
+    steps = Steps(Settings(retry_order="block", dead_letter_topic=""))
+    for attempt in range(1, 7):
+        assert steps.acquire(1) == [(0, 1, attempt, False)]
+        steps.settle([], nack(0, attempt=attempt, delay_ms=0))
