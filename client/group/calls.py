@@ -91,8 +91,9 @@ class GroupCalls:
     _leaves: bool
     """Whether somebody closes it: one alone says goodbye."""
     _has_left: bool
-    _begun_amid: int
-    """Id of an error that was being handled when the consumer was made: that is another's."""
+    _begun_amid: BaseException | None
+    """What was being handled when the consumer was made: that is another's. Kept until it closes,
+    for a later error could get the same `id`."""
 
     def _check_open(self) -> None:
         raise NotImplementedError
@@ -241,7 +242,8 @@ class GroupCalls:
 
     def _ack_for_commit(self) -> None:
         """What `commit` says of records without a verdict (CA3)."""
-        if self._leaves_failing or (self._acks_after and sys.exception()):
+        is_amid = sys.exception() is not None and sys.exception() is not self._begun_amid
+        if self._leaves_failing or (self._acks_after and is_amid):
             return
         with self._agent.changed:
             held = self._marks
@@ -307,9 +309,9 @@ class GroupCalls:
         self._group, self._marks, self._unsettled = None, Held(), ()
         self._given_amid, self._loops = deque(), []
         self._leaves = self._has_left = False
-        self._begun_amid = id(at_exit.error_in_flight())
         if config is None:
             return
+        self._begun_amid = at_exit.error_in_flight()
         member = Member(
             config.group_id,
             io_config.client_id,
@@ -431,7 +433,7 @@ class GroupCalls:
                 yield Told(partial(on_revoke, assigned))
         finally:
             serving.set(before)
-            self._closed = True
+            self._closed, self._begun_amid = True, None
             if core.member.state is not MemberState.OUT and not self._client.is_io_thread:
                 with self._agent.changed:
                     self._agent.changed.notify_all()

@@ -121,11 +121,11 @@ class Presence:
 
     # -- Whoever closes ------------------------------------------------------------------------
 
-    def why_left(self, begun_amid: int, *, is_dropped: bool) -> str | None:
+    def why_left(self, begun_amid: BaseException | None, *, is_dropped: bool) -> str | None:
         """The failure of the application because of which it closes; None: there is none.
 
         Args:
-            begun_amid: id of an error that was being handled when the consumer was made.
+            begun_amid: an error that was being handled when the consumer was made.
             is_dropped: whether it is closed because nobody refers to it any more.
         """
         if is_dropped:
@@ -136,8 +136,8 @@ class Presence:
         if isinstance(error, SystemExit):
             # `sys.exit` in an `except`: the program ends because of what it caught.
             error = error.__context__
-        is_cause = isinstance(error, Exception) and id(error) != begun_amid
-        return reason_of(error) if error and is_cause else None
+        is_older = error is begun_amid
+        return reason_of(error) if isinstance(error, Exception) and not is_older else None
 
     def leave(self, reason: str | None) -> None:
         """What the application was busy with has failed, if there is a `reason`.

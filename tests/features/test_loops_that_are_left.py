@@ -203,3 +203,37 @@ def test_an_error_counts_though_close_does_not_run_amid_it(
             fail(address)
         with member(address) as consumer:
             assert consumer.poll(PATIENCE_S)[0].attempt == 2
+
+
+def test_an_error_counts_for_a_member_that_was_made_amid_the_one_before(tmp_path: Path) -> None:
+    """That is gone by then, and the next one may well have its address."""
+    attempts = []
+    with broker_with_topic(tmp_path, records=1) as address:
+        consumer = member(address, retry_backoff_ms=1)
+        for _ in range(4):
+            try:
+                (record,) = consumer.poll(PATIENCE_S)
+                attempts.append(record.attempt)
+                raise OwnError
+            except OwnError:
+                consumer.close()
+                consumer = member(address, retry_backoff_ms=1)
+        consumer.close()
+    assert attempts == [1, 2, 3, 4]
+
+
+class OwnError(Exception):
+    """Of a size that nothing else has: each takes the place of the one before."""
+
+    __slots__ = tuple(f"field_{number}" for number in range(41))
+
+
+def test_a_commit_heeds_no_error_that_is_older_than_its_member(tmp_path: Path) -> None:
+    with broker_with_topic(tmp_path, records=1) as address:
+        try:
+            raise OwnError
+        except OwnError:
+            with member(address, ack_policy="after") as consumer:
+                consumer.poll(PATIENCE_S)
+                consumer.commit()
+                assert consumer.committed(TOPIC, 0) == 1
