@@ -35,7 +35,7 @@ from ringlog.client.group_admin_messages import (
     ResetGroupRequest,
     ResetPartition,
 )
-from ringlog.client.group_info import GroupInfo, GroupListing, behind_end
+from ringlog.client.group_info import NO_END_HINT, GroupInfo, GroupListing, behind_end
 from ringlog.client.group_messages import GROUP_PARTITIONS, GROUPS_TOPIC, coordinator_partition
 from ringlog.client.messages import (
     EARLIEST,
@@ -87,16 +87,24 @@ class GroupAdminCalls:
         found = answer.expect(DescribeGroupResponse)
         # A coordinator follows the ends of what members read. Of the rest the leaders know.
         # An end below the committed offset may be old: asked after that offset, it is not.
-        unknown = [row for row in found.partitions if row.high_watermark < max(row.committed, 0)]
+        # Nobody waits for a leader that the coordinator has asked in vain.
+        unknown = [
+            row
+            for row in found.partitions
+            if (not row.trouble if row.high_watermark < 0 else row.high_watermark < row.committed)
+        ]
         if unknown:
-            starts = yield from self._ends(unknown, EARLIEST)
-            ends = yield from self._ends(unknown, LATEST)
-            for row, start, end in zip(unknown, starts, ends, strict=True):
+            for row, (start, end) in zip(unknown, (yield from self._ends(unknown)), strict=True):
                 row.log_start, row.high_watermark = start, end
                 if 0 <= end < row.committed:
                     words = behind_end(group_id, row.topic, row.partition, row.committed, end)
                     row.trouble, row.hint = words
                     found.health, (found.why, found.hint) = "stuck", words
+        for row in found.partitions:
+            if row.high_watermark < 0 and found.health == "ok":
+                why = row.trouble or "its leader does not answer"
+                found.health, found.hint = "waiting", row.hint or NO_END_HINT
+                found.why = f"{row.topic}-{row.partition} is missing from the lag: {why}"
         return GroupInfo.of(found)
 
     def alter_group(self, group_id: str, settings: Mapping[str, object]) -> Steps[None]:
@@ -184,14 +192,17 @@ class GroupAdminCalls:
             hint = f"but {group_id!r} is one: name the {first} first"
         return UnknownTopic(error.cause, hint=hint)
 
-    def _ends(self, rows: Sequence[GroupPartition], at: int) -> Steps[list[int]]:
-        """Log starts or ends of partitions; -1 where a leader does not answer."""
+    def _ends(self, rows: Sequence[GroupPartition]) -> Steps[list[tuple[int, int]]]:
+        """Log starts and ends of partitions; -1 where a leader does not answer."""
         answers = yield Ask(
             [
                 (
                     AtLeader(row.topic, row.partition),
                     ListOffsetsRequest(
-                        [ListOffsetsPartition(row.topic, row.topic_uuid, row.partition, at)]
+                        [
+                            ListOffsetsPartition(row.topic, row.topic_uuid, row.partition, at)
+                            for at in (EARLIEST, LATEST)
+                        ]
                     ),
                 )
                 for row in rows
@@ -199,7 +210,7 @@ class GroupAdminCalls:
             max(1, self._timeout_ms // ATTEMPTS_IN_TIME),
             retry=False,
         )
-        return [_offset_of(answer) for answer in answers]
+        return [_ends_of(answer) for answer in answers]
 
     def _targets(self, topic: TopicMetadata, to: ResetTarget) -> Steps[dict[int, int]]:
         """The offset that each partition goes on at. Raises what a leader answers."""
@@ -273,7 +284,9 @@ def _refuse_behind(topic: str, offsets: Mapping[int, int], ends: Mapping[int, in
             )
 
 
-def _offset_of(answer: Answer) -> int:
-    """The offset of an answer about one partition; -1: it is not known."""
-    body = answer.body
-    return body.results[0].offset if isinstance(body, ListOffsetsResponse) else -1
+def _ends_of(answer: Answer) -> tuple[int, int]:
+    """Log start and end, of an answer about one partition; -1: it is not known."""
+    if not isinstance(answer.body, ListOffsetsResponse):
+        return -1, -1
+    start, end = answer.body.results
+    return start.offset, end.offset

@@ -18,6 +18,8 @@ from ringlog.storage.types import TopicPartition
 DEAD_LETTER_PREFIX = "ringlog.dlq."
 """Of the headers that a dead letter has behind its own."""
 
+NO_END_HINT = "it goes on once a leader answers; ringlog cluster status shows what is missing"
+
 
 class GroupListing(msgspec.Struct, frozen=True):
     """One group in a list."""
@@ -125,7 +127,10 @@ class GroupInfo(msgspec.Struct, frozen=True):
 
     @property
     def lag(self) -> int:
-        """Records from the committed offset to the end, in all partitions where both are known."""
+        """Records from the committed offset to the end, in all partitions where that is known.
+
+        While it is not known of one, `health` is not `ok`.
+        """
         return sum(max(0, row.lag) for row in self.partitions)
 
     @classmethod

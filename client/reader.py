@@ -26,7 +26,7 @@ from ringlog.client.errors import ClientClosed, DeadlineExceeded, InvalidArgumen
 from ringlog.client.fetch_agent import Callback, FetchAgent
 from ringlog.client.fetcher import RESETS, Lost
 from ringlog.client.group.crew import Bell, Crew, serving
-from ringlog.client.group.group_health import health_in_group
+from ringlog.client.group.group_health import health_in_group, side_slots
 from ringlog.client.group.holding import Holding
 from ringlog.client.group.lists import ListCalls
 from ringlog.client.group.overseer import Overseer
@@ -312,12 +312,14 @@ class Reader(ListCalls, Positions):
         with self._changed:
             now_ms = monotonic_ms()
             late_ms = now_ms - self._config.fetch_max_wait_ms - PATIENCE_MS
-            slots, since_ms = self._fetcher.slots.values(), self._poller.last_record_ms
+            slots, since_ms = [*self._fetcher.slots.values()], self._poller.last_record_ms
+            slots += side_slots(self._group.core) if self._group is not None else ()
             failure = forked_error() if self._client.forked else self._agent.failure
             health = health_of(slots, failure, since_ms, late_ms)
             patience_ms = self._client.config.request_timeout_ms
             if self._group is not None:
-                health = health_in_group(self._group.core, health, now_ms)
+                away = self._client.session.out_of_reach
+                health = health_in_group(self._group.core, health, now_ms, away)
                 patience_ms = self._group.core.max_processing_ms
             if failure is None:
                 health = self._poller.deserializing.judge(health, now_ms, patience_ms)

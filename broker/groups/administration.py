@@ -31,6 +31,7 @@ from ringlog.client.group_admin_messages import (
     MemberDescription,
     ResetGroupRequest,
 )
+from ringlog.client.group_info import NO_END_HINT
 from ringlog.client.group_messages import (
     NO_OFFSET,
     CommittedPartition,
@@ -186,7 +187,7 @@ def _trouble(desk: Desk, group_id: str, key: PartitionKey, ledger: Ledger) -> tu
         )
     unknown = desk.ends.trouble(key)
     if unknown is not None:
-        return f"its leader does not say how far its log goes: {unknown.cause}", unknown.hint
+        return f"it is not known how far its log goes: {unknown.cause}", unknown.hint or NO_END_HINT
     return "", ""
 
 

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from ringlog.broker.groups.desk import Desk
 from ringlog.broker.groups.group import Group
 from ringlog.broker.groups.ledger import Ledger
-from ringlog.client.group_info import behind_end
+from ringlog.client.group_info import NO_END_HINT, behind_end
 
 
 class Health(NamedTuple):
@@ -48,10 +48,22 @@ def condition_of(group_id: str, group: Group, desk: Desk, subscribed: Iterable[s
             if pause.state == "stuck":
                 return pause
             waits = pause
-    for name in sorted(set(subscribed) - desk.topics().keys()):
-        why = f"topic {name!r}, which members subscribe to, does not exist"
-        return Health("stuck", why, f"ringlog topic create {name}: they read it then")
-    return waits
+    return _condition_of_topics(desk, sorted(set(subscribed))) or waits
+
+
+def _condition_of_topics(desk: Desk, names: list[str]) -> Health | None:
+    topics = desk.topics()
+    for name in names:
+        if name not in topics:
+            why = f"topic {name!r}, which members subscribe to, does not exist"
+            return Health("stuck", why, f"ringlog topic create {name}: they read it then")
+    for name in names:
+        for number in range(topics[name].partitions):
+            silence = desk.ends.lasting_trouble((topics[name].topic_uuid, number))
+            if silence is not None:
+                why = f"{name}-{number} cannot be read: {silence.cause}"
+                return Health("waiting", why, silence.hint or NO_END_HINT)
+    return None
 
 
 def _pause_of(name: str, ledger: Ledger, now_ms: int, ack_timeout_ms: int) -> Health:

@@ -53,6 +53,11 @@ ANEW_TIMEOUT_MS = 3_000
 GLANCE_MS = 1_500
 """How long somebody waits in `EndsBook.when_known`: time for a second and a third question."""
 
+LASTING_MS = 2_000
+"""So long a leader has been silent when that is more than an election."""
+
+_NO_LEADER = ErrorInfo(0, "nobody leads it", "")
+
 Key = tuple[bytes, int]
 """(topic UUID, partition)."""
 
@@ -94,8 +99,9 @@ LeadersOf = Callable[[str, bytes], Sequence[int | None]]
 class _Watched:
     """One partition."""
 
-    __slots__ = ("asked_of", "ends", "epoch", "error", "is_doubted", "listeners", "partition",
-                 "short_of", "starts", "told_end", "told_epoch", "topic", "uuid")  # fmt: skip
+    __slots__ = ("asked_of", "ends", "epoch", "error", "error_ms", "is_doubted", "listeners",
+                 "partition", "short_of", "starts", "told_end", "told_epoch", "topic",
+                 "uuid")  # fmt: skip
 
     def __init__(self, topic: str, uuid: bytes, partition: int) -> None:
         self.topic = topic
@@ -106,6 +112,8 @@ class _Watched:
         """Of the leader whose log `ends` and `starts` are of."""
         self.starts: EpochOffsets = ()
         self.error: ErrorInfo | None = None
+        self.error_ms = 0
+        """Since when there is one."""
         self.asked_of: int | None = None
         """Broker at which a question about it waits."""
         self.told_end: int | None = None
@@ -161,6 +169,13 @@ class EndsBook:
         """Why nothing newer is known, if that is so."""
         row = self._watched.get(key)
         return row.error if row is not None else None
+
+    def lasting_trouble(self, key: Key) -> ErrorInfo | None:
+        """The same, once it has lasted `LASTING_MS`."""
+        row = self._watched.get(key)
+        if row is None or self._clock.monotonic_ms() < row.error_ms + LASTING_MS:
+            return None
+        return row.error
 
     def end_below(self, key: Key, offset: int) -> int | None:
         """Where a watched partition ends, if that is below an `offset` that it had reached.
@@ -292,6 +307,7 @@ class EndsBook:
                 leader = leader_of(row.topic, row.key)
                 if leader is None:
                     is_leaderless = True
+                    self._note(row, _NO_LEADER)
                 else:
                     by_leader.setdefault(leader, []).append(row)
         for leader, rows in by_leader.items():
@@ -319,8 +335,8 @@ class EndsBook:
             partitions.append(
                 WatchedPartition(row.topic, row.uuid, row.partition, *ends, row.told_epoch)
             )
-        # What nothing is known of is not held up by what does not change.
-        wait_ms = WAIT_MS if all(row.ends is not None for row in rows) else 0
+        # What nothing is known of, or what failed, is not held up by what does not change.
+        wait_ms = WAIT_MS if all(row.ends and row.error is None for row in rows) else 0
 
         def answered(answer: Answer) -> None:
             self._answered(leader, rows, answer)
@@ -336,26 +352,27 @@ class EndsBook:
         waiting = [row for row in rows if row.asked_of == leader]
         for row in waiting:
             row.asked_of = None
-        pause_ms = PAUSE_MS
-        changed: list[_Watched] = []
+        told: dict[_Watched, PartitionEnds] = {}
         if isinstance(answer.body, WatchEndsResponse):
-            for found in answer.body.changed:
-                if not 0 <= found.index < len(rows):
-                    continue
-                row = rows[found.index]
-                row.error = found.error
-                if found.error is not None:
-                    pause_ms = FAILED_PAUSE_MS
-                elif self._learn(row, found):
-                    changed.append(row)
+            told = {
+                rows[one.index]: one for one in answer.body.changed if 0 <= one.index < len(rows)
+            }
+            for row in {*waiting, *told}:
+                self._note(row, told[row].error if row in told else None)
         else:
-            pause_ms = FAILED_PAUSE_MS
             for row in waiting:
-                row.error = ErrorInfo(0, str(answer.error), "")
-        self._ask_within(pause_ms)
+                self._note(row, ErrorInfo(0, str(answer.error), ""))
+        changed = [row for row, one in told.items() if one.error is None and self._learn(row, one)]
+        has_failed = answer.body is None or any(one.error is not None for one in told.values())
+        self._ask_within(FAILED_PAUSE_MS if has_failed else PAUSE_MS)
         for row in changed:
             for listener in tuple(row.listeners):
                 listener(row.key)
+
+    def _note(self, row: _Watched, error: ErrorInfo | None) -> None:
+        if row.error is None:
+            row.error_ms = self._clock.monotonic_ms()
+        row.error = error
 
     def _learn(self, row: _Watched, found: PartitionEnds) -> bool:
         before = (row.ends, row.epoch)

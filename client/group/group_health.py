@@ -7,6 +7,8 @@ Invariants:
     GH1 What somebody has to act on is told before what passes by itself.
 """
 
+from ringlog.client.errors import RinglogError
+from ringlog.client.fetch_slot import Slot
 from ringlog.client.group.core import GroupCore
 from ringlog.client.group.holding import Holding
 from ringlog.client.group.member import Health as Told
@@ -22,8 +24,18 @@ _LEFT_OUT = Told(
 )
 
 
-def health_in_group(core: GroupCore, reading: Health, now_ms: int) -> Health:
-    """Judge all of it; `reading` is what the partitions say that are read."""
+def side_slots(core: GroupCore) -> list[Slot]:
+    """Those that read retries and leases just now; in mode `shared` no others read."""
+    return [slot for one in core.holdings.values() if one.reading for slot in one.reading.slots]
+
+
+def health_in_group(
+    core: GroupCore, reading: Health, now_ms: int, out_of_reach: RinglogError | None = None
+) -> Health:
+    """Judge all of it; `reading` is what the partitions say that are read.
+
+    `out_of_reach`: why no broker is connected. Who fetches nothing just now hears it no other way.
+    """
     member = core.member
     told = member.health
     failure = member.failure
@@ -42,7 +54,11 @@ def health_in_group(core: GroupCore, reading: Health, now_ms: int) -> Health:
         why = "the group's coordinator has not let this member in yet"
         hint = "" if trouble is None else trouble.hint
         return reading._replace(state="waiting", why=trouble.cause if trouble else why, hint=hint)
-    return _health_of_held(core, reading, now_ms) if reading.state == "ok" else reading
+    if reading.state != "ok":
+        return reading
+    if out_of_reach is not None:
+        return reading._replace(state="waiting", why=out_of_reach.cause, hint=out_of_reach.hint)
+    return _health_of_held(core, reading, now_ms)
 
 
 def _health_of_held(core: GroupCore, reading: Health, now_ms: int) -> Health:

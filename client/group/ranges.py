@@ -107,6 +107,12 @@ class Reading:
         return bool(self.wanted or self.gone or self._slot)
 
     @property
+    def slots(self) -> list[Slot]:
+        """The one that reads what is wanted, unless it only has to pass what retention took."""
+        slot = self._slot if self.wanted else None
+        return [] if slot is None or isinstance(slot.trouble, OffsetOutOfRange) else [slot]
+
+    @property
     def is_looking(self) -> bool:
         """Whether there are still records to be looked at."""
         return any(one.attempt == LOOK for one in self.wanted)

@@ -33,6 +33,7 @@ def list_topics(bootstrap_servers: str | None, *, as_json: bool) -> None:
     """List the topics that hold dead letters, whose these are, and their number.
 
     Letters that were brought back count until they are purged; `show --pending` has the rest.
+    The number is `?`, in JSON null, while a partition of that topic does not answer.
     """
     with admin_of(bootstrap_servers) as admin:
         topics = [admin.describe_topic(name) for name in admin.list_topics()]
@@ -42,7 +43,8 @@ def list_topics(bootstrap_servers: str | None, *, as_json: bool) -> None:
         source, _, group_id = topic.config.get(DEAD_LETTER_OF, "").partition(":")
         if source:
             count = sum(max(0, row.high_watermark - row.log_start) for row in topic.partitions)
-            rows.append((topic.name, names.get(source), group_id, count))
+            is_known = all(row.error is None for row in topic.partitions)
+            rows.append((topic.name, names.get(source), group_id, count if is_known else None))
     if as_json:
         keys = ("topic", "source", "group_id", "letters")
         print_json([dict(zip(keys, row, strict=True)) for row in rows])
@@ -52,7 +54,10 @@ def list_topics(bootstrap_servers: str | None, *, as_json: bool) -> None:
         return
     print_table(
         ("dead-letter topic", "of topic", "group", "letters"),
-        [(name, source or "(deleted)", group, n) for name, source, group, n in rows],
+        [
+            (name, source or "(deleted)", group, "?" if n is None else n)
+            for name, source, group, n in rows
+        ],
     )
 
 

@@ -235,7 +235,8 @@ def _print_document(found: GroupInfo) -> None:
 
 def _title(found: GroupInfo) -> str:
     members = counted(len(found.members), "member")
-    return f"{found.group_id}: {found.state}, {members}, lag {found.lag}, {found.health}"
+    more = " or more" if any(row.lag < 0 for row in found.partitions) else ""
+    return f"{found.group_id}: {found.state}, {members}, lag {found.lag}{more}, {found.health}"
 
 
 def _progress(found: GroupInfo) -> tuple[list[str], list[list[object]]]:

@@ -7,6 +7,7 @@ import pytest
 from ringlog.client.errors import (
     GroupNotEmpty,
     InvalidArgument,
+    NoBrokerReachable,
     OffsetOutOfRange,
     OutcomeUnknown,
     UnknownGroup,
@@ -14,6 +15,7 @@ from ringlog.client.errors import (
 )
 from ringlog.client.group_admin_messages import DeleteGroupRequest, ResetGroupRequest
 from ringlog.client.messages import ListOffsetsRequest, Message
+from ringlog.client.replica_messages import WatchEndsRequest
 from ringlog.client.requests import Answer
 from ringlog.storage.record_codec import encode_batch
 from tests.unit.broker.core_bench import Bench
@@ -181,3 +183,24 @@ def test_a_reset_of_a_group_that_is_not_there_says_how_one_begins_there() -> Non
         desk.go(desk.calls.reset_group("new", TOPIC, "latest", force=False))
     with pytest.raises(UnknownGroup, match="then reset it"):
         desk.go(desk.calls.reset_group("new", TOPIC, {0: 1}, force=False))
+
+
+@pytest.mark.parametrize("has_member", [True, False])
+def test_a_group_is_not_ok_while_a_leader_is_silent(*, has_member: bool) -> None:
+    desk, user = with_group()
+    if not has_member:
+        user.beat(epoch=-1)
+    silence = NoBrokerReachable("it is gone")
+    desk.courier.refuse = lambda body: silence if isinstance(body, WatchEndsRequest) else None
+    for _ in range(9):
+        desk.bench.advance(1_000)
+    found = desk.go(desk.calls.describe_group(GROUP))
+    assert (found.health, "orders-0" in found.why, "it is gone" in found.why) == (
+        *("waiting", True, True),
+    )
+    assert not has_member or user.beat().health == "waiting"
+    assert not any(isinstance(body, ListOffsetsRequest) for body in desk.asked)
+    desk.courier.refuse = lambda _body: None
+    for _ in range(2):
+        desk.bench.advance(1_000)
+    assert desk.go(desk.calls.describe_group(GROUP)).health == "ok"

@@ -29,6 +29,7 @@ class Admin:
     letters: ClassVar[list[DeadLetter]] = []
     groups: ClassVar[list[tuple[str, str]]] = [("billing", "orders"), ("far", "other")]
     source_uuid: ClassVar[bytes] = b"\xaa"
+    silence: ClassVar[Busy | None] = None
 
     def __init__(self, servers: str | None, **settings: object) -> None:
         del servers, settings
@@ -45,8 +46,8 @@ class Admin:
     def describe_topic(self, name: str) -> SimpleNamespace:
         owner = {"ringlog.dead_letter_of": "aa:billing"} if name.endswith(".dlq") else {}
         partitions = [
-            SimpleNamespace(high_watermark=5, log_start=2),
-            SimpleNamespace(high_watermark=-1, log_start=-1),
+            SimpleNamespace(high_watermark=5, log_start=2, error=None),
+            SimpleNamespace(high_watermark=-1, log_start=-1, error=self.silence),
         ]
         topic_uuid = b"\xbb" if owner else self.source_uuid
         return SimpleNamespace(
@@ -107,6 +108,14 @@ def test_topics_of_dead_letters_are_listed_with_what_to_ask_for(
     assert [cell.strip() for cell in row.split("│")[1:-1]] == [
         *("orders.billing.dlq", "(deleted)", "billing", "3"),
     ]
+
+
+def test_letters_are_not_counted_without_a_partition(
+    admin: type[Admin], capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(admin, "silence", Busy("no leader"))
+    assert main(["dlq", "list", "--json"]) == Exit.DONE
+    assert json.loads(capsys.readouterr().out)[0]["letters"] is None
 
 
 def test_where_nothing_ever_failed_it_says_so(

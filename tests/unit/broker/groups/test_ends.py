@@ -5,6 +5,7 @@ from collections.abc import Callable, Sequence
 from ringlog.broker.groups.courier import OnAnswer
 from ringlog.broker.groups.ends import (
     FAILED_PAUSE_MS,
+    LASTING_MS,
     PAUSE_MS,
     WAIT_MS,
     Ends,
@@ -276,3 +277,21 @@ def test_ends_come_down_by_a_later_epoch_alone() -> None:
     assert not world.book.has_lost(key, ((1, 9),)), "that leader may be the only one there is"
     assert tell(PartitionEnds(0, 0, 8)) == (Ends(0, 8), -1), "an older version leads"
     assert world.book.end_of(key, 1) is None
+
+
+def test_a_partition_without_a_leader_is_in_trouble_until_one_answers() -> None:
+    world = World()
+    world.watch(0)
+    world.advance(1)
+    world.answer(PartitionEnds(0, 0, 5))
+    world.leaders[0] = None
+    world.advance(PAUSE_MS)
+    assert world.book.trouble((UUID, 0)) is not None
+    assert world.book.lasting_trouble((UUID, 0)) is None, "it may be an election"
+    world.advance(LASTING_MS)
+    assert world.book.lasting_trouble((UUID, 0)) == ErrorInfo(0, "nobody leads it", "")
+    world.leaders[0] = 1
+    world.advance(FAILED_PAUSE_MS)
+    assert world.asked[0][1].wait_ms == 0
+    world.answer()  # nothing has changed
+    assert world.book.trouble((UUID, 0)) is None

@@ -1,7 +1,7 @@
 """What somebody has to act on is told first."""
 
-from ringlog.client.errors import Busy, InvalidGroup
-from ringlog.client.group.group_health import health_in_group
+from ringlog.client.errors import Busy, InvalidGroup, OffsetOutOfRange
+from ringlog.client.group.group_health import health_in_group, side_slots
 from ringlog.client.group.listing import Listing
 from ringlog.client.group.member import Health as Told
 from ringlog.client.health import Health
@@ -73,3 +73,19 @@ def test_a_list_that_gets_no_verdict_is_told_until_one_comes() -> None:
     client.ack(records[1])
     world.run(100)
     assert "no verdict" not in health_in_group(core, OK, world.now_ms).why
+
+
+def test_no_connection_is_told_before_a_heartbeat_is_missed() -> None:
+    world, client = joined(3)
+    found = health_in_group(client.core, OK, world.now_ms, Busy("refused"))
+    assert (found.state, found.why) == ("waiting", "refused")
+
+
+def test_what_reads_a_retry_is_judged_too() -> None:
+    world, client = joined(3)
+    assert side_slots(client.core) == []
+    client.fail(client.take()[0], delay_ms=0)
+    world.run(100)
+    (slot,) = side_slots(client.core)
+    slot.trouble = OffsetOutOfRange("retention was faster")
+    assert side_slots(client.core) == []
