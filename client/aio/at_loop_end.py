@@ -12,6 +12,8 @@ Invariants:
     ALE3 Records that were open when a loop ended otherwise are told of, with their number.
     ALE4 `sys.exit` in a callback leaves the loop between two rounds, and behind the closing of
          ALE1 if that is near. Only the first does: the next would cut that closing short.
+    ALE5 To be listed here keeps no client alive, also where its work refers back to it: as by a
+         serializer that is a method of its owner.
 """
 
 import asyncio
@@ -152,6 +154,11 @@ def call_back(callback: Callable[[], object]) -> None:
         _ends[asyncio.get_running_loop()].exit_soon(error)
 
 
+def enlist(client: Closing, clients: Clients, work: AtWork) -> None:
+    """Have a client closed at the end of its loop. It has to keep `work` itself: see ALE5."""
+    clients[client] = weakref.proxy(work)
+
+
 def abandoned(client: Closing, clients: Clients, work: AtWork, flush: Flush | None = None) -> None:
     """The last reference to an open client goes (`__del__`), in whichever thread: see ALE2."""
     loop = work.loop
@@ -160,7 +167,8 @@ def abandoned(client: Closing, clients: Clients, work: AtWork, flush: Flush | No
     if loop.is_closed():
         _tell(client, work)
         return
-    clients[client], _leaving[client] = work, None
+    enlist(client, clients, work)
+    _leaving[client] = None
 
     def begin() -> None:
         if client in _leaving:

@@ -130,7 +130,7 @@ class AsyncConsumer(Reader):
         self._wanted = wanted
         """Topics to subscribe to before anything else is awaited."""
         self._subscribing = asyncio.Lock()
-        at_loop_end.members[self] = client
+        at_loop_end.enlist(self, at_loop_end.members, client)
 
     def __del__(self) -> None:
         if not getattr(self, "_closed", True):

@@ -120,7 +120,7 @@ class AsyncBatchProducer:
         self._client.attach(self._agent)
         batches = self._accumulator.live
         self._client.open_records = lambda: sum(one.taken() for one in batches if not one.done)
-        at_loop_end.producers[self] = self._client
+        at_loop_end.enlist(self, at_loop_end.producers, self._client)
 
     def __del__(self) -> None:
         if not getattr(self, "_closed", True):

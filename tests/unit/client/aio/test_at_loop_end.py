@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from ringlog.client import at_exit
+from ringlog.client import AsyncBatchProducer, AsyncConsumer, at_exit
 from ringlog.client.aio import at_loop_end
 from tests.looped import looped
 
@@ -165,6 +165,23 @@ def test_a_loop_is_not_kept() -> None:
         loop = asyncio.get_running_loop()
         at_loop_end.watch(loop)
         return weakref.ref(loop)
+
+    ended = asyncio.run(main())
+    gc.collect()
+    assert ended() is None
+
+
+@pytest.mark.parametrize("kind", [AsyncBatchProducer, AsyncConsumer])
+def test_a_client_is_not_kept_by_what_its_work_refers_to(
+    kind: type[AsyncBatchProducer | AsyncConsumer],
+) -> None:
+    """As by a serializer, or the loop's exception handler, that is a method of its owner."""
+
+    async def main() -> "weakref.ref[object]":
+        client = kind(bootstrap_servers="127.0.0.1:1")
+        vars(client._client)["owner"] = client
+        await client.close()
+        return weakref.ref(client)
 
     ended = asyncio.run(main())
     gc.collect()
