@@ -5,8 +5,8 @@ waits for more before it settles, and crash isolation keeps that back until it h
 requests, or how isolation ends.
 
 Invariants:
-    TM1 No record fails by its time while the application is starved: all time begins anew, and
-        `starved` asks for an end of isolation.
+    TM1 No record fails by its time while the application is starved, or was within that time:
+        all time begins anew, and `starved` asks for an end of isolation.
     TM2 Where that is refused, the next that is late fails.
 """
 
@@ -47,6 +47,8 @@ class Timing:
         """That of the record which was spared, until the coordinator has answered."""
         self.is_refused = False
         """Whether its answer was no."""
+        self._spares_until_ms = 0
+        """What is late before then was out while the application was starved."""
         self._is_heard = self._has_verdict = False
 
     def hear(self) -> None:
@@ -72,7 +74,11 @@ class Timing:
             is_asked: whether the application waits for more.
         """
         blocks = [(handed, block) for handed in busy for block in handed.blocks]
-        if self.is_isolating and is_asked:
+        is_starved = self.is_isolating and is_asked
+        if is_starved and self.starved is None:
+            self._spares_until_ms = now_ms + timeout_ms
+        # Also once isolation has ended, as by another member: the wait has used up the time.
+        if is_starved or now_ms < self._spares_until_ms:
             self._spare([block for _, block in blocks], now_ms, timeout_ms)
         lists: dict[Listing, list[tuple[Handed, Block]]] = {}
         for handed, block in blocks:

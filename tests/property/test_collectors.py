@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import Any, cast
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from ringlog.client import AsyncConsumer, Record, errors
@@ -122,6 +122,8 @@ async def collect(consumer: AsyncConsumer, count: int, *, iterates: bool) -> lis
     iterates=st.booleans(),
     fatal=st.sets(st.integers(0, 6), min_size=1, max_size=3),
 )
+# One member ends isolation just before the time of the other is up, which was kept short too.
+@example(seed=1065, mode="shared", members=2, max_attempts=1, iterates=True, fatal={0, 2, 3})
 def test_who_settles_at_a_count_gets_on_behind_crashes_and_nothing_is_parked(
     *, seed: int, mode: str, members: int, max_attempts: int, iterates: bool, fatal: set[int]
 ) -> None:

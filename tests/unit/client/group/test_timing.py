@@ -40,6 +40,28 @@ def test_the_time_of_who_is_starved_begins_anew(*, is_list: bool) -> None:
 
 
 @both_ways
+@pytest.mark.parametrize("gets_more", [False, True])
+def test_who_was_starved_is_spared_once_though_isolation_has_ended(
+    *, is_list: bool, gets_more: bool
+) -> None:
+    """Another member has ended it, or lots have a break."""
+    held = waiting(is_list=is_list)
+    assert not fails_at(held, 990)
+    held.timing.is_isolating, held.is_asked = False, not gets_more
+    assert (fails_at(held, 1_000), held.timing.starved) == (False, ZERO)
+    held.timing.starved = None
+    assert [fails_at(held, now_ms) for now_ms in (1_999, 2_000)] == [False, True]
+
+
+@both_ways
+def test_the_wait_for_the_answer_spares_nothing_again(*, is_list: bool) -> None:
+    held = waiting(is_list=is_list)
+    assert [fails_at(held, now_ms) for now_ms in (1_000, 1_050)] == [False, False]
+    held.timing.starved, held.timing.is_isolating = None, False
+    assert fails_at(held, 2_000)
+
+
+@both_ways
 def test_a_refusal_holds_for_the_next_that_is_late_and_no_longer(*, is_list: bool) -> None:
     held = waiting(is_list=is_list)
     held.timing.is_refused = True
