@@ -22,6 +22,11 @@ class _Amid:
     def __init__(self, method: Callable[..., Awaitable[None]]) -> None:
         self._method = method
 
+    def __getattribute__(self, name: str) -> object:
+        """Who finds it in its class, as `create_autospec` does, takes it for the function."""
+        method = super().__getattribute__("_method")
+        return method if name == "_method" else getattr(method, name)
+
     def __get__(self, instance: object, owner: type) -> Callable[..., Awaitable[None]]:
         method: Callable[..., Awaitable[None]] = self._method.__get__(instance, owner)
         error = sys.exception()

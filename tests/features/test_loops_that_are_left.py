@@ -173,6 +173,21 @@ def test_the_next_step_of_a_loop_acknowledges_what_its_body_has_polled(tmp_path:
         assert not consumer.ack(polled)
 
 
+def test_so_does_that_of_an_async_loop(tmp_path: Path) -> None:
+    async def work(address: str) -> None:
+        async with AsyncConsumer(
+            TOPIC, bootstrap_servers=address, group_id=GROUP, ack_policy="after"
+        ) as consumer:
+            records = aiter(consumer)
+            await anext(records)
+            (polled,) = await consumer.poll(PATIENCE_S, 1)
+            await anext(records)
+            assert not consumer.ack(polled)
+
+    with broker_with_topic(tmp_path, records=3) as address:
+        asyncio.run(work(address))
+
+
 def fail_in_a_generator(address: str) -> None:
     def records() -> Iterable[Record]:
         with member(address) as consumer:

@@ -2,6 +2,7 @@
 
 import asyncio
 import inspect
+from unittest.mock import create_autospec
 
 from ringlog.client import at_exit
 from ringlog.client.aio.amid import knows_its_error
@@ -28,3 +29,10 @@ async def test_it_is_heard_of_in_a_task_of_its_own_and_by_no_later_call() -> Non
         await closing.close()
     await closing.close()
     assert closing.heard == [error, error, None]
+
+
+@looped
+async def test_a_mock_of_it_is_awaited() -> None:
+    mock = create_autospec(Closing, instance=True)
+    await mock.close()
+    mock.close.assert_awaited_once()
