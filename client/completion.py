@@ -24,7 +24,7 @@ class Waiter(Protocol):
     """Somebody who waits: a lock that a thread holds, or a task's stand-in for one."""
 
     def release(self) -> None:
-        """Let them go on. Called once at most."""
+        """Let them go on. Called once at most, but for a task's where that was cut short."""
 
 
 class Completion:
@@ -45,6 +45,10 @@ class Completion:
         """End: wake whoever waits, run the callbacks."""
         assert not self.done, "it ends once"
         self.done = True
+        self.tell()
+
+    def tell(self) -> None:
+        """What `complete` does behind the end; again where that was cut short."""
         self.told = not self.callbacks
         self._wake()
         if self.told:
@@ -61,9 +65,9 @@ class Completion:
             self._wake()
 
     def _wake(self) -> None:
-        waiters, self.waiters = self.waiters, {}
-        for waiter in waiters:
+        for waiter in list(self.waiters):
             waiter.release()
+            self.waiters.pop(waiter, None)  # not before: see `tell`
 
     def wait(self, timeout: float | None, *, told: bool = False, again: bool = False) -> bool:
         """Wait until it has ended; interruptible. Returns whether it has.

@@ -9,6 +9,7 @@ Invariants:
 
 from ringlog.client.batch import Batch
 from ringlog.client.errors import (
+    ClientClosed,
     DeadlineExceeded,
     DeliveryUnknown,
     OutOfOrderSequence,
@@ -37,6 +38,11 @@ def lost_its_place(lane: Lane, acks: int) -> OutOfOrderSequence:
         "a leader that had lost what came before; they are definitely not stored",
         hint=f"send them again if their order does not matter{remedy}",
     )
+
+
+def cut_short() -> ClientClosed:
+    """A batch was on its way when a round was cut short, and cannot be sent again."""
+    return ClientClosed("the connection was closed: a signal handler raised amid the client's work")
 
 
 def outcome_unknown(error: RinglogError) -> DeliveryUnknown:

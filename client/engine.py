@@ -26,6 +26,7 @@ from ringlog.client.config import ClientConfig
 from ringlog.client.dialling import Dialled, unconnected
 from ringlog.client.errors import ClientClosed, ClientForked, RinglogError
 from ringlog.client.messages import Message
+from ringlog.client.metadata import MetadataCache
 from ringlog.client.pool import Answered, Close, Effect, Open, Send
 from ringlog.client.requests import AtLeader, Request, Route
 from ringlog.client.runtime import check_runtime
@@ -144,8 +145,8 @@ class Engine:
         """Begin with nothing open; `rng` is for jitter and choice of addresses."""
         check_runtime()
         self.config = config
-        rng = rng or new_rng()
-        self.session = Session(config, rng, client_version=__version__, transit=self._transit)
+        self._rng = rng or new_rng()
+        self.session = self._new_session(MetadataCache())
         self._agents: list[Agent] = []
         self._inbox: deque[Callable[[int], None]] = deque()
         self._effects: deque[Effect] = deque()
@@ -282,6 +283,11 @@ class Engine:
             self._ungreeted.discard(wire)
             self._unwatch(wire)
             wire.close(linger_ms)
+
+    def _new_session(self, known: MetadataCache) -> Session:
+        return Session(
+            self.config, self._rng, client_version=__version__, transit=self._transit, known=known
+        )
 
     def _end(self, error: RinglogError) -> None:
         """Answer everything, refuse what comes, close every connection."""

@@ -173,6 +173,11 @@ class Intake:
             topic.update(count, with_leader)
         return topic
 
+    def begin_anew(self) -> None:
+        """The client has a new session, and has forgotten all requests."""
+        self.agent.begin_anew()
+        self.looks.begin_anew()
+
     def health(self) -> Health:
         """What `BatchProducer.health` gives."""
         now_ms = monotonic_ms()

@@ -110,6 +110,15 @@ class LookUps:
 
     # -- the IO thread ----------------------------------------------------------------------
 
+    def begin_anew(self) -> None:
+        """A round was cut short, and what was asked is answered no more: ask again."""
+        for look in dict.fromkeys([*self.under_way.values(), *self._last.values()]):
+            if look.done:
+                look.tell()
+                continue
+            look.is_asked = False
+            self._ask(look, monotonic_ms())
+
     def _ask(self, look: LookUp, now_ms: int) -> None:
         if not look.is_asked:
             look.is_asked = True

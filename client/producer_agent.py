@@ -16,6 +16,7 @@ import contextlib
 import logging
 import random
 from collections.abc import Callable
+from functools import partial
 
 from ringlog.client.accumulator import Accumulator, Topic
 from ringlog.client.batch import Batch
@@ -87,13 +88,15 @@ class ProducerAgent:
         self._pace = Pace()
         self._now_ms = self._turn_wall_ms = 0
         """Of the last turn."""
-        self._core = ProducerCore(
+        self._new_core = partial(
+            ProducerCore,
             config,
             client.session.metadata,
             rng,
             backoff=Backoff(client.config.retry_backoff_ms, client.config.retry_backoff_max_ms),
             request_timeout_ms=client.config.request_timeout_ms,
         )
+        self._core = self._new_core()
 
     # -- any thread -------------------------------------------------------------------------
 
@@ -199,6 +202,19 @@ class ProducerAgent:
             if isinstance(effect, Ended):
                 self._ended(effect.batch, effect.base_offset, effect.error)
 
+    def begin_anew(self) -> None:
+        """A round was cut short, and the session is a new one: so is the core. Idempotent."""
+        accumulator, core = self._accumulator(), self._new_core()
+        for batch in list(accumulator.live):
+            _finish_begun(batch)
+            if batch.done:
+                accumulator.ended(batch)
+        accumulator.room.grant()
+        for ticket in accumulator.room.granted:
+            ticket.waiter.release()  # a task's, who may be told twice
+        core.take_over(self._core.lanes, accumulator.live)
+        self._core, self._seen_answers, self.watch.ending = core, -1, None
+
     def _produce(self, produce: Produce, now_ms: int) -> None:
         left_ms = min(
             (batch.deadline_ms - now_ms for batch in produce.batches),
@@ -290,6 +306,17 @@ class ProducerAgent:
     def _accumulator(self) -> Accumulator:
         assert self.accumulator is not None, "set by the producer before the first batch"
         return self.accumulator
+
+
+def _finish_begun(batch: Batch) -> None:
+    """Go through with an end that was cut short."""
+    for _, part in batch.parts:
+        _finish_begun(part)
+    is_amid_finish = batch.body is None and batch.owner is None
+    if batch.done:
+        batch.tell()
+    elif all(part.done for _, part in batch.parts) if batch.parts else is_amid_finish:
+        batch.finish(batch.base_offset, batch.error)
 
 
 def led(view: TopicView) -> list[int]:

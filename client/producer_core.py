@@ -24,14 +24,17 @@ Invariants:
         one is in, or is waited for no longer (`leader_watch`), from its first unfinished batch
         on. A partition that waits for its leader, or for an answer of it, holds up no other:
         one whose batch shares that answer goes on, as far as `lane` lets it (L6).
+    R6  Of a core that was cut short only the batches and the lanes' ids count. What may have left
+        goes again byte for byte, so that a broker knows it; the rest follows under a new epoch.
 """
 
 import random
-from collections.abc import Iterable
+from collections import deque
+from collections.abc import Iterable, Iterator
 
 from ringlog.client import leader_watch
 from ringlog.client.batch import Batch
-from ringlog.client.delivery_errors import lost_its_place
+from ringlog.client.delivery_errors import cut_short, lost_its_place
 from ringlog.client.errors import (
     RinglogError,
     error_from,
@@ -163,6 +166,31 @@ class ProducerCore(Outcomes):
         """A request ended."""
         self.outlets[produce.broker_id].on_ended(produce, answer, now_ms)
         self._answered(produce, answer, now_ms)
+
+    def take_over(self, lanes: dict[tuple[str, int], Lane], batches: Iterable[Batch]) -> None:
+        """Go on behind a core that was cut short anywhere (R6); `batches`: all, oldest first."""
+        self.lanes = lanes
+        for lane in lanes.values():
+            lane.open, lane.queue, lane.in_flight = None, deque(), []
+            lane.not_before_ms, lane.waits_for = 0, NO_LEADER
+            lane.new_epoch = self._config.enable_idempotence
+        for whole in batches:
+            lane = self._lane(whole.topic, whole.partition)
+            self._look[lane] = None
+            for batch in _undivided(whole):
+                batch.close()
+                batch.known, batch.outstanding, batch.carrier = True, False, None
+                batch.unknown = batch.sent_ms >= 0
+                (lane.in_flight if batch.unknown else lane.queue).append(batch)
+                self._set_deadline(lane, batch)
+                if batch.unknown and not self._may_repeat(lane):
+                    self._end(lane, batch, cut_short())
+
+    def _may_repeat(self, lane: Lane) -> bool:
+        """Whether what may be stored can go again as it is: see POU2."""
+        if self._config.enable_idempotence:
+            return lane.producer_id != NO_PRODUCER_ID
+        return self._config.wire_acks != 0
 
     def next_deadline_ms(self) -> int | None:
         """When `on_deadline`, or `turn`, wants to be called."""
@@ -362,3 +390,11 @@ class ProducerCore(Outcomes):
         size_bytes = batch.encode(columns, self._config.compression)
         self._effects.append(Closed(batch, size_bytes))
         return True
+
+
+def _undivided(batch: Batch) -> Iterator[Batch]:
+    """Itself, or those of its parts that have not ended, in order."""
+    for _, part in batch.parts:
+        yield from _undivided(part)
+    if not (batch.parts or batch.done):
+        yield batch

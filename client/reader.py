@@ -12,7 +12,6 @@ Invariants:
 
 import logging
 from collections.abc import Callable, Collection, Iterable, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
@@ -259,6 +258,8 @@ class Reader(ListCalls, Positions):
                 self._group.core.stock.list_size = 0
             yield from self._poller.fill(monotonic_ms() + MAX_WAIT_S * 1000)
         except ClientClosed:
+            if not self._closed:
+                raise  # nobody asked for this end
             return False
         return True
 
@@ -282,7 +283,7 @@ class Reader(ListCalls, Positions):
         core = group.core
         self._client.refuse_io_thread("run()")
         self._ack_last_list()
-        with suppress(ClientClosed):
+        try:
             while not crew.is_over:
                 with self._changed:
                     self._check_open()
@@ -294,6 +295,9 @@ class Reader(ListCalls, Positions):
                         yield Until(until_ms)
                 if not is_enough:
                     yield from self._poller.fill(until_ms, lambda: crew.is_over)
+        except ClientClosed:
+            if not self._closed:
+                raise  # as above
         if self._closed:
             # Perhaps by a handler, which nobody waits for: the program may end behind `run`.
             yield from self._await_end(monotonic_ms() + int(CLOSE_TIMEOUT_S * 1000))

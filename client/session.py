@@ -76,9 +76,10 @@ class Session:
         *,
         client_version: str,
         transit: Look = no_transit,
+        known: MetadataCache | None = None,
     ) -> None:
         self.config = config
-        self.metadata = MetadataCache()
+        self.metadata = known or MetadataCache()
         self.metadata_answers = 0
         """How many metadata answers were applied: a change means look again."""
         self._rng = rng

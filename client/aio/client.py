@@ -17,6 +17,8 @@ Invariants:
     AC4 Every wait ends with its deadline, a cancellation, or the end of the client.
     AC5 After a fork the child's copy refuses every call; it touches neither sockets nor loop.
     AC6 At most `CALLS_AT_ONCE` calls are under way; others wait in order, within their own time.
+    AC7 Nothing goes on from a round that was cut short, as by a signal handler that raises. A
+        producer begins anew; any other client ends at once, and the log says so.
 """
 
 import asyncio
@@ -43,11 +45,17 @@ from ringlog.client.engine import (
     monotonic_ms,
     request_of,
 )
-from ringlog.client.errors import DeadlineExceeded, InternalError, InvalidArgument, RinglogError
+from ringlog.client.errors import (
+    ClientClosed,
+    DeadlineExceeded,
+    InternalError,
+    InvalidArgument,
+    RinglogError,
+)
 from ringlog.client.messages import Message
 from ringlog.client.requests import Answer, Request, Route
 from ringlog.client.steps import Steps
-from ringlog.client.wires import Wire
+from ringlog.client.wires import Wire, WireMaker
 from ringlog.storage.types import Buffer
 
 T = TypeVar("T")
@@ -77,15 +85,20 @@ class AsyncClient(Engine):
         """Whether this is a child's copy of what the parent uses."""
         self.open_records: Callable[[], int] = int
         """How many its end would lose; a producer's."""
+        self.begin_anew: Callable[[], None] | None = None
+        """Takes them up again in a new session, whatever stands half done; a producer's."""
+        self._is_cut = False
+        """Whether a round was cut short (AC7), and nothing is put right yet."""
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._has_round = False
-        """Whether the loop will take a round soon."""
+        self._spare: asyncio.Handle | None = None
+        """Stands behind a round that comes soon: the loop forgets one that an exit strikes."""
         self._timer: asyncio.TimerHandle | None = None
         self._timer_ms = 0
         self._files: dict[Wire, tuple[int, int]] = {}
         self._dials: set[asyncio.Task[Dialled]] = set()
         self._left: asyncio.Future[None] | None = None
         """Done when what lingered at the end has left."""
+        self._calls: set[asyncio.Future[Answer]] = set()
         self._turns = asyncio.Semaphore(CALLS_AT_ONCE)
         _clients.add(self)
 
@@ -149,8 +162,9 @@ class AsyncClient(Engine):
             except TimeoutError:
                 return [Answer(error=self._no_turn(timeout_ms), sent=False) for _ in questions]
             timeout_ms = max(1, until_ms - monotonic_ms())
+        waiting = [asyncio.get_running_loop().create_future() for _ in questions]
         try:
-            waiting = [asyncio.get_running_loop().create_future() for _ in questions]
+            self._calls.update(waiting)
             for future, question in zip(waiting, questions, strict=True):
                 on_done = partial(_answered, future)
                 self.submit(request_of(question, on_done, timeout_ms=timeout_ms, retry=retry))
@@ -158,6 +172,7 @@ class AsyncClient(Engine):
             return [await future for future in waiting]
         finally:
             self._turns.release()
+            self._calls.difference_update(waiting)
 
     def _no_turn(self, timeout_ms: int) -> DeadlineExceeded:
         text = f"not sent within {timeout_ms} ms: {CALLS_AT_ONCE} earlier calls are under way"
@@ -227,16 +242,20 @@ class AsyncClient(Engine):
     # -- the loop -------------------------------------------------------------------------------
 
     def _soon(self) -> None:
-        if not self._has_round:
-            self._has_round = True
+        if self._spare is None:
             assert self._loop is not None, "it has started"
             self._loop.call_soon(self._round)
+            self._spare = self._loop.call_soon(self._round)
 
     def _round(self) -> None:
-        self._has_round = False
+        spare, self._spare = self._spare, None
+        if spare is not None:
+            spare.cancel()
         if self._failure is not None or self.forked:
             return
         try:
+            if self._is_cut:
+                self._put_right()
             now_ms = monotonic_ms()
             for address, wire in list(self._wires.items()):
                 self._receive(address, wire, now_ms)
@@ -248,7 +267,37 @@ class AsyncClient(Engine):
                 self._soon()
         except Exception as error:
             log.exception("the client %s failed", self.config.client_id)
+            self._is_cut = True
             self._end(InternalError(f"the client failed: {error!r}", hint="report it"))
+        except BaseException as error:
+            self._is_cut = True
+            if self.begin_anew is not None:
+                self._soon()
+                raise
+            closed = ClientClosed(
+                f"the client has ended: {error!r} was raised amid its work",
+                hint="take signals by loop.add_signal_handler, and Ctrl-C by asyncio.run",
+            )
+            log.error("%s: %s", self.config.client_id, closed)
+            self._end(closed)
+            raise
+
+    def _put_right(self) -> None:
+        """Behind a round that was cut short (AC7). Again, if this is."""
+        for wire in list(self._files):
+            self._unwatch(wire)
+        for address in [*self._wires, *self._probes]:
+            self._drop(address)
+        maker, self._maker = self._maker, WireMaker(self.config.connect_timeout_ms)
+        if maker.is_open and self._loop is not None and not self._loop.is_closed():
+            # A socket that was half made, or half closed, may hold up its context for ever.
+            aside(self._loop, maker.close, daemon=True)
+        if self.begin_anew is not None:
+            # No request so far is answered.
+            self._effects.clear()
+            self.session = self._new_session(self.session.metadata)
+            self.begin_anew()
+        self._is_cut = False
 
     def _arm(self, deadline_ms: int | None, now_ms: int) -> None:
         """Take a round at `deadline_ms`, or earlier."""
@@ -258,10 +307,11 @@ class AsyncClient(Engine):
             self._soon()
             return
         if self._timer is not None:
-            if self._timer_ms <= deadline_ms:
-                # That round comes in time, and arms the next.
+            if now_ms < self._timer_ms <= deadline_ms:
+                # That round comes in time, and arms the next. One that is due may be forgotten.
                 return
-            self._timer.cancel()
+            timer, self._timer = self._timer, None  # first: this may be cut short
+            timer.cancel()
         assert self._loop is not None, "it has started"
         self._timer_ms = deadline_ms
         self._timer = self._loop.call_later((deadline_ms - now_ms) / 1000, self._on_timer)
@@ -279,9 +329,10 @@ class AsyncClient(Engine):
         self._soon()
 
     def _unwatch(self, wire: Wire) -> None:
-        for file in self._files.pop(wire):
+        for file in self._files.get(wire, ()):
             if self._loop is not None and not self._loop.is_closed():
                 self._loop.remove_reader(file)
+        self._files.pop(wire, None)
 
     def _dial(self, address: str, token: object, in_vain: Sequence[str]) -> None:
         assert self._loop is not None, "it has started"
@@ -294,14 +345,18 @@ class AsyncClient(Engine):
         self._dials.discard(task)
         if self._failure is None:
             # By who cancels all tasks, as `asyncio.run` does before what is left gets closed.
-            found = (
-                Dialled(None, "the attempt was cancelled") if task.cancelled() else task.result()
-            )
+            # An exit that struck it has left the loop already, and would cut that closing short.
+            is_cut = task.cancelled() or not isinstance(task.exception(), Exception | None)
+            found = Dialled(None, "the attempt was cancelled") if is_cut else task.result()
             self.post(lambda now_ms: self._dialled(address, token, found, now_ms))
 
     def _end(self, error: RinglogError) -> None:
         """Give every resource back, too."""
+        if self._is_cut:
+            self._last_call(self._put_right)
         super()._end(error)
+        for future in self._calls:  # a session that was cut short has lost sight of some
+            _answered(future, Answer(error=error, lost=True), 0)
         for task in list(self._dials):
             task.cancel()
         if self._timer is not None:

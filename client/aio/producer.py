@@ -121,6 +121,7 @@ class AsyncBatchProducer:
         batches = self._accumulator.live
         self._client.open_records = lambda: sum(one.taken() for one in batches if not one.done)
         at_loop_end.enlist(self, at_loop_end.producers, self._client)
+        self._client.begin_anew = intake.begin_anew
 
     def __del__(self) -> None:
         if not getattr(self, "_closed", True):

@@ -4,18 +4,18 @@ Owns the twin of `client.waits.run`, and what stands for a consumer's lock in a 
 nothing.
 
 Invariants:
-    AWT1 Between two awaits no other task comes in between, so the lock locks nothing. It tells a
-        signal handler, or a `__del__`, that it came amid a call.
+    AWT1 Between two awaits no other task comes in between, so no task waits for the lock. It tells
+        a signal handler, or a `__del__`, that it came amid a call.
     AWT2 A cancellation is raised where the call waits, so that whatever it holds is given back.
 """
 
 import inspect
-import types
 from typing import Protocol
 
 from ringlog.client.aio.waiting import Crowd
 from ringlog.client.config import refuse_unrun
 from ringlog.client.engine import Question, monotonic_ms
+from ringlog.client.monitor import Monitor
 from ringlog.client.requests import Answer
 from ringlog.client.steps import Ask
 from ringlog.client.waits import T, Told, Until, Waits
@@ -30,30 +30,12 @@ class AsyncCaller(Protocol):
         """Send requests side by side; `answers[i]` is to question i."""
 
 
-class LoopChanged:
-    """See `client.waits.Changed`."""
+class LoopChanged(Monitor):  # type: ignore[misc]  # see there
+    """See `client.waits.Changed`. A count in Python would stay raised where an exit strikes."""
 
     def __init__(self) -> None:
+        super().__init__()
         self.crowd = Crowd()
-        self._entered = 0
-
-    @property
-    def is_mine(self) -> bool:
-        """Whether somebody is amid a call: see AWT1."""
-        return self._entered > 0
-
-    def __enter__(self) -> bool:
-        self._entered += 1
-        return True
-
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: types.TracebackType | None,
-        /,
-    ) -> None:
-        self._entered -= 1
 
     def notify_all(self) -> None:
         """Say that something has changed."""
@@ -61,11 +43,14 @@ class LoopChanged:
 
     async def word(self, until_ms: int) -> None:
         """Wait for a change; others may call meanwhile."""
-        entered, self._entered = self._entered, 0
         try:
-            await self.crowd.wait(max(0, until_ms - monotonic_ms()) / 1000)
+            try:
+                self.release()
+                await self.crowd.wait(max(0, until_ms - monotonic_ms()) / 1000)
+            finally:
+                self._take_back()
         finally:
-            self._entered = entered
+            self._take_back()  # an exit may have come amid the first
 
     def wait(self, timeout: float | None = None) -> bool:
         """Is never called: `run` awaits the word."""
@@ -80,9 +65,7 @@ async def run(client: AsyncCaller, changed: LoopChanged, waits: Waits[T]) -> T:
             try:
                 got = await _wait(client, changed, wanted)
             except GeneratorExit:
-                # The loop is gone: there is nothing to wait by.
-                waits.close()
-                raise
+                raise  # the loop is gone: there is nothing to wait by
             except BaseException as error:  # noqa: BLE001 raised where it was yielded
                 wanted = waits.throw(error)
             else:
@@ -90,6 +73,8 @@ async def run(client: AsyncCaller, changed: LoopChanged, waits: Waits[T]) -> T:
     except StopIteration as end:
         result: T = end.value
         return result
+    finally:
+        waits.close()  # also for an exit that strikes between two steps: it may hold the lock
 
 
 async def _wait(client: AsyncCaller, changed: LoopChanged, wanted: Ask | Until | Told) -> object:

@@ -1,0 +1,188 @@
+"""An exit at each place of the asyncio clients' work, and a loop that is run again behind it."""
+
+import asyncio
+import contextlib
+import itertools
+import os
+from collections.abc import Coroutine, Iterator
+
+import pytest
+
+from ringlog.client import AsyncBatchProducer, AsyncConsumer, AsyncDelivery
+from ringlog.client.aio.client import AsyncClient
+from ringlog.client.config import ClientConfig
+from ringlog.client.errors import ClientClosed, DeliveryUnknown, OutOfOrderSequence
+from ringlog.client.messages import (
+    ApiKey,
+    InitProducerIdRequest,
+    ProduceRequest,
+    ProduceResponse,
+    ProduceResult,
+)
+from ringlog.client.requests import ANY_BROKER
+from ringlog.storage.record_batch import check_batch
+from tests.unit.client.scripted_broker import ScriptedBroker
+from tests.unit.client.test_ctrl_c_anywhere import is_cut
+
+STEP = 29
+"""Each place costs a connection or two. After a change of the round, try 1."""
+PATIENCE_S = 10
+
+
+class SequenceBroker(ScriptedBroker):
+    """Stores a batch once, and none behind a gap."""
+
+    def __init__(self) -> None:
+        super().__init__({"t": 1})
+        self._offsets: dict[tuple[int, int, int], int] = {}
+        self._next: dict[tuple[int, int], int] = {}
+
+    def _produce(self, body: ProduceRequest, frames: list[bytes]) -> ProduceResponse:
+        results = []
+        for row, frame in zip(body.partitions, frames, strict=True):
+            header = check_batch(frame, max_bytes=1 << 20)
+            who, sequence = (header.producer_id, header.producer_epoch), header.base_sequence
+            if sequence == self._next.get(who, 0):
+                stored = super()._produce(ProduceRequest(1, 0, [row]), [frame])
+                self._offsets[*who, sequence] = stored.results[0].base_offset
+                self._next[who] = sequence + header.record_count
+            offset = self._offsets.get((*who, sequence), -1)
+            error = OutOfOrderSequence("a gap").info() if offset < 0 else None
+            results.append(ProduceResult(offset, 0, error))
+        return ProduceResponse(results)
+
+
+@pytest.fixture
+def loop() -> Iterator[asyncio.AbstractEventLoop]:
+    with asyncio.Runner() as runner:
+        yield runner.get_loop()
+
+
+def finish(loop: asyncio.AbstractEventLoop, call: Coroutine[object, None, object]) -> None:
+    loop.run_until_complete(asyncio.wait_for(call, PATIENCE_S))
+
+
+def is_struck(
+    place: int, loop: asyncio.AbstractEventLoop, call: Coroutine[object, None, object]
+) -> bool:
+    """Interrupt a task or the rounds beside it; a task that lives comes to its end by itself."""
+    task = loop.create_task(call)
+    task.add_done_callback(lambda _: loop.stop())
+    was_cut = is_cut(place, loop.run_forever)
+    if was_cut:
+        timer = loop.call_later(PATIENCE_S, loop.stop)
+        loop.run_forever()
+        timer.cancel()
+    assert task.done(), place
+    with contextlib.suppress(KeyboardInterrupt):
+        task.result()
+    return was_cut
+
+
+async def send(producer: AsyncBatchProducer, sent: dict[bytes, AsyncDelivery]) -> None:
+    for _ in range(5):
+        value = os.urandom(8)
+        sent[value] = await producer.send("t", value)
+    await producer.flush()
+
+
+@pytest.mark.parametrize("is_warm", [False, True])
+def test_a_producer_stores_every_record_once_and_in_order(
+    loop: asyncio.AbstractEventLoop, *, is_warm: bool
+) -> None:
+    with SequenceBroker() as broker:
+        for place in itertools.count(0, STEP):
+            producer = AsyncBatchProducer(broker.address, batch_size=2, connect_timeout_ms=300)
+            sent: dict[bytes, AsyncDelivery] = {}
+            if is_warm:
+                finish(loop, send(producer, sent))
+            was_cut = is_struck(place, loop, send(producer, sent))
+            finish(loop, send(producer, sent))
+            finish(loop, producer.close())
+            values = broker.values("t")
+            assert [value for value in values if value in sent] == list(sent), place
+            for value, one in sent.items():
+                assert values[one.batch.offset_of(one.index)] == value, place
+            if not was_cut:
+                break
+    assert place > 300
+
+
+def test_a_consumer_goes_on_or_says_why_it_has_ended(
+    loop: asyncio.AbstractEventLoop, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def read(consumer: AsyncConsumer) -> None:
+        with contextlib.suppress(ClientClosed):
+            async for record in consumer:
+                if record.offset == 2:
+                    return
+            pytest.fail("it has ended without a word")
+
+    with ScriptedBroker({"t": 1}) as broker:
+        broker.fill("t", 0, 3)
+        for place in itertools.count(0, STEP):
+            consumer = AsyncConsumer(
+                "t",
+                bootstrap_servers=broker.address,
+                auto_offset_reset="earliest",
+                connect_timeout_ms=300,
+            )
+            was_cut = is_struck(place, loop, read(consumer))
+            assert not consumer._word.is_mine, place
+            finish(loop, consumer.close())
+            if not was_cut:
+                break
+    assert "add_signal_handler" in caplog.text
+
+
+def cut(_now_ms: int = 0) -> None:
+    raise SystemExit
+
+
+def test_a_producer_that_is_closed_at_once_ends_what_its_core_had_in_hand(
+    loop: asyncio.AbstractEventLoop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with SequenceBroker() as broker:
+        producer = AsyncBatchProducer(broker.address)
+        sent: dict[bytes, AsyncDelivery] = {}
+        # The core has ended the batch, and nobody has heard of it.
+        monkeypatch.setattr(producer._agent, "_note", lambda *_: cut())
+        task = loop.create_task(send(producer, sent))
+        with pytest.raises(SystemExit):
+            loop.run_until_complete(task)
+        producer._client.end(ClientClosed("closed"))
+        loop.run_until_complete(asyncio.wait([task], timeout=PATIENCE_S))
+        assert {type(one.batch.error) for one in sent.values()} == {DeliveryUnknown}
+        finish(loop, producer.close())
+
+
+def test_without_sequences_and_answers_nothing_is_sent_twice(
+    loop: asyncio.AbstractEventLoop,
+) -> None:
+    with ScriptedBroker({"t": 1}) as broker:
+        producer = AsyncBatchProducer(broker.address, acks=0, enable_idempotence=False)
+        finish(loop, send(producer, {}))
+        broker.script = lambda request, _: "drop" if request.api_key == ApiKey.PRODUCE else None
+        delivery = loop.run_until_complete(producer.send("t", b"once"))
+        while delivery.batch.sent_ms < 0:
+            finish(loop, asyncio.sleep(0))
+        producer._client.post(cut)
+        with pytest.raises(SystemExit):
+            loop.run_forever()
+        with pytest.raises(DeliveryUnknown, match="signal handler"):
+            finish(loop, delivery.result())
+        finish(loop, producer.close())
+
+
+def test_a_call_that_the_round_had_in_hand_is_answered(
+    loop: asyncio.AbstractEventLoop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with ScriptedBroker({}) as broker:
+        client = AsyncClient(ClientConfig((broker.address,)))
+        monkeypatch.setattr(client.session, "submit", lambda *_: cut())
+        task = loop.create_task(client.call(ANY_BROKER, InitProducerIdRequest()))
+        with pytest.raises(SystemExit):
+            loop.run_until_complete(task)
+        loop.run_until_complete(asyncio.wait([task], timeout=PATIENCE_S))
+        assert isinstance(task.result().error, ClientClosed)
+        finish(loop, client.close())
