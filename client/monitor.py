@@ -1,4 +1,4 @@
-"""The lock of a consumer whose calls block, and the word that something it guards has changed.
+"""The lock of a consumer, and the word that something it guards has changed.
 
 Owns the lock and who waits for the word. Must not know what is guarded.
 

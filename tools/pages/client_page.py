@@ -61,7 +61,8 @@ the variable `RINGLOG_BOOTSTRAP_SERVERS`, then 127.0.0.1:5555.
   that is left, a cancellation), records have 30 seconds, and 5 after Ctrl-C. A cancelled block
   waits for the first second only: the rest passes in the background, as for what nobody closed.
   In asyncio take signals by `loop.add_signal_handler`, and Ctrl-C by `asyncio.run`: a handler of
-  `signal.signal` that raises can strike amid a client's work, and open records may be lost then.
+  `signal.signal` that raises can make asyncio forget a task, and hang. A producer that it strikes
+  connects anew and goes on; any other client ends with `ClientClosed`, a member as in a crash.
 - **What nobody closed** delivers what was sent at the end of the program, for 30 seconds at most,
   and leaves its group; so it is in children of `multiprocessing`, and at the end of `asyncio.run`.
   An event loop that is closed by hand loses what is open, and the log says how many records. A

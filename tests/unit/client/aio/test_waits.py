@@ -95,7 +95,8 @@ async def test_a_cancellation_is_raised_where_it_waits() -> None:
 
     def call() -> Waits[None]:
         try:
-            yield Until(monotonic_ms() + 60_000)
+            with changed:
+                yield Until(monotonic_ms() + 60_000)
         except BaseException as error:
             seen.append(type(error))
             raise
@@ -126,18 +127,19 @@ async def test_an_error_of_a_told_coroutine_may_be_caught() -> None:
 
 
 def test_a_loop_that_is_gone_ends_the_call() -> None:
-    ended: list[bool] = []
+    changed, ended = LoopChanged(), list[bool]()
 
     def call() -> Waits[None]:
         try:
-            yield Until(monotonic_ms() + 60_000)
+            with changed:
+                yield Until(monotonic_ms() + 60_000)
         finally:
             ended.append(True)
 
     loop = asyncio.new_event_loop()
 
     async def begin() -> None:
-        task = go(call())
+        task = go(call(), changed)
         running = asyncio.ensure_future(task)
         await asyncio.sleep(0)
         running.cancel()
@@ -150,16 +152,17 @@ def test_a_loop_that_is_gone_ends_the_call() -> None:
 
 @looped
 async def test_closing_the_awaiting_coroutine_closes_the_call() -> None:
-    ended: list[bool] = []
+    changed, ended = LoopChanged(), list[bool]()
 
     def call() -> Waits[None]:
         try:
-            yield Until(monotonic_ms() + 60_000)
+            with changed:
+                yield Until(monotonic_ms() + 60_000)
         finally:
             ended.append(True)
             yield Told(print)
 
-    going = go(call())
+    going = go(call(), changed)
     going.send(None)
     with pytest.raises(RuntimeError):
         going.close()
