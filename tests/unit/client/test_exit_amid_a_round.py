@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import gc
 import itertools
 import os
 from collections.abc import Coroutine, Iterator
@@ -27,6 +28,11 @@ from tests.unit.client.test_ctrl_c_anywhere import is_cut
 STEP = 29
 """Each place costs a connection or two. After a change of the round, try 1."""
 PATIENCE_S = 10
+
+# A socket or a coroutine that is struck as it is made is left to the garbage collector.
+pytestmark = pytest.mark.filterwarnings(
+    "ignore:unclosed:ResourceWarning", "ignore:coroutine .* was never awaited:RuntimeWarning"
+)
 
 
 class SequenceBroker(ScriptedBroker):
@@ -56,6 +62,7 @@ class SequenceBroker(ScriptedBroker):
 def loop() -> Iterator[asyncio.AbstractEventLoop]:
     with asyncio.Runner() as runner:
         yield runner.get_loop()
+    gc.collect()  # here, and not in another test
 
 
 def finish(loop: asyncio.AbstractEventLoop, call: Coroutine[object, None, object]) -> None:
