@@ -106,9 +106,8 @@ def check_function(name: str, value: object, *, awaited: bool = False) -> None:
         InvalidArgument: saying what `name` is instead.
     """
     if not callable(value):
-        raise InvalidArgument(
-            f"{name} is {value!r}, not a function", hint="give the function itself: f, not f()"
-        )
+        hint = "give a function, without calling it: f or a lambda, not f()"
+        raise InvalidArgument(f"{name} is {value!r}, not a function", hint=hint)
     if not awaited and _is_coroutine_function(value):
         raise InvalidArgument(
             f"{name} is a coroutine function, and nobody would await it", hint="give one with `def`"

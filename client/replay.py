@@ -131,7 +131,8 @@ def _check_bound(name: str, bound: object) -> None:
             check_number(f"{name}[{partition}]", offset, 0, 2**63 - 1)
     elif isinstance(bound, bool) or not isinstance(bound, int | None):
         raise InvalidArgument(
-            f"{name} is {bound!r}", hint="give offsets by partition, one timestamp in ms, or None"
+            f"{name} is {bound!r}",
+            hint="give offsets by partition, None, or a time as an integer: int(seconds * 1000)",
         )
     elif bound is not None:
         check_number(name, bound, 0, MAX_TIMESTAMP_MS)

@@ -35,7 +35,7 @@ from ringlog.tools.bench.spread import Spread
 from ringlog.tools.bench.watch import given_up_by
 from ringlog.tools.cli.exits import exit_of, one_line
 from ringlog.tools.cli.options import json_option
-from ringlog.tools.cli.output import print_json, print_table, say, show_steps
+from ringlog.tools.cli.output import counted, print_json, print_table, say, show_steps
 from ringlog.tools.failed_process import ProcessFailed
 from ringlog.tools.foreground import end_at_once, is_interrupted
 
@@ -439,7 +439,8 @@ def _print_comparison(figures: Comparison) -> None:
             )
             for side in figures.sides
         ],
-        title=f"{figures.runs} runs of {figures.records:,} records of {figures.value_bytes} bytes, "
+        title=f"{counted(figures.runs, 'run')} of {figures.records:,} records "
+        f"of {figures.value_bytes} bytes, "
         f"{figures.what}; load average {figures.load_average:.1f}",
     )
     for name, settings in figures.settings.items():

@@ -24,7 +24,7 @@ from ringlog.tools.cli.consume_group import read_as_member
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.json_records import json_record
 from ringlog.tools.cli.options import BOOTSTRAP_TIMEOUT_MS, bootstrap_option, bytes_from
-from ringlog.tools.cli.output import bar, json_line, refuse_unread, visible_bytes
+from ringlog.tools.cli.output import bar, json_line, refuse_unread, say, visible_bytes
 from ringlog.tools.cli.waiting import LOOK_EVERY_S, waits_told
 
 POLL_S = 0.5
@@ -118,6 +118,8 @@ def command(  # noqa: PLR0913  one parameter per option
         steps = _Steps(write)
         with waits_told(lambda: _waits_at(consumer, steps), lambda: _why(consumer)):
             _copy(consumer, steps.write, max_records, bootstrap_servers, until_end=until_end)
+    if until_end and not (from_beginning or steps.count) and offset is None:
+        say("nothing was read: it began at the end; add --from-beginning for what is there")
     return Exit.DONE
 
 

@@ -151,8 +151,9 @@ def redrive(
             f"{counted(found.redriven, 'record')} {verb}; left out: {found.unmatched}, "
             f"back before: {found.already}"
         )
-        if found.unmatched and not found.redriven and match and re.escape(match) != match:
-            say("--match is a regular expression: ( ) [ ] ? and their like need a \\ before them")
+        is_in_vain = found.unmatched and not (found.redriven or found.already or found.refused)
+        if is_in_vain and match and re.escape(match) != match:
+            say("--match is a regular expression: to find ( ) [ ] ? themselves, put a \\ before")
         if found.redriven:
             _tell_of_others(admin, topic, group_id, "would get" if dry_run else "get")
     if found.refused:

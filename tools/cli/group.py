@@ -13,9 +13,12 @@ import click
 import msgspec
 from rich.console import Console
 from rich.live import Live
+from rich.table import Table
+from rich.text import Text
 
 from ringlog.client import Admin, UnknownGroup
 from ringlog.client.arguments import is_too_early
+from ringlog.client.engine import wall_ms
 from ringlog.client.group.group_config import WORDS_FOR_OFF, group_settings
 from ringlog.client.group_admin_calls import ResetTarget
 from ringlog.client.group_info import GroupInfo, GroupProgress
@@ -26,7 +29,15 @@ from ringlog.tools.cli.options import (
     json_option,
     settings_from,
 )
-from ringlog.tools.cli.output import counted, print_json, print_table, say, table_of
+from ringlog.tools.cli.output import (
+    counted,
+    print_json,
+    print_table,
+    say,
+    table_of,
+    time_text,
+    visible,
+)
 
 _WHOLE = ("earliest", "latest")
 _COLUMNS = ("partition", "owner", "committed", "end", "lag")
@@ -222,7 +233,15 @@ def _screen(*, as_json: bool) -> Iterator[Callable[[GroupInfo], None]]:
         yield _print_document if as_json else _print_progress
         return
     with Live(console=console, auto_refresh=False) as live:
-        yield lambda found: live.update(table_of(*_progress(found), _title(found)), refresh=True)
+        yield lambda found: live.update(_live_table(found), refresh=True)
+
+
+def _live_table(found: GroupInfo) -> Table:
+    """With its time: it stays on the screen while no broker answers."""
+    table = table_of(*_progress(found), _title(found))
+    lines = [f"as of {time_text(wall_ms())}", *_troubles(found)]
+    table.caption, table.caption_justify = Text("\n".join(map(visible, lines))), "left"
+    return table
 
 
 def _print_progress(found: GroupInfo) -> None:

@@ -36,7 +36,7 @@ from ringlog.client.producer_config import Acks
 from ringlog.tools.cli.exits import Exit, exit_of, one_line
 from ringlog.tools.cli.lines import records_of
 from ringlog.tools.cli.options import BOOTSTRAP_TIMEOUT_MS, bootstrap_option, bytes_from
-from ringlog.tools.cli.output import bar, say, without_warnings
+from ringlog.tools.cli.output import bar, counted, say, without_warnings
 from ringlog.tools.cli.waiting import waits_told
 from ringlog.tools.foreground import last_word
 
@@ -264,7 +264,8 @@ def _report(
     if error is None:
         if not quiet:
             rate = ledger.stored / seconds if seconds else 0.0
-            say(f"{ledger.stored} records to {topic} in {seconds:.2f} s ({rate:,.0f}/s)")
+            records = counted(ledger.stored, "record")
+            say(f"{records} to {topic} in {seconds:.2f} s ({rate:,.0f}/s)")
         return Exit.DONE
     if not ledger.sent and not interrupted:
         raise error

@@ -211,6 +211,17 @@ def test_a_partition_at_its_end_is_paused_so_that_late_records_hold_nobody_up(
     assert len(log.made[0].paused) == 3
 
 
+def test_who_begins_at_the_end_and_ends_there_is_told(
+    log: type[Log], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    said: list[str] = []
+    monkeypatch.setattr("ringlog.tools.cli.consume.say", said.append)
+    log.partitions = {0: []}
+    assert (main(ALL), said) == (Exit.DONE, [])
+    assert main(("consume", "t", "--until-end")) == Exit.DONE
+    assert "add --from-beginning" in said[0]
+
+
 def test_nothing_to_read_ends_at_once(log: type[Log], output: Captured) -> None:
     log.partitions = {0: [], 1: []}
     assert main(ALL) == Exit.DONE

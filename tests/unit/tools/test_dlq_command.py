@@ -167,6 +167,9 @@ def test_a_reason_that_was_copied_into_match_gets_a_hint(
     for match, is_hinted in (("KeyError('item')", True), ("other", False)):
         assert main(["dlq", "redrive", "orders", "billing", "--match", match]) == Exit.DONE
         assert ("regular expression" in capsys.readouterr().err) == is_hinted
+    none = msgspec.structs.replace(none, already=1)
+    assert main(["dlq", "redrive", "orders", "billing", "--match", "a|b"]) == Exit.DONE
+    assert "regular expression" not in capsys.readouterr().err, "it may have found that one"
 
 
 def test_a_redrive_that_had_to_stop_fails_and_says_why(

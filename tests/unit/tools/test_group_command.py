@@ -225,6 +225,8 @@ def test_watching_on_a_terminal_overwrites_the_table(monkeypatch: pytest.MonkeyP
     monkeypatch.setenv("TERM", "xterm")
     line_up = b"\x1b[1A"
     assert [line_up in one for one in watched(monkeypatch)] == [False, True, True]
+    shown = watched(monkeypatch)[0]
+    assert (b"as of 2" in shown, b"no room" in shown) == (True, True)
     assert b"\x1b" not in watched(monkeypatch, "--json")[-1]
 
 
