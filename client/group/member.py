@@ -7,7 +7,8 @@ be held from now on. Must not know records, offsets or how a partition is read.
     state       left when
     OUT         `join` is called
     JOINING     the coordinator lets it in, or refuses it for good
-    IN          `leave` is called, or the coordinator knows it no more: JOINING under a new id
+    IN          `leave` is called, a heartbeat is refused for good, or the coordinator knows it
+                no more: JOINING under a new id
     LEAVING     the goodbye is answered: OUT
 
 Invariants:
@@ -171,7 +172,7 @@ class Member:
         self.trouble: RinglogError | None = None
         """Why the last heartbeat failed; None: it did not."""
         self.failure: RinglogError | None = None
-        """Why it is OUT without having left."""
+        """Why it left without being told to."""
         self.hanging: Hanging | None = None
         """Set while no handler of this member ends."""
         self.topics: tuple[str, ...] = ()
@@ -434,7 +435,7 @@ class Member:
             if self.state is MemberState.IN:
                 self._events.append(AllLost(error.cause))
             self.failure = error
-            self._go_out()
+            self.leave()  # else its partitions wait for the session's end, and an attempt counts
             return
         self._failed += 1
         self._not_before_ms = now_ms + self._backoff.pause_ms(self._failed, self._rng)
