@@ -52,7 +52,7 @@ class ClientConfig:
     retry_backoff_max_ms: int = 1_000
     """Longest pause before a retry."""
     metadata_max_age_ms: int = 300_000
-    """Metadata of topics in use is asked for again after this."""
+    """Metadata of each topic that was used is asked for again after this, until it is deleted."""
 
     def __post_init__(self) -> None:
         """Check every number and name. Raises InvalidArgument."""

@@ -142,7 +142,7 @@ class ProducerAgent:
         if (limit_bytes := session.max_message_bytes) is not None:
             self.max_message_bytes = core.max_message_bytes = limit_bytes
         self.is_connected = limit_bytes is not None
-        if session.metadata_answers != self._seen_answers:
+        if has_news := session.metadata_answers != self._seen_answers:
             self._seen_answers = session.metadata_answers
             for topic in list(self._topics.values()):
                 self._update(topic, session.metadata.topic(topic.name))
@@ -154,6 +154,8 @@ class ProducerAgent:
         core.turn(now_ms, self._turn_wall_ms)
         for effect in core.take_effects():
             self._execute(effect, now_ms)
+        if has_news:
+            core.forget_deleted()
         return core.next_deadline_ms()
 
     def _execute(self, effect: Effect, now_ms: int) -> None:

@@ -26,6 +26,8 @@ Invariants:
         one whose batch shares that answer goes on, as far as `lane` lets it (L6).
     R6  Of a core that was cut short only the batches and the lanes' ids count. What may have left
         goes again byte for byte, so that a broker knows it; the rest follows under a new epoch.
+    R7  The lane of a deleted topic goes once it is empty. Lanes that are made later begin above its
+        epoch: the broker that called it deleted may have been behind, and the log remember.
 """
 
 import random
@@ -39,7 +41,7 @@ from ringlog.client.errors import (
     RinglogError,
     error_from,
 )
-from ringlog.client.lane import Lane
+from ringlog.client.lane import MAX_EPOCH, Lane
 from ringlog.client.metadata import NO_LEADER, MetadataCache
 from ringlog.client.produce_requests import Outlet
 from ringlog.client.producer_config import ProducerConfig
@@ -161,6 +163,15 @@ class ProducerCore(Outcomes):
                     self._want_metadata(lane)
             for carrier in leader_watch.given_up(lane, self._metadata, now_ms):
                 self._effects.append(Withdraw(carrier))
+
+    def forget_deleted(self) -> None:
+        """R7. Call when the metadata may have changed, and every effect is carried out."""
+        for lane in list(self.lanes.values()):
+            if self._metadata.topic(lane.topic) is None and not lane.unfinished:
+                del self.lanes[lane.topic, lane.partition]
+                if self._producer is not None and self._producer[0] == lane.producer_id:
+                    epoch = max(self._producer[1], lane.epoch + 1)
+                    self._producer = (lane.producer_id, epoch) if epoch <= MAX_EPOCH else None
 
     def on_produced(self, produce: Produce, answer: Answer, now_ms: int) -> None:
         """A request ended."""

@@ -18,8 +18,10 @@ from ringlog.client.errors import (
     DeliveryUnknown,
     InvalidTimestamp,
     PartitionDamaged,
+    UnknownTopic,
 )
 from ringlog.client.health import Health
+from ringlog.client.lane import MAX_EPOCH
 from ringlog.client.messages import (
     ApiKey,
     InitProducerIdResponse,
@@ -32,6 +34,7 @@ from ringlog.client.producer_agent import ProducerAgent
 from ringlog.client.producer_config import MIB, ProducerConfig
 from ringlog.client.producer_health import FAILURE_COUNTS_MS
 from ringlog.client.requests import ANY_BROKER, PATIENCE_MS
+from ringlog.storage.record_batch import read_header
 from ringlog.storage.types import NO_TIMESTAMP
 from tests.unit.client.session_world import Sent, SessionWorld
 
@@ -372,3 +375,40 @@ def test_a_large_request_gets_more_time_within_its_deadline(mib: int, timeout_ms
     world.give_id()
     assert delivery.batch.carrier is not None
     assert delivery.batch.carrier.timeout_ms == timeout_ms
+
+
+def tell_of_topic(world: World, error: BrokerError | None) -> None:
+    world.topic_errors = {} if error is None else {"t": error}
+    world.ask(ANY_BROKER, MetadataRequest(["t"]))
+    world.reply_metadata()
+    if error is None:
+        world.topics["t"] = Topic("t", 2, [0, 1])
+
+
+@pytest.mark.parametrize(("epoch", "then"), [(0, (7, 1)), (MAX_EPOCH, (8, 0))])
+def test_nothing_is_kept_of_a_deleted_topic_and_no_sequence_is_used_twice(
+    epoch: int, then: tuple[int, int]
+) -> None:
+    world = World()
+    world.send()
+    world.reply(world.take(ApiKey.INIT_PRODUCER_ID), InitProducerIdResponse(7, epoch))
+    world.reply(world.produced(), ProduceResponse([ProduceResult(0, 0)]))
+    tell_of_topic(world, UnknownTopic("gone"))
+    assert not world.agent._core.lanes
+    tell_of_topic(world, None)  # that broker was behind: the log knows the producer
+    world.send()
+    if epoch == MAX_EPOCH:
+        world.reply(world.take(ApiKey.INIT_PRODUCER_ID), InitProducerIdResponse(8, 0))
+    header = read_header(world.produced().frames[0])
+    assert (header.producer_id, header.producer_epoch, header.base_sequence) == (*then, 0)
+
+
+def test_a_batch_that_is_under_way_to_a_deleted_topic_ends() -> None:
+    world = World()
+    delivery = world.send()
+    world.give_id()
+    sent = world.produced()
+    tell_of_topic(world, UnknownTopic("gone"))
+    world.session.metadata_answers += 1  # in the same turn as its answer
+    world.reply(sent, ProduceResponse([ProduceResult(-1, 0, UnknownTopic("gone").info())]))
+    assert isinstance(delivery.exception(timeout=0), UnknownTopic)
