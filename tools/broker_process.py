@@ -18,6 +18,7 @@ from pathlib import Path
 
 from ringlog.broker.config_sources import PREFIX
 from ringlog.tools.failed_process import ProcessFailed
+from ringlog.tools.foreground import tie
 from ringlog.tools.loopback import HOST
 
 START_DEADLINE_S = 90.0
@@ -129,6 +130,7 @@ class BrokerProcess:
                 stderr=log,
                 # Ctrl-C in a terminal goes to the whole group: whoever started this ends it.
                 start_new_session=True,
+                preexec_fn=tie(),  # noqa: PLW1509 it takes no lock
             )
 
     def wait_until_ready(self, deadline_s: float = START_DEADLINE_S) -> None:

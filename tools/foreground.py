@@ -13,6 +13,7 @@ Invariants:
         may swallow.
     FG4 A main thread that began to wait as the signal came, and has not heard it, is woken.
     FG5 What has to be known of a block that is ended so is told first, if that can be done soon.
+    FG6 What is started with `tie` within `children_tied` does not outlive even a `kill -9`.
 """
 
 import os
@@ -27,6 +28,7 @@ import warnings
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import cache, partial
 from pathlib import Path
 from types import FrameType
 
@@ -41,6 +43,11 @@ LAST_WORD_S = 1.0
 """Longest time that a last word takes: perhaps nobody reads it."""
 
 _SHOW_CURSOR = b"\x1b[?25h"
+
+_PR_SET_PDEATHSIG = 1
+
+_tying: list[int] = []
+"""Threads within `children_tied`. Only they tie: the kernel kills at the end of the thread."""
 
 _removed_at_end: set[str] = set()
 
@@ -167,6 +174,40 @@ def last_word(tell: Callable[[], object]) -> Iterator[None]:
     finally:
         with _ending:
             _last_words.remove(tell)
+
+
+@contextmanager
+def children_tied() -> Iterator[None]:
+    """Processes that this thread starts in the block are of no use without it (FG6)."""
+    _tying.append(threading.get_ident())
+    try:
+        yield
+    finally:
+        _tying.remove(threading.get_ident())
+
+
+def tie() -> Callable[[], None] | None:
+    """The `preexec_fn` of a child; None outside `children_tied`."""
+    if threading.get_ident() not in _tying:
+        return None
+    _prctl()  # here: between fork and exec nothing may be loaded
+    return partial(end_with, os.getpid())
+
+
+def end_with(parent: int) -> None:
+    """Have this process killed when the thread of `parent` that started it ends."""
+    _prctl()(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    if os.getppid() != parent:  # it has ended already
+        os._exit(1)
+
+
+@cache
+def _prctl() -> Callable[[int, int], object]:
+    import ctypes  # most commands never load it
+
+    prctl = ctypes.CDLL(None).prctl
+    prctl.argtypes = ctypes.c_int, ctypes.c_ulong
+    return prctl
 
 
 def exit_code() -> int:

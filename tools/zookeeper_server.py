@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from ringlog.tools.failed_process import ProcessFailed
+from ringlog.tools.foreground import tie
 from ringlog.tools.loopback import HOST, is_free
 
 DEBIAN_JARS = Path("/usr/share/java")
@@ -212,6 +213,7 @@ class ZooKeeperServer:
                 stderr=log,
                 # Ctrl-C in a terminal goes to the whole group: whoever started this ends it.
                 start_new_session=True,
+                preexec_fn=tie(),  # noqa: PLW1509 it takes no lock
             )
         deadline = time.monotonic() + deadline_s
         while time.monotonic() < deadline:

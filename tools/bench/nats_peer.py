@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from ringlog.tools.bench.watch import watched
+from ringlog.tools.foreground import tie
 from ringlog.tools.loopback import HOST, free_port
 
 if TYPE_CHECKING:
@@ -92,7 +93,11 @@ def running(folder: Path) -> Iterator[Peer]:
     settings = folder / "nats.conf"
     settings.write_text(CONFIGURATION.format(host=HOST, port=port, folder=folder / "nats"))
     with (folder / "nats.log").open("wb") as log:
-        process = subprocess.Popen(["nats-server", "-c", str(settings)], stderr=log)
+        process = subprocess.Popen(
+            ["nats-server", "-c", str(settings)],
+            stderr=log,
+            preexec_fn=tie(),  # noqa: PLW1509 it takes no lock
+        )
     try:
         with watched(SERVER, process.pid, Path(log.name)), asyncio.Runner() as loop:
             client = loop.run(_connect(f"nats://{HOST}:{port}"))

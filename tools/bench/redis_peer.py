@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from ringlog.tools.bench.watch import watched
+from ringlog.tools.foreground import tie
 from ringlog.tools.loopback import HOST, free_port
 
 if TYPE_CHECKING:
@@ -75,6 +76,7 @@ def running(folder: Path) -> Iterator[Peer]:
             ],
             stdout=log,
             stderr=log,
+            preexec_fn=tie(),  # noqa: PLW1509 it takes no lock
         )
     client = redis.Redis(HOST, port, protocol=2)
     try:

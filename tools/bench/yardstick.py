@@ -17,7 +17,7 @@ from multiprocessing import resource_tracker
 from pathlib import Path
 
 from ringlog.tools.bench.watch import watched
-from ringlog.tools.foreground import temporary_folder
+from ringlog.tools.foreground import end_with, temporary_folder
 
 _STDERR = 2
 
@@ -34,7 +34,7 @@ def serving(serve: Callable[..., None], *arguments: Sequence[object]) -> Iterato
             for number, each in enumerate(arguments, 1):
                 log = folder / f"{number}.log"
                 log.touch()
-                process = spawn(target=_logged, args=(log, serve, *each), daemon=True)
+                process = spawn(target=_logged, args=(os.getpid(), log, serve, *each), daemon=True)
                 process.start()
                 stack.callback(process.join)
                 stack.callback(process.kill)
@@ -45,6 +45,7 @@ def serving(serve: Callable[..., None], *arguments: Sequence[object]) -> Iterato
         yield
 
 
-def _logged(log: Path, serve: Callable[..., None], *arguments: object) -> None:
+def _logged(parent: int, log: Path, serve: Callable[..., None], *arguments: object) -> None:
+    end_with(parent)
     os.dup2(os.open(log, os.O_WRONLY), _STDERR)
     serve(*arguments)

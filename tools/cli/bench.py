@@ -37,7 +37,7 @@ from ringlog.tools.cli.exits import exit_of, one_line
 from ringlog.tools.cli.options import json_option
 from ringlog.tools.cli.output import counted, print_json, print_table, say, show_steps
 from ringlog.tools.failed_process import ProcessFailed
-from ringlog.tools.foreground import end_at_once, is_interrupted
+from ringlog.tools.foreground import children_tied, end_at_once, is_interrupted
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -125,6 +125,7 @@ def command() -> None:
     """
     show_steps("ringlog.tools.bench")
     click.get_current_context().with_resource(given_up_by(_give_up))
+    click.get_current_context().with_resource(children_tied())
 
 
 def _give_up(failure: ProcessFailed) -> None:

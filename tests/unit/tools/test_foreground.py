@@ -1,6 +1,8 @@
 """The first signal interrupts, and the end it begins is left alone; a later one ends all."""
 
 import asyncio
+import contextlib
+import os
 import select
 import signal
 import subprocess
@@ -189,3 +191,48 @@ def test_the_end_of_servers_is_no_failure() -> None:
     with interruptible():
         send(signal.SIGINT)
         pytest.fail("it went on")
+
+
+BENCH = """
+import os, sys, time
+from pathlib import Path
+from ringlog.tools import foreground
+from ringlog.tools.bench import yardstick
+from ringlog.tools.broker_process import BrokerProcess
+from ringlog.tools.cli import bench, main
+
+@bench.command.command()
+def wait():
+    tied.spawn()
+    with yardstick.serving(exec, ("print(flush=True); import time; time.sleep(60)",)):
+        print(free.pid, *foreground._descendants(os.getpid()) - {free.pid}, file=sys.stderr)
+        time.sleep(60)
+
+free, tied = (BrokerProcess(Path(sys.argv[1]), program=("sh", "-c", "exec sleep 60")) for _ in "12")
+free.spawn()
+sys.argv[1:] = ["bench", "wait"]
+main()
+"""
+
+
+def test_the_children_of_a_benchmark_that_is_killed_end_and_no_others(tmp_path: Path) -> None:
+    with subprocess.Popen(
+        [sys.executable, "-c", BENCH, str(tmp_path)],
+        env={**os.environ, "TMPDIR": str(tmp_path)},
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+    ) as bench:
+        assert bench.stdout is not None
+        assert bench.stderr is not None
+        free, *tied = (os.pidfd_open(int(pid)) for pid in bench.stderr.readline().split())
+        bench.stdout.readline()  # the yardstick serves
+        bench.kill()
+    try:
+        assert len(tied) >= 2
+        assert all(select.select([one], [], [], PATIENCE_S)[0] for one in tied)
+        assert not select.select([free], [], [], 0)[0]
+    finally:
+        for one in (free, *tied):
+            with contextlib.suppress(ProcessLookupError):
+                signal.pidfd_send_signal(one, signal.SIGKILL)
+            os.close(one)
