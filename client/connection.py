@@ -34,7 +34,7 @@ import zmq
 
 from ringlog.client.completion import Completion
 from ringlog.client.config import ClientConfig
-from ringlog.client.dialling import dial, unconnected
+from ringlog.client.dialling import Progress, dial, unconnected
 from ringlog.client.engine import (
     Agent,
     Engine,
@@ -311,11 +311,11 @@ class Client(Engine):
         self._poller.unregister(wire.dealer)
         self._poller.unregister(wire.monitor)
 
-    def _dial(self, address: str, token: object, in_vain: Sequence[str]) -> None:
+    def _dial(self, address: str, token: Progress, in_vain: Sequence[str]) -> None:
         """Resolve and dial on a thread of its own: zmq does not say why it cannot connect."""
 
         def run(timeout_s: float) -> None:
-            found = dial(address, timeout_s, in_vain)
+            found = dial(address, timeout_s, in_vain, token)
             self._inbox.append(lambda now_ms: self._dialled(address, token, found, now_ms))
             self._wake()
 

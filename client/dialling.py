@@ -10,6 +10,7 @@ Invariants:
         others of its name: the one that was tried longest ago first.
     DI3 Every address of a name is dialled within the time, however many before it are silent: the
         next is begun beside them. The last has a third of the time at least, for a slow link.
+    DI4 Whoever loses patience can tell whether it is the look-up of a name that takes so long.
 """
 
 import errno
@@ -17,8 +18,8 @@ import os
 import select
 import socket
 import time
-from collections.abc import Callable, Generator, Sequence
-from contextlib import ExitStack, closing, suppress
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
 from typing import Any
 
 from ringlog.client.config import split_address
@@ -41,18 +42,38 @@ class Dialled:
         self.reason = reason
 
 
+class Progress:
+    """How far one attempt is (DI4), and what it is known by. Any thread may read it."""
+
+    _is_looking_up = False
+
+    def is_looking_up(self) -> bool:
+        """Whether it has not got beyond the look-up of a name."""
+        return self._is_looking_up
+
+    @contextmanager
+    def looking_up(self, host: str) -> Iterator[None]:
+        """The block asks for the addresses of `host`; for a number nobody is asked."""
+        self._is_looking_up = ":" not in host and not host.replace(".", "").isdigit()
+        yield  # one that fails ends the attempt
+        self._is_looking_up = False
+
+
 Wait = tuple[list[int], float]
 """Until one of these descriptors can be written to, or so many seconds have passed."""
 
 
-def dial(address: str, timeout_s: float, in_vain: Sequence[str] = ()) -> Dialled:
+def dial(
+    address: str, timeout_s: float, in_vain: Sequence[str] = (), progress: Progress | None = None
+) -> Dialled:
     """Resolve `host:port` and try its addresses; waits, `timeout_s` at most behind the look-up.
 
     `in_vain`: see `in_order`.
     """
     host, port = split_address(address)
     try:
-        found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        with (progress or Progress()).looking_up(host):
+            found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError) as error:
         return unresolved(host, error)
     clock_s = time.monotonic  # noqa: TID251 this is the shell that waits

@@ -23,7 +23,7 @@ from typing import Protocol
 
 from ringlog import __version__
 from ringlog.client.config import ClientConfig
-from ringlog.client.dialling import Dialled, unconnected
+from ringlog.client.dialling import Dialled, Progress, unconnected
 from ringlog.client.errors import ClientClosed, ClientForked, RinglogError
 from ringlog.client.messages import Message
 from ringlog.client.metadata import MetadataCache
@@ -167,7 +167,7 @@ class Engine:
 
     # -- who waits ----------------------------------------------------------------------------
 
-    def _dial(self, address: str, token: object, in_vain: Sequence[str]) -> None:
+    def _dial(self, address: str, token: Progress, in_vain: Sequence[str]) -> None:
         """Find out whether `address` can be reached (`dialling.dial`), then post `_dialled`."""
         raise NotImplementedError
 
@@ -204,7 +204,8 @@ class Engine:
                     case Answered(request, answer):
                         request.on_done(answer, now_ms)
                     case Open(address):
-                        token = self._probes[address] = object()
+                        token = self._probes[address] = Progress()
+                        session.on_dialling(address, token.is_looking_up)
                         self._dial(address, token, tuple(self._in_vain.get(address, ())))
                     case Close(address):
                         self._discard_unsent(address, now_ms)

@@ -16,7 +16,7 @@ Invariants:
 
 import enum
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 import msgspec
 
@@ -47,6 +47,9 @@ from ringlog.storage.types import Buffer
 NO_ANSWER = "no answer yet"
 ACCEPTS = "accepts connections"
 """How reasons begin that tell of somebody who is there, and answers nothing."""
+
+NO_LOOK_UP = "the look-up of its name has no answer"
+"""How the reason begins where nobody was dialled yet."""
 
 DAMAGED = "messages are damaged on the way"
 """How the reason begins where bytes do not come as they were sent."""
@@ -88,6 +91,7 @@ class Link:
         "cluster_id",
         "fatal",
         "in_flight",
+        "is_looking_up",
         "is_silent",
         "max_message_bytes",
         "max_payload_frames",
@@ -106,6 +110,8 @@ class Link:
         self.in_flight: dict[int, Request] = {}
         self.answered_id = 0
         """Highest correlation id that was answered."""
+        self.is_looking_up: Callable[[], bool] = lambda: False
+        """Whether its last attempt has not got beyond the look-up of its name."""
         self.is_silent = False
         """Whether an answer is late, and nothing came since."""
         self.timer: TimedCall | None = None

@@ -18,7 +18,16 @@ from typing import NamedTuple
 from ringlog.client.config import ClientConfig
 from ringlog.client.errors import BrokerError, NoBrokerReachable, RinglogError, UnsupportedVersion
 from ringlog.client.link_news import LinkNews
-from ringlog.client.links import ACCEPTS, DAMAGED, NO_ANSWER, NO_FILE, NO_THREAD, Link, LinkState
+from ringlog.client.links import (
+    ACCEPTS,
+    DAMAGED,
+    NO_ANSWER,
+    NO_FILE,
+    NO_LOOK_UP,
+    NO_THREAD,
+    Link,
+    LinkState,
+)
 from ringlog.client.messages import VersionsResponse
 from ringlog.client.metadata import MetadataCache
 from ringlog.client.requests import PATIENCE_MS, Answer, Request
@@ -171,6 +180,10 @@ class LinkPool:
         self._await_greeting(link, now_ms, now_ms + self._config.connect_timeout_ms)
         self.effects.append(Open(link.address))
 
+    def on_dialling(self, address: str, is_looking_up: Callable[[], bool]) -> None:
+        """An `Open` is being carried out by a driver that looks names up."""
+        self.link(address).is_looking_up = is_looking_up
+
     def on_opened(self, address: str) -> None:
         """The connection stands (or is about to): greet."""
         link = self._links.get(address)
@@ -252,6 +265,8 @@ class LinkPool:
         wait_ms = self._config.connect_timeout_ms
         if link.state is LinkState.GREETING:
             reason = f"{ACCEPTS}, but no ringlog broker answered within {wait_ms} ms"
+        elif link.is_looking_up():
+            reason = f"{NO_LOOK_UP} within {wait_ms} ms"
         else:
             reason = f"no connection within {wait_ms} ms"
         self.drop(link, reason, now_ms, close=True)
@@ -346,6 +361,8 @@ def out_of_reach(rows: Sequence[tuple[str, str]], *, advertised: bool = False) -
     if len(rows) != 1:
         text = f"no broker can be reached: {text}"
     hint = "check the address, and that `ringlog broker` runs there"
+    if rows and all(reason.startswith(NO_LOOK_UP) for _, reason in rows):
+        hint = "check the name, and this machine's name service (DNS, /etc/resolv.conf)"
     if any(reason.startswith((NO_FILE, NO_THREAD)) for _, reason in rows):
         hint = "this process is at a limit: let it hold less, or raise that (ulimit -n, ulimit -u)"
     if any(reason.startswith((NO_ANSWER, ACCEPTS)) for _, reason in rows):
@@ -358,6 +375,6 @@ def out_of_reach(rows: Sequence[tuple[str, str]], *, advertised: bool = False) -
 
 
 def _reason(link: Link) -> str:
-    reason = link.reason or NO_ANSWER
+    reason = link.reason or (f"{NO_LOOK_UP} yet" if link.is_looking_up() else NO_ANSWER)
     who = link.advertised_by
     return reason if who < 0 else f"{reason} (broker {who} advertises this address)"

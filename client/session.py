@@ -96,6 +96,7 @@ class Session:
             on_dropped=self._on_dropped,
             on_slow=self._on_slow,
         )
+        self.on_dialling = self._pool.on_dialling
         self._open: dict[Request, None] = {}
         """Every request that is not answered, wherever it stands."""
         self._unrouted: dict[Request, None] = {}

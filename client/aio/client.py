@@ -35,7 +35,7 @@ from ringlog.client.aio import at_loop_end
 from ringlog.client.aio.dialling import dial
 from ringlog.client.aio.waiting import aside
 from ringlog.client.config import ClientConfig
-from ringlog.client.dialling import Dialled
+from ringlog.client.dialling import Dialled, Progress
 from ringlog.client.engine import (
     Agent,
     Engine,
@@ -334,9 +334,9 @@ class AsyncClient(Engine):
                 self._loop.remove_reader(file)
         self._files.pop(wire, None)
 
-    def _dial(self, address: str, token: object, in_vain: Sequence[str]) -> None:
+    def _dial(self, address: str, token: Progress, in_vain: Sequence[str]) -> None:
         assert self._loop is not None, "it has started"
-        attempt = dial(address, self.config.connect_timeout_ms / 1000, in_vain)
+        attempt = dial(address, self.config.connect_timeout_ms / 1000, in_vain, token)
         task = self._loop.create_task(attempt, name=f"dial {address}")
         self._dials.add(task)
         task.add_done_callback(partial(self._on_dialled, address, token))

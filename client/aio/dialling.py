@@ -15,16 +15,19 @@ from functools import partial
 
 from ringlog.client.aio.waiting import aside
 from ringlog.client.config import split_address
-from ringlog.client.dialling import Dialled, attempt, in_order, unresolved
+from ringlog.client.dialling import Dialled, Progress, attempt, in_order, unresolved
 
 
-async def dial(address: str, timeout_s: float, in_vain: Sequence[str] = ()) -> Dialled:
+async def dial(
+    address: str, timeout_s: float, in_vain: Sequence[str] = (), progress: Progress | None = None
+) -> Dialled:
     """Resolve `host:port` and try its addresses, as `client.dialling.dial` does."""
     loop = asyncio.get_running_loop()
     host, port = split_address(address)
     try:
         resolve = partial(socket.getaddrinfo, host, port, type=socket.SOCK_STREAM)
-        found = await aside(loop, resolve, daemon=True)
+        with (progress or Progress()).looking_up(host):
+            found = await aside(loop, resolve, daemon=True)
     except (OSError, UnicodeError) as error:
         return unresolved(host, error)
     with closing(attempt(in_order(found, port, in_vain), port, timeout_s, loop.time)) as steps:

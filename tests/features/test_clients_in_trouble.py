@@ -12,9 +12,13 @@ from pathlib import Path
 
 import pytest
 
+from ringlog.broker.groups.attendance import Attendance
+from ringlog.broker.shell import Reply
 from ringlog.client import Admin, AsyncAdmin, AsyncBatchProducer, dialling
 from ringlog.client.aio import dialling as aio_dialling
-from tests.features.group_on_loopback import TOPIC, broker_with_topic, group_when
+from ringlog.client.errors import InternalError, NoBrokerReachable
+from ringlog.client.group_messages import GroupHeartbeatRequest
+from tests.features.group_on_loopback import TOPIC, broker_with_topic, group_when, member, read
 from tests.unit.client.scripted_broker import ScriptedBroker
 
 PRELOADED = """
@@ -152,3 +156,57 @@ def test_neither_a_full_executor_nor_a_cancelled_callback_holds_a_producer_up(
 
     with broker_with_topic(tmp_path, partitions=2) as address:
         asyncio.run(asyncio.wait_for(main(address), 30))
+
+
+def ask(address: str, connect_timeout_ms: int) -> None:
+    with Admin(address, connect_timeout_ms=connect_timeout_ms, bootstrap_timeout_ms=300) as admin:
+        admin.list_topics()
+
+
+def ask_in_a_loop(address: str, connect_timeout_ms: int) -> None:
+    async def main() -> None:
+        async with AsyncAdmin(
+            address, connect_timeout_ms=connect_timeout_ms, bootstrap_timeout_ms=300
+        ) as admin:
+            await admin.list_topics()
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("call", [ask, ask_in_a_loop])
+@pytest.mark.parametrize("connect_timeout_ms", [100, 60_000])
+def test_a_look_up_that_hangs_is_named(
+    monkeypatch: pytest.MonkeyPatch, call: Callable[[str, int], None], connect_timeout_ms: int
+) -> None:
+    free = threading.Event()
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: free.wait(60) and [])
+    with pytest.raises(NoBrokerReachable) as raised:
+        call("slow:1", connect_timeout_ms)
+    free.set()
+    assert raised.value.cause.startswith("slow:1: the look-up of its name has no answer")
+    assert "DNS" in raised.value.hint
+
+
+@pytest.mark.parametrize("call", [ask, ask_in_a_loop])
+def test_a_look_up_that_has_ended_is_not_blamed(call: Callable[[str, int], None]) -> None:
+    with silent_at("127.0.0.1", 0) as port, pytest.raises(NoBrokerReachable) as raised:
+        call(f"localhost:{port}", 60_000)
+    assert "look-up" not in raised.value.cause
+
+
+def test_a_member_whose_heartbeat_is_refused_for_good_says_goodbye(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(_self: Attendance, _request: GroupHeartbeatRequest, _reply: Reply) -> None:
+        raise InternalError("broken")
+
+    monkeypatch.setattr("ringlog.broker.groups.attendance.MAX_HEARTBEAT_MS", 50)
+    with broker_with_topic(tmp_path, records=1) as address:
+        with member(address, session_timeout_ms=60_000) as first:
+            read(first, bool)
+            with monkeypatch.context() as patch, pytest.raises(InternalError):  # noqa: PT012
+                patch.setattr(Attendance, "heartbeat", refuse)
+                read(first, lambda _: False)
+        assert not group_when(address, bool).members
+        with member(address) as second:
+            assert [record.attempt for record in read(second, bool)] == [1]
