@@ -204,9 +204,10 @@ def test_a_member_whose_heartbeat_is_refused_for_good_says_goodbye(
     with broker_with_topic(tmp_path, records=1) as address:
         with member(address, session_timeout_ms=60_000) as first:
             read(first, bool)
-            with monkeypatch.context() as patch, pytest.raises(InternalError):  # noqa: PT012
+            with monkeypatch.context() as patch:
                 patch.setattr(Attendance, "heartbeat", refuse)
-                read(first, lambda _: False)
+                with pytest.raises(InternalError):
+                    read(first, lambda _: False)
         assert not group_when(address, bool).members
         with member(address) as second:
             assert [record.attempt for record in read(second, bool)] == [1]
