@@ -31,7 +31,7 @@ class Severity(enum.Enum):
     TORN_TAIL = "torn tail"
     """Bytes above the durable mark: the next start cuts them; nothing acknowledged is lost."""
     HARMLESS = "harmless"
-    """A cache, a leftover or a second copy: the next start makes it again or removes it."""
+    """A cache, a leftover or a second copy: made again, removed, or never read."""
 
 
 class Finding(msgspec.Struct, frozen=True):

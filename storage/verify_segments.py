@@ -11,6 +11,7 @@ Invariants (VF1, VF2 are those of `storage.verify`):
         from the base breaks first.
     VS2 Good batches are only called good when the file is proven to be this partition's: it has the
         CRC of its seal or index, or had it with what is damaged.
+    VS3 Bytes behind all that a closed segment was sealed with are no damage: no broker reads them.
 """
 
 from ringlog.storage.batch_scan import BrokenChain, EpochAt, scan_batches
@@ -161,6 +162,7 @@ class SegmentVerifier:
     def _segment(self, base: Offset, next_base: Offset | None) -> tuple[Offset, Offset | None]:
         """Read one segment; return the offset behind it, and where its chain broke first."""
         segment = Segment(base, created_ms=0, index=None, size_bytes=self._file_size(base))
+        self._pass_over_surplus(segment, next_base)
         covered = self._load_index(segment, is_closed=next_base is not None)
         offset, position, broken_at = base, 0, None
         while position < segment.size_bytes:
@@ -183,6 +185,18 @@ class SegmentVerifier:
             self._verdict.add(Severity.HARMLESS, name, "does not fit its segment; a cache")
         segment.close()
         return offset, broken_at
+
+    def _pass_over_surplus(self, segment: Segment, next_base: Offset | None) -> None:
+        """Let a segment that recovery trusts end where it was sealed, if it is whole (VS3)."""
+        base = segment.base_offset
+        told = load_seal(self._place, base) or load_coverage(self._place, base)
+        if told is None or told.next_offset != next_base or base >= self._mark_segment:
+            return
+        surplus = segment.size_bytes - told.size_bytes
+        if surplus > 0 and _expected(told).holds(segment.file(self._place), self._place.seed):
+            segment.size_bytes = told.size_bytes
+            text = f"has {surplus} bytes behind its last batch that no broker wrote or reads"
+            self._verdict.add(Severity.HARMLESS, segment_name(base), text, position=told.size_bytes)
 
     def _stretch(
         self, segment: Segment, position: int, offset: Offset

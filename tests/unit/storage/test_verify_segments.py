@@ -141,3 +141,18 @@ def test_a_segment_that_only_the_seal_of_another_log_proves_is_damage() -> None:
     theirs.next_offset, theirs.rolled_ms = ours.next_offset, 0
     save_seal(Place(directory, harness.log._disk.place.seed ^ 1, 1), theirs)
     assert damage_of(disk) == [(segment_name(Offset(0)), 0, 0, ours.next_offset)]
+
+
+@pytest.mark.parametrize("is_flipped", [False, True])
+def test_bytes_behind_a_seal_are_no_damage_and_hide_none(is_flipped: bool) -> None:
+    harness, disk = filled()
+    name, first = segment_name(Offset(0)), next(iter(harness.log._segments))
+    disk.directory().subdirectory(NAME).open(name).pwrite([b"junk" * 100], first.size_bytes)
+    if is_flipped:
+        disk.damage(f"{NAME}/{name}", 70, b"\xff")
+        assert damage_of(disk)[0] == (name, 0, 0, 2)
+        return
+    verdict = verdict_of(disk)
+    (junk,) = verdict.findings
+    assert (junk.severity, junk.path, junk.position) == (Severity.HARMLESS, name, first.size_bytes)
+    assert verdict.end == harness.log.end
