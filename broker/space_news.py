@@ -10,7 +10,7 @@ any row.
 
 Invariants:
     BS1 The row has an error exactly while this broker has no space; its text is that of the moment
-        when space was gone.
+        when space was gone, and says so.
     BS2 What another broker last announced holds until it announces something else, or is
         forgotten by the mesh.
     BS3 A broker announces no more than is free, and at least four fifths of it: what is written and
@@ -85,10 +85,10 @@ class SpaceNews:
         space = self._space
         inodes = f"; of inodes {space.free_inodes}, and it keeps {space.reserve_inodes}"
         error = DiskFull(
-            f"broker {self._broker_id} has no space for records: about {space.free_bytes} bytes "
-            f"were free in its data directory, and disk_reserve_bytes keeps {space.reserve_bytes}"
-            + ("" if space.free_inodes is None else inodes),
+            f"broker {self._broker_id} has no space for records: when that began, about "
+            f"{space.free_bytes} bytes were free in its data directory, and disk_reserve_bytes "
+            f"keeps {space.reserve_bytes}" + ("" if space.free_inodes is None else inodes),
             hint="free some space there, lower retention.ms or retention.bytes, or give it a "
-            "larger disk",
+            "larger disk; ringlog doctor, asked of that broker, tells what is free now",
         )
         return Holding(NO_TOPIC, WHOLE_TOPIC, HoldingState.DOWN, error=error.info())

@@ -104,7 +104,7 @@ def test_brokers_without_space_are_warned_of_wherever_one_asks() -> None:
     for bench in cluster.brokers.values():
         found = describe(bench)
         (warning,) = found.warnings
-        assert warning.startswith("broker 2 has no space for records: about ")
+        assert warning.startswith("broker 2 has no space for records: when that began, ")
         assert "; others lead what it holds, where they have space; free some space" in warning
         assert found.troubles == []
     cluster.kill(2)

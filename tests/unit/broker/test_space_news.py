@@ -74,9 +74,10 @@ def test_what_is_said_names_broker_place_and_next_step() -> None:
     news.look()
     (told,) = news.full().values()
     assert told.code == ErrorCode.DISK_FULL
-    assert "broker 1 has no space for records: about 79 bytes were free" in told.cause
+    assert "broker 1 has no space for records: when that began, about 79 bytes" in told.cause
     assert "disk_reserve_bytes keeps 80" in told.cause
     assert "free some space there" in told.hint
+    assert "what is free now" in told.hint
 
 
 def test_every_broker_knows_who_has_none_with_one_row_for_all_it_holds() -> None:
