@@ -8,8 +8,8 @@ Invariants:
     V2  A disk is full from the moment when something was refused, or less than the reserve was
         measured; it is full no more once `CALM_MEASUREMENTS` in a row found room for what was
         refused and an eighth of the reserve besides: leadership is not to come and go with it.
-    V3  Leaders refuse batches at the reserve, replicas store none below half of it. So a producer
-        hears of it first, and what frees space can always be written.
+    V3  Leaders refuse batches at the reserve, followers take none below half of it. So a producer
+        hears of it first; what is in a log is written, and so is what frees space behind it.
     V4  All of this holds for inodes, where a file system has a limit on them: deleting makes files
         too. Their reserve follows from that of bytes, but is an eighth of all at most.
 """

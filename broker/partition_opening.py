@@ -22,7 +22,6 @@ from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from ringlog.broker.copy_pace import CopyPace
-from ringlog.broker.disk_space import DiskSpace
 from ringlog.broker.error_codes import DAMAGE, broker_error
 from ringlog.broker.partition import Listener, Partition
 from ringlog.broker.partition_files import Files, Opened
@@ -85,6 +84,9 @@ class Host(Listener, Protocol):
     def joins(self, topic: HostedTopic, slot: Slot, partition: Partition) -> None:
         """A partition that was opened is about to start."""
 
+    def has_room(self) -> bool:
+        """Whether replicas may take batches of their leaders."""
+
     def shut(self, partition: Partition, error: Exception) -> None:
         """End a partition that does not get to serve."""
 
@@ -106,7 +108,6 @@ class Opener:
         voter: str,
         rng: random.Random,
         pace: CopyPace,
-        space: DiskSpace,
     ) -> None:
         self._shell = shell
         self._files = files
@@ -116,7 +117,6 @@ class Opener:
         self._voter = voter
         self._rng = rng
         self._pace = pace
-        self._space = space
         self._tail_budget = TailBudget()
         self._when_ready: dict[Partition, OnDone] = {}
         self._working: dict[Slot, list[Callable[[], None]]] = {}
@@ -317,26 +317,22 @@ class Opener:
             ready(None)
 
     def _join(self, topic: HostedTopic, slot: Slot, opened: Opened) -> Partition:
+        # What brokers keep for themselves may use the reserve.
+        is_internal = slot.identity.topic.startswith(INTERNAL_PREFIX)
+        is_limited = not (is_internal or topic.settings.in_memory)
         raft = Raft(
             opened.log, opened.state, me=self._voter, rng=self._rng, budget=self._tail_budget,
-            is_new=opened.is_new,
+            is_new=opened.is_new, has_room=self._host.has_room if is_limited else None,
         )  # fmt: skip
         group = ReplicaGroup(slot.identity, raft, links=self._links, shell=self._shell)
 
         def let(size_bytes: int, then: Callable[[], None]) -> None:
             self._pace.let(size_bytes, lambda: slot.copy_bytes_per_second, then)
 
-        # What brokers keep for themselves may use the reserve.
-        is_internal = slot.identity.topic.startswith(INTERNAL_PREFIX)
-        is_limited = not (is_internal or topic.settings.in_memory)
-
-        def why_full() -> StorageFull | None:
-            return self._space.why_not_stored() if is_limited else None
-
         driver = Driver(
             opened.log,
             raft,
-            ShellDisk(self._shell, slot.identity, opened.directory, let, why_full),
+            ShellDisk(self._shell, slot.identity, opened.directory, let),
             flushed=topic.settings.log.flush_policy == "majority",
             group=group,
         )

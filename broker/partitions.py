@@ -101,7 +101,7 @@ class Partitions:
         self.damage_notes = DamageNotes(shell, files.root)
         self.damaged_logs = DamagedLogs(shell, self, self._renew, metrics, self.damage_notes)
         self._opener = Opener(
-            shell, files, self, self.news, links=links, voter=voter, rng=rng, pace=pace, space=space
+            shell, files, self, self.news, links=links, voter=voter, rng=rng, pace=pace
         )
 
     # -- look-up ---------------------------------------------------------------------------
@@ -370,6 +370,13 @@ class Partitions:
         """As `check_space`, for `count` new partitions, which count from now on."""
         self.check_space(count * NEW_PARTITION_BYTES, count * NEW_PARTITION_INODES)
         self.space.promised(count * NEW_PARTITION_INODES)
+
+    def has_room(self) -> bool:
+        """Whether replicas may take batches of their leaders; why not is logged now and then."""
+        full = self.space.why_not_stored()
+        if full is not None:
+            self._warn_full(f"replicas here take no records, and fall behind: {full}")
+        return full is None
 
     def _warn_full(self, text: str) -> None:
         if self.space.is_warning_due(self.shell.monotonic_ms()):

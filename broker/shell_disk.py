@@ -4,14 +4,12 @@ Owns nothing but the hand-over. Must not know what a job writes, nor when one is
 
 Invariants:
     SD1 Each call is answered once, by the shell, and never inside the call itself.
-    SD2 A job with batches is refused whole, as a full disk would, while there is no room for them.
 """
 
 from collections.abc import Callable
 from functools import partial
 
 from ringlog.broker.shell import Shell
-from ringlog.storage.errors import DiskFull
 from ringlog.storage.files import Directory
 from ringlog.storage.log_job import LogJob
 from ringlog.storage.log_read import ReadPlan, ReadResult
@@ -23,14 +21,10 @@ def _let(_size_bytes: int, then: Callable[[], None]) -> None:
     then()
 
 
-def _never_full() -> None:
-    """There is room at any time."""
-
-
 class ShellDisk:
     """`replication.driver.Disk` of one partition, by the shell's threads."""
 
-    __slots__ = ("_directory", "_key", "_let", "_seed", "_shell", "_why_full")
+    __slots__ = ("_directory", "_key", "_let", "_seed", "_shell")
 
     def __init__(
         self,
@@ -38,27 +32,18 @@ class ShellDisk:
         identity: PartitionIdentity,
         directory: Directory,
         let: Callable[[int, Callable[[], None]], None] = _let,
-        why_full: Callable[[], DiskFull | None] = _never_full,
     ) -> None:
-        """`let` calls back when so many bytes for a new replica may leave.
-
-        `why_full` tells why no batches may be stored just now; None: they may.
-        """
+        """`let` calls back when so many bytes for a new replica may leave."""
         self._shell = shell
         self._key = identity.topic_partition
         self._seed = identity.checksum_seed
         self._directory = directory
         self._let = let
-        self._why_full = why_full
 
     def store(
         self, job: LogJob, on_done: Callable[[LogJob, Exception | None], None], *, sync: bool
     ) -> None:
         """Write the job, and with `sync` flush and mark it."""
-        full = self._why_full()
-        if full is not None and job.has_batches:
-            self._shell.call_at(self._shell.monotonic_ms(), partial(on_done, job, full))
-            return
         self._shell.flush(self._key, job, on_done, sync=sync)
 
     def save_state(self, state: RaftState, on_done: Callable[[Exception | None], None]) -> None:

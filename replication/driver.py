@@ -14,8 +14,8 @@ Invariants:
     D1  `committed` moves only inside the completion of a job or of a saved state, or with what
         others have acked or committed: never in the call that appended.
     D2  At most one job is in flight; what is appended meanwhile goes with the next.
-    D3  A log start moves only once its own entry is committed, and is told to the owner only
-        once the job that stored it is done. The base never passes `committed`.
+    D3  A log start moves only once its own entry is committed, here or at the leader, and is
+        told to the owner only once its job is done. The base never passes `committed`.
     D4  After a failed job nothing commits any more: what reached the disk is unknown.
     D5  A job that found no space has lost nothing: it is stored again, before any other. So is
         a state; what was to be said behind that is lost, as it may be on a link.
@@ -39,6 +39,7 @@ from ringlog.replication.replicator import (
     Cut,
     Effect,
     LeaderChanged,
+    LetGo,
     Read,
     Replicator,
     SaveState,
@@ -352,7 +353,7 @@ class Driver:
         size_bytes, self._queued_bytes = self._queued_bytes, 0
         self._told_owner().on_released(size_bytes)
 
-    def _perform(self, effects: list[Effect]) -> None:
+    def _perform(self, effects: list[Effect]) -> None:  # noqa: C901  one case an effect
         for effect in effects:
             match effect:
                 case Send():
@@ -370,6 +371,9 @@ class Driver:
                     self._group.on_confirmed(effect.ticket, ok=effect.ok)
                 case Cut():
                     self._cut(effect)
+                case LetGo():
+                    self._move_log_start(effect.log_start)
+                    self._drop_deleted()
                 case LeaderChanged():
                     self._group.on_leader(effect.leader, effect.term)
                 case _:
@@ -454,14 +458,19 @@ class Driver:
         first = self._log.raft_log.base.own
         for entry in entries[max(self._applied_own - first, 0) : end_own - first]:
             if entry.kind is EntryKind.LOG_START:
-                log_start = decode_log_start(entry.body)
-                # After a restart the entries kept commit once more; a move is never undone.
-                if log_start > self._log.log_start:
-                    self._log.move_log_start(log_start)
-                    self._move_queued = True
+                self._move_log_start(decode_log_start(entry.body))
         self._applied_own = end_own
         # Not only behind a move: a restart, a reset and a cut can leave such segments too, and an
         # own entry commits after each. A move goes first, since it may free what a roll needs.
+        self._drop_deleted()
+
+    def _move_log_start(self, log_start: Offset) -> None:
+        # After a restart the entries kept commit once more; a move is never undone.
+        if log_start > self._log.log_start:
+            self._log.move_log_start(log_start)
+            self._move_queued = True
+
+    def _drop_deleted(self) -> None:
         if self.committed.offset >= self._log.log_start:
             self._log.drop_deleted()
 

@@ -17,10 +17,14 @@ Invariants:
     FO6 That something is committed here does not say that a leader behind a recovery by force has
         it. All that cannot be taken back (base, log start, commit) has to be verified by its
         terms; a log in which that fails, or cannot be done, is given up.
+    FO7 Without room no batch is taken, as if it was lost on the way: so nothing waits before what
+        frees space. The entries that move the log start lie behind those batches; it follows the
+        one that the leader names instead, as far as this log is verified and committed.
 
 Source: Raft section 5.3 and figure 2; ringlog's raft-log rules, "A log that is given up".
 """
 
+from itertools import dropwhile
 from typing import NoReturn
 
 import msgspec
@@ -44,18 +48,18 @@ from ringlog.replication.raft_messages import (
     decode_start,
 )
 from ringlog.replication.replica import Replica, Role, RoleName
-from ringlog.replication.replicator import Cut, Send, Taken
+from ringlog.replication.replicator import Cut, LetGo, Send, Taken
 from ringlog.storage.errors import GivenUp
 from ringlog.storage.raft_log import RAFT_LOG_NAME
 from ringlog.storage.raft_state import MAY_VOTE
 from ringlog.storage.start_state import StartState
-from ringlog.storage.types import LOG_BEGIN, LeaderEpoch, Position
+from ringlog.storage.types import LOG_BEGIN, LeaderEpoch, Offset, Position
 
 
 class Follower(Role):
     """Follows a leader, or waits for one."""
 
-    __slots__ = ("_named", "_replica", "_reply", "_reply_to", "_told")
+    __slots__ = ("_is_short", "_named", "_replica", "_reply", "_reply_to", "_told")
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
@@ -66,6 +70,8 @@ class Follower(Role):
         self._reply_to: tuple[Position, int, bool] | None = None
         # Commit position told with the present life of the log (FO5).
         self._named: Position | None = None
+        # Whether batches were left out since there was room last (FO7).
+        self._is_short = False
 
     # -- events
 
@@ -83,7 +89,10 @@ class Follower(Role):
             case Append():
                 entries = entries_of(message, payload)
                 self._hear(sender)
-                self._on_append(sender, message, entries)
+                has_room = self._replica.has_room()
+                self._on_append(sender, message, entries, has_room=has_room)
+                if not has_room:
+                    self._let_go(Offset(message.log_start))
             case Reset():
                 start = decode_start(payload)
                 self._hear(sender)
@@ -144,7 +153,9 @@ class Follower(Role):
             self._note_commit(message.commit)
         self._answer(sender, message.round)
 
-    def _on_append(self, sender: str, message: Append, entries: list[Entry]) -> None:
+    def _on_append(
+        self, sender: str, message: Append, entries: list[Entry], *, has_room: bool
+    ) -> None:
         replica = self._replica
         view = replica.view
         previous, previous_term = message.previous, LeaderEpoch(message.previous_term)
@@ -164,29 +175,42 @@ class Follower(Role):
         if not view.matches(previous, previous_term):
             if previous <= replica.commit:
                 self._contradicted(previous)
-            self._refuse(sender, previous)
+            # A refusal would only bring again what was left out. The leader goes on asking.
+            if has_room or not self._is_short:
+                self._refuse(sender, previous)
             return
+        entries, end = list(dropwhile(self._is_held, entries)), message.end
+        if not has_room:
+            end = next((entry.begin for entry in entries if isinstance(entry, Batch)), end)
+            entries = [entry for entry in entries if entry.end <= end]
+        self._is_short = not has_room and (self._is_short or end != message.end)
         is_new = self._take(entries)
-        replica.verified = max(replica.verified, previous, message.end)
+        replica.verified = max(replica.verified, previous, end)
         self._note_commit(message.commit)
         # What is new is acked once it is stored.
         self._ack(even_if_known=not is_new)
 
-    def _take(self, entries: list[Entry]) -> bool:
-        """Append what is not held yet; says whether anything was."""
+    def _let_go(self, log_start: Offset) -> None:
+        """FO7. What is committed here and not verified may be of another history (FO6)."""
         replica = self._replica
-        view = replica.view
-        for index, entry in enumerate(entries):
-            if entry.begin < view.end:
-                if view.term_of_entry(entry.begin) == entry.term:
-                    continue
-                if entry.begin < max(replica.commit, replica.verified, replica.doubted):
-                    self._contradicted(entry.begin)
-                self._truncate(entry.begin)
-            for new in entries[index:]:
-                self._append(new)
-            return True
-        return False
+        if not replica.view.is_blank:
+            replica.perform(LetGo(min(log_start, replica.commit.offset, replica.verified.offset)))
+
+    def _is_held(self, entry: Entry) -> bool:
+        """Of an entry that begins at a position of this log."""
+        view = self._replica.view
+        return entry.begin < view.end and view.term_of_entry(entry.begin) == entry.term
+
+    def _take(self, entries: list[Entry]) -> bool:
+        """Append entries of which the first is not held; says whether there were any."""
+        replica = self._replica
+        if entries and (begin := entries[0].begin) < replica.view.end:
+            if begin < max(replica.commit, replica.verified, replica.doubted):
+                self._contradicted(begin)
+            self._truncate(begin)
+        for entry in entries:
+            self._append(entry)
+        return bool(entries)
 
     def _check_undoubted(self, position: Position) -> None:
         """All below `position` is about to be taken for the leader's, unseen (FO6)."""

@@ -247,13 +247,12 @@ class Leader(Role):
 
     def _probe(self, peer: str, progress: Progress) -> None:
         """Ask whether the follower holds `next`, without sending entries."""
-        replica, at = self._replica, progress.next
-        if at < replica.view.base:
+        replica, view, at = self._replica, self._replica.view, progress.next
+        if at < view.base:
             self._reset(peer, progress)
             return
-        replica.send(
-            peer, Append(replica.term, at, replica.view.term_before(at), at, replica.commit)
-        )
+        ask = Append(replica.term, at, view.term_before(at), at, replica.commit, (), view.log_start)
+        replica.send(peer, ask)
 
     def _reset(self, peer: str, progress: Progress) -> None:
         replica = self._replica

@@ -78,6 +78,7 @@ class Raft:
         settings: RaftSettings | None = None,
         budget: TailBudget | None = None,
         is_new: bool = False,
+        has_room: Callable[[], bool] | None = None,
     ) -> None:
         """Take over after recovery.
 
@@ -90,9 +91,12 @@ class Raft:
             budget: what all tails of the broker share; one of its own by default.
             is_new: this process has just made the replica, so that nobody has campaigned with the
                 vote that it was made with.
+            has_room: whether batches of a leader may be taken just now; by default always.
         """
         self.view = RaftView(log, budget or TailBudget())
         self._replica = Replica(me, self.view, state, rng, settings or RaftSettings(), ROLES)
+        if has_room is not None:
+            self._replica.has_room = has_room
         self._is_untried = is_new
 
     # -- facts

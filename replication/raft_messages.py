@@ -86,6 +86,8 @@ class Append(msgspec.Struct, array_like=True, frozen=True, tag=0):
     """Where the last entry ends; `previous` without entries."""
     commit: Position
     own: Annotated[tuple[OwnRow, ...], Meta(max_length=MAX_OWN_ENTRIES)] = ()
+    log_start: Annotated[int, Meta(ge=0, le=MAX_NUMBER)] = 0
+    """The leader's, for a follower without room; told only where there are no entries."""
 
 
 class Accepted(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=1):

@@ -66,6 +66,11 @@ class RaftView:
         return self._log.base
 
     @property
+    def log_start(self) -> Offset:
+        """First offset that may be read; that all below it is deleted is committed."""
+        return self._log.log_start
+
+    @property
     def is_blank(self) -> bool:
         """Whether only a reset helps."""
         return self._log.is_blank

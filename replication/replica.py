@@ -102,6 +102,7 @@ class Replica:
     Attributes:
         me: directory UUID.
         state: the newest one; perhaps not saved yet.
+        has_room: whether batches of a leader may be taken just now (FO7).
         stored: end of what is durable here; None while nothing may be acked.
         doubted: up to here the log was taken for committed before a recovery by force, which the
             leader has to bear out (FO6); the begin of the log where none was missed.
@@ -111,8 +112,8 @@ class Replica:
 
     __slots__ = (
         "_contact_ms", "_effects", "_is_saved", "_late_ms", "_roles", "_timeout_ms", "commit",
-        "deadline_ms", "doubted", "history", "leader", "leader_seen_ms", "me", "now_ms", "rng",
-        "role", "role_name", "settings", "state", "stored", "verified", "view",
+        "deadline_ms", "doubted", "has_room", "history", "leader", "leader_seen_ms", "me",
+        "now_ms", "rng", "role", "role_name", "settings", "state", "stored", "verified", "view",
     )  # fmt: skip
 
     def __init__(
@@ -125,6 +126,7 @@ class Replica:
         roles: Mapping[RoleName, Callable[["Replica"], Role]],
     ) -> None:
         self.me = me
+        self.has_room: Callable[[], bool] = lambda: True
         self._roles = roles
         self.view = view
         self.rng = rng

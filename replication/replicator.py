@@ -67,6 +67,12 @@ class Cut(msgspec.Struct, frozen=True):
     is_reset: bool
 
 
+class LetGo(msgspec.Struct, frozen=True):
+    """All below `log_start` is committed here, and deleted by an entry that has not come yet."""
+
+    log_start: Offset
+
+
 class LeaderChanged(msgspec.Struct, frozen=True):
     """Who leads in `term`, as far as is known here."""
 
@@ -83,7 +89,7 @@ class Confirmed(msgspec.Struct, frozen=True):
     """Whether this replica led after it was asked, and knows what was committed by then."""
 
 
-Effect = Confirmed | SaveState | Commit | Send | Read | Taken | Cut | LeaderChanged
+Effect = Confirmed | SaveState | Commit | Send | Read | Taken | Cut | LetGo | LeaderChanged
 
 
 class Replicator(Protocol):

@@ -366,11 +366,6 @@ class LogJob:
         """Whether it was flushed and marked; a job that was only written moves less."""
 
     @property
-    def has_batches(self) -> bool:
-        """Whether it stores records."""
-        return any(isinstance(step, WriteBatches) for step in self.steps)
-
-    @property
     def has_own(self) -> bool:
         """Whether own entries are among what it writes."""
         return any(isinstance(step, WriteOwn) for step in self.steps)

@@ -219,8 +219,8 @@ MUTANTS = (
     Mutant(
         "an old log behind the previous entry is taken for the leader's",
         FOLLOWING,
-        "                if view.term_of_entry(entry.begin) == entry.term:\n",
-        "                if view.term_of_entry(entry.begin) <= entry.term:\n",
+        "view.term_of_entry(entry.begin) == entry.term\n",
+        "view.term_of_entry(entry.begin) <= entry.term\n",
     ),
     Mutant(
         "previous is compared without its own entries",

@@ -12,7 +12,6 @@ from ringlog.storage.log_job import LogJob
 from ringlog.storage.log_read import ReadResult
 from ringlog.storage.partition_identity import PartitionIdentity
 from ringlog.storage.raft_state import RaftState, load_raft_state
-from ringlog.storage.record_batch import read_header
 from ringlog.storage.simulated_files import Call
 from ringlog.storage.types import LeaderEpoch, Offset
 from tests.unit.broker.core_bench import Bench, batch
@@ -53,26 +52,6 @@ def test_a_job_is_flushed_only_when_that_is_asked_for(sync: bool) -> None:
     bench.settle()
     assert done == [(job, None)]
     assert job.flushed is sync
-
-
-@pytest.mark.parametrize("has_batches", [False, True])
-def test_without_room_only_a_job_without_batches_is_done(has_batches: bool) -> None:
-    bench = Bench()
-    bench.create()
-    log = bench.partition().log
-    if has_batches:
-        data = batch(b"v")
-        log.append(data, read_header(data), leader_epoch=log.raft_log.last_term, now_ms=0)
-    job = log.take_job() if has_batches else bench.partition().close_job()
-    assert job is not None
-    full = DiskFull("below half of the reserve")
-    directory = bench.disk.directory().subdirectory("t-0")
-    disk = ShellDisk(bench, IDENTITY, directory, why_full=lambda: full)
-    done: list[tuple[LogJob, Exception | None]] = []
-    disk.store(job, lambda *ended: done.append(ended), sync=True)
-    assert done == []
-    bench.settle()
-    assert done == [(job, full if has_batches else None)]
 
 
 @pytest.mark.parametrize("is_filling", [False, True])

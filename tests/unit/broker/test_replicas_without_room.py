@@ -1,0 +1,126 @@
+"""A replica below half of the reserve takes no records, and still lets go of deleted ones."""
+
+import pytest
+
+from ringlog.replication.raft import Raft
+from ringlog.replication.raft_messages import Append, Message, Payload
+from ringlog.storage.types import Offset
+from tests.unit.broker.core_bench import batch
+from tests.unit.broker.plans_bench import apply, four, held_by, plan
+from tests.unit.broker.replicated import Replicated, Waiter
+
+HELD, END = 4, 7
+"""Log end of the replica without room, and of the others."""
+
+
+def set_reserve(cluster: Replicated, number: int, reserve_bytes: int) -> None:
+    cluster.bench(number).core._space.reserve_bytes = reserve_bytes
+
+
+def fallen_behind(value: bytes = b"v") -> Replicated:
+    """Each record is a segment; broker 3 has had no room since `HELD`."""
+    cluster = Replicated()
+    for offset in range(END):
+        if offset == HELD:
+            set_reserve(cluster, 3, 1 << 60)
+        cluster.produce(value if offset >= HELD else b"v")
+        for number in cluster.brokers:
+            cluster.part_of(number).close_segment(cluster.bench(number).now_ms())
+    cluster.advance(1_000)
+    return cluster
+
+
+def delete(cluster: Replicated, before: int) -> None:
+    waiter = Waiter()
+    cluster.part_of(cluster.leader).delete_records(Offset(before), waiter)
+    cluster.until(lambda: waiter.ends)
+    assert waiter.ends == [None]
+
+
+def segments(cluster: Replicated, number: int) -> list[int]:
+    """Base offsets of the files that hold records."""
+    directory = cluster.bench(number).disk.directory().subdirectory("t-0")
+    bases = [int(name[:-4]) for name in directory.names() if name.endswith(".log")]
+    return sorted(base for base in bases if base < cluster.part_of(number).log.written.offset)
+
+
+def assert_it_catches_up(cluster: Replicated, log_start: int) -> None:
+    set_reserve(cluster, 3, 0)
+    log = cluster.part_of(3).log
+    cluster.until(lambda: log.durable == cluster.part_of(cluster.leader).log.end)
+    assert log.log_start == log_start
+
+
+@pytest.mark.parametrize("log_start", [2, HELD, HELD + 1, END])
+def test_deleted_records_go_wherever_the_log_start_lies(log_start: int) -> None:
+    cluster = fallen_behind()
+    assert segments(cluster, 3) == list(range(HELD))
+    delete(cluster, log_start)
+    cluster.until(lambda: segments(cluster, 3) == list(range(log_start, HELD)), 2_000)
+    assert_it_catches_up(cluster, log_start)
+
+
+@pytest.mark.parametrize("log_start", [2, END])
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_they_go_under_another_leader_and_after_a_start(log_start: int, is_restarted: bool) -> None:
+    cluster = fallen_behind()
+    cluster.part_of(1).group.transfer("directory-uuid-2")
+    cluster.until(lambda: cluster.leaders() == [2] and cluster.part_of(2).is_ready)
+    if is_restarted:
+        cluster.kill(3)
+        delete(cluster, log_start)
+        cluster.start(3)
+        set_reserve(cluster, 3, 1 << 60)
+        cluster.settle()
+    else:
+        delete(cluster, log_start)
+    cluster.until(lambda: segments(cluster, 3) == list(range(log_start, HELD)), 5_000)
+    assert_it_catches_up(cluster, log_start)
+
+
+def test_what_is_not_taken_counts_neither_as_memory_nor_as_space() -> None:
+    cluster = fallen_behind(bytes(100_000))
+    bench = cluster.bench(3)
+    assert bench.core.metrics.unstored_bytes_now == 0
+    assert bench.core._space.free_bytes == bench.disk.free_bytes()
+
+
+def test_it_is_not_sent_the_same_records_again_and_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = fallen_behind()
+    sent: list[Payload] = []
+    on_message = Raft.on_message
+
+    def noted(
+        raft: Raft, sender: str, message: Message, payload: Payload, *args: int, **named: int
+    ) -> object:
+        if isinstance(message, Append):
+            sent.append(payload)
+        return on_message(raft, sender, message, payload, *args, **named)
+
+    monkeypatch.setattr(Raft, "on_message", noted)
+    cluster.advance(3_000)
+    assert set(sent) == {()}
+
+
+def test_a_leader_stores_what_it_took_before_the_room_was_gone_and_deletes() -> None:
+    cluster = Replicated(1)
+    cluster.bench(1).hold_flushes = True
+    first = cluster.bench(1).send_produce(batch(b"a"))
+    cluster.settle()
+    second = cluster.bench(1).send_produce(batch(b"b"))
+    cluster.settle()
+    set_reserve(cluster, 1, 1 << 60)
+    cluster.bench(1).hold_flushes = False
+    cluster.until(lambda: first.done and second.done)
+    assert cluster.part_of(1).high_watermark == 2
+    delete(cluster, 2)
+    assert segments(cluster, 1) == []
+
+
+def test_a_replica_without_room_is_moved_away() -> None:
+    cluster = four()
+    set_reserve(cluster, 2, 1 << 60)
+    cluster.produce(b"c")
+    plan_id = plan(cluster, "replace", 2, by=4)
+    apply(cluster, plan_id)
+    cluster.until(lambda: held_by(cluster) == [1, 3, 4])
