@@ -417,8 +417,7 @@ class Session:
         if request.done:
             return
         self._last_id += 1
-        request.correlation_id = self._last_id
-        request.address = link.address
+        request.correlation_id, request.address = self._last_id, link.address
         try:
             frames = link.encode(request, self._version)
         except (UnsupportedVersion, InvalidArgument) as error:

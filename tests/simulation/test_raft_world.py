@@ -21,10 +21,10 @@ SEEDS = 250
 LONG_SEEDS = range(1_000, 4_000)
 
 
-def judged(seed: int, ms: int = 10_000, **options: str) -> Report:
+def judged(seed: int, ms: int = 10_000, **options: str | bool) -> Report:
     """A run, or a failed test that says how to repeat it."""
     try:
-        return run(seed, ms, Options(**options))  # type: ignore[arg-type]  # all are optional texts
+        return run(seed, ms, Options(**options))  # type: ignore[arg-type]  # by name
     except Broken as error:
         pytest.fail(f"seed {seed}, {ms} ms, {options}: {error}")
 
@@ -52,6 +52,15 @@ def test_every_invariant_holds_and_every_group_settles(
     for what in ("acked", "unknown", "read", "sure", "deleted", "stopped by its disk"):
         assert counts[what], f"no {what} in {SEEDS} runs"
     assert messages * 3 >= events
+
+
+@pytest.mark.parametrize(
+    "seeds",
+    [range(25), pytest.param(range(25, 1_000), marks=pytest.mark.long)],
+    ids=["few", "many"],
+)
+def test_so_they_do_where_followers_have_no_room_now_and_then(seeds: range) -> None:
+    assert sum(judged(seed, full_disks=True).counts["no room"] for seed in seeds)
 
 
 @pytest.mark.parametrize("profile", sorted(WEIGHTS))

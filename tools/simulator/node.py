@@ -69,6 +69,7 @@ class Node:
         life: grows with each start and end; events of an earlier one are dropped.
         is_up: whether it runs.
         may_fail: whether its disk was told to fail.
+        has_room: whether its replicas take batches of their leaders.
         replicas: by number of the partition.
         links: what its replicas hear of others.
     """
@@ -86,6 +87,7 @@ class Node:
         self.is_paused = False
         self.is_stopping = False
         self.may_fail = False
+        self.has_room = True
         self.replicas: dict[int, Replica] = {}
         self.schedule = schedule
         self.watcher = watcher

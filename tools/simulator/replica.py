@@ -141,8 +141,9 @@ class Replica:
         shell = ReplicaShell(self)
         is_new, self._is_new = self._is_new, False
         self.raft = Raft(
-            self.log, state, me=self.name, rng=node.rng, settings=self._settings, is_new=is_new
-        )
+            self.log, state, me=self.name, rng=node.rng, settings=self._settings, is_new=is_new,
+            has_room=lambda: node.has_room,
+        )  # fmt: skip
         self.group = ReplicaGroup(self.identity, self.raft, links=node.links, shell=shell)
         disk = ShellDisk(shell, self.identity, directory)
         self.driver = Driver(self.log, self.raft, disk, flushed=True, group=self.group)

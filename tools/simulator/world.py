@@ -50,6 +50,8 @@ class Options(msgspec.Struct, kw_only=True, frozen=True):
     """Called with the text of every event."""
     plan: Plan | None = None
     """What to do instead of what is drawn from the seed."""
+    full_disks: bool = False
+    """Whether nodes have no room for their leaders' batches now and then, besides."""
 
 
 class Report(msgspec.Struct, kw_only=True, frozen=True):
@@ -112,6 +114,7 @@ class World:
         self._saying = self._said = 0
         self._load_rng = self._stream("load")
         self._look_rng = self._stream("look")
+        self._room_rng = self._stream("room") if options.full_disks else None
         self._life_rng = self._stream("life")
         self._loss_rng = self._stream("client links")
         self.nodes = {
@@ -172,10 +175,14 @@ class World:
         self.note_links()
         self._load()
         self._look()
+        if self._room_rng is not None:
+            self._fill_disks(self._room_rng, self._room_rng.choice((10, 300, 2_000, 5_000)))
 
     def settle(self) -> None:
         """End all faults and judge everything that has to come right then."""
         self.is_calm = True
+        for node in self.node_list:
+            node.has_room = True
         self.faults.mend()
         self.calm.run()
 
@@ -185,6 +192,14 @@ class World:
         self.schedule.after(self._load_rng.randint(1, 2 * self.plan.load_ms), self._load)
         for group in self.groups:
             group.clients.send()
+
+    def _fill_disks(self, rng: random.Random, every_ms: int) -> None:
+        if self.is_calm:
+            return
+        self.schedule.after(rng.randint(1, 2 * every_ms), lambda: self._fill_disks(rng, every_ms))
+        for node in self.node_list:
+            node.has_room = rng.random() > 0.3
+            self.counts["no room"] += not node.has_room
 
     def _look(self) -> None:
         if self.is_calm:
