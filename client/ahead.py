@@ -91,6 +91,11 @@ class Ahead:
         """Without those that are set aside."""
         return len(self._records)
 
+    @property
+    def waiting(self) -> list[Record]:
+        """All that nobody has begun with, also those that are set aside."""
+        return [*self._records.copy(), *chain(*self._aside.values())]
+
     def put_back(self, records: list[Record]) -> None:
         """Put records before the others; one step, as `pop`."""
         self._records.extendleft(reversed(records))
@@ -210,7 +215,7 @@ class Ahead:
     @property
     def out_of_turn(self) -> list[Record]:
         """What nobody has begun with, though later records may have left."""
-        return [*self._records.copy(), *chain(*self._aside.values())] if self._is_mixed else []
+        return self.waiting if self._is_mixed else []
 
     @property
     def running(self) -> int:

@@ -65,7 +65,8 @@ class ConsumerConfig:
     """Target for one partition in one answer; one batch always fits."""
     buffer_memory: int = 64 * MIB
     """Bytes fetched ahead and asked for; beyond it goes only what a first batch needs to fit.
-    Compressed batches count as they are stored: the few that are being handed out take more."""
+    Compressed batches count as they are stored: the few that are being handed out take more.
+    Once a partition has gone back, up to 16 MiB of what it has passed stay in the free room."""
     key_deserializer: Deserializer | None = None
     """Makes a key of its bytes (or None); runs on the thread that polls. None: bytes stay."""
     value_deserializer: Deserializer | None = None

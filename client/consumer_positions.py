@@ -139,7 +139,7 @@ class Positions:
             slots = self._slots(partitions)
             for slot in slots:
                 slot.paused = True
-            # What an iteration holds of them is fetched again.
+            # What an iteration holds of them comes again.
             first: dict[TopicPartition, int] = {}
             for record in self._ahead.drop({slot.partition for slot in slots}):
                 first.setdefault(TopicPartition(record.topic, record.partition), record.offset)
@@ -157,6 +157,7 @@ class Positions:
             else:
                 for slot in self._slots(partitions):
                     slot.paused = False
+                self._changed.notify_all()  # what is buffered comes with no answer that says so
         self._agent.wake()
 
     @property

@@ -9,14 +9,14 @@ Owns the state of a partition between two calls; `client.fetcher` owns the rules
 
 Invariants:
     SL1 `position` <= `fetch_from`: what lies between is buffered or being handed out.
-    SL2 `version` grows whenever the position changes by command; an answer to an older version
-        changes nothing.
+    SL2 `version` grows whenever a command changes what is fetched next; an answer to an older
+        version changes nothing.
 """
 
 import enum
 from collections import deque
 from collections.abc import Callable
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from ringlog.client.epochs import EpochsRead
 from ringlog.client.errors import (
@@ -30,7 +30,7 @@ from ringlog.client.messages import LATEST
 from ringlog.client.metadata import NO_EPOCH, NO_LEADER, SecondLook
 from ringlog.client.record import Record
 from ringlog.storage.errors import CorruptBatch
-from ringlog.storage.record_batch import iter_batches
+from ringlog.storage.record_batch import iter_batches, read_header
 from ringlog.storage.types import TopicPartition
 
 NO_OFFSET = -1
@@ -82,18 +82,29 @@ class Gate(Protocol):
         """The next one that was chosen cannot be, and the application is told by an error."""
 
 
+class Fetched(NamedTuple):
+    """The batches of one answer."""
+
+    data: memoryview
+    base_offset: int = NO_OFFSET
+    """Of the first: it may lie below the offset that was asked for."""
+    read_from: tuple[int, int] = (NO_OFFSET, NO_EPOCH)
+    """That offset, and what the fetch has said of the epoch of the batch before it."""
+    read_to: tuple[int, int] = (NO_OFFSET, NO_EPOCH)
+    """Where they end, and the epoch of the last."""
+
+
 class Chunk:
     """Batches of one answer, and how far they were handed out."""
 
-    __slots__ = ("batch", "data", "epoch_before", "index", "offset", "position_bytes", "slot")
+    __slots__ = ("batch", "data", "fetched", "index", "offset", "position_bytes", "slot")
 
-    def __init__(self, slot: "Slot", offset: int, data: memoryview) -> None:
+    def __init__(self, slot: "Slot", offset: int, fetched: Fetched) -> None:
         self.slot = slot
         self.offset = offset
         """Where reading begins: records below it in the first batch are left out."""
-        self.epoch_before = slot.epoch_before
-        """What its fetch has said of the batch before it."""
-        self.data = data
+        self.fetched = fetched
+        self.data = fetched.data
         self.position_bytes = 0
         """Byte position of the next batch to decode."""
         self.batch: list[Record] = []
@@ -130,6 +141,7 @@ class Slot:
         "gate",
         "generation_of",
         "had",
+        "has_gone_back",
         "high_watermark",
         "hops",
         "is_fresh",
@@ -165,7 +177,7 @@ class Slot:
         self.topic_uuid = b""
         self.look = SecondLook()
         self.version = 0
-        self.paused = False
+        self.paused = self.has_gone_back = False
         self.gate: Gate | None = None
         self.generation_of: Callable[[int, int], int] | None = None
         """In a group: `Record.generation` of a batch, by its epoch and its base offset."""
@@ -229,6 +241,11 @@ class Slot:
         end, epoch = self.read_to
         return epoch if end == self.fetch_from else NO_EPOCH
 
+    def comes_to(self, offset: int) -> bool:
+        """Whether reading on is the way there: it lies ahead, and not behind many chunks."""
+        is_far = len(self.chunks) > 2 and offset >= self.chunks[2].offset
+        return self.position <= offset and not (is_far and self.state is SlotState.READY)
+
     def take_in(self, data: memoryview) -> None:
         """Buffer the batches of an answer; they hold `fetch_from` or what comes after a gap.
 
@@ -248,19 +265,35 @@ class Slot:
             end_bytes = position_bytes + header.size_bytes
         if end_bytes != len(data) or not end_bytes:
             raise CorruptBatch(f"{len(data)} bytes are no whole batches")
-        self.chunks.append(Chunk(self, self.fetch_from, data))
+        read_from, read_to = (self.fetch_from, self.epoch_before), (next_offset, epoch)
+        fetched = Fetched(data, read_header(data, 0).base_offset, read_from, read_to)
+        self.chunks.append(Chunk(self, self.fetch_from, fetched))
         self.batch_bytes = largest_bytes
         self.fetch_from = next_offset
-        self.read_to = (next_offset, epoch)
+        self.read_to = read_to
         if self.epochs is not None:
             self.epochs.note(epoch, next_offset)
         self.is_fresh = False
+
+    def go_to(self, offset: int, run: list[Fetched]) -> None:
+        """Hand out from `offset` on; `run`: answers in a row, of which the first holds it."""
+        # New chunks: whoever is amid one of the old ones finds that it is live no more.
+        chunks = deque(Chunk(self, one.read_from[0], one) for one in run)
+        chunks[0].offset = offset
+        chunks[0].position_bytes = next(
+            at for at, header in iter_batches(run[0].data) if offset < header.next_offset
+        )
+        read_to = run[-1].read_to
+        if read_to != (self.fetch_from, self.epoch_before):
+            self.start_at(offset)  # else an answer on its way is still what follows
+        self.chunks, self.position = chunks, offset
+        self.fetch_from, self.read_to = read_to[0], read_to
 
     def drop_last(self) -> int:
         """Have the last chunk, which is not the first, fetched again; returns its size."""
         chunk = self.chunks.pop()
         self.fetch_from = chunk.offset
-        self.read_to = (chunk.offset, chunk.epoch_before)
+        self.read_to = chunk.fetched.read_from
         self.version += 1
         self.fetching = False
         return len(chunk.data)

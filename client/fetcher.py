@@ -1,16 +1,16 @@
 """Which partitions to ask whom, and what to do with the answers: the consumer's core.
 
 Owns positions and buffers; whose turn it is, `client.turns` says, and who gets how much room,
-`client.fetch_room`. Sans-IO: `turn` gives the requests that are due, `on_answer` takes what became
-of one. Must not know sockets, threads or how records are decoded. Its owner guards it with one
-lock.
+`client.fetch_room`; what was passed is `client.fetch_kept`'s. Sans-IO: `turn` gives the requests
+that are due, `on_answer` takes what became of one. Must not know sockets, threads or how records
+are decoded. Its owner guards it with one lock.
 
 Invariants:
     FE1 Every offset from a slot's position on is fetched once, in order: a slot has at most one
         request on its way, and `fetch_from` moves only by an answer to that request.
     FE2 What is buffered and what is asked for stay within `buffer_bytes`; over it goes only what
         makes the first batch of an answer fit. What is buffered of a paused partition makes
-        room for the others, and so does a second chunk that is larger than its share is by now.
+        room for the others, as do a third chunk, and a second that is larger than its share by now.
     FE3 A position never jumps in silence: each jump is an event or an error. A start at
         the earliest that lost a race is no jump: nothing was read yet.
     FE4 An error halts its own partition and is raised once; the others go on.
@@ -42,6 +42,7 @@ from ringlog.client.errors import (
     UnknownTopic,
     error_from,
 )
+from ringlog.client.fetch_kept import Kept
 from ringlog.client.fetch_requests import FetchLimits, Outgoing, fetch_request, look_request
 from ringlog.client.fetch_room import Room
 from ringlog.client.fetch_slot import CORRUPT_HINT, GONE, NO_OFFSET, Chunk, Slot, SlotState
@@ -100,6 +101,7 @@ class Fetcher:
         self.stale_topics: set[str] = set()
         """Topics whose metadata should be asked for again."""
         self.buffered_bytes = 0
+        self.kept = Kept()
         self.finished = 0
         """How many chunks were handed out to their end."""
         self.asked_bytes = 0
@@ -167,9 +169,18 @@ class Fetcher:
         slot.start_at(offset)
 
     def rewind(self, slot: Slot, offset: int) -> None:
-        """Go back to what was handed out and came back: an offset of the same topic."""
-        self._drop(slot)
-        slot.start_at(offset)
+        """Go to an offset of the same topic; what is still here of it is not fetched again."""
+        if slot.state is not SlotState.READY:
+            self._drop(slot)
+        slot.has_gone_back |= offset < slot.position
+        run = self.kept.take(slot, offset)
+        buffered = sum(len(chunk.data) for chunk in slot.chunks)
+        more_bytes = sum(len(one.data) for one in run) - buffered
+        if run:
+            slot.go_to(offset, run)
+        else:
+            slot.start_at(offset)
+        self.buffered_bytes += more_bytes
 
     # -- Handing out ---------------------------------------------------------------------
 
@@ -186,6 +197,7 @@ class Fetcher:
     def finish(self, chunk: Chunk) -> None:
         """`chunk`, which is live, was handed out to its end: free its room."""
         slot = chunk.slot
+        self.kept.add(slot, chunk.fetched)
         self.buffered_bytes -= len(chunk.data)
         del slot.chunks[0]  # no call from here on, and so no Ctrl-C
         self.finished += 1
@@ -238,6 +250,7 @@ class Fetcher:
                 self.asked_bytes += due[-1].max_bytes
         for slot in (slot for request in due for slot in request.slots):
             slot.asked_ms = now_ms
+        self.kept.fit(self._limits.buffer_bytes - self.buffered_bytes - self.asked_bytes)
         return due
 
     def on_metadata(self) -> None:
@@ -306,7 +319,9 @@ class Fetcher:
             if slot.paused:
                 self._drop(slot)
                 slot.fetch_from = slot.position
-            elif len(slot.chunks) > 1 and room.is_too_large(slot, len(slot.chunks[-1].data)):
+            while len(slot.chunks) > 2:
+                self.buffered_bytes -= slot.drop_last()
+            if len(slot.chunks) > 1 and room.is_too_large(slot, len(slot.chunks[-1].data)):
                 self.buffered_bytes -= slot.drop_last()
         return room if self.buffered_bytes == before else self._room(due)
 
@@ -461,6 +476,7 @@ class Fetcher:
             self._doubted.add(slot.partition.topic)
 
     def _drop(self, slot: Slot) -> None:
+        self.kept.forget(slot)
         self.buffered_bytes -= sum(len(chunk.data) for chunk in slot.chunks)
         slot.chunks.clear()
         slot.version += 1

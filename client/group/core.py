@@ -98,10 +98,9 @@ class GroupCore:
         self._preparation = Preparation(member, request_timeout_ms)
         self._solo = Solo(self.held)
         self._notices = Notices()
-        self._stopped = False
         self._tick_ms = 0
         self._give_back: set[TopicPartition] = set()
-        self._was_in = self._was_lapsed = False
+        self._stopped = self._was_in = self._was_lapsed = False
         self._failure: RinglogError | None = None
 
     # -- Commands ----------------------------------------------------------------------------
@@ -210,8 +209,7 @@ class GroupCore:
 
     def failed(self, record: Record) -> None:
         """A record was just told to have failed: what has to wait for it is taken back."""
-        holding = self.holdings.get(TopicPartition(record.topic, record.partition))
-        if holding is not None:
+        if holding := self.holdings.get(TopicPartition(record.topic, record.partition)):
             self._note_failures(holding)
 
     def give_back(self, records: Iterable[Record]) -> None:
@@ -228,8 +226,14 @@ class GroupCore:
         for partition in {block.partition for block, _ in back}:
             holding = self.holdings[partition]
             first = holding.bring_again([one for one in back if one[0].partition == partition])
-            if first is not None and holding.slot is not None:
-                self._fetcher.rewind(holding.slot, first)
+            self._go_back(holding, first)
+
+    def _go_back(self, holding: Holding, first: int | None) -> None:
+        if first is not None and holding.slot is not None:
+            # What the group has passed may be deleted: only a fetch would tell of that loss.
+            go = self._fetcher.seek if first < holding.committed else self._fetcher.rewind
+            go(holding.slot, first)
+            self.woke = True
 
     # -- Notices -----------------------------------------------------------------------------
 
@@ -298,9 +302,7 @@ class GroupCore:
         return min((when for when in waits if when is not None and when > now_ms), default=None)
 
     def _heartbeat(self, asks: list[Ask], now_ms: int) -> None:
-        if self._preparation.is_under_way:
-            return
-        due = self.member.due(now_ms)
+        due = None if self._preparation.is_under_way else self.member.due(now_ms)
         if due is None:
             return
         number, body = due
@@ -327,8 +329,7 @@ class GroupCore:
             FencedMember: it was held, and is another's by now.
             InvalidArgument: it never was.
         """
-        holding = self.holdings.get(partition)
-        if holding is None:
+        if (holding := self.holdings.get(partition)) is None:
             raise not_held(partition, self._gone.get(partition), self.member.group_id)
         return holding
 
@@ -372,9 +373,8 @@ class GroupCore:
         holding.reading = Reading(holding.handed, self.held, grant.topic_uuid)
         assert grant.ledger is not None, "granted with its ledger"
         holding.take_ledger(grant.ledger, now_ms)
-        slot = self._fetcher.add(partition, grant.topic_uuid)
+        slot = holding.slot = self._fetcher.add(partition, grant.topic_uuid)
         slot.is_shut = True
-        holding.slot = slot
         slot.gate, slot.generation_of = holding, holding.handed.past.generation_of
         slot.epochs = holding.handed.epochs
         if holding.begun:
@@ -465,8 +465,7 @@ class GroupCore:
         if reading is None or not (holding.retries or reading.is_used):
             return  # one of thousands, perhaps: most of them have nothing that comes again
         if not holding.is_careful and holding.slot is not None:
-            if (first := holding.end_lines()) is not None:
-                self._fetcher.rewind(holding.slot, first)
+            self._go_back(holding, holding.end_lines())
             reading.want_in_order([Wanted(*due[:3]) for due in holding.take_due(now_ms)])
         if self.is_shared and holding.partition in unwanted:
             reading.give_away()
@@ -492,7 +491,8 @@ class GroupCore:
             holding.note_failures()
             self._bring_again(holding.take_overtaking())
             holding.stamp += 1
-            self._give_back.add(holding.partition)
-            self.woke = self.attention = True
+            if holding.holds_up(self.stock.ahead.waiting):
+                self._give_back.add(holding.partition)
+                self.woke = self.attention = True
             if holding.is_blocked:
                 holding.shut()

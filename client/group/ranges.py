@@ -64,7 +64,7 @@ class Reading:
         self.stamp += 1
 
     def want_in_order(self, ranges: list[Wanted]) -> None:
-        """Read these too, in sweeps over the log: a step back costs a fetch, and none starves."""
+        """Read these too, in sweeps: a step back may cost a fetch, and none starves."""
         if ranges:
             every, here = [*self.wanted, *ranges], self.wanted[0].start if self.wanted else 0
             if not self.is_looking:
@@ -129,10 +129,8 @@ class Reading:
 
     def choose(self, records: list[Record]) -> tuple[int, list[Record]]:
         """See `fetch_slot.Gate`."""
-        # What lies behind the position was not read: the turn goes back there.
-        while (
-            self.wanted and self._slot is not None and self._slot.position <= self.wanted[0].start
-        ):
+        # What lies behind the position was not read: the turn goes there, as it does far ahead.
+        while self.wanted and self._slot is not None and self._slot.comes_to(self.wanted[0].start):
             start, end, attempt = self.wanted[0]
             first, last = (bisect_left(records, at, key=_offset) for at in (start, end))
             if first == len(records):
@@ -207,7 +205,7 @@ class Reading:
             # Not below the log start: a leader that knows less does not have it yet.
             fetcher.rewind(slot, self.wanted[0].start)
         start = self.wanted[0].start
-        if not slot.position <= start <= slot.fetch_from:
+        if not slot.comes_to(start) or start > slot.fetch_from:
             fetcher.rewind(slot, start)
         slot.paused = slot.is_shut = self.is_held_back
 

@@ -18,10 +18,11 @@ Invariants:
     SPA2 No seek and no commit ends the wait of an unsettled record that the main path has passed.
     SPA3 A new owner begins with the oldest unsettled record if that is due, whatever the order: who
         commits behind the last record that it got passes none that a crash has left.
+    SPA4 With `key` a failure leaves what was taken out ahead alone, unless some of it has its key.
 """
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from operator import attrgetter
 
 from ringlog.client.group.flat import holds, merged
@@ -32,6 +33,7 @@ from ringlog.client.group.main_path import MainPath
 from ringlog.client.group.ranges import LOOK, Reading, Wanted
 from ringlog.client.group.round import Round
 from ringlog.client.group_messages import REJECT, Failure, GroupSettings
+from ringlog.client.record import Record
 
 MAX_DEFERRED = 10_000
 """Records that wait for one of the same key, at which nothing more of a partition is read."""
@@ -243,6 +245,14 @@ class SidePath(MainPath):
         if self.retry_order != "continue" and not self._is_shared:
             is_all |= self.retry_order == "block"
             self.unread(lambda at: is_all or self.lines.is_behind(at))
+
+    def holds_up(self, records: Iterable[Record]) -> bool:
+        """Whether a failure is in the way of any of these, which were taken out ahead."""
+        if self.retry_order != "key" or self.is_blocked:
+            return True
+        topic, number = self.partition
+        own = (one.offset for one in records if one.partition == number and one.topic == topic)
+        return not all(map(self.lines.is_first, own))
 
     def take_overtaking(self) -> list[tuple[Block, int]]:
         """Take back what the application has in a list behind an older record that comes again."""

@@ -2,7 +2,8 @@
 
 The leader delays, loses and fails answers, loses its place, deletes old records and appends new
 ones; leadership of each partition moves for itself, those who lost it name whomever, and what
-metadata says may be old. Between answers the application takes records, pauses, resumes and seeks.
+metadata says may be old. Between answers the application takes records, pauses, resumes, seeks
+and goes back.
 """
 
 import contextlib
@@ -77,7 +78,8 @@ def check_memory(fetcher: Fetcher, limits: FetchLimits, due: list[Outgoing]) -> 
     """Over the bound goes only what makes the first batch of an answer fit, once a partition."""
     if any(request.max_bytes for request in due):
         # Nothing is asked for that has no room.
-        assert fetcher.buffered_bytes + fetcher.asked_bytes <= limits.buffer_bytes
+        used_bytes = fetcher.buffered_bytes + fetcher.kept.size_bytes
+        assert used_bytes + fetcher.asked_bytes <= limits.buffer_bytes
     slots = fetcher.slots.values()
     buffered = sum(len(chunk.data) for slot in slots for chunk in slot.chunks)
     assert fetcher.buffered_bytes == buffered
@@ -148,8 +150,9 @@ def test_every_record_once_and_in_order(seed: int, partitions: int, partition_by
             case 2 if not calm:
                 leader.delete(number, draw.randrange(leader.end[number] + 1))
             case 3 if not calm and slot.position >= 0:
-                target = draw.randrange(leader.end[number] + 1)
-                fetcher.seek(slot, target)
+                near = max(0, slot.position - draw.randrange(12))
+                target = draw.choice((near, draw.randrange(leader.end[number] + 1)))
+                draw.choice((fetcher.seek, fetcher.rewind, fetcher.rewind))(slot, target)
                 reader.next[number] = target
             case 4:
                 slot.paused = not slot.paused and not calm

@@ -1,11 +1,13 @@
 """Where a consumer reads, and what an iteration that is ahead makes of a move."""
 
+import threading
 from collections.abc import Iterator
 
 import pytest
 
 from ringlog.client import Consumer, TopicPartition
 from ringlog.client.errors import InvalidArgument, UnknownPartition
+from ringlog.client.monitor import Monitor
 from tests.unit.client.group.calls_world import FAR_S, World
 from tests.unit.client.scripted_broker import ScriptedBroker
 
@@ -43,6 +45,18 @@ def test_a_pause_gives_back_what_an_iteration_is_ahead_with(consumer: Consumer) 
     assert (consumer.paused, consumer.poll(0.01)) == ({T}, [])
     consumer.resume(T)
     assert consumer.poll(20, 1)[0].offset == 1
+
+
+def test_a_resume_wakes_who_waits_for_no_answer_will(consumer: Consumer) -> None:
+    consumer.pause(T)
+    changed = consumer._changed
+    assert isinstance(changed, Monitor)
+    with changed:
+        waiter = threading.Lock()
+        waiter.acquire()
+        changed._waiters.append(waiter)
+        consumer.resume(T)
+        assert not waiter.locked()
 
 
 def test_what_is_not_assigned_is_named(consumer: Consumer) -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from ringlog.client.fetch_requests import FetchLimits, Outgoing
 from ringlog.client.fetch_room import Room
-from ringlog.client.fetch_slot import Chunk, Slot
+from ringlog.client.fetch_slot import Chunk, Fetched, Slot
 from ringlog.client.messages import FetchRequest, MetadataResponse, PartitionMetadata, TopicMetadata
 from ringlog.storage.types import TopicPartition
 from tests.unit.client.fetch_world import UUID, FetchWorld
@@ -158,7 +158,7 @@ def holding(*chunks: int, had: int = 0, batch_bytes: int = 0) -> Slot:
     """One with a backlog, and chunks of these sizes."""
     slot = Slot(TopicPartition("t", 0))
     slot.start_at(0)
-    slot.chunks.extend(Chunk(slot, 0, memoryview(bytes(size))) for size in chunks)
+    slot.chunks.extend(Chunk(slot, 0, Fetched(memoryview(bytes(size)))) for size in chunks)
     slot.had, slot.batch_bytes, slot.asked_of = had, batch_bytes, 0
     return slot
 

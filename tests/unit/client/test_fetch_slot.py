@@ -5,7 +5,7 @@ from collections.abc import Callable
 import pytest
 
 from ringlog.client.errors import Busy, PartitionDamaged
-from ringlog.client.fetch_slot import NO_OFFSET, Chunk, Slot, SlotState
+from ringlog.client.fetch_slot import NO_OFFSET, Chunk, Fetched, Slot, SlotState
 from ringlog.client.messages import EARLIEST, LATEST
 from ringlog.storage.types import TopicPartition
 
@@ -49,7 +49,7 @@ def test_every_start_is_a_new_version_and_forgets_what_was_under_way(slot: Slot)
     for start in starts:
         before = slot.version
         slot.fetching = True
-        slot.chunks.append(Chunk(slot, 0, memoryview(b"x")))
+        slot.chunks.append(Chunk(slot, 0, Fetched(memoryview(b"x"))))
         slot.halt(PartitionDamaged("bad"))
         start(4)
         assert slot.version > before
@@ -71,7 +71,7 @@ def test_trouble_ends_with_an_answer_and_an_error_does_not(slot: Slot) -> None:
 
 
 def test_a_chunk_lives_while_its_partition_hands_it_out_next(slot: Slot) -> None:
-    one, two = (Chunk(slot, offset, memoryview(b"xx")) for offset in (0, 1))
+    one, two = (Chunk(slot, offset, Fetched(memoryview(b"xx"))) for offset in (0, 1))
     slot.chunks.extend((one, two))
     assert (one.is_live, two.is_live) == (True, False)
     slot.chunks.popleft()
@@ -81,7 +81,7 @@ def test_a_chunk_lives_while_its_partition_hands_it_out_next(slot: Slot) -> None
 
 
 def test_a_chunk_is_done_when_bytes_and_records_are(slot: Slot) -> None:
-    chunk = Chunk(slot, 0, memoryview(b"xx"))
+    chunk = Chunk(slot, 0, Fetched(memoryview(b"xx")))
     assert not chunk.is_done
     chunk.position_bytes = 2
     assert chunk.is_done

@@ -63,6 +63,7 @@ def test_after_a_seek_nothing_is_known_of_what_is_before() -> None:
 def test_what_is_put_back_or_jumped_over_leaves_nothing_known() -> None:
     world = ready(4)
     world.go_on(1)
+    world.offsets()
     world.fetcher.rewind(world.slot(), 1)
     assert world.slot().epoch_before == -1
     world = ready(4)

@@ -50,7 +50,7 @@ def lose(world: FetchWorld, before: int) -> None:
     """Records are deleted after something was read."""
     world.go_on(1)
     assert world.offsets(2) == [0, 1]
-    world.fetcher.rewind(world.slot(), 2)
+    world.fetcher.seek(world.slot(), 2)
     world.leader.delete(0, before)
     world.go_on()
 
@@ -308,7 +308,7 @@ def recreated(*, handed_out: int = 0) -> FetchWorld:
     world = ready()
     world.go_on(1)
     world.take(handed_out or 1)
-    world.fetcher.rewind(world.slot(), max(1, handed_out))
+    world.fetcher.seek(world.slot(), max(1, handed_out))
     world.refuse(world.one(), StaleTopic("made again"))
     return world
 

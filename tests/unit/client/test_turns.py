@@ -1,6 +1,6 @@
 """Whose turn it is."""
 
-from ringlog.client.fetch_slot import Chunk, Slot
+from ringlog.client.fetch_slot import Chunk, Fetched, Slot
 from ringlog.client.turns import Turns
 from ringlog.storage.types import TopicPartition
 
@@ -12,7 +12,7 @@ class Table:
         self.sizes = sizes
         self.slots = [Slot(TopicPartition("t", number)) for number in range(len(sizes))]
         for slot in self.slots:
-            slot.chunks.append(Chunk(slot, 0, memoryview(b"")))
+            slot.chunks.append(Chunk(slot, 0, Fetched(memoryview(b""))))
         self.turns = Turns(self.slots)
 
     def go(self, turns: int) -> list[int]:

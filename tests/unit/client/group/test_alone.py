@@ -4,7 +4,7 @@ from collections.abc import Collection
 
 import pytest
 
-from ringlog.client.fetch_slot import Chunk, Slot
+from ringlog.client.fetch_slot import Chunk, Fetched, Slot
 from ringlog.client.group.alone import Solo
 from ringlog.client.group.held import Held
 from ringlog.client.group.holding import Holding
@@ -40,7 +40,7 @@ class World:
             one.slot = Slot(partition)
             one.slot.start_at(0)
             one.slot.fetch_from = 10
-            one.slot.chunks.append(Chunk(one.slot, 0, memoryview(b"")))
+            one.slot.chunks.append(Chunk(one.slot, 0, Fetched(memoryview(b""))))
             one.reading = Reading(handed, self.held, UUID)
             self.holdings[partition] = one
         self.zero, self.one = self.holdings[ZERO], self.holdings[ONE]

@@ -5,8 +5,10 @@ from collections.abc import Sequence
 import pytest
 from msgspec import structs
 
+from ringlog.client.fetcher import Lost
+from ringlog.client.record import Record
 from tests.unit.client.group.calls_world import FAR_S, World
-from tests.unit.client.group.group_world import Client, GroupWorld, joined
+from tests.unit.client.group.group_world import ZERO, Client, GroupWorld, joined
 
 
 def next_owner(
@@ -185,3 +187,50 @@ def test_nobody_waits_for_a_key_once_the_order_is_altered() -> None:
         world.coordinator.settings, retry_order="continue"
     )
     assert read_all(client, 4) == [2, 4, 6, 8]
+
+
+def ahead_of_a_failure(order: str, keys: int) -> tuple[Client, list[Record]]:
+    """The first of ten records has failed, and the others were taken out ahead."""
+    world = GroupWorld(retry_order=order)
+    world.leader.keys = keys
+    world.append(10)
+    world.append(10)
+    client = world.client()
+    client.join()
+    (first,) = client.take(1)
+    client.fill(9)
+    ahead = client.ahead.waiting
+    client.fail(first)
+    return client, ahead
+
+
+def test_with_key_a_failure_disturbs_nobody_of_other_keys() -> None:
+    client, ahead = ahead_of_a_failure("key", 10)
+    assert not client.core.attention
+    assert client.ahead.waiting == ahead
+    assert client.offsets() == list(range(11, 20))
+
+
+@pytest.mark.parametrize(("order", "rest"), [("key", [1, 2, 3, 4, 5, 6, 7, 8, 10]), ("block", [])])
+def test_what_goes_back_for_a_failure_is_not_fetched_again(order: str, rest: list[int]) -> None:
+    client, _ = ahead_of_a_failure(order, 9)
+    client.core.woke = False
+    assert client.core.take_notice(client.ahead) is None
+    assert client.core.woke
+    assert (client.ahead.waiting, client.fetcher.slots[ZERO].fetch_from) == ([], 20)
+    assert client.offsets(9) == rest
+
+
+def test_what_goes_back_and_was_deleted_meanwhile_is_told_as_lost() -> None:
+    world, client = joined(10)
+    world.append(10)
+    first, second = client.take(2)
+    client.fill(7)
+    world.leader.delete(0, 6)
+    world.coordinator.ledger().committed = 6
+    client.ack(first, second)
+    world.run(100)
+    client.core.give_back(client.ahead.drop({ZERO}))
+    world.run()
+    assert client.fetcher.lost == [Lost(ZERO, 2, 6)]
+    assert client.offsets(1) == [6]

@@ -2,6 +2,7 @@
 
 import contextlib
 import random
+from unittest.mock import Mock
 
 import pytest
 
@@ -12,6 +13,7 @@ from ringlog.client.group.ranges import LOOK, Reading, Wanted
 from ringlog.client.hand_out import HandOut
 from ringlog.client.record import Record
 from ringlog.client.retry import Backoff
+from ringlog.storage.record_codec import decode_as
 from ringlog.storage.types import TopicPartition
 from tests.unit.client.fetch_world import LIMITS, UUID, Leader, metadata_of
 
@@ -196,3 +198,19 @@ def test_what_became_due_in_any_order_is_read_in_sweeps() -> None:
     for offset in (50, 20, 90, 3, 70):
         world.reading.want_in_order([Wanted(offset, offset + 1, 2)])
     assert [offset for offset, _ in world.take()] == [50, 70, 90, 3, 20]
+
+
+def test_what_comes_a_third_time_is_not_fetched_again_nor_decoded_on_the_way(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    world = World()
+    for _ in range(40):
+        world.leader.append(0, 10)
+    world.want((5, 6, 2), (0, 500, 2))
+    assert len(world.take()) == 501
+    decode = Mock(wraps=decode_as)
+    monkeypatch.setattr("ringlog.client.hand_out.decode_as", decode)
+    world.leader.batches[0].clear()
+    world.want((7, 8, 3), (495, 496, 3), (250, 251, 3))
+    assert world.take() == [(7, 3), (495, 3), (250, 3)]
+    assert decode.call_count == 3
