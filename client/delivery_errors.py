@@ -25,7 +25,7 @@ def too_late(lane: Lane, batch: Batch, metadata: MetadataCache, now_ms: int) -> 
     waited_ms = now_ms - batch.opened_ms
     return DeadlineExceeded(
         f"{batch.topic}-{batch.partition}: not delivered within {waited_ms} ms"
-        f"{_reason(lane, batch, metadata)}",
+        f"{_reason(lane, batch, metadata, now_ms)}",
         hint="the records are definitely not stored",
     )
 
@@ -53,13 +53,13 @@ def outcome_unknown(error: RinglogError) -> DeliveryUnknown:
     )
 
 
-def _reason(lane: Lane, batch: Batch, metadata: MetadataCache) -> str:
-    trouble = metadata.trouble(lane.topic, lane.partition) or lane.last_error
+def _reason(lane: Lane, batch: Batch, metadata: MetadataCache, now_ms: int) -> str:
+    trouble = metadata.trouble(lane.topic, lane.partition) or lane.trouble(now_ms)
     if trouble is not None:
         return f": {trouble}"
     if metadata.leader(lane.topic, lane.partition) == NO_LEADER:
         return ": the partition has no leader"
-    if batch.outstanding:
+    if batch.outstanding or (lane.awaits_answer and lane.waits_for == NO_LEADER):
         return f": no answer from broker {lane.sent_to}"
     if lane.waits_for != NO_LEADER:
         return f": they stood behind what was on its way to broker {lane.waits_for}"

@@ -45,6 +45,8 @@ class Dialled:
 class Progress:
     """How far one attempt is (DI4), and what it is known by. Any thread may read it."""
 
+    is_late = False
+    """Whether it was given up amid its look-up."""
     _is_looking_up = False
 
     def is_looking_up(self) -> bool:

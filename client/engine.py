@@ -6,7 +6,8 @@ asyncio loop. How names are resolved is theirs too.
 
 Invariants:
     EN1 After `_settle` nothing that could be done is left undone.
-    EN2 A connection that closed is never reused: the next one resolves the name anew.
+    EN2 A connection that closed is never reused: the next one resolves the name anew. But a
+        look-up that outlasts its attempt serves the next one: else a slow one would never do.
     EN3 What came before the end of a connection is taken in before its end.
     EN4 After `_refuse_inbox` everything that was open is answered, whatever failed on the way.
 """
@@ -155,7 +156,9 @@ class Engine:
         """Why it ended."""
         self._maker = WireMaker(config.connect_timeout_ms)
         self._wires: dict[str, Wire] = {}
-        self._probes: dict[str, object] = {}
+        self._found_late: dict[str, Dialled] = {}
+        """Address -> where its next attempt connects to (EN2)."""
+        self._probes: dict[str, Progress] = {}
         """Address -> what its dialling is known by, while it goes on."""
         self._in_vain: dict[str, list[str]] = {}
         """Address -> its endpoints where no broker has greeted; last that of its connection."""
@@ -204,9 +207,7 @@ class Engine:
                     case Answered(request, answer):
                         request.on_done(answer, now_ms)
                     case Open(address):
-                        token = self._probes[address] = Progress()
-                        session.on_dialling(address, token.is_looking_up)
-                        self._dial(address, token, tuple(self._in_vain.get(address, ())))
+                        self._open(address, now_ms)
                     case Close(address):
                         self._discard_unsent(address, now_ms)
                         self._drop(address)
@@ -259,8 +260,20 @@ class Engine:
 
     # -- opening and closing ------------------------------------------------------------------
 
-    def _dialled(self, address: str, token: object, found: Dialled, now_ms: int) -> None:
-        if self._failure is not None or self._probes.get(address) is not token:
+    def _open(self, address: str, now_ms: int) -> None:
+        token = self._probes[address] = Progress()
+        self.session.on_dialling(address, token.is_looking_up)
+        if (found := self._found_late.pop(address, None)) is not None:
+            self._dialled(address, token, found, now_ms)
+        else:
+            self._dial(address, token, tuple(self._in_vain.get(address, ())))
+
+    def _dialled(self, address: str, token: Progress, found: Dialled, now_ms: int) -> None:
+        is_late = token.is_late and found.endpoint is not None
+        if is_late and address not in self._probes and address not in self._wires:
+            self._found_late[address] = found
+        probe = self._probes.get(address)
+        if self._failure is not None or probe is None or not (probe is token or is_late):
             return
         del self._probes[address]
         if found.endpoint is None:
@@ -278,7 +291,8 @@ class Engine:
         self.session.on_opened(address)
 
     def _drop(self, address: str, linger_ms: int = 0) -> None:
-        self._probes.pop(address, None)
+        if (probe := self._probes.pop(address, None)) is not None:
+            probe.is_late = probe.is_looking_up()
         wire = self._wires.pop(address, None)
         if wire is not None:
             self._ungreeted.discard(wire)

@@ -28,6 +28,7 @@ from collections.abc import Sequence
 from ringlog.client.batch import Batch
 from ringlog.client.errors import RinglogError
 from ringlog.client.metadata import SecondLook
+from ringlog.client.requests import PATIENCE_MS
 from ringlog.storage.record_codec import EncodedRecords, seal_batch
 from ringlog.storage.types import NO_PRODUCER_ID
 
@@ -216,6 +217,12 @@ class Lane:
         self.seeks_leader = False
         self.last_error = None
         self.not_before_ms = 0
+
+    def trouble(self, now_ms: int) -> RinglogError | None:
+        """Why the last attempt failed, unless the one behind it is waited for by now."""
+        first = self.in_flight[0] if self.in_flight else None
+        is_past = first is not None and first.outstanding and now_ms - first.sent_ms >= PATIENCE_MS
+        return None if is_past else self.last_error
 
     def replace(self, batch: Batch, parts: Sequence[Batch]) -> None:
         """Put parts that hold the same records in the place, and the sequences, of a batch."""

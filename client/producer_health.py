@@ -78,8 +78,8 @@ def _trouble(batch: Batch, lane: Lane, metadata: MetadataCache, now_ms: int) -> 
     if metadata.leader(batch.topic, batch.partition) == NO_LEADER:
         known = metadata.trouble(batch.topic, batch.partition) or lane.last_error
         return known or LeaderNotAvailable("no leader is known", hint="it is looked up again")
-    if lane.last_error is not None:
-        return lane.last_error
+    if (error := lane.trouble(now_ms)) is not None:
+        return error
     if batch.sent_ms < 0:  # `place` comes a moment before it, and another thread may ask then
         waited_ms = now_ms - batch.opened_ms
         if lane.in_flight or waited_ms < PATIENCE_MS:

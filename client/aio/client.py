@@ -341,7 +341,7 @@ class AsyncClient(Engine):
         self._dials.add(task)
         task.add_done_callback(partial(self._on_dialled, address, token))
 
-    def _on_dialled(self, address: str, token: object, task: asyncio.Task[Dialled]) -> None:
+    def _on_dialled(self, address: str, token: Progress, task: asyncio.Task[Dialled]) -> None:
         self._dials.discard(task)
         if self._failure is None:
             # By who cancels all tasks, as `asyncio.run` does before what is left gets closed.

@@ -8,7 +8,7 @@ from typing import cast
 import pytest
 
 from ringlog.client.config import ClientConfig
-from ringlog.client.dialling import Dialled
+from ringlog.client.dialling import Dialled, Progress
 from ringlog.client.engine import MESSAGES_PER_ROUND, Engine, closed_error
 from ringlog.client.errors import ClientClosed, NoBrokerReachable, RinglogError
 from ringlog.client.messages import ApiKey, InitProducerIdRequest
@@ -48,7 +48,7 @@ class StillEngine(Engine):
 
     def __init__(self) -> None:
         super().__init__(ClientConfig(("a:1",), bootstrap_timeout_ms=1_000))
-        self.dialled: list[tuple[str, object]] = []
+        self.dialled: list[tuple[str, Progress]] = []
         self.in_vain: Sequence[str] = ()
         self.watched: list[Wire] = []
         self.wire = StillWire()
@@ -57,7 +57,7 @@ class StillEngine(Engine):
     def connect(self, _endpoint: str) -> Wire:
         return cast("Wire", self.wire)
 
-    def _dial(self, address: str, token: object, in_vain: Sequence[str]) -> None:
+    def _dial(self, address: str, token: Progress, in_vain: Sequence[str]) -> None:
         self.in_vain = in_vain
         self.dialled.append((address, token))
 
@@ -113,6 +113,25 @@ def test_a_dialling_that_was_given_up_makes_no_connection() -> None:
     engine._drop(address)
     engine._dialled(address, token, Dialled("tcp://127.0.0.1:1"), 0)
     assert engine.watched == []
+
+
+@pytest.mark.parametrize("is_amid_the_next", [True, False])
+def test_a_look_up_that_outlasts_its_attempt_serves_the_next(*, is_amid_the_next: bool) -> None:
+    engine, now_ms = StillEngine(), 0
+    engine.ask()
+    address, token = engine.dialled.pop()
+    with token.looking_up("a"):
+        engine._drop(address)
+        if is_amid_the_next:
+            engine._open(address, now_ms)
+    engine._dialled(address, token, Dialled("tcp://127.0.0.1:1"), now_ms)
+    if not is_amid_the_next:
+        assert engine.watched == []
+        engine._open(address, now_ms)
+    assert engine.watched == [cast("Wire", engine.wire)]
+    engine._drop(address)
+    engine._open(address, now_ms)
+    assert engine.watched == [], "it serves once"
 
 
 def test_a_round_takes_a_bounded_number_of_messages() -> None:

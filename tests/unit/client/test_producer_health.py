@@ -3,6 +3,7 @@
 import pytest
 
 from ringlog.client.batch import Batch
+from ringlog.client.delivery_errors import too_late
 from ringlog.client.errors import Busy, NoBrokerReachable
 from ringlog.client.health import Health
 from ringlog.client.lane import Lane
@@ -62,6 +63,19 @@ def test_why_the_last_attempt_failed_is_said() -> None:
     world.open()
     world.fail(world.take(), NoBrokerReachable("a:1: connection refused", hint="start it"))
     assert judge(world)[2:4] == ("t-0: a:1: connection refused", "start it")
+
+
+def test_but_no_longer_once_the_next_one_is_waited_for() -> None:
+    world = World()
+    world.proven()
+    world.open()
+    world.fail(world.take(), NoBrokerReachable("a:1: connection refused"))
+    world.wait(1_000)
+    world.wait(PATIENCE_MS)
+    assert judge(world).why.startswith("t-0: no answer from broker 1")
+    (batch,) = world.core.unfinished
+    error = too_late(world.core.lanes["t", 0], batch, world.metadata, world.now_ms)
+    assert error.cause.endswith("no answer from broker 1")
 
 
 def test_a_partition_without_a_leader_says_what_a_broker_says_of_it() -> None:
