@@ -185,7 +185,7 @@ def _trouble(desk: Desk, group_id: str, key: PartitionKey, ledger: Ledger) -> tu
             f"{ledger.unsettled_ranges} unsettled ranges wait behind offset {ledger.committed}",
             f"settle the record at offset {ledger.committed}",
         )
-    unknown = desk.ends.trouble(key)
+    unknown = desk.ends.lasting_trouble(key) if desk.ends.known(key) else desk.ends.trouble(key)
     if unknown is not None:
         return f"it is not known how far its log goes: {unknown.cause}", unknown.hint or NO_END_HINT
     return "", ""

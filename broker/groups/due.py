@@ -32,7 +32,7 @@ class Waiting(msgspec.Struct, frozen=True, gc=False):
 class DueRetries:
     """See the module. Whoever changes retries or leases says so, after the change."""
 
-    __slots__ = ("_due", "_free", "_later", "_retries", "sweep_from")
+    __slots__ = ("_due", "_free", "_later", "_retries", "_sweep")
 
     def __init__(
         self, retries: Spans[Waiting], free: Callable[[int, int], Iterator[tuple[int, int]]]
@@ -43,8 +43,8 @@ class DueRetries:
         self._due = RangeSet()
         self._later: list[tuple[int, int, int]] | None = None
         """Heap of (not before, start, end). None: nobody has asked yet."""
-        self.sweep_from = 0
-        """Where `by` goes on, while anything is due from there on."""
+        self._sweep = range(0)
+        """What is left of the sweep under way: `by` keeps to that while any of it is due."""
 
     def put(self, start: int, end: int) -> None:
         """Records began to wait, or came back from who held them."""
@@ -72,10 +72,18 @@ class DueRetries:
         The ledger must not change meanwhile.
         """
         self._look(now_ms)
-        goes_on = any(self._due.parts_from(self.sweep_from))
-        for start, end in self._due.parts_from(self.sweep_from if goes_on else 0):
+        sweep = self._sweep.start, self._sweep.stop
+        for start, end in self._due.parts(*sweep) if any(self._due.parts(*sweep)) else self._due:
             for first, last, _ in self._retries.within(start, end):
                 yield first, last
+
+    def sweep_past(self, start: int, end: int) -> None:
+        """These are about to be given out. A sweep ends behind what was due when it began."""
+        self._sweep = range(end, self._sweep.stop if start in self._sweep else self._due.end)
+
+    def end_sweep(self) -> None:
+        """Nothing more of it is due."""
+        self._sweep = range(0)
 
     def next_ms(self, now_ms: int) -> int | None:
         """When to look again for more than is due now; None: nothing waits."""

@@ -15,16 +15,15 @@ Invariants:
     LE3 With `retry_order` `block` or `key` nothing fresh is given while a record is retrying.
         (Keys are not known here; in the other modes the client keeps `key`.) One that was only
         given back holds up nothing: members that are slow give back all the time.
-    LE4 Records that keep failing starve nobody: retries go out in sweeps over the log, and for each
-        that has failed twice a fresh record gets its turn.
+    LE4 Records that fail without end starve nobody: beyond `max_attempts` they go out in sweeps, and
+        for each a fresh record gets its turn. Before that retries are simply first: those end, and
+        fresh records that fail too would only lengthen their wait.
 """
 
 from ringlog.broker.groups.commands import AnyLedgerCommand, CareEnded, Leased, LetGo
 from ringlog.broker.groups.ledger import MAX_UNSETTLED, Ledger
 from ringlog.broker.groups.ranges import RangeSet
 from ringlog.broker.groups.settings import Settings
-
-_SECOND = 2
 
 
 def acquire(
@@ -71,9 +70,9 @@ def acquire(
         found, ledger.fresh_owed = _lease_due(ledger, member_id, max_records, now_ms), 0
         left = max_records - sum(each.end - each.start for each in found)
         found += fresh(left, len(found)) if left else ()
-    _count_turn(ledger, found)
+    _count_turn(ledger, found, settings)
     if left:
-        ledger.due.sweep_from = 0
+        ledger.due.end_sweep()
     return found
 
 
@@ -100,11 +99,11 @@ def _lease_fresh(
     return found
 
 
-def _count_turn(ledger: Ledger, found: list[Leased]) -> None:
-    """LE4. A second delivery does not count: there are no more of those than of first ones."""
+def _count_turn(ledger: Ledger, found: list[Leased], settings: Settings) -> None:
+    """LE4."""
     for each in found:
-        if each.attempt > _SECOND:
-            ledger.due.sweep_from = each.end
+        if each.attempt > settings.max_attempts and not settings.dead_letters:
+            ledger.due.sweep_past(each.start, each.end)
             ledger.fresh_owed += each.end - each.start
         elif each.start not in ledger.retries:
             ledger.fresh_owed = max(0, ledger.fresh_owed - (each.end - each.start))

@@ -76,11 +76,17 @@ class RangeSet:
             yield start, upto
             start = upto
 
-    def parts_from(self, offset: int) -> Iterator[tuple[int, int]]:
-        """What of the set is at or above `offset`, in order. It must not change meanwhile."""
+    def parts(self, start: int, end: int) -> Iterator[tuple[int, int]]:
+        """The parts of [start, end) that are in the set, in order. It must not change meanwhile."""
         bounds = self._bounds
-        for place in range(bisect_right(bounds, offset) // 2 * 2, len(bounds), 2):
-            yield max(offset, bounds[place]), bounds[place + 1]
+        if start < end:
+            for place in range(bisect_right(bounds, start) // 2 * 2, bisect_left(bounds, end), 2):
+                yield max(start, bounds[place]), min(end, bounds[place + 1])
+
+    @property
+    def end(self) -> int:
+        """Exclusive end of the last range; 0: there is none."""
+        return self._bounds[-1] if self._bounds else 0
 
     def growth(self, start: int, end: int) -> int:
         """By how many ranges `add` would make it longer; negative: shorter."""

@@ -47,7 +47,7 @@ class LedgerTwin:
         self.out: dict[int, Out] = {}
         self.copies: dict[int, tuple[int, int, int]] = {}
         self.lent: dict[int, Lent] = {}
-        self.sweep = self.owed = 0
+        self.sweep, self.owed = range(0), 0
 
     def attempt(self, offset: int) -> int:
         return self.again[offset].attempt if offset in self.again else 1
@@ -206,7 +206,7 @@ class LedgerTwin:
             if self.is_open(at) and at not in self.lent
         ]
         due = [at for at in places if at in self.again and self.again[at].not_before_ms <= now_ms]
-        due = self.in_sweep(due)
+        due, due_end = self.in_sweep(due), max(due, default=-1) + 1
         fresh = [at for at in places if at not in self.again]
         careful = sorted(at for at in [*due, *fresh] if at < self.careful_until)
         if careful and not is_idle:
@@ -218,18 +218,21 @@ class LedgerTwin:
         is_alone = bool(chosen) and chosen[0] < self.careful_until
         if is_alone:
             chosen = self.lot(chosen[0], most_alone, high_watermark)
-        stubborn = [at for at in chosen if self.attempt(at) > 2]
+        is_endless = not settings.dead_letters
+        stubborn = [at for at in chosen if is_endless and self.attempt(at) > settings.max_attempts]
         paid = sum(at not in self.again for at in chosen)
         self.owed = max(0, (self.owed if is_owed else len(stubborn)) - paid)
         if not (is_owed or is_alone) and len(due) < most:
-            self.sweep = 0
+            self.sweep = range(0)
         elif stubborn:
-            self.sweep = stubborn[-1] + 1
+            self.sweep = range(
+                stubborn[-1] + 1, self.sweep.stop if stubborn[0] in self.sweep else due_end
+            )
         return {at: self.attempt(at) for at in chosen}, is_alone
 
     def in_sweep(self, due: list[int]) -> list[int]:
         """Those of them that are left of this sweep; all, if none is."""
-        return [at for at in due if at >= self.sweep] or due
+        return [at for at in due if at in self.sweep] or due
 
     def lot(self, start: int, most: int, high_watermark: int) -> list[int]:
         """Records that go out alone: one that comes again, or fresh ones in a row."""

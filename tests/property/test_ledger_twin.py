@@ -274,7 +274,7 @@ class LedgerMachine(RuleBasedStateMachine):
         assert moved.image() == self.ledger.image()
         assert moved.view(self.now_ms) == self.ledger.view(self.now_ms)
         self.ledger = moved
-        self.twin.sweep = self.twin.owed = 0
+        self.twin.sweep, self.twin.owed = range(0), 0
 
     @invariant()
     def the_twin_agrees(self) -> None:

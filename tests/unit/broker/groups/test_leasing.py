@@ -208,3 +208,22 @@ def test_a_turn_that_no_fresh_record_can_take_holds_up_no_retry() -> None:
     for attempt in range(1, 7):
         assert steps.acquire(1) == [(0, 1, attempt, False)]
         steps.settle([], nack(0, attempt=attempt, delay_ms=0))
+
+
+def failing_all(settings: Settings, deliveries: int) -> list[int]:
+    """Offsets as they are delivered, where everything fails and is due at once."""
+    steps, given = Steps(settings), []
+    for _ in range(deliveries):
+        ((at, _, attempt, _),) = steps.acquire(1)
+        steps.settle([], nack(at, attempt=attempt, delay_ms=0))
+        given.append(at)
+    return given
+
+
+def test_with_dead_letters_retries_wait_for_no_fresh_record() -> None:
+    assert failing_all(Settings(), 12) == [0] * 4 + [1] * 4 + [2] * 4
+
+
+def test_a_sweep_does_not_chase_what_fails_ahead_of_it() -> None:
+    given = failing_all(Settings(dead_letter_topic="", max_attempts=1), 400)
+    assert 0 in given[100:]
