@@ -360,7 +360,8 @@ class Consumer(Reader):
         partition of which it is not known because of an error is left out.
 
         Raises:
-            DeadlineExceeded: the group has not handed them out within `request_timeout_ms`.
+            DeadlineExceeded: the group has not handed them out within `request_timeout_ms`, or a
+                leader has not told its end. `Admin.describe_group` tells of the others then.
         """
         return self._run(self._do_lag())
 

@@ -101,10 +101,10 @@ class GroupAdminCalls:
                     row.trouble, row.hint = words
                     found.health, (found.why, found.hint) = "stuck", words
         for row in found.partitions:
-            if row.high_watermark < 0 and found.health == "ok":
+            if (row.high_watermark < 0 or row.trouble) and found.health == "ok":
                 why = row.trouble or "its leader does not answer"
                 found.health, found.hint = "waiting", row.hint or NO_END_HINT
-                found.why = f"{row.topic}-{row.partition} is missing from the lag: {why}"
+                found.why = f"{row.topic}-{row.partition}: {why}"
         return GroupInfo.of(found)
 
     def alter_group(self, group_id: str, settings: Mapping[str, object]) -> Steps[None]:

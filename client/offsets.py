@@ -101,12 +101,18 @@ def await_positions(
             if not waiting:
                 return
             if monotonic_ms() >= until_ms:
-                raise _no_position(waiting[0], timeout_ms)
+                raise _no_position(waiting[0], timeout_ms, is_own=fetcher is agent.fetcher)
             yield Until(until_ms)
 
 
-def _no_position(slot: Slot, waited_ms: int) -> DeadlineExceeded:
+def _no_position(slot: Slot, waited_ms: int, *, is_own: bool) -> DeadlineExceeded:
+    """`is_own`: it is where the consumer reads, and not an offset that was only asked for."""
     why = slot.trouble.cause if slot.trouble is not None else "no answer came"
+    if not is_own:
+        return DeadlineExceeded(
+            f"the offsets of {slot.partition} are not known after {waited_ms} ms: {why}",
+            hint=(slot.trouble and slot.trouble.hint) or "ask again, or raise request_timeout_ms",
+        )
     return DeadlineExceeded(
         f"the position in {slot.partition} is not known after {waited_ms} ms: {why}",
         hint="the search goes on; poll again, or raise request_timeout_ms",

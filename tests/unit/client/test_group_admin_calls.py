@@ -185,11 +185,13 @@ def test_a_reset_of_a_group_that_is_not_there_says_how_one_begins_there() -> Non
         desk.go(desk.calls.reset_group("new", TOPIC, {0: 1}, force=False))
 
 
-@pytest.mark.parametrize("has_member", [True, False])
-def test_a_group_is_not_ok_while_a_leader_is_silent(*, has_member: bool) -> None:
+@pytest.mark.parametrize("reader", ["its own", "another group's", "none"])
+def test_a_group_is_not_ok_while_a_leader_is_silent(reader: str) -> None:
     desk, user = with_group()
-    if not has_member:
+    if not (has_member := reader == "its own"):
         user.beat(epoch=-1)
+    if reader == "another group's":
+        User(desk.bench, "m", "other").join()
     silence = NoBrokerReachable("it is gone")
     desk.courier.refuse = lambda body: silence if isinstance(body, WatchEndsRequest) else None
     for _ in range(9):

@@ -103,3 +103,11 @@ def test_what_was_dropped_meanwhile_is_not_waited_for() -> None:
     world.run()
     places = [world.place(0), world.place(1)]
     settle(world, places, 60_000)
+
+
+def test_an_end_that_is_asked_for_in_vain_is_called_no_position() -> None:
+    world = AgentWorld()
+    world.deaf = True
+    with pytest.raises(DeadlineExceeded, match="the offsets of t-0 are not known") as raised:
+        world.go(find_offsets(world.agent, {world.place(): LATEST}, 0, world.check_open))
+    assert "poll" not in raised.value.hint
