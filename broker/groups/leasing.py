@@ -15,9 +15,9 @@ Invariants:
     LE3 With `retry_order` `block` or `key` nothing fresh is given while a record is retrying.
         (Keys are not known here; in the other modes the client keeps `key`.) One that was only
         given back holds up nothing: members that are slow give back all the time.
-    LE4 Records that fail without end starve nobody: beyond `max_attempts` they go out in sweeps, and
-        for each a fresh record gets its turn. Before that retries are simply first: those end, and
-        fresh records that fail too would only lengthen their wait.
+    LE4 Records that fail without end starve nobody: beyond `max_attempts` they go out in sweeps,
+        and for each a fresh record gets its turn. Before that retries are simply first: those end,
+        and fresh records that fail too would only lengthen their wait.
 """
 
 from ringlog.broker.groups.commands import AnyLedgerCommand, CareEnded, Leased, LetGo

@@ -108,19 +108,23 @@ def command(  # noqa: PLR0913  one parameter per option
         auto_offset_reset=_reset(offset, from_beginning=from_beginning),
         bootstrap_timeout_ms=BOOTSTRAP_TIMEOUT_MS,
     ) as consumer:
-        if partition is None:
-            consumer.subscribe(topic)
-        else:
-            # Not by `subscribe`: a damaged partition beside it is no hindrance.
-            consumer.assign([TopicPartition(topic, partition)])
-            if offset is not None:
-                consumer.seek(topic, partition, offset)
+        _begin(consumer, topic, partition, offset)
         steps = _Steps(write)
         with waits_told(lambda: _waits_at(consumer, steps), lambda: _why(consumer)):
             _copy(consumer, steps.write, max_records, bootstrap_servers, until_end=until_end)
     if until_end and not (from_beginning or steps.count) and offset is None:
         say("nothing was read: it began at the end; add --from-beginning for what is there")
     return Exit.DONE
+
+
+def _begin(consumer: Consumer, topic: str, partition: int | None, offset: int | None) -> None:
+    if partition is None:
+        consumer.subscribe(topic)
+        return
+    # Not by `subscribe`: a damaged partition beside it is no hindrance.
+    consumer.assign([TopicPartition(topic, partition)])
+    if offset is not None:
+        consumer.seek(topic, partition, offset)
 
 
 def _refuse_contradictions(
