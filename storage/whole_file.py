@@ -15,6 +15,7 @@ Invariants:
 """
 
 import threading
+from collections.abc import Iterable
 from typing import Final
 
 from crc32c import crc32c
@@ -40,6 +41,13 @@ def crc_of(file: File, size_bytes: int, seed: int, begin: int = 0) -> int:
         crc = crc32c(data, crc)
         position += len(data)
     return crc
+
+
+def crc_of_pieces(pieces: Iterable[bytes], seed: int) -> int:
+    """The same, for who reads a file by itself: a `File` needs the right to write."""
+    for piece in pieces:
+        seed = crc32c(piece, seed)
+    return seed
 
 
 def stated_crc(

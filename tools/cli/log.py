@@ -38,8 +38,12 @@ def dump(path: Path, *, records: bool, as_json: bool) -> int:
     """
     damaged = False
     for file in segment_dump.segment_files(path):
+        surplus = segment_dump.surplus_of(file)
+        if surplus:
+            sys.stdout.flush()
+            say(f"ringlog log dump: {file}: harmless: {surplus} bytes behind its sealed end")
         try:
-            for line in _lines_of(file, records=records, as_json=as_json):
+            for line in _lines_of(file, surplus, records=records, as_json=as_json):
                 sys.stdout.write(f"{line}\n")
         except StorageError as error:
             sys.stdout.flush()
@@ -49,12 +53,12 @@ def dump(path: Path, *, records: bool, as_json: bool) -> int:
     return Exit.DAMAGED if damaged else Exit.DONE
 
 
-def _lines_of(file: Path, *, records: bool, as_json: bool) -> Iterable[str]:
+def _lines_of(file: Path, surplus: int, *, records: bool, as_json: bool) -> Iterable[str]:
     if not as_json:
         yield visible(str(file))
         if not records:
             yield segment_dump.BATCH_TITLE
-    for batch in segment_dump.batches_of(file):
+    for batch in segment_dump.batches_of(file, surplus):
         if not records:
             row = (
                 segment_dump.batch_json(file, batch) if as_json else segment_dump.batch_line(batch)

@@ -7,6 +7,8 @@ Invariants:
     SD1 A batch is shown only after its CRC and its place in the chain of offsets were checked.
     SD2 Memory is bounded by one batch; a length is compared with the file before it is read.
     SD3 What the bytes say reaches the output escaped or as JSON, one line each.
+    SD4 A closed segment ends where it was sealed, if it is whole up to there: as for a broker, and
+        for `storage.verify_segments` (VS3).
 """
 
 import json
@@ -15,12 +17,16 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import NamedTuple
 
+from ringlog.storage.batch_scan import SCAN_READ_BYTES
 from ringlog.storage.compression import CODEC_NAMES
 from ringlog.storage.errors import CorruptBatch, FileMissing, StorageError
+from ringlog.storage.index import told_by_index
 from ringlog.storage.record_batch import HEADER_SIZE, BatchHeader, check_batch, read_header
 from ringlog.storage.record_codec import Record, decode_records
-from ringlog.storage.segment import segment_base
+from ringlog.storage.seal import told_by_seal
+from ringlog.storage.segment import INDEX_SUFFIX, SEAL_SUFFIX, segment_base, segment_name
 from ringlog.storage.types import NO_PRODUCER_ID, NO_TIMESTAMP
+from ringlog.storage.whole_file import crc_of_pieces
 from ringlog.tools.cli.json_records import json_record
 from ringlog.tools.cli.output import json_line, visible_bytes
 
@@ -64,15 +70,41 @@ def _segments_in(directory: Path) -> list[Path]:
     return sorted(file for file in directory.iterdir() if segment_base(file.name) is not None)
 
 
-def batches_of(path: Path) -> Iterator[Batch]:
-    """Yield the batches of one file from its begin on.
+def surplus_of(path: Path) -> int:
+    """How many bytes lie behind the end of a closed segment that is whole (SD4)."""
+    base = segment_base(path.name)
+    if base is None:
+        return 0
+    found = told_by_seal(_cache(path, SEAL_SUFFIX)) or told_by_index(_cache(path, INDEX_SUFFIX))
+    if found is None:
+        return 0
+    seed, told = found
+    surplus = path.stat().st_size - told.size_bytes
+    is_closed = told.next_offset > base and path.with_name(segment_name(told.next_offset)).exists()
+    if surplus <= 0 or told.base_offset != base or not is_closed:
+        return 0
+    with path.open("rb") as file:
+        lefts = range(told.size_bytes, 0, -SCAN_READ_BYTES)
+        crc = crc_of_pieces((file.read(min(SCAN_READ_BYTES, left)) for left in lefts), seed)
+    return surplus if crc == told.segment_crc else 0
+
+
+def _cache(path: Path, suffix: str) -> bytes:
+    try:
+        return path.with_suffix(suffix).read_bytes()
+    except OSError:
+        return b""
+
+
+def batches_of(path: Path, surplus: int = 0) -> Iterator[Batch]:
+    """Yield the batches of one file from its begin on, but for its last `surplus` bytes.
 
     Raises:
         CorruptBatch: the chain of good batches ends before the file; `position` is where.
     """
     expected = segment_base(path.name)
     with path.open("rb") as file:
-        left, position = path.stat().st_size, 0
+        left, position = path.stat().st_size - surplus, 0
         while left > 0:
             try:
                 header = read_header(head := file.read(HEADER_SIZE))

@@ -70,6 +70,23 @@ def test_dump_names_damage_and_goes_on_with_the_next_file(data_dir: Path) -> Non
     assert all(str(path) in result.stdout for path in rest)
 
 
+@pytest.mark.parametrize("case", ["whole", "no seal", "flipped", "last"])
+def test_dump_and_verify_agree_on_bytes_behind_a_segment(data_dir: Path, case: str) -> None:
+    whole = run("dump", data_dir)[1].stdout
+    path = segments(data_dir)[-1 if case == "last" else 1]
+    path.write_bytes(path.read_bytes() + b"junk" * 100)
+    if case == "no seal":
+        path.with_suffix(".seal").unlink()
+    elif case == "flipped":
+        flip(path, 13)  # the leader epoch: only the CRC of the file tells
+    code, result = run("dump", data_dir)
+    is_harmless = case in {"whole", "no seal"}
+    assert code == (Exit.DONE if is_harmless else Exit.DAMAGED)
+    assert ("harmless: 400 bytes behind" in result.stderr) == is_harmless
+    assert ("400 bytes behind" in run("verify", data_dir)[1].stdout) == is_harmless
+    assert case == "flipped" or result.stdout == whole
+
+
 def test_verify_of_a_whole_directory(data_dir: Path) -> None:
     before = contents(data_dir)
     code, result = run("verify", data_dir)
