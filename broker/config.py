@@ -248,7 +248,8 @@ class BrokerConfig:
     )
     disk_reserve_bytes: int = setting(
         512 * MIB,
-        "Free space below which produce is refused with DISK_FULL. Below half of it replicas store "
+        "Free space below which produce is refused with DISK_FULL, also by leaders whose majority "
+        "needs this broker. Below half of it replicas store "
         "no records either, and catch up when there is room. What is kept lets retention, "
         "deletes and a stop still write what frees space; with 0 a full disk can refuse those too. "
         "For each 16 KiB of it an inode is kept in the same way, an eighth of all at most.",

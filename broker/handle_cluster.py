@@ -6,7 +6,7 @@ Invariants:
     HC2 DescribeCluster is answered with the registry away too, from what this broker knows, and
         says so.
     HC3 A partition whose leader this broker has no link to is a trouble: it may have died.
-    HC4 So is one that takes no records, because no broker that could lead it has space.
+    HC4 So is one that takes no records, because a broker that its majority needs has no space.
     HC5 So is one of `__groups` whose leader could not replay it: its groups stand still.
 """
 
@@ -20,6 +20,7 @@ from ringlog.broker.holdings import Holding, HoldingState
 from ringlog.broker.replication_factor import warnings_of
 from ringlog.broker.routing import Leader
 from ringlog.broker.shell import Reply
+from ringlog.broker.space_news import no_space_on
 from ringlog.client.cluster_messages import (
     BrokerStatus,
     DescribeClusterRequest,
@@ -71,7 +72,7 @@ class ClusterHandlers:
             if topic.state is TopicState.ONLINE
         }
         leading = Counter(row.broker_id for rows in leaders.values() for row in rows)
-        troubles = list(self._troubles(view, members, leaders))
+        troubles = list(self._troubles(view, leaders))
         moves = list(self._moves(view, members))
         warnings = [
             *self._missing(view, members),
@@ -145,7 +146,7 @@ class ClusterHandlers:
         """Who refuses records, and leads only what nobody else can."""
         full = self._cluster.space.full()
         has_others = any(row.broker_id not in full for row in members.brokers)
-        others = "others lead what it holds, where they have space; " if has_others else ""
+        others = "what it holds goes on where a majority has space; " if has_others else ""
         return [
             f"{error.cause}; {others}{error.hint}"
             for broker, error in full.items()
@@ -222,20 +223,20 @@ class ClusterHandlers:
         return None
 
     def _troubles(
-        self, view: RegistryState, members: Membership, leaders: Mapping[str, Sequence[Leader]]
+        self, view: RegistryState, leaders: Mapping[str, Sequence[Leader]]
     ) -> Iterator[TopicTrouble]:
         for topic in view.topics.values():
             is_online = topic.state is TopicState.ONLINE
             if not is_online:
                 yield TopicTrouble(topic.name, -1, f"is {topic.state}")
             for number, leader in enumerate(leaders.get(topic.name, ())):
-                if trouble := self._trouble(topic, number, leader, members):
+                if trouble := self._trouble(topic, number, leader):
                     yield TopicTrouble(topic.name, number, trouble)
             for number, row in enumerate(topic.partitions):
                 if row.creating and is_online:
                     yield TopicTrouble(topic.name, number, "is creating")
 
-    def _trouble(self, topic: TopicInfo, number: int, leader: Leader, members: Membership) -> str:
+    def _trouble(self, topic: TopicInfo, number: int, leader: Leader) -> str:
         """What keeps a partition from taking records (HC3 to HC5); empty: nothing."""
         if leader.error is not None:
             return leader.error.cause
@@ -248,15 +249,15 @@ class ClusterHandlers:
                 f"its groups have no coordinator: broker {leader.broker_id} cannot read their "
                 f"state: {loss.cause}; {loss.hint}"
             )
-        is_full = self._cluster.space.is_full
-        if not is_full(leader.broker_id) or topic.is_internal or _is_in_memory(topic):
-            return ""
+        routing, is_full = self._routing, self._cluster.space.is_full
         replicas = topic.partitions[number].replicas
-        there = [broker for broker in sorted(replicas) if self._routing.is_alive(broker, members)]
-        if not all(map(is_full, there)):
-            return ""  # one that has space is about to lead it
-        names = ", ".join(map(str, there))
-        return f"refuses records: no disk space on broker{'s' if len(there) > 1 else ''} {names}"
+        if not any(map(is_full, replicas)) or topic.is_internal or _is_in_memory(topic):
+            return ""
+        there = [b for b in replicas if routing.is_linked(b) and routing.has_vote(topic, number, b)]
+        full = [broker for broker in there if is_full(broker)]
+        if not full or len(there) - len(full) > len(replicas) // 2:
+            return ""  # one that has space leads it, or is about to
+        return f"refuses records: {no_space_on(full)}"
 
     def _brokers(
         self, view: RegistryState, members: Membership, leading: "Counter[int]"

@@ -106,7 +106,7 @@ class ListOffsetsHandler:
     def _find(self, target: ListOffsetsPartition) -> Partition:
         partition = self._partitions.find(target.topic, target.topic_uuid, target.partition)
         if not partition.is_ready:
-            raise _not_available(partition)
+            raise partition.group.not_available()
         if target.timestamp_ms < 0 and target.timestamp_ms not in {EARLIEST, LATEST}:
             raise InvalidRequest(
                 f"timestamp_ms is {target.timestamp_ms}",
@@ -209,7 +209,7 @@ class _Look:
             self._partitions.find(key.topic, partition.topic_uuid, key.partition)
         except BrokerError as error:
             return _failed(error)
-        return _failed(_not_available(partition))
+        return _failed(partition.group.not_available())
 
     def _note(self, partition: Partition, error: Exception) -> BrokerError:
         if isinstance(error, DAMAGE):
@@ -310,12 +310,6 @@ def _look_up(lookup: _Lookup) -> tuple[_Lookup, ListOffsetsResult | Exception]:
     if found is None:
         return lookup, ListOffsetsResult(-1, NO_TIMESTAMP)
     return lookup, ListOffsetsResult(*found)
-
-
-def _not_available(partition: Partition) -> OffsetNotAvailable:
-    return OffsetNotAvailable(
-        f"partition {partition.key} is being taken over", hint="try again in a moment"
-    )
 
 
 def _failed(error: BrokerError) -> ListOffsetsResult:

@@ -16,6 +16,9 @@ Invariants:
         leader or a stop, is said to have an unknown outcome: another replica may hold it and lead.
     R4  A refusal that one record can cause, by its timestamp or its size, names the limit: records
         are not opened here, so it is the producer that finds which.
+    R5  A batch is refused while full followers are needed for a majority: what frees space would
+        wait behind it. They announce it at the reserve and store down to half of it, so what was
+        appended before still commits.
 """
 
 from ringlog.broker.error_codes import broker_error
@@ -240,6 +243,12 @@ class ProduceHandler:
             except DiskFull:
                 self._partitions.space.refused(size_bytes)
                 raise
+            if lack := partition.group.lack_of_room():
+                raise DiskFull(
+                    f"partition {partition.key} {lack}",
+                    hint="ringlog cluster status shows all; records are taken again once there "
+                    "has been room for a while",
+                )
 
 
 def _check(request: ProduceRequest, frames: list[memoryview]) -> None:

@@ -29,7 +29,7 @@ from ringlog.broker.error_codes import broker_error
 from ringlog.broker.purgatory import CommitWaits
 from ringlog.broker.replica_group import ReplicaGroup
 from ringlog.broker.topic_settings import TopicSettings
-from ringlog.client.errors import BrokerError, NotLeader, OffsetNotAvailable, RequestTimedOut
+from ringlog.client.errors import BrokerError, NotLeader, RequestTimedOut
 from ringlog.replication.driver import Driver
 from ringlog.storage.errors import (
     BadTimestamp,
@@ -62,8 +62,8 @@ class Listener(Protocol):
     def on_readable(self, partition: "Partition", size_bytes: int) -> None:
         """Batches of `size_bytes` together can be read now."""
 
-    def on_log_start(self, partition: "Partition", log_start: Offset, *, was_asked: bool) -> None:
-        """The log start moved, by a request (`was_asked`) or by retention."""
+    def on_log_start(self, partition: "Partition", log_start: Offset, *, cause: str) -> None:
+        """The log start moved; `cause` is who moved it, as far as this replica knows."""
 
     def on_disk_full(self, partition: "Partition", error: Exception) -> None:
         """A job found no space: call `Partition.retry` when there may be some."""
@@ -101,8 +101,8 @@ class Partition:
 
     __slots__ = (
         "_commit_waits", "_confirm_waits", "_driver", "_listener", "_log_start_waits",
-        "_proposed_log_start", "_stored_waits", "_tickets", "_unreadable", "_was_leader",
-        "closed_by", "group", "is_abandoned", "key", "log", "settings", "topic_uuid",
+        "_proposed_log_start", "_retained_from", "_stored_waits", "_tickets", "_unreadable",
+        "_was_leader", "closed_by", "group", "is_abandoned", "key", "log", "settings", "topic_uuid",
     )  # fmt: skip
 
     def __init__(
@@ -132,6 +132,7 @@ class Partition:
         self._tickets = 0
         self._log_start_waits: CommitWaits[Wait] = CommitWaits()
         self._proposed_log_start = log.log_start
+        self._retained_from: Offset | None = None  # the log start that retention here wanted last
         # (end offset, bytes) of batches that cannot be read yet, to tell waiting fetches.
         self._unreadable: deque[tuple[Offset, int]] = deque()
         driver.attach(self)
@@ -268,7 +269,7 @@ class Partition:
         log_start = self.log.log_start
         if not self._driver.knows_commit or high_watermark < log_start:
             # After a restart committed offsets exist, but this replica does not know which.
-            raise self._not_available()
+            raise self.group.not_available()
         if log_start <= offset < high_watermark:
             return True
         if offset < log_start or offset > self.log.end.offset:
@@ -350,7 +351,8 @@ class Partition:
         self.log.roll(now_ms, if_due=True)
         log_start = self.log.proposed_log_start(now_ms)
         if log_start is not None:
-            self._propose_log_start(min(log_start, self.high_watermark))
+            self._retained_from = min(log_start, self.high_watermark)
+            self._propose_log_start(self._retained_from)
         self.pump()
 
     def close_segment(self, now_ms: int) -> None:
@@ -443,7 +445,9 @@ class Partition:
         """
         waits = self._log_start_waits.release(Position(log_start, 0))
         if not by_reset:
-            self._listener.on_log_start(self, log_start, was_asked=bool(waits))
+            # The entry does not say why: only who proposed it knows.
+            unasked = "retention" if log_start == self._retained_from else "retention or a request"
+            self._listener.on_log_start(self, log_start, cause="a request" if waits else unasked)
         for wait in waits:
             wait.ended(None)
 
@@ -483,16 +487,11 @@ class Partition:
         """End the wait of a confirmation."""
         wait = self._confirm_waits.pop(ticket, None)
         if wait is not None:
-            wait.ended(None if ok else self._not_available())
+            wait.ended(None if ok else self.group.not_available())
 
     def on_damaged(self, error: Exception) -> BrokerError:
         """Pass it on: others may have what was lost. Returns what to answer."""
         return self._listener.on_damaged(self, error)
-
-    def _not_available(self) -> OffsetNotAvailable:
-        return OffsetNotAvailable(
-            f"partition {self.key} is being taken over", hint="try again in a moment"
-        )
 
 
 def _end_well(waits: Iterable[Wait]) -> None:

@@ -57,9 +57,8 @@ class PartitionNews:
             )
             self._recovered = 0
 
-    def log_start_moved(self, key: TopicPartition, log_start: Offset, *, was_asked: bool) -> None:
-        """Records below `log_start` went: a request asked for it, or retention."""
-        cause = "a request" if was_asked else "retention"
+    def log_start_moved(self, key: TopicPartition, log_start: Offset, *, cause: str) -> None:
+        """Records below `log_start` went; `cause` is who removed them."""
         self._limited.log(
             "moves of the log start",
             logging.INFO,

@@ -322,10 +322,10 @@ class Partitions:
             for reader in self.readers.arrived(partition, size_bytes):
                 reader.wake()
 
-    def on_log_start(self, partition: Partition, log_start: Offset, *, was_asked: bool) -> None:
+    def on_log_start(self, partition: Partition, log_start: Offset, *, cause: str) -> None:
         """Tell operators, unless it is the broker's own housekeeping."""
         if not partition.key.topic.startswith(INTERNAL_PREFIX):
-            self.news.log_start_moved(partition.key, log_start, was_asked=was_asked)
+            self.news.log_start_moved(partition.key, log_start, cause=cause)
 
     def on_disk_full(self, partition: Partition, error: Exception) -> None:
         """Try again in a while; meanwhile measurements refuse new batches."""

@@ -17,6 +17,8 @@ Invariants:
     RC3 A hand-over ends after `HAND_OVER_MS`, whoever answers.
     RC4 Unasked nothing goes to a broker that has announced that it has no space, but at a stop
         where there is no other.
+    RC5 A group lacks room only if a majority of its voters can be reached, and is none without the
+        other brokers that have announced that they have no space.
 
 Source: Kafka's preferred leader election and controlled shutdown; Raft thesis section 3.10.
 """
@@ -31,7 +33,9 @@ from ringlog.broker.replica_links import ReplicaLinks
 from ringlog.broker.reshaping import Reshaper
 from ringlog.broker.shell import Shell, Timer
 from ringlog.broker.slots import Slot
+from ringlog.broker.space_news import no_space_on
 from ringlog.client.errors import BrokerError
+from ringlog.registry.model import INTERNAL_PREFIX
 
 SOON_MS = 500
 STEP_MS = 100
@@ -87,6 +91,9 @@ class ReplicaCare:
         """Care for a partition that is about to start, whenever it is led here."""
         self._slots[partition] = slot
         partition.group.on_peer_up = partial(self._on_peer_up, slot, partition)
+        # What brokers keep for themselves may use the reserve.
+        if not partition.key.topic.startswith(INTERNAL_PREFIX):
+            partition.group.lack_of_room = partial(self._lack_of_room, partition)
 
     def reassigned(self, slot: Slot) -> None:
         """The registry names other brokers for a partition, or other directories."""
@@ -227,6 +234,17 @@ class ReplicaCare:
             if directory in group.configuration.voters and group.has_caught_up(directory):
                 return directory
         return None
+
+    def _lack_of_room(self, partition: Partition) -> str | None:
+        """RC5. Of its own disk a leader knows better than what it has announced."""
+        group = partition.group
+        voters = group.configuration.voters
+        there = [self._links.broker_of(voter) for voter in voters if group.is_up(voter)]
+        full = [n for n in there if n is not None and n != self._broker_id and self.is_full(n)]
+        if not len(there) - len(full) <= len(voters) // 2 < len(there):
+            return None
+        away = ", or bring back a broker that is away" if len(there) < len(voters) else ""
+        return f"lacks a majority with room: {no_space_on(full)}; free some there{away}"
 
     # -- the end -----------------------------------------------------------------------------
 

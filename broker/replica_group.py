@@ -17,7 +17,7 @@ from typing import Protocol
 from ringlog.broker.error_codes import DAMAGE
 from ringlog.broker.replica_links import Replica
 from ringlog.broker.shell import Shell, Timer
-from ringlog.client.errors import Busy, NotLeader, PartitionDamaged
+from ringlog.client.errors import Busy, NotLeader, OffsetNotAvailable, PartitionDamaged
 from ringlog.replication.configuration import ChangeRefused, Configuration, MayNotVote
 from ringlog.replication.driver import Driver
 from ringlog.replication.raft import Raft
@@ -69,8 +69,8 @@ class ReplicaGroup:
     """Of one open partition (`replication.driver.Group`, `broker.replica_links.Replica`)."""
 
     __slots__ = ("_driver", "_joined", "_key", "_left", "_links", "_member", "_raft", "_shell",
-                 "_timer", "_timer_ms", "_topic_uuid", "is_being_filled", "on_batches",
-                 "on_filling", "on_peer_up")  # fmt: skip
+                 "_timer", "_timer_ms", "_topic_uuid", "is_being_filled", "lack_of_room",
+                 "on_batches", "on_filling", "on_peer_up")  # fmt: skip
 
     def __init__(
         self, identity: PartitionIdentity, raft: Raft, *, links: Links, shell: Shell
@@ -93,6 +93,8 @@ class ReplicaGroup:
         """Told of each directory whose broker can be reached, and has become reachable."""
         self.on_batches: Callable[[str, AboutBatches, Payload], None] | None = None
         """Told what other replicas want of this log, or give to it (`broker.mending`)."""
+        self.lack_of_room: Callable[[], str | None] = lambda: None
+        """Whose full disks keep a majority from taking records, and the cure; None: nobody's."""
 
     def attach(self, driver: Driver, member: Member) -> None:
         """Name who drives and who is told; once, before `start`."""
@@ -199,6 +201,14 @@ class ReplicaGroup:
         """Whether another voter, which can be reached and may lead, holds all that is committed."""
         match = self._raft.heir_match(member)
         return match is not None and match >= self._raft.committed and self._links.is_up(member)
+
+    def not_available(self) -> OffsetNotAvailable:
+        """What to answer while this replica is not sure what is committed."""
+        cause = f"partition {self._key} is being taken over"
+        if not self.knows_commit and (lack := self.lack_of_room()):
+            # With the cure: a client that has tried for long tells the cause, and its own hint.
+            return OffsetNotAvailable(f"{cause}, and {lack}", hint="try again then")
+        return OffsetNotAvailable(cause, hint="try again in a moment")
 
     # -- what is asked of it
 

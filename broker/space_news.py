@@ -17,7 +17,7 @@ Invariants:
         removed moves the row seldom, and never to and fro.
 """
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Final, Protocol
 
 from ringlog.broker.disk_space import DiskSpace
@@ -26,6 +26,12 @@ from ringlog.client.errors import DiskFull, ErrorInfo
 
 NO_TOPIC: Final = bytes(16)
 """UUID that no topic has: those are drawn with a version in them."""
+
+
+def no_space_on(brokers: Collection[int]) -> str:
+    """Name brokers that have none."""
+    names = ", ".join(map(str, sorted(brokers)))
+    return f"no disk space on broker{'s' if len(brokers) > 1 else ''} {names}"
 
 
 class Mesh(Protocol):

@@ -48,9 +48,9 @@ def status(bootstrap_servers: str | None, *, as_json: bool) -> int:
     The first line is one of three. `healthy`. `healthy, with warnings`: everything works, and
     something should be known, such as a broker that is away while others go on without it, a
     replica without a vote, or a weak flush policy. `NOT healthy`: a partition has no leader, or
-    one to which this broker has no link, or takes no records, because no broker that holds it has
-    disk space; a topic is being made or deleted; the registry has trouble; or there is no
-    controller.
+    one to which this broker has no link, or takes no records, because a broker that its majority
+    needs has no disk space; a topic is being made or deleted; the registry has trouble; or there is
+    no controller.
 
     A plan that is carried out is shown with how far it is. Plans are kept in ZooKeeper: while that
     is away, what moves is shown without them.

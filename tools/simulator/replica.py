@@ -227,7 +227,7 @@ class Replica:
     def on_readable(self, partition: Partition, size_bytes: int) -> None:
         """Nobody sleeps: readers come again."""
 
-    def on_log_start(self, partition: Partition, log_start: Offset, *, was_asked: bool) -> None:
+    def on_log_start(self, partition: Partition, log_start: Offset, *, cause: str) -> None:
         """Nobody is told."""
 
     def on_disk_full(self, partition: Partition, error: Exception) -> None:

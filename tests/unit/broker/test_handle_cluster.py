@@ -105,26 +105,26 @@ def test_brokers_without_space_are_warned_of_wherever_one_asks() -> None:
         found = describe(bench)
         (warning,) = found.warnings
         assert warning.startswith("broker 2 has no space for records: when that began, ")
-        assert "; others lead what it holds, where they have space; free some space" in warning
+        assert "; what it holds goes on where a majority has space; free some space" in warning
         assert found.troubles == []
     cluster.kill(2)
     cluster.settle()
     assert not any("space" in warning for warning in describe(cluster.brokers[1]).warnings)
 
 
-def test_a_partition_is_in_trouble_when_no_broker_that_could_lead_it_has_space(
+def test_a_partition_is_in_trouble_when_no_majority_has_space(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(ReplicaCare, "make_way", lambda _: None)  # as in the moment before
     cluster = ClusterBench(3)
-    create(cluster, partitions=1, factor=2)
+    create(cluster, partitions=1, factor=3)
     in_memory = m.CreateTopicRequest("memory", 6, 1, {"storage": "memory"}, b"", 60_000)
     cluster.controller.send(m.ApiKey.CREATE_TOPIC, in_memory)
     cluster.settle()
-    replicas = cluster.topic().partitions[0].replicas
+    replicas = cluster.topic().partitions[0].replicas[:2]
     for count, broker in enumerate(replicas):
         for bench in cluster.brokers.values():
-            assert describe(bench).troubles == [], f"{count} of two are full"
+            assert describe(bench).troubles == [], f"{count} of three are full"
         cluster.brokers[broker].core._space.reserve_bytes = 1 << 60
         cluster.advance(2_000)
     names = ", ".join(map(str, sorted(replicas)))
@@ -140,7 +140,7 @@ def test_a_broker_alone_without_space_is_in_trouble_and_names_no_others() -> Non
     found = describe(bench)
     assert [row.trouble for row in found.troubles] == ["refuses records: no disk space on broker 7"]
     (warning,) = found.warnings
-    assert "others" not in warning
+    assert "goes on" not in warning
 
 
 def test_replicas_that_stay_out_are_warned_of_with_the_next_step() -> None:

@@ -60,12 +60,12 @@ def test_moves_of_the_log_start_are_told_a_few_at_a_time(caplog: pytest.LogCaptu
     now_ms = 0
     news = PartitionNews(lambda: now_ms)
     for number in range(100):
-        news.log_start_moved(TopicPartition("t", number), Offset(9), was_asked=False)
+        news.log_start_moved(TopicPartition("t", number), Offset(9), cause="retention")
     told = lines(caplog, logging.INFO)
     assert told[0] == "partition t-0: retention removed the records below offset 9"
     assert len(told) == 5
     now_ms = 60_000
-    news.log_start_moved(TopicPartition("t", 7), Offset(10), was_asked=True)
+    news.log_start_moved(TopicPartition("t", 7), Offset(10), cause="a request")
     assert lines(caplog, logging.WARNING) == [
         "95 more lines about moves of the log start were left out"
     ]

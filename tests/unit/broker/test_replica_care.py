@@ -189,6 +189,8 @@ def test_whoever_is_elected_without_space_passes_leadership_on(cluster: Replicat
     cluster.settle()
     assert cluster.leader == 2
     cluster.until(lambda: cluster.leaders() == [1], SPACE_MS + 200)  # sooner than it drifts
+    cluster.start(3)  # a majority with room
+    cluster.advance(SPACE_MS)
     assert cluster.produce(b"a") == [0]
 
 

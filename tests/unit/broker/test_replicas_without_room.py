@@ -2,6 +2,10 @@
 
 import pytest
 
+from ringlog.broker.disk_space import CALM_MEASUREMENTS
+from ringlog.client import cluster_messages as c
+from ringlog.client import messages as m
+from ringlog.client.errors import DiskFull, OffsetNotAvailable
 from ringlog.replication.raft import Raft
 from ringlog.replication.raft_messages import Append, Message, Payload
 from ringlog.storage.types import Offset
@@ -124,3 +128,97 @@ def test_a_replica_without_room_is_moved_away() -> None:
     plan_id = plan(cluster, "replace", 2, by=4)
     apply(cluster, plan_id)
     cluster.until(lambda: held_by(cluster) == [1, 3, 4])
+
+
+# -- no majority has room
+
+ABOVE_HALF = 3 << 39
+"""A reserve of which a simulated disk has less than all, and more than half."""
+
+
+def troubles(cluster: Replicated) -> list[str]:
+    """What all brokers tell alike."""
+    replies = [
+        bench.send(m.ApiKey.DESCRIBE_CLUSTER, c.DescribeClusterRequest())
+        for bench in cluster.brokers.values()
+    ]
+    cluster.settle()
+    first, *others = (reply.result(c.DescribeClusterResponse).troubles for reply in replies)
+    assert all(other == first for other in others)
+    return [f"{row.topic}-{row.partition} {row.trouble}" for row in first]
+
+
+@pytest.mark.parametrize("reserve_bytes", [ABOVE_HALF, 1 << 60])
+@pytest.mark.parametrize(
+    ("count", "full", "away", "named"),
+    [
+        (3, [2, 3], [], "brokers 2, 3"),
+        (3, [3], [2], "broker 3"),
+        (3, [2, 3], [2], "broker 3"),
+        (2, [2], [], "broker 2"),
+    ],
+)
+def test_without_a_majority_that_has_room_records_are_refused_and_deletes_commit(
+    count: int, full: list[int], away: list[int], named: str, reserve_bytes: int
+) -> None:
+    cluster = Replicated(count)
+    cluster.produce(b"a")
+    for number in full:
+        set_reserve(cluster, number, reserve_bytes)
+    cluster.advance(1_500)
+    for number in away:
+        cluster.kill(number)
+    cluster.advance(500)
+    with pytest.raises(DiskFull, match=f"t-0 .* no disk space on {named}"):
+        cluster.bench(1).produce(batch(b"b"), acks=1)
+    assert cluster.part_of(1).log.end.offset == 1
+    assert troubles(cluster) == [f"t-0 refuses records: no disk space on {named}"]
+    delete(cluster, 1)
+    set_reserve(cluster, full[-1], 0)
+    cluster.advance(1_000 * (CALM_MEASUREMENTS + 1))
+    assert (troubles(cluster), cluster.produce(b"b")) == ([], [1])
+
+
+@pytest.mark.parametrize(
+    ("count", "full", "away"), [(3, [3], []), (3, [3], [3]), (3, [3], [2, 3]), (5, [2], [3, 4, 5])]
+)
+def test_nothing_is_refused_where_space_is_not_what_a_majority_lacks(
+    count: int, full: list[int], away: list[int]
+) -> None:
+    cluster = Replicated(count)
+    for number in full:
+        set_reserve(cluster, number, 1 << 60)
+    cluster.advance(1_500)
+    for number in away:
+        cluster.kill(number)
+    cluster.settle()
+    cluster.bench(1).produce(batch(b"a"), acks=1)
+    assert cluster.part_of(1).log.end.offset == 1
+
+
+def test_a_new_leader_that_waits_for_a_follower_without_room_says_so() -> None:
+    cluster = fallen_behind()
+    cluster.kill(1)
+    cluster.until(lambda: cluster.leaders() == [2])
+    cluster.advance(1_000)
+    told = "taken over.* no disk space on broker 3; free some there, or bring back"
+    with pytest.raises(OffsetNotAvailable, match=told):
+        cluster.part_of(2).readable_from(Offset(0))
+    with pytest.raises(OffsetNotAvailable, match=told):
+        cluster.bench(2).offset_at(m.EARLIEST)
+    assert troubles(cluster) == ["t-0 refuses records: no disk space on broker 3"]
+    set_reserve(cluster, 3, 0)
+    cluster.until(lambda: cluster.part_of(2).is_ready, 2_000)
+
+
+def test_a_follower_does_not_say_why_records_went(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("INFO")
+    cluster = Replicated()
+    cluster.produce(b"a")
+    delete(cluster, 1)
+    cluster.advance(1_000)
+    causes = [line.split(" removed the")[0] for line in caplog.messages if " removed the" in line]
+    assert sorted(causes) == [
+        "partition t-0: a request",
+        *["partition t-0: retention or a request"] * 2,
+    ]
