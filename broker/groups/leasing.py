@@ -24,6 +24,7 @@ from ringlog.broker.groups.commands import AnyLedgerCommand, CareEnded, Leased, 
 from ringlog.broker.groups.ledger import MAX_UNSETTLED, Ledger
 from ringlog.broker.groups.ranges import RangeSet
 from ringlog.broker.groups.settings import Settings
+from ringlog.client.group_messages import USUAL_ATTEMPTS
 
 
 def acquire(
@@ -65,7 +66,9 @@ def acquire(
         if found[0].start < ledger.careful_until:
             found = lot(found[0].start)
     elif careful is not None:
-        found, ledger.fresh_owed = lot(careful), 0
+        # A lot costs far more than its one record: a whole lease is owed for it.
+        is_stubborn = ledger.attempt_of(careful) > USUAL_ATTEMPTS
+        found, ledger.fresh_owed = lot(careful), max_records if is_stubborn else 0
     else:
         found, ledger.fresh_owed = _lease_due(ledger, member_id, max_records, now_ms), 0
         left = max_records - sum(each.end - each.start for each in found)

@@ -11,7 +11,7 @@ Invariants:
 import msgspec
 
 from ringlog.client.errors import GroupSettingsDiffer, InvalidGroup
-from ringlog.client.group_messages import GroupSettings
+from ringlog.client.group_messages import USUAL_ATTEMPTS, GroupSettings
 from ringlog.registry.errors import BadTopicName
 from ringlog.registry.model import INTERNAL_PREFIX, check_topic_name
 
@@ -36,7 +36,7 @@ class Settings(msgspec.Struct, frozen=True, array_like=True):
     nobody is in."""
     assignor: str = "sticky"
     """Who gets what: `sticky` moves as little as it can, `roundrobin` deals partitions in turn."""
-    max_attempts: int = 4
+    max_attempts: int = USUAL_ATTEMPTS
     """Deliveries of a record before it is parked, the first included."""
     retry_backoff_ms: int = 500
     """Wait before the second delivery; doubled for each further one."""

@@ -13,14 +13,18 @@ Invariants:
         it, paused or waiting for its key, would be blamed for whatever kills next.
     AL5 For an application that is starved (`client.group.timing`) care ends in all partitions at
         once, if the coordinator agrees; until it has answered no lot is named.
+    AL6 Care lasts as long as one record below stays unsettled, which may be for ever. So such
+        records come behind all other lots, and in every other slice of time only; and once the
+        main path is through the careful ones, retries of later records are no lots.
 """
 
 from collections.abc import Collection, Iterable, Mapping
 
 from ringlog.client.group.held import Held
 from ringlog.client.group.holding import Holding
+from ringlog.client.group.key_lines import Due
 from ringlog.client.group.slices import SLICE_MS, Slices
-from ringlog.client.group_messages import NO_CARE, NO_LOT, NO_OFFSET
+from ringlog.client.group_messages import NO_CARE, NO_LOT, NO_OFFSET, USUAL_ATTEMPTS
 from ringlog.storage.types import TopicPartition
 
 
@@ -137,12 +141,17 @@ class Solo:
             ):
                 continue
             offset = one.next_offset(slot.position)
-            if due := one.due(now_ms):
-                self._is_retry, self._offset = True, due[0].start
-            elif slot.chunks and not one.is_blocked and offset < one.careful_until:
+            is_blocked = one.is_blocked
+            has_fresh = bool(slot.chunks) and not is_blocked and offset < one.careful_until
+            due = _first_due(one, now_ms)
+            is_stubborn = due is not None and due.attempt > USUAL_ATTEMPTS and not is_blocked
+            if due is not None and not (is_stubborn and (has_fresh or self.slices.rests(now_ms))):
+                self._is_retry, self._offset = True, due.start
+            elif has_fresh:
                 self._is_retry, self._offset = False, offset
             else:
                 continue
+            one.unread(lambda _: True)  # they would be out beside the lot
             self.holding, self._is_told, self._known_end = one, False, None
             self._chosen_ms = now_ms
             self.slices.chosen(place, now_ms, is_first=not step)
@@ -168,3 +177,13 @@ class Solo:
         if not self._is_told or (self._known_end is not None and one.committed >= self._known_end):
             self.holding = None
         one.lot, self._offset = range(0), NO_LOT
+
+
+def _first_due(holding: Holding, now_ms: int) -> Due | None:
+    """The retry that is the next lot: the oldest; but of those that keep failing, each in turn."""
+    due = holding.due(now_ms)
+    if holding.is_searched:
+        due = [one for one in due if one.start < holding.careful_until]
+    if holding.is_blocked:
+        due = due[:1]
+    return min(due, key=lambda one: max(one.attempt, USUAL_ATTEMPTS), default=None)

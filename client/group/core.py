@@ -289,7 +289,7 @@ class GroupCore:
     def next_deadline_ms(self, now_ms: int) -> int | None:
         """When there is something due without an answer in between."""
         waits = [self.member.next_deadline_ms(now_ms), self.line.not_before_ms, self.stock.due_ms]
-        waits.append(self._solo.slices.break_until_ms)
+        waits += self._solo.slices.break_until_ms, self._solo.slices.rest_until_ms
         for holding in self.holdings.values():
             if holding.retries:
                 waits.append(holding.next_due_ms(now_ms))
@@ -466,6 +466,7 @@ class GroupCore:
             return  # one of thousands, perhaps: most of them have nothing that comes again
         if not holding.is_careful and holding.slot is not None:
             self._go_back(holding, holding.end_lines())
+        if holding.is_searched and (self._solo.holding is not holding or not holding.is_careful):
             reading.want_in_order([Wanted(*due[:3]) for due in holding.take_due(now_ms)])
         if self.is_shared and holding.partition in unwanted:
             reading.give_away()

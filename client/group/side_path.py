@@ -183,8 +183,8 @@ class SidePath(MainPath):
         return [one for one in due if self.lines.is_first(one.start)] if self.lines else due
 
     def take_due(self, now_ms: int) -> list[Due]:
-        """The same, to be read: each is told once."""
-        due = self.due(now_ms)
+        """The same, to be read: each is told once. What is careful stays, for lots."""
+        due = [one for one in self.due(now_ms) if one.start >= self.careful_until]
         if taken := set(due):
             self.retries = [one for one in self.retries if one not in taken]
         return due

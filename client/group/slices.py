@@ -7,6 +7,7 @@ Invariants:
         takes longer, lots have as much time then. So they do while a lot waits for a long job,
         but for one that began in such a break: else the lot might wait for ever.
     SLC2 Partitions that need care take turns too, each `SLICE_MS`.
+    SLC3 Lots of records that keep failing have every other `SLICE_MS`.
 """
 
 import sys
@@ -22,6 +23,8 @@ class Slices:
     def __init__(self) -> None:
         self.break_until_ms: int | None = None
         """End of the break; set until the lot behind it is named."""
+        self.rest_until_ms: int | None = None
+        """When lots that were held back by `rests` may go on."""
         self._slice_until_ms: int | None = None
         """When there is the next."""
         self._place = self._stays_until_ms = 0
@@ -41,6 +44,12 @@ class Slices:
         elif self._slice_until_ms is not None and now_ms >= self._slice_until_ms:
             self._begin_break(now_ms)
         return self.break_until_ms is not None and now_ms < self.break_until_ms
+
+    def rests(self, now_ms: int) -> bool:
+        """Whether a record that keeps failing gets no lot now (SLC3)."""
+        number = now_ms // SLICE_MS
+        self.rest_until_ms = (number + 1) * SLICE_MS if number % 2 else None
+        return self.rest_until_ms is not None
 
     def order(self, count: int, now_ms: int) -> list[int]:
         """Places of so many partitions, as they are asked for a lot."""

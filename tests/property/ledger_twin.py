@@ -221,7 +221,8 @@ class LedgerTwin:
         is_endless = not settings.dead_letters
         stubborn = [at for at in chosen if is_endless and self.attempt(at) > settings.max_attempts]
         paid = sum(at not in self.again for at in chosen)
-        self.owed = max(0, (self.owed if is_owed else len(stubborn)) - paid)
+        for_lot = most if is_alone and self.attempt(chosen[0]) > 4 else 0
+        self.owed = max(0, (self.owed if is_owed else len(stubborn) + for_lot) - paid)
         if not (is_owed or is_alone) and len(due) < most:
             self.sweep = range(0)
         elif stubborn:

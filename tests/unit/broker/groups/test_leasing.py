@@ -200,7 +200,7 @@ def test_records_that_keep_failing_starve_nobody(most: int, crashed: int) -> Non
                 else:
                     steps.settle([at, at + 1])
     assert steps.ledger.is_settled(20, 200)
-    assert min(given[at] for at in range(20)) >= 10
+    assert min(given[at] for at in range(20)) >= 6
 
 
 def test_a_turn_that_no_fresh_record_can_take_holds_up_no_retry() -> None:
@@ -227,3 +227,13 @@ def test_with_dead_letters_retries_wait_for_no_fresh_record() -> None:
 def test_a_sweep_does_not_chase_what_fails_ahead_of_it() -> None:
     given = failing_all(Settings(dead_letter_topic="", max_attempts=1), 400)
     assert 0 in given[100:]
+
+
+def test_a_whole_lease_is_owed_for_the_lot_of_a_record_that_keeps_failing() -> None:
+    steps = Steps(Settings(max_attempts=20))
+    steps.acquire(1, "lost")
+    steps.lose(None, "lost")
+    for attempt in range(2, 6):
+        assert steps.acquire(9) == [(0, 1, attempt, True)]
+        steps.settle([], nack(0, attempt=attempt, delay_ms=0))
+    assert steps.acquire(9) == [(1, 10, 1, False)]

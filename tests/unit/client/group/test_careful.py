@@ -199,3 +199,44 @@ def test_who_hangs_on_a_lot_and_asks_for_nothing_fails_by_its_time() -> None:
     world.run(700)
     ledger = world.coordinator.ledger()
     assert (0 in ledger.retries, ledger.careful_until) == (True, 10)
+
+
+def failing_behind_a_crash(
+    retries: dict[int, int], careful_until: int
+) -> tuple[GroupWorld, Client]:
+    world = GroupWorld(max_attempts=1_000)
+    world.append(20)
+    ledger = world.coordinator.ledger()
+    ledger.committed, ledger.careful_until, ledger.retries = 0, careful_until, retries
+    client = world.client()
+    client.join()
+    return world, client
+
+
+def test_records_that_keep_failing_starve_neither_the_others_nor_each_other() -> None:
+    world, client = failing_behind_a_crash({0: 5, 1: 5}, 10)
+    seen: list[int] = []
+    for _ in range(120):
+        for record in client.take():
+            seen.append(record.offset)
+            client.fail(record, delay_ms=0) if record.offset < 2 else client.ack(record)
+        world.run(50)
+    assert set(seen) == set(range(20))
+    assert seen.count(1) >= seen.count(0) - 1 > 5
+
+
+def test_behind_the_search_later_retries_are_no_lots_and_none_is_beside_one() -> None:
+    world, client = failing_behind_a_crash({0: 2}, 1)
+    client.fail(client.take()[0], delay_ms=3_000)
+    world.run(100)
+    later = client.take()
+    assert len(later) == 19
+    for record in later:
+        client.fail(record, delay_ms=0)
+    world.run(100)
+    again = client.take(10)
+    assert [one.attempt for one in again] == [2] * 10
+    client.ack(*again)
+    world.run(3_000)
+    assert client.offsets() == [0]
+    assert client.offsets() == []
