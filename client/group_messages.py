@@ -205,8 +205,8 @@ class Failure(Message):
 
 
 USUAL_ATTEMPTS = 4
-"""`max_attempts` by default. A record beyond it may go on failing for long: behind a crash, the
-others do not wait for it."""
+"""`max_attempts` by default. A record beyond it may go on failing for long: the others do not
+wait for it."""
 
 NO_LOT = -2
 """As `SettlePartition.alone`: what is left of the last lot is not handed out."""

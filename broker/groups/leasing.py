@@ -15,8 +15,8 @@ Invariants:
     LE3 With `retry_order` `block` or `key` nothing fresh is given while a record is retrying.
         (Keys are not known here; in the other modes the client keeps `key`.) One that was only
         given back holds up nothing: members that are slow give back all the time.
-    LE4 Records that fail without end starve nobody: beyond `max_attempts` they go out in sweeps,
-        and for each a fresh record gets its turn. Before that retries are simply first: those end,
+    LE4 Records that keep failing starve nobody: beyond `USUAL_ATTEMPTS` they go out in sweeps, and
+        for each a fresh record gets its turn. Before that retries are simply first: those soon end,
         and fresh records that fail too would only lengthen their wait.
 """
 
@@ -73,7 +73,7 @@ def acquire(
         found, ledger.fresh_owed = _lease_due(ledger, member_id, max_records, now_ms), 0
         left = max_records - sum(each.end - each.start for each in found)
         found += fresh(left, len(found)) if left else ()
-    _count_turn(ledger, found, settings)
+    _count_turn(ledger, found)
     if left:
         ledger.due.end_sweep()
     return found
@@ -102,10 +102,10 @@ def _lease_fresh(
     return found
 
 
-def _count_turn(ledger: Ledger, found: list[Leased], settings: Settings) -> None:
+def _count_turn(ledger: Ledger, found: list[Leased]) -> None:
     """LE4."""
     for each in found:
-        if each.attempt > settings.max_attempts and not settings.dead_letters:
+        if each.attempt > USUAL_ATTEMPTS:
             ledger.due.sweep_past(each.start, each.end)
             ledger.fresh_owed += each.end - each.start
         elif each.start not in ledger.retries:

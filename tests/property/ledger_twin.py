@@ -218,8 +218,7 @@ class LedgerTwin:
         is_alone = bool(chosen) and chosen[0] < self.careful_until
         if is_alone:
             chosen = self.lot(chosen[0], most_alone, high_watermark)
-        is_endless = not settings.dead_letters
-        stubborn = [at for at in chosen if is_endless and self.attempt(at) > settings.max_attempts]
+        stubborn = [at for at in chosen if self.attempt(at) > 4]
         paid = sum(at not in self.again for at in chosen)
         for_lot = most if is_alone and self.attempt(chosen[0]) > 4 else 0
         self.owed = max(0, (self.owed if is_owed else len(stubborn) + for_lot) - paid)

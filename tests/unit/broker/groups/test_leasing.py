@@ -181,9 +181,12 @@ def test_where_to_look_is_no_state() -> None:
 
 @pytest.mark.parametrize("most", [1, 3, 21])
 @pytest.mark.parametrize("crashed", [0, 10, 20, 30])
-def test_records_that_keep_failing_starve_nobody(most: int, crashed: int) -> None:
+@pytest.mark.parametrize("settings", [Settings(dead_letter_topic=""), Settings(max_attempts=1_000)])
+def test_records_that_keep_failing_starve_nobody(
+    most: int, crashed: int, settings: Settings
+) -> None:
     """The first twenty fail for ever and are due at once; one in ten of the others fails thrice."""
-    steps = Steps(Settings(dead_letter_topic=""))
+    steps = Steps(settings)
     if crashed:
         steps.acquire(crashed, "lost")
         steps.lose(None, "lost")
@@ -220,13 +223,13 @@ def failing_all(settings: Settings, deliveries: int) -> list[int]:
     return given
 
 
-def test_with_dead_letters_retries_wait_for_no_fresh_record() -> None:
+def test_the_usual_retries_wait_for_no_fresh_record() -> None:
     assert failing_all(Settings(), 12) == [0] * 4 + [1] * 4 + [2] * 4
 
 
 def test_a_sweep_does_not_chase_what_fails_ahead_of_it() -> None:
-    given = failing_all(Settings(dead_letter_topic="", max_attempts=1), 400)
-    assert 0 in given[100:]
+    given = failing_all(Settings(dead_letter_topic="", max_attempts=1), 1_200)
+    assert 0 in given[200:]
 
 
 def test_a_whole_lease_is_owed_for_the_lot_of_a_record_that_keeps_failing() -> None:
