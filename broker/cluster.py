@@ -56,6 +56,7 @@ class Cluster:
         self.space = SpaceNews(self.mesh, partitions.space, context.broker_id)
         self.room = MoveRoom(self.mesh, self.space)
         self.routing = Routing(context.registry, self.mesh, context.broker_id)
+        self.routing.is_full = self.space.is_full
         self.moves = MovesUnderWay(self.mesh, self.space, self.routing)
         partitions.elsewhere = self.routing.elsewhere
         partitions.damaged_logs.mender.is_replaced = self.routing.is_replaced

@@ -42,7 +42,7 @@ from ringlog.client.errors import (
     UnknownTopic,
     error_from,
 )
-from ringlog.client.topic_info import FETCHED_ANEW, NOT_THERE
+from ringlog.client.topic_info import FETCHED_ANEW, NO_SPACE, NOT_THERE
 from ringlog.registry.model import BrokerInfo, TopicInfo, TopicState
 from ringlog.registry.registry import NOBODY, Membership, Registry
 from ringlog.storage.types import TopicPartition
@@ -108,6 +108,8 @@ class Routing:
         self._registry = registry
         self._mesh = mesh
         self._broker_id = broker_id
+        self.is_full: Callable[[int], bool] = lambda _: False
+        """Whether a broker has announced that it has no space (`broker.cluster` sets it)."""
         self.acquaintances: Mapping[int, BrokerInfo] = {}
         """Who is registered, or was and still holds something (`broker.cluster` sets it)."""
         self.replicas_of: Callable[[bytes], Mapping[int, Replica]] = lambda _topic_uuid: {}
@@ -362,7 +364,8 @@ class Routing:
             return "starting"
         if not self._has_vote(topic, number, broker, members):
             return NO_VOTE
-        led = FETCHED_ANEW if row.is_being_filled else FOLLOWING
+        is_full = self.is_full(broker) and not topic.is_internal
+        led = FETCHED_ANEW if row.is_being_filled else NO_SPACE if is_full else FOLLOWING
         return WAITING if leader == NOBODY else led
 
     def _endpoint(self, broker_id: int, members: Membership) -> str:

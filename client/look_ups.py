@@ -136,6 +136,10 @@ class LookUps:
         except RinglogError as error:
             look.outcome = error.with_traceback(None)
         look.ended_ms = now_ms
+        for old in list(self._last.values()):
+            # It stands in no more, and would keep the batches of a topic that is deleted.
+            if isinstance(old.outcome, Topic) and old.done and now_ms - old.ended_ms > FRESH_MS:
+                del self._last[old.name]
         self._last[look.name] = look
         self._last.move_to_end(look.name)
         if len(self._last) > MAX_KEPT:

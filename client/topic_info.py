@@ -15,6 +15,9 @@ import msgspec
 from ringlog.client.errors import RinglogError, error_from
 from ringlog.client.messages import DescribeTopicResponse
 
+NO_SPACE = "its disk is below the reserve: it may fall behind"
+"""Condition of a replica whose broker has announced that."""
+
 FETCHED_ANEW = "being fetched anew"
 """Condition of a replica that lost its log, and does not hold all of it again yet."""
 

@@ -20,7 +20,7 @@ import msgspec
 from ringlog.client import Admin
 from ringlog.client.errors import BrokerError, DeadlineExceeded, NoBrokerReachable, RinglogError
 from ringlog.client.replica_messages import DigestReplicaResponse
-from ringlog.client.topic_info import FETCHED_ANEW, PartitionInfo
+from ringlog.client.topic_info import FETCHED_ANEW, NO_SPACE, PartitionInfo
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import BOOTSTRAP_TIMEOUT_MS, bootstrap_option
 from ringlog.tools.cli.output import counted, is_confirmed, say, visible
@@ -197,7 +197,7 @@ def _doubt(row: PartitionInfo) -> str:
         return ""
     if row.error is not None:
         return f"broker {row.leader} is said to lead it, and does not answer: {row.error}"
-    there = sum(one in {"leading", "following", FETCHED_ANEW} for one in row.conditions)
+    there = sum(one in {"leading", "following", FETCHED_ANEW, NO_SPACE} for one in row.conditions)
     if row.conditions and 2 * there <= len(row.replicas):
         return f"broker {row.leader} leads it, with {there} of {len(row.replicas)} replicas"
     return ""

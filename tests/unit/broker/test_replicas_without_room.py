@@ -6,6 +6,7 @@ from ringlog.broker.disk_space import CALM_MEASUREMENTS
 from ringlog.client import cluster_messages as c
 from ringlog.client import messages as m
 from ringlog.client.errors import DiskFull, OffsetNotAvailable
+from ringlog.client.topic_info import NO_SPACE
 from ringlog.replication.raft import Raft
 from ringlog.replication.raft_messages import Append, Message, Payload
 from ringlog.storage.types import Offset
@@ -222,3 +223,19 @@ def test_a_follower_does_not_say_why_records_went(caplog: pytest.LogCaptureFixtu
         "partition t-0: a request",
         *["partition t-0: retention or a request"] * 2,
     ]
+
+
+def test_a_replica_without_room_is_not_described_as_following() -> None:
+    cluster = Replicated()
+
+    def condition() -> str:
+        answer = cluster.bench(1).ask(
+            m.ApiKey.DESCRIBE_TOPIC, m.DescribeTopicRequest("t"), m.DescribeTopicResponse
+        )
+        row = answer.partitions[0]
+        return row.conditions[list(row.replicas).index(3)]
+
+    assert condition() == "following"
+    set_reserve(cluster, 3, 1 << 60)
+    cluster.advance(1_500)
+    assert condition() == NO_SPACE

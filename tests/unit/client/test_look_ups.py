@@ -55,3 +55,15 @@ async def test_only_the_newest_unknown_names_are_kept(
         assert list(producer._intake.looks._last) == ["b", "d"]
         metadata = producer._client.session.metadata
         assert [name for name in "abcd" if metadata.missing(name)] == ["b", "d"]
+
+
+@looped
+async def test_a_topic_that_was_found_is_kept_only_while_that_is_fresh(
+    broker: ScriptedBroker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ringlog.client.look_ups.FRESH_MS", -1)
+    broker.topics["u"] = 1
+    async with AsyncBatchProducer(broker.address) as producer:
+        for name in ("t", "u"):
+            await (await producer.send(name, b"x"))
+        assert list(producer._intake.looks._last) == ["u"]
