@@ -14,7 +14,7 @@ Invariants:
     AL5 For an application that is starved (`client.group.timing`) care ends in all partitions at
         once, if the coordinator agrees; until it has answered no lot is named.
     AL6 Care lasts as long as one record below stays unsettled, which may be for ever. So such
-        records come behind all other lots, and in every other slice of time only; and once the
+        records come behind all other lots, and in half of the time at most; and once the
         main path is through the careful ones, retries of later records are no lots.
 """
 
@@ -37,7 +37,9 @@ class Solo:
         """The partition whose lot has its turn."""
         self._is_retry = False
         """Whether it is a record that comes again."""
-        self._chosen_ms = 0
+        self._is_stubborn = False
+        """Whether that keeps failing (AL6)."""
+        self._chosen_ms = self._named_ms = 0
         self._offset = NO_OFFSET
         """Where the lot begins; NO_LOT: it is over, and that is to be told."""
         self._is_told = False
@@ -77,6 +79,9 @@ class Solo:
             stands = one.is_revoked or one.partition in paused
             if (one.is_settled or not self._is_told) if stands else self._is_through(one):
                 self._end(one)
+        if self.holding is None and self._is_stubborn:
+            self.slices.spend(now_ms - self._named_ms if self._is_told else 0, now_ms)
+            self._is_stubborn = False
         if self.holding is None and is_open:
             wanted = [one for one in holdings.values() if one.partition not in paused]
             if not self._has_break(wanted, now_ms):
@@ -89,6 +94,7 @@ class Solo:
             self._give_way(holdings.values(), now_ms)
             return {}
         self.slices.named(now_ms)
+        self._named_ms = self._named_ms if self._is_told else now_ms
         self._is_told = True
         return {one.partition: self._offset}
 
@@ -145,8 +151,9 @@ class Solo:
             has_fresh = bool(slot.chunks) and not is_blocked and offset < one.careful_until
             due = _first_due(one, now_ms)
             is_stubborn = due is not None and due.attempt > USUAL_ATTEMPTS and not is_blocked
-            if due is not None and not (is_stubborn and (has_fresh or self.slices.rests(now_ms))):
-                self._is_retry, self._offset = True, due.start
+            gives_way = is_stubborn and (has_fresh or now_ms < self.slices.rest_until_ms)
+            if due is not None and not gives_way:
+                self._is_retry, self._offset, self._is_stubborn = True, due.start, is_stubborn
             elif has_fresh:
                 self._is_retry, self._offset = False, offset
             else:

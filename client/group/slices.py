@@ -7,7 +7,7 @@ Invariants:
         takes longer, lots have as much time then. So they do while a lot waits for a long job,
         but for one that began in such a break: else the lot might wait for ever.
     SLC2 Partitions that need care take turns too, each `SLICE_MS`.
-    SLC3 Lots of records that keep failing have every other `SLICE_MS`.
+    SLC3 Lots of records that keep failing rest after `SLICE_MS`, for as long as they have taken.
 """
 
 import sys
@@ -23,8 +23,8 @@ class Slices:
     def __init__(self) -> None:
         self.break_until_ms: int | None = None
         """End of the break; set until the lot behind it is named."""
-        self.rest_until_ms: int | None = None
-        """When lots that were held back by `rests` may go on."""
+        self.rest_until_ms = self._spent_ms = 0
+        """End of the last rest (SLC3), and what such lots have taken since."""
         self._slice_until_ms: int | None = None
         """When there is the next."""
         self._place = self._stays_until_ms = 0
@@ -45,11 +45,11 @@ class Slices:
             self._begin_break(now_ms)
         return self.break_until_ms is not None and now_ms < self.break_until_ms
 
-    def rests(self, now_ms: int) -> bool:
-        """Whether a record that keeps failing gets no lot now (SLC3)."""
-        number = now_ms // SLICE_MS
-        self.rest_until_ms = (number + 1) * SLICE_MS if number % 2 else None
-        return self.rest_until_ms is not None
+    def spend(self, took_ms: int, now_ms: int) -> None:
+        """The lot of a record that keeps failing is over (SLC3)."""
+        self._spent_ms += took_ms
+        if self._spent_ms >= SLICE_MS:
+            self.rest_until_ms, self._spent_ms = now_ms + self._spent_ms, 0
 
     def order(self, count: int, now_ms: int) -> list[int]:
         """Places of so many partitions, as they are asked for a lot."""

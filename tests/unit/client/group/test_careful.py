@@ -217,10 +217,11 @@ def test_records_that_keep_failing_starve_neither_the_others_nor_each_other() ->
     world, client = failing_behind_a_crash({0: 5, 1: 5}, 10)
     seen: list[int] = []
     for _ in range(120):
-        for record in client.take():
+        records = client.take()
+        world.run(50)
+        for record in records:
             seen.append(record.offset)
             client.fail(record, delay_ms=0) if record.offset < 2 else client.ack(record)
-        world.run(50)
     assert set(seen) == set(range(20))
     assert seen.count(1) >= seen.count(0) - 1 > 5
 
@@ -240,3 +241,17 @@ def test_behind_the_search_later_retries_are_no_lots_and_none_is_beside_one() ->
     world.run(3_000)
     assert client.offsets() == [0]
     assert client.offsets() == []
+
+
+def test_one_that_fails_slowly_rests_for_as_long() -> None:
+    world, client = failing_behind_a_crash({0: 5}, 1)
+    client.fail(client.take()[0], delay_ms=0)  # a new owner begins with it, whatever it is
+    (record,) = client.take()
+    world.run(4_000)
+    client.fail(record, delay_ms=0)
+    world.run(3_800)
+    others = client.take()
+    assert [one.offset for one in others] == list(range(1, 20))
+    client.ack(*others)
+    world.run(400)
+    assert client.offsets() == [0]
