@@ -81,11 +81,13 @@ class Wire:
         return found[0], found[1]
 
     def send(self, frames: Sequence[Buffer]) -> None:
-        """Send one message."""
+        """Send one message; it is lost if the connection has ended, of which `ends` tells."""
         last = len(frames) - 1
-        for index, frame in enumerate(frames):
-            flags = AT_ONCE if index == last else AT_ONCE_AND_MORE
-            self.dealer.send(frame, flags)
+        try:
+            for index, frame in enumerate(frames):
+                self.dealer.send(frame, AT_ONCE if index == last else AT_ONCE_AND_MORE)
+        except zmq.Again:
+            return  # zmq has dropped its only pipe, as it does over IPv6 or behind a bad frame
         self._traffic.on_sent(frames)
 
     def has_message(self) -> bool:

@@ -119,3 +119,23 @@ def test_what_was_received_holds_no_frame_of_pyzmq(maker: WireMaker, peer: Peer)
     owners = [type(memoryview(frame).obj) for frame in wire.receive()]
     wire.close(0)
     assert owners == [bytes, bytes]
+
+
+def test_what_is_sent_behind_an_end_is_lost_and_the_end_is_told(maker: WireMaker) -> None:
+    """Behind a bad frame zmq refuses to send; over IPv6 it does behind any end."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        wire = maker.connect(f"tcp://127.0.0.1:{listener.getsockname()[1]}")
+        with listener.accept()[0] as other:
+            other.sendall(b"\xff" + bytes(8) + b"\x7f\3\1" + b"NULL".ljust(52, b"\0"))
+            other.sendall(b"\4\x1c\5READY\x0bSocket-Type\0\0\0\6ROUTER")
+            wire.send([b"hello"])
+            while b"hello" not in other.recv(1_000):
+                pass
+            other.sendall(b"\2\x40" + bytes(7))
+            while wire.dealer.poll(0, zmq.POLLOUT):
+                wire.dealer.poll(10, zmq.POLLIN)
+            try:
+                wire.send([b"a", b"b"])
+                assert any(wire.ends())
+            finally:
+                wire.close(0)
