@@ -39,7 +39,7 @@ class Solo:
         """Whether it is a record that comes again."""
         self._is_stubborn = False
         """Whether that keeps failing (AL6)."""
-        self._chosen_ms = self._named_ms = 0
+        self._chosen_ms = 0
         self._offset = NO_OFFSET
         """Where the lot begins; NO_LOT: it is over, and that is to be told."""
         self._is_told = False
@@ -80,7 +80,8 @@ class Solo:
             if (one.is_settled or not self._is_told) if stands else self._is_through(one):
                 self._end(one)
         if self.holding is None and self._is_stubborn:
-            self.slices.spend(now_ms - self._named_ms if self._is_told else 0, now_ms)
+            # With the wait for all else to be settled: most handlers stood idle then.
+            self.slices.spend(now_ms - self._chosen_ms, now_ms)
             self._is_stubborn = False
         if self.holding is None and is_open:
             wanted = [one for one in holdings.values() if one.partition not in paused]
@@ -94,7 +95,6 @@ class Solo:
             self._give_way(holdings.values(), now_ms)
             return {}
         self.slices.named(now_ms)
-        self._named_ms = self._named_ms if self._is_told else now_ms
         self._is_told = True
         return {one.partition: self._offset}
 
@@ -187,10 +187,11 @@ class Solo:
 
 
 def _first_due(holding: Holding, now_ms: int) -> Due | None:
-    """The retry that is the next lot: the oldest; but of those that keep failing, each in turn."""
+    """The retry that is the next lot: the oldest; those that keep failing last, by their time."""
     due = holding.due(now_ms)
     if holding.is_searched:
         due = [one for one in due if one.start < holding.careful_until]
     if holding.is_blocked:
         due = due[:1]
-    return min(due, key=lambda one: max(one.attempt, USUAL_ATTEMPTS), default=None)
+    usual = next((one for one in due if one.attempt <= USUAL_ATTEMPTS), None)
+    return usual or min(due, key=lambda one: one.due_ms, default=None)

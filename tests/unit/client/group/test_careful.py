@@ -214,7 +214,7 @@ def failing_behind_a_crash(
 
 
 def test_records_that_keep_failing_starve_neither_the_others_nor_each_other() -> None:
-    world, client = failing_behind_a_crash({0: 5, 1: 5}, 10)
+    world, client = failing_behind_a_crash({0: 5, 1: 500}, 10)
     seen: list[int] = []
     for _ in range(120):
         records = client.take()
@@ -223,7 +223,7 @@ def test_records_that_keep_failing_starve_neither_the_others_nor_each_other() ->
             seen.append(record.offset)
             client.fail(record, delay_ms=0) if record.offset < 2 else client.ack(record)
     assert set(seen) == set(range(20))
-    assert seen.count(1) >= seen.count(0) - 1 > 5
+    assert seen.count(1) >= seen.count(0) - 2 > 5
 
 
 def test_behind_the_search_later_retries_are_no_lots_and_none_is_beside_one() -> None:
@@ -255,3 +255,18 @@ def test_one_that_fails_slowly_rests_for_as_long() -> None:
     client.ack(*others)
     world.run(400)
     assert client.offsets() == [0]
+
+
+def test_the_wait_for_other_records_earns_a_rest_too() -> None:
+    world, client = failing_behind_a_crash({0: 5}, 1)
+    client.fail(client.take()[0], delay_ms=500)
+    world.run(100)
+    (job,) = client.take(1)
+    assert client.take(0) == []
+    world.run(2_200)
+    client.ack(job)
+    (record,) = client.take()
+    world.run(400)
+    client.fail(record, delay_ms=0)
+    world.run(100)
+    assert (record.offset, client.offsets(1)) == (0, [2])
