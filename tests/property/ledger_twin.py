@@ -211,7 +211,7 @@ class LedgerTwin:
         careful = sorted(at for at in [*due, *fresh] if at < self.careful_until)
         if careful and not is_idle:
             return {}, False
-        if settings.retry_order != "continue" and self.again:
+        if settings.retry_order != "continue" and any(self.attempt(at) > 1 for at in self.again):
             fresh = []
         is_owed = bool(self.owed and fresh)
         chosen = fresh[: min(self.owed, most)] if is_owed else careful or [*due, *fresh][:most]
