@@ -11,7 +11,8 @@ other, so that one of them becomes idle (`broker.groups.deliveries`).
 
 Invariants:
     LE1 No record that is settled, parking, leased or not yet due is given out.
-    LE2 Below `careful_until` leases are alone, and a record that comes again is a lot of its own.
+    LE2 Below `careful_until` leases are alone, and a record that comes again is a lot of its own;
+        but not for ever: not one that is `Ledger.harmless`.
     LE3 With `retry_order` `block` or `key` nothing fresh is given while a record is retrying.
         (Keys are not known here; in the other modes the client keeps `key`.) One that was only
         given back holds up nothing: members that are slow give back all the time.
@@ -70,8 +71,8 @@ def acquire(
         is_stubborn = ledger.attempt_of(careful) > USUAL_ATTEMPTS
         found, ledger.fresh_owed = lot(careful), max_records if is_stubborn else 0
     else:
-        found, ledger.fresh_owed = _lease_due(ledger, member_id, max_records, now_ms), 0
-        left = max_records - sum(each.end - each.start for each in found)
+        found, left = _lease_due(ledger, member_id, max_records, now_ms)
+        ledger.fresh_owed = 0
         found += fresh(left, len(found)) if left else ()
     _count_turn(ledger, found)
     if left:
@@ -79,14 +80,23 @@ def acquire(
     return found
 
 
-def _lease_due(ledger: Ledger, member_id: str, most: int, now_ms: int) -> list[Leased]:
-    found = []
+def _lease_due(ledger: Ledger, member_id: str, most: int, now_ms: int) -> tuple[list[Leased], int]:
+    """Retries up to the next that is a lot; and the room behind them, if they end the sweep."""
+    found: list[Leased] = []
     for start, end in ledger.due.by(now_ms):
-        found.append(_lease(ledger, start, min(end, start + most), member_id))
-        most -= found[-1].end - start
-        if not most:
-            break
-    return found
+        stop = min(end, start + most, _next_suspect(ledger, start, end))
+        if start < stop:
+            found.append(_lease(ledger, start, stop, member_id))
+        most -= stop - start
+        if stop < end or not most:
+            return found, 0
+    return found, most
+
+
+def _next_suspect(ledger: Ledger, start: int, otherwise: int) -> int:
+    """First record from `start` on that is careful, and not known to be harmless."""
+    first = ledger.harmless.first_gap(start)
+    return first if first < ledger.careful_until else otherwise
 
 
 def _lease_fresh(
@@ -180,7 +190,7 @@ def first_careful(ledger: Ledger, high_watermark: int, now_ms: int) -> int | Non
     if until <= ledger.committed:
         return None
     due = next((start for start, _ in ledger.due.by(now_ms)), until)
-    first = min(due, _first_fresh(ledger))
+    first = min(until if due in ledger.harmless else due, _first_fresh(ledger))
     return first if first < until else None
 
 

@@ -54,7 +54,13 @@ from ringlog.broker.groups.record_states import Copy, CopyNumbers, Doomed, Lease
 from ringlog.broker.groups.spans import Spans
 from ringlog.client.epochs import NO_EPOCH
 from ringlog.client.errors import InvalidRequest
-from ringlog.client.group_messages import MAX_METADATA_BYTES, NO_OFFSET, LedgerView, Retry
+from ringlog.client.group_messages import (
+    MAX_METADATA_BYTES,
+    NO_OFFSET,
+    USUAL_ATTEMPTS,
+    LedgerView,
+    Retry,
+)
 
 MAX_UNSETTLED = 10_000
 """Ranges past the committed offset at which a partition pauses."""
@@ -72,6 +78,7 @@ class Ledger:
         "copies",
         "due",
         "fresh_owed",
+        "harmless",
         "leader_epoch",
         "leases",
         "log_epoch",
@@ -117,6 +124,9 @@ class Ledger:
         """Nothing below is free: where `leasing` looks first. Follows from the rest, no state."""
         self.fresh_owed = 0
         """Fresh records whose turn it is in `leasing`. No state: another coordinator owes none."""
+        self.harmless = RangeSet()
+        """Careful records that keep failing, and did so alone since the last loss without killing:
+        no lots any more in `leasing`. No state: another coordinator tries each once more."""
 
     # -- Reading ---------------------------------------------------------------------------
 
@@ -373,6 +383,9 @@ class Ledger:
     def _retried(self, command: Retried) -> None:
         waiting = Waiting(command.attempt, command.not_before_ms, command.reason)
         for start, end in _pairs(command.ranges):
+            for first, last, lease in self.leases.within(start, end):
+                if lease.is_alone and command.attempt > max(lease.attempt, USUAL_ATTEMPTS):
+                    self.harmless.add(first, last)  # where a loss counted it, `LetGo` follows
             self.retries.put(start, end, waiting)
             self.leases.cut(start, end)
             self.due.put(start, end)
@@ -415,6 +428,8 @@ class Ledger:
             self.due.put(start, end)
             self.search_from = min(self.search_from, start)
         self.careful_until = max(self.careful_until, command.careful_until)
+        if command.careful_until:
+            self.harmless.clear()
 
     def _restored(self, command: LedgerRestored) -> None:
         self.committed = self.search_from = command.committed

@@ -19,7 +19,7 @@ Invariants:
     LO1 Only a record that was held alone is parked for a loss.
     LO2 Whatever may have been in the hands of a lost member is handed out in lots afterwards.
     LO3 What still waits for its next delivery was in nobody's hands, nor was what is careful and
-        in no lot: they are not blamed.
+        in no lot: they are not blamed. One that was out as harmless is not either, but a lot again.
     LO4 Between two explicit commits a record counts at most one attempt for another's fault.
 """
 
@@ -31,6 +31,7 @@ from ringlog.broker.groups.commands import AnyLedgerCommand, LetGo
 from ringlog.broker.groups.leasing import held_alone
 from ringlog.broker.groups.ledger import Ledger
 from ringlog.broker.groups.verdicts import Judge, count_attempt
+from ringlog.client.group_messages import USUAL_ATTEMPTS
 
 REASON = "its consumer was lost while it had this record"
 
@@ -77,13 +78,18 @@ def lose(held: Sequence[Held], member_id: str, judge: Judge) -> list[AnyLedgerCo
 
 def _suspects(each: Held, member_id: str, now_ms: int) -> tuple[list[int], int]:
     """The records to blame, and the end of all that may have been in the member's hands."""
+    ledger = each.ledger
     if each.handed_end is not None:
-        first = next(_in_hand(each.ledger, each.handed_end, now_ms), None)
+        first = next(_in_hand(ledger, each.handed_end, now_ms), None)
         return ([], 0) if first is None else ([first], each.handed_end)
-    leased = [
-        (start, end) for start, end, lease in each.ledger.leases if lease.member_id == member_id
+    leased = [(start, end) for start, end, lease in ledger.leases if lease.member_id == member_id]
+    # What keeps failing is careful for long, and out in no lot: it has counted its attempt (LO4).
+    firsts = [
+        start
+        for start, _ in leased
+        if start >= ledger.careful_until or ledger.attempt_of(start) <= USUAL_ATTEMPTS
     ]
-    return [start for start, _ in leased], max((end for _, end in leased), default=0)
+    return firsts, max((end for _, end in leased), default=0)
 
 
 def _in_hand(ledger: Ledger, handed_end: int, now_ms: int) -> Iterator[int]:

@@ -13,9 +13,9 @@ Invariants:
         it, paused or waiting for its key, would be blamed for whatever kills next.
     AL5 For an application that is starved (`client.group.timing`) care ends in all partitions at
         once, if the coordinator agrees; until it has answered no lot is named.
-    AL6 Care lasts as long as one record below stays unsettled, which may be for ever. So such
-        records come behind all other lots, and in half of the time at most; and once the
-        main path is through the careful ones, retries of later records are no lots.
+    AL6 Care lasts as long as one record below stays unsettled, which may be for ever; lots do not.
+        One that keeps failing is a lot once for each owner, behind all other lots and in half of
+        the time at most. Once the main path is through the careful ones, later retries are none.
 """
 
 from collections.abc import Collection, Iterable, Mapping
@@ -189,8 +189,7 @@ class Solo:
 def _first_due(holding: Holding, now_ms: int) -> Due | None:
     """The retry that is the next lot: the oldest; those that keep failing last, by their time."""
     due = holding.due(now_ms)
-    if holding.is_searched:
-        due = [one for one in due if one.start < holding.careful_until]
+    due = [one for one in due if holding.is_lot(one.start)]
     if holding.is_blocked:
         due = due[:1]
     usual = next((one for one in due if one.attempt <= USUAL_ATTEMPTS), None)

@@ -347,6 +347,7 @@ class Holding(SidePath):
         self._held.be_careful(self.partition, self.is_careful)
         if self.slot is None or part is None:
             return
+        self._note_harmless(part.failed)
         for retry in result.retries:
             self.come_again(Due.of(retry, now_ms))
         self._hasten(self.committed, now_ms)

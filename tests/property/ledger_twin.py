@@ -1,6 +1,7 @@
 """A ledger as dictionaries of single records; every question walks them all."""
 
 from collections.abc import Callable, Iterable, Sequence
+from itertools import takewhile
 from typing import NamedTuple
 
 from ringlog.broker.groups.settings import Settings
@@ -48,6 +49,7 @@ class LedgerTwin:
         self.copies: dict[int, tuple[int, int, int]] = {}
         self.lent: dict[int, Lent] = {}
         self.sweep, self.owed = range(0), 0
+        self.harmless: set[int] = set()
 
     def attempt(self, offset: int) -> int:
         return self.again[offset].attempt if offset in self.again else 1
@@ -117,7 +119,9 @@ class LedgerTwin:
             if failure.delay_ms >= 0:
                 least = most = failure.delay_ms
             assert least <= wait(offset) - now_ms <= most
-            self.lent.pop(offset, None)
+            lent = self.lent.pop(offset, None)
+            if lent is not None and lent.is_alone and failure.attempt >= 4:
+                self.harmless.add(offset)
             self.again[offset] = Again(failure.attempt + 1, wait(offset), failure.reason)
 
     # -- Losses --------------------------------------------------------------------------------
@@ -136,6 +140,7 @@ class LedgerTwin:
         if handed_end is None:
             hands = sorted(lent)
             firsts = [at for at in hands if self.begins(at)]
+            firsts = [at for at in firsts if at >= self.careful_until or self.attempt(at) <= 4]
             until = hands[-1] + 1 if hands else 0
         else:
             hands = [
@@ -151,6 +156,7 @@ class LedgerTwin:
         for offset in lent:
             del self.lent[offset]
         self.careful_until = max(self.careful_until, until)
+        self.harmless = set() if until else self.harmless
         is_sure = len(alone) == 1 and (alone[0] in self.again or not self.lost)
         for offset in firsts:
             self.blame(
@@ -208,21 +214,24 @@ class LedgerTwin:
         due = [at for at in places if at in self.again and self.again[at].not_before_ms <= now_ms]
         due, due_end = self.in_sweep(due), max(due, default=-1) + 1
         fresh = [at for at in places if at not in self.again]
-        careful = sorted(at for at in [*due, *fresh] if at < self.careful_until)
+        together = list(takewhile(lambda at: at >= self.careful_until or at in self.harmless, due))
+        first_due = [] if together else due[:1]
+        careful = sorted(at for at in [*first_due, *fresh] if at < self.careful_until)
         if careful and not is_idle:
             return {}, False
         if settings.retry_order != "continue" and any(self.attempt(at) > 1 for at in self.again):
             fresh = []
         is_owed = bool(self.owed and fresh)
-        chosen = fresh[: min(self.owed, most)] if is_owed else careful or [*due, *fresh][:most]
-        is_alone = bool(chosen) and chosen[0] < self.careful_until
+        usual = [*due, *fresh] if together == due else together
+        chosen = fresh[: min(self.owed, most)] if is_owed else careful or usual[:most]
+        is_alone = bool(chosen) and chosen[0] in careful
         if is_alone:
             chosen = self.lot(chosen[0], most_alone, high_watermark)
         stubborn = [at for at in chosen if self.attempt(at) > 4]
         paid = sum(at not in self.again for at in chosen)
         for_lot = most if is_alone and self.attempt(chosen[0]) > 4 else 0
         self.owed = max(0, (self.owed if is_owed else len(stubborn) + for_lot) - paid)
-        if not (is_owed or is_alone) and len(due) < most:
+        if not (is_owed or is_alone) and together == due and len(due) < most:
             self.sweep = range(0)
         elif stubborn:
             self.sweep = range(

@@ -19,7 +19,7 @@ from ringlog.broker.groups.ledger import Ledger
 from ringlog.broker.groups.losses import Held, lose
 from ringlog.broker.groups.settings import Settings
 from ringlog.broker.groups.verdicts import Judge, settle
-from ringlog.client.group_messages import NACK, Failure
+from ringlog.client.group_messages import NACK, USUAL_ATTEMPTS, Failure
 
 UUID = b"0123456789abcdef"
 SESSION_MS = 10_000
@@ -31,7 +31,7 @@ class Plan(NamedTuple):
 
     killers: frozenset[tuple[int, int]]
     clumsy: dict[tuple[int, int], int]
-    """Failures before it works."""
+    """Failures before it works, or kills."""
 
 
 class World:
@@ -82,10 +82,10 @@ class World:
         ledger = self.ledgers[number]
         attempt = ledger.attempt_of(offset)
         self.deliveries[where] += 1
-        if where in self.plan.killers:
+        fails = self.deliveries[where] <= self.plan.clumsy.get(where, 0)
+        if where in self.plan.killers and not fails:
             self.kills[where] += 1
             return False
-        fails = self.deliveries[where] <= self.plan.clumsy.get(where, 0)
         failed = [Failure(offset, offset + 1, NACK, -1, "clumsy", attempt)] if fails else []
         acked = [] if fails else [offset, offset + 1]
         self.write(
@@ -119,9 +119,14 @@ class World:
 def live_ordered(world: World, member_id: str) -> None:
     """One process that owns every partition, until it dies or has nothing to do."""
     ends = [ledger.committed for ledger in world.ledgers]
+    harmless: set[tuple[int, int]] = set()
     while not world.is_over:
         ready = [(ledger.partition, at) for ledger in world.ledgers for at in world.ready(ledger)]
         careful = [where for where in ready if where[1] < world.ledgers[where[0]].careful_until]
+        careful = [where for where in careful if where not in harmless]
+        if not ready and harmless and world.rng.random() < 0.99:
+            world.now_ms += 1_000
+            continue
         if not ready:
             world.now_ms += 200
             if world.rng.random() < 0.2:  # killed with nothing in its hands
@@ -135,6 +140,7 @@ def live_ordered(world: World, member_id: str) -> None:
             ((start, end),) = held_alone(world.ledgers[number], member_id)
             out = [(number, at) for at in range(start, end)]
             world.rng.shuffle(out)
+            harmless.update(out if ledger.attempt_of(offset) >= USUAL_ATTEMPTS else ())
         else:
             world.rng.shuffle(ready)  # several threads work on what was handed out
             out = ready[: world.rng.randint(1, 8)]
@@ -186,13 +192,12 @@ def live_shared(world: World, members: list[str]) -> None:
 def plans(draw: st.DrawFn, partitions: int, max_attempts: int) -> Plan:
     where = st.tuples(st.integers(0, partitions - 1), st.integers(0, RECORDS - 1))
     killers = draw(st.frozensets(where, max_size=4))
+    where |= st.sampled_from(sorted(killers)) if killers else st.nothing()
     clumsy = draw(st.dictionaries(where, st.integers(1, max(1, max_attempts - 2)), max_size=6))
-    if max_attempts < 3:
-        clumsy = {}
-    return Plan(killers, {at: times for at, times in clumsy.items() if at not in killers})
+    return Plan(killers, clumsy if max_attempts >= 3 else {})
 
 
-@given(st.data(), st.booleans(), st.integers(1, 3), st.integers(1, 5), st.integers(0, 2**32))
+@given(st.data(), st.booleans(), st.integers(1, 3), st.integers(1, 9), st.integers(0, 2**32))
 def test_exactly_the_killers_are_parked(
     data: st.DataObject,
     is_shared: bool,
@@ -218,4 +223,7 @@ def test_exactly_the_killers_are_parked(
     for killer in plan.killers:
         # One blame may be another's fault, and one death may be blamed on another. Which lot and
         # which record of it takes two deaths more, and they count.
-        assert max(1, max_attempts - 1) <= world.kills[killer] <= max(max_attempts + 1, 3)
+        # One that has failed first may pass for harmless, which costs one death more.
+        failures = plan.clumsy.get(killer, 0)
+        least, most = max(1, max_attempts - 1 - failures), max(max_attempts + 1 - failures, 3)
+        assert least <= world.kills[killer] <= most + bool(failures)

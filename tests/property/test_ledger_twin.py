@@ -226,6 +226,13 @@ class LedgerMachine(RuleBasedStateMachine):
             held = [at for at, lease in self.twin.lent.items() if lease.member_id == member_id]
             self.verdicts([], [(at, 1, NACK, 0, "again", 0) for at in held], member_id)
 
+    @precondition(lambda self: self.is_shared and not self.settings.dead_letters)
+    @rule(member_id=MEMBERS, most=st.integers(1, 3), sizes=st.lists(st.integers(1, 4), max_size=9))
+    def keeps_failing_behind_a_loss(self, member_id: str, most: int, sizes: list[int]) -> None:
+        self.acquires(member_id, most, most)
+        self.is_lost(member_id, 0)
+        self.keeps_failing(member_id, [1, 1, 1, *sizes])
+
     @precondition(lambda self: not self.is_shared)
     @rule(member_id=MEMBERS, offset=OFFSETS, most=st.integers(1, 9))
     def holds_alone(self, member_id: str, offset: int, most: int) -> None:
@@ -274,7 +281,7 @@ class LedgerMachine(RuleBasedStateMachine):
         assert moved.image() == self.ledger.image()
         assert moved.view(self.now_ms) == self.ledger.view(self.now_ms)
         self.ledger = moved
-        self.twin.sweep, self.twin.owed = range(0), 0
+        self.twin.sweep, self.twin.owed, self.twin.harmless = range(0), 0, set()
 
     @invariant()
     def the_twin_agrees(self) -> None:

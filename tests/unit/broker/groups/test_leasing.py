@@ -195,7 +195,7 @@ def test_records_that_keep_failing_starve_nobody(
         leased = steps.acquire(most)
         assert leased
         for start, end, attempt, is_alone in leased:
-            assert is_alone == (start < crashed)
+            assert is_alone == (start < crashed and attempt <= 4)
             for at in range(start, end):
                 given[at] += 1
                 if at < 20 or (at % 10 == 0 and attempt < 4):
@@ -232,11 +232,49 @@ def test_a_sweep_does_not_chase_what_fails_ahead_of_it() -> None:
     assert 0 in given[200:]
 
 
-def test_a_whole_lease_is_owed_for_the_lot_of_a_record_that_keeps_failing() -> None:
+def failed_often(count: int) -> Steps:
+    """So many records have failed four times, and were in the hands of a member that was lost."""
     steps = Steps(Settings(max_attempts=20))
-    steps.acquire(1, "lost")
+    steps.settle([], nack(0, count, attempt=4, delay_ms=0))
+    assert steps.acquire(count, "lost") == [(0, count, 5, False)]
     steps.lose(None, "lost")
-    for attempt in range(2, 6):
+    steps.ledger.fresh_owed = 0
+    return steps
+
+
+def test_a_whole_lease_is_owed_for_the_lot_of_a_record_that_keeps_failing() -> None:
+    steps = failed_often(2)
+    assert steps.acquire(9) == [(0, 1, 6, True)]
+    steps.settle([], nack(0, attempt=6))
+    assert steps.acquire(20) == [(2, 12, 1, False)]
+
+
+def test_one_that_keeps_failing_is_a_lot_once_for_each_loss_and_not_blamed_beside_others() -> None:
+    steps = failed_often(1)
+    steps.high_watermark = 1
+    for attempt in (6, 8):
         assert steps.acquire(9) == [(0, 1, attempt, True)]
         steps.settle([], nack(0, attempt=attempt, delay_ms=0))
-    assert steps.acquire(9) == [(1, 10, 1, False)]
+        assert steps.acquire(9) == [(0, 1, attempt + 1, False)]
+        steps.settle([], nack(0, attempt=attempt + 1, delay_ms=0))
+        assert steps.acquire(9, "lost") == [(0, 1, attempt + 2, False)]
+        steps.lose(None, "lost")
+
+
+def test_a_lot_that_is_given_back_or_kills_stays_one() -> None:
+    steps = failed_often(1)
+    steps.high_watermark = 1
+    assert steps.acquire(9) == [(0, 1, 6, True)]
+    steps.settle([], failure(0, None, GIVEN_BACK, attempt=6))
+    assert steps.acquire(9) == [(0, 1, 6, True)]
+    steps.lose(None)
+    assert steps.acquire(9) == [(0, 1, 7, True)]
+
+
+def test_no_suspect_goes_out_beside_harmless_ones_nor_waits_for_them() -> None:
+    steps = failed_often(3)
+    steps.high_watermark = 3
+    steps.ledger.harmless.add(0, 2)
+    assert steps.acquire(9) == [(0, 1, 6, False), (1, 2, 5, False)]
+    steps.settle([], nack(0, attempt=6, delay_ms=0), nack(1, attempt=5, delay_ms=0))
+    assert steps.acquire(9) == [(2, 3, 5, True)]

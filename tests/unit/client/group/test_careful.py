@@ -244,29 +244,48 @@ def test_behind_the_search_later_retries_are_no_lots_and_none_is_beside_one() ->
 
 
 def test_one_that_fails_slowly_rests_for_as_long() -> None:
-    world, client = failing_behind_a_crash({0: 5}, 1)
-    client.fail(client.take()[0], delay_ms=0)  # a new owner begins with it, whatever it is
+    world, client = failing_behind_a_crash({0: 2, 1: 5, 2: 6}, 3)
+    client.ack(*client.take())  # a new owner begins with it, whatever it is
     (record,) = client.take()
     world.run(4_000)
-    client.fail(record, delay_ms=0)
+    client.fail(record, delay_ms=60_000)
     world.run(3_800)
     others = client.take()
-    assert [one.offset for one in others] == list(range(1, 20))
+    assert [one.offset for one in others] == list(range(3, 20))
     client.ack(*others)
     world.run(400)
-    assert client.offsets() == [0]
+    assert client.offsets() == [2]
 
 
 def test_the_wait_for_other_records_earns_a_rest_too() -> None:
-    world, client = failing_behind_a_crash({0: 5}, 1)
-    client.fail(client.take()[0], delay_ms=500)
+    world, client = failing_behind_a_crash({0: 2, 1: 5, 2: 6, 3: 7}, 4)
+    client.ack(*client.take())
+    (record,) = client.take()
+    world.run(2_000)
+    client.fail(record, delay_ms=60_000)
     world.run(100)
     (job,) = client.take(1)
     assert client.take(0) == []
-    world.run(2_200)
+    world.run(2_000 + 1_800)
     client.ack(job)
     (record,) = client.take()
     world.run(400)
-    client.fail(record, delay_ms=0)
+    client.fail(record, delay_ms=60_000)
     world.run(100)
-    assert (record.offset, client.offsets(1)) == (0, [2])
+    assert (record.offset, client.offsets(1)) == (2, [5])
+
+
+@pytest.mark.parametrize("retry_order", ["continue", "key", "block"])
+def test_one_that_keeps_failing_is_a_lot_once_for_each_owner(retry_order: str) -> None:
+    world = GroupWorld(max_attempts=1_000, retry_order=retry_order)
+    world.append(1)
+    ledger = world.coordinator.ledger()
+    ledger.committed, ledger.careful_until, ledger.retries = 0, 1, {0: 3}
+    client = world.client()
+    client.join()
+    for attempt in range(3, 9):
+        world.run(100)
+        (record,) = client.take() or client.take()  # the first may only look up its key
+        assert record.attempt == attempt
+        client.fail(record, delay_ms=0)
+    assert ledger.alone.count(0) == 2
