@@ -9,9 +9,11 @@ Invariants:
     Q2  EARLIEST and times need no such word: what they name was committed and stays. A leader
         that was replaced names a begin, or the end of what it knows, that was true a moment ago.
         In one request LATEST is never the later one: what is behind it no time was looked up in.
-    Q3  A leader whose opening is not committed answers nothing: it does not know yet what is.
+    Q3  A leader whose opening is not committed answers and deletes nothing: it does not know yet
+        what is.
     Q4  A delete of records is answered after its move of the log start is committed, applied
-        and durable.
+        and durable. One that lasts while a majority lacks room is told so, and goes on: followers
+        that have all records store it even then, so it cannot be refused beforehand.
     Q5  A request has a worker for `SEARCHES_PER_JOB` searches at a time, however many it names.
 
 Source: KIP-207 (OFFSET_NOT_AVAILABLE); Raft section 8, and read-index of its thesis, 6.4.
@@ -24,7 +26,7 @@ from typing import NamedTuple
 from ringlog.broker.error_codes import DAMAGE, broker_error, once_begun
 from ringlog.broker.groups.internal_topics import refuse_internal
 from ringlog.broker.partition import Partition
-from ringlog.broker.partitions import Partitions
+from ringlog.broker.partitions import DISK_FULL_TOLD_MS, Partitions
 from ringlog.broker.shell import Reply, Shell, Timer
 from ringlog.broker.worker_turns import WorkerTurns
 from ringlog.client.errors import (
@@ -249,30 +251,34 @@ class DeleteRecordsHandler:
             raise InvalidRequest(f"timeout_ms is {request.timeout_ms}", hint="use 0 or more")
         refuse_internal(request.topic)
         partition = self._partitions.find(request.topic, request.topic_uuid, request.partition)
+        if not partition.is_ready:
+            raise partition.group.not_available()
         before = request.before_offset
-        wait = _DeleteWait(partition, reply)
+        end_ms = self._shell.monotonic_ms() + min(request.timeout_ms, MAX_TIMEOUT_MS)
+        wait = _DeleteWait(self._shell, partition, reply, end_ms)
         partition.delete_records(
             partition.high_watermark if before == LATEST else Offset(before), wait
         )
-        timeout_ms = min(request.timeout_ms, MAX_TIMEOUT_MS)
         if not reply.done:
-            wait.timer = self._shell.call_at(self._shell.monotonic_ms() + timeout_ms, wait.expired)
+            wait.look_later()
 
 
 class _DeleteWait:
     """A request that waits for its log start (`broker.partition.Wait`)."""
 
-    __slots__ = ("_partition", "_reply", "timer")
+    __slots__ = ("_end_ms", "_partition", "_reply", "_shell", "_timer")
 
-    def __init__(self, partition: Partition, reply: Reply) -> None:
+    def __init__(self, shell: Shell, partition: Partition, reply: Reply, end_ms: int) -> None:
+        self._shell = shell
         self._partition = partition
         self._reply = reply
-        self.timer: Timer | None = None
+        self._end_ms = end_ms
+        self._timer: Timer | None = None
 
     def ended(self, error: BrokerError | None) -> None:
         """The move is durable, or never will be known to be."""
-        if self.timer is not None:
-            self.timer.cancel()
+        if self._timer is not None:
+            self._timer.cancel()
         if self._reply.done:
             return
         if error is not None:
@@ -280,14 +286,26 @@ class _DeleteWait:
         else:
             self._reply.send(DeleteRecordsResponse(self._partition.log.log_start))
 
-    def expired(self) -> None:
-        """The deadline has come; the move goes on."""
-        self._reply.fail(
-            RequestTimedOut(
-                "the log start did not move in time; it may still move",
-                hint="send the request again: it is the same move",
+    def look_later(self) -> None:
+        """Look in a while for what it waits: a client whose own deadline comes names no disk."""
+        due_ms = min(self._end_ms, self._shell.monotonic_ms() + DISK_FULL_TOLD_MS)
+        self._timer = self._shell.call_at(due_ms, self._look)
+
+    def _look(self) -> None:
+        """Whatever is answered, the move goes on."""
+        if lack := self._partition.group.lack_of_room():
+            # With the cure: a client that has tried for long tells the cause, and its own hint.
+            cause = (
+                f"the delete waits, as partition {self._partition.key} {lack}. Retention waits "
+                "too: for room, remove other programs' files, delete a topic, or lower "
+                "disk_reserve_bytes there"
             )
-        )
+        elif self._shell.monotonic_ms() >= self._end_ms:
+            cause = "the log start did not move in time; it may still move"
+        else:
+            self.look_later()
+            return
+        self._reply.fail(RequestTimedOut(cause, hint="send the request again: it is the same move"))
 
 
 def _look_up_all(lookups: list[_Lookup]) -> list[tuple[_Lookup, ListOffsetsResult | Exception]]:

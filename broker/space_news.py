@@ -94,7 +94,9 @@ class SpaceNews:
             f"broker {self._broker_id} has no space for records: when that began, about "
             f"{space.free_bytes} bytes were free in its data directory, and disk_reserve_bytes "
             f"keeps {space.reserve_bytes}" + ("" if space.free_inodes is None else inodes),
-            hint="free some space there, lower retention.ms or retention.bytes, or give it a "
-            "larger disk; ringlog doctor, asked of that broker, tells what is free now",
+            hint="free some space there (ringlog doctor tells what is free now): remove other "
+            "programs' files, delete a topic, or enlarge the disk; retention and delete-records "
+            "free nothing on a disk that is quite full, nor where a majority needs a replica there "
+            "that is behind",
         )
         return Holding(NO_TOPIC, WHOLE_TOPIC, HoldingState.DOWN, error=error.info())

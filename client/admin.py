@@ -146,7 +146,9 @@ class Admin:
             The log start offset in force, committed.
 
         Raises:
-            UnknownTopic, UnknownPartition, OffsetOutOfRange, OutcomeUnknown.
+            UnknownTopic, UnknownPartition, OffsetOutOfRange;
+            DeadlineExceeded: no leader knew in time what is committed;
+            OutcomeUnknown: it may yet happen; brokers without space that it waits for are named.
         """
         return self._run(self._calls.delete_records(topic, partition, before_offset))
 

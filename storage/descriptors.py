@@ -85,7 +85,8 @@ def translated(doing: str, path: str, error: OSError) -> StorageError:
     if error.errno in _NO_SPACE:
         return DiskFull(
             f"{doing} {path} failed: {errno_text(error)}",
-            hint="free space on the file system of the data directory, or lower retention.bytes",
+            hint="free space on the file system of the data directory: remove other programs' "
+            "files, or enlarge it; with nothing free, retention and deletes cannot write either",
         )
     if error.errno == errno.ENOENT:
         return FileMissing(f"{doing} {path} failed: it does not exist")

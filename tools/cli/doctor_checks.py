@@ -18,6 +18,8 @@ MAX_SKEW_MS = 1_000
 
 LOW_SPACE_BYTES = 64 << 20
 """Less free space than this is wrong, whatever the reserve."""
+NO_SPACE_BYTES = 4096
+"""With less than a block no state file can be written."""
 
 FEW_OPEN_FILES = 4_096
 """A limit on open files below this is named."""
@@ -210,6 +212,19 @@ def _clock(asked: Asked) -> _Judged:
 def _space(answer: DescribeBrokerResponse) -> _Judged:
     free, reserve = _mib(answer.free_bytes), _mib(answer.reserve_bytes)
     text = f"{free} free in {answer.data_directory}, reserve {reserve}"
+    if answer.free_bytes < NO_SPACE_BYTES:
+        text += (
+            ": full; nothing can be deleted, and after a start nothing read from here; remove "
+            "other programs' files or enlarge the disk, and keep disk_reserve_bytes above 0"
+        )
+        return "space", Level.WRONG, text
+    if 2 * answer.free_bytes < answer.reserve_bytes:
+        text += (
+            ": produce is refused, and replicas fall behind; remove other programs' files, delete "
+            "a topic, or lower disk_reserve_bytes; retention and delete-records help too, but not "
+            "where a majority needs a replica here that is behind"
+        )
+        return "space", Level.WRONG, text
     if answer.free_bytes < answer.reserve_bytes:
         text += ": produce is refused; free space, or lower retention.ms or retention.bytes"
         return "space", Level.WRONG, text

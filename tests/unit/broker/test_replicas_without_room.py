@@ -5,12 +5,12 @@ import pytest
 from ringlog.broker.disk_space import CALM_MEASUREMENTS
 from ringlog.client import cluster_messages as c
 from ringlog.client import messages as m
-from ringlog.client.errors import DiskFull, OffsetNotAvailable
+from ringlog.client.errors import DiskFull, OffsetNotAvailable, RequestTimedOut
 from ringlog.client.topic_info import NO_SPACE
 from ringlog.replication.raft import Raft
 from ringlog.replication.raft_messages import Append, Message, Payload
 from ringlog.storage.types import Offset
-from tests.unit.broker.core_bench import batch
+from tests.unit.broker.core_bench import FakeReply, batch
 from tests.unit.broker.plans_bench import apply, four, held_by, plan
 from tests.unit.broker.replicated import Replicated, Waiter
 
@@ -239,3 +239,63 @@ def test_a_replica_without_room_is_not_described_as_following() -> None:
     set_reserve(cluster, 3, 1 << 60)
     cluster.advance(1_500)
     assert condition() == NO_SPACE
+
+
+# -- a majority needs one that is behind
+
+
+def send_delete(cluster: Replicated, before: int) -> FakeReply:
+    body = m.DeleteRecordsRequest("t", b"", 0, before, 30_000)
+    return cluster.bench(cluster.leader).send(m.ApiKey.DELETE_RECORDS, body)
+
+
+@pytest.mark.parametrize("is_asked_before", [False, True])
+def test_a_delete_that_waits_for_a_follower_without_room_names_it(is_asked_before: bool) -> None:
+    cluster = fallen_behind()
+    cluster.bench(2).hold_flushes = True
+    if not is_asked_before:
+        cluster.kill(2)
+    reply = send_delete(cluster, END)
+    if is_asked_before:
+        cluster.advance(3_000)
+        assert not reply.done, "a slow disk is not a full one"
+        cluster.kill(2)
+    cluster.advance(2_000)
+    told = "no disk space on broker 3; free some there, or bring back.* delete a topic"
+    with pytest.raises(RequestTimedOut, match=told):
+        reply.result(m.DeleteRecordsResponse)
+    set_reserve(cluster, 3, 0)
+    cluster.until(lambda: cluster.part_of(1).log.log_start == END)
+
+
+@pytest.mark.parametrize("before", [m.LATEST, END])
+def test_a_new_leader_deletes_nothing_before_it_knows_what_is_committed(before: int) -> None:
+    cluster = fallen_behind()
+    cluster.kill(1)
+    cluster.kill(2)
+    cluster.start(2)
+    cluster.until(lambda: cluster.leaders() == [2])
+    cluster.advance(1_000)
+    reply = send_delete(cluster, before)
+    cluster.settle()
+    with pytest.raises(OffsetNotAvailable, match="no disk space on broker 3"):
+        reply.result(m.DeleteRecordsResponse)
+
+
+def test_retention_is_altered_at_once_frees_nothing_and_the_status_says_so() -> None:
+    cluster = fallen_behind()
+    cluster.kill(2)
+    cluster.advance(1_000)
+    body = m.AlterTopicRequest("t", {"retention.bytes": "0"}, 10_000)
+    reply = cluster.bench(cluster.shared.controller_id).send(m.ApiKey.ALTER_TOPIC, body)
+    cluster.settle()
+    reply.result(m.Done)
+    cluster.part_of(1).retain(cluster.bench(1).now_ms())
+    cluster.advance(2_000)
+    assert segments(cluster, 3) == list(range(HELD))
+    status = cluster.bench(1).ask(
+        m.ApiKey.DESCRIBE_CLUSTER, c.DescribeClusterRequest(), c.DescribeClusterResponse
+    )
+    (warning,) = (text for text in status.warnings if "no space" in text)
+    assert "remove other programs" in warning
+    assert warning.endswith("a replica there that is behind"), "nothing is cut off on the way"
