@@ -14,15 +14,20 @@ Invariants:
     RE3 After the loss of a connection that stood, the next one is put off by a random part of
         `LOSS_SPREAD` x `retry_backoff_ms`: all clients of a broker lose it at the same time, and
         must not come to the others at the same time. The pace begins anew.
+    RE4 A request names at most `NAMES_AT_ONCE` topics, those that have waited longest.
 """
 
 import random
 from collections.abc import Callable, Iterable
+from itertools import islice
 
 from ringlog.client.retry import Backoff
 from ringlog.client.timers import TimedCall, Timers
 
 LOSS_SPREAD = 2
+
+NAMES_AT_ONCE = 4_000
+"""So many of the longest names fit into `wire.MAX_HEADER_BYTES`."""
 
 ELECTION_QUESTIONS = 30
 """At 50 to 100 ms each: somewhat more than two seconds, the longest election timeout."""
@@ -57,7 +62,7 @@ class Refresher:
         self._rng = rng
         self._timers = timers
         self._ask = ask
-        self._wanted: set[str] = set()
+        self._wanted: dict[str, None] = {}
         self._wishes = False
         self._asking = False
         self._next_ms = 0
@@ -68,7 +73,7 @@ class Refresher:
 
     def want(self, topics: Iterable[str], now_ms: int) -> None:
         """Ask for `topics`, and for the brokers, as soon as may be."""
-        self._wanted.update(topics)
+        self._wanted.update(dict.fromkeys(topics))
         self._wishes = True
         self._start(now_ms)
 
@@ -105,9 +110,10 @@ class Refresher:
         if self._asking:
             return
         if now_ms >= self._next_ms:
-            self._asking, self._wishes = True, False
-            topics = sorted(self._wanted)
-            self._wanted.clear()
+            topics = sorted(islice(self._wanted, NAMES_AT_ONCE))
+            for topic in topics:
+                del self._wanted[topic]
+            self._asking, self._wishes = True, bool(self._wanted)
             self._ask(topics, now_ms)
         elif self._timer is None:
             self._timer = self._timers.at(self._next_ms, self._due)

@@ -3,9 +3,15 @@
 import itertools
 import random
 
+import pytest
+
+from ringlog.broker.handle_metadata import MAX_NAMES
+from ringlog.client.messages import ApiKey, MetadataRequest
 from ringlog.client.refresher import ELECTION_QUESTIONS, LOSS_SPREAD, Refresher
 from ringlog.client.retry import Backoff
 from ringlog.client.timers import Timers
+from ringlog.client.wire import MAX_HEADER_BYTES, SEAL_BYTES, encode_request
+from ringlog.storage.types import MAX_TOPIC_NAME_LENGTH
 
 
 class World:
@@ -49,6 +55,26 @@ def test_wishes_that_come_meanwhile_become_the_next_question() -> None:
     world.answer(is_new=True)
     world.wait(10_000)
     assert len(world.asked) == 2
+
+
+@pytest.mark.parametrize(("count", "length"), [(5_000, MAX_TOPIC_NAME_LENGTH), (MAX_NAMES + 1, 5)])
+@pytest.mark.parametrize("wished_again", [False, True])
+def test_more_names_than_a_broker_takes_are_asked_for_in_turns(
+    count: int, length: int, *, wished_again: bool
+) -> None:
+    world, names = World(), [str(number).zfill(length) for number in range(count)]
+    world.want(*names)
+    for _ in range(6):
+        if wished_again:
+            world.want(*names)
+        world.answer(is_new=True)
+        world.wait(50)
+    for _, topics in world.asked:
+        header = encode_request(ApiKey.METADATA, 0, 1 << 62, MetadataRequest(topics))
+        size_bytes, size = len(header) + SEAL_BYTES, len(topics)
+        assert size_bytes <= MAX_HEADER_BYTES
+        assert size <= MAX_NAMES
+    assert len({name for _, topics in world.asked for name in topics}) == count
 
 
 def test_a_wish_for_brokers_only_is_a_wish() -> None:
