@@ -11,6 +11,9 @@ Invariants:
         last records of a program are sent, and whose lock a fork may copy while it is held.
     WI5 Any byte is a sign of life. zmq counts whole frames only, and would cut a slow link in the
         middle of each large batch: it sends pings, and the kernel is asked what has come.
+    WI6 What came before an end can be read, whole. So zmq is told to connect again in `NEVER_MS`,
+        long after the socket is closed. Told not to (-1), libzmq 4.3.5 drops it if the endpoint is
+        spelled as it would (so over IPv6), and aborts the process if a message is half read.
 """
 
 import contextlib
@@ -35,6 +38,8 @@ SPARE_DESCRIPTORS = 10
 """What a context and its first connection take."""
 SPARE_THREADS = 4
 """A context takes two; the last of those that were tried may not be quite gone by then."""
+NEVER_MS = (1 << 30) - 1
+"""Twelve days; zmq adds up to as much again, in an int."""
 HEARTBEAT_MS = 5_000
 SILENT_MS = 15_000
 SILENT = f"the connection ended: nothing came on it for {SILENT_MS // 1_000} s"
@@ -87,7 +92,7 @@ class Wire:
             for index, frame in enumerate(frames):
                 self.dealer.send(frame, AT_ONCE if index == last else AT_ONCE_AND_MORE)
         except zmq.Again:
-            return  # zmq has dropped its only pipe, as it does over IPv6 or behind a bad frame
+            return  # zmq has dropped its only pipe, as it does behind a bad frame
         self._traffic.on_sent(frames)
 
     def has_message(self) -> bool:
@@ -177,7 +182,7 @@ class WireMaker:
         half_made.enter_context(dealer)
         dealer.setsockopt(zmq.LINGER, 0)
         dealer.setsockopt(zmq.IPV6, 1)
-        dealer.setsockopt(zmq.RECONNECT_IVL, -1)
+        dealer.setsockopt(zmq.RECONNECT_IVL, NEVER_MS)  # WI6
         # What may wait in the socket is bounded above it: by buffer_memory, with LA4, and by what
         # was asked for. A limit here would make `send` fail amid a message.
         dealer.setsockopt(zmq.SNDHWM, 0)

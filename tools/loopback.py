@@ -64,10 +64,10 @@ def free_port() -> int:
 
 def is_free(port: int, host: str = HOST) -> bool:
     """Whether a server could listen there now; what old connections left does not count."""
-    with socket.socket() as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        try:
+    try:
+        with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             probe.bind((host, port))
-        except OSError:
-            return False
-        return True
+    except OSError:
+        return False
+    return True

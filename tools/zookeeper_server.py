@@ -168,7 +168,7 @@ class ZooKeeperServer:
     @property
     def address(self) -> str:
         """`HOST:PORT` for clients."""
-        return f"{self.host}:{self.port}"
+        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
     @property
     def data(self) -> Path:

@@ -27,6 +27,7 @@ class CoreClient:
     def __init__(self, endpoint: str, *, timeout_ms: int = 60_000) -> None:
         self._context = zmq.Context()
         self._socket: zmq.Socket[bytes] = self._context.socket(zmq.DEALER)
+        self._socket.setsockopt(zmq.IPV6, 1)
         self._socket.setsockopt(zmq.LINGER, 0)
         self._socket.connect(f"tcp://{endpoint}")
         self._correlation_id = 0

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from ringlog.broker.dispatch import PeerReply
-from ringlog.client import Admin, BatchProducer, Delivery
+from ringlog.client import Admin, BatchProducer, Consumer, Delivery
 from ringlog.client.errors import (
     BatchTooLarge,
     InvalidConfig,
@@ -20,9 +20,12 @@ from ringlog.client.errors import (
 from ringlog.client.messages import Message, ProduceResponse
 from ringlog.storage.record_codec import Record
 from ringlog.storage.types import Buffer
+from ringlog.tools.loopback import free_port
 from tests.cluster.cli_process import CliBroker
 from tests.cluster.core_client import CoreClient, records_in
+from tests.complaints.clients import make_topic, read
 from tests.features.broker_on_loopback import broker_on_loopback
+from tests.ipv6 import held_up, needs_ipv6
 
 
 def records_of(address: str, topic: str, partition: int = 0) -> list[Record]:
@@ -184,15 +187,34 @@ def test_administration_of_a_topic(tmp_path: Path) -> None:
             admin.describe_topic("orders")
 
 
-def test_records_survive_a_graceful_restart_with_the_producer_open(broker: CliBroker) -> None:
-    with Admin(broker.address) as admin:
-        admin.create_topic("orders")
-    with BatchProducer(broker.address, retry_backoff_max_ms=200) as producer:
+@needs_ipv6
+def test_records_survive_a_graceful_restart_with_the_producer_open(tmp_path: Path) -> None:
+    """And a member of a group; over IPv6, and both have something to send behind the end."""
+    broker = CliBroker(tmp_path)
+    broker.address = f"[::1]:{free_port()}"
+    with (
+        broker,
+        BatchProducer(broker.address, linger_ms=0, retry_backoff_max_ms=200) as producer,
+        Consumer(
+            make_topic(broker.address, "orders"),
+            group_id="g",
+            bootstrap_servers=broker.address,
+            reconnect_backoff_max_ms=200,
+        ) as member,
+    ):
         first = producer.send("orders", b"first").result(30)
-        broker.stop()
-        second = producer.send("orders", b"second")
+        (record,) = read(member, 1)
+        with held_up(producer._client, member._client):
+            broker.stop()
+            second = producer.send("orders", b"second")
+            member.ack(record)
         broker.start()
         assert (first.offset, second.result(30).offset) == (0, 1)
+        while record.value != b"second":  # the first may come again
+            (record,) = read(member, 1)
+            member.ack(record)
+        member.commit()
+        assert member.committed("orders", 0) == 2
 
 
 def test_idempotence_holds_when_answers_get_lost(

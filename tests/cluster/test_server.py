@@ -1,6 +1,5 @@
 """The broker shell over real sockets: start, answers, stop, fatal errors."""
 
-import socket
 import subprocess
 import sys
 import threading
@@ -30,6 +29,7 @@ from ringlog.client.messages import (
 from ringlog.storage.errors import DirectoryInUse, LogDirFailed, WrongDirectory
 from tests.cluster.raw_client import Broker, RawClient, until
 from tests.cluster.stub_core import StubCore
+from tests.ipv6 import needs_ipv6
 
 HELLO = VersionsRequest("test", "0")
 FOR_EVER_MS = 600_000
@@ -132,11 +132,8 @@ def test_it_announces_where_it_listens_and_writes_the_ready_file(tmp_path: Path)
     assert not ready.exists()
 
 
+@needs_ipv6
 def test_ipv6_loopback_works(tmp_path: Path) -> None:
-    try:
-        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
-    except OSError:
-        pytest.skip("this machine has no IPv6 loopback")
     broker = Broker(tmp_path, listen="[::1]:0")
     broker.server.start()
     with broker.client({zmq.IPV6: 1}) as client:

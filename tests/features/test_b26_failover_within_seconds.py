@@ -2,6 +2,7 @@
 
 Ours: the broken connection tells of a death at once, the followers elect one that holds all that
 was acknowledged, and there is nothing to recover before it serves: it has the records.
+Here brokers, clients and ZooKeeper speak IPv6; tests/cluster/test_failover.py has IPv4.
 """
 
 import time
@@ -13,24 +14,32 @@ import pytest
 from ringlog.client import BatchProducer
 from ringlog.tools.local_cluster import LocalCluster
 from tests.cluster import cluster_clients as ask
+from tests.cluster.fault_world import SHORT_SESSION, await_whole, go_on_without_zookeeper
 from tests.cluster.replicated_cluster import (
+    BROKERS,
     await_equal_replicas,
     await_in_step,
     leaders,
     make_topic,
-    replicated_cluster,
 )
-from tests.zookeeper_process import ZooKeeperRoom
+from tests.ipv6 import held_up, needs_ipv6
+from tests.zookeeper_process import ZooKeeperProcess
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, needs_ipv6]
 
 SECONDS = 20.0
 """The bar is 3 s; a machine that stalls may take longer. Long tests hold it to the bar."""
 
 
 @pytest.fixture
-def cluster(tmp_path: Path, zookeeper: ZooKeeperRoom) -> Iterator[LocalCluster]:
-    with replicated_cluster(tmp_path, zookeeper.hosts) as made:
+def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
+    hosts = dict.fromkeys(BROKERS, "[::1]")
+    with (
+        ZooKeeperProcess(tmp_path / "zookeeper", host="::1") as zookeeper,
+        LocalCluster(tmp_path, zookeeper.address, hosts=hosts, settings=SHORT_SESSION) as made,
+    ):
+        await_whole(made)
+        go_on_without_zookeeper(made)
         make_topic(made, "orders")
         yield made
 
@@ -48,8 +57,11 @@ def test_b26_a_dead_leader_costs_seconds_and_no_record(cluster: LocalCluster) ->
         produce(200)
         dead = leaders(cluster, "orders")[0]
         began_s = time.monotonic()
-        cluster.kill_broker(dead)
-        produce(1)
+        with held_up(producer._client):
+            cluster.kill_broker(dead)
+            sent.append(b"behind the end")
+            late = producer.send("orders", sent[-1], partition=0)
+        late.result(30)
         assert time.monotonic() - began_s < SECONDS
         assert leaders(cluster, "orders") != [dead]
         produce(200)

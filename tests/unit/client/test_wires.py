@@ -8,17 +8,19 @@ import zmq
 
 from ringlog.client.wire import MAX_ANSWER_BYTES
 from ringlog.client.wires import WireMaker
+from tests.ipv6 import needs_ipv6
 from tests.unit.broker.setting_limits import most_of
 
 
 class Peer:
     """A ROUTER that the wire talks to."""
 
-    def __init__(self) -> None:
+    def __init__(self, host: str = "127.0.0.1") -> None:
         self.context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self.router: zmq.Socket[bytes] = self.context.socket(zmq.ROUTER)
         self.router.setsockopt(zmq.RCVTIMEO, 10_000)
-        self.port = self.router.bind_to_random_port("tcp://127.0.0.1")
+        self.router.setsockopt(zmq.IPV6, ":" in host)
+        self.port = self.router.bind_to_random_port(f"tcp://{host}")
 
     def close(self) -> None:
         self.router.close(linger=0)
@@ -122,7 +124,7 @@ def test_what_was_received_holds_no_frame_of_pyzmq(maker: WireMaker, peer: Peer)
 
 
 def test_what_is_sent_behind_an_end_is_lost_and_the_end_is_told(maker: WireMaker) -> None:
-    """Behind a bad frame zmq refuses to send; over IPv6 it does behind any end."""
+    """Behind a bad frame zmq refuses to send."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         wire = maker.connect(f"tcp://127.0.0.1:{listener.getsockname()[1]}")
         with listener.accept()[0] as other:
@@ -139,3 +141,26 @@ def test_what_is_sent_behind_an_end_is_lost_and_the_end_is_told(maker: WireMaker
                 assert any(wire.ends())
             finally:
                 wire.close(0)
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", pytest.param("[::1]", marks=needs_ipv6)])
+def test_what_came_before_an_end_is_read_whole(maker: WireMaker, host: str) -> None:
+    """Of 300 frames: zmq takes in news of the end behind each hundred that are read."""
+    peer = Peer(host)
+    wire = maker.connect(f"tcp://{host}:{peer.port}")
+    try:
+        wire.send([b"x"])
+        who, _ = peer.router.recv_multipart()
+        peer.router.send_multipart([who, *[b"a"] * 300])
+        assert wire.dealer.poll(10_000, zmq.POLLIN)
+        peer.close()
+        while not any(wire.ends()):
+            assert wire.monitor.poll(10_000, zmq.POLLIN)
+        # The end is told before zmq acts on it; its one thread has, once it tells of another.
+        other = maker.connect(f"tcp://{host}:{peer.port}")
+        other.monitor.poll(10_000, zmq.POLLIN)
+        other.close(0)
+        assert len(wire.receive()) == 300
+    finally:
+        wire.close(0)
+        peer.close()
