@@ -1,7 +1,8 @@
 """Requests to answers over connections that come and go: routing, deadlines, retries, metadata.
 
-Owns every decision of a client that is not about records. The synchronous and the asynchronous
-client drive the same object. Must not know sockets, threads or the clock.
+Owns every decision of a client that is not about records; what is alike wherever a request goes is
+left to `client.attempts`. The synchronous and the asynchronous client drive the same object. Must
+not know sockets, threads or the clock.
 
     submit, refresh, on_opened, on_closed, on_message, on_deadline      -> take_effects()
 
@@ -26,12 +27,12 @@ Invariants:
 import random
 from collections.abc import Iterable
 
+from ringlog.client.attempts import Attempts
 from ringlog.client.config import ClientConfig
 from ringlog.client.errors import (
     BrokerError,
     DiskFull,
     GroupTaken,
-    InvalidArgument,
     NoBrokerReachable,
     NotController,
     RegistryUnavailable,
@@ -39,11 +40,11 @@ from ringlog.client.errors import (
     UnsupportedVersion,
     error_from,
 )
-from ringlog.client.late_answers import LateAnswers, Look, no_answer, no_transit
+from ringlog.client.late_answers import Look, no_transit
 from ringlog.client.links import Link, LinkState, read_reply
 from ringlog.client.messages import Message, MetadataRequest, MetadataResponse
 from ringlog.client.metadata import NO_CONTROLLER, NO_LEADER, MetadataCache
-from ringlog.client.pool import Answered, Close, Effect, LinkPool, Send, unreachable
+from ringlog.client.pool import Close, Effect, LinkPool, unreachable
 from ringlog.client.redirects import MAX_HOPS, learn, place_of
 from ringlog.client.refresher import Refresher
 from ringlog.client.requests import (
@@ -82,9 +83,7 @@ class Session:
         self.metadata = known or MetadataCache()
         self.metadata_answers = 0
         """How many metadata answers were applied: a change means look again."""
-        self._rng = rng
-        self._version = client_version
-        self._backoff = Backoff(config.retry_backoff_ms, config.retry_backoff_max_ms)
+        backoff = Backoff(config.retry_backoff_ms, config.retry_backoff_max_ms)
         self._timers = Timers()
         self.call_at = self._timers.at
         self._pool = LinkPool(
@@ -97,20 +96,18 @@ class Session:
             on_slow=self._on_slow,
         )
         self.on_dialling = self._pool.on_dialling
-        self._open: dict[Request, None] = {}
-        """Every request that is not answered, wherever it stands."""
-        self._unrouted: dict[Request, None] = {}
-        self._pausing: dict[Request, TimedCall] = {}
-        self._last_id = 0
-        self._refresher = Refresher(self._backoff, rng, self._timers, self._ask_for_metadata)
-        self._late = LateAnswers(
+        self._refresher = Refresher(backoff, rng, self._timers, self._ask_for_metadata)
+        self._attempts = Attempts(
             self._timers,
             self._pool,
             transit,
+            backoff=backoff,
+            rng=rng,
+            client_version=client_version,
+            on_due=self._route,
             on_late=self._look_again,
-            on_ended=self._on_attempt_ended,
-            on_expired=self._give_up,
         )
+        self._unrouted = self._attempts.unrouted
         self._age_timer: TimedCall | None = None
         self._closed: RinglogError | None = None
 
@@ -119,10 +116,9 @@ class Session:
     def submit(self, request: Request, now_ms: int) -> None:
         """Start a request. Its answer comes as an `Answered` effect, maybe at once."""
         if self._closed is not None:
-            self._finish(request, Answer(error=self._closed, sent=False))
+            self._attempts.finish(request, Answer(error=self._closed, sent=False))
             return
-        self._open[request] = None
-        self._late.begin(request, now_ms)
+        self._attempts.begin(request, now_ms)
         self._route(request, now_ms)
 
     def refresh(self, topics: Iterable[str], now_ms: int) -> None:
@@ -132,8 +128,8 @@ class Session:
 
     def withdraw(self, request: Request) -> None:
         """Answer a request now as one whose broker can be reached no more."""
-        self._late.leave_link(request)
-        self._give_up(request, NoBrokerReachable("it leads no longer, and does not answer"))
+        error = NoBrokerReachable("it leads no longer, and does not answer")
+        self._attempts.withdraw(request, error)
 
     def close(self, error: RinglogError) -> None:
         """Answer everything with `error`, drop every connection, refuse what comes."""
@@ -143,8 +139,7 @@ class Session:
                 request.lost = True
             if link.state is not LinkState.IDLE:
                 self._pool.effects.append(Close(link.address))
-        for request in list(self._open):
-            self._give_up(request, error)
+        self._attempts.give_up_all(error)
 
     def take_effects(self) -> list[Effect]:
         """What the driver has to do now, in order; empties the list."""
@@ -209,7 +204,7 @@ class Session:
         waiting = list(link.queue)
         link.queue.clear()
         for request in waiting:
-            self._send(link, request, now_ms)
+            self._attempts.send(link, request, now_ms)
         self._retry_unrouted(now_ms)
 
     def _on_dropped(self, link: Link, waiting: list[Request], now_ms: int) -> None:
@@ -217,7 +212,7 @@ class Session:
         if link.has_just_been_lost:
             self._refresher.on_lost(now_ms)
         for request in waiting:
-            self._attempt_failed(request, error, now_ms, after_ms=link.retry_at_ms)
+            self._attempts.failed(request, error, now_ms, after_ms=link.retry_at_ms)
             self._look_again(request, now_ms)
         if self._wants_any():
             self._try_candidate(now_ms)
@@ -231,9 +226,7 @@ class Session:
     def _route(self, request: Request, now_ms: int) -> None:
         if request.done:
             return
-        self._unrouted.pop(request, None)
-        if (pause := self._pausing.pop(request, None)) is not None:
-            pause.cancel()
+        self._attempts.end_wait(request)
         match request.route:
             case AtAddress(address):
                 self._route_to(self._pool.link(address), request, now_ms)
@@ -251,7 +244,7 @@ class Session:
         if ready is not None:
             if ready.is_silent or ready.address == request.address:
                 self._try_candidate(now_ms)  # for the next attempt: there is no better one yet
-            self._send(ready, request, now_ms)
+            self._attempts.send(ready, request, now_ms)
             return
         self._unrouted[request] = None
         if not self._pool.greeted and request.first_ms is None:
@@ -267,7 +260,7 @@ class Session:
         if leader == NO_LEADER:
             refusal = self.metadata.refusal(topic, partition, request.look)
             if refusal is not None:
-                self._give_up(request, refusal)
+                self._attempts.give_up(request, refusal)
                 return
             request.last_error = self.metadata.trouble(topic, partition) or request.last_error
             self._await_metadata(request, (topic,), now_ms)
@@ -287,7 +280,7 @@ class Session:
             # Any broker says why there is none, or who it is by now.
             ready = self._pool.any_ready(but=request.address)
             if ready is not None:
-                self._send(ready, request, now_ms)
+                self._attempts.send(ready, request, now_ms)
                 return
         self._await_metadata(request, (), now_ms)
 
@@ -299,7 +292,7 @@ class Session:
         request.tried = (broker_id, self.metadata.endpoint(broker_id))
         ready = self._pool.ready_broker(broker_id)
         if ready is not None:
-            self._send(ready, request, now_ms)
+            self._attempts.send(ready, request, now_ms)
             return
         endpoint = request.tried[1]
         if endpoint is not None:
@@ -311,21 +304,21 @@ class Session:
                 hint="look at `ringlog cluster status`, and start it if it does not run",
             )
             if not request.retry:
-                self._give_up(request, request.last_error)
+                self._attempts.give_up(request, request.last_error)
                 self.refresh((), now_ms)  # whoever asks next knows if it has come
                 return
         self._await_metadata(request, topics, now_ms)
 
     def _route_to(self, link: Link, request: Request, now_ms: int) -> None:
         if link.state is LinkState.READY:
-            self._send(link, request, now_ms)
+            self._attempts.send(link, request, now_ms)
         elif link.state is not LinkState.IDLE:
             link.queue.append(request)
         elif now_ms >= link.retry_at_ms:
             link.queue.append(request)
             self._pool.open(link, now_ms)
         else:
-            self._attempt_failed(request, unreachable([link]), now_ms, after_ms=link.retry_at_ms)
+            self._attempts.failed(request, unreachable([link]), now_ms, after_ms=link.retry_at_ms)
             self._look_again(request, now_ms)
 
     def _wants_any(self) -> bool:
@@ -335,11 +328,11 @@ class Session:
         error = self._pool.try_candidate(now_ms, self._wants_any)
         if error is not None:
             for request in list(self._unrouted):
-                self._give_up(request, error)
+                self._attempts.give_up(request, error)
 
     def _bootstrap_over(self, request: Request) -> None:
         if request in self._unrouted and not self._pool.greeted:
-            self._give_up(request, unreachable(self._pool.candidates()))
+            self._attempts.give_up(request, unreachable(self._pool.candidates()))
 
     def _retry_unrouted(self, now_ms: int) -> None:
         for request in list(self._unrouted):
@@ -374,7 +367,7 @@ class Session:
     def _on_refreshed(self, answer: Answer, now_ms: int) -> None:
         if isinstance(answer.error, NoBrokerReachable | UnsupportedVersion):
             for request in list(self._unrouted):
-                self._give_up(request, answer.error)
+                self._attempts.give_up(request, answer.error)
         self._retry_unrouted(now_ms)
         self._refresher.on_ended(now_ms)
 
@@ -386,16 +379,16 @@ class Session:
             if isinstance(request.route, AtLeader):
                 error = errors.get(request.route.topic)
                 if error is not None and not error.retriable:
-                    self._give_up(request, error)
+                    self._attempts.give_up(request, error)
         if self._age_timer is None:
             max_age_ms = self.config.metadata_max_age_ms
             self._age_timer = self._timers.at(now_ms + max_age_ms, self._refresh_aged)
         self._retry_unrouted(now_ms)
-        for one in self._pausing:
+        for one in self._attempts.pausing:
             if isinstance(one.last_error, NoBrokerReachable):
                 # It waits for another to take over, not for its own pause.
                 self._look_again(one, now_ms)
-        waiting = [one for one in self._pausing if self._has_moved(one)]
+        waiting = [one for one in self._attempts.pausing if self._has_moved(one)]
         for request in waiting + self._pool.take_waiting(self._has_moved):
             request.hops += 1
             self._route(request, now_ms)
@@ -411,27 +404,7 @@ class Session:
         self._age_timer = None
         self.refresh(self.metadata.names, now_ms)
 
-    # -- one attempt and its end ------------------------------------------------------------
-
-    def _send(self, link: Link, request: Request, now_ms: int) -> None:
-        if request.done:
-            return
-        self._last_id += 1
-        request.correlation_id, request.address = self._last_id, link.address
-        try:
-            frames = link.encode(request, self._version)
-        except (UnsupportedVersion, InvalidArgument) as error:
-            self._give_up(request, error)
-            return
-        request.attempts += 1
-        request.sent = True
-        self._pool.effects.append(Send(link.address, frames))
-        link.in_flight[request.correlation_id] = request
-        if request.retry:
-            self._late.expect(link, request, now_ms)
-
-    def _on_attempt_ended(self, request: Request, now_ms: int) -> None:
-        self._attempt_failed(request, no_answer(request.address), now_ms)
+    # -- replies ----------------------------------------------------------------------------
 
     def _on_reply(
         self,
@@ -445,11 +418,11 @@ class Session:
         request.lost |= isinstance(error, UNKNOWN_OUTCOME)
         if error is None:
             answer = Answer(body, frames, lost=request.lost, address=request.address)
-            self._finish(request, answer)
+            self._attempts.finish(request, answer)
             if isinstance(body, MetadataResponse):
                 self._apply_metadata(body, now_ms)
         elif not request.retry or not error.retriable or isinstance(error, _FOR_A_PERSON):
-            self._give_up(request, error)
+            self._attempts.give_up(request, error)
             if isinstance(error, RegistryUnavailable) and isinstance(request.route, AtController):
                 self.refresh((), now_ms)  # the others may have another controller by now
         elif request.hops < MAX_HOPS and self._is_redirected(request, error):
@@ -459,41 +432,9 @@ class Session:
         else:
             if error.refresh_metadata:
                 self._look_again(request, now_ms)
-            self._attempt_failed(request, error, now_ms)
+            self._attempts.failed(request, error, now_ms)
 
     def _is_redirected(self, request: Request, error: BrokerError) -> bool:
         link = self._pool.known(request.address)
         refused_by = -1 if link is None else link.broker_id
         return learn(self.metadata, request.route, error, refused_by=refused_by)
-
-    def _attempt_failed(
-        self, request: Request, error: RinglogError, now_ms: int, *, after_ms: int = 0
-    ) -> None:
-        request.last_error = error
-        if request.done:
-            return
-        if not request.retry:
-            self._give_up(request, error)
-            return
-        pause_ms = self._backoff.pause_ms(max(1, request.attempts), self._rng)
-        again_ms = max(now_ms + pause_ms, after_ms)
-        self._pausing[request] = self._timers.at(again_ms, lambda now: self._resume(request, now))
-
-    def _resume(self, request: Request, now_ms: int) -> None:
-        request.hops = 0
-        self._route(request, now_ms)
-
-    def _give_up(self, request: Request, error: RinglogError) -> None:
-        answer = Answer(error=error, sent=request.sent, lost=request.lost, address=request.address)
-        self._finish(request, answer)
-
-    def _finish(self, request: Request, answer: Answer) -> None:
-        self._open.pop(request, None)
-        self._unrouted.pop(request, None)
-        if (pause := self._pausing.pop(request, None)) is not None:
-            pause.cancel()
-        if not request.done:
-            request.done = True
-            request.frames = ()
-            request.cancel_timers()
-            self._pool.effects.append(Answered(request, answer))

@@ -316,7 +316,7 @@ def test_a_killed_leader_costs_the_election_and_at_most_the_pause_between_two_qu
     waited = []
     for seed in range(12):
         world = World()
-        world.session._rng.seed(seed)
+        world.session._attempts._rng.seed(seed)
         world.session._refresher._rng.seed(seed)
         first = world.send()
         world.give_id()

@@ -218,7 +218,7 @@ def test_other_partitions_are_not_held_up_by_a_dead_or_a_silent_leader() -> None
 def test_metadata_is_asked_of_another_broker_when_one_hangs() -> None:
     for seed in range(8):
         world = ready()
-        world.session._rng.seed(seed)
+        world.session._attempts._rng.seed(seed)
         world.session.refresh(["t"], world.now_ms)
         world.act()
         world.wait(50)
