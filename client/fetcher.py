@@ -1,9 +1,10 @@
 """Which partitions to ask whom, and what to do with the answers: the consumer's core.
 
-Owns positions and buffers; whose turn it is, `client.turns` says, and who gets how much room,
-`client.fetch_room`; what was passed is `client.fetch_kept`'s. Sans-IO: `turn` gives the requests
-that are due, `on_answer` takes what became of one. Must not know sockets, threads or how records
-are decoded. Its owner guards it with one lock.
+Owns positions and buffers; whose turn it is, `client.turns` says, who is asked,
+`client.fetch_leaders`, and who gets how much room, `client.fetch_room`; what was passed is
+`client.fetch_kept`'s. Sans-IO: `turn` gives the requests that are due, `on_answer` takes what
+became of one. Must not know sockets, threads or how records are decoded. Its owner guards it with
+one lock.
 
 Invariants:
     FE1 Every offset from a slot's position on is fetched once, in order: a slot has at most one
@@ -35,7 +36,6 @@ from typing import NamedTuple
 from ringlog.client.errors import (
     BrokerError,
     CorruptRecord,
-    NotLeader,
     OffsetOutOfRange,
     RinglogError,
     StaleTopic,
@@ -43,6 +43,7 @@ from ringlog.client.errors import (
     error_from,
 )
 from ringlog.client.fetch_kept import Kept
+from ringlog.client.fetch_leaders import Leaders, ends_pause
 from ringlog.client.fetch_requests import FetchLimits, Outgoing, fetch_request, look_request
 from ringlog.client.fetch_room import Room
 from ringlog.client.fetch_slot import CORRUPT_HINT, GONE, NO_OFFSET, Chunk, Slot, SlotState
@@ -54,9 +55,8 @@ from ringlog.client.messages import (
     ListOffsetsResponse,
     ListOffsetsResult,
 )
-from ringlog.client.metadata import NO_LEADER, MetadataCache
-from ringlog.client.redirects import MAX_HOPS, learn
-from ringlog.client.requests import PATIENCE_MS, Answer, AtLeader
+from ringlog.client.metadata import MetadataCache
+from ringlog.client.requests import PATIENCE_MS, Answer
 from ringlog.client.retry import Backoff
 from ringlog.client.turns import Turns
 from ringlog.storage.errors import CorruptBatch
@@ -98,7 +98,8 @@ class Fetcher:
         self.slots: dict[TopicPartition, Slot] = {}
         self.lost: list[Lost | BehindEnd] = []
         """Events not yet reported, oldest first."""
-        self.stale_topics: set[str] = set()
+        self._leaders = Leaders()
+        self.stale_topics = self._leaders.stale_topics
         """Topics whose metadata should be asked for again."""
         self.buffered_bytes = 0
         self.kept = Kept()
@@ -108,10 +109,6 @@ class Fetcher:
         """What the answers on their way may bring."""
         self._batch_bytes = 0
         """Size of a batch that came lately."""
-        self._doubted: set[str] = set()
-        """Topics of which nothing known is believed any more."""
-        self._refused: list[tuple[Slot, NotLeader]] = []
-        """Partitions that a broker does not lead: what it says is learned in the next turn."""
         self.turns = Turns(self.slots.values())
 
     # -- Commands ------------------------------------------------------------------------
@@ -228,20 +225,18 @@ class Fetcher:
 
     def turn(self, now_ms: int, metadata: MetadataCache) -> list[Outgoing]:
         """Requests that are due; each of their slots counts as being asked for."""
-        while self._doubted:
-            metadata.forget(self._doubted.pop())
-        self._follow(metadata)
+        self._leaders.correct(metadata)
         looks: dict[int, list[Slot]] = {}
         fetches: dict[Slot, int] = {}
         for slot in self.turns.in_turn():
             if not self._due(slot, now_ms, metadata):
                 continue
-            leader = self._leader_of(slot, now_ms, metadata)
-            if leader < 0:
-                continue
-            if slot.state is SlotState.LOOKING:
+            leader = self._leaders.find(slot, metadata)
+            if isinstance(leader, RinglogError):
+                self._pause(slot, leader, now_ms)
+            elif slot.state is SlotState.LOOKING:
                 looks.setdefault(leader, []).append(slot)
-            else:
+            elif slot.state is SlotState.READY:
                 fetches[slot] = leader
         due = [look_request(leader, slots) for leader, slots in looks.items()]
         if fetches:
@@ -255,9 +250,7 @@ class Fetcher:
 
     def on_metadata(self) -> None:
         """An answer came: what still seeks its leader wants the next one."""
-        for slot in self.slots.values():
-            if slot.seeks_leader and slot.state is not SlotState.HALTED:
-                self.stale_topics.add(slot.partition.topic)
+        self._leaders.ask_again(self.slots.values())
 
     def next_deadline_ms(self, now_ms: int) -> int | None:
         """When a partition that backs off is due again, or an answer is late."""
@@ -270,41 +263,17 @@ class Fetcher:
         wait_ms = 0 if slot.state is SlotState.LOOKING else self._limits.max_wait_ms
         return slot.asked_ms + wait_ms + PATIENCE_MS
 
-    def _is_given_up(self, slot: Slot, metadata: MetadataCache) -> bool:
-        """Whether the late answer of a slot is waited for no longer: another leads since."""
-        leader = metadata.leader(*slot.partition)
-        is_newer = metadata.leader_epoch(*slot.partition) > slot.asked_epoch
-        if not is_newer or leader in {NO_LEADER, slot.asked_of}:
-            self.stale_topics.add(slot.partition.topic)
-            return False
-        slot.version += 1
-        slot.fetching = False
-        return True
-
-    def _follow(self, metadata: MetadataCache) -> None:
-        for slot, error in self._refused:
-            if not learn(metadata, AtLeader(*slot.partition), error, refused_by=slot.asked_of):
-                self.stale_topics.add(slot.partition.topic)
-        self._refused.clear()
-
     def _due(self, slot: Slot, now_ms: int, metadata: MetadataCache) -> bool:
         if slot.state is SlotState.HALTED:
             return False
         if slot.fetching and (
-            now_ms < self._late_ms(slot) or not self._is_given_up(slot, metadata)
+            now_ms < self._late_ms(slot) or not self._leaders.gives_up(slot, metadata)
         ):
             return False
         # Two chunks a partition: one being handed out, one ready behind it.
         if slot.state is SlotState.READY and (slot.paused or len(slot.chunks) >= 2):
             return False
-        if now_ms >= slot.not_before_ms:
-            slot.hops = 0
-            return True
-        leader = metadata.leader(*slot.partition)
-        if leader in {NO_LEADER, slot.asked_of} or slot.hops >= MAX_HOPS:
-            return False
-        slot.hops += 1
-        return True
+        return ends_pause(slot, now_ms, metadata)
 
     def _room_for(self, due: Mapping[Slot, int]) -> Room:
         """The room there is, once that was given up which others need more (FE2)."""
@@ -329,37 +298,6 @@ class Fetcher:
         used_bytes = self.buffered_bytes + self.asked_bytes
         slots = self.slots.values()
         return Room(self._limits, slots, due, used_bytes=used_bytes, batch_bytes=self._batch_bytes)
-
-    def _leader_of(self, slot: Slot, now_ms: int, metadata: MetadataCache) -> int:
-        topic, number = slot.partition
-        view = metadata.topic(topic)
-        missing = metadata.missing(topic)
-        if view is None and missing is not None and not slot.is_granted:
-            slot.halt(error_from(missing))
-            return -1
-        leader = metadata.leader(topic, number)
-        is_other = slot.is_granted and view is not None and view.topic_uuid != slot.topic_uuid
-        if view is None or leader < 0 or is_other:
-            refusal = None if is_other else metadata.refusal(topic, number, slot.look)
-            if refusal is not None:
-                if not slot.is_granted:
-                    slot.halt(refusal)
-                    return -1
-                slot.tell_once(refusal)
-            self.stale_topics.add(topic)
-            slot.asked_of = NO_LEADER
-            slot.seeks_leader = True
-            why: RinglogError | None = metadata.trouble(topic, number)
-            if why is None or (refusal is None and not why.retriable):
-                why = _no_leader(slot.partition)  # what is known may be old
-            self._pause(slot, error_from(missing) if missing else why, now_ms)
-            return -1
-        if slot.asked_of == NO_LEADER:
-            slot.seeks_leader = False  # there was none; now there is, and it is asked
-        if not slot.topic_uuid:
-            slot.topic_uuid = view.topic_uuid
-        slot.note_leader(view.partitions[number].leader_epoch)
-        return leader
 
     # -- Answers -------------------------------------------------------------------------
 
@@ -444,18 +382,13 @@ class Fetcher:
         slot.get_on()
 
     def _on_error(self, slot: Slot, error: RinglogError, now_ms: int) -> None:
-        slot.seeks_leader = not isinstance(error, BrokerError) or error.refresh_metadata
-        if isinstance(error, NotLeader):
-            self._refused.append((slot, error))
-        elif slot.seeks_leader:
-            # The broker may be gone, and lead nothing any more.
-            self.stale_topics.add(slot.partition.topic)
+        self._leaders.on_error(slot, error)
         if slot.is_granted and isinstance(error, BrokerError):
             slot.tell_once(error)
             self._pause(slot, error, now_ms)
         elif isinstance(error, StaleTopic) and slot.state is SlotState.LOOKING:
             # No position of the old topic was given out: it is looked for in the new one.
-            self._doubted.add(slot.partition.topic)
+            self._leaders.doubt(slot.partition.topic)
             slot.topic_uuid = b""
             self._pause(slot, error, now_ms)
         elif error.retriable and not isinstance(error, StaleTopic):
@@ -473,7 +406,7 @@ class Fetcher:
             slot.topic_uuid = b""
         if isinstance(slot.trouble, GONE):
             # Whoever tries it again wants what is known of the topic asked for again.
-            self._doubted.add(slot.partition.topic)
+            self._leaders.doubt(slot.partition.topic)
 
     def _drop(self, slot: Slot) -> None:
         self.kept.forget(slot)
@@ -481,10 +414,6 @@ class Fetcher:
         slot.chunks.clear()
         slot.version += 1
         slot.fetching = False
-
-
-def _no_leader(partition: TopicPartition) -> RinglogError:
-    return NotLeader(f"no leader of {partition} is known", hint="it is looked up again")
 
 
 def _corrupt(slot: Slot, what: str) -> CorruptRecord:
