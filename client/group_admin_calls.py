@@ -100,6 +100,8 @@ class GroupAdminCalls:
                     words = behind_end(group_id, row.topic, row.partition, row.committed, end)
                     row.trouble, row.hint = words
                     found.health, (found.why, found.hint) = "stuck", words
+        # The coordinator judges what members subscribe to, to tell them. Here the rest is
+        # judged: what nobody reads now, and leaders that only this client has asked.
         for row in found.partitions:
             if (row.high_watermark < 0 or row.trouble) and found.health == "ok":
                 why = row.trouble or "its leader does not answer"
