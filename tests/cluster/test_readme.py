@@ -146,6 +146,31 @@ def test_the_workers_of_the_guide_park_what_is_no_json_and_leave_at_sigterm(
     assert [letter.offset for letter in letters] == [bad.result().offset]
 
 
+STOPPED_AMID = """
+def handle(record):
+    print(record.offset)
+    signal.raise_signal(signal.SIGTERM)
+"""
+
+
+def test_a_loop_of_ones_own_settles_what_it_has_in_hand_at_sigterm(tmp_path: Path) -> None:
+    address = free_address()
+    rules = (ROOT / "docs/group-rules.md").read_text(encoding="utf-8")
+    (code,) = [body for _, body in BLOCK.findall(rules) if is_worker(body)]
+    code = STOPPED_AMID + code.replace("127.0.0.1:5555", address)
+    with broker_from("ringlog broker", tmp_path, environment(address)), Admin(address) as admin:
+        admin.create_topic("parcels")
+        with BatchProducer(address) as producer:
+            for value in (b"book", b"pen", b"ink"):
+                producer.send("parcels", value)
+        words = [sys.executable, "-W", "error", "-c", code]
+        handled = subprocess.check_output(words, timeout=60).split()
+        group = admin.describe_group("packers")
+    (row,) = group.partitions
+    assert handled
+    assert (group.state, row.committed, row.retrying) == ("empty", len(handled), 0)
+
+
 TRICKLE = """
 from ringlog.client import BatchProducer, Consumer
 

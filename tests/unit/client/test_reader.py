@@ -7,9 +7,17 @@ import pytest
 from ringlog.client import TopicPartition
 from ringlog.client.consumer import Consumer
 from ringlog.client.engine import monotonic_ms
-from ringlog.client.errors import ClientClosed, DeadlineExceeded, InvalidArgument
+from ringlog.client.errors import (
+    ClientClosed,
+    DeadlineExceeded,
+    InvalidArgument,
+    NoBrokerReachable,
+    PartitionDamaged,
+)
 from ringlog.client.group_admin_messages import DescribeGroupRequest
-from tests.unit.client.group.calls_world import World
+from ringlog.client.messages import ApiKey
+from ringlog.client.session import Session
+from tests.unit.client.group.calls_world import FAR_S, World
 from tests.unit.client.scripted_broker import ScriptedBroker
 
 
@@ -78,3 +86,32 @@ def test_no_lag_is_told_only_of_a_member_that_is_to_have_no_partition() -> None:
             patch.setattr("ringlog.client.reader.monotonic_ms", lambda: next(hours))
             with pytest.raises(DeadlineExceeded, match="has not handed out its partitions"):
                 consumer.lag()
+
+
+def test_the_health_of_a_shared_member_tells_what_it_cannot_fetch() -> None:
+    """Leases are read beside the main path, which has no partition in that mode."""
+    world = World()
+    world.coordinator.settings.group_mode = "shared"
+    world.coordinator.ends["t", 0] = 10
+    damage = PartitionDamaged("a byte has changed")
+    world.broker.script = lambda request, count: (
+        damage if request.api_key == ApiKey.FETCH else world.serve(request, count)
+    )
+    with world.broker, world.consumer() as consumer:
+        with pytest.raises(PartitionDamaged):
+            consumer.poll(FAR_S)
+        assert consumer.health().why == "t-0: a byte has changed"
+
+
+def test_the_health_of_a_member_tells_that_no_broker_is_connected(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Only the session says so here: a connection that ends would fail a heartbeat as well."""
+    world = World()
+    with world.broker, world.consumer() as consumer:
+        assert consumer.poll(FAR_S)
+        # What is fetched is judged first, and an answer that is late would be told instead.
+        monkeypatch.setattr("ringlog.client.reader.PATIENCE_MS", 3_600_000)
+        monkeypatch.setattr(Session, "out_of_reach", NoBrokerReachable("all are gone"))
+        health = consumer.health()
+    assert (health.state, health.why) == ("waiting", "all are gone")

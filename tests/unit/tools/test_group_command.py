@@ -100,6 +100,17 @@ def test_a_group_is_shown_with_its_lag_and_its_troubles(
     assert json.loads(capsys.readouterr().out)["lag"] == 6
 
 
+def test_a_lag_that_lacks_a_partition_is_told_as_the_least_it_is(
+    admin: type[Admin], capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert main(["group", "describe", "billing"]) == Exit.DONE
+    assert "lag 6 or more, stuck" in capsys.readouterr().out
+    known = msgspec.structs.replace(FOUND, partitions=(ROW,))
+    monkeypatch.setattr(admin, "describe_group", lambda _self, _group_id: known)
+    assert main(["group", "describe", "billing"]) == Exit.DONE
+    assert "lag 6, stuck" in capsys.readouterr().out
+
+
 def test_what_is_0_everywhere_is_left_out_and_80_columns_hold_the_rest(
     admin: type[Admin], capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

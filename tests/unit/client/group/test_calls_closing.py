@@ -1,7 +1,9 @@
 """Several that close one consumer: threads, tasks, and its own handlers and functions."""
 
 import asyncio
+import gc
 import threading
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -120,3 +122,19 @@ async def test_a_handler_that_closing_does_not_wait_for_is_named(
     said = [text for text in caplog.messages if "close(timeout)" in text]
     named = "t-0: close() did not wait for the handler at offset 0:"
     assert [text.startswith(named) for text in said] == ([] if has_verdict else [True])
+
+
+def test_a_closed_member_keeps_no_error_that_it_was_made_amid(world: World) -> None:
+    """An error keeps the frames of its traceback, with all that they hold."""
+
+    class EarlierError(Exception):
+        """One of which there can be a weak reference."""
+
+    try:
+        raise EarlierError
+    except EarlierError as error:
+        earlier, consumer = weakref.ref(error), world.consumer()
+    assert earlier() is not None
+    consumer.close(FAR_S)
+    gc.collect()
+    assert earlier() is None
