@@ -126,6 +126,8 @@ def test_a_replica_without_room_is_moved_away() -> None:
     cluster = four()
     set_reserve(cluster, 2, 1 << 60)
     cluster.produce(b"c")
+    cluster.advance(1_500)
+    assert list(cluster.controller.core.cluster.space.full()) == [2]
     plan_id = plan(cluster, "replace", 2, by=4)
     apply(cluster, plan_id)
     cluster.until(lambda: held_by(cluster) == [1, 3, 4])
