@@ -4,10 +4,11 @@
 `tools/test --long`; `unshrunk` is `gate` for `tests.mutation`, which needs no smallest example.
 """
 
+import gc
 import os
 import signal
 import uuid
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from pathlib import Path
 
 import pytest
@@ -43,6 +44,18 @@ elif _worker := os.environ.get("PYTEST_XDIST_WORKER"):  # gw0, gw1, ...: the sam
     keep_to_share(int(_worker[2:]), int(os.environ["PYTEST_XDIST_WORKER_COUNT"]))
 
 _CLUSTER = Path(__file__).parent / "cluster"
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Modules and tests stay to the end: the garbage collector need not go through them again."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.collect()
+        gc.freeze()
+        gc.enable()
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

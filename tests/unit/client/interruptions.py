@@ -87,6 +87,7 @@ class _Interruption:
             if self._left < 0:
                 self.where = f"in {frame.f_code.co_qualname}, line {frame.f_lineno}"
                 self._behind.clear()
+                sys.settrace(None)  # one place is all: the rest of the call may run at full speed
                 self._interrupt()
         return self._trace
 

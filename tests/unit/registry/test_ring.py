@@ -47,7 +47,8 @@ def test_the_order_of_labels_means_nothing() -> None:
     labels = [(f"{number}", number) for number in range(100)]
     shuffled = list(labels)
     random.Random(5).shuffle(shuffled)
-    assert [Ring(labels).owner(key) for key in KEYS] == [Ring(shuffled).owner(key) for key in KEYS]
+    one, other = Ring(labels), Ring(shuffled)
+    assert [one.owner(key) for key in KEYS] == [other.owner(key) for key in KEYS]
 
 
 def test_points_that_fall_together_are_ordered_by_label() -> None:

@@ -263,7 +263,7 @@ async def test_flush_says_how_many_are_open_and_may_be_called_again(
 @looped
 async def test_flush_sends_everything_at_once(broker: ScriptedBroker) -> None:
     async with AsyncBatchProducer(
-        broker.address, linger_ms=60_000, delivery_timeout_ms=2_000
+        broker.address, linger_ms=60_000, delivery_timeout_ms=20_000
     ) as producer:
         for partition in (0, 1):
             await (await producer.send("many", b"x", partition=partition))
@@ -277,6 +277,8 @@ async def test_flush_sends_everything_at_once(broker: ScriptedBroker) -> None:
         with pytest.raises(DeadlineExceeded):
             await producer.flush(timeout=0.1)
         assert all(one.batch.outstanding for one in lingering)
+        with pytest.raises(DeadlineExceeded):
+            await producer.close(0)  # no answer will come
 
 
 @looped
