@@ -93,8 +93,6 @@ _threadless: "weakref.WeakSet[Closing]" = weakref.WeakSet()
 
 def abandoned(client: Closing, post: Post) -> None:
     """The last reference to an open client goes (`__del__`): close it in the background."""
-    if sys.is_finalizing():
-        return
     main = threading.main_thread()
     if threading.current_thread() is main and not main.is_alive():
         # In a function of `atexit`: nobody may wait behind it, so it has a time of its own.

@@ -13,6 +13,7 @@ Invariants:
 """
 
 import os
+import sys
 import threading
 import types
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -143,7 +144,9 @@ class Consumer(Reader):
             )
         return waits.run(self._client, self._changed, call)
 
-    def __del__(self) -> None:
+    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        if is_finalizing():
+            return  # modules may be emptied by now
         if not getattr(self, "_closed", True) and self._client.is_running:
             self._is_dropped = True
             at_exit.abandoned(self, self._client.post)

@@ -13,8 +13,9 @@ Invariants:
 """
 
 import os
+import sys
 import types
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Self
 
 from ringlog.client import at_exit
@@ -104,7 +105,9 @@ class BatchProducer:
         self._client.attach(self._agent)
         at_exit.producers.add(self)
 
-    def __del__(self) -> None:
+    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        if is_finalizing():
+            return  # modules may be emptied by now
         if not getattr(self, "_closed", True) and self._client.is_running:
             at_exit.abandoned(self, self._client.post)
 

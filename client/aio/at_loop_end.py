@@ -162,7 +162,7 @@ def enlist(client: Closing, clients: Clients, work: AtWork) -> None:
 def abandoned(client: Closing, clients: Clients, work: AtWork, flush: Flush | None = None) -> None:
     """The last reference to an open client goes (`__del__`), in whichever thread: see ALE2."""
     loop = work.loop
-    if loop is None or sys.is_finalizing():
+    if loop is None:
         return
     if loop.is_closed():
         _tell(client, work)

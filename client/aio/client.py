@@ -25,6 +25,7 @@ import asyncio
 import logging
 import os
 import random
+import sys
 import warnings
 import weakref
 from collections.abc import Callable, Sequence
@@ -107,7 +108,9 @@ class AsyncClient(Engine):
         """Where it is at work; None before its first call, after its end and in a fork's child."""
         return None if self._failure is not None or self.forked else self._loop
 
-    def __del__(self) -> None:
+    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        if is_finalizing():
+            return  # modules may be emptied by now
         if getattr(self, "_loop", None) is not None and self.loop is not None:
             warnings.warn(
                 f"the client {self.config.client_id!r} was not closed: await its close()",

@@ -14,6 +14,7 @@ Invariants:
 
 import asyncio
 import os
+import sys
 import types
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from typing import Self, TypeVar
@@ -132,7 +133,9 @@ class AsyncConsumer(Reader):
         self._subscribing = asyncio.Lock()
         at_loop_end.enlist(self, at_loop_end.members, client)
 
-    def __del__(self) -> None:
+    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        if is_finalizing():
+            return  # modules may be emptied by now
         if not getattr(self, "_closed", True):
             at_loop_end.abandoned(self, at_loop_end.members, self._client)
 

@@ -15,6 +15,7 @@ Invariants:
 import asyncio
 import contextlib
 import os
+import sys
 import types
 import weakref
 from collections.abc import Callable, Sequence
@@ -123,7 +124,9 @@ class AsyncBatchProducer:
         at_loop_end.enlist(self, at_loop_end.producers, self._client)
         self._client.begin_anew = intake.begin_anew
 
-    def __del__(self) -> None:
+    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        if is_finalizing():
+            return  # modules may be emptied by now
         if not getattr(self, "_closed", True):
             at_loop_end.abandoned(self, at_loop_end.producers, self._client, self.flush)
 

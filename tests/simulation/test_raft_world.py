@@ -29,6 +29,7 @@ def judged(seed: int, ms: int = 10_000, **options: str | bool) -> Report:
         pytest.fail(f"seed {seed}, {ms} ms, {options}: {error}")
 
 
+@pytest.mark.timeout(600)  # all seeds in one test, for their counts: minutes on a busy machine
 def test_every_invariant_holds_and_every_group_settles(
     capsys: pytest.CaptureFixture[str],
 ) -> None:

@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import subprocess
 import sys
 import threading
 import weakref
@@ -220,3 +221,12 @@ def test_an_exit_just_as_the_loop_ends_leaves_no_client_unclosed(rounds: int) ->
     finally:
         del at_loop_end.producers[client]
     assert closed == [True]
+
+
+def test_a_client_that_outlives_the_modules_prints_nothing() -> None:
+    program = (
+        "import os, sys; from ringlog.client import AsyncBatchProducer; "
+        "os.kept = AsyncBatchProducer(); sys.kept = list(sys.modules.values())"
+    )
+    ended = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True)
+    assert ended.stderr == b""
