@@ -233,8 +233,8 @@ class Deliveries:
             )
             for start, end, _ in ledger.parking.within(failure.start, failure.end):
                 parking += (start, end)
-        lots = held_alone(ledger, member_id) if row.alone != NO_OFFSET else ()
-        alone_end = next((end for start, end in lots if start == row.alone), NO_OFFSET)
+        lots = held_alone(ledger, member_id) if row.alone != NO_OFFSET else []
+        alone_end = lots[-1][1] if lots and lots[0][0] == row.alone else NO_OFFSET
         keeps_care = row.alone == NO_CARE and bool(self._isolating(member_id))
         return SettleResult(
             ledger.committed, retries, parking, ledger.is_full(), None, alone_end, keeps_care

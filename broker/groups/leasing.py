@@ -138,11 +138,18 @@ def hold_alone(
     if is_said or not is_open or offset >= high_watermark:
         return []
     others = dict.fromkeys(lease.member_id for _, _, lease in ledger.leases)
-    end = _lot_end(ledger, offset, high_watermark, most)
-    return [
-        *(LetGo(ledger.topic_uuid, ledger.partition, other, 0) for other in others),
-        _lease(ledger, offset, end, member_id, is_alone=True),
+    commands: list[AnyLedgerCommand] = [
+        LetGo(ledger.topic_uuid, ledger.partition, other, 0) for other in others
     ]
+    start, until = offset, min(ledger.careful_until, high_watermark)
+    while True:
+        end = _lot_end(ledger, start, high_watermark, most)
+        commands.append(_lease(ledger, start, end, member_id, is_alone=True))
+        # It goes on behind what is settled: of a key that has waited, no two may be neighbours.
+        most, start = most - (end - start), ledger.settled.first_gap(end)
+        is_fresh = not (start in ledger.retries or start in ledger.parking)
+        if offset in ledger.retries or not (most and is_fresh and end < start < until):
+            return commands
 
 
 def end_care(ledger: Ledger, member_id: str, *, is_shared: bool) -> list[AnyLedgerCommand]:

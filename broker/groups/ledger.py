@@ -54,13 +54,7 @@ from ringlog.broker.groups.record_states import Copy, CopyNumbers, Doomed, Lease
 from ringlog.broker.groups.spans import Spans
 from ringlog.client.epochs import NO_EPOCH
 from ringlog.client.errors import InvalidRequest
-from ringlog.client.group_messages import (
-    MAX_METADATA_BYTES,
-    NO_OFFSET,
-    USUAL_ATTEMPTS,
-    LedgerView,
-    Retry,
-)
+from ringlog.client.group_messages import MAX_METADATA_BYTES, NO_OFFSET, LedgerView, Retry
 
 MAX_UNSETTLED = 10_000
 """Ranges past the committed offset at which a partition pauses."""
@@ -125,8 +119,8 @@ class Ledger:
         self.fresh_owed = 0
         """Fresh records whose turn it is in `leasing`. No state: another coordinator owes none."""
         self.harmless = RangeSet()
-        """Careful records that keep failing, and did so alone since the last loss without killing:
-        no lots any more in `leasing`. No state: another coordinator tries each once more."""
+        """Careful records that have failed in a lot since the last loss, and killed nobody: they
+        are no lots in `leasing`. No state: another coordinator tries each once more."""
 
     # -- Reading ---------------------------------------------------------------------------
 
@@ -384,7 +378,7 @@ class Ledger:
         waiting = Waiting(command.attempt, command.not_before_ms, command.reason)
         for start, end in _pairs(command.ranges):
             for first, last, lease in self.leases.within(start, end):
-                if lease.is_alone and command.attempt > max(lease.attempt, USUAL_ATTEMPTS):
+                if lease.is_alone and command.attempt > lease.attempt:
                     self.harmless.add(first, last)  # where a loss counted it, `LetGo` follows
             self.retries.put(start, end, waiting)
             self.leases.cut(start, end)

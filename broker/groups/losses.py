@@ -18,9 +18,10 @@ until it is settled it can be blamed for its own deeds only.
 Invariants:
     LO1 Only a record that was held alone is parked for a loss.
     LO2 Whatever may have been in the hands of a lost member is handed out in lots afterwards.
-    LO3 What still waits for its next delivery was in nobody's hands, nor was what is careful and
-        in no lot: they are not blamed. One that was out as harmless is not either, but a lot again.
-    LO4 Between two explicit commits a record counts at most one attempt for another's fault.
+    LO3 What still waits for its next delivery was in nobody's hands, and what is careful and in no
+        lot will be in one: they are not blamed.
+    LO4 Between two explicit commits a record counts at most one attempt for another's fault; where
+        care was given up, one more only behind a failure of its own.
 """
 
 from collections.abc import Iterator, Sequence
@@ -31,7 +32,6 @@ from ringlog.broker.groups.commands import AnyLedgerCommand, LetGo
 from ringlog.broker.groups.leasing import held_alone
 from ringlog.broker.groups.ledger import Ledger
 from ringlog.broker.groups.verdicts import Judge, count_attempt
-from ringlog.client.group_messages import USUAL_ATTEMPTS
 
 REASON = "its consumer was lost while it had this record"
 
@@ -62,7 +62,7 @@ def lose(held: Sequence[Held], member_id: str, judge: Judge) -> list[AnyLedgerCo
             continue
         else:
             firsts, until = _suspects(each, member_id, judge.now_ms)
-            blamed = [(first, first + 1) for first in firsts]
+            blamed = [(first, first + 1) for first in firsts if not _is_blamed(ledger, first)]
         # Retention may have left one first delivery of a larger lot, and taken the killer.
         is_sure = alone == 1 and (lot[0][0] in ledger.retries or not ledger.lost)
         commands += (
@@ -76,6 +76,12 @@ def lose(held: Sequence[Held], member_id: str, judge: Judge) -> list[AnyLedgerCo
     return commands
 
 
+def _is_blamed(ledger: Ledger, offset: int) -> bool:
+    """Whether the last attempt that a record counts is a loss's (LO4)."""
+    waiting = ledger.retries.get(offset)
+    return waiting is not None and waiting.reason == REASON
+
+
 def _suspects(each: Held, member_id: str, now_ms: int) -> tuple[list[int], int]:
     """The records to blame, and the end of all that may have been in the member's hands."""
     ledger = each.ledger
@@ -83,12 +89,7 @@ def _suspects(each: Held, member_id: str, now_ms: int) -> tuple[list[int], int]:
         first = next(_in_hand(ledger, each.handed_end, now_ms), None)
         return ([], 0) if first is None else ([first], each.handed_end)
     leased = [(start, end) for start, end, lease in ledger.leases if lease.member_id == member_id]
-    # What keeps failing is careful for long, and out in no lot: it has counted its attempt (LO4).
-    firsts = [
-        start
-        for start, _ in leased
-        if start >= ledger.careful_until or ledger.attempt_of(start) <= USUAL_ATTEMPTS
-    ]
+    firsts = [start for start, _ in leased if start >= ledger.careful_until]
     return firsts, max((end for _, end in leased), default=0)
 
 

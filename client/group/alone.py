@@ -8,14 +8,14 @@ Invariants:
     AL1 At most one lot of all partitions is out, and nothing else is out with it.
     AL2 The coordinator knows it before it is handed out: whoever dies with it is not held against
         its neighbours.
-    AL3 A record that comes again is a lot of its own.
+    AL3 A record that an earlier owner left to come again is a lot of its own.
     AL4 The coordinator hears that a lot is over before anything else is handed out: what is left of
         it, paused or waiting for its key, would be blamed for whatever kills next.
     AL5 For an application that is starved (`client.group.timing`) care ends in all partitions at
         once, if the coordinator agrees; until it has answered no lot is named.
     AL6 Care lasts as long as one record below stays unsettled, which may be for ever; lots do not.
-        One that keeps failing is a lot once for each owner, behind all other lots and in half of
-        the time at most. Once the main path is through the careful ones, later retries are none.
+        A record is in one lot of each owner; one that keeps failing behind all others, and in half
+        of the time at most. Once the main path is through the careful ones, later retries are none.
 """
 
 from collections.abc import Collection, Iterable, Mapping
@@ -117,8 +117,10 @@ class Solo:
     def _has_break(self, holdings: list[Holding], now_ms: int) -> bool:
         if not self.slices.has_begun:
             return False
-        careful = sum(one.is_careful for one in holdings)
-        return self.slices.is_break(now_ms, is_mixed=0 < careful < len(holdings))
+        is_mixed = any(one.is_careful for one in holdings) and any(
+            one.is_searched or one.harmless for one in holdings
+        )
+        return self.slices.is_break(now_ms, is_mixed=is_mixed)
 
     def on_named(self, holding: Holding, lot: range) -> None:
         """The coordinator knows of a lot: it may be handed out."""

@@ -464,8 +464,7 @@ class GroupCore:
         reading = holding.reading
         if reading is None or not (holding.retries or reading.is_used):
             return  # one of thousands, perhaps: most of them have nothing that comes again
-        if not holding.is_careful and holding.slot is not None:
-            self._go_back(holding, holding.end_lines())
+        self._go_back(holding, holding.end_lines())
         if not (self.is_shared or (self._solo.holding is holding and holding.is_careful)):
             reading.want_in_order([Wanted(*due[:3]) for due in holding.take_due(now_ms)])
         if self.is_shared and holding.partition in unwanted:

@@ -6,9 +6,14 @@ Invariants:
     VP1 The oldest records go first, whatever their verdicts: a ledger at its limit takes little
         but what moves its committed offset.
     VP2 One part is under way at a time, and a verdict stays until its part is stored.
+    VP3 A record fails once in a round: behind a reset a member may have two deliveries of it, and
+        the later verdict stands.
 """
 
+from itertools import pairwise
 from operator import attrgetter
+
+from msgspec.structs import replace
 
 from ringlog.client.epochs import EpochOffsets
 from ringlog.client.group.member import Key
@@ -27,9 +32,12 @@ class Round:
     __slots__ = ("acked", "failed", "part")
 
     def __init__(self, acked: list[int], failed: list[Failure]) -> None:
-        """Flat sorted ranges, and failures in any order."""
+        """Flat sorted ranges, and failures as they were given."""
         self.acked = acked
         self.failed = sorted(failed, key=attrgetter("start"))
+        if any(low.end > high.start for low, high in pairwise(self.failed)):
+            last = {at: one for one in failed for at in range(one.start, one.end)}
+            self.failed = [replace(last[at], start=at, end=at + 1) for at in sorted(last)]
         self.part: SettlePartition | None = None
         """What is under way."""
 

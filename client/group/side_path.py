@@ -32,7 +32,7 @@ from ringlog.client.group.key_lines import Due, KeyLines, is_worth_going_back, w
 from ringlog.client.group.main_path import MainPath
 from ringlog.client.group.ranges import LOOK, Reading, Wanted
 from ringlog.client.group.round import Round
-from ringlog.client.group_messages import GIVEN_BACK, REJECT, USUAL_ATTEMPTS, Failure, GroupSettings
+from ringlog.client.group_messages import ACK_TIMEOUT, NACK, REJECT, Failure, GroupSettings
 from ringlog.client.record import Record
 
 MAX_DEFERRED = 10_000
@@ -60,8 +60,8 @@ class SidePath(MainPath):
         """What had failed when this owner began; ascending offsets."""
         self._opens_until = 0
         """End of what it has to begin with (SPA3)."""
-        self._harmless: set[int] = set()
-        """Careful records that keep failing, and did so alone without killing this process."""
+        self.harmless: set[int] = set()
+        """Careful records that have failed in a lot, and not killed this process."""
 
     @property
     def _is_shared(self) -> bool:
@@ -186,17 +186,15 @@ class SidePath(MainPath):
 
     def is_lot(self, offset: int) -> bool:
         """Whether a record that comes again does so alone (`client.group.alone`, AL6)."""
-        if offset in self._harmless:
+        if offset in self.harmless:
             return False
         return offset < self.careful_until or not self.is_searched
 
     def _note_harmless(self, failed: Iterable[Failure]) -> None:
         """These verdicts are stored."""
-        self._harmless.update(
-            one.start
-            for one in failed
-            if one.start in self.lot and one.attempt >= USUAL_ATTEMPTS and one.kind != GIVEN_BACK
-        )
+        for one in failed if self.lot else ():
+            if one.kind in {NACK, ACK_TIMEOUT}:
+                self.harmless.update(at for at in range(one.start, one.end) if at in self.lot)
 
     def take_due(self, now_ms: int) -> list[Due]:
         """The same, to be read: each is told once. What is to be a lot stays."""

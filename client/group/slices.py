@@ -1,9 +1,9 @@
-"""How lots share a member's time, with each other and with partitions that need no care.
+"""How lots share a member's time, with each other and with records that need no care.
 
 Owns the clocks. Must not know partitions but by their number and place, nor what a lot is.
 
 Invariants:
-    SLC1 Partitions that need no care get a break between two lots, each `SLICE_MS`; where that
+    SLC1 Records that need no care get a break between two lots, each `SLICE_MS`; where that
         takes longer, lots have as much time then. So they do while a lot waits for a long job,
         but for one that began in such a break: else the lot might wait for ever.
     SLC2 Partitions that need care take turns too, each `SLICE_MS`.
@@ -38,7 +38,7 @@ class Slices:
         return self._slice_until_ms is not None or self.break_until_ms is not None
 
     def is_break(self, now_ms: int, *, is_mixed: bool) -> bool:
-        """Whether no lot is chosen now; `is_mixed`: some partitions need care, and some do not."""
+        """Whether no lot is chosen now; `is_mixed`: some records need care, and some do not."""
         if not is_mixed:
             self._slice_until_ms = self.break_until_ms = None
         elif self._slice_until_ms is not None and now_ms >= self._slice_until_ms:

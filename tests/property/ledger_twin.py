@@ -120,7 +120,7 @@ class LedgerTwin:
                 least = most = failure.delay_ms
             assert least <= wait(offset) - now_ms <= most
             lent = self.lent.pop(offset, None)
-            if lent is not None and lent.is_alone and failure.attempt >= 4:
+            if lent is not None and lent.is_alone:
                 self.harmless.add(offset)
             self.again[offset] = Again(failure.attempt + 1, wait(offset), failure.reason)
 
@@ -139,8 +139,7 @@ class LedgerTwin:
         alone = sorted(at for at, lease in lent.items() if lease.is_alone)
         if handed_end is None:
             hands = sorted(lent)
-            firsts = [at for at in hands if self.begins(at)]
-            firsts = [at for at in firsts if at >= self.careful_until or self.attempt(at) <= 4]
+            firsts = [at for at in hands if self.begins(at) and at >= self.careful_until]
             until = hands[-1] + 1 if hands else 0
         else:
             hands = [
@@ -150,6 +149,7 @@ class LedgerTwin:
             ]
             firsts = hands[:1]
             until = handed_end if hands else 0
+        firsts = [at for at in firsts if at not in self.again or self.again[at].reason != reason]
         if alone:
             firsts = alone
             until = alone[-1] + 1
@@ -255,6 +255,20 @@ class LedgerTwin:
             and not found[-1] < self.careful_until <= following
         ):
             found.append(following)
+        return found
+
+    def named_lot(self, start: int, most: int, high_watermark: int) -> list[int]:
+        """The same where the owner names it: settled records in between do not end it."""
+        found = [start]
+        careful_end = min(self.careful_until, high_watermark)
+        for at in range(start + 1, careful_end if start < careful_end else high_watermark):
+            if at in self.settled and start < careful_end:
+                continue
+            if start in self.again or len(found) == most or at in self.again:
+                break
+            if not self.is_open(at) or self.begins(at):
+                break
+            found.append(at)
         return found
 
     def begins(self, offset: int) -> bool:

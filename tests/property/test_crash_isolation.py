@@ -19,7 +19,7 @@ from ringlog.broker.groups.ledger import Ledger
 from ringlog.broker.groups.losses import Held, lose
 from ringlog.broker.groups.settings import Settings
 from ringlog.broker.groups.verdicts import Judge, settle
-from ringlog.client.group_messages import NACK, USUAL_ATTEMPTS, Failure
+from ringlog.client.group_messages import NACK, Failure
 
 UUID = b"0123456789abcdef"
 SESSION_MS = 10_000
@@ -137,10 +137,10 @@ def live_ordered(world: World, member_id: str) -> None:
             number, offset = careful[0]
             ledger, most = world.ledgers[number], world.rng.randint(1, 8)
             world.write(hold_alone(ledger, member_id, offset, high_watermark=RECORDS, most=most))
-            ((start, end),) = held_alone(world.ledgers[number], member_id)
-            out = [(number, at) for at in range(start, end)]
+            lot = held_alone(world.ledgers[number], member_id)
+            out = [(number, at) for start, end in lot for at in range(start, end)]
             world.rng.shuffle(out)
-            harmless.update(out if ledger.attempt_of(offset) >= USUAL_ATTEMPTS else ())
+            harmless.update(out)
         else:
             world.rng.shuffle(ready)  # several threads work on what was handed out
             out = ready[: world.rng.randint(1, 8)]

@@ -242,7 +242,7 @@ class LedgerMachine(RuleBasedStateMachine):
         self.write(hold_alone(self.ledger, member_id, offset, high_watermark=end, most=most))
         if self.twin.is_open(offset) and offset < end and not is_said:
             lease = Lent(member_id, self.twin.attempt(offset), True)
-            self.twin.lent = dict.fromkeys(self.twin.lot(offset, most, end), lease)
+            self.twin.lent = dict.fromkeys(self.twin.named_lot(offset, most, end), lease)
         assert hold_alone(self.ledger, member_id, offset, high_watermark=end, most=most) == []
 
     @rule(member_id=MEMBERS)

@@ -108,6 +108,7 @@ def test_careful_records_that_wait_hold_nobody_up() -> None:
     assert steps.ledger.careful_until == 1
     assert steps.acquire(1) == [(0, 1, 2, True)]
     steps.settle([], nack(0, attempt=2))
+    steps.ledger.harmless.clear()  # as for another coordinator
     assert steps.acquire(2) == [(1, 3, 1, False)]
     steps.now_ms += 60_000
     assert steps.acquire(2) == []
@@ -195,7 +196,7 @@ def test_records_that_keep_failing_starve_nobody(
         leased = steps.acquire(most)
         assert leased
         for start, end, attempt, is_alone in leased:
-            assert is_alone == (start < crashed and attempt <= 4)
+            assert is_alone == (start < crashed and not given[start])
             for at in range(start, end):
                 given[at] += 1
                 if at < 20 or (at % 10 == 0 and attempt < 4):
@@ -278,3 +279,15 @@ def test_no_suspect_goes_out_beside_harmless_ones_nor_waits_for_them() -> None:
     assert steps.acquire(9) == [(0, 1, 6, False), (1, 2, 5, False)]
     steps.settle([], nack(0, attempt=6, delay_ms=0), nack(1, attempt=5, delay_ms=0))
     assert steps.acquire(9) == [(2, 3, 5, True)]
+
+
+def test_a_lot_that_is_named_goes_on_behind_what_is_settled() -> None:
+    steps = Steps()
+    steps.settle([2, 3, 4, 6, 7, 8, 10, 11], nack(0, delay_ms=0), nack(9))
+    steps.lose(12)
+    steps.most_alone = 9
+    steps.hold(1)
+    assert held_alone(steps.ledger, "m") == [(1, 2), (3, 4), (6, 7), (8, 9)]
+    steps.most_alone = 2
+    steps.hold(1, "n")
+    assert held_alone(steps.ledger, "n") == [(1, 2), (3, 4)]

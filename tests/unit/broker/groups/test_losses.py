@@ -3,7 +3,7 @@
 import pytest
 
 from ringlog.broker.groups.commands import Leased, LetGo, ParkingStarted, Retried
-from ringlog.broker.groups.leasing import hold_alone
+from ringlog.broker.groups.leasing import end_care, hold_alone
 from ringlog.broker.groups.ledger import Ledger
 from ringlog.broker.groups.losses import REASON, Held, lose
 from ringlog.broker.groups.settings import Settings
@@ -179,3 +179,15 @@ def test_without_dead_letters_a_killer_comes_again_for_ever() -> None:
         assert steps.ledger.attempt_of(0) == attempt
         steps.lose(1)
     assert steps.retries == [(0, 1, 12, steps.now_ms + 30_000)]
+
+
+def test_where_care_was_given_up_only_a_failure_of_its_own_lets_a_record_be_blamed_again() -> None:
+    steps = Steps(Settings(max_attempts=9))
+    for attempt in (2, 2):
+        steps.lose(9)
+        assert steps.ledger.attempt_of(0) == attempt
+        assert steps.ledger.careful_until == 9
+        steps.run(end_care(steps.ledger, "m", is_shared=False))
+    steps.settle([], nack(0, attempt=2, delay_ms=0))
+    steps.lose(9)
+    assert steps.ledger.attempt_of(0) == 4

@@ -227,9 +227,13 @@ def test_records_that_keep_failing_starve_neither_the_others_nor_each_other() ->
 
 
 def test_behind_the_search_later_retries_are_no_lots_and_none_is_beside_one() -> None:
-    world, client = failing_behind_a_crash({0: 2}, 1)
-    client.fail(client.take()[0], delay_ms=3_000)
-    world.run(100)
+    world = GroupWorld()
+    world.append(20)
+    ledger = world.coordinator.ledger()
+    ledger.committed, ledger.careful_until, ledger.retries = 0, 1, {0: 2}
+    ledger.wait_ms = {0: 3_000}
+    client = world.client()
+    client.join()
     later = client.take()
     assert len(later) == 19
     for record in later:
@@ -288,4 +292,38 @@ def test_one_that_keeps_failing_is_a_lot_once_for_each_owner(retry_order: str) -
         (record,) = client.take() or client.take()  # the first may only look up its key
         assert record.attempt == attempt
         client.fail(record, delay_ms=0)
-    assert ledger.alone.count(0) == 2
+    assert ledger.alone.count(0) == 1
+
+
+def test_what_fails_in_lots_comes_again_together_while_the_search_goes_on() -> None:
+    world, client = failing_behind_a_crash({}, 20)
+    world.coordinator.ledger().lot = 2
+    polls = []
+    for _ in range(20):
+        records = client.take()
+        polls.append([(one.offset, one.attempt) for one in records])
+        world.run(500 if records else 100)
+        for one in records:
+            client.fail(one, delay_ms=0) if one.attempt == 1 else client.ack(one)
+    first = next(at for at, poll in enumerate(polls) if (0, 2) in poll)
+    assert len(polls[first]) > 2
+    assert any((18, 1) in poll for poll in polls[first:])
+
+
+def test_a_long_line_of_one_key_comes_in_whole_lots() -> None:
+    world = GroupWorld(retry_order="key")
+    world.leader.keys = 1
+    world.append(200)
+    ledger = world.coordinator.ledger()
+    ledger.committed, ledger.careful_until, ledger.lot = 0, 200, 50
+    client = world.client()
+    client.join()
+    client.fail(client.take(1)[0], delay_ms=1_000)
+    seen = []
+    for _ in range(100):
+        records = client.take()
+        seen += [one.offset for one in records]
+        client.ack(*records)
+        world.run(100)
+    assert seen == list(range(200))
+    assert len(ledger.alone) < 20

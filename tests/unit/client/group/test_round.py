@@ -59,3 +59,10 @@ def test_a_part_has_no_more_verdicts_than_it_may() -> None:
 
 def test_nothing_to_settle_is_one_part_that_tells_how_far_records_went() -> None:
     assert [part.handed_end for part in parts_of(Round([], []))] == [FAR]
+
+
+def test_of_two_failures_of_a_record_the_later_goes() -> None:
+    before_reset, behind = Failure(3, 6, NACK, -1, "old", 3), Failure(4, 5, NACK, -1, "new", 1)
+    (part,) = parts_of(Round([], [before_reset, behind]))
+    sent = [(one.start, one.end, one.attempt) for one in part.failed]
+    assert sent == [(3, 4, 3), (4, 5, 1), (5, 6, 3)]
