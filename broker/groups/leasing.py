@@ -127,7 +127,7 @@ def hold_alone(
 ) -> list[AnyLedgerCommand]:
     """Other modes: the owner is about to hand out the lot that begins at `offset`, nothing else.
 
-    A lot has up to `most` records; `held_alone` tells it.
+    A lot has up to `most` records, with settled ones in between; `held_alone` tells it.
 
     Ends every other lease: there is one owner. No commands: the record is settled, parking or at
     or above `high_watermark`, or it was said already.

@@ -156,7 +156,7 @@ def test_lots_of_a_lost_member_grow_and_one_that_is_named_again_stays() -> None:
     first, second = User(bench, "a"), User(bench, "b")
     first.join(session_timeout_ms=1_000, retry_backoff_ms=20_000)
     first.begin()
-    first.settle(topic_uuid, [0, 2], handed_end=13)
+    first.settle(topic_uuid, [0, 2, 7, 8], handed_end=13)
     bench.advance(1_100)
     second.join()
     lots = []
@@ -167,7 +167,7 @@ def test_lots_of_a_lost_member_grow_and_one_that_is_named_again_stays() -> None:
         lots.append((start, end))
         assert second.settle(topic_uuid, [start, end], handed_end=13).error is None
         start = end
-    assert lots == [(3, 4), (4, 6), (6, 10), (10, 13)]
+    assert lots == [(3, 4), (4, 6), (6, 11), (11, 13)]
 
 
 def test_shared_members_get_lots_of_a_lost_one_and_nothing_beside_them() -> None:
