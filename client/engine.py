@@ -8,7 +8,8 @@ Invariants:
     EN1 After `_settle` nothing that could be done is left undone.
     EN2 A connection that closed is never reused: the next one resolves the name anew. But a
         look-up that outlasts its attempt serves the next one: else a slow one would never do.
-    EN3 What came before the end of a connection is taken in before its end.
+    EN3 Answers that have come are taken in before the end of their connection, and before their
+        deadlines, however many they are. Only what nobody asked for may be left.
     EN4 After `_refuse_inbox` everything that was open is answered, whatever failed on the way.
 """
 
@@ -39,7 +40,7 @@ from ringlog.storage.types import Buffer
 log = logging.getLogger("ringlog.client")
 
 MESSAGES_PER_ROUND = 64
-"""Messages taken from one connection before the others and the deadlines have their turn."""
+"""Messages taken from one connection before the others have their turn, unless it owes more."""
 
 CLOSE_LINGER_MS = 1_000
 """How long a closing client lets what it has sent leave the process."""
@@ -218,8 +219,8 @@ class Engine:
             inbox.popleft()(now_ms)
 
     def _receive(self, address: str, wire: Wire, now_ms: int) -> None:
-        """Take in what came, up to a bound."""
-        for _ in range(MESSAGES_PER_ROUND):
+        """Take in what came, up to a bound that the other side cannot raise (EN3)."""
+        for _ in range(max(MESSAGES_PER_ROUND, wire.owed)):
             if not wire.has_message():
                 return
             self.session.on_message(address, wire.receive(), now_ms)

@@ -67,11 +67,13 @@ _open_contexts: "set[zmq.Context[zmq.Socket[bytes]]]" = set()
 class Wire:
     """One open connection: the socket that talks, and the one that tells what became of it."""
 
-    __slots__ = ("_descriptor", "_traffic", "dealer", "monitor")
+    __slots__ = ("_descriptor", "_traffic", "dealer", "monitor", "owed")
 
     def __init__(self, dealer: "zmq.Socket[bytes]", monitor: "zmq.Socket[bytes]") -> None:
         self.dealer = dealer
         self.monitor = monitor
+        self.owed = 0
+        """Messages sent and not answered, awaited or not: a broker answers each at most once."""
         self._descriptor = -1
         self._traffic = Traffic()
 
@@ -93,6 +95,7 @@ class Wire:
                 self.dealer.send(frame, AT_ONCE if index == last else AT_ONCE_AND_MORE)
         except zmq.Again:
             return  # zmq has dropped its only pipe, as it does behind a bad frame
+        self.owed += 1
         self._traffic.on_sent(frames)
 
     def has_message(self) -> bool:
@@ -109,6 +112,7 @@ class Wire:
             frames.append(self.dealer.recv(AT_ONCE, copy=False))
         # Copied: pyzmq swallows a Ctrl-C that comes while the main thread frees a frame.
         message: list[Buffer] = [memoryview(frame.bytes) for frame in frames]
+        self.owed = max(0, self.owed - 1)
         self._traffic.on_received(message)
         return message
 

@@ -105,6 +105,10 @@ class Line:
         self._up.append(frames)
         self._later(self._reach_broker)
 
+    @property
+    def owed(self) -> int:
+        return len(self._up) + len(self._down)
+
     def has_message(self) -> bool:
         return self._arrived > 0
 

@@ -22,7 +22,7 @@ class StillWire:
 
     def __init__(self) -> None:
         self.sent: list[list[Buffer]] = []
-        self.waiting = 0
+        self.waiting = self.owed = 0
         self.reasons: list[str] = []
         self.closed: list[int] = []
 
@@ -141,6 +141,15 @@ def test_a_round_takes_a_bounded_number_of_messages() -> None:
     engine.wire.waiting = MESSAGES_PER_ROUND + 5
     engine._receive("a:1", engine.watched[0], 0)
     assert engine.wire.waiting == 5
+
+
+def test_all_that_a_connection_owes_is_read_before_its_end_and_no_flood() -> None:
+    engine = StillEngine()
+    engine.ask()
+    engine.open()
+    engine.wire.owed, engine.wire.waiting, engine.wire.reasons = 200, 10_000, ["it was closed"]
+    engine._look_for_end("a:1", engine.watched[0], 0)
+    assert (engine.wire.waiting, engine.watched) == (9_800, [])
 
 
 def test_what_came_before_the_end_of_a_connection_counts() -> None:

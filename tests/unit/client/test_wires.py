@@ -56,6 +56,22 @@ def test_messages_go_and_come_whole(maker: WireMaker, peer: Peer) -> None:
     wire.close(0)
 
 
+def test_each_message_is_owed_one_answer(
+    maker: WireMaker, peer: Peer, request: pytest.FixtureRequest
+) -> None:
+    wire = maker.connect(f"tcp://127.0.0.1:{peer.port}")
+    request.addfinalizer(lambda: wire.close(0))
+    wire.send([b"a", b"b"])
+    wire.send([b"c"])
+    who, owed = peer.router.recv_multipart()[0], [wire.owed]
+    for _ in range(3):
+        peer.router.send_multipart([who, b"a", b"b"])
+        wire.dealer.poll(10_000, zmq.POLLIN)
+        wire.receive()
+        owed.append(wire.owed)
+    assert owed == [2, 1, 0, 0]
+
+
 def test_the_largest_frame_that_settings_allow_is_taken(maker: WireMaker, peer: Peer) -> None:
     wire = maker.connect(f"tcp://127.0.0.1:{peer.port}")
     taken_bytes = wire.dealer.getsockopt(zmq.MAXMSGSIZE)

@@ -29,6 +29,7 @@ from ringlog.client.messages import (
     MetadataResponse,
 )
 from ringlog.client.requests import ANY_BROKER, Answer, AtAddress, AtLeader, Request
+from ringlog.client.wires import Wire
 from tests.looped import looped
 from tests.unit.client.scripted_broker import ScriptedBroker
 
@@ -73,9 +74,11 @@ async def test_calls_are_answered_without_a_thread_each() -> None:
 
 
 @looped
-async def test_more_answers_than_a_round_takes_all_come() -> None:
+async def test_more_answers_than_a_round_takes_all_come(monkeypatch: pytest.MonkeyPatch) -> None:
     """They wait in the socket before the loop looks: its descriptor tells of them once."""
     count = 3 * MESSAGES_PER_ROUND
+    # As if nobody had asked for them: what is owed is read in one round.
+    monkeypatch.setattr(Wire, "owed", property(lambda _: 0, lambda *_: None))
     with ScriptedBroker({}) as broker:
         client = client_of(broker.address)
         await client.call(ANY_BROKER, ID)
