@@ -168,6 +168,7 @@ class Intake:
             raise error_from(found.error)
         with_leader = [row.partition for row in found.partitions if row.leader >= 0]
         count = len(found.partitions)
+        self.agent.changed.add(name)  # a later answer may have been taken in already
         topic = self.topics.setdefault(name, Topic(name, count, with_leader))
         if topic.partitions < count:
             topic.update(count, with_leader)

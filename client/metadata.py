@@ -15,6 +15,7 @@ Invariants:
     D5  A redirect counts when its epoch is newer. Of the same epoch it counts where nobody is
         known to lead, or when the leader known here is the very broker that refused: in one
         epoch one broker leads, and who denies it for itself knows best.
+    D6  Whoever watches is told of every topic whose view is replaced or dropped.
 """
 
 from itertools import islice
@@ -89,7 +90,7 @@ class SecondLook:
 class MetadataCache:
     """The newest metadata. One thread owns it; views it hands out are immutable."""
 
-    __slots__ = ("_brokers", "_missing", "_topics", "cluster_id", "controller_id")
+    __slots__ = ("_brokers", "_missing", "_topics", "_watchers", "cluster_id", "controller_id")
 
     def __init__(self) -> None:
         self.cluster_id = ""
@@ -97,6 +98,12 @@ class MetadataCache:
         self._brokers: dict[int, BrokerView] = {}
         self._topics: dict[str, TopicView] = {}
         self._missing: dict[str, ErrorInfo] = {}
+        self._watchers: list[set[str]] = []
+
+    def watch(self) -> set[str]:
+        """A set that gets the names of topics that change (D6); the caller empties it."""
+        self._watchers.append(set())
+        return self._watchers[-1]
 
     @property
     def brokers(self) -> tuple[BrokerView, ...]:
@@ -196,6 +203,7 @@ class MetadataCache:
             row = PartitionView(broker_id, leader_epoch, row.replicas)
             rows = (*view.partitions[:partition], row, *view.partitions[partition + 1 :])
             self._topics[topic] = view._replace(partitions=rows)
+            self._tell(topic)
         return row.leader not in {NO_LEADER, refused_by} and row.leader in self._brokers
 
     def redirect_controller(self, broker_id: int, endpoint: str, *, refused_by: int) -> bool:
@@ -232,8 +240,14 @@ class MetadataCache:
 
     def forget(self, topic: str) -> None:
         """Drop what is known of a topic, also that it is missing; the next lookup asks again."""
-        self._topics.pop(topic, None)
+        if topic in self._topics:
+            self._tell(topic)
+            del self._topics[topic]
         self._missing.pop(topic, None)
+
+    def _tell(self, topic: str) -> None:
+        for names in self._watchers:
+            names.add(topic)
 
     def _add_broker(self, broker_id: int, endpoint: str) -> None:
         known = self._brokers.get(broker_id)
@@ -260,6 +274,7 @@ class MetadataCache:
                 partitions.append(view)
             elif view.leader_epoch > partitions[index].leader_epoch:
                 partitions[index] = view
+        self._tell(topic.name)
         self._topics[topic.name] = TopicView(
             topic.name, topic.topic_uuid, tuple(partitions), topic.max_batch_bytes
         )

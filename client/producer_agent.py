@@ -10,6 +10,8 @@ Invariants:
     PA3 However many batches fail, the log hears of each topic and kind of error once a minute.
     PA4 When a batch's time ends on a link that is at work, those for that broker that have used
         half of theirs end too. Else the oldest would always be next, and always end on its way.
+    PA5 An answer with metadata costs nothing for topics that are at rest and that it does not
+        name, unless it says that one is deleted.
 """
 
 import contextlib
@@ -80,6 +82,8 @@ class ProducerAgent:
         """What has gone wrong since."""
         self._failed_ms = 0
         """When it last did."""
+        self.changed = client.session.metadata.watch()
+        """Topics to bring up to date at the next answer with metadata (PA5). IO thread."""
         self._client = client
         self._config = config
         self._topics = topics
@@ -142,10 +146,14 @@ class ProducerAgent:
         if (limit_bytes := session.max_message_bytes) is not None:
             self.max_message_bytes = core.max_message_bytes = limit_bytes
         self.is_connected = limit_bytes is not None
+        has_lost_topics = False
         if has_news := session.metadata_answers != self._seen_answers:
             self._seen_answers = session.metadata_answers
-            for topic in list(self._topics.values()):
-                self._update(topic, session.metadata.topic(topic.name))
+            for name in self.changed:
+                view = session.metadata.topic(name)
+                has_lost_topics |= view is None
+                self._update(name, view)
+            self.changed.clear()
             core.on_metadata(now_ms)
         due_ms = core.next_deadline_ms()
         if due_ms is not None and due_ms <= now_ms:
@@ -155,7 +163,7 @@ class ProducerAgent:
         for effect in core.take_effects():
             self._execute(effect, now_ms)
         if has_news:
-            core.forget_deleted()
+            core.forget_deleted(also_at_rest=has_lost_topics)
         return core.next_deadline_ms()
 
     def _execute(self, effect: Effect, now_ms: int) -> None:
@@ -297,13 +305,13 @@ class ProducerAgent:
         text = "%d record(s) to %s-%d%s: %s"
         log.warning(text, batch.count, batch.topic, batch.partition, others, error)
 
-    def _update(self, topic: Topic, view: TopicView | None) -> None:
+    def _update(self, name: str, view: TopicView | None) -> None:
         if view is None:
             # Deleted: the next record looks it up again, and finds it made anew or gone.
-            if self._topics.pop(topic.name, None) is not None:
-                self._accumulator().sticky.pop(topic.name, None)
-            return
-        topic.update(len(view.partitions), led(view))
+            if self._topics.pop(name, None) is not None:
+                self._accumulator().sticky.pop(name, None)
+        elif (topic := self._topics.get(name)) is not None:
+            topic.update(len(view.partitions), led(view))
 
     def _accumulator(self) -> Accumulator:
         assert self.accumulator is not None, "set by the producer before the first batch"

@@ -154,21 +154,27 @@ class ProducerCore(Outcomes):
         self._look.update(waiting)
         for outlet in self.outlets.values():
             self._look = outlet.release() | self._look
-        for lane in self.lanes.values():
+        for lane in list(self._in_use):
             if lane.not_before_ms > now_ms:
                 if leader_watch.has_moved(lane, self._metadata):
                     lane.not_before_ms = now_ms
                     self._look[lane] = None
                 elif lane.seeks_leader and not lane.idle:
                     self._want_metadata(lane)
+            elif not lane.unfinished and self._metadata.topic(lane.topic) is not None:
+                del self._in_use[lane]
             for carrier in leader_watch.given_up(lane, self._metadata, now_ms):
                 self._effects.append(Withdraw(carrier))
 
-    def forget_deleted(self) -> None:
-        """R7. Call when the metadata may have changed, and every effect is carried out."""
-        for lane in list(self.lanes.values()):
+    def forget_deleted(self, *, also_at_rest: bool) -> None:
+        """R7. Call when the metadata may have changed, and every effect is carried out.
+
+        `also_at_rest`: a topic has gone since the last call.
+        """
+        for lane in list(self.lanes.values() if also_at_rest else self._in_use):
             if self._metadata.topic(lane.topic) is None and not lane.unfinished:
                 del self.lanes[lane.topic, lane.partition]
+                self._in_use.pop(lane, None)
                 if self._producer is not None and self._producer[0] == lane.producer_id:
                     epoch = max(self._producer[1], lane.epoch + 1)
                     self._producer = (lane.producer_id, epoch) if epoch <= MAX_EPOCH else None
@@ -180,7 +186,7 @@ class ProducerCore(Outcomes):
 
     def take_over(self, lanes: dict[tuple[str, int], Lane], batches: Iterable[Batch]) -> None:
         """Go on behind a core that was cut short anywhere (R6); `batches`: all, oldest first."""
-        self.lanes = lanes
+        self.lanes, self._in_use = lanes, dict.fromkeys(lanes.values())
         for lane in lanes.values():
             lane.open, lane.queue, lane.in_flight = None, deque(), []
             lane.not_before_ms, lane.waits_for = 0, NO_LEADER

@@ -53,6 +53,8 @@ class Outcomes:
         self._backoff = backoff
         self._look: dict[Lane, None] = {}
         """May have something to send."""
+        self._in_use: dict[Lane, None] = {}
+        """At least those with a batch. The others are at rest: metadata is nothing to them."""
         self._timers = Timers()
         self._effects: list[Effect] = []
 
@@ -233,6 +235,7 @@ class Outcomes:
         lane = self.lanes.get(key)
         if lane is None:
             lane = self.lanes[key] = Lane(topic, partition)
+        self._in_use[lane] = None
         return lane
 
     def _look_at(self, lane: Lane) -> None:

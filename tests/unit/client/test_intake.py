@@ -201,3 +201,10 @@ def test_a_full_buffer_of_small_records_takes_what_it_may(kind: str) -> None:
     finally:
         tracemalloc.stop()
     assert held_bytes < 1.4 * (1 << 17)
+
+
+def test_a_topic_that_is_learned_is_compared_with_what_is_known_by_then() -> None:
+    intake = intake_of()
+    found = TopicMetadata("t", b"u", [PartitionMetadata(0, 1, 1, [1])])
+    intake.learned("t", Answer(MetadataResponse("c", 1, [], [found])))
+    assert intake.agent.changed == {"t"}

@@ -215,3 +215,12 @@ def test_all_that_one_answer_says_is_missing_is_known_to_be() -> None:
     cache, names = MetadataCache(), [f"t{number}" for number in range(MAX_MISSING + 1)]
     cache.apply(answer(*(topic(name, error=MISSING) for name in names)))
     assert all(cache.missing(name) for name in names)
+
+
+def test_whoever_watches_is_told_of_what_is_replaced_or_dropped() -> None:
+    cache = MetadataCache()
+    cache.apply(answer(*(topic(name, 1) for name in ("still", "told", "moved", "gone"))))
+    names = cache.watch()
+    cache.apply(answer(topic("told", 2), topic("gone", error=MISSING), topic("no", error=MISSING)))
+    cache.redirect("moved", 0, 2, "host2:1", 2, refused_by=1)
+    assert names == {"told", "moved", "gone"}

@@ -3,6 +3,7 @@
 import logging
 import random
 from collections.abc import Callable
+from unittest import mock
 
 import pytest
 
@@ -30,6 +31,7 @@ from ringlog.client.messages import (
     ProduceResponse,
     ProduceResult,
 )
+from ringlog.client.metadata import MetadataCache
 from ringlog.client.producer_agent import ProducerAgent
 from ringlog.client.producer_config import MIB, ProducerConfig
 from ringlog.client.producer_health import FAILURE_COUNTS_MS
@@ -412,3 +414,32 @@ def test_a_batch_that_is_under_way_to_a_deleted_topic_ends() -> None:
     world.session.metadata_answers += 1  # in the same turn as its answer
     world.reply(sent, ProduceResponse([ProduceResult(-1, 0, UnknownTopic("gone").info())]))
     assert isinstance(delivery.exception(timeout=0), UnknownTopic)
+
+
+def at_rest() -> World:
+    """Topic "t" was written to, and an answer about another one has come since."""
+    world = World()
+    world.send()
+    world.give_id()
+    world.reply(world.produced(), ProduceResponse([ProduceResult(0, 0)]))
+    tell_of_another(world)
+    return world
+
+
+def tell_of_another(world: World) -> None:
+    world.leaders["u"] = [1]
+    world.ask(ANY_BROKER, MetadataRequest(["u"]))
+    world.reply_metadata()
+
+
+def test_an_answer_about_one_topic_costs_nothing_for_those_at_rest() -> None:
+    world = at_rest()
+    with mock.patch.object(MetadataCache, "topic", wraps=world.session.metadata.topic) as asked:
+        tell_of_another(world)
+    assert {call.args for call in asked.call_args_list} == {("u",)}
+
+
+def test_a_lane_at_rest_goes_with_its_topic() -> None:
+    world = at_rest()
+    tell_of_topic(world, UnknownTopic("gone"))
+    assert (world.agent._core.lanes, world.topics) == ({}, {})
