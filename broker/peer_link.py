@@ -27,6 +27,7 @@ from ringlog.broker.endpoint import Endpoint, parse_endpoint
 from ringlog.broker.peer_messages import MAX_MESSAGE_BYTES
 from ringlog.broker.reactor import ZERO_COPY_BYTES, Reactor, monitor_events, open_monitor
 from ringlog.broker.timers import HeapTimer
+from ringlog.client.dialling import ip_of
 from ringlog.client.wires import AT_ONCE, AT_ONCE_AND_MORE
 from ringlog.storage.types import Buffer
 
@@ -247,4 +248,4 @@ def _addresses(endpoint: Endpoint) -> tuple[list[Endpoint], str]:
         found = socket.getaddrinfo(endpoint.host, endpoint.port, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError) as error:
         return [], f"the name {endpoint.host!r} does not resolve ({error})"
-    return [Endpoint(str(place[0]), endpoint.port) for *_, place in found], "it has no address"
+    return [Endpoint(ip_of(place), endpoint.port) for *_, place in found], "it has no address"

@@ -205,12 +205,16 @@ def parse_address(text: str, origin: str = "address") -> str:
     if host.startswith("[") and host.endswith("]"):
         if not _is_ipv6(host[1:-1]):
             raise _bad(origin, text, "the brackets hold no IPv6 address", "")
-        host = f"[{ipaddress.IPv6Address(host[1:-1])}]"
-    elif ":" in host:
+        ip = ipaddress.IPv6Address(host[1:-1])
+        if ip.is_link_local and not ip.scope_id and not ip.ipv4_mapped:
+            hint = f"name it, as in [{ip}%eth0]:{port}"
+            raise _bad(origin, text, "a link-local one needs an interface", hint)
+        return f"[{ip}]:{int(port)}"  # not in lower case: an interface may have capitals
+    if ":" in host:
         # All of `::1` is the address; that of `::1:5555` ends before the port, as people mean it.
         meant = f"[{host}]:{port}" if _is_ipv6(host) else f"[{text}]:{DEFAULT_PORT}"
         raise _bad(origin, text, "an IPv6 address needs brackets, and a port", f"write {meant}")
-    elif not _HOST.fullmatch(host):
+    if not _HOST.fullmatch(host):
         raise _bad(origin, text, f"host {host!r} is no name and no IPv4 address", "")
     return f"{host.lower()}:{int(port)}"
 

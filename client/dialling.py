@@ -104,7 +104,7 @@ def attempt(
                 except OSError as error:
                     reason = unconnected(error, timeout_s)
                     continue
-                probes[probe.fileno()] = probe, reached(family, place[0], port)
+                probes[probe.fileno()] = probe, reached(place, port)
             yield list(probes), head_start_s if left else max(0, end_s - clock_s())
             for descriptor in _writable(list(probes), 0):
                 probe, found = probes.pop(descriptor)
@@ -134,7 +134,7 @@ def _writable(descriptors: Sequence[int], wait_s: float) -> list[int]:
 def in_order(found: Sequence[Place], port: int, in_vain: Sequence[str]) -> list[Place]:
     """As they were found, but for the endpoints of `in_vain`: those last, in its order (DI2)."""
     ranks: dict[str | None, int] = {endpoint: rank for rank, endpoint in enumerate(in_vain)}
-    return sorted(found, key=lambda one: ranks.get(reached(one[0], one[4][0], port).endpoint, -1))
+    return sorted(found, key=lambda one: ranks.get(reached(one[4], port).endpoint, -1))
 
 
 def unresolved(host: str, error: Exception) -> Dialled:
@@ -151,10 +151,19 @@ def unconnected(error: OSError, timeout_s: float) -> str:
     return (_text(error) if error.errno is None else os.strerror(error.errno)).lower()
 
 
-def reached(family: int, ip: object, port: int) -> Dialled:
+def reached(place: Sequence[object], port: int) -> Dialled:
     """Where zmq is to connect."""
-    host = f"[{ip}]" if family == socket.AF_INET6 else str(ip)
-    return Dialled(f"tcp://{host}:{port}")
+    ip = ip_of(place)
+    return Dialled(f"tcp://[{ip}]:{port}" if ":" in ip else f"tcp://{ip}:{port}")
+
+
+def ip_of(place: Sequence[object]) -> str:
+    """Of a socket address; a link-local one with its interface, without which it leads nowhere."""
+    match place:
+        case ip, _, _, interface if interface:
+            return f"{ip}%{interface}"
+        case _:
+            return str(place[0])
 
 
 def _text(error: Exception) -> str:

@@ -148,3 +148,13 @@ def test_an_attempt_of_which_nothing_is_told_is_made_again_and_a_link_that_is_up
     assert dialler.next() == "up"
     dialler.turn(long_ms)
     assert (dialler.link.up, dialler.told) == (True, [])
+
+
+def test_a_link_local_address_of_a_name_keeps_its_interface(dialler: Dialler) -> None:
+    with (
+        mock.patch.object(socket, "getaddrinfo", return_value=[(("fe80::1", 7, 0, 3),)]),
+        mock.patch.object(zmq.Socket, "connect") as connect,
+    ):
+        dialler.link.dial("near:7")
+        dialler.turn()
+    connect.assert_called_with("tcp://[fe80::1%3]:7")

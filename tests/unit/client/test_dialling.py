@@ -2,7 +2,7 @@
 
 import socket
 
-from ringlog.client.dialling import dial
+from ringlog.client.dialling import dial, reached
 
 
 def test_an_address_that_listens_becomes_an_endpoint() -> None:
@@ -23,3 +23,8 @@ def test_a_name_that_does_not_resolve_is_named() -> None:
     found = dial(f"{'a' * 64}.invalid:1", 5)
     assert found.endpoint is None
     assert "does not resolve" in found.reason
+
+
+def test_a_link_local_address_keeps_its_interface() -> None:
+    assert reached(("fe80::1", 7, 0, 3), 7).endpoint == "tcp://[fe80::1%3]:7"
+    assert reached(("::1", 7, 0, 0), 7).endpoint == "tcp://[::1]:7"
