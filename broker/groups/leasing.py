@@ -127,7 +127,7 @@ def hold_alone(
 ) -> list[AnyLedgerCommand]:
     """Other modes: the owner is about to hand out the lot that begins at `offset`, nothing else.
 
-    A lot has up to `most` records, with settled ones in between; `held_alone` tells it.
+    A lot has up to `most` records, with others in between; `held_alone` tells it.
 
     Ends every other lease: there is one owner. No commands: the record is settled, parking or at
     or above `high_watermark`, or it was said already.
@@ -145,10 +145,10 @@ def hold_alone(
     while True:
         end = _lot_end(ledger, start, high_watermark, most)
         commands.append(_lease(ledger, start, end, member_id, is_alone=True))
-        # It goes on behind what is settled: of a key that has waited, no two may be neighbours.
-        most, start = most - (end - start), ledger.settled.first_gap(end)
-        is_fresh = not (start in ledger.retries or start in ledger.parking)
-        if offset in ledger.retries or not (most and is_fresh and end < start < until):
+        # It goes on behind what has had its turn: of those that waited for their key, no two may
+        # be neighbours.
+        most, start = most - (end - start), _first_fresh(ledger, end)
+        if others or offset in ledger.retries or not most or start >= until:
             return commands
 
 

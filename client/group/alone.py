@@ -15,7 +15,7 @@ Invariants:
         once, if the coordinator agrees; until it has answered no lot is named.
     AL6 Care lasts as long as one record below stays unsettled, which may be for ever; lots do not.
         A record is in one lot of each owner; one that keeps failing behind all others, and in half
-        of the time at most. Once the main path is through the careful ones, later retries are none.
+        of the time at most. Retries of later records are no lots.
 """
 
 from collections.abc import Collection, Iterable, Mapping
@@ -117,10 +117,7 @@ class Solo:
     def _has_break(self, holdings: list[Holding], now_ms: int) -> bool:
         if not self.slices.has_begun:
             return False
-        is_mixed = any(one.is_careful for one in holdings) and any(
-            one.is_searched or one.harmless for one in holdings
-        )
-        return self.slices.is_break(now_ms, is_mixed=is_mixed)
+        return self.slices.is_break(now_ms, has_care=any(one.is_careful for one in holdings))
 
     def on_named(self, holding: Holding, lot: range) -> None:
         """The coordinator knows of a lot: it may be handed out."""

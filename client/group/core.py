@@ -283,7 +283,7 @@ class GroupCore:
         return asks
 
     def _collect(self, now_ms: int) -> None:
-        self.held.timing.is_isolating = self._solo.is_active or self._leases.is_isolating
+        self.held.timing.is_isolating = self._solo.is_active or self.held.is_isolating
         self.held.collect(now_ms, self.ack_timeout_ms, self.max_processing_ms)
 
     def next_deadline_ms(self, now_ms: int) -> int | None:
@@ -405,7 +405,7 @@ class GroupCore:
     def _on_care(self, *, is_kept: bool) -> None:
         """The coordinator has answered an application that is starved."""
         self._solo.on_care(self.holdings.values(), is_kept=is_kept)
-        self._leases.is_isolating &= is_kept
+        self.held.is_isolating &= is_kept
 
     def _on_late(self, holding: Holding) -> None:
         """Verdicts were refused: outside mode `shared` the partition is another's by now."""

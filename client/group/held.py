@@ -43,6 +43,8 @@ class Held:
         """Whether a verdict came that somebody waits for."""
         self.wants_turn = False
         """Whether taking records out has brought news that the next turn has to take up."""
+        self.is_isolating = False
+        """Mode `shared`: whether there may be lots, as the coordinator said last."""
         self.is_asked = False
         """Whether the application waits for more than it has got."""
         self.acks_lists = False
@@ -105,7 +107,7 @@ class Held:
         Below the offset where a member was lost: else one more that dies, before it asks or behind
         the last record, would be held against one that it has never seen.
         """
-        return bool(self._careful) and not self.is_asked
+        return bool(self._careful or self.is_isolating) and not self.is_asked
 
     def hand(
         self, handed: Handed, records: list[Record], *, attempt: int = 1, of_ranges: bool = False

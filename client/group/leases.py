@@ -13,6 +13,8 @@ Invariants:
         one is paused or resumed. For an application that is away all are paused.
     LS5 A stock goes back as a whole, and nothing is asked for until that is stored: so what comes
         next is the oldest of it.
+    LS6 Behind a crash nothing is asked for ahead: it may be a lot, and a death before the
+        application asks would be held against a record that it has never seen.
 """
 
 from collections.abc import Callable, Collection, Mapping
@@ -38,8 +40,6 @@ class Leases:
     def __init__(self, line: Line, held: Held, on_lost: Callable[[Lost], None]) -> None:
         """Ask by `line`; `on_lost` gets the gaps that the coordinator tells of."""
         self.stock = Stock()
-        self.is_isolating = False
-        """As the coordinator said last."""
         self._held = held
         self._on_lost = on_lost
         self._line = line
@@ -74,7 +74,9 @@ class Leases:
                 reading.give_away()
             left = 0
         self._pause(holdings, holdings if goes_back or stock.is_away else paused)
-        if stock.room and left < ACQUIRE_RECORDS and self._may_ask(holdings, now_ms):
+        is_ahead = left or stock.ahead or not self._held.is_asked
+        is_wanted = stock.is_away or not (self._held.is_isolating and is_ahead)
+        if is_wanted and stock.room and left < ACQUIRE_RECORDS and self._may_ask(holdings, now_ms):
             self._ask(asks, holdings, min(stock.room, ACQUIRE_RECORDS))
         wakes, stock.wakes = stock.wakes, False
         return wakes
@@ -131,7 +133,7 @@ class Leases:
         if not isinstance(answer.body, AcquireResponse):
             self._line.on_error(answer, now_ms)
             return
-        self.is_isolating = answer.body.is_isolating
+        self._held.is_isolating = answer.body.is_isolating
         for one in answer.body.ranges:
             holding = holdings.get(TopicPartition(one.topic, one.partition))
             reading = None if holding is None else holding.reading

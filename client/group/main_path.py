@@ -60,13 +60,6 @@ class MainPath:
         return self.committed < self.careful_until
 
     @property
-    def is_searched(self) -> bool:
-        """Whether the path has passed all that is careful: of that only retries are left."""
-        if self.slot is None:
-            return False
-        return not self.is_careful or self.next_offset(self.slot.position) >= self.careful_until
-
-    @property
     def is_moving(self) -> bool:
         """Whether a seek may yet move the committed offset."""
         is_placed = self.slot is not None and self.slot.state is SlotState.READY

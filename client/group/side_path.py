@@ -186,9 +186,7 @@ class SidePath(MainPath):
 
     def is_lot(self, offset: int) -> bool:
         """Whether a record that comes again does so alone (`client.group.alone`, AL6)."""
-        if offset in self.harmless:
-            return False
-        return offset < self.careful_until or not self.is_searched
+        return offset < self.careful_until and offset not in self.harmless
 
     def _note_harmless(self, failed: Iterable[Failure]) -> None:
         """These verdicts are stored."""
@@ -288,7 +286,11 @@ class SidePath(MainPath):
         if not self.lines or self.slot is None or self.is_sought:
             return None
         lines = [self.lines.new_from(one.start) for one in self.retries if one.is_new]
-        lines = [one for one in lines if is_worth_going_back(one, self.slot.position)]
+        at, careful = self.slot.position, range(self.careful_until)
+        # Behind a crash the shortest too: here each record would be a lot of its own.
+        lines = [
+            one for one in lines if one and (one[0] in careful or is_worth_going_back(one, at))
+        ]
         if not lines:
             return None
         in_hand = self.in_hand

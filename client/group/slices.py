@@ -34,12 +34,12 @@ class Slices:
 
     @property
     def has_begun(self) -> bool:
-        """Whether a lot was named, or has given way, since all partitions were alike."""
+        """Whether a lot was named, or has given way, since no partition needed care."""
         return self._slice_until_ms is not None or self.break_until_ms is not None
 
-    def is_break(self, now_ms: int, *, is_mixed: bool) -> bool:
-        """Whether no lot is chosen now; `is_mixed`: some records need care, and some do not."""
-        if not is_mixed:
+    def is_break(self, now_ms: int, *, has_care: bool) -> bool:
+        """Whether no lot is chosen now; `has_care`: some partition needs care."""
+        if not has_care:
             self._slice_until_ms = self.break_until_ms = None
         elif self._slice_until_ms is not None and now_ms >= self._slice_until_ms:
             self._begin_break(now_ms)

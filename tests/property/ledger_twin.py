@@ -258,18 +258,12 @@ class LedgerTwin:
         return found
 
     def named_lot(self, start: int, most: int, high_watermark: int) -> list[int]:
-        """The same where the owner names it: settled records in between do not end it."""
-        found = [start]
-        careful_end = min(self.careful_until, high_watermark)
-        for at in range(start + 1, careful_end if start < careful_end else high_watermark):
-            if at in self.settled and start < careful_end:
-                continue
-            if start in self.again or len(found) == most or at in self.again:
-                break
-            if not self.is_open(at) or self.begins(at):
-                break
-            found.append(at)
-        return found
+        """The same where the owner names it: it goes on with the careful ones that are fresh."""
+        found = self.lot(start, most, high_watermark)
+        if not (self.lent or start in self.again):
+            later = range(found[-1] + 1, min(self.careful_until, high_watermark))
+            found += [at for at in later if self.is_open(at) and at not in self.again]
+        return found[:most]
 
     def begins(self, offset: int) -> bool:
         """Whether a lease begins there."""

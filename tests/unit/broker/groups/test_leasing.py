@@ -156,8 +156,10 @@ def test_a_lot_has_fresh_records_in_a_row_and_one_that_comes_again_is_its_own(
             assert (tuple(lot), is_alone) == ((start, end), True)
         else:
             steps.hold(start)
-        assert held_alone(steps.ledger, "m") == [(start, end)]
+        further = [(10, 12)] if start == 6 and not is_shared else []
+        assert held_alone(steps.ledger, "m") == [(start, end), *further]
         steps.settle([start, end])
+        steps.run(steps.ledger.let_go("m"))
 
 
 def test_what_nobody_may_have_is_not_held() -> None:
@@ -281,13 +283,12 @@ def test_no_suspect_goes_out_beside_harmless_ones_nor_waits_for_them() -> None:
     assert steps.acquire(9) == [(2, 3, 5, True)]
 
 
-def test_a_lot_that_is_named_goes_on_behind_what_is_settled() -> None:
+def test_a_lot_that_is_named_goes_on_behind_what_has_had_its_turn() -> None:
     steps = Steps()
     steps.settle([2, 3, 4, 6, 7, 8, 10, 11], nack(0, delay_ms=0), nack(9))
     steps.lose(12)
     steps.most_alone = 9
     steps.hold(1)
-    assert held_alone(steps.ledger, "m") == [(1, 2), (3, 4), (6, 7), (8, 9)]
-    steps.most_alone = 2
+    assert held_alone(steps.ledger, "m") == [(1, 2), (3, 4), (6, 7), (8, 9), (11, 12)]
     steps.hold(1, "n")
-    assert held_alone(steps.ledger, "n") == [(1, 2), (3, 4)]
+    assert held_alone(steps.ledger, "n") == [(1, 2)], "those that m had would not be in it"

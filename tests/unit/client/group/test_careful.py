@@ -2,6 +2,7 @@
 
 import pytest
 
+from ringlog.client.group.slices import BREAK_MS
 from ringlog.client.group_messages import AcquireRequest
 from ringlog.client.record import Record
 from tests.unit.client.group.group_world import ZERO, Client, GroupWorld
@@ -169,7 +170,9 @@ def test_partitions_that_need_care_take_turns() -> None:
     client.join()
     seen = []
     for _ in range(9):
-        (record,) = client.take()
+        if not (records := client.take()):
+            world.run(BREAK_MS)
+        (record,) = records or client.take()
         seen.append(record.partition)
         world.run(700)
         client.ack(record)
@@ -327,3 +330,23 @@ def test_a_long_line_of_one_key_comes_in_whole_lots() -> None:
         world.run(100)
     assert seen == list(range(200))
     assert len(ledger.alone) < 20
+
+
+def test_short_lines_of_many_keys_come_in_whole_lots_too() -> None:
+    world = GroupWorld(retry_order="key")
+    world.leader.keys = 20
+    world.append(40)
+    ledger = world.coordinator.ledger()
+    ledger.committed, ledger.careful_until, ledger.lot = 0, 40, 20
+    client = world.client()
+    client.join()
+    for record in client.take():
+        client.fail(record, delay_ms=1_000)
+    seen: list[int] = []
+    for _ in range(60):
+        world.run(100)
+        records = client.take()
+        seen += [one.offset for one in records]
+        client.ack(*records)
+    assert seen == list(range(40))
+    assert len(ledger.alone) <= 4

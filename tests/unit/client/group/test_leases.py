@@ -98,3 +98,18 @@ def test_whose_handlers_hang_asks_for_nothing() -> None:
     client.member.hangs(Hanging("why", "hint", []))
     asked_for(client).turn(asks, client.core.holdings, 0)
     assert asks == []
+
+
+def test_behind_a_crash_nothing_is_asked_for_before_the_application_waits() -> None:
+    _, client = joined(0)
+    leases, held = asked_for(client), client.core.held
+    asks: list[Ask] = []
+    held.is_asked = True
+    leases.turn(asks, client.core.holdings, 0)
+    held.is_asked = False  # it has got a lot since, and is still at it
+    asks.pop().on_answer(Answer(AcquireResponse([], is_isolating=True)), 0)
+    leases.turn(asks, client.core.holdings, 0)
+    assert asks == []
+    assert held.ask(), "a turn has to hear of it"
+    leases.turn(asks, client.core.holdings, 0)
+    assert len(asks) == 1

@@ -6,6 +6,7 @@ import pytest
 from msgspec import structs
 
 from ringlog.client.fetcher import Lost
+from ringlog.client.group.slices import BREAK_MS
 from ringlog.client.record import Record
 from tests.unit.client.group.calls_world import FAR_S, World
 from tests.unit.client.group.group_world import ZERO, Client, GroupWorld, joined
@@ -173,7 +174,9 @@ def test_keys_are_looked_up_while_another_partition_has_its_lots() -> None:
     client.join()
     seen = []
     for _ in range(8):
-        (record,) = client.take()
+        if not (records := client.take()):
+            world.run(BREAK_MS)
+        (record,) = records or client.take()
         seen.append(record.partition)
         world.run(700)
         client.ack(record)
