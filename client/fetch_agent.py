@@ -59,6 +59,8 @@ class FetchAgent:
     def turn(self, now_ms: int) -> int | None:
         """Send what is due (`Agent.turn`)."""
         session = self._client.session
+        if session.has_answers:
+            return None  # a turn walks all partitions, and the next follows at once
         with self.changed:
             if session.metadata_answers != self._metadata_seen:
                 self._metadata_seen = session.metadata_answers

@@ -5,11 +5,12 @@ due, or how the room is divided.
 
 Invariants:
     FR1 Each partition of a request counts as being asked for; at most
-        `MAX_PARTITIONS_PER_REQUEST` of them share one, the rest has its turn next.
+        `MAX_PARTITIONS_PER_REQUEST` of them share one (`in_requests`).
     FR2 An answer never waits for `min_bytes` that only a share of the room keeps from coming.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import islice
 from typing import NamedTuple
 
 from ringlog.client.fetch_slot import Slot
@@ -53,9 +54,15 @@ class FetchLimits(NamedTuple):
     buffer_bytes: int
 
 
+def in_requests(slots: Iterable[Slot]) -> Iterator[list[Slot]]:
+    """Those of one leader, in their order: as many at a time as share a request."""
+    left = iter(slots)
+    while part := list(islice(left, MAX_PARTITIONS_PER_REQUEST)):
+        yield part
+
+
 def look_request(leader: int, slots: list[Slot]) -> Outgoing:
     """Ask where each of `slots`, which are LOOKING, begins."""
-    slots = slots[:MAX_PARTITIONS_PER_REQUEST]
     rows = [
         ListOffsetsPartition(topic, slot.topic_uuid, number, target_ms)
         for slot in slots
@@ -67,7 +74,7 @@ def look_request(leader: int, slots: list[Slot]) -> Outgoing:
 
 def fetch_request(leader: int, sizes: Mapping[Slot, int], limits: FetchLimits) -> Outgoing:
     """Ask for what follows in each slot, so many bytes of each, in that order."""
-    slots = list(sizes)[:MAX_PARTITIONS_PER_REQUEST]
+    slots = list(sizes)
     min_bytes = limits.min_bytes
     for slot in slots:
         slot.asked_bytes = sizes[slot]

@@ -44,7 +44,13 @@ from ringlog.client.errors import (
 )
 from ringlog.client.fetch_kept import Kept
 from ringlog.client.fetch_leaders import Leaders, ends_pause
-from ringlog.client.fetch_requests import FetchLimits, Outgoing, fetch_request, look_request
+from ringlog.client.fetch_requests import (
+    FetchLimits,
+    Outgoing,
+    fetch_request,
+    in_requests,
+    look_request,
+)
 from ringlog.client.fetch_room import Room
 from ringlog.client.fetch_slot import CORRUPT_HINT, GONE, NO_OFFSET, Chunk, Slot, SlotState
 from ringlog.client.messages import (
@@ -228,7 +234,10 @@ class Fetcher:
         self._leaders.correct(metadata)
         looks: dict[int, list[Slot]] = {}
         fetches: dict[Slot, int] = {}
+        late_ms = now_ms - PATIENCE_MS
         for slot in self.turns.in_turn():
+            if slot.fetching and slot.asked_ms > late_ms:
+                continue  # nearly all, of thousands perhaps
             if not self._due(slot, now_ms, metadata):
                 continue
             leader = self._leaders.find(slot, metadata)
@@ -238,14 +247,22 @@ class Fetcher:
                 looks.setdefault(leader, []).append(slot)
             elif slot.state is SlotState.READY:
                 fetches[slot] = leader
-        due = [look_request(leader, slots) for leader, slots in looks.items()]
+        due = [look_request(at, part) for at, slots in looks.items() for part in in_requests(slots)]
         if fetches:
-            for leader, sizes in self._room_for(fetches).grant().items():
-                due.append(fetch_request(leader, sizes, self._limits))
-                self.asked_bytes += due[-1].max_bytes
+            due += self._fetch(fetches)
         for slot in (slot for request in due for slot in request.slots):
             slot.asked_ms = now_ms
         self.kept.fit(self._limits.buffer_bytes - self.buffered_bytes - self.asked_bytes)
+        return due
+
+    def _fetch(self, leaders: Mapping[Slot, int]) -> list[Outgoing]:
+        """Requests for all of them that get room."""
+        due = [
+            fetch_request(leader, {slot: sizes[slot] for slot in part}, self._limits)
+            for leader, sizes in self._room_for(leaders).grant().items()
+            for part in in_requests(sizes)
+        ]
+        self.asked_bytes += sum(request.max_bytes for request in due)
         return due
 
     def on_metadata(self) -> None:
@@ -254,8 +271,9 @@ class Fetcher:
 
     def next_deadline_ms(self, now_ms: int) -> int | None:
         """When a partition that backs off is due again, or an answer is late."""
-        going = [slot for slot in self.slots.values() if slot.state is not SlotState.HALTED]
-        waits = [self._late_ms(slot) if slot.fetching else slot.not_before_ms for slot in going]
+        halted = SlotState.HALTED
+        going = (slot for slot in self.slots.values() if slot.state is not halted)
+        waits = {self._late_ms(slot) if slot.fetching else slot.not_before_ms for slot in going}
         return min((when for when in waits if when > now_ms), default=None)
 
     def _late_ms(self, slot: Slot) -> int:

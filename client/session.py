@@ -44,7 +44,7 @@ from ringlog.client.late_answers import Look, no_transit
 from ringlog.client.links import Link, LinkState, read_reply
 from ringlog.client.messages import Message, MetadataRequest, MetadataResponse
 from ringlog.client.metadata import NO_CONTROLLER, NO_LEADER, MetadataCache
-from ringlog.client.pool import Close, Effect, LinkPool, unreachable
+from ringlog.client.pool import Answered, Close, Effect, LinkPool, unreachable
 from ringlog.client.redirects import MAX_HOPS, learn, place_of
 from ringlog.client.refresher import Refresher
 from ringlog.client.requests import (
@@ -145,6 +145,11 @@ class Session:
         """What the driver has to do now, in order; empties the list."""
         effects, self._pool.effects = self._pool.effects, []
         return effects
+
+    @property
+    def has_answers(self) -> bool:
+        """Whether `take_effects` has an answer: agents get another turn as soon as that is told."""
+        return any(isinstance(effect, Answered) for effect in self._pool.effects)
 
     @property
     def max_message_bytes(self) -> int | None:

@@ -40,6 +40,8 @@ class GroupAgent:
 
     def turn(self, now_ms: int) -> int | None:
         """Send what is due (`Agent.turn`)."""
+        if self._client.session.has_answers:
+            return None  # a turn walks all partitions, and the next follows at once
         with self._agent.changed:
             asks = self.core.turn(now_ms)
             deadline_ms = self._next_turn_ms = self.core.next_deadline_ms(now_ms)

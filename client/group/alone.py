@@ -134,6 +134,8 @@ class Solo:
             holding.read_alone(lot.start, self._chosen_ms)
 
     def _choose(self, holdings: list[Holding], now_ms: int) -> None:
+        if not any(one.careful_until for one in holdings):
+            return
         for step, place in enumerate(self.slices.order(len(holdings), now_ms)):
             one = holdings[place]
             slot = one.slot

@@ -79,6 +79,7 @@ class GroupCore:
         self.holdings: dict[TopicPartition, Holding] = {}
         self._gone: dict[TopicPartition, str] = {}
         """Why what was held is not any more."""
+        self._topic_of: dict[bytes, str] = {}
         self.attention = False
         """Whether there is something to attend to."""
         self.paused: set[TopicPartition] = set()
@@ -364,6 +365,7 @@ class GroupCore:
             if before.key.topic_uuid != grant.topic_uuid:
                 self.member.release([before.key])
         self._gone.pop(partition, None)
+        self._topic_of[grant.topic_uuid] = grant.topic
         holding = self.holdings[partition] = Holding(
             grant,
             self.held.hold(partition, grant.topic_uuid),
@@ -420,12 +422,11 @@ class GroupCore:
             self._notify(Notice([holding.partition], []))
 
     def _on_revoked(self, key: Key, now_ms: int) -> None:
-        for holding in self.holdings.values():
-            if holding.key == key:
-                holding.is_revoked = True
-                holding.revoked_ms = now_ms
-                holding.stamp += 1
-                self._notify(Notice([], [holding]))
+        holding = self.holdings.get(TopicPartition(self._topic_of[key.topic_uuid], key.partition))
+        if holding is not None and holding.key == key:
+            holding.is_revoked, holding.revoked_ms = True, now_ms
+            holding.stamp += 1
+            self._notify(Notice([], [holding]))
 
     def _on_all_lost(self, why: str) -> None:
         lost = list(self.holdings.values())
@@ -450,13 +451,12 @@ class GroupCore:
         return min(REVOKE_PATIENCE_MS, self.max_processing_ms + session_ms // 2)
 
     def _release(self, now_ms: int) -> None:
-        for holding in list(self.holdings.values()):
-            if holding.is_revoked:
-                is_through = holding.is_reported and holding.is_settled
-                if is_through or now_ms - holding.revoked_ms >= self._revoke_patience_ms:
-                    self._drop(holding, "the group gave it to another member")
-                    self.member.release([holding.key])
-                    self.held.hurried = True
+        for holding in [one for one in self.holdings.values() if one.is_revoked]:
+            is_through = holding.is_reported and holding.is_settled
+            if is_through or now_ms - holding.revoked_ms >= self._revoke_patience_ms:
+                self._drop(holding, "the group gave it to another member")
+                self.member.release([holding.key])
+                self.held.hurried = True
 
     # -- What is read ------------------------------------------------------------------------
 
@@ -480,10 +480,9 @@ class GroupCore:
 
     def _open_and_shut(self, now_ms: int, unwanted: set[TopicPartition]) -> None:
         """Let through what may be handed out, and nothing else."""
-        is_still = self.is_still(now_ms)
-        for holding in self.holdings.values():
-            stands = is_still or holding.partition in unwanted
-            self.woke |= set_gate(holding, self._solo.holding, stands=stands)
+        is_still, solo = self.is_still(now_ms), self._solo.holding
+        for partition, holding in self.holdings.items():
+            self.woke |= set_gate(holding, solo, stands=is_still or partition in unwanted)
         self.woke |= self._ranges.has_records or bool(self._ranges.lost)
 
     def _note_failures(self, holding: Holding) -> None:

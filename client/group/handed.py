@@ -253,7 +253,7 @@ class Handed:
     @property
     def is_settled(self) -> bool:
         """Whether nothing is open, and nothing is to be sent."""
-        return not (self.blocks or self.has_verdicts)
+        return not (self.blocks or self.acked or self.failures)
 
     def unsettled(self) -> list[int]:
         """Flat ranges that wait for their verdict, or were acknowledged and not sent."""

@@ -70,8 +70,10 @@ class MainPath:
 
     def next_offset(self, offset: int) -> int:
         """The first offset from there on that the main path does not pass over."""
-        if not self._has_sought:
-            offset = max(offset, self.committed)
+        if offset < self.committed and not self._has_sought:
+            offset = self.committed
+        if not self._skip:
+            return offset
         place = bisect_right(self._skip, offset)
         return self._skip[place] if place % 2 else offset
 
@@ -121,7 +123,7 @@ class MainPath:
         """How far records may be handed out before the next verdicts are sent."""
         if self.slot is None:
             return 0
-        if self.next_offset(self.slot.position) < self.careful_until:
+        if self.careful_until and self._is_before(self.careful_until):
             return min(self.slot.fetch_from, self.careful_until)
         return self.slot.fetch_from
 

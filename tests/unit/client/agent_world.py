@@ -23,6 +23,7 @@ class QuietSession:
     def __init__(self, metadata: MetadataCache) -> None:
         self.metadata = metadata
         self.metadata_answers = 1
+        self.has_answers = False
         self.submitted: list[Request] = []
         self.refreshed: list[str] = []
 

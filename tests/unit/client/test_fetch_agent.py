@@ -258,3 +258,12 @@ def test_a_broker_that_is_far_is_not_asked_for_less(
     following = world.asked()[-1].body
     assert isinstance(following, FetchRequest)
     assert (following.max_bytes == 7) == is_behind_records
+
+
+def test_no_turn_is_taken_before_the_answers_that_have_come() -> None:
+    world = AgentWorld()
+    world.assign(0)
+    for has_answers, count in ((True, 0), (False, 1)):
+        world.session.has_answers = has_answers
+        world.turn()
+        assert len(world.asked()) == count

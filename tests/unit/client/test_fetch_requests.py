@@ -3,7 +3,7 @@
 import pytest
 
 from ringlog.client import fetch_requests
-from ringlog.client.fetch_requests import FetchLimits, fetch_request, look_request
+from ringlog.client.fetch_requests import FetchLimits, fetch_request, in_requests, look_request
 from ringlog.client.fetch_slot import Slot
 from ringlog.client.messages import EARLIEST, LATEST, FetchRequest, ListOffsetsRequest
 from ringlog.storage.types import TopicPartition
@@ -66,10 +66,8 @@ def test_a_look_asks_for_the_end_before_what_is_looked_for() -> None:
     assert request.max_bytes == 0
 
 
-def test_what_has_no_place_in_a_request_is_not_asked_for(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_what_has_no_place_in_a_request_goes_in_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fetch_requests, "MAX_PARTITIONS_PER_REQUEST", 2)
     three = slots(3)
-    assert fetch_request(1, dict.fromkeys(three, 1), LIMITS).slots == three[:2]
-    assert [slot.fetching for slot in three] == [True, True, False]
-    three = slots(3)
-    assert look_request(1, three).slots == three[:2]
+    assert list(in_requests(three)) == [three[:2], three[2:]]
+    assert list(in_requests(three[:2])) == [three[:2]]

@@ -164,12 +164,9 @@ def test_a_request_names_a_thousand_partitions_at_most(monkeypatch: pytest.Monke
     world = FetchWorld(6)
     world.assign(*range(6))
     for kind in ("look", "fetch"):
-        sizes = []
-        requests = []
-        while due := world.ask():
-            requests += due
-            sizes += [len(request.slots) for request in due]
-        assert sorted(sizes) == [1, 1, 2, 2], kind
+        requests = world.ask()  # all in one turn: each walks all partitions
+        assert sorted(len(request.slots) for request in requests) == [1, 1, 2, 2], kind
+        assert world.fetcher.asked_bytes == sum(request.max_bytes for request in requests)
         for request in requests:
             world.reply(request)
 

@@ -470,3 +470,17 @@ def test_finished_requests_leave_no_timers_behind() -> None:
         world.ask(AtBroker(1), ID)
         world.reply(world.take(ApiKey.INIT_PRODUCER_ID), GIVEN)
     assert len(world.session._timers._heap) < 200
+
+
+def test_it_has_answers_from_when_one_came_until_the_effects_are_taken(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    world = ready()
+    monkeypatch.setattr(world, "act", lambda: None)
+    world.ask(ANY_BROKER, ID)
+    had = [world.session.has_answers]
+    SessionWorld.act(world)
+    world.reply(world.take(ApiKey.INIT_PRODUCER_ID), GIVEN)
+    had.append(world.session.has_answers)
+    world.session.take_effects()
+    assert [*had, world.session.has_answers] == [False, True, False]

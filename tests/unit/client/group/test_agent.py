@@ -176,3 +176,10 @@ def test_a_turn_is_soon_if_it_is_due_within_a_tick_and_nobody_waits_for_it() -> 
     assert not world.group.turns_soon(900)
     world.core.held.wants_turn = True
     assert not world.group.turns_soon(1_000)
+
+
+def test_no_turn_is_taken_before_the_answers_that_have_come() -> None:
+    world = World()
+    world.session.has_answers = True
+    world.group.turn(0)
+    assert world.was_locked == []

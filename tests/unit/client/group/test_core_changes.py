@@ -1,10 +1,12 @@
 """What changes under a member that goes on: offsets of its partitions, settings of its group."""
 
 from collections import Counter
+from unittest.mock import Mock
 
 import pytest
 
 from ringlog.client.errors import Busy
+from ringlog.client.group.member import Revoked
 from ringlog.client.group_messages import Grant, LedgerView
 from tests.unit.client.group.group_world import ZERO, GroupWorld, joined
 
@@ -121,3 +123,15 @@ def test_what_was_fetched_while_the_beginning_was_stored_is_not_fetched_again() 
     holding.begun = False
     client.core._on_ledger(holding, LedgerView(0, -1, [], [], [], 0), 0)
     assert list(slot.chunks) == [chunk]
+
+
+def test_a_revoked_partition_is_found_without_a_walk_over_all() -> None:
+    """Else giving half of 10,000 away would take seconds."""
+    world, client = joined(0, 3)
+    client.attend()
+    held = client.core.holdings
+    client.member._events += [Revoked(one.key) for one in list(held.values())[1:]]
+    client.core.holdings = watched = Mock(wraps=held)
+    client.core._follow_member(world.now_ms)
+    assert [one.is_revoked for one in held.values()] == [False, True, True]
+    assert not watched.values.called
