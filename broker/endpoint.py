@@ -64,6 +64,7 @@ def parse_endpoint(text: str, *, listener: bool) -> Endpoint:
         raise ValueError(f"{text!r} is not HOST:PORT")
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
+        _check_ipv6(host, text)
     elif ":" in host:
         ipv6 = "put an IPv6 address in brackets, as in [::1]:5555"
         scheme = "it has a scheme; give HOST:PORT alone"
@@ -87,6 +88,15 @@ def parse_endpoint(text: str, *, listener: bool) -> Endpoint:
     elif len(host) > LONGEST_HOST:
         raise ValueError(f"a host name has at most {LONGEST_HOST} characters, this one {len(host)}")
     return endpoint
+
+
+def _check_ipv6(host: str, text: str) -> None:
+    try:
+        ip = ipaddress.IPv6Address(host)
+    except ValueError as error:
+        raise ValueError(f"{text!r}: the brackets hold no IPv6 address") from error
+    if ip.is_link_local and not ip.scope_id and not ip.ipv4_mapped:
+        raise ValueError(f"{text!r}: a link-local address needs an interface, as in [{ip}%eth0]")
 
 
 _CHROOT = re.compile(r"(/[A-Za-z0-9._-]+)+", re.ASCII)

@@ -43,6 +43,11 @@ class Outgoing(NamedTuple):
         """What its answer may bring."""
         return self.body.max_bytes if isinstance(self.body, FetchRequest) else 0
 
+    @property
+    def is_given_up(self) -> bool:
+        """Whether what it brings for one of its slots will be dropped, as behind a seek."""
+        return [slot.version for slot in self.slots] != self.versions
+
 
 class FetchLimits(NamedTuple):
     """The settings a fetcher needs. Sizes in bytes."""

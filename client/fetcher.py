@@ -23,6 +23,8 @@ Invariants:
         that is `PATIENCE_MS` late is waited for no more once a newer leader is known.
     FE7 A fetch says of which epoch the batch before its offset was, so that a log in which
         another one stands there refuses it (LogDiverged) instead of going on with other records.
+    FE8 While a fetch that was given up is on its way, new ones wait `SHORT_WAIT_MS` at
+        most: each keeps its room until it is answered, and two long ones would leave none.
 
 Source: Kafka's fetcher for the idea of one request over many partitions; several may be on
 their way here, over disjoint partitions, so that one that waits for an idle partition never
@@ -74,6 +76,8 @@ RESETS = {"earliest": EARLIEST, "latest": LATEST, "none": None}
 OWNER = "owner"
 """In the place of a reset: a gap halts its partition, whose owner sees to it; nobody is told."""
 
+SHORT_WAIT_MS = 100
+
 
 class Lost(NamedTuple):
     """Records that could not be read: [`from_offset`, `to_offset`) is gone."""
@@ -115,6 +119,8 @@ class Fetcher:
         """What the answers on their way may bring."""
         self._batch_bytes = 0
         """Size of a batch that came lately."""
+        self._fetches: dict[int, Outgoing] = {}
+        """Those on their way, by `id`."""
         self.turns = Turns(self.slots.values())
 
     # -- Commands ------------------------------------------------------------------------
@@ -257,12 +263,16 @@ class Fetcher:
 
     def _fetch(self, leaders: Mapping[Slot, int]) -> list[Outgoing]:
         """Requests for all of them that get room."""
+        limits = self._limits
+        if any(request.is_given_up for request in self._fetches.values()):
+            limits = limits._replace(max_wait_ms=min(limits.max_wait_ms, SHORT_WAIT_MS))
         due = [
-            fetch_request(leader, {slot: sizes[slot] for slot in part}, self._limits)
+            fetch_request(leader, {slot: sizes[slot] for slot in part}, limits)
             for leader, sizes in self._room_for(leaders).grant().items()
             for part in in_requests(sizes)
         ]
         self.asked_bytes += sum(request.max_bytes for request in due)
+        self._fetches.update((id(request), request) for request in due)
         return due
 
     def on_metadata(self) -> None:
@@ -322,6 +332,7 @@ class Fetcher:
     def on_answer(self, request: Outgoing, answer: Answer, now_ms: int) -> None:
         """Take in what became of a request, which then is no longer under way."""
         self.asked_bytes -= request.max_bytes
+        self._fetches.pop(id(request), None)
         body, error = answer.body, answer.error
         rows: list[FetchResult] | list[ListOffsetsResult] = []
         if isinstance(body, FetchResponse | ListOffsetsResponse):

@@ -70,7 +70,12 @@ class ProducerConfig:
         # Twice the target must fit the brokers' limit of 10 MiB: see Accumulator U2.
         check_number("batch_bytes", self.batch_bytes, 1024, 4 * MIB)
         check_number("linger_ms", self.linger_ms, 0, _MAX_MS)
-        check_number("buffer_memory", self.buffer_memory, self.batch_bytes, 2**40)
+        check_number("buffer_memory", self.buffer_memory, 1024, 2**40)
+        if self.buffer_memory < self.batch_bytes:
+            raise InvalidArgument(
+                f"buffer_memory is {self.buffer_memory}, less than batch_bytes, {self.batch_bytes}",
+                hint="raise the one, or lower the other",
+            )
         check_number("max_block_ms", self.max_block_ms, 0, _MAX_MS)
         check_number("delivery_timeout_ms", self.delivery_timeout_ms, 1, _MAX_MS)
         check_number("max_in_flight", self.max_in_flight, 1, MAX_IN_FLIGHT)

@@ -31,6 +31,14 @@ def test_what_is_no_listener_is_refused(text: str) -> None:
         parse_endpoint(text, listener=True)
 
 
+@pytest.mark.parametrize("listener", [True, False])
+def test_what_clients_refuse_in_brackets_is_refused_here_too(*, listener: bool) -> None:
+    for text, why in (("[fe80::1]:1", "needs an interface"), ("[zz::1]:1", "no IPv6 address")):
+        with pytest.raises(ValueError, match=why):
+            parse_endpoint(text, listener=listener)
+    assert parse_endpoint("[fe80::1%lo]:1", listener=listener).host == "fe80::1%lo"
+
+
 def test_a_scheme_is_told_as_that() -> None:
     with pytest.raises(ValueError, match="it has a scheme"):
         parse_endpoint("tcp://127.0.0.1:5599", listener=True)

@@ -10,7 +10,7 @@ from ringlog.client.errors import (
 )
 from ringlog.client.fetch_requests import FetchLimits
 from ringlog.client.fetch_slot import SlotState
-from ringlog.client.fetcher import Lost
+from ringlog.client.fetcher import SHORT_WAIT_MS, Lost
 from ringlog.client.messages import (
     EARLIEST,
     LATEST,
@@ -326,3 +326,16 @@ def test_the_limits_are_asked_for() -> None:
     assert (body.max_wait_ms, body.min_bytes) == (LIMITS.max_wait_ms, LIMITS.min_bytes)
     assert body.partitions[0].max_bytes == LIMITS.partition_bytes
     assert body.max_bytes == LIMITS.partition_bytes
+
+
+def test_beside_a_fetch_that_was_given_up_none_waits_for_long() -> None:
+    """Two that wait at an idle broker may hold all the room."""
+    world = ready()
+    given_up = world.one()
+    world.fetcher.seek(world.slot(), 10)
+    beside = world.one()
+    world.reply(given_up)
+    world.reply(beside)
+    bodies = [request.body for request in (given_up, beside, world.one())]
+    waits = [body.max_wait_ms for body in bodies if isinstance(body, FetchRequest)]
+    assert waits == [LIMITS.max_wait_ms, SHORT_WAIT_MS, LIMITS.max_wait_ms]

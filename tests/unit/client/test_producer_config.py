@@ -34,6 +34,11 @@ def test_bad_values_are_named(field: str, value: object) -> None:
         ProducerConfig(**{field: value})  # type: ignore[arg-type]  # on purpose
 
 
+def test_a_buffer_that_takes_no_batch_names_both_settings() -> None:
+    with pytest.raises(InvalidArgument, match="buffer_memory is 200000, less than batch_bytes"):
+        ProducerConfig(buffer_memory=200_000)
+
+
 def test_acks_as_they_travel() -> None:
     assert [ProducerConfig(acks=acks).wire_acks for acks in ("all", -1, 1, 0)] == [-1, -1, 1, 0]
 
