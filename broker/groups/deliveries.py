@@ -204,7 +204,7 @@ class Deliveries:
             most = self._lots.size(key, now_ms, request.handlers)
             hold = hold_alone(ledger, member_id, offset, high_watermark=high_watermark, most=most)
             if hold:
-                self._lots.given(key, now_ms)
+                self._lots.given(key, now_ms, member_id)
                 self._change(hold)
 
     def _isolating(self, member_id: str) -> list[Ledger]:
@@ -330,7 +330,7 @@ class Deliveries:
                     found.append(Acquired(name, *key, row.start, row.end, row.attempt))
                     left -= row.end - row.start
                 if any(row.is_alone for row in leased):
-                    self._lots.given(key, now_ms)
+                    self._lots.given(key, now_ms, member_id)
                     self._desk.shell.call_at(now_ms, self._feed)  # the others may go on
                     return found
         return found
