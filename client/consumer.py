@@ -359,8 +359,9 @@ class Consumer(Reader):
         """Records between each position and the end of its partition, asked now.
 
         In a group: between what is settled without a gap and the end, of this member's partitions.
-        One that has just joined waits for them: empty means that the group has none for it. A
-        partition of which it is not known because of an error is left out.
+        An `ack` counts once it is stored: a moment later, or behind `commit()`. One that has just
+        joined waits for its partitions: empty means that the group has none for it. A partition of
+        which it is not known because of an error is left out.
 
         Raises:
             DeadlineExceeded: the group has not handed them out within `request_timeout_ms`, or a

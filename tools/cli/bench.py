@@ -83,7 +83,7 @@ def _records(default: int) -> Callable[[F], F]:
         type=click.IntRange(min=1),
         default=default,
         show_default=True,
-        help="Records per run.",
+        help="Records per run; those that are sent are rounded to whole batches.",
     )
 
 

@@ -17,7 +17,7 @@ _HEAD = """# Commands
 Exit codes: 0 done, 1 failed, 2 usage, 3 not found or refused, 4 nothing reachable, 5 outcome
 unknown, 6 damage found; interrupted: 130 by Ctrl-C, 143 by SIGTERM, 129 by a terminal that was
 closed. What a command has started ends with it. Errors are one line on standard error, with cause
-and next step."""
+and next step; the usage may stand before one in the arguments."""
 
 
 def commands_page() -> str:
