@@ -269,7 +269,8 @@ class Consumer(Reader):
     ) -> Iterator[Record]:
         """Read a bounded range of `topic`, beside and without touching this consumer's positions.
 
-        It parks nothing: `deserialization_errors="dead-letter"` is `"skip"` here.
+        It parks nothing: `deserialization_errors="dead-letter"` is `"skip"` here. Give its records
+        no verdict: that would count for the group's delivery of the same offset, if one is open.
 
         Args:
             topic: its name.

@@ -175,5 +175,5 @@ def is_confirmed(question: str) -> bool:
         return click.confirm(question, err=True)
     except click.Abort as error:
         if isinstance(error.__context__, EOFError):
-            raise click.UsageError("standard input has ended without an answer: say --yes") from None
+            raise click.UsageError("standard input ended unanswered: say --yes") from None
         raise
