@@ -50,10 +50,13 @@ def health_in_group(
         return reading._replace(state="stuck", why=told.why, hint=told.hint)
     if member.is_lapsed(now_ms) or member.state is not MemberState.IN:
         reading = reading._replace(since_ms=member.confirmed_ms or reading.since_ms)
-        trouble = member.trouble
-        why = "the group's coordinator has not let this member in yet"
-        hint = "" if trouble is None else trouble.hint
-        return reading._replace(state="waiting", why=trouble.cause if trouble else why, hint=hint)
+        why, hint = "the group's coordinator has not let this member in yet", ""
+        if member.trouble is not None:
+            why, hint = member.trouble.cause, member.trouble.hint
+        elif member.is_lapsed(now_ms):
+            why = "the group's coordinator has not confirmed this member for session_timeout_ms"
+            hint = "nothing is handed out until it does; see ringlog cluster status"
+        return reading._replace(state="waiting", why=why, hint=hint)
     if reading.state != "ok":
         return reading
     if out_of_reach is not None:

@@ -36,7 +36,8 @@ def test_each_trouble_in_its_order() -> None:
     assert says(Health("waiting", 5, "no leader", "")) == ("waiting", "no leader")
     world.now_ms += 60_000
     is_lapsed = True
-    assert says() == ("waiting", "the group's coordinator has not let this member in yet")
+    assert says()[0] == "waiting"
+    assert "has not confirmed this member" in says()[1]
     core.member.trouble = Busy("no answer")
     assert says() == ("waiting", "no answer")
     core.member.health, is_lapsed = Told("stuck", "no dead letters", "make room"), False
@@ -48,7 +49,8 @@ def test_each_trouble_in_its_order() -> None:
 
 def test_who_is_not_in_yet_waits() -> None:
     client = GroupWorld().client()
-    assert health_in_group(client.core, OK, 0).state == "waiting"
+    found = health_in_group(client.core, OK, 0)
+    assert (found.state, "has not let this member in" in found.why) == ("waiting", True)
 
 
 def test_a_member_without_a_partition_is_well_and_says_why_it_gets_nothing() -> None:
