@@ -9,6 +9,7 @@ from pathlib import Path
 from ringlog.tools.bench import produce
 from ringlog.tools.bench.contest import Comparison
 from ringlog.tools.bench.plot import Chart, Line
+from ringlog.tools.bench.room import check_room
 
 SIZES = (1, 4, 16, 64, 256, 1024, 4096, 16_384)
 """Records per batch, as far as they fit."""
@@ -21,6 +22,9 @@ def measure(
     folder: Path | None, *, records: int, value_bytes: int, runs: int
 ) -> dict[int, Comparison]:
     """`ringlog bench produce` at each of `SIZES`; `records` a run at most."""
+    sizes = sorted({produce.fitting(size, value_bytes) for size in SIZES})
+    most = max(max(1, min(records // size, BATCHES)) * size for size in sizes)
+    check_room(folder, produce.written_bytes(most, value_bytes, runs))  # not after the small ones
     return {
         size: produce.measure(
             folder,
@@ -29,7 +33,7 @@ def measure(
             batch_records=size,
             runs=runs,
         )
-        for size in sorted({produce.fitting(size, value_bytes) for size in SIZES})
+        for size in sizes
     }
 
 

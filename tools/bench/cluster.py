@@ -12,7 +12,7 @@ from ringlog.tools.bench import raw_cluster
 from ringlog.tools.bench.cluster_processes import make_led_topic, running_cluster
 from ringlog.tools.bench.contest import Comparison, Side, compare
 from ringlog.tools.bench.produce import TOPIC, fitting, raw_rate, send_all
-from ringlog.tools.foreground import temporary_folder
+from ringlog.tools.bench.room import folder_with_room
 
 
 def measure(
@@ -29,8 +29,9 @@ def measure(
     batch_records = fitting(batch_records, value_bytes)
     batches = max(1, records // batch_records)
     count = batches * batch_records
+    data_bytes = 2 * replication_factor * (runs + 1) * count * value_bytes
     with (
-        temporary_folder(folder) as place,
+        folder_with_room(folder, data_bytes) as place,
         running_cluster(place) as cluster,
         raw_cluster.running(place, replicas=replication_factor) as socket,
     ):

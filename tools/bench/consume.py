@@ -15,8 +15,8 @@ from ringlog.client import Admin, AsyncConsumer, BatchProducer, Consumer
 from ringlog.tools.bench import raw_read
 from ringlog.tools.bench.cluster_processes import running_broker
 from ringlog.tools.bench.contest import Comparison, Side, compare
-from ringlog.tools.bench.produce import FLUSH_TIMEOUT_S, TOPIC, fitting
-from ringlog.tools.foreground import temporary_folder
+from ringlog.tools.bench.produce import FLUSH_TIMEOUT_S, TOPIC, check_stored, fitting
+from ringlog.tools.bench.room import folder_with_room
 
 POLL_S = 60.0
 KEYED_TOPIC = "bench-keyed"
@@ -30,7 +30,7 @@ def measure(
     """Read `records` on each side; groups have one member."""
     batch_records = fitting(batch_records, value_bytes)
     with (
-        temporary_folder(folder) as place,
+        folder_with_room(folder, 2 * records * value_bytes) as place,
         running_broker(place) as address,
     ):
         fill(address, TOPIC, value_bytes, records, batch_records)
@@ -75,9 +75,11 @@ def fill(
         admin.create_topic(topic)
     value = b"x" * value_bytes
     with BatchProducer(address, batch_size=batch_records) as producer:
-        for _ in range(records):
-            producer.send(topic, value, key=key, headers=headers)
+        first = last = producer.send(topic, value, key=key, headers=headers)
+        for _ in range(records - 1):
+            last = producer.send(topic, value, key=key, headers=headers)
         producer.flush(FLUSH_TIMEOUT_S)
+        check_stored(first.result(0), last.result(0), records)
 
 
 def segments(folder: Path) -> list[Path]:

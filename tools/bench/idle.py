@@ -14,7 +14,7 @@ import msgspec
 from ringlog.tools.bench.cluster_processes import make_led_topic, running_cluster
 from ringlog.tools.bench.process_usage import Usage, usage_of
 from ringlog.tools.bench.produce import TOPIC
-from ringlog.tools.foreground import temporary_folder
+from ringlog.tools.bench.room import folder_with_room
 
 _log = logging.getLogger(__name__)
 
@@ -47,7 +47,7 @@ def measure(
 ) -> IdleFigures:
     """Start, let it come to rest, and look twice, `seconds` apart."""
     with (
-        temporary_folder(folder) as place,
+        folder_with_room(folder) as place,
         running_cluster(place) as cluster,
     ):
         _log.info("creating %s partitions", f"{partitions:,}")

@@ -29,7 +29,7 @@ from ringlog.tools.bench import raw_loop
 from ringlog.tools.bench.cluster_processes import running_broker
 from ringlog.tools.bench.contest import Comparison, Side, compare
 from ringlog.tools.bench.produce import TOPIC
-from ringlog.tools.foreground import temporary_folder
+from ringlog.tools.bench.room import folder_with_room
 
 TIMEOUT_MS = 60_000
 ACKS_ALL = -1
@@ -45,7 +45,7 @@ def measure(
     batch = encode_batch(values, timestamps=time.time_ns() // 1_000_000)
     records = batches * len(values)
     with (
-        temporary_folder(folder) as place,
+        folder_with_room(folder, 2 * (runs + 1) * batches * len(batch)) as place,
         running_broker(place) as address,
         raw_loop.running(place, flush=flush) as socket,
     ):

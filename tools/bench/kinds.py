@@ -11,14 +11,15 @@ from collections.abc import Iterator
 from functools import partial
 from itertools import cycle, islice
 from pathlib import Path
+from statistics import fmean
 from typing import NamedTuple
 
 from ringlog.client import Admin, BatchProducer
 from ringlog.tools.bench.cluster_processes import running_broker
 from ringlog.tools.bench.consume import read_in_group
 from ringlog.tools.bench.contest import Comparison, Side, compare
-from ringlog.tools.bench.produce import FLUSH_TIMEOUT_S, TOPIC
-from ringlog.tools.foreground import temporary_folder
+from ringlog.tools.bench.produce import FLUSH_TIMEOUT_S, TOPIC, check_stored
+from ringlog.tools.bench.room import folder_with_room
 
 SAMPLE_BYTES = 1 << 20
 """About so much is made of each kind, and sent over and over."""
@@ -50,15 +51,17 @@ def measure(
 ) -> dict[str, Comparison]:
     """All kinds in turns: under "produce" their writing, under "consume" their reading."""
     in_turns = partial(compare, runs=runs, records=records, value_bytes=value_bytes)
+    samples = {name: list(_sample(kind, value_bytes)) for name, kind in KINDS.items()}
+    mean_bytes = sum(fmean(len(row[0]) for row in sample) for sample in samples.values())
     with (
-        temporary_folder(folder) as place,
+        folder_with_room(folder, round((runs + 1) * records * mean_bytes)) as place,
         running_broker(place) as address,
         Admin(address) as admin,
         BatchProducer(address) as producer,
     ):
         writers, readers = [], []
-        for number, (name, kind) in enumerate(KINDS.items()):
-            topic, sample = f"{TOPIC}-{number}", list(_sample(kind, value_bytes))
+        for number, (name, sample) in enumerate(samples.items()):
+            topic = f"{TOPIC}-{number}"
             admin.create_topic(topic)
             writers.append(Side(name, partial(_send_all, producer, topic, sample, records)))
             readers.append(Side(name, partial(read_in_group, address, topic, records)))
@@ -86,6 +89,5 @@ def _send_all(producer: BatchProducer, topic: str, sample: list[_Row], records: 
     kept = [send(topic, value, key=key, headers=headers) for value, key, headers in rows]
     producer.flush(FLUSH_TIMEOUT_S)
     seconds = time.perf_counter() - start
-    for delivery in (kept[0], kept[-1]):
-        delivery.result(0)
+    check_stored(kept[0].result(0), kept[-1].result(0), records)
     return records / seconds

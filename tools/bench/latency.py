@@ -14,8 +14,8 @@ import msgspec
 from ringlog.client import Admin, BatchProducer
 from ringlog.tools.bench import raw_loop
 from ringlog.tools.bench.cluster_processes import running_broker
+from ringlog.tools.bench.room import folder_with_room
 from ringlog.tools.bench.spread import Spread, percentile, ratios, spread
-from ringlog.tools.foreground import temporary_folder
 
 TOPIC = "bench"
 RESULT_TIMEOUT_S = 30
@@ -40,7 +40,7 @@ def measure(folder: Path | None, *, blocks: int) -> LatencyFigures:
     value = b"x" * 100
     rows: list[tuple[float, float, float, float]] = []
     with (
-        temporary_folder(folder) as place,
+        folder_with_room(folder) as place,
         running_broker(place) as address,
         raw_loop.running(place, flush=False) as socket,
     ):

@@ -15,14 +15,15 @@ from pathlib import Path
 
 import msgspec
 
-from ringlog.client import Admin, BatchProducer
+from ringlog.client import Admin, BatchProducer, Delivery
+from ringlog.client.errors import RinglogError
 from ringlog.storage.record_codec import encode_batch
 from ringlog.tools.bench import raw_loop
 from ringlog.tools.bench.cluster_processes import running_broker
 from ringlog.tools.bench.plot import Chart, Line
-from ringlog.tools.bench.produce import FLUSH_TIMEOUT_S, TOPIC
+from ringlog.tools.bench.produce import FLUSH_TIMEOUT_S, TOPIC, check_stored
+from ringlog.tools.bench.room import folder_with_room
 from ringlog.tools.bench.spread import Spread, percentile, spread
-from ringlog.tools.foreground import temporary_folder
 
 _log = logging.getLogger(__name__)
 
@@ -31,6 +32,7 @@ RATES = (100, 1_000, 10_000, 50_000, 100_000, 200_000, 400_000, 800_000)
 
 SHARES = {"p50": 0.5, "p99": 0.99, "p99.9": 0.999}
 TICK_S = 0.001
+WARM_UP_S = 0.2
 
 
 class LoadFigures(msgspec.Struct):
@@ -56,8 +58,9 @@ def measure(folder: Path | None, *, value_bytes: int, seconds: int, runs: int) -
     """Both sides at each of `RATES`, `runs` times in turns for `seconds` each."""
     value = b"x" * value_bytes
     found = []
+    data_bytes = round(2 * sum(RATES) * (WARM_UP_S + runs * seconds) * value_bytes)
     with (
-        temporary_folder(folder) as place,
+        folder_with_room(folder, data_bytes) as place,
         running_broker(place) as address,
         raw_loop.running(place) as socket,
         BatchProducer(address) as producer,
@@ -70,8 +73,8 @@ def measure(folder: Path | None, *, value_bytes: int, seconds: int, runs: int) -
         }
         for rate in RATES:
             _log.info("%s records/s, for %s s in each of %d runs", f"{rate:,}", seconds, runs)
-            for run in sides.values():  # a warm-up
-                run(rate, 0.2)
+            for run in sides.values():
+                run(rate, WARM_UP_S)
             turns = [{side: run(rate, seconds) for side, run in sides.items()} for _ in range(runs)]
             found += [figures(side, rate, [turn[side] for turn in turns]) for side in sides]
     return found
@@ -115,23 +118,34 @@ def due(rate: int, length_s: float) -> Iterator[tuple[float, int]]:
 
 
 def send_at(producer: BatchProducer, value: bytes, rate: int, length_s: float) -> Sent:
-    """Send at `rate`, wait for all."""
+    """Send at `rate`, wait for all. Raises RinglogError: a delivery failed."""
+    first: Delivery | None = None
+    errors: list[RinglogError] = []
     latencies_s: list[float] = []
     send, now = producer.send, time.perf_counter
 
-    def done(due_s: float, _: object) -> None:
+    def done(due_s: float, delivery: Delivery) -> None:
         latencies_s.append(now() - due_s)
+        if (error := delivery.exception()) is not None:
+            errors.append(error)
 
     start_s, records = now(), 0
     for due_s, count in due(rate, length_s):
         if (early_s := due_s - now()) > 0:
             time.sleep(early_s)
-        send(TOPIC, value).add_done_callback(partial(done, due_s))
+        last = send(TOPIC, value)
+        last.add_done_callback(partial(done, due_s))
+        first = first or last
         for _ in range(count - 1):
-            send(TOPIC, value)
+            last = send(TOPIC, value)
         records += count
     producer.flush(FLUSH_TIMEOUT_S)
-    return Sent(records / (now() - start_s), latencies_s)
+    reached = records / (now() - start_s)
+    if errors:
+        raise errors[0]
+    if first is not None:
+        check_stored(first.result(0), last.result(0), records)  # those not timed, too
+    return Sent(reached, latencies_s)
 
 
 def raw_at(socket: raw_loop.Socket, value: bytes, rate: int, length_s: float) -> Sent:

@@ -60,9 +60,8 @@ class Peer:
     async def _produce(self, value: bytes, records: int) -> float:
         publish = self._stream.publish_async
         start = time.perf_counter()
-        for _ in range(records - 1):
-            await publish(SUBJECT, value)
-        await (await publish(SUBJECT, value))
+        for answer in [await publish(SUBJECT, value) for _ in range(records)]:
+            await answer  # each may be a refusal
         await self._stream.publish_async_completed()
         return records / (time.perf_counter() - start)
 

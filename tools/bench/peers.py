@@ -21,7 +21,7 @@ from ringlog.tools.bench.cluster_processes import running_broker
 from ringlog.tools.bench.consume import fill, rate_of, read_in_group, segments
 from ringlog.tools.bench.contest import Comparison, Side, compare
 from ringlog.tools.bench.produce import TOPIC, fitting, raw_rate, send_all
-from ringlog.tools.foreground import temporary_folder
+from ringlog.tools.bench.room import folder_with_room
 
 BATCH_RECORDS = 1024
 
@@ -87,7 +87,7 @@ def measure(folder: Path | None, *, records: int, value_bytes: int, runs: int) -
 def _measure_in(folder: Path | None, batch: list[bytes], batches: int, runs: int) -> Comparison:
     value, records = batch[0], batches * len(batch)
     with (
-        _running(folder) as world,
+        _running(folder, 2 * (runs + 1) * records * len(value)) as world,
         raw_loop.running(world.folder) as socket,
         Admin(world.address) as admin,
         BatchProducer(world.address, batch_size=len(batch)) as producer,
@@ -109,7 +109,7 @@ def _measure_in(folder: Path | None, batch: list[bytes], batches: int, runs: int
 
 def _measure_out(folder: Path | None, batch: list[bytes], batches: int, runs: int) -> Comparison:
     value, records = batch[0], batches * len(batch)
-    with _running(folder) as world:
+    with _running(folder, records * len(value)) as world:
         fill(world.address, TOPIC, len(value), records, len(batch))
         for side in world.sides(lambda peer, count: peer.produce(value, count), records):
             side.run()
@@ -147,9 +147,10 @@ class _World(NamedTuple):
 
 
 @contextmanager
-def _running(folder: Path | None) -> Iterator[_World]:
+def _running(folder: Path | None, data_bytes: int) -> Iterator[_World]:
+    """`data_bytes` are without those of the peers, which may compress theirs."""
     with ExitStack() as stack:
-        place = stack.enter_context(temporary_folder(folder))
+        place = stack.enter_context(folder_with_room(folder, data_bytes))
         address = stack.enter_context(running_broker(place))
         present = [peer for peer in PEERS if peer.NAME not in missing()]
         peers = [(peer, stack.enter_context(peer.running(place))) for peer in present]

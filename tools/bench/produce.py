@@ -13,11 +13,13 @@ from pathlib import Path
 
 from ringlog.client import Admin, AsyncBatchProducer, AsyncDelivery, BatchProducer, Delivery
 from ringlog.client.batch import SLOT_OVERHEAD_BYTES
+from ringlog.client.delivery import RecordMetadata
+from ringlog.client.errors import RinglogError
 from ringlog.client.producer_config import ProducerConfig
 from ringlog.tools.bench import raw_loop
 from ringlog.tools.bench.cluster_processes import running_broker
 from ringlog.tools.bench.contest import Comparison, Side, compare
-from ringlog.tools.foreground import temporary_folder
+from ringlog.tools.bench.room import folder_with_room
 
 TOPIC = "bench"
 FLUSH_TIMEOUT_S = 120
@@ -37,7 +39,7 @@ def measure(
     batches = max(1, records // batch_records)
     count = batches * batch_records
     with (
-        temporary_folder(folder) as place,
+        folder_with_room(folder, written_bytes(count, value_bytes, runs)) as place,
         running_broker(place) as address,
         raw_loop.running(place) as socket,
         BatchProducer(address, batch_size=batch_records) as producer,
@@ -56,6 +58,11 @@ def measure(
             records=count,
             value_bytes=value_bytes,
         )
+
+
+def written_bytes(records: int, value_bytes: int, runs: int) -> int:
+    """The values of `measure`: of three sides, each with a warm-up."""
+    return 3 * (runs + 1) * records * value_bytes
 
 
 def fitting(batch_records: int, value_bytes: int) -> int:
@@ -77,9 +84,20 @@ def send_all(producer: BatchProducer, value: bytes, records: int) -> float:
         keep(send(TOPIC, value))
     producer.flush(FLUSH_TIMEOUT_S)
     seconds = time.perf_counter() - start
-    for delivery in (kept[0], kept[-1]):
-        delivery.result(0)
+    check_stored(kept[0].result(0), kept[-1].result(0), records)
     return records / seconds
+
+
+def check_stored(first: RecordMetadata, last: RecordMetadata, records: int) -> None:
+    """Raise RinglogError unless all that were sent from `first` to `last` are in their partition.
+
+    By offsets: to ask each delivery would add to the processor time that is compared.
+    """
+    if (lost := records - (last.offset - first.offset + 1)) > 0:
+        raise RinglogError(
+            f"{lost:,} of {records:,} records were not stored, so the run does not count",
+            hint="run it again",
+        )
 
 
 def raw_rate(socket: raw_loop.Socket, values: list[bytes], batches: int) -> float:
@@ -107,6 +125,5 @@ async def _send_all(producer: AsyncBatchProducer, value: bytes, records: int) ->
         keep(await send(TOPIC, value))
     await producer.flush(FLUSH_TIMEOUT_S)
     seconds = time.perf_counter() - start
-    for delivery in (kept[0], kept[-1]):
-        await delivery
+    check_stored(await kept[0], await kept[-1], records)
     return records / seconds

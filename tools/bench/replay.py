@@ -15,7 +15,7 @@ from ringlog.tools.bench.cluster_processes import running_broker
 from ringlog.tools.bench.consume import fill, rate_of, segments
 from ringlog.tools.bench.contest import Comparison, Side, compare
 from ringlog.tools.bench.produce import TOPIC, fitting
-from ringlog.tools.foreground import temporary_folder
+from ringlog.tools.bench.room import folder_with_room
 
 
 def measure(
@@ -24,7 +24,7 @@ def measure(
     """Both sides `runs` times in turns."""
     batch_records = fitting(batch_records, value_bytes)
     with (
-        temporary_folder(folder) as place,
+        folder_with_room(folder, records * value_bytes) as place,
         running_broker(place) as address,
     ):
         fill(address, TOPIC, value_bytes, records, batch_records)

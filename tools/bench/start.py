@@ -9,8 +9,6 @@ raw side: the yardstick is a clock.
 
 import logging
 import os
-import shutil
-import tempfile
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -18,16 +16,14 @@ from typing import NamedTuple
 
 import msgspec
 
-from ringlog.broker.config import BrokerConfig
-from ringlog.client import Admin, BatchProducer
-from ringlog.client.errors import RinglogError
+from ringlog.client import Admin, BatchProducer, Delivery
 from ringlog.tools.bench.cluster_processes import needed
 from ringlog.tools.bench.process_usage import open_files_of, usage_of
-from ringlog.tools.bench.produce import TOPIC
+from ringlog.tools.bench.produce import TOPIC, check_stored
 from ringlog.tools.bench.replay import forget
+from ringlog.tools.bench.room import folder_with_room
 from ringlog.tools.bench.spread import Spread, spread
 from ringlog.tools.broker_process import BrokerProcess
-from ringlog.tools.foreground import temporary_folder
 
 _log = logging.getLogger(__name__)
 
@@ -36,9 +32,6 @@ LONGEST_MS = 600_000
 
 RUN_OF_RECORDS = 1000
 """Records for one partition before the next has its turn."""
-
-RECORD_OVERHEAD_BYTES = 24
-"""More than a record without key takes beside its value, its share of batch and index included."""
 
 
 class StartFigures(msgspec.Struct):
@@ -93,14 +86,18 @@ class _Filled:
 
     def send(self, records: int, value: bytes) -> None:
         """Send so many records to each partition, in runs, and wait until they are flushed."""
+        ends: dict[int, list[Delivery]] = {}  # the first and the last of each partition
         with BatchProducer(
             self.broker.address, delivery_timeout_ms=LONGEST_MS, max_block_ms=LONGEST_MS
         ) as producer:
             for begin in range(0, records, RUN_OF_RECORDS):
                 for partition in range(self._partitions):
                     for _ in range(min(RUN_OF_RECORDS, records - begin)):
-                        producer.send(TOPIC, value, partition=partition)
+                        last = producer.send(TOPIC, value, partition=partition)
+                        ends.setdefault(partition, [last, last])[1] = last
             producer.flush(LONGEST_MS / 1000)
+            for first, last in ends.values():
+                check_stored(first.result(0), last.result(0), records)
 
     def restart(self, end: Callable[[], None]) -> "_Restart":
         with needed(self.broker):
@@ -128,8 +125,7 @@ def measure(
     """
     value = os.urandom(value_bytes)
     records = max(1, megabytes * 1_000_000 // (value_bytes * partitions))
-    check_room(folder, records * partitions * (value_bytes + RECORD_OVERHEAD_BYTES))
-    with temporary_folder(folder) as place:
+    with folder_with_room(folder, records * partitions * value_bytes) as place:
         filled = _Filled(place, partitions, cold=cold)
         broker = filled.broker
         try:
@@ -166,19 +162,6 @@ def measure(
         finally:
             broker.kill()
             _log.info("removing the data")
-
-
-def check_room(folder: Path | None, data_bytes: int) -> None:
-    """Raise RinglogError unless so much fits beside what a broker leaves free."""
-    place = folder or Path(tempfile.gettempdir())
-    free_bytes = shutil.disk_usage(place).free
-    wanted_bytes = data_bytes + BrokerConfig().disk_reserve_bytes
-    if free_bytes < wanted_bytes:
-        raise RinglogError(
-            f"{place} has {free_bytes / 1e9:.1f} GB free, and the run needs "
-            f"{wanted_bytes / 1e9:.1f} GB",
-            hint="name another folder (--data-dir), or send less (--megabytes)",
-        )
 
 
 def _seconds(call: Callable[[], None]) -> float:

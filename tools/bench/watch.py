@@ -41,19 +41,32 @@ def given_up_by(end: Callable[[ProcessFailed], object]) -> Iterator[None]:
 @contextmanager
 def watched(name: str, pid: int, log: Path) -> Iterator[None]:
     """Run a block that needs the child process `pid`, which writes to `log`."""
+
+    def until_ended(_left: threading.Event) -> ProcessFailed | None:
+        try:
+            how = os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)  # its owner reaps it
+        except ChildProcessError:  # and has
+            return None
+        assert how is not None
+        return _failure(name, how, log)
+
+    with watching(name, until_ended):
+        yield
+
+
+@contextmanager
+def watching(name: str, wait: Callable[[threading.Event], ProcessFailed | None]) -> Iterator[None]:
+    """Run a block that fails with what `wait` gives, which is told when the block is left."""
     failures: list[ProcessFailed] = []
     ended, left, leaving = threading.Event(), threading.Event(), threading.Lock()
 
     def watch() -> None:
-        try:
-            how = os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)  # its owner reaps it
-        except ChildProcessError:  # and has
+        if (failure := wait(left)) is None:
             return
-        assert how is not None
         with leaving:
             if left.is_set():
                 return
-            failures.append(_failure(name, how, log))
+            failures.append(failure)
             ended.set()
         left.wait(SOON_S)
         with leaving:

@@ -1,10 +1,15 @@
-"""When records fall due under a steady load."""
+"""When records fall due under a steady load, and that each must be stored."""
 
 from itertools import pairwise
+from typing import cast
+from unittest.mock import Mock
 
 import pytest
 
-from ringlog.tools.bench.load import due
+from ringlog.client import BatchProducer, Delivery
+from ringlog.client.errors import RinglogError
+from ringlog.tools.bench.load import due, send_at
+from ringlog.tools.bench.produce import send_all
 
 
 @pytest.mark.parametrize(
@@ -16,3 +21,31 @@ def test_records_fall_due_evenly(rate: int, length_s: float, counts: list[int]) 
     assert [count for _, count in found] == counts
     steps = [later - earlier for (earlier, _), (later, _) in pairwise(found)]
     assert steps == pytest.approx([length_s / len(counts)] * (len(counts) - 1))
+
+
+class _Producer:
+    """Each record is a batch that has ended; one of them badly."""
+
+    def __init__(self, failing: int) -> None:
+        self._failing, self._sent = failing, 0
+
+    def send(self, _topic: str, _value: bytes) -> Delivery:
+        number, self._sent = self._sent, self._sent + 1
+        batch = Mock(done=True, add_callback=lambda call: call())
+        batch.error_of.return_value = (
+            RinglogError("no", hint="") if number == self._failing else None
+        )
+        batch.offset_of.return_value = number - (number > self._failing)
+        return Delivery(batch, 0)
+
+    def flush(self, _timeout: float) -> None:
+        pass
+
+
+@pytest.mark.parametrize("failing", range(6))
+def test_a_failed_delivery_fails_the_run_timed_or_not(failing: int) -> None:
+    with pytest.raises(RinglogError):
+        send_at(cast("BatchProducer", _Producer(failing)), b"", 2000, 0.003)
+    with pytest.raises(RinglogError):
+        send_all(cast("BatchProducer", _Producer(failing)), b"", 6)
+    assert len(send_at(cast("BatchProducer", _Producer(6)), b"", 2000, 0.003).latencies_s) == 3

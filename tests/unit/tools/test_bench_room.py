@@ -1,0 +1,53 @@
+"""A benchmark on a disk that is too small, or fills."""
+
+import shutil
+import threading
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from click.testing import CliRunner
+
+from ringlog.client.errors import RinglogError
+from ringlog.tools.bench import room
+from ringlog.tools.bench.watch import given_up_by
+from ringlog.tools.cli.bench import command
+from ringlog.tools.failed_process import ProcessFailed
+
+
+@pytest.fixture
+def disk(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    usage = SimpleNamespace(free=room.KEPT_BYTES + 1000)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
+    return usage
+
+
+@pytest.mark.parametrize("name", sorted(command.commands))
+def test_every_benchmark_is_refused_before_it_writes(
+    name: str, disk: SimpleNamespace, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delattr(room, "temporary_folder")
+    if name in {"idle", "latency"}:  # they write next to nothing
+        disk.free = room.KEPT_BYTES - 1
+    error = CliRunner().invoke(command.commands[name], ["--data-dir", str(tmp_path)]).exception
+    assert isinstance(error, RinglogError)
+    assert f"{tmp_path} has 541 MB free, and the run needs at least" in error.cause
+    assert "--data-dir" in error.hint
+
+
+def test_a_run_that_just_fits_ends_when_the_disk_fills(
+    disk: SimpleNamespace, tmp_path: Path
+) -> None:
+    given_up = threading.Event()
+
+    def run() -> None:
+        with given_up_by(lambda _: given_up.set()), room.folder_with_room(tmp_path, 1000):
+            disk.free -= 1001
+            given_up.wait(10)
+            raise AssertionError("what came of it")
+
+    with pytest.raises(ProcessFailed, match=f"{tmp_path} has filled") as failure:
+        run()
+    assert given_up.is_set()
+    assert "--data-dir" in failure.value.hint
+    assert not list(tmp_path.iterdir())
