@@ -120,6 +120,7 @@ def due(rate: int, length_s: float) -> Iterator[tuple[float, int]]:
 def send_at(producer: BatchProducer, value: bytes, rate: int, length_s: float) -> Sent:
     """Send at `rate`, wait for all. Raises RinglogError: a delivery failed."""
     first: Delivery | None = None
+    last: Delivery | None = None
     errors: list[RinglogError] = []
     latencies_s: list[float] = []
     send, now = producer.send, time.perf_counter
@@ -143,7 +144,7 @@ def send_at(producer: BatchProducer, value: bytes, rate: int, length_s: float) -
     reached = records / (now() - start_s)
     if errors:
         raise errors[0]
-    if first is not None:
+    if first is not None and last is not None:
         check_stored(first.result(0), last.result(0), records)  # those not timed, too
     return Sent(reached, latencies_s)
 
