@@ -37,7 +37,8 @@ def test_a_process_that_is_killed_is_named(
     tmp_path: Path, typed: str, word: str, name: str
 ) -> None:
     shell = environment(TMPDIR=str(tmp_path))
-    with running("bench", typed, "--records", "1", "--runs", "1000000", shell=shell) as bench:
+    endless = "--records", "1", "--runs", "1000000", "--value-bytes", "0"  # any disk has room
+    with running("bench", typed, *endless, shell=shell) as bench:
         try:
             until_so(lambda: any(tmp_path.glob("*/raw*.log")), "the last of them serves")
             started = children_of(bench.pid)
