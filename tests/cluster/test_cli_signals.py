@@ -74,8 +74,8 @@ def by_somebody_who_insists(program: "subprocess.Popen[bytes]") -> None:
 def test_a_benchmark_leaves_neither_processes_nor_data(
     end: Callable[["subprocess.Popen[bytes]"], None], code: int, tmp_path: Path
 ) -> None:
-    program = started("bench", "produce", "--records", "1024", "--runs", "1000000",
-                      "--data-dir", tmp_path)  # fmt: skip
+    program = started("bench", "produce", "--records", "1024", "--value-bytes", "0",
+                      "--runs", "1000000", "--data-dir", tmp_path)  # fmt: skip
     until(lambda: list(tmp_path.glob("*/raw.log")))  # of the yardstick's process: the last to begin
     assert processes_at(tmp_path)
     end(program)
