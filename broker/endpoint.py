@@ -15,6 +15,7 @@ import ipaddress
 import re
 from typing import NamedTuple
 
+from ringlog.client.config import lacks_interface
 from ringlog.client.errors import RinglogError
 
 LONGEST_HOST = 253
@@ -95,7 +96,7 @@ def _check_ipv6(host: str, text: str) -> None:
         ip = ipaddress.IPv6Address(host)
     except ValueError as error:
         raise ValueError(f"{text!r}: the brackets hold no IPv6 address") from error
-    if ip.is_link_local and not ip.scope_id and not ip.ipv4_mapped:
+    if lacks_interface(ip):
         raise ValueError(f"{text!r}: a link-local address needs an interface, as in [{ip}%eth0]")
 
 

@@ -206,7 +206,7 @@ def parse_address(text: str, origin: str = "address") -> str:
         if not _is_ipv6(host[1:-1]):
             raise _bad(origin, text, "the brackets hold no IPv6 address", "")
         ip = ipaddress.IPv6Address(host[1:-1])
-        if ip.is_link_local and not ip.scope_id and not ip.ipv4_mapped:
+        if lacks_interface(ip):
             hint = f"name it, as in [{ip}%eth0]:{port}"
             raise _bad(origin, text, "a link-local one needs an interface", hint)
         return f"[{ip}]:{int(port)}"  # not in lower case: an interface may have capitals
@@ -231,6 +231,11 @@ def _is_coroutine_function(function: object) -> bool:
         function = function.func
     code = getattr(function, "__code__", None) or getattr(type(function).__call__, "__code__", None)
     return isinstance(code, CodeType) and bool(code.co_flags & inspect.CO_COROUTINE)
+
+
+def lacks_interface(ip: ipaddress.IPv6Address) -> bool:
+    """Whether it is link-local and names no interface, without which it leads nowhere."""
+    return ip.is_link_local and not ip.scope_id and not ip.ipv4_mapped
 
 
 def _is_ipv6(text: str) -> bool:

@@ -115,13 +115,16 @@ class Fetcher:
         self.kept = Kept()
         self.finished = 0
         """How many chunks were handed out to their end."""
-        self.asked_bytes = 0
-        """What the answers on their way may bring."""
         self._batch_bytes = 0
         """Size of a batch that came lately."""
         self._fetches: dict[int, Outgoing] = {}
         """Those on their way, by `id`."""
         self.turns = Turns(self.slots.values())
+
+    @property
+    def asked_bytes(self) -> int:
+        """What the answers on their way may bring."""
+        return sum(request.max_bytes for request in self._fetches.values())
 
     # -- Commands ------------------------------------------------------------------------
 
@@ -271,7 +274,6 @@ class Fetcher:
             for leader, sizes in self._room_for(leaders).grant().items()
             for part in in_requests(sizes)
         ]
-        self.asked_bytes += sum(request.max_bytes for request in due)
         self._fetches.update((id(request), request) for request in due)
         return due
 
@@ -331,7 +333,6 @@ class Fetcher:
 
     def on_answer(self, request: Outgoing, answer: Answer, now_ms: int) -> None:
         """Take in what became of a request, which then is no longer under way."""
-        self.asked_bytes -= request.max_bytes
         self._fetches.pop(id(request), None)
         body, error = answer.body, answer.error
         rows: list[FetchResult] | list[ListOffsetsResult] = []

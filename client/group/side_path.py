@@ -60,7 +60,7 @@ class SidePath(MainPath):
         """What had failed when this owner began; ascending offsets."""
         self._opens_until = 0
         """End of what it has to begin with (SPA3)."""
-        self.harmless: set[int] = set()
+        self._harmless: set[int] = set()
         """Careful records that have failed in a lot, and not killed this process."""
 
     @property
@@ -186,13 +186,13 @@ class SidePath(MainPath):
 
     def is_lot(self, offset: int) -> bool:
         """Whether a record that comes again does so alone (`client.group.alone`, AL6)."""
-        return offset < self.careful_until and offset not in self.harmless
+        return offset < self.careful_until and offset not in self._harmless
 
     def _note_harmless(self, failed: Iterable[Failure]) -> None:
         """These verdicts are stored."""
         for one in failed if self.lot else ():
             if one.kind in {NACK, ACK_TIMEOUT}:
-                self.harmless.update(at for at in range(one.start, one.end) if at in self.lot)
+                self._harmless.update(at for at in range(one.start, one.end) if at in self.lot)
 
     def take_due(self, now_ms: int) -> list[Due]:
         """The same, to be read: each is told once. What is to be a lot stays."""

@@ -313,14 +313,20 @@ def test_what_fails_in_lots_comes_again_together_while_the_search_goes_on() -> N
     assert any((18, 1) in poll for poll in polls[first:])
 
 
-def test_a_long_line_of_one_key_comes_in_whole_lots() -> None:
+def keyed_behind_a_crash(records: int, *, keys: int, lot: int) -> tuple[GroupWorld, Client]:
     world = GroupWorld(retry_order="key")
-    world.leader.keys = 1
-    world.append(200)
+    world.leader.keys = keys
+    world.append(records)
     ledger = world.coordinator.ledger()
-    ledger.committed, ledger.careful_until, ledger.lot = 0, 200, 50
+    ledger.committed, ledger.careful_until, ledger.lot = 0, records, lot
     client = world.client()
     client.join()
+    return world, client
+
+
+def test_a_long_line_of_one_key_comes_in_whole_lots() -> None:
+    world, client = keyed_behind_a_crash(200, keys=1, lot=50)
+    ledger = world.coordinator.ledger()
     client.fail(client.take(1)[0], delay_ms=1_000)
     seen = []
     for _ in range(100):
@@ -333,13 +339,8 @@ def test_a_long_line_of_one_key_comes_in_whole_lots() -> None:
 
 
 def test_short_lines_of_many_keys_come_in_whole_lots_too() -> None:
-    world = GroupWorld(retry_order="key")
-    world.leader.keys = 20
-    world.append(40)
+    world, client = keyed_behind_a_crash(40, keys=20, lot=20)
     ledger = world.coordinator.ledger()
-    ledger.committed, ledger.careful_until, ledger.lot = 0, 40, 20
-    client = world.client()
-    client.join()
     for record in client.take():
         client.fail(record, delay_ms=1_000)
     seen: list[int] = []
