@@ -4,8 +4,8 @@ Owns the life of one request. Must not know who asks: coordinators of consumer g
 
 Invariants:
     HE1 What is told of a partition is of this broker's own time as its leader.
-    HE2 A wait ends at its deadline, at a change of a high watermark, or because a partition went
-        away. A log start that moves is told with the next answer.
+    HE2 A wait ends at its deadline, at a change of a high watermark or a log start, or because a
+        partition went away.
     HE3 A wait takes the place of a waiting fetch, and is refused where that would be.
     HE4 Ends of another epoch than the one that is known are told at once, equal ones too, and with
         the places where epochs begin: they may be of other records.
@@ -114,7 +114,7 @@ class _Watch:
         return _Found(changed, watched)
 
     def wake(self) -> None:
-        """A high watermark moved, or a partition has gone."""
+        """An end moved, or a partition has gone."""
         self._entry = None
         self.look()
 

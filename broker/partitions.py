@@ -323,8 +323,9 @@ class Partitions:
                 reader.wake()
 
     def on_log_start(self, partition: Partition, log_start: Offset, *, cause: str) -> None:
-        """Tell operators, unless it is the broker's own housekeeping."""
+        """Tell who waits there, and operators, unless it is the broker's own housekeeping."""
         if not partition.key.topic.startswith(INTERNAL_PREFIX):
+            self._wake_readers(partition)
             self.news.log_start_moved(partition.key, log_start, cause=cause)
 
     def on_disk_full(self, partition: Partition, error: Exception) -> None:

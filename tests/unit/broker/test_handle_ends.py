@@ -47,14 +47,13 @@ def test_a_change_ends_the_wait() -> None:
     assert changed(reply) == [(0, 0, 1)]
 
 
-def test_a_wait_ends_at_its_deadline_and_tells_a_log_start_that_moved_meanwhile() -> None:
+def test_a_wait_ends_when_the_log_start_moves_and_at_its_deadline() -> None:
     bench = Bench()
     bench.create("a")
     bench.produce(encode_batch([b"1", b"2"]), topic="a")
     reply = watch(bench, ("a", 0, 2))
     body = m.DeleteRecordsRequest("a", b"", 0, 1, 1_000)
     bench.ask(m.ApiKey.DELETE_RECORDS, body, m.DeleteRecordsResponse)
-    bench.advance(5_000)
     assert changed(reply) == [(0, 1, 2)]
     idle = watch(bench, ("a", 1, 2), wait_ms=10)
     bench.advance(10)
