@@ -34,7 +34,15 @@ from ringlog.client.requests import AtLeader, Request, Route
 from ringlog.client.runtime import check_runtime
 from ringlog.client.session import Session
 from ringlog.client.traffic import Transit
-from ringlog.client.wires import HEARTBEAT_MS, SILENT, SILENT_MS, Wire, WireMaker
+from ringlog.client.wires import (
+    HEARTBEAT_MS,
+    HUNG_UP,
+    SILENT,
+    SILENT_MS,
+    TURNED_AWAY,
+    Wire,
+    WireMaker,
+)
 from ringlog.storage.types import Buffer
 
 log = logging.getLogger("ringlog.client")
@@ -233,8 +241,10 @@ class Engine:
         for reason in wire.ends():
             self._receive(address, wire, now_ms)
             if self._wires.get(address) is wire:
+                # A full broker hangs up amid zmq's handshake or just behind it, as chance has it.
+                is_turned_away = reason == HUNG_UP and wire in self._ungreeted
                 self._drop(address)
-                self.session.on_closed(address, reason, now_ms)
+                self.session.on_closed(address, TURNED_AWAY if is_turned_away else reason, now_ms)
             return
 
     def _end_silent(self, now_ms: int) -> None:

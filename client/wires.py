@@ -43,6 +43,8 @@ NEVER_MS = (1 << 30) - 1
 HEARTBEAT_MS = 5_000
 SILENT_MS = 15_000
 SILENT = f"the connection ended: nothing came on it for {SILENT_MS // 1_000} s"
+HUNG_UP = "the connection ended: the other side closed it"
+TURNED_AWAY = f"{ACCEPTS}, but is no ringlog broker, or has as many as it may (max_connections)"
 
 _RESET = struct.pack("ii", 1, 0)
 """SO_LINGER with which the kernel forgets what it has not sent."""
@@ -50,10 +52,8 @@ _EVENT = struct.Struct("=HI")
 """Of a monitor: its number and its value."""
 
 _FAILED_EVENTS: dict[int, str] = {
-    zmq.EVENT_DISCONNECTED: "the connection ended: the other side closed it",
-    zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL: (
-        f"{ACCEPTS}, but is no ringlog broker, or has as many as it may (max_connections)"
-    ),
+    zmq.EVENT_DISCONNECTED: HUNG_UP,
+    zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL: TURNED_AWAY,
     zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL: f"{ACCEPTS}, but is no ringlog broker",
     zmq.EVENT_HANDSHAKE_FAILED_AUTH: "refuses this client (authentication)",
     zmq.EVENT_CLOSED: "the connection was closed",

@@ -13,7 +13,7 @@ from ringlog.client.engine import MESSAGES_PER_ROUND, Engine, closed_error
 from ringlog.client.errors import ClientClosed, NoBrokerReachable, RinglogError
 from ringlog.client.messages import ApiKey, InitProducerIdRequest
 from ringlog.client.requests import ANY_BROKER, Answer, Request
-from ringlog.client.wires import Wire, WireMaker
+from ringlog.client.wires import HUNG_UP, Wire, WireMaker
 from ringlog.storage.types import Buffer
 
 
@@ -161,6 +161,20 @@ def test_what_came_before_the_end_of_a_connection_counts() -> None:
     assert (engine.wire.waiting, engine.wire.closed, engine.watched) == (0, [0], [])
     engine._settle(1)
     assert engine.session.next_deadline_ms() is not None, "it is dialled again after a pause"
+
+
+@pytest.mark.parametrize("greets", [False, True])
+def test_who_hangs_up_before_it_greets_may_be_full(
+    monkeypatch: pytest.MonkeyPatch, *, greets: bool
+) -> None:
+    """Whether zmq's handshake ends before a full broker hangs up is chance."""
+    engine = StillEngine()
+    engine.ask()
+    engine.open()
+    monkeypatch.setattr(engine.session, "is_ready", lambda _: greets)
+    engine.wire.waiting, engine.wire.reasons = int(greets), [HUNG_UP]
+    engine._look_for_end("a:1", engine.watched[0], 0)
+    assert ("max_connections" in str(engine.session.out_of_reach)) != greets
 
 
 def test_the_end_answers_what_is_open_and_lets_what_was_sent_leave() -> None:
