@@ -46,7 +46,14 @@ from ringlog.client.errors import (
     UnknownTopic,
 )
 from ringlog.client.group_messages import GROUPS_TOPIC
-from ringlog.storage.errors import DamagedLog, GivenUp, LogDirFailed, RemovedFile, UnprovenLog
+from ringlog.storage.errors import (
+    AccessRefused,
+    DamagedLog,
+    GivenUp,
+    LogDirFailed,
+    RemovedFile,
+    UnprovenLog,
+)
 from ringlog.storage.types import Offset, TopicPartition
 
 LOOK_MS = 200
@@ -289,7 +296,9 @@ class DamagedLogs:
         key, closed = partition.key, partition.log.closed_segment(error.first_offset)
 
         def done(_none: None, failure: Exception | None) -> None:
-            if isinstance(failure, LogDirFailed):
+            if isinstance(failure, AccessRefused):
+                _log.error("partition %s: %s; %s", key, failure, failure.hint)
+            elif isinstance(failure, LogDirFailed):
                 self._shell.fatal(failure)
             elif failure is not None:
                 _log.error("partition %s: it could not be put back: %s", key, failure)

@@ -13,18 +13,23 @@ Invariants:
         has what is missing; that nobody has it is said only when every replica has answered, but
         for one in a data directory that its broker has no more.
     MN3 One segment of a partition at a time. Each call of `mend` is answered once, later.
+    MN4 A file that cannot be opened, as with a directory in its place, stays lost until it can. A
+        write or flush that has failed stops the broker.
 """
 
 import contextlib
+import logging
 from collections import deque
 from collections.abc import Callable
 from functools import partial
 
 from ringlog.broker.error_codes import DAMAGE
+from ringlog.broker.log_limits import LimitedLog
 from ringlog.broker.partition import Partition
 from ringlog.broker.shell import Shell, Timer
 from ringlog.replication.raft_messages import AboutBatches, BadMessage, Held, Payload, Wanted
 from ringlog.storage.errors import (
+    AccessRefused,
     DamagedLog,
     DiskFull,
     FileMissing,
@@ -41,6 +46,8 @@ PATIENCE_MS = 3_000
 OnMended = Callable[[int | None, Offset | None], None]
 """Gets how many bytes were lost; None: they still are. Then the first offset that no replica has;
 None: one that did not answer may have it."""
+
+_log = logging.getLogger(__name__)
 
 
 class _Task:
@@ -69,6 +76,7 @@ class Mender:
         self._on_damage = on_damage
         self.is_replaced: Callable[[TopicPartition, str], bool] = lambda _key, _directory: False
         """Whether who had a replica in a directory has another one (`broker.cluster` sets it)."""
+        self._limited = LimitedLog(_log, burst=1, interval_ms=60_000)
         self._tasks: dict[Partition, _Task] = {}
         self._proven: dict[TopicPartition, tuple[str, Offset]] = {}
         """Who was given batches of a segment that had been compared, and where they ended."""
@@ -114,6 +122,11 @@ class Mender:
         def done(_none: None, error: Exception | None) -> None:
             mending = task.mending
             if isinstance(error, DiskFull | FileMissing) or partition.closed_by is not None:
+                self._end(partition, None)
+            elif isinstance(error, AccessRefused):
+                text, now_ms = "partition %s is not mended: %s; %s", self._shell.monotonic_ms()
+                told = partition.key, error, error.hint
+                self._limited.log("files in the way", logging.ERROR, now_ms, text, *told)
                 self._end(partition, None)
             elif isinstance(error, StorageError):
                 self._shell.fatal(error)

@@ -235,6 +235,7 @@ class Descriptors:
             with handle.flush_lock, seam_errors("writing", path):
                 if has_name(fd, handle.path):
                     return
+                _refuse_directory(handle.path)  # before the copy, which may be large
                 flags = OPEN_FLAGS | os.O_CREAT | os.O_TRUNC
                 # An eviction takes locks that come before this one (FD5).
                 copy = self.with_room(lambda: os.open(path, flags, 0o600), evict=False)
@@ -359,6 +360,17 @@ def has_name(fd: int, path: str) -> bool:
             return os.path.samestat(os.lstat(path), os.fstat(fd))
         except FileNotFoundError:
             return False
+
+
+def _refuse_directory(path: str) -> None:
+    """No file can take its name. The hint is no restart: that loses what is only open (FD6)."""
+    with contextlib.suppress(FileNotFoundError):
+        if stat.S_ISDIR(os.lstat(path).st_mode):
+            raise AccessRefused(
+                f"{path} is a directory, and the file of that name cannot be put back",
+                hint="move that directory away, and let the broker run until its log says that the "
+                "file is there again; ringlog cluster compare TOPIC hastens that",
+            )
 
 
 def close_fd(fd: int) -> None:

@@ -104,6 +104,7 @@ class File(Protocol):
         Raises:
             DiskFull: no space for the copy that this takes.
             FileMissing: it is not open any more, and gone.
+            AccessRefused: a directory has its name; nothing was written.
             LogDirFailed: any other failure.
         """
 

@@ -29,6 +29,7 @@ from crc32c import crc32c
 
 from ringlog.storage.batch_scan import BrokenChain, check_at, scan_batches
 from ringlog.storage.errors import (
+    AccessRefused,
     CorruptBatch,
     DiskFull,
     FileMissing,
@@ -100,6 +101,7 @@ class SegmentMending:
 
         Raises:
             LogDirFailed, DiskFull: a write or flush failed.
+            AccessRefused: a file is none, or may not be opened; no write has failed.
         """
         is_stale = self._closed.is_stale
         self.has_taken = False
@@ -256,8 +258,11 @@ class SegmentMending:
             return
         try:
             self._write_into(self._closed.segment.file(self._closed.place))
-        except LogDirFailed:
-            self._write_anew()
+        except LogDirFailed as failure:
+            try:
+                self._write_anew()
+            except AccessRefused as refusal:
+                raise failure from refusal  # it would pass for "nothing was written"
         self.mended_bytes += sum(map(len, self._patches.values()))
         self._patches.clear()
 

@@ -8,7 +8,7 @@ import pytest
 from ringlog.broker.damaged_logs import LOST_LOOK_MS
 from ringlog.client.errors import PartitionDamaged
 from ringlog.storage.durable_marks import DurableMarks
-from ringlog.storage.errors import DamagedLog, RemovedFile
+from ringlog.storage.errors import AccessRefused, DamagedLog, RemovedFile
 from ringlog.storage.record_codec import encode_batch
 from ringlog.storage.repair import apply_repair, plan_repair
 from ringlog.storage.scrub import SegmentCheck
@@ -196,3 +196,32 @@ def test_operators_hear_of_a_removed_file_though_it_is_put_back(
     assert len(partitions.damage_notes.rows()) == 1
     assert segment_name(SECOND) in caplog.text
     assert "there again" in caplog.text
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_a_directory_in_the_place_of_a_file_stops_no_broker(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, *, is_damaged: bool
+) -> None:
+    """Met by a check, or when damage of that segment is mended."""
+    brokers = Brokers()
+    closed = brokers.part_of(1).log.closed_segment(Offset(0))
+    assert closed is not None
+
+    def refuse(_file: SimulatedFile) -> None:
+        raise AccessRefused("the path is a directory", hint="move it away")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(SimulatedFile, "has_name", lambda _file: False)
+        patch.setattr(SimulatedFile, "put_back", refuse)
+        if is_damaged:
+            brokers.bench(1).disk.damage(FIRST, 5_000, b"damage")
+        else:
+            with pytest.raises(RemovedFile) as met:
+                SegmentCheck(closed).run()
+            brokers.bench(1).core.partitions.damage(brokers.part_of(1), met.value)
+        assert brokers.serves(1) != is_damaged
+        brokers.advance(20_000)
+    assert 0 < caplog.text.count("the path is a directory; move it away") < 3
+    brokers.advance(5_000)
+    assert brokers.serves(1)
+    assert brokers.renewed(1) == 0

@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 
 from ringlog.storage.crash_images import PAGE_BYTES, CrashMode
-from ringlog.storage.errors import DamagedLog, DiskFull
+from ringlog.storage.errors import AccessRefused, DamagedLog, DiskFull, LogDirFailed
 from ringlog.storage.log_config import LogConfig
 from ringlog.storage.mending import NEW_SEGMENT_NAME, SegmentMending
 from ringlog.storage.record_batch import iter_batches
@@ -234,6 +234,17 @@ def test_without_room_for_another_file_none_is_left() -> None:
         mend(harness, whole)
     assert directory.names() == before
     assert mend(harness, whole).is_whole
+
+
+def test_a_failed_flush_stays_one_where_another_file_cannot_be_opened() -> None:
+    harness = paged()
+    whole = content(harness)
+    harness.disk.damage(FIRST, 70, b"damage")
+    harness.disk.fail(Call.SYNC, name=FIRST)
+    harness.disk.directory().subdirectory(NAME).make_directory(NEW_SEGMENT_NAME)
+    with pytest.raises(LogDirFailed) as failure:
+        mend(harness, whole)
+    assert not isinstance(failure.value, AccessRefused)
 
 
 def test_another_file_does_not_take_a_name_that_was_given_up_meanwhile() -> None:

@@ -14,6 +14,7 @@ import pytest
 
 from ringlog.storage import real_files
 from ringlog.storage.errors import (
+    AccessRefused,
     DirectoryInUse,
     DiskFull,
     FileMissing,
@@ -470,3 +471,18 @@ def test_what_nobody_asked_for_leaves_the_page_cache_as_it_was(
     monkeypatch.setattr(real_files, "_preadv2", fail_with(errno.EAGAIN))
     assert file.pread_once(4, 1) == b"bcde"
     assert dropped == [(1, 4)]
+
+
+def test_nothing_is_written_where_a_directory_has_the_name_of_a_file(
+    root: RealDirectory, tmp_path: Path
+) -> None:
+    file, path = root.open("a", create=True), tmp_path / "data" / "a"
+    path.unlink()
+    path.mkdir()
+    with pytest.raises(AccessRefused, match=f"{path} is a directory") as refusal:
+        file.put_back()
+    assert "move that directory away, and let the broker run" in refusal.value.hint
+    assert root.names() == ["a"]
+    path.rmdir()
+    file.put_back()
+    assert file.has_name()
