@@ -5,6 +5,7 @@ not know threads or requests.
 
 Invariants:
     GH1 What somebody has to act on is told before what passes by itself.
+    GH2 A late heartbeat is told: who fetches nothing has no other sign of a frozen broker.
 """
 
 from ringlog.client.errors import RinglogError
@@ -12,8 +13,9 @@ from ringlog.client.fetch_slot import Slot
 from ringlog.client.group.core import GroupCore
 from ringlog.client.group.holding import Holding
 from ringlog.client.group.member import Health as Told
-from ringlog.client.group.member import MemberState
+from ringlog.client.group.member import Member, MemberState
 from ringlog.client.health import Health
+from ringlog.client.requests import PATIENCE_MS
 
 _LEFT_OUT = Told(
     "ok",
@@ -61,7 +63,17 @@ def health_in_group(
         return reading
     if out_of_reach is not None:
         return reading._replace(state="waiting", why=out_of_reach.cause, hint=out_of_reach.hint)
-    return _health_of_held(core, reading, now_ms)
+    return _silence_of(member, reading, now_ms) or _health_of_held(core, reading, now_ms)
+
+
+def _silence_of(member: Member, reading: Health, now_ms: int) -> Health | None:
+    """GH2. Both the heartbeat that was answered last and the next may be held back."""
+    confirmed_ms = member.confirmed_ms
+    if confirmed_ms is None or now_ms <= confirmed_ms + 2 * member.wait_ms + PATIENCE_MS:
+        return None
+    why = "no answer from the group's coordinator"
+    hint = "it is asked again until it answers, or another broker leads"
+    return reading._replace(state="waiting", since_ms=confirmed_ms, why=why, hint=hint)
 
 
 def _health_of_held(core: GroupCore, reading: Health, now_ms: int) -> Health:

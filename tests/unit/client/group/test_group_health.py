@@ -5,6 +5,7 @@ from ringlog.client.group.group_health import health_in_group, side_slots
 from ringlog.client.group.listing import Listing
 from ringlog.client.group.member import Health as Told
 from ringlog.client.health import Health
+from ringlog.client.requests import PATIENCE_MS
 from tests.unit.client.group.group_world import ZERO, GroupWorld, joined
 
 OK = Health("ok", 5, "", "")
@@ -45,6 +46,21 @@ def test_each_trouble_in_its_order() -> None:
     core.member.failure = InvalidGroup("bad name")
     assert says() == ("stuck", "bad name")
     assert says(Health("stuck", 5, "damaged", "")) == ("stuck", "damaged")
+
+
+def test_a_silent_coordinator_is_told_long_before_the_session_lapses() -> None:
+    """Who fetches nothing, as in mode `shared` without records, has no late fetch to go by."""
+    _world, client = joined(3)
+    member = client.core.member
+    assert member.confirmed_ms is not None
+    # The heartbeat that was answered was held back, and so is the next.
+    due_ms = member.confirmed_ms + 2 * member.wait_ms
+    assert health_in_group(client.core, OK, due_ms + PATIENCE_MS) == OK
+    late_ms = due_ms + PATIENCE_MS + 1
+    assert not member.is_lapsed(late_ms)
+    found = health_in_group(client.core, OK, late_ms)
+    assert (found.state, found.why) == ("waiting", "no answer from the group's coordinator")
+    assert found.since_ms == member.confirmed_ms
 
 
 def test_who_is_not_in_yet_waits() -> None:
