@@ -155,7 +155,9 @@ def _uses(source: Source) -> Iterator[tuple[int, str]]:
 
 def layer_violations(source: Source) -> list[str]:
     """Imports that point upward or sideways."""
-    allowed = MAY_IMPORT.get(source.folder, set())
+    # The import root loads nothing; only `python -m ringlog` runs that file.
+    folder = "tools" if source.path == "ringlog/__main__.py" else source.folder
+    allowed = MAY_IMPORT.get(folder, set())
     found = []
     for line, name in _imports(source):
         parts = name.split(".")

@@ -42,13 +42,13 @@ def build_wheel(source: Path, target: Path) -> set[str]:
 
 
 def expected_in_wheel() -> set[str]:
-    """Python files of the six folders below ringlog/, and the two files of the import root."""
+    """Python files of the six folders below ringlog/, and the files of the import root."""
     modules = {
         f"ringlog/{name}"
         for name in files()
         if name.split("/")[0] in LINKS and name.endswith(".py") and "/stubs/" not in name
     }
-    return modules | {"ringlog/__init__.py", "ringlog/py.typed"}
+    return modules | {"ringlog/__init__.py", "ringlog/__main__.py", "ringlog/py.typed"}
 
 
 def test_the_links_are_relative_and_in_git() -> None:
@@ -113,6 +113,12 @@ def test_a_clone_without_symbolic_links_is_refused_with_a_clear_word(tmp_path: P
     )
     assert script.returncode == 1
     assert "without symbolic links" in script.stderr
+
+
+def test_the_package_runs_as_the_command_with_its_exit_code() -> None:
+    ended = run_python("-m", "ringlog", "nothing", cwd=ROOT)
+    assert ended.returncode == 2
+    assert ended.stderr.startswith("Usage: ringlog ")
 
 
 PROBE = """
