@@ -92,6 +92,7 @@ class DeadLetterCalls(GroupAdminCalls):
         on_progress: Callable[[int, int], object] | None,
     ) -> Steps[RedriveResult]:
         """See `Admin.redrive`."""
+        _refuse_text(match)
         check_functions(match=match, on_progress=on_progress)
         if rate is not None and (isinstance(rate, bool) or not 1e-9 < rate < 1e9):
             raise InvalidArgument(f"rate is {rate!r}", hint="give records a second, 1e-9 to 1e9")
@@ -305,4 +306,13 @@ def _tell_of_parking(topic: str, group: GroupInfo) -> None:
             group.group_id,
             count,
             group.group_id,
+        )
+
+
+def _refuse_text(match: object) -> None:
+    """`ringlog dlq redrive --match` takes one, so people try that here."""
+    if isinstance(match, str):
+        raise InvalidArgument(
+            f"match is {match!r}, not a function",
+            hint=f"it gets each DeadLetter: match=lambda letter: {match!r} in letter.reason",
         )

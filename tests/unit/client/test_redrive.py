@@ -279,6 +279,12 @@ def test_a_rate_that_cannot_be_kept_is_refused(rate: float) -> None:
         redrive(Desk(), rate=rate)
 
 
+def test_who_gives_a_text_to_match_is_shown_the_function() -> None:
+    with pytest.raises(InvalidArgument, match="match is 'timeout'") as refusal:
+        redrive(Desk(), match="timeout")
+    assert "match=lambda letter: 'timeout' in letter.reason" in refusal.value.hint
+
+
 def test_a_rate_is_kept_evenly() -> None:
     desk = Desk()
     parked(desk, 8)
