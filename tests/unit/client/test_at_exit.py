@@ -5,11 +5,13 @@ import sys
 import threading
 import weakref
 from pathlib import Path
+from typing import cast
 from unittest import mock
 
 import pytest
 
-from ringlog.client import at_exit
+from ringlog.client import AsyncBatchProducer, AsyncConsumer, BatchProducer, Consumer, at_exit
+from ringlog.client.aio.client import AsyncClient
 from ringlog.client.errors import DeadlineExceeded
 
 PATIENCE_S = 30
@@ -222,3 +224,19 @@ def test_a_child_ends_as_it_was_started_whatever_start_method_it_sets(
     program.write_text(MISLEADING)
     said = subprocess.check_output([sys.executable, program, method], text=True, timeout=PATIENCE_S)
     assert said.split() == expected.split()
+
+
+@pytest.mark.parametrize(
+    "kind", [Consumer, BatchProducer, AsyncConsumer, AsyncBatchProducer, AsyncClient]
+)
+def test_who_is_collected_at_the_very_end_looks_at_nothing(kind: type[Consumer]) -> None:
+    """Modules may be emptied by then, also of `sys`: the question is bound beforehand."""
+    looked: list[str] = []
+
+    class Watched:
+        def __getattr__(self, name: str) -> None:
+            looked.append(name)
+
+    assert kind.__del__.__defaults__ == (sys.is_finalizing,)
+    kind.__del__(cast("Consumer", Watched()), lambda: True)
+    assert looked == []

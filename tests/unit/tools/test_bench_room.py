@@ -1,5 +1,6 @@
 """A benchmark on a disk that is too small, or fills."""
 
+import errno
 import shutil
 import threading
 from pathlib import Path
@@ -9,9 +10,10 @@ import pytest
 from click.testing import CliRunner
 
 from ringlog.client.errors import RinglogError
-from ringlog.tools.bench import room
+from ringlog.tools.bench import room, watch
 from ringlog.tools.bench.watch import given_up_by
 from ringlog.tools.cli.bench import command
+from ringlog.tools.cli.exits import one_line
 from ringlog.tools.failed_process import ProcessFailed
 
 
@@ -51,3 +53,21 @@ def test_a_run_that_just_fits_ends_when_the_disk_fills(
     assert given_up.is_set()
     assert "--data-dir" in failure.value.hint
     assert not list(tmp_path.iterdir())
+
+
+def test_a_write_that_finds_no_space_before_the_next_look_gets_the_hint_too(
+    disk: SimpleNamespace, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert room.LOOK_S < watch.SOON_S
+    monkeypatch.setattr(watch, "SOON_S", 30)  # however busy the machine is
+
+    def run() -> None:
+        with room.folder_with_room(tmp_path):
+            disk.free = 0
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    with pytest.raises(ProcessFailed) as failure:
+        run()
+    line = one_line(failure.value)
+    assert f"{tmp_path} has filled" in line
+    assert "--data-dir" in line

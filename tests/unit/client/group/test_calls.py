@@ -52,6 +52,14 @@ def test_committing_acks_what_was_handed_out_and_waits_until_it_is_stored(world:
         assert consumer.committed("t", 0) == 7
 
 
+def test_lag_counts_an_ack_right_behind_a_commit(world: World) -> None:
+    with world.consumer() as consumer:
+        for left in range(9, -1, -1):
+            assert consumer.ack(consumer.poll(FAR_S, 1)[0])
+            consumer.commit()
+            assert consumer.lag() == {ZERO: left}
+
+
 def test_a_commit_that_is_refused_for_one_partition_counts_for_the_others() -> None:
     world = World(partitions=2)
     world.coordinator.commit_errors[1] = OffsetOutOfRange("offset 50 lies behind its end, 0")
