@@ -27,6 +27,7 @@ Invariants:
 
 import copy
 import enum
+import functools
 from typing import ClassVar
 
 import msgspec
@@ -391,6 +392,10 @@ class DeserializationFailed(ClientError):
     def __init__(self, cause: str, *, record: Record, hint: str = "") -> None:
         super().__init__(cause, hint=hint)
         self.record = record
+
+    def __reduce__(self) -> tuple[object, ...]:
+        """Python's own knows no keywords: a process pool would die of one that it cannot read."""
+        return functools.partial(type(self), record=self.record), self.args, vars(self)
 
 
 class CorruptRecord(ClientError):

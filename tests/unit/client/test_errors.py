@@ -1,5 +1,8 @@
 """One class per code, and facts a client acts on."""
 
+import pickle
+from typing import Any
+
 import pytest
 
 from ringlog.client import errors
@@ -18,6 +21,7 @@ from ringlog.client.errors import (
     RinglogError,
     error_from,
 )
+from ringlog.client.record import Record
 
 
 def subclasses(root: type[RinglogError]) -> list[type[RinglogError]]:
@@ -70,3 +74,13 @@ def test_a_copy_has_the_cause_and_not_the_traceback() -> None:
     own = errors.own_copy(caught.value)
     assert (type(own), str(own), own.hint) == (errors.BufferFull, "no room (wait)", "wait")
     assert (own.__cause__, own.__traceback__) == (caught.value.__cause__, None)
+
+
+def test_every_error_reaches_the_parent_of_a_process_pool() -> None:
+    record = Record("t", 0, 1, 2, None, b"v", ())
+    for kind in [*subclasses(BrokerError), *subclasses(ClientError)]:
+        more: dict[str, Any] = {"record": record} if kind is errors.DeserializationFailed else {}
+        error = kind("cause", hint="hint", **more)
+        error.add_note("note")
+        back = pickle.loads(pickle.dumps(error))
+        assert (type(back), str(back), vars(back)) == (kind, "cause (hint)", vars(error))
