@@ -7,6 +7,8 @@ Invariants:
     MD1 Metadata names every partition of a topic, whoever serves it; numbers of a log are told
         only by the broker that serves it.
     MD2 A request that creates topics ends within `AUTO_CREATE_MS`, with or without them.
+    MD3 Who asks `for_use` is refused while one of its topics is being made, and so asks again: it
+        may have been told `TopicExists` a moment ago.
 """
 
 from collections.abc import Callable, Sequence
@@ -81,20 +83,26 @@ class MetadataHandlers:
         names = request.topics and list(dict.fromkeys(request.topics))
         if names is not None and len(names) > MAX_NAMES:
             raise InvalidRequest(f"{len(names)} topics at once", hint=f"at most {MAX_NAMES}")
+        request = MetadataRequest(names, request.for_use)
         if names is not None and self._context.config.auto_create_topics:
             known = self._context.registry.view().topics
             unknown = [name for name in names if name not in known and is_made_on_demand(name)]
             if unknown:
-                self._wait_for(unknown[:MAX_AUTO_CREATED], names, reply, now_ms)
+                self._wait_for(unknown[:MAX_AUTO_CREATED], request, reply, now_ms)
                 return
-        self.send(names, {}, reply)
+        self.send(request, {}, reply)
 
-    def send(self, names: list[str] | None, errors: dict[str, BrokerError], reply: Reply) -> None:
-        """Answer about `names` (None: all but internal topics); `errors` are of unknown ones."""
+    def send(self, request: MetadataRequest, errors: dict[str, BrokerError], reply: Reply) -> None:
+        """Answer with what there is now; `errors` are of unknown topics."""
         topics = self._context.registry.view().topics
         members = self._context.registry.membership()
+        names = request.topics
         if names is None:
             names = [topic.name for topic in topics.values() if not topic.is_internal]
+        for name in names if request.for_use else ():
+            if name in topics and topics[name].state is TopicState.CREATING:
+                reply.fail(self._routing.unknown(name))
+                return
         reply.send(
             MetadataResponse(
                 cluster_id=self._context.cluster_id,
@@ -114,8 +122,10 @@ class MetadataHandlers:
             return False
         return all(leader.error is None for leader in self._routing.leaders(topic))
 
-    def _wait_for(self, unknown: list[str], names: list[str], reply: Reply, now_ms: int) -> None:
-        wait = _Wait(self, unknown, names, reply, self._waiting)
+    def _wait_for(
+        self, unknown: list[str], request: MetadataRequest, reply: Reply, now_ms: int
+    ) -> None:
+        wait = _Wait(self, unknown, request, reply, self._waiting)
         shell = self._context.shell
         wait.timer = shell.call_at(shell.monotonic_ms() + AUTO_CREATE_MS, wait.end)
         self._creator.auto_create(unknown, wait.failed, now_ms)
@@ -197,19 +207,19 @@ class MetadataHandlers:
 class _Wait:
     """A Metadata request whose unknown topics are being created (MD2)."""
 
-    __slots__ = ("_errors", "_handlers", "_left", "_names", "_open", "_reply", "timer")
+    __slots__ = ("_errors", "_handlers", "_left", "_open", "_reply", "_request", "timer")
 
     def __init__(
         self,
         handlers: MetadataHandlers,
         unknown: list[str],
-        names: list[str],
+        request: MetadataRequest,
         reply: Reply,
         waiting: "set[_Wait]",
     ) -> None:
         self._handlers = handlers
         self._left = set(unknown)
-        self._names = names
+        self._request = request
         self._reply = reply
         self._errors: dict[str, BrokerError] = {}
         self._open = waiting
@@ -236,7 +246,7 @@ class _Wait:
         if self.timer is not None:
             self.timer.cancel()
         if not self._reply.done:
-            self._handlers.send(self._names, self._errors, self._reply)
+            self._handlers.send(self._request, self._errors, self._reply)
 
 
 def _metadata(topic: TopicInfo, leaders: Sequence[Leader]) -> TopicMetadata:

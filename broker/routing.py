@@ -9,7 +9,7 @@ Invariants:
     RO3 A leader that is named has an address, also one that lost its session and nothing else.
     RO4 An answer without a leader keeps the epoch last known, so that it is not taken for old.
     RO5 A topic is denied only while the registry answers: it may have been made since, and a
-        client that believed in its absence would drop its records.
+        client that believed in its absence would drop its records. Nor is one that is being made.
     RO6 The only replica of a partition leads it as long as it lives and is not held back by an
         error: nobody else can.
     RO7 Of what brokers have announced and what the replica of this broker knows, the higher epoch
@@ -228,10 +228,12 @@ class Routing:
             topic = self._registry.view().topics.get(name)
             if topic is None:
                 return unknown_topic(name)
-            hint = "try again in a moment"
-            if topic.state is not TopicState.DELETING:
-                hint += f"; if it stays so, ringlog topic delete {name}"
-            return UnknownTopic(f"topic {name!r} is {topic.state}, and cannot be used", hint=hint)
+            if topic.state is TopicState.DELETING:
+                return UnknownTopic(f"topic {name!r} is being deleted", hint="make it anew then")
+            hint = "if it stays so, ringlog cluster status names the brokers that are away"
+            if not topic.is_internal:
+                hint += f", and ringlog topic delete {name} gives it up"
+            return LeaderNotAvailable(f"topic {name!r} is still being made", hint=hint)
         return RegistryUnavailable(
             f"topic {name!r} is not known to broker {self._broker_id}, which cannot look it up: "
             f"{members.trouble}",

@@ -5,10 +5,13 @@ shares.
 
 Invariants:
     AM1 Every public method is one call of `AdminCalls` under the same name, and nothing more.
+    AM2 One that nobody refers to any more gives its connections and threads back.
 """
 
 import os
+import sys
 import types
+import warnings
 from collections.abc import Callable, Mapping, Sequence
 from typing import Self, TypeVar
 
@@ -62,6 +65,15 @@ class Admin:
             )
         )
         self._calls = AdminCalls(request_timeout_ms, monotonic_ms, make_id, wall_ms)
+
+    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        if is_finalizing():
+            return  # modules may be emptied by now
+        if hasattr(self, "_client") and (client := self._client).is_running:
+            # On its own thread, which waits for nobody: garbage is collected at any moment.
+            client.post(lambda _now_ms: client.close())
+            text = "an Admin was not closed: use it in `with`, or call close()"
+            warnings.warn(text, ResourceWarning, stacklevel=2)
 
     def __enter__(self) -> Self:
         return self

@@ -180,7 +180,8 @@ class GroupAdminCalls:
         return answer
 
     def _known(self, name: str) -> Steps[TopicMetadata]:
-        answer = yield from ask(ANY_BROKER, MetadataRequest([name]), timeout_ms=self._timeout_ms)
+        body = MetadataRequest([name], for_use=True)
+        answer = yield from ask(ANY_BROKER, body, timeout_ms=self._timeout_ms)
         topic = answer.expect(MetadataResponse).topics[0]
         if topic.error is not None:
             raise error_from(topic.error)

@@ -124,7 +124,7 @@ class LookUps:
             look.is_asked = True
             request = Request(
                 ANY_BROKER,
-                MetadataRequest([look.name]),
+                MetadataRequest([look.name], for_use=True),
                 timeout_ms=max(self._max_block_ms, self._client.config.request_timeout_ms),
                 on_done=partial(self._on_answer, look),
             )

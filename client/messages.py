@@ -114,6 +114,8 @@ class MetadataRequest(Message):
     """`topics` None means all (without internal ones)."""
 
     topics: list[str] | None = None
+    for_use: bool = False
+    """A topic that is being made refuses the whole request, for the moment, and not its row."""
 
 
 class BrokerEndpoint(Message):

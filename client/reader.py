@@ -208,7 +208,7 @@ class Reader(ListCalls, Positions):
     def _learn(self, topics: Sequence[str]) -> Waits[list[TopicPartition]]:
         """All partitions of `topics`, as a broker tells them."""
         self._check_open()
-        body = MetadataRequest(list(topics))
+        body = MetadataRequest(list(topics), for_use=True)
         timeout_ms = self._client.config.request_timeout_ms
         answer = yield from ask(ANY_BROKER, body, timeout_ms=timeout_ms)
         found: list[TopicPartition] = []

@@ -5,10 +5,13 @@ Owns the public shape in a loop. What a call does is `admin_calls`'s, which `Adm
 Invariants:
     AA1 Every public method is one call of `AdminCalls` under the same name, and nothing more.
     AA2 A call that is cancelled may have been carried out, or still be.
+    AA3 One that nobody refers to any more gives its connections and threads back.
 """
 
 import os
+import sys
 import types
+import warnings
 from collections.abc import Callable, Mapping, Sequence
 from typing import Self, TypeVar
 
@@ -17,7 +20,7 @@ from ringlog.client.admin_calls import AdminCalls
 from ringlog.client.aio.client import AsyncClient, run
 from ringlog.client.cluster_info import ClusterInfo, ClusterStatus, Plan
 from ringlog.client.config import ClientConfig, bootstrap_addresses
-from ringlog.client.engine import monotonic_ms, wall_ms
+from ringlog.client.engine import closed_error, monotonic_ms, wall_ms
 from ringlog.client.group_admin_calls import ResetTarget
 from ringlog.client.group_info import DeadLetter, GroupInfo, GroupListing, RedriveResult
 from ringlog.client.messages import DescribeBrokerResponse
@@ -66,6 +69,15 @@ class AsyncAdmin:
             )
         )
         self._calls = AdminCalls(request_timeout_ms, monotonic_ms, make_id, wall_ms)
+
+    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        if is_finalizing():
+            return  # modules may be emptied by now
+        loop = self._client.loop if hasattr(self, "_client") else None
+        if loop is not None and not loop.is_closed():
+            loop.call_soon_threadsafe(self._client.end, closed_error())
+            text = "an AsyncAdmin was not closed: use it in `async with`, or await its close()"
+            warnings.warn(text, ResourceWarning, stacklevel=2)
 
     async def __aenter__(self) -> Self:
         return self

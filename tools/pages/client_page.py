@@ -70,7 +70,8 @@ the variable `RINGLOG_BOOTSTRAP_SERVERS`, then 127.0.0.1:5555.
   that is left by `with` (`close` and `join` it before), and those of Celery (close clients at its
   `worker_process_shutdown`).
 - **A topic that may be there already**: `create_topic` raises `TopicExists`; catch it, and look
-  with `describe_topic` whether its partitions and settings are those you want.
+  with `describe_topic` whether its partitions and settings are those you want. If another
+  program is making it just then, `send` and `subscribe` wait for that.
 
 A consumer that goes on where the last run ended, shares its work and retries what fails:
 

@@ -4,6 +4,7 @@ import pytest
 
 from ringlog.client import messages as m
 from ringlog.client.errors import BrokerError, InvalidPartitions, RequestTimedOut
+from ringlog.client.group_messages import PrepareGroupRequest
 from tests.unit.broker.cluster_bench import ClusterBench
 from tests.unit.broker.test_controller import (
     create,
@@ -80,7 +81,7 @@ def test_a_topic_that_is_not_made_in_time_is_told_as_what_it_is_and_can_be_delet
     found = metadata(cluster.controller)
     assert found.topic_uuid == cluster.topic().topic_uuid
     assert found.error is not None
-    assert found.error.cause == "topic 't' is creating, and cannot be used"
+    assert found.error.cause == "topic 't' is still being made"
     assert "topic delete t" in found.error.hint
     deletion = send_delete(cluster.controller)
     cluster.settle()
@@ -141,3 +142,23 @@ def test_a_growth_asked_for_again_while_it_is_under_way_is_the_same_one() -> Non
     for reply in (first, again, more):
         reply.result(m.Done)
     assert len(cluster.topic().partitions) == 9
+
+
+@pytest.mark.parametrize("name", ["t", "__groups"])
+def test_who_asks_for_use_is_refused_for_the_moment_while_a_topic_is_being_made(name: str) -> None:
+    cluster = ClusterBench(3)
+    cluster.brokers[3].hold_calls = True
+    if name == "t":
+        send_create(cluster.controller)
+    else:
+        cluster.controller.send(m.ApiKey.PREPARE_GROUP, PrepareGroupRequest("g", [], "", 60_000))
+    cluster.settle()
+    body = m.MetadataRequest(["other", name], for_use=True)
+    error = cluster.controller.send(m.ApiKey.METADATA, body).error
+    assert error is not None
+    assert error.retriable
+    assert ("topic delete" in error.hint) == (name == "t"), "nobody can delete the broker's own"
+    cluster.brokers[3].hold_calls = False
+    cluster.settle()
+    found = cluster.controller.ask(m.ApiKey.METADATA, body, m.MetadataResponse).topics
+    assert [one.error is None for one in found] == [False, True]

@@ -331,9 +331,14 @@ def test_what_is_wrong_with_a_request_is_said(
     assert type(World(2).routing.elsewhere(name, uuid, partition)) is kind
 
 
-@pytest.mark.parametrize("state", [TopicState.CREATING, TopicState.DELETING])
-def test_a_topic_that_is_not_online_is_unknown(state: TopicState) -> None:
-    assert isinstance(World(2, state=state).routing.elsewhere("t", UUID, 0), UnknownTopic)
+@pytest.mark.parametrize(
+    ("state", "kind"),
+    [(TopicState.CREATING, LeaderNotAvailable), (TopicState.DELETING, UnknownTopic)],
+)
+def test_a_topic_that_is_not_online_is_yet_to_come_or_unknown(
+    state: TopicState, kind: type[Exception]
+) -> None:
+    assert type(World(2, state=state).routing.elsewhere("t", UUID, 0)) is kind
 
 
 @pytest.mark.parametrize("is_lost", [False, True])

@@ -2,13 +2,16 @@
 
 from collections.abc import Iterator
 
+import msgspec
 import pytest
 
+from ringlog.client import BatchProducer, Consumer
 from ringlog.client.admin import Admin
 from ringlog.client.errors import (
     DeadlineExceeded,
     InvalidArgument,
     InvalidPartitions,
+    LeaderNotAvailable,
     NoBrokerReachable,
     TopicExists,
     UnknownTopic,
@@ -24,6 +27,7 @@ from ringlog.client.messages import (
     DescribeBrokerResponse,
     DescribeTopicResponse,
     Done,
+    MetadataRequest,
     PartitionDescription,
     TransferLeaderRequest,
 )
@@ -244,3 +248,40 @@ def test_a_setting_that_cannot_travel_is_refused(config: dict[str, object]) -> N
             admin.create_topic("t", config=config)
         with pytest.raises(InvalidArgument, match="Unicode"):
             admin.alter_topic("t", config)
+
+
+def test_one_that_is_dropped_ends_its_thread_with_a_warning(broker: ScriptedBroker) -> None:
+    admin = Admin(broker.address)
+    admin.list_topics()
+    thread = admin._client._thread
+    assert thread is not None
+    with pytest.warns(ResourceWarning, match="not closed"):
+        del admin
+    thread.join(30)
+    assert not thread.is_alive()
+
+
+@pytest.mark.parametrize("call", ["send", "subscribe", "reset"])
+def test_whoever_is_to_use_a_topic_that_is_being_made_asks_again(
+    broker: ScriptedBroker, admin: Admin, call: str
+) -> None:
+    refused: list[MetadataRequest] = []
+
+    def script(request: RequestHeader, _count: int) -> object:
+        if request.api_key != ApiKey.METADATA or len(refused) == 2:
+            return None
+        body = msgspec.msgpack.decode(request.body, type=MetadataRequest)
+        if not body.for_use:
+            return None
+        refused.append(body)
+        return LeaderNotAvailable("it is still being made")
+
+    broker.script = script
+    if call == "send":
+        with BatchProducer(broker.address) as producer:
+            producer.send("t", b"")
+    elif call == "subscribe":
+        Consumer("t", bootstrap_servers=broker.address).close()
+    else:
+        admin._run(admin._calls._known("t"))
+    assert [one.topics for one in refused] == [["t"], ["t"]]

@@ -10,7 +10,15 @@ from unittest import mock
 
 import pytest
 
-from ringlog.client import AsyncBatchProducer, AsyncConsumer, BatchProducer, Consumer, at_exit
+from ringlog.client import (
+    Admin,
+    AsyncAdmin,
+    AsyncBatchProducer,
+    AsyncConsumer,
+    BatchProducer,
+    Consumer,
+    at_exit,
+)
 from ringlog.client.aio.client import AsyncClient
 from ringlog.client.errors import DeadlineExceeded
 
@@ -227,7 +235,8 @@ def test_a_child_ends_as_it_was_started_whatever_start_method_it_sets(
 
 
 @pytest.mark.parametrize(
-    "kind", [Consumer, BatchProducer, AsyncConsumer, AsyncBatchProducer, AsyncClient]
+    "kind",
+    [Consumer, BatchProducer, Admin, AsyncConsumer, AsyncBatchProducer, AsyncAdmin, AsyncClient],
 )
 def test_who_is_collected_at_the_very_end_looks_at_nothing(kind: type[Consumer]) -> None:
     """Modules may be emptied by then, also of `sys`: the question is bound beforehand."""

@@ -116,3 +116,14 @@ async def test_a_broker_by_its_address(broker: ScriptedBroker) -> None:
 def test_every_call_has_its_method() -> None:
     calls = {name for name in dir(AdminCalls) if not name.startswith("_")}
     assert calls == {name for name in vars(AsyncAdmin) if not name.startswith("_")} - {"close"}
+
+
+@looped
+async def test_one_that_is_dropped_is_closed_with_a_warning(broker: ScriptedBroker) -> None:
+    admin = AsyncAdmin(broker.address)
+    await admin.list_topics()
+    client = admin._client
+    with pytest.warns(ResourceWarning, match="not closed"):
+        del admin
+    await asyncio.sleep(0)
+    assert client.loop is None
