@@ -119,6 +119,7 @@ class GroupCalls:
             and record.partition == block.number
             and record.topic == block.topic
             and not block.marks[place]
+            and record.attempt == 1  # behind a reset, a retry of before may still be at work
         ):
             block.marks[place] = ACKED
             if held.last is block:

@@ -34,7 +34,7 @@ class Held:
     def __init__(self) -> None:
         self.partitions: dict[TopicPartition, Handed] = {}
         self.last = _NOWHERE
-        """Where the last verdict fell, if on first deliveries: then no attempt needs comparing."""
+        """Where the last verdict fell, if on first deliveries: the next needs no search."""
         self.current: Record | None = None
         """The last record that the application got."""
         self.listing: Listing | None = None

@@ -389,3 +389,12 @@ async def test_an_iteration_gives_what_it_has_at_hand_without_a_turn_of_the_loop
                 assert len(turns) < 9
                 break
             asyncio.get_running_loop().call_soon(turns.append, record.offset)
+
+
+def test_an_ack_of_a_retry_from_before_a_reset_is_none_of_the_new_delivery(world: World) -> None:
+    """Its handler may have nacked it in vain, and `run` acks whatever returns."""
+    with world.consumer() as consumer:
+        first, second = consumer.poll(FAR_S, 2)
+        assert consumer.ack(first)
+        assert not consumer.ack(structs.replace(second, attempt=2))
+        assert consumer.ack(second)
