@@ -21,6 +21,7 @@ from typing import NamedTuple, Protocol
 from ringlog.client.epochs import EpochsRead
 from ringlog.client.errors import (
     LogDiverged,
+    OffsetOutOfRange,
     RinglogError,
     StaleTopic,
     UnknownPartition,
@@ -213,6 +214,11 @@ class Slot:
     def holds_back(self) -> bool:
         """Whether nothing of it may be handed out."""
         return self.paused or self.is_shut
+
+    @property
+    def is_unreadable(self) -> bool:
+        """Whether it has nothing, and a fetch has failed; not for records that are deleted."""
+        return not (self.chunks or isinstance(self.trouble, OffsetOutOfRange | None))
 
     @property
     def is_behind(self) -> bool:

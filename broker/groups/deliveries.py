@@ -10,6 +10,7 @@ Invariants:
     DV2 What members claim beyond the high watermark, as a leader tells it, is not taken: a request
         that goes beyond what is known waits for the leader to say more. If that takes too long the
         member is told so, and sends it again: an answer without an error means that all is taken.
+        Leases and lots need no leader: a member could take no others while one is away.
     DV3 Who waits for records is answered when there are some, at its deadline, or when it is put
         out; at most one request of a member waits.
     DV4 In mode `shared` nobody reads up to a gap: the next member that asks for records of that
@@ -134,12 +135,10 @@ class Deliveries:
         self._feed()
 
     def _is_early(self, request: SettleRequest) -> bool:
-        for row in request.partitions:
-            ends = self._desk.ends.known((row.topic_uuid, row.partition))
-            end = _end_of(row)
-            if end and (ends is None or ends.high_watermark < end):
-                return True
-        return False
+        return any(
+            self._desk.sure_end(self.group.ledger((row.topic_uuid, row.partition))) < _end_of(row)
+            for row in request.partitions
+        )
 
     def _look_at_early(self) -> None:
         early, self._early = self._early, []
@@ -151,12 +150,7 @@ class Deliveries:
         ledger = self.group.ledger(key)
         try:
             self._refuse_stranger(request.member_id, request.member_epoch, ledger, row)
-            ends = self._desk.ends_for(ledger)
-            if ends is None:
-                raise Busy(
-                    "the leader of the partition does not say how far its log goes",
-                    hint="verdicts are sent again; see ringlog cluster status for the partition",
-                )
+            end = self._desk.sure_end(ledger)
             self._attendance.note_handed(request.member_id, key, row.handed_end)
             if row.acked or row.failed:
                 settlement = settle(
@@ -164,7 +158,7 @@ class Deliveries:
                     row.acked,
                     row.failed,
                     member_id=request.member_id,
-                    high_watermark=ends.high_watermark,
+                    high_watermark=end,
                     judge=self._judge(),
                 )
                 # What is taken at the limit makes room: it counts before the rest is refused.
@@ -175,12 +169,12 @@ class Deliveries:
                         f"{ledger.committed}, which is the most",
                         hint=f"settle the record at offset {ledger.committed}",
                     )
-            self._name_lot(ledger, request, row.alone, ends.high_watermark)
-            if ends.high_watermark < _end_of(row):
+            self._name_lot(ledger, request, row.alone, end)
+            if end < _end_of(row):
                 # The leader has died, say, and the next one has not told of its end yet.
                 raise Busy(
-                    f"verdicts go to offset {_end_of(row)}, and the leader of the partition has "
-                    f"told of {ends.high_watermark}",
+                    f"{self.group.name_of(key)}: verdicts go to offset {_end_of(row)}, and its "
+                    f"leader has not told the coordinator that its log goes so far",
                     hint="they are sent again; see ringlog cluster status for the partition",
                 )
         except BrokerError as error:

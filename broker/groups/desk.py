@@ -8,7 +8,8 @@ Invariants:
     DK2 An answer leaves only once everything that was appended before it was made is committed;
         with an error its outcome is unknown, and the error says so.
     DK3 A ledger is judged by, and grows under, `ends_for` alone: none of a leader that it has yet
-        to follow. What it took from those would look lost (`broker.groups.rewinds`).
+        to follow. What it took from those would look lost (`broker.groups.rewinds`). Its leases and
+        its care it has from a leader that it did follow.
 """
 
 import random
@@ -95,6 +96,12 @@ class Desk:
         if epoch is not None and own != NO_EPOCH and (epoch > own or epoch == NO_EPOCH):
             return None
         return self.ends.known(key)
+
+    def sure_end(self, ledger: Ledger) -> int:
+        """Below this there are records: as its leader tells, or one told when they went out."""
+        ends = self.ends_for(ledger)
+        told = 0 if ends is None else ends.high_watermark
+        return max(told, ledger.careful_until, ledger.leases.end)
 
     def change(self, group_id: str, commands: Sequence[Command]) -> None:
         """Append commands and apply them (DK1).

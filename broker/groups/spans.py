@@ -52,6 +52,11 @@ class Spans(Generic[Value]):
         """Number of offsets that have a value."""
         return sum(self._ends) - sum(self._starts)
 
+    @property
+    def end(self) -> int:
+        """Exclusive end of the last span; 0: there is none."""
+        return self._ends[-1] if self._ends else 0
+
     def get(self, offset: int) -> Value | None:
         """The value of an offset."""
         place = bisect_right(self._starts, offset) - 1

@@ -16,6 +16,8 @@ Invariants:
     AL6 Care lasts as long as one record below stays unsettled, which may be for ever; lots do not.
         A record is in one lot of each owner; one that keeps failing behind all others, and in half
         of the time at most. Retries of later records are no lots.
+    AL7 A partition whose leader is away holds up no other: its lot ends, it gets none until it can
+        be read, and nobody waits for verdicts of it that the coordinator refuses.
 """
 
 from collections.abc import Collection, Iterable, Mapping
@@ -76,7 +78,7 @@ class Solo:
         if one is not None and holdings.get(one.partition) is not one:
             self.holding = None
         elif one is not None and self._offset != NO_LOT:
-            stands = one.is_revoked or one.partition in paused
+            stands = one.is_revoked or one.partition in paused or self._is_stalled(one)
             if (one.is_settled or not self._is_told) if stands else self._is_through(one):
                 self._end(one)
         if self.holding is None and self._is_stubborn:
@@ -91,7 +93,7 @@ class Solo:
         if one is None or one.lot or (self._held.waits and self._offset != NO_LOT):
             return {}
         # What names it counts as not settled while it is under way; lost, it is named again.
-        if not all(other.is_settled for other in holdings.values()):
+        if not (one.is_settled and all(map(_is_out_of_the_way, holdings.values()))):
             self._give_way(holdings.values(), now_ms)
             return {}
         self.slices.named(now_ms)
@@ -145,6 +147,7 @@ class Solo:
                 or not one.is_careful
                 or not one.begun
                 or one.is_sought
+                or one.is_refused
             ):
                 continue
             offset = one.next_offset(slot.position)
@@ -164,6 +167,11 @@ class Solo:
             self._chosen_ms = now_ms
             self.slices.chosen(place, now_ms, is_first=not step)
             return
+
+    def _is_stalled(self, one: Holding) -> bool:
+        """AL7."""
+        path = one.reading if self._is_retry else one.slot
+        return one.is_refused or (path is not None and path.is_unreadable)
 
     def _is_through(self, one: Holding) -> bool:
         if self._is_retry:
@@ -187,9 +195,16 @@ class Solo:
         one.lot, self._offset = range(0), NO_LOT
 
 
+def _is_out_of_the_way(holding: Holding) -> bool:
+    """Whether the application has nothing of it, and what it has said is stored or cannot be."""
+    return holding.is_settled or (holding.is_refused and not holding.handed.blocks)
+
+
 def _first_due(holding: Holding, now_ms: int) -> Due | None:
     """The retry that is the next lot: the oldest; those that keep failing last, by their time."""
     due = holding.due(now_ms)
+    if holding.reading is not None and holding.reading.is_unreadable:
+        return None
     due = [one for one in due if holding.is_lot(one.start)]
     if holding.is_blocked:
         due = due[:1]

@@ -177,6 +177,11 @@ class Holding(SidePath):
         return bool(is_acked) or any(one.kind in {NACK, REJECT} for one in self.failing)
 
     @property
+    def is_refused(self) -> bool:
+        """Whether it has verdicts that the coordinator did not take when they were last sent."""
+        return self.most == 1 and not self.is_settled
+
+    @property
     def is_settled(self) -> bool:
         """Whether every verdict is stored, and nothing is open."""
         return self.sent is None and self.handed.is_settled

@@ -15,9 +15,10 @@ Invariants:
         next is the oldest of it.
     LS6 Behind a crash nothing is asked for ahead: it may be a lot, and a death before the
         application asks would be held against a record that it has never seen.
+    LS7 A partition that cannot be read is as if paused: its leases would fill the stock.
 """
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 
 from ringlog.client.fetcher import Lost
 from ringlog.client.group.held import Held
@@ -66,6 +67,7 @@ class Leases:
         """
         stock = self.stock
         readings = [one.reading for one in holdings.values() if one.reading is not None]
+        paused = {*paused, *_give_up_unreadable(holdings)}
         left = sum(one.count for one in readings)
         goes_back = stock.look(left, now_ms)
         if goes_back:
@@ -140,6 +142,14 @@ class Leases:
             if reading is not None and reading.topic_uuid == one.topic_uuid:
                 reading.want(Wanted(one.start, one.end, one.attempt))
                 self.stock.leased(one.end - one.start)
+
+
+def _give_up_unreadable(holdings: Mapping[TopicPartition, Holding]) -> Iterator[TopicPartition]:
+    """LS7: these, whose leases go back."""
+    for partition, holding in holdings.items():
+        if holding.reading is not None and holding.reading.is_unreadable:
+            holding.reading.give_away()
+            yield partition
 
 
 def _gives_back(holding: Holding) -> bool:

@@ -6,7 +6,8 @@ does the reading. Must not know why a range is wanted, requests of groups, or th
 Invariants:
     RR1 Each range is handed out once, in parts where it has to be, with its attempt; a part that
         was taken back is wanted again.
-    RR2 A partition of which nothing is wanted is not fetched from.
+    RR2 A partition of which nothing is wanted is not fetched from, but to learn that it can be
+        read again.
 """
 
 from bisect import bisect_left
@@ -109,8 +110,13 @@ class Reading:
     @property
     def slots(self) -> list[Slot]:
         """The one that reads what is wanted, unless it only has to pass what retention took."""
-        slot = self._slot if self.wanted else None
+        slot = self._slot if self.wanted or self.is_unreadable else None
         return [] if slot is None or isinstance(slot.trouble, OffsetOutOfRange) else [slot]
+
+    @property
+    def is_unreadable(self) -> bool:
+        """Whether the last fetch has failed, and nothing is left of those before."""
+        return self._slot is not None and self._slot.is_unreadable
 
     @property
     def is_looking(self) -> bool:
@@ -184,11 +190,13 @@ class Reading:
 
     def turn(self, fetcher: Fetcher, partition: TopicPartition) -> None:
         """Have the slot read what is wanted next."""
-        if not self.wanted:
-            if self._slot is not None:
-                self._slot.paused = True
-            return
         slot = self._slot
+        if not self.wanted:
+            if slot is not None:
+                slot.paused, slot.is_shut = self.is_held_back or not slot.is_unreadable, True
+                if isinstance(slot.trouble, OffsetOutOfRange):
+                    slot.error = None
+            return
         if slot is None:
             slot = self._slot = fetcher.add(partition, self.topic_uuid)
             slot.gate, slot.generation_of = self, self._handed.past.generation_of

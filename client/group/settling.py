@@ -7,7 +7,8 @@ Invariants:
     SE2 A verdict that came too late is dropped, with a warning: the record is delivered again.
     SE3 Whatever verdicts there are, each request is one that brokers take. What is refused for the
         moment is sent in smaller parts: the oldest verdict alone, then twice as many each time. A
-        ledger at its limit takes some of them, and does not say which.
+        ledger at its limit takes some of them, and does not say which. It travels apart from
+        the rest: the coordinator may hold it back, waiting for a leader that is away.
 """
 
 import logging
@@ -18,7 +19,13 @@ from typing import Protocol
 from ringlog.client.errors import RinglogError, error_from
 from ringlog.client.group.holding import Holding
 from ringlog.client.group.line import Ask, Line
-from ringlog.client.group_messages import NO_CARE, NO_OFFSET, SettleRequest, SettleResponse
+from ringlog.client.group_messages import (
+    NO_CARE,
+    NO_OFFSET,
+    SettlePartition,
+    SettleRequest,
+    SettleResponse,
+)
 from ringlog.client.portions import portions
 from ringlog.client.requests import Answer
 from ringlog.storage.types import TopicPartition
@@ -72,20 +79,20 @@ class Settling:
         """
         if now_ms < self._line.not_before_ms:
             return
-        rows = []
-        asked = []
+        kinds: dict[bool, list[tuple[Holding, SettlePartition]]] = {}
         for holding in holdings.values():
             named = alone.get(holding.partition, NO_OFFSET)
             row = holding.request(tells=tells or holding.is_revoked, alone=named, now_ms=now_ms)
             if row is not None:
-                rows.append(row)
-                asked.append(holding)
+                kinds.setdefault(holding.is_refused, []).append((holding, row))
         member = self._line.member
-        for part in portions(rows):
-            body = SettleRequest(
-                member.group_id, member.member_id, member.epoch, rows[part], member.handlers
-            )
-            asks.append(self._line.ask(body, partial(self._on_answer, asked[part], holdings)))
+        for kind in kinds.values():
+            asked, rows = [one for one, _ in kind], [row for _, row in kind]
+            for part in portions(rows):
+                body = SettleRequest(
+                    member.group_id, member.member_id, member.epoch, rows[part], member.handlers
+                )
+                asks.append(self._line.ask(body, partial(self._on_answer, asked[part], holdings)))
 
     def _on_answer(
         self,

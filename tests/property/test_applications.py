@@ -15,10 +15,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ringlog.broker.groups.ledger import Ledger
+from ringlog.broker.partition import Partition
 from ringlog.client import TopicPartition, errors, poller
 from ringlog.client import group_admin_messages as ga
 from ringlog.client import messages as m
 from ringlog.client.deserializing import TAKE_MS
+from ringlog.storage.types import Offset
 from tests.property.applications import TOO_LATE, Application
 from tests.property.group_witness import PARTITIONS, Witness
 from tests.property.virtual_loop import VirtualLoop
@@ -36,7 +38,7 @@ MAX_CHORES = 5
 
 WHIMS = (
     *("die", "err", "close", "join", "pause", "seek", "rewind", "commit", "subscribe"),
-    *("delete", "cut", "outage", "crash", "reset"),
+    *("delete", "cut", "outage", "crash", "reset", "vanish"),
 )
 RECORD_BY_RECORD = ["polls", "iterates", "runs"]
 
@@ -69,6 +71,8 @@ class Life:
         self.max_unsettled = rng.choice((4, 10_000))
         self.take_ms = 0 if seed % 4 == 3 else TAKE_MS
         """0: as if each record took its deserializer long."""
+        self.vanished: set[TopicPartition] = set()
+        """Partitions that nobody can read, and whose ends nobody tells; never the first."""
         self.applications: list[Application] = []
         self._all: list[Application] = []
         self._errors: list[BaseException] = []
@@ -88,6 +92,7 @@ class Life:
                     getattr(self, rng.choice(self.whims))(one, TopicPartition(TOPIC, partition))
         for count in (1, PARTITIONS):
             await self._await_end(range(count))
+            self.vanished.clear()
 
     async def end(self) -> None:
         for one in self._all:
@@ -107,17 +112,19 @@ class Life:
             self.join()
 
     async def _await_end(self, partitions: range) -> None:
-        """These partitions get through, while others are paused."""
+        """These partitions get through, while others are paused or cannot be read."""
         witness = self.witness
         for one in (one for one in self.applications if not one.is_closed):
             one.consumer.resume()
             for partition in sorted(one.consumer.assignment):
-                if partition.partition not in partitions:
+                if partition.partition not in partitions and partition not in self.vanished:
                     self.pause(one, partition)
         left: set[tuple[int, int]] | None = None
         idle = 0
         while left != set():
             await self._step()
+            if any(one.is_closed for one in self.applications):
+                self.vanished.clear()  # `close` waits for all verdicts too
             committed = {one.partition: max(0, one.committed) for one in witness.ledgers()}
             owed = {at for one in self.applications for at in one.owed if at[0] in partitions}
             now = owed.union(*(witness.places(at, committed.get(at, 0)) for at in partitions))
@@ -214,6 +221,13 @@ class Life:
             self.witness.tell("the broker crashes")
             self.loop.crash_broker()
 
+    def vanish(self, _: Application, partition: TopicPartition) -> None:
+        if not partition.partition or any("commit" in one for one in (*self.styles, *self.whims)):
+            return  # `commit` waits for all verdicts, and some may not be taken meanwhile
+        if partition not in self.vanished or self.rng.random() < 0.3:
+            self.vanished ^= {partition}
+            self.witness.tell(f"p{partition.partition} is away", partition in self.vanished)
+
     _calm_from_s = 0.0
 
     def _is_calm(self) -> bool:
@@ -236,7 +250,14 @@ class Life:
 
 
 def live(life: Life) -> None:
+    def readable_from(partition: Partition, offset: Offset) -> object:
+        if partition.key in life.vanished:
+            raise errors.LeaderNotAvailable("its broker is away")
+        return real(partition, offset)
+
+    real = Partition.readable_from
     with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Partition, "readable_from", readable_from)
         patch.setattr(Ledger, "is_full", lambda one: one.unsettled_ranges >= life.max_unsettled)
         patch.setattr(poller, "TAKE_MS", life.take_ms)
         life.loop.install(patch)

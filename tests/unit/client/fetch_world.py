@@ -59,6 +59,8 @@ class Leader:
         """How many keys the records have; none: without a key."""
         self.led = [[(number % 2, 1)] for number in range(partitions)]
         """Per partition every (broker, epoch) that led, the present one last."""
+        self.away: set[int] = set()
+        """Partitions that nobody can fetch."""
 
     def append(self, partition: int, count: int, padding: int = 0) -> None:
         base = self.end[partition]
@@ -99,6 +101,8 @@ class Leader:
     def fetch(self, row: FetchPartition, frames: list[bytes], left: int) -> FetchResult:
         """`left` bytes may be sent. A first batch fits in its row, that of an answer always."""
         at, start, end = row.partition, self.start[row.partition], self.end[row.partition]
+        if at in self.away:
+            return FetchResult(-1, -1, -1, Busy("it is away").info())
         if row.leader_epoch >= 0:
             assert row.leader_epoch == self.epochs[at][row.offset - 1], "not what was read there"
         if not start <= row.offset <= end:

@@ -2,6 +2,7 @@
 
 import pytest
 
+from ringlog.broker.groups.ends import EndsBook
 from ringlog.client import group_messages as g
 from ringlog.client import messages as m
 from ringlog.client.errors import (
@@ -319,3 +320,31 @@ def test_a_lot_that_is_said_to_be_over_is_not_parked_for_the_next_crash(
     user.settle(topic_uuid, alone=alone)
     bench.advance(5_000)
     assert committed(bench) == {0: offset}
+
+
+@pytest.mark.parametrize("mode", ["ordered", "shared"])
+def test_lots_and_leases_are_settled_though_no_leader_tells_of_its_end(
+    mode: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    bench, _, topic_uuid = office(1)
+    fill(bench, 20)
+    user = User(bench, "a")
+    user.join(group_mode=mode, session_timeout_ms=1_000)
+    user.begin()
+    bench.advance(60)
+    if mode == "shared":
+        user.acquire(8)
+        bench.settle()
+    else:
+        user.settle(topic_uuid, handed_end=8)
+        bench.advance(1_100)
+        user = User(bench, "b")
+        user.join()
+    monkeypatch.setattr(EndsBook, "known", lambda _book, _key: None)
+    if mode == "ordered":
+        assert user.settle(topic_uuid, alone=0).alone_end == 1
+        assert user.settle(topic_uuid, alone=g.NO_LOT).error is None
+    assert user.settle(topic_uuid, [0, 7]).committed == 7
+    beyond = user.send_settle(topic_uuid, [7, 9])
+    bench.settle()
+    assert not beyond.done

@@ -14,6 +14,7 @@ from ringlog.broker.groups.commands import (
     decode_commands,
     encode_commands,
 )
+from ringlog.broker.groups.deliveries import ENDS_PATIENCE_MS
 from ringlog.broker.groups.desk import Desk
 from ringlog.broker.groups.ends import GLANCE_MS, EndsBook, NewEnd, NewEnds
 from ringlog.broker.groups.group_log import GroupLog
@@ -264,7 +265,9 @@ def test_a_rewind_that_cannot_be_logged_is_tried_again(monkeypatch: pytest.Monke
     lives.user.settle(lives.uuid, [0, 20])
     refuse(monkeypatch, OffsetCommitted)
     lives.power_cut()
-    assert isinstance(lives.ack([20, 35], ()).error, Busy)
+    reply = lives.ack([20, 35], ())
+    lives.bench.advance(ENDS_PATIENCE_MS)
+    assert isinstance(reply.error, Busy)
     assert lives.progress == (20, 0)
     monkeypatch.undo()
     lives.bench.advance(100)

@@ -5,7 +5,7 @@ What it decides, the real one decides elsewhere; members only have to get on wit
 
 from collections import Counter
 
-from ringlog.client.errors import BrokerError, FencedMember, UnknownMember
+from ringlog.client.errors import BrokerError, Busy, FencedMember, UnknownMember
 from ringlog.client.group.flat import holds
 from ringlog.client.group_admin_messages import (
     DescribeGroupRequest,
@@ -161,6 +161,8 @@ class Coordinator:
         """Place -> member id, instead of dealing them out in turn."""
         self.refusal: BrokerError | None = None
         """Said to every heartbeat."""
+        self.untold: set[int] = set()
+        """Partitions whose acks are refused for the moment."""
         self.settle_errors: list[BrokerError] = []
         """Said of the next rows."""
         self.commit_errors: dict[int, BrokerError] = {}
@@ -316,6 +318,8 @@ class Coordinator:
         for row in body.partitions:
             place = ("t", row.partition)
             error = self.settle_errors.pop(0) if self.settle_errors else None
+            if row.acked and row.partition in self.untold:
+                error = Busy("its leader has not told of its end")
             if place not in self.members[body.member_id].told:
                 error = FencedMember("it is another's")
             ledger = self.ledger(row.partition)

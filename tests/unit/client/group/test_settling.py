@@ -170,3 +170,15 @@ def test_nobody_is_warned_of_verdicts_who_gave_none(caplog: pytest.LogCaptureFix
     world.run(500)
     assert not world.coordinator.settle_errors
     assert "verdicts" not in caplog.text
+
+
+def test_what_was_refused_travels_apart_from_the_rest() -> None:
+    world, client = joined(3, partitions=2)
+    records = client.take()
+    world.coordinator.untold = {0}
+    for offset in range(2):
+        client.asked.clear()
+        client.ack(*(one for one in records if one.offset == offset))
+        world.run(400)
+    bodies = [one for one in client.asked if isinstance(one, SettleRequest)]
+    assert {tuple(row.partition for row in one.partitions) for one in bodies} == {(0,), (1,)}
