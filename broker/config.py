@@ -284,7 +284,7 @@ class BrokerConfig:
         4, "Threads for cold reads, opening and removing.", limits=(1, 64)
     )
     stop_timeout_ms: int = setting(
-        20_000, "A graceful stop that takes longer ends at once.", limits=(100, 600_000)
+        20_000, "A stop that takes longer is cut short, by force 2 s later.", limits=(100, 600_000)
     )
 
     def __post_init__(self) -> None:

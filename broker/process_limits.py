@@ -1,18 +1,27 @@
 """What the process may take: open files, connections that fit below them, memory, time to end.
 
-Owns the arithmetic and the calls that set the limits. Must not know sockets or logs.
+Owns the arithmetic and the calls that set the limits. Must not know peers or logs.
 
 Invariants:
     PL1 The connections that are kept leave descriptors for log files, threads and the broker's own
         sockets. ZeroMQ accepts before anybody counts, so a burst can take all for a moment: then
         files wait (FD7 of `storage.descriptors`) and links to brokers are dialled again.
+    PL2 Signals are heard, and an end is forced, without the main thread and without a reader of
+        standard error.
 """
 
+import contextlib
 import faulthandler
+import math
 import os
 import resource
+import signal
+import socket
+import sys
 import threading
+from collections.abc import Callable, Collection
 
+from ringlog.broker import outlets
 from ringlog.broker.config import MIN_CONNECTIONS, BrokerConfig, ConfigError
 from ringlog.storage import libc
 
@@ -39,14 +48,46 @@ def limit_arenas() -> None:
         mallopt(_M_ARENA_MAX, ARENAS)
 
 
-def end_process_in(wait_s: float) -> None:
-    """End this process with exit code 1 if it is still there after `wait_s`."""
-    timer = threading.Timer(wait_s, lambda: os._exit(1))
+def hear_signals(numbers: Collection[int], hear: Callable[[int], None]) -> None:
+    """From now on call `hear` with each of these signals, on a thread of its own.
+
+    A handler would run on the main thread, which may be in a call that does not return.
+    """
+    heard, told = socket.socketpair()
+
+    def listen() -> None:
+        while came := heard.recv(64):
+            # The same twice at once is one, as for a handler: `timeout` sends it so.
+            for number in dict.fromkeys(came):
+                if number in numbers:
+                    hear(number)
+
+    told.settimeout(0)  # a signal waits for nobody
+    signal.set_wakeup_fd(told.detach(), warn_on_full_buffer=False)
+    for number in numbers:
+        signal.signal(number, lambda *_: None)
+    threading.Thread(target=listen, name="ringlog-signals", daemon=True).start()
+
+
+def end_process_in(wait_s: float, last_words: Callable[[], None] = lambda: None) -> None:
+    """End this process if it is still there after `wait_s`: with exit code 1, or by SIGALRM."""
+    timer = threading.Timer(wait_s, lambda: _end_by_force(last_words))
     timer.daemon = True
-    timer.start()
-    # The timer needs the interpreter, which a call into C may keep. This does not, but it first
-    # writes where each thread is, and so needs a standard error that takes it.
-    faulthandler.dump_traceback_later(wait_s + 1, exit=True, file=_STANDARD_ERROR)
+    late_s = wait_s + outlets.LAST_WORDS_S + 0.5
+    # The last resort needs nothing of this process.
+    signal.alarm(math.ceil(late_s + 0.5))
+    with contextlib.suppress(RuntimeError):  # no thread is to be had
+        timer.start()
+        # The timer needs the interpreter, which a call into C may keep. This does not, but it
+        # first writes where each thread is, and so needs a standard error that takes it.
+        faulthandler.dump_traceback_later(late_s, exit=True, file=_STANDARD_ERROR)
+
+
+def _end_by_force(last_words: Callable[[], None]) -> None:
+    sys.stderr.write("ringlog broker: the stop took longer than stop_timeout_ms; ended by force\n")
+    last_words()
+    outlets.drain()
+    os._exit(1)
 
 
 def raise_file_limit() -> int:

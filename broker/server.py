@@ -12,9 +12,11 @@ Invariants:
     SV1 Nothing of the data directory is touched without its lock.
     SV2 No request is read before the core has started, nor after a fatal error.
     SV3 Exit code 0 means that every log was closed with a clean mark.
-    SV4 A stop ends within `stop_timeout_ms` and a second signal ends it at once.
+    SV4 A stop ends within `stop_timeout_ms`, or by force a few seconds later, also when the reactor
+        is stuck. A second signal ends it at once.
     SV5 Want of a descriptor ends no broker: who opens a file waits, at most until the broker ends.
         Connections over the caps are ended meanwhile, and while a start waits for its registry.
+    SV6 Under `run` no thread waits for whoever reads the output (`broker.outlets`).
 """
 
 import contextlib
@@ -27,9 +29,9 @@ import socket
 import sys
 import threading
 from collections.abc import Callable
-from types import FrameType
 
 from ringlog import __version__
+from ringlog.broker import outlets
 from ringlog.broker.config import BrokerConfig
 from ringlog.broker.context import Context
 from ringlog.broker.core import BrokerCore
@@ -45,6 +47,7 @@ from ringlog.broker.peers import Peers
 from ringlog.broker.process_limits import (
     connection_cap,
     end_process_in,
+    hear_signals,
     limit_arenas,
     raise_file_limit,
 )
@@ -70,6 +73,9 @@ SWITCH_INTERVAL_S = 0.0005
 
 LAST_REPLIES_MS = 1000
 """How long the end waits for peers to take replies."""
+
+AT_ONCE_S = 0.1
+"""How long a second signal waits for lines that are not written yet."""
 
 EXIT_OK = 0
 EXIT_FAILED = 1
@@ -97,7 +103,7 @@ class Server:
             config: its settings.
             build_core: makes partitions and handlers.
             announce: gets the lines a person should see at start.
-            give_up: told once, when an end begins, after how many seconds to force it:
+            give_up: told once, when an end is asked for, after how many seconds to force it:
                 `stop_timeout_ms` and a little, for a disk may never answer.
 
         Raises:
@@ -129,6 +135,8 @@ class Server:
         self._workers = Workers(self._reactor.post, threads=config.worker_threads)
         self.failure: Exception | None = None
         """Why it did not start, or ended with a code other than 0."""
+        self.first_fatal: Exception | None = None
+        """What `fatal` was told first; a reactor that is stuck never makes it the `failure`."""
         self.endpoint: Endpoint | None = None
         """Address that is bound; None before."""
 
@@ -184,12 +192,15 @@ class Server:
         return self._exit_code
 
     def request_stop(self) -> None:
-        """Begin a graceful stop. Any thread, and signal handlers."""
+        """Begin a graceful stop. Any thread."""
+        self._arm_give_up()  # here: the reactor may never get to it
         self._stop_asked.set()
         self._reactor.post(self._begin_stop)
 
     def fatal(self, error: Exception) -> None:
         """Stop because of `error` (`broker.shell.Shell.fatal`). Any thread."""
+        self.first_fatal = self.first_fatal or error
+        self._arm_give_up()
         self._reactor.post(lambda: self._begin_fatal(error))
 
     # -- Start ---------------------------------------------------------------------------
@@ -312,7 +323,6 @@ class Server:
             return
         self._stopping = True
         _log.info("stopping")
-        self._arm_give_up()
         deadline_ms = self._reactor.monotonic_ms() + self._config.stop_timeout_ms
         self._expiry = self._reactor.call_at(deadline_ms, self._stop_expired)
         self._ready_file.withdraw()
@@ -410,39 +420,47 @@ def run(config: BrokerConfig) -> int:
     SIGTERM, SIGINT and the SIGHUP of a terminal that is closed stop gracefully; a second SIGTERM or
     SIGINT ends the process at once.
     """
+    limit_arenas()
+    outlets.divert()
     logging.basicConfig(
         level=config.log_level.upper(),
         format="%(asctime)s %(levelname)s %(name)s: %(message)s",
         stream=sys.stderr,
     )
-    limit_arenas()
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     # Modules live as long as the process. Measured: a full collection over them takes 15 ms.
     gc.freeze()
-    server = Server(config, announce=_say, give_up=end_process_in)
-    # One handler for all: a SIGINT after a SIGTERM is the second signal.
-    handler = _signal_handler(server)
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, handler)
+
+    def give_up(wait_s: float) -> None:
+        end_process_in(wait_s, lambda: _tell(server.failure or server.first_fatal))
+
+    server = Server(config, announce=_say, give_up=give_up)
+    numbers = [signal.SIGTERM, signal.SIGINT]
     if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # as `nohup` wants it
-        signal.signal(signal.SIGHUP, handler)
+        numbers.append(signal.SIGHUP)
+    # One handler for all: a SIGINT after a SIGTERM is the second signal.
+    hear_signals(numbers, _signal_handler(server))
     code = server.serve()
-    if server.failure is not None:
-        hint = getattr(server.failure, "hint", "")
-        cause = getattr(server.failure, "cause", str(server.failure))
-        sys.stderr.write(f"ringlog broker: {cause}{f'; {hint}' if hint else ''}\n")
-        sys.stderr.flush()
+    _tell(server.failure)
     return code
 
 
-def _signal_handler(server: Server) -> Callable[[int, FrameType | None], None]:
+def _tell(failure: Exception | None) -> None:
+    if failure is not None:
+        hint = getattr(failure, "hint", "")
+        cause = getattr(failure, "cause", str(failure))
+        sys.stderr.write(f"ringlog broker: {cause}{f'; {hint}' if hint else ''}\n")
+
+
+def _signal_handler(server: Server) -> Callable[[int], None]:
     asked = False
 
-    def on_signal(number: int, _frame: FrameType | None) -> None:
+    def on_signal(number: int) -> None:
         nonlocal asked
         # Shells and the kernel both say that a terminal is gone: nobody insists by that.
         if asked and number != signal.SIGHUP:
             # Somebody insists: no clean marks, the next start recovers.
+            outlets.drain(AT_ONCE_S)
             os._exit(128 + number)
         asked = True
         server.request_stop()
@@ -452,4 +470,3 @@ def _signal_handler(server: Server) -> Callable[[int, FrameType | None], None]:
 
 def _say(text: str) -> None:
     sys.stdout.write(f"{text}\n")
-    sys.stdout.flush()

@@ -17,6 +17,7 @@ from ringlog.client.errors import ErrorCode
 from ringlog.client.wire import ResponseHeader
 from ringlog.storage.record_codec import encode_batch
 from tests.cluster.core_client import CoreClient
+from tests.unit.broker.test_outlets import full_pipe
 
 ROOT = Path(__file__).parents[2]
 PATIENCE_S = 60
@@ -28,6 +29,27 @@ from ringlog.broker import server
 if "HANG_STOP" in os.environ:
     from ringlog.broker.core import BrokerCore
     BrokerCore.stop = lambda self, on_done: None
+if "STICK" in os.environ:
+    import ctypes, signal
+    def stick(self, error):
+        # As in a call that waits for a disk: no signal makes it return.
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM, signal.SIGINT])
+        print("listening on nothing", flush=True)
+        if os.environ["STICK"] == "fatal":
+            self.fatal(OSError("planted EIO"))
+        ctypes.CDLL(None).sleep(600)
+    server.Server._core_started = stick
+    server.LAST_REPLIES_MS = 0
+if "TELL" in os.environ:
+    import logging, threading, warnings
+    def tell(self, error, real=server.Server._core_started):
+        logging.warning("a line")
+        warnings.warn("a warning")
+        thread = threading.Thread(target=lambda: 1 / 0)
+        thread.start()
+        thread.join()
+        real(self, error)
+    server.Server._core_started = tell
 if "BREAK_SYNC" in os.environ:
     from ringlog.storage.errors import LogDirFailed
     from ringlog.storage.real_files import RealFile
@@ -44,14 +66,14 @@ class BrokerProcess:
     """`server.run` in a process of its own."""
 
     def __init__(self, directory: Path, *, environment: dict[str, str] | None = None,
-                 **settings: object) -> None:  # fmt: skip
+                 stderr: int = subprocess.PIPE, **settings: object) -> None:  # fmt: skip
         values = {"listen": "127.0.0.1:0", "data_dir": str(directory / "data"), **settings}
         self.process = subprocess.Popen(
             [sys.executable, "-c", PROGRAM, json.dumps(values)],
             cwd=ROOT,
             env={**os.environ, **(environment or {})},
             stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
+            stderr=stderr,
             text=True,
         )
 
@@ -132,6 +154,39 @@ def test_a_second_signal_ends_it_at_once(tmp_path: Path) -> None:
     wait_for_stop(broker)
     broker.process.send_signal(signal.SIGINT)
     assert broker.end()[0] == 128 + signal.SIGINT
+
+
+def test_it_serves_and_stops_in_order_while_nobody_reads_its_log(tmp_path: Path) -> None:
+    with full_pipe() as (_, unread):
+        broker = BrokerProcess(tmp_path, environment={"TELL": "1"}, stderr=unread.fileno())
+        with CoreClient(broker.endpoint()) as client:
+            client.create_topic("orders")
+        broker.process.terminate()
+        assert broker.end()[0] == 0
+
+
+def test_a_stop_ends_though_the_reactor_is_stuck_and_says_so(tmp_path: Path) -> None:
+    broker = BrokerProcess(tmp_path, environment={"STICK": "1"}, stop_timeout_ms=100)
+    broker.endpoint()
+    broker.process.terminate()
+    code, stderr = broker.end()
+    assert (code, "ended by force" in stderr) == (1, True)
+
+
+def test_a_fatal_error_ends_it_though_the_reactor_is_stuck_and_is_told(tmp_path: Path) -> None:
+    broker = BrokerProcess(tmp_path, environment={"STICK": "fatal"}, stop_timeout_ms=100)
+    code, stderr = broker.end()
+    assert (code, stderr.splitlines()[-1]) == (1, "ringlog broker: planted EIO")
+
+
+def test_a_second_signal_needs_neither_the_reactor_nor_a_reader(tmp_path: Path) -> None:
+    with full_pipe() as (_, unread):
+        environment = {"STICK": "1", "TELL": "1"}
+        broker = BrokerProcess(tmp_path, environment=environment, stderr=unread.fileno())
+        broker.endpoint()
+        broker.process.terminate()
+        broker.process.send_signal(signal.SIGINT)
+        assert broker.end()[0] - 128 in {signal.SIGINT, signal.SIGTERM}
 
 
 def wait_for_stop(broker: BrokerProcess) -> None:

@@ -57,6 +57,7 @@ def test_a_killed_broker_comes_back_to_its_address_and_data(cluster: LocalCluste
 def test_a_restart_is_in_order(cluster: LocalCluster) -> None:
     cluster.restart_broker(2)
     broker = cluster.broker(2)
+    until(lambda: "listening on" in broker.log())
     log = broker.log_path.read_text()
     assert log.count("listening on") == 2
     assert log.count("stopped") == 1
@@ -77,6 +78,7 @@ def test_a_paused_broker_stands_still_until_it_is_resumed(cluster: LocalCluster)
 
 def test_who_died_by_itself_is_known_and_no_stop_hides_it(cluster: LocalCluster) -> None:
     broker = cluster.broker(1)
+    until(lambda: "listening on" in broker.log())
     os.kill(broker.pid, 9)
     broker.wait()
     assert cluster.died() == [broker]
@@ -91,6 +93,7 @@ def test_a_failing_test_shows_the_brokers_logs(tmp_path: Path, zookeeper: ZooKee
 
     def fail_inside() -> None:
         with cluster:
+            until(lambda: "listening on" in cluster.broker(1).log())
             raise KeyError("a test that fails")
 
     with pytest.raises(KeyError) as failure:

@@ -9,6 +9,7 @@ import pytest
 
 from ringlog.tools.broker_process import BrokerFailed
 from tests.cluster.cli_process import CliBroker, Result, ringlog
+from tests.cluster.peer_strangers import until
 
 
 @pytest.fixture(scope="module")
@@ -65,7 +66,7 @@ def test_a_directory_the_registry_does_not_know_is_named(broker: CliBroker) -> N
     assert result.returncode == 6
     assert b"old-0/partition.json: holds partition 0 of topic t" in result.stdout
     broker.start()
-    assert "old-0" in broker.log()
+    until(lambda: "old-0" in broker.log())
     assert broker.everything_in("t") == b"precious\n" * 2
 
 
@@ -77,7 +78,7 @@ def test_a_file_that_cannot_be_opened_costs_its_partition_alone(
     path.unlink()
     path.mkdir()
     broker.start()
-    assert "partition t-0 is damaged" in broker.log()
+    until(lambda: "partition t-0 is damaged" in broker.log())
     assert broker.everything_in("t", "--partition", "1") == b"precious\n"
     broker.stop()
     result = verified(broker)

@@ -1,5 +1,6 @@
 """The broker shell over real sockets: start, answers, stop, fatal errors."""
 
+import signal
 import subprocess
 import sys
 import threading
@@ -30,6 +31,7 @@ from ringlog.storage.errors import DirectoryInUse, LogDirFailed, WrongDirectory
 from tests.cluster.raw_client import Broker, RawClient, until
 from tests.cluster.stub_core import StubCore
 from tests.ipv6 import needs_ipv6
+from tests.unit.broker.test_outlets import full_pipe
 
 HELLO = VersionsRequest("test", "0")
 FOR_EVER_MS = 600_000
@@ -267,6 +269,19 @@ def test_an_end_is_forced_while_a_call_into_c_keeps_the_interpreter() -> None:
         [sys.executable, "-c", program], capture_output=True, timeout=20, check=False
     )
     assert (ended.returncode, b"Timeout" in ended.stderr) == (1, True)
+
+
+def test_an_end_is_forced_without_the_interpreter_and_without_a_reader() -> None:
+    program = (
+        "import ctypes; from ringlog.broker import outlets, process_limits;"
+        "outlets.LAST_WORDS_S = 0; pause = ctypes.PyDLL(None).pause;"
+        "process_limits.end_process_in(0, pause); pause()"
+    )
+    with full_pipe() as (_, unread):
+        ended = subprocess.run(
+            [sys.executable, "-c", program], stderr=unread, timeout=20, check=False
+        )
+    assert ended.returncode == -signal.SIGALRM
 
 
 def test_a_stop_during_the_start_does_not_wait_for_its_end(

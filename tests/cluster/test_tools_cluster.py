@@ -128,6 +128,8 @@ def test_a_broker_that_dies_is_reported_and_the_others_stay(
         run.wait_until_it_serves()
         assert f"ZooKeeper {zookeeper.hosts}" in run.text
         first, second = run.pids
+        (log,) = tmp_path.rglob("broker-1.log")
+        until(lambda: "listening on" in log.read_text())
         os.kill(first, signal.SIGKILL)
         assert run.process.stderr is not None
         report = ""

@@ -59,7 +59,8 @@ def test_w1_what_a_slow_client_asked_for_is_bounded_and_comes_in_order(broker: C
                 assert all(len(frame) > REPLY_BYTES for frame in frames)
             answered.append(response.correlation_id)
         assert answered == sorted(set(answered)), "in order, and each once"
-        assert refused or "does not read its replies" in broker.log(), "nothing goes unsaid"
+        # Nothing goes unsaid.
+        until(lambda: refused > 0 or "does not read its replies" in broker.log())
 
 
 def test_w1_replies_to_clients_that_vanished_are_given_up(broker: CliBroker) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from ringlog.client import BatchProducer
 from tests.cluster.cli_process import CliBroker
-from tests.cluster.peer_strangers import is_hung_up
+from tests.cluster.peer_strangers import is_hung_up, until
 from tests.faults.conftest import assert_serving
 
 pytestmark = pytest.mark.cluster
@@ -38,4 +38,4 @@ def test_w6_a_flood_takes_no_more_than_the_cap_and_not_from_who_is_there(tmp_pat
                     assert len(list(Path(f"/proc/{broker.pid}/fd").iterdir())) < MOST + AT_ONCE
                     assert all(map(is_hung_up, flood))
         assert_serving(broker)
-        assert "max_connections" in broker.log()
+        until(lambda: "max_connections" in broker.log())

@@ -40,6 +40,8 @@ LIBRARY_HOMES = {
 """Path prefixes under which a library may be imported."""
 
 FILE_HOMES = ("storage/files.py", "storage/real_files.py", "storage/descriptors.py")
+STREAM_HOME = "broker/outlets.py"
+"""Writes standard output and error, which are not the broker's files; it opens none."""
 FILE_MODULES = {"pathlib", "shutil", "tempfile", "mmap", "fcntl", "glob", "io", "fileinput"}
 FILE_CALLS = {
     *("open", "read", "write", "pread", "preadv", "pwrite", "pwritev", "lseek"),
@@ -111,7 +113,8 @@ SHELLS: dict[str, tuple[str, str]] = {
     "broker/reactor.py": ("*", "the event loop"),
     "broker/peer_link.py": ("*", "dials another broker; names resolve on a thread of their own"),
     "broker/connections.py": ("*", "ends TCP connections that ZeroMQ cannot end"),
-    "broker/process_limits.py": ("threading", "ends the process"),
+    "broker/process_limits.py": ("signal socket threading", "hears signals and ends the process"),
+    "broker/outlets.py": ("select threading time", "threads that wait for who reads the output"),
     "broker/server.py": ("*", "composition root and life cycle"),
     "broker/flusher.py": ("*", "groups flushes on a thread"),
     "broker/workers.py": ("*", "threads for what may wait for a disk"),
@@ -181,7 +184,7 @@ def library_violations(source: Source) -> list[str]:
 
 def file_violations(source: Source) -> list[str]:
     """File calls in a product layer outside the file seam."""
-    if source.folder not in LAYERS or source.path in FILE_HOMES:
+    if source.folder not in LAYERS or source.path in {*FILE_HOMES, STREAM_HOME}:
         return []
     calls = {"open", *(f"os.{name}" for name in FILE_CALLS)}
     found = [(line, name) for line, name in _imports(source) if name.split(".")[0] in FILE_MODULES]

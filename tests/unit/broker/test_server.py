@@ -236,12 +236,11 @@ def process(monkeypatch: pytest.MonkeyPatch) -> mock.Mock:
     stand_in = mock.Mock()
     for name in (
         "os._exit", "gc.freeze", "sys.setswitchinterval", "logging.basicConfig", "threading.Timer",
-        "ringlog.broker.server.limit_arenas", "faulthandler.dump_traceback_later",
+        "ringlog.broker.server.limit_arenas", "faulthandler.dump_traceback_later", "signal.alarm",
+        "ringlog.broker.server.hear_signals", "ringlog.broker.outlets.divert",
+        "ringlog.broker.outlets.drain", "signal.getsignal",
     ):  # fmt: skip
         monkeypatch.setattr(name, getattr(stand_in, name.rpartition(".")[2]))
-    signals = mock.Mock(**signal.Signals.__members__, SIG_IGN=signal.SIG_IGN)
-    stand_in.attach_mock(signals, "signals")
-    monkeypatch.setattr(server_module, "signal", signals)
     return stand_in
 
 
@@ -254,9 +253,10 @@ def test_a_signal_stops_it_and_a_second_ends_it_unless_that_is_the_terminal(
     exits: list[tuple[int]],
 ) -> None:
     def send_signals(_address: str) -> None:
-        handlers = dict(call.args for call in process.signals.signal.mock_calls)
+        numbers, hear = process.hear_signals.call_args.args
         for number in (signal.SIGTERM, second):
-            handlers[number](number, None)
+            assert number in numbers
+            hear(number)
 
     config = BrokerConfig(listen="127.0.0.1:0", data_dir=str(tmp_path))
     with mock.patch("ringlog.broker.server.ReadyFile.announce", side_effect=send_signals):
@@ -268,8 +268,22 @@ def test_a_signal_stops_it_and_a_second_ends_it_unless_that_is_the_terminal(
     assert wait_s * 1000 > config.stop_timeout_ms
     assert process.Timer().daemon is process.Timer().start.called is True
     assert process.dump_traceback_later.call_args.args[0] > wait_s
+    assert process.alarm.call_args.args[0] > process.dump_traceback_later.call_args.args[0]
+    assert process.drain.call_count == len(exits)
     give_up()
-    process._exit.assert_called_with(1)
+    assert process.mock_calls[-2:] == [mock.call.drain(), mock.call._exit(1)]
+
+
+@pytest.mark.parametrize("end", [Server.request_stop, lambda server: server.fatal(KeyError())])
+def test_who_asks_for_an_end_arms_its_force_and_not_the_reactor(
+    tmp_path: Path, end: Callable[[Server], None]
+) -> None:
+    life = Life(tmp_path)
+    life.server._give_up = give_up = mock.Mock()
+    end(life.server)
+    armed = give_up.call_count
+    life.server.serve()
+    assert (armed, give_up.call_count) == (1, 1)
 
 
 def test_a_run_that_fails_says_why_in_one_line(
