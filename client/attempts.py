@@ -6,12 +6,16 @@ Invariants:
     ATT1 A request is answered once. From then on it waits for nothing, and is sent no more.
     ATT2 An attempt that failed is followed by a pause, or, with `retry=False`, by the answer.
     ATT3 No two attempts have the same correlation id.
+    ATT4 A heartbeat that got no answer is not held back again: its member's session runs out.
 """
 
 import random
 from collections.abc import Callable
 
+from msgspec import structs
+
 from ringlog.client.errors import InvalidArgument, RinglogError, UnsupportedVersion
+from ringlog.client.group_messages import GroupHeartbeatRequest
 from ringlog.client.late_answers import LateAnswers, Look, no_answer
 from ringlog.client.links import Link
 from ringlog.client.pool import Answered, LinkPool, Send
@@ -71,6 +75,8 @@ class Attempts:
             return
         self._last_id += 1
         request.correlation_id, request.address = self._last_id, link.address
+        if request.lost and isinstance(request.body, GroupHeartbeatRequest):
+            request.body = structs.replace(request.body, wait_ms=0)  # ATT4
         try:
             frames = link.encode(request, self._version)
         except (UnsupportedVersion, InvalidArgument) as error:

@@ -4,6 +4,7 @@ import random
 
 from ringlog.client.attempts import Attempts
 from ringlog.client.errors import NoBrokerReachable
+from ringlog.client.group_messages import GroupHeartbeatRequest
 from ringlog.client.late_answers import no_transit
 from ringlog.client.messages import MetadataRequest
 from ringlog.client.pool import Answered, Send
@@ -76,3 +77,17 @@ def test_each_attempt_has_an_id_of_its_own() -> None:
         bench.attempts.send(bench.link, request, 0)
     assert bench.effects() == [Send] * 3
     assert list(bench.link.in_flight.values()) == [first, second, first]
+
+
+def test_a_heartbeat_that_got_no_answer_is_not_held_back_again() -> None:
+    """One that was only sent elsewhere is: else a member that is always sent on would not rest."""
+    bench = Bench()
+    body = GroupHeartbeatRequest("g", "m", 1, "c", 3_000)
+    request = Request(ANY_BROKER, body, timeout_ms=15_000, on_done=lambda *_: None)
+    bench.attempts.begin(request, 0)
+    for _ in range(2):
+        bench.attempts.send(bench.link, request, 0)
+        assert request.body == body
+    bench.timers.run(5_000)
+    bench.attempts.send(bench.link, request, 5_000)
+    assert request.body == GroupHeartbeatRequest("g", "m", 1, "c", 0)
