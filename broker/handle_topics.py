@@ -25,9 +25,10 @@ from ringlog.broker.partitions import Partitions, unknown_topic
 from ringlog.broker.replication_factor import (
     DEFAULT_REPLICATION_FACTOR,
     LEFT_OUT,
-    check,
     check_alone,
+    check_there,
     choose,
+    usual_factor,
     warnings_of,
 )
 from ringlog.broker.routing import Routing
@@ -112,7 +113,8 @@ class TopicHandlers:
 
         def create() -> None:
             self._refuse_elsewhere()
-            info = self.new_topic(name, self._config.default_partitions, LEFT_OUT, {}, b"", now_ms)
+            factor = self._given_factor(LEFT_OUT)
+            info = self.new_topic(name, self._config.default_partitions, factor, {}, b"", now_ms)
             self._controller.create(info, ended)
 
         self._knowing(LEFT_OUT, create, ended)
@@ -170,6 +172,16 @@ class TopicHandlers:
         parse_settings(config, replication_factor=factor)
         return factor
 
+    def _given_factor(self, factor: int) -> int:
+        """Replicas where whoever is answered has no choice. Raises what refuses them."""
+        registry = self._context.registry
+        there = {broker.broker_id for broker in registry.membership().brokers}
+        away = registry.view().holders() - there
+        if factor == LEFT_OUT:
+            factor = usual_factor(len(there) + len(away))
+        check_there(factor, len(there), away)
+        return factor
+
     def _placed(
         self, name: str, count: int, factor: int, existing: Sequence[Assignment] = ()
     ) -> tuple[Assignment, ...]:
@@ -207,7 +219,7 @@ class TopicHandlers:
                 f"there would be {total} partitions, each replica counted, on {brokers} broker"
                 f"{'s' if brokers > 1 else ''}, and max_partitions is {config.max_partitions} "
                 f"for each",
-                hint="use fewer partitions or replicas, or raise max_partitions",
+                hint="delete topics or raise max_partitions; or use fewer, where you choose them",
             )
 
     # -- delete, alter, grow ---------------------------------------------------------------
@@ -260,7 +272,7 @@ class TopicHandlers:
 
         def grow() -> None:
             if more:
-                check(factor, len(self._context.registry.membership().brokers))
+                self._given_factor(factor)
             self._check_caps(more * factor, new_topic=False)
             self._partitions.check_space_for(more)
             added = self._placed(topic.name, more, factor, topic.partitions)
@@ -298,7 +310,9 @@ class TopicHandlers:
             present = self._context.registry.view().topics.get(need.name)
             first = len(present.partitions) if present is not None else 0
             more = max(0, need.partitions - first)
-            factor = self._factor(need.replication_factor, need.config) if more else 0
+            factor = self._given_factor(need.replication_factor) if more else 0
+            if more:
+                parse_settings(need.config, replication_factor=factor)
             if more and need.owner:
                 self._check_caps(more * factor, new_topic=present is None)
                 self._partitions.check_space_for(more)

@@ -16,6 +16,7 @@ Invariants:
         online, and that of a broker that is not there could not be.
     RN3 Whoever leaves the number out never gets fewer replicas because brokers are away: nobody
         would add them later. Known are brokers that are registered, and those that hold something.
+    RN4 Who cannot choose the number is not told to ask for another (`check_there`).
 """
 
 from collections.abc import Collection
@@ -43,8 +44,7 @@ def choose(asked: int, brokers: int, *, is_weak: bool, away: Collection[int] = (
             was left out and too few of the known brokers are there.
     """
     if asked == LEFT_OUT:
-        wanted = 1 if is_weak else DEFAULT_REPLICATION_FACTOR
-        usual = max(1, min(wanted, brokers + len(away)))
+        usual = 1 if is_weak else usual_factor(brokers + len(away))
         if usual > max(1, brokers):
             raise _too_few_are_there(usual, brokers, away)
         return usual
@@ -52,13 +52,36 @@ def choose(asked: int, brokers: int, *, is_weak: bool, away: Collection[int] = (
     return asked
 
 
-def _too_few_are_there(usual: int, brokers: int, away: Collection[int]) -> InvalidReplicationFactor:
-    known = brokers + len(away)
+def usual_factor(known: int) -> int:
+    """Replicas where the number is left out, with so many known brokers (RN3)."""
+    return max(1, min(DEFAULT_REPLICATION_FACTOR, known))
+
+
+def check_there(factor: int, brokers: int, away: Collection[int]) -> None:
+    """Refuse a number that is given, of a topic that grows or that the broker makes by itself.
+
+    Raises:
+        InvalidReplicationFactor: too few brokers are there.
+    """
+    if factor > max(1, brokers):
+        raise InvalidReplicationFactor(
+            f"{factor} replicas need {factor} brokers, and {brokers} "
+            f"{'is' if brokers == 1 else 'are'} there{_named(away)}",
+            hint=f"start {factor - brokers} more; ringlog cluster brokers shows who is there",
+        )
+
+
+def _named(away: Collection[int]) -> str:
     named = ", ".join(map(str, sorted(away)[:SHOWN_BROKERS]))
     more = "" if len(away) <= SHOWN_BROKERS else f" and {len(away) - SHOWN_BROKERS} more"
+    return f" (away: {named}{more})" if away else ""
+
+
+def _too_few_are_there(usual: int, brokers: int, away: Collection[int]) -> InvalidReplicationFactor:
+    known = brokers + len(away)
     return InvalidReplicationFactor(
         f"{usual} replicas are usual, and {brokers} of {known} known brokers "
-        f"{'is' if brokers == 1 else 'are'} there (away: {named}{more})",
+        f"{'is' if brokers == 1 else 'are'} there{_named(away)}",
         hint=f"start them, or ask for fewer for good (--replication-factor {brokers})",
     )
 

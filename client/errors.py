@@ -28,7 +28,7 @@ Invariants:
 import copy
 import enum
 import functools
-from typing import ClassVar
+from typing import ClassVar, TypeVar
 
 import msgspec
 
@@ -115,10 +115,22 @@ class RinglogError(Exception):
         self.hint = hint
 
 
+_E = TypeVar("_E", bound=RinglogError)
+
+
 def own_copy(error: RinglogError) -> RinglogError:
     """For one of several callers: a traceback holds the variables of whoever it was raised to."""
     own = copy.copy(error)
     own.__cause__ = error.__cause__
+    return own
+
+
+def reworded(error: _E, *, about: str = "", hint: str | None = None) -> _E:
+    """A copy from whoever knows more: what it is `about` before its cause, or a hint that fits."""
+    own = copy.copy(error)
+    own.__cause__ = error.__cause__
+    cause = f"{about}: {error.cause}" if about else error.cause
+    RinglogError.__init__(own, cause, hint=error.hint if hint is None else hint)
     return own
 
 

@@ -38,6 +38,7 @@ from ringlog.client.errors import (
     OutOfOrderSequence,
     RinglogError,
     error_from,
+    reworded,
 )
 from ringlog.client.group_messages import PrepareGroupRequest
 from ringlog.client.messages import (
@@ -232,7 +233,9 @@ class _Copier:
             if answer.error is None:
                 self._read(letter)
             else:
-                self._failed(letter, answer.error)
+                name = letter.dead_letter_topic
+                about = f"topic {name!r}, which takes the dead letters, cannot be made or grown"
+                self._failed(letter, reworded(answer.error, about=about))
 
         self._ask(AT_CONTROLLER, body, (), prepared)
 

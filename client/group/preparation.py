@@ -9,7 +9,7 @@ Invariants:
 
 from collections.abc import Callable, Sequence
 
-from ringlog.client.errors import InternalError
+from ringlog.client.errors import InternalError, reworded
 from ringlog.client.group.member import Member
 from ringlog.client.group_messages import (
     GROUPS_TOPIC,
@@ -21,6 +21,8 @@ from ringlog.client.requests import ANY_BROKER, AT_CONTROLLER, Answer, Route
 
 AGAIN_MS = 1_000
 """Shortest time between two preparations."""
+
+_NOT_MADE = f"topic {GROUPS_TOPIC!r}, which keeps the offsets of all groups, cannot be made"
 
 Row = tuple[Route, Message, int, Callable[[Answer, int], None]]
 """The fields of `core.Ask`."""
@@ -73,16 +75,17 @@ class Preparation:
         if isinstance(answer.body, PrepareGroupResponse):
             self._join()
         else:
-            self._fail(answer)
+            self._fail(answer, about=_NOT_MADE)
 
     def _join(self) -> None:
         self.is_under_way = False
         if self._member.topics != self._topics or self._member.is_gone:
             self._member.join(self._topics)
 
-    def _fail(self, answer: Answer) -> None:
+    def _fail(self, answer: Answer, about: str = "") -> None:
         self.is_under_way = False
         member, error = self._member, answer.error or InternalError("an answer to something else")
+        error = reworded(error, about=about) if about else error
         if member.is_gone or member.topics == self._topics:
             member.failure = error
         else:

@@ -7,6 +7,7 @@ import pytest
 from ringlog.broker.auto_create import AutoCreate
 from ringlog.broker.controller import Ended
 from ringlog.client.errors import RegistryUnavailable, TopicExists
+from ringlog.client.messages import ApiKey, CreateTopicRequest, MetadataRequest, MetadataResponse
 from tests.unit.broker.cluster_bench import ClusterBench
 
 
@@ -70,7 +71,24 @@ def test_a_refusal_is_told() -> None:
     world = World(1)
     world.refusal = TopicExists("taken")
     world.ask("a")
-    assert world.failed == [("a", world.refusal)]
+    ((name, error),) = world.failed
+    assert (name, type(error)) == ("a", TopicExists)
+    assert str(error) == "topic 'a' is to be made on first use (auto_create_topics): taken"
+
+
+def test_with_a_broker_away_each_broker_gives_a_step_that_can_be_followed() -> None:
+    cluster = ClusterBench(3, auto_create_topics=True)
+    cluster.controller.send(ApiKey.CREATE_TOPIC, CreateTopicRequest("held", 1, 3, {}, b"", 5_000))
+    cluster.advance(3_000)
+    cluster.kill(3)
+    cluster.advance(5_000)
+    for broker_id, hint in ((1, "start 1 more"), (2, "ringlog topic create a makes it, or says")):
+        reply = cluster.brokers[broker_id].send(ApiKey.METADATA, MetadataRequest(["a"]))
+        cluster.advance(5_000)
+        error = reply.result(MetadataResponse).topics[0].error
+        assert error is not None
+        assert error.cause.startswith("topic 'a' is to be made on first use")
+        assert error.hint.startswith(hint)
 
 
 @pytest.mark.parametrize("allowed", [True, False])

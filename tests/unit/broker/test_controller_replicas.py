@@ -256,7 +256,7 @@ def test_partitions_are_added_with_as_many_replicas_or_not_at_all() -> None:
     assert {len(row.replicas) for row in cluster.topic().partitions} == {3}
     cluster.kill(3)
     cluster.settle()
-    with pytest.raises(InvalidReplicationFactor, match="factor 3 was asked for; 2 brokers"):
+    with pytest.raises(InvalidReplicationFactor, match="3 replicas need 3 brokers, and 2 are"):
         grow(cluster, 5)
     assert len(cluster.topic().partitions) == 4
 

@@ -425,8 +425,9 @@ def test_with_a_broker_away_a_group_that_has_its_topics_goes_on_and_a_new_one_is
     assert ask_cluster(cluster, cluster.controller, "t") == ["t.g.dlq"]
     reply = send(cluster.controller, "t", group_id="new")
     cluster.advance(3000)
-    with pytest.raises(InvalidReplicationFactor, match="2 brokers are registered"):
+    with pytest.raises(InvalidReplicationFactor, match="need 3 brokers, and 2 are") as caught:
         reply.result(g.PrepareGroupResponse)
+    assert "ask" not in str(caught.value)
 
 
 def test_the_topic_of_groups_gets_no_fewer_replicas_because_a_broker_is_away() -> None:
@@ -438,8 +439,9 @@ def test_the_topic_of_groups_gets_no_fewer_replicas_because_a_broker_is_away() -
     body = g.PrepareGroupRequest("g", [], "", TIMEOUT_MS)
     reply = cluster.controller.send(m.ApiKey.PREPARE_GROUP, body)
     cluster.advance(3000)
-    with pytest.raises(InvalidReplicationFactor, match="2 of 3 known brokers"):
+    with pytest.raises(InvalidReplicationFactor, match=f"away: {away}") as caught:
         reply.result(g.PrepareGroupResponse)
+    assert caught.value.hint == "start 1 more; ringlog cluster brokers shows who is there"
     assert GROUPS_TOPIC not in cluster.shared.state.topics
 
 

@@ -93,7 +93,7 @@ def test_a_topic_that_cannot_be_made_settles_nothing_and_says_why() -> None:
     found = described(bench)
     (row,) = found.partitions
     assert (found.health, row.committed, row.parking) == ("stuck", 0, 1)
-    assert "cannot be parked: there are 3 topics, max_topics is 3" in found.why
+    assert "or grown: there are 3 topics, max_topics is 3" in found.why
     bench.delete("other")
     bench.advance(LONGEST_PAUSE_MS)
     assert [row.value for row in records_of(bench, DLQ)] == [b"0"]

@@ -61,7 +61,11 @@ def test_a_failure_is_the_members() -> None:
     gone = NoBrokerReachable("nobody")
     world.preparation.turn()[0][3](Answer(error=gone), 0)
     failures.append(world.member.failure)
-    assert failures == [error, None, gone]
+    assert isinstance(failures[0], RegistryUnavailable)
+    assert failures[0].cause == (
+        "topic '__groups', which keeps the offsets of all groups, cannot be made: away"
+    )
+    assert failures[1:] == [None, gone]
 
 
 def test_a_topic_that_is_gone_is_looked_for_again_at_most_once_a_second() -> None:
