@@ -273,7 +273,7 @@ class Partition:
         if log_start <= offset < high_watermark:
             return True
         if offset < log_start or offset > self.log.end.offset:
-            raise OffsetOutOfRange(offset, log_start, high_watermark)
+            raise OffsetOutOfRange(offset, log_start, high_watermark, of=str(self.key))
         return False
 
     def confirm(self, wait: Wait) -> None:
@@ -328,11 +328,9 @@ class Partition:
         """
         self._check_leads()
         if not 0 <= before_offset <= self.high_watermark:
+            hint = "give an offset in that range, or -1 to delete all that is committed"
             raise OffsetOutOfRange(
-                before_offset,
-                self.log.log_start,
-                self.high_watermark,
-                hint="give an offset in that range, or -1 to delete all that is committed",
+                before_offset, self.log.log_start, self.high_watermark, of=str(self.key), hint=hint
             )
         if before_offset <= self.log.log_start and len(self._log_start_waits) == 0:
             wait.ended(None)

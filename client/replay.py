@@ -11,11 +11,12 @@ Invariants:
 
 # ruff: noqa: SLF001 (it goes through the calls behind a façade)
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 
 from ringlog.client.config import check_number
 from ringlog.client.consumer_positions import MAX_TIMESTAMP_MS
-from ringlog.client.errors import DeadlineExceeded, InvalidArgument
+from ringlog.client.errors import DeadlineExceeded, InvalidArgument, OffsetOutOfRange, reworded
 from ringlog.client.messages import EARLIEST, LATEST
 from ringlog.client.offsets import MAX_PARTITION
 from ringlog.client.reader import Reader
@@ -73,7 +74,8 @@ class Replay:
         """The next records, maybe none; None: it has ended."""
         if not self._open:
             return None
-        records = yield from reader._do_poll(POLL_S, RECORDS)
+        with _pointing_at_start():
+            records = yield from reader._do_poll(POLL_S, RECORDS)
         self._empty_polls = 0 if records else self._empty_polls + 1
         if self._empty_polls > self._patience_polls:
             why = reader.health().why or "no record came"
@@ -86,7 +88,8 @@ class Replay:
         """Pause partitions that have come to their end; returns whether one is beyond it."""
         is_beyond = False
         for partition in sorted(self._open):
-            position = yield from reader._do_position(*partition)
+            with _pointing_at_start():
+                position = yield from reader._do_position(*partition)
             if position >= self._ends[partition]:
                 reader.pause(partition)
                 self._open.remove(partition)
@@ -122,6 +125,16 @@ class Replay:
             return {one: missing[one] if at is None else at for one, at in found.items()}
         rest = unnamed or missing
         return {one: bound.get(one.partition, rest[one]) for one in partitions}
+
+
+@contextmanager
+def _pointing_at_start() -> Iterator[None]:
+    """Neither a seek nor `auto_offset_reset` reaches the reader of a replay."""
+    try:
+        yield
+    except OffsetOutOfRange as error:
+        hint = "give `start` an offset in that range; a partition left out begins at its earliest"
+        raise reworded(error, hint=hint) from None
 
 
 def _check_bound(name: str, bound: object) -> None:

@@ -57,13 +57,13 @@ class CodecMissing(StorageError):
 
 
 class OffsetOutOfRange(StorageError):
-    """An offset outside [`log_start`, `log_end`]. Without a `hint` it is for who wants to read."""
+    """An offset outside [`log_start`, `log_end`] `of` a partition. The default hint: a reader's."""
 
     def __init__(
-        self, offset: Offset, log_start: Offset, log_end: Offset, *, hint: str = ""
+        self, offset: Offset, log_start: Offset, log_end: Offset, *, of: str = "", hint: str = ""
     ) -> None:
         super().__init__(
-            f"offset {offset} is outside [{log_start}, {log_end}]",
+            f"offset {offset}{of and f' of {of}'} is outside [{log_start}, {log_end}]",
             hint=hint or "seek to an offset in that range, or set auto_offset_reset",
         )
         self.offset = offset

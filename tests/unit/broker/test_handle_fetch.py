@@ -70,7 +70,7 @@ def test_an_offset_out_of_range_names_the_range(bench: Bench) -> None:
     bench.produce(batch(), batch(), batch())
     bench.delete_records(1)
     for offset in (-1, 0, 4):
-        with pytest.raises(OffsetOutOfRange, match=r"\[1, 3\]"):
+        with pytest.raises(OffsetOutOfRange, match=r"of t-0 is outside \[1, 3\]"):
             bench.fetch(offset)
 
 

@@ -128,7 +128,7 @@ def test_two_deletes_at_once_are_both_answered(bench: Bench) -> None:
 @pytest.mark.parametrize("before", [3, -2])
 def test_above_the_high_watermark_nothing_can_be_deleted(bench: Bench, before: int) -> None:
     bench.produce(batch(), batch())
-    with pytest.raises(OffsetOutOfRange, match=r"\[0, 2\]") as caught:
+    with pytest.raises(OffsetOutOfRange, match=r"of t-0 is outside \[0, 2\]") as caught:
         bench.delete_records(before)
     assert (
         caught.value.hint == "give an offset in that range, or -1 to delete all that is committed"

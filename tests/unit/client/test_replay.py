@@ -78,8 +78,6 @@ class ListReader:
         yield from ()
         self.polls += 1
         for number in {0, 1} - self.paused:
-            if self.positions[number] < self.starts[number]:
-                raise OffsetOutOfRange("gone")
             # Records come in threes, whatever the bound.
             first = self.positions[number]
             last = min(first + 3, self.tops[number] + self.beyond)
@@ -154,8 +152,15 @@ def test_a_range_that_is_empty_is_not_waited_for() -> None:
     assert reader.polls == 0
 
 
-def test_a_start_that_is_gone_is_an_error() -> None:
-    with pytest.raises(OffsetOutOfRange):
+@pytest.mark.parametrize("call", ["_do_poll", "_do_position"])
+def test_a_start_that_is_gone_is_an_error(monkeypatch: pytest.MonkeyPatch, call: str) -> None:
+    """Whichever call is the first behind the broker's answer raises it."""
+
+    def gone(*_: object) -> None:
+        raise OffsetOutOfRange("gone", hint="seek")
+
+    monkeypatch.setattr(ListReader, call, gone)
+    with pytest.raises(OffsetOutOfRange, match=r"gone \(give `start` an offset in that range"):
         places({0: 1})
 
 
