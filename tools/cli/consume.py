@@ -11,27 +11,30 @@ Invariants:
 """
 
 import sys
-import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 import click
 
 from ringlog.client import Admin, Consumer, Record, TopicPartition
 from ringlog.client.consumer_config import OffsetReset
-from ringlog.client.errors import BrokerError, CorruptRecord, InvalidArgument, RinglogError
-from ringlog.client.topic_info import PartitionInfo
+from ringlog.client.errors import (
+    BrokerError,
+    CorruptRecord,
+    InvalidArgument,
+    OffsetOutOfRange,
+    RinglogError,
+    reworded,
+)
 from ringlog.tools.cli.consume_group import read_as_member
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.json_records import json_record
+from ringlog.tools.cli.leaders import topic_with_leaders, why_no_end
 from ringlog.tools.cli.options import BOOTSTRAP_TIMEOUT_MS, bootstrap_option, bytes_from
 from ringlog.tools.cli.output import bar, json_line, refuse_unread, say, visible_bytes
-from ringlog.tools.cli.waiting import LOOK_EVERY_S, waits_told
+from ringlog.tools.cli.waiting import waits_told
 
 POLL_S = 0.5
 POLL_RECORDS = 500
-
-ELECTION_S = 10.0
-"""How long a partition may be without a leader before it is an error of its own."""
 
 ONE_PARTITION = (BrokerError, CorruptRecord)
 """What one partition may raise while the others go on."""
@@ -239,9 +242,11 @@ def _poll(consumer: Consumer, most: int, trouble: list[RinglogError]) -> list[Re
     refuse_unread()
     try:
         return consumer.poll(POLL_S, most)
+    except OffsetOutOfRange as error:
+        trouble.append(reworded(error, hint="give an --offset in that range, or --from-beginning"))
     except ONE_PARTITION as error:
         trouble.append(error)
-        return []
+    return []
 
 
 def _ends(
@@ -252,25 +257,15 @@ def _ends(
     ends: dict[TopicPartition, int] = {}
     with Admin(bootstrap_servers, bootstrap_timeout_ms=BOOTSTRAP_TIMEOUT_MS) as admin:
         for topic in sorted({partition.topic for partition in partitions}):
-            for row in _rows_with_leaders(admin, topic):
+            for row in topic_with_leaders(admin, topic).partitions:
                 partition = TopicPartition(topic, row.partition)
                 if partition not in partitions:
                     continue
-                if row.error is None:
+                if (error := why_no_end(topic, row)) is None:
                     ends[partition] = row.high_watermark
                 else:
-                    trouble.append(row.error)
+                    trouble.append(error)
     return ends
-
-
-def _rows_with_leaders(admin: Admin, topic: str) -> Sequence[PartitionInfo]:
-    until_s = time.monotonic() + ELECTION_S
-    while True:
-        rows = admin.describe_topic(topic).partitions
-        is_between = any(row.error is not None and row.error.retriable for row in rows)
-        if not is_between or time.monotonic() >= until_s:
-            return rows
-        time.sleep(LOOK_EVERY_S)
 
 
 def _is_within(

@@ -24,6 +24,7 @@ from ringlog.client.group.calls import MAX_DELAY_MS
 from ringlog.client.group_info import GroupProgress
 from ringlog.client.letter_box import DEAD_LETTER_OF
 from ringlog.client.topic_info import TopicInfo
+from ringlog.tools.cli.leaders import topic_with_leaders, why_no_end
 from ringlog.tools.cli.options import BOOTSTRAP_TIMEOUT_MS
 from ringlog.tools.cli.output import refuse_unread
 from ringlog.tools.cli.waiting import waits_told
@@ -48,7 +49,7 @@ def read_as_member(
     with Admin(bootstrap_servers, bootstrap_timeout_ms=BOOTSTRAP_TIMEOUT_MS) as admin:
         if from_beginning:
             _refuse_known(admin, group_id, topic)
-        found = admin.describe_topic(topic)
+        found = topic_with_leaders(admin, topic) if until_end else admin.describe_topic(topic)
         if is_of_letters := DEAD_LETTER_OF in found.config:
             _refuse_own_letters(admin, group_id, topic)
         ends = _ends(found) if until_end else {}
@@ -140,8 +141,8 @@ def _ends(topic: TopicInfo) -> dict[int, int]:
     """The end of each partition that holds records, exclusive; raises what one says without."""
     rows = topic.partitions
     for row in rows:
-        if row.error is not None:
-            raise row.error
+        if (error := why_no_end(topic.name, row)) is not None:
+            raise error
     return {row.partition: row.high_watermark for row in rows if row.high_watermark > row.log_start}
 
 

@@ -10,10 +10,15 @@ from typing import ClassVar, Self, cast
 import pytest
 
 from ringlog.client import Consumer, Record, TopicPartition
-from ringlog.client.errors import LeaderNotAvailable, PartitionDamaged, RinglogError
+from ringlog.client.errors import (
+    LeaderNotAvailable,
+    OffsetOutOfRange,
+    PartitionDamaged,
+    RinglogError,
+)
 from ringlog.client.health import Health
 from ringlog.client.topic_info import PartitionInfo, TopicInfo
-from ringlog.tools.cli import consume, main
+from ringlog.tools.cli import consume, leaders, main
 from ringlog.tools.cli.exits import Exit
 
 
@@ -127,7 +132,7 @@ def _row(number: int, end: int) -> PartitionInfo:
 def log(monkeypatch: pytest.MonkeyPatch) -> type[Log]:
     monkeypatch.setattr(consume, "Consumer", Log)
     monkeypatch.setattr(consume, "Admin", Described)
-    monkeypatch.setattr(consume, "ELECTION_S", 0.0)
+    monkeypatch.setattr(leaders, "ELECTION_S", 0.0)
     Log.made, Log.late, Log.error, Log.leaderless = [], [], None, set()
     Log.partitions = {
         0: [record(i, b"a%d" % i) for i in range(5)],
@@ -162,7 +167,7 @@ def test_a_partition_between_two_leaders_is_waited_for(
     log: type[Log], output: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     log.leaderless = {0, 2}
-    monkeypatch.setattr(consume, "ELECTION_S", 60.0)
+    monkeypatch.setattr(leaders, "ELECTION_S", 60.0)
     monkeypatch.setattr(time, "sleep", lambda _seconds: log.leaderless.pop())
     assert main(ALL) == Exit.DONE
     assert len(output.written.splitlines()) == 8
@@ -334,3 +339,12 @@ def test_what_holds_records_up_is_told_by_the_consumer_and_the_end_of_a_log_is_n
     assert consume._waits_at(cast("Consumer", Held("stuck")), steps) == 1
     assert consume._waits_at(cast("Consumer", Held("ok")), steps) is None
     assert consume._why(cast("Consumer", Held("waiting"))) == "t-0: nobody leads; start a broker"
+
+
+def test_an_offset_that_is_not_there_gets_a_hint_for_the_command_line(
+    log: type[Log], capsys: pytest.CaptureFixture[str]
+) -> None:
+    log.error = OffsetOutOfRange("offset 9 of t-1 is outside [0, 0]", hint="seek")
+    code = main(["consume", "t", "--partition", "1", "--offset", "0"])
+    assert code != Exit.DONE
+    assert "t-1 is outside [0, 0]; give an --offset in that range" in capsys.readouterr().err

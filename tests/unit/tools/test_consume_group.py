@@ -2,6 +2,7 @@
 
 import io
 import sys
+import time
 from bisect import insort
 from collections.abc import Callable
 from typing import ClassVar, Self
@@ -14,7 +15,7 @@ from ringlog.client.group.listing import Listing
 from ringlog.client.group_info import GroupInfo, GroupProgress
 from ringlog.client.health import Health
 from ringlog.client.topic_info import PartitionInfo, TopicInfo
-from ringlog.tools.cli import consume_group, main
+from ringlog.tools.cli import consume_group, leaders, main
 from ringlog.tools.cli.exits import Exit
 from tests.unit.client.group.group_world import joined
 
@@ -97,6 +98,7 @@ class Admin:
 def world(monkeypatch: pytest.MonkeyPatch) -> type[World]:
     monkeypatch.setattr(consume_group, "Admin", Admin)
     monkeypatch.setattr(consume_group, "Consumer", Consumer)
+    monkeypatch.setattr(leaders, "ELECTION_S", 0.0)
     World.log = [
         Record(topic="t", partition=0, offset=n, timestamp=7, key=None, value=b"%d" % n, headers=())
         for n in range(3)
@@ -166,6 +168,16 @@ def test_an_end_that_nobody_knows_is_named_before_anything_is_read(world: type[W
     world.error = LeaderNotAvailable("nobody leads partition t-1")
     assert main(["consume", "t", "--group", "g", "--until-end"]) == Exit.FAILED
     assert world.acked == []
+
+
+def test_a_partition_between_two_leaders_is_waited_for(
+    world: type[World], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    world.error, world.elsewhere = LeaderNotAvailable("its leader does not answer"), [9]
+    monkeypatch.setattr(leaders, "ELECTION_S", 60.0)
+    monkeypatch.setattr(time, "sleep", lambda _seconds: setattr(world, "error", None))
+    assert main(["consume", "t", "--group", "g", "--until-end"]) == Exit.DONE
+    assert world.acked == [0, 1, 2]
 
 
 def test_partitions_are_not_chosen_in_a_group() -> None:
