@@ -131,7 +131,11 @@ def close_soon(client: Closing, post: Post, timeout: float) -> None:
             with contextlib.suppress(RinglogError):  # it has ended meanwhile
                 post(lambda _now_ms: close_soon(client, post, timeout), RETRY_MS)
 
-    post(begin)
+    try:
+        post(begin)
+    except RinglogError:
+        end()  # else the end of the program would wait for it, all of its time
+        raise
 
 
 def _close(client: Closing, timeout: float) -> None:

@@ -417,7 +417,8 @@ class Consumer(Reader):
         consumer, and closes as soon as that call lets it; the end of the program waits for it.
         """
         timeout = CLOSE_TIMEOUT_S if timeout is None else check_timeout(timeout)
-        if self._changed.is_mine or self._is_waited_for():
+        # The child of a handler looks like that handler, but nobody waits for it there.
+        if not self._client.forked and (self._changed.is_mine or self._is_waited_for()):
             if not self._leaves:
                 self._closes_soon = True
                 at_exit.close_soon(self, self._client.post, timeout)

@@ -103,6 +103,21 @@ for method, target, arguments in (
     assert child.exitcode == 0
 """
 
+HANDLER = """
+import multiprocessing
+
+def handle(record):
+    child = multiprocessing.get_context("fork").Process(target=abs, args=(1,))
+    child.start()
+    child.join()
+    consumer.close()
+
+with BatchProducer(address) as producer:
+    producer.send(topic, b"job")
+with Consumer(topic, bootstrap_servers=address, group_id=topic) as consumer:
+    consumer.run(handle, concurrency=2)
+"""
+
 kept: list[object] = []
 
 
@@ -147,3 +162,8 @@ def test_c34_children_of_multiprocessing_end_as_other_programs_do(broker: str) -
     with Admin(broker) as admin:
         assert admin.describe_topic(topic).partitions[0].high_watermark == 9
         assert admin.describe_group(topic).members == ()
+
+
+def test_c34_the_child_of_a_handler_does_not_try_to_close_as_a_handler(broker: str) -> None:
+    ended = run_program(BEGIN + HANDLER, broker, make_topic(broker, "c34-handler"))
+    assert (ended.returncode, ended.stderr) == (0, "")

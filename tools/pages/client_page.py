@@ -65,6 +65,8 @@ the variable `RINGLOG_BOOTSTRAP_SERVERS`, then 127.0.0.1:5555.
   connects anew and goes on; any other client ends with `ClientClosed`, a member as in a crash.
 - **What nobody closed** delivers what was sent at the end of the program, for 30 seconds at most,
   and leaves its group; so it is in children of `multiprocessing`, and at the end of `asyncio.run`.
+  Producers are closed in no certain order there: if callbacks of one send through another, close
+  the first yourself, or those sends may raise `ClientClosed`.
   An event loop that is closed by hand loses what is open, and the log says how many records. A
   process that ends by `os._exit` or a signal can do nothing: workers of a `multiprocessing.Pool`
   that is left by `with` (`close` and `join` it before), and those of Celery (close clients at its

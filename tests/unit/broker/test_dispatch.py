@@ -140,7 +140,7 @@ def test_a_body_of_another_shape_is_refused_with_the_place() -> None:
 
 def test_fields_of_a_newer_client_are_ignored() -> None:
     bench = Bench()
-    bench.send(encoded(ApiKey.METADATA, [["t"], "newer"]))
+    bench.send(encoded(ApiKey.METADATA, [["t"], False, "newer"]))
     assert bench.calls[0][0] == METADATA
 
 

@@ -20,7 +20,7 @@ from ringlog.client import (
     at_exit,
 )
 from ringlog.client.aio.client import AsyncClient
-from ringlog.client.errors import DeadlineExceeded
+from ringlog.client.errors import ClientClosed, DeadlineExceeded
 
 PATIENCE_S = 30
 
@@ -249,3 +249,10 @@ def test_who_is_collected_at_the_very_end_looks_at_nothing(kind: type[Consumer])
     assert kind.__del__.__defaults__ == (sys.is_finalizing,)
     kind.__del__(cast("Consumer", Watched()), lambda: True)
     assert looked == []
+
+
+def test_a_close_that_cannot_begin_is_not_waited_for() -> None:
+    before = set(at_exit._leaving)
+    with pytest.raises(ClientClosed):
+        at_exit.close_soon(Client([], "ended"), mock.Mock(side_effect=ClientClosed("ended")), 1)
+    assert at_exit._leaving <= before

@@ -1,6 +1,6 @@
 """One class per code, and facts a client acts on."""
 
-import pickle
+import multiprocessing
 from typing import Any
 
 import pytest
@@ -82,5 +82,8 @@ def test_every_error_reaches_the_parent_of_a_process_pool() -> None:
         more: dict[str, Any] = {"record": record} if kind is errors.DeserializationFailed else {}
         error = kind("cause", hint="hint", **more)
         error.add_note("note")
-        back = pickle.loads(pickle.dumps(error))
+        parent, child = multiprocessing.Pipe()
+        with parent, child:
+            child.send(error)
+            back = parent.recv()
         assert (type(back), str(back), vars(back)) == (kind, "cause (hint)", vars(error))
