@@ -42,6 +42,8 @@ GONE = (StaleTopic, UnknownTopic, UnknownPartition)
 DIVERGED_ATTEMPTS = 30
 """Fetches that a log refuses before a member gives up hope in its coordinator: some 20 seconds."""
 
+REST_MS = 5_000
+
 READ_ANEW = "if there is one of that name by now, subscribe again, or seek, to read it"
 
 CORRUPT_HINT = (
@@ -147,6 +149,7 @@ class Slot:
         "hops",
         "is_fresh",
         "is_shut",
+        "late_ms",
         "leader_epoch",
         "log_start",
         "look",
@@ -198,6 +201,8 @@ class Slot:
         """Broker that was asked last; NO_LEADER: nobody could be."""
         # When it was asked for last, and last with a good answer; 0: never.
         self.asked_ms = self.well_ms = 0
+        self.late_ms = 0
+        """When the answer to that is late."""
         # The epoch in which that broker led, and the newest of a leader that was heard of.
         self.asked_epoch = self.leader_epoch = NO_EPOCH
         self.seeks_leader = False
@@ -216,9 +221,22 @@ class Slot:
         return self.paused or self.is_shut
 
     @property
-    def is_unreadable(self) -> bool:
-        """Whether it has nothing, and a fetch has failed; not for records that are deleted."""
-        return not (self.chunks or isinstance(self.trouble, OffsetOutOfRange | None))
+    def has_lasting_trouble(self) -> bool:
+        """Whether its trouble does not pass by itself: it may be of the very place it reads."""
+        return self.trouble is not None and not self.trouble.retriable
+
+    def is_unreadable(self, now_ms: int) -> bool:
+        """Whether it has nothing, and a fetch is late or has failed; not for deleted records.
+
+        Lasting trouble counts for `REST_MS`: another place may be wanted by then.
+        """
+        if self.chunks or isinstance(self.trouble, OffsetOutOfRange):
+            return False
+        if self.trouble is not None and (self.trouble.retriable or self.state is SlotState.HALTED):
+            return True
+        if self.fetching:
+            return now_ms >= self.late_ms
+        return self.has_lasting_trouble and now_ms < self.asked_ms + REST_MS
 
     @property
     def is_behind(self) -> bool:

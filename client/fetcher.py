@@ -260,7 +260,8 @@ class Fetcher:
         if fetches:
             due += self._fetch(fetches)
         for slot in (slot for request in due for slot in request.slots):
-            slot.asked_ms = now_ms
+            wait_ms = 0 if slot.state is SlotState.LOOKING else self._limits.max_wait_ms
+            slot.asked_ms, slot.late_ms = now_ms, now_ms + wait_ms + PATIENCE_MS
         self.kept.fit(self._limits.buffer_bytes - self.buffered_bytes - self.asked_bytes)
         return due
 
@@ -285,20 +286,13 @@ class Fetcher:
         """When a partition that backs off is due again, or an answer is late."""
         halted = SlotState.HALTED
         going = (slot for slot in self.slots.values() if slot.state is not halted)
-        waits = {self._late_ms(slot) if slot.fetching else slot.not_before_ms for slot in going}
+        waits = {slot.late_ms if slot.fetching else slot.not_before_ms for slot in going}
         return min((when for when in waits if when > now_ms), default=None)
-
-    def _late_ms(self, slot: Slot) -> int:
-        """When the answer that a slot waits for is late."""
-        wait_ms = 0 if slot.state is SlotState.LOOKING else self._limits.max_wait_ms
-        return slot.asked_ms + wait_ms + PATIENCE_MS
 
     def _due(self, slot: Slot, now_ms: int, metadata: MetadataCache) -> bool:
         if slot.state is SlotState.HALTED:
             return False
-        if slot.fetching and (
-            now_ms < self._late_ms(slot) or not self._leaders.gives_up(slot, metadata)
-        ):
+        if slot.fetching and (now_ms < slot.late_ms or not self._leaders.gives_up(slot, metadata)):
             return False
         # Two chunks a partition: one being handed out, one ready behind it.
         if slot.state is SlotState.READY and (slot.paused or len(slot.chunks) >= 2):

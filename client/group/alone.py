@@ -78,7 +78,7 @@ class Solo:
         if one is not None and holdings.get(one.partition) is not one:
             self.holding = None
         elif one is not None and self._offset != NO_LOT:
-            stands = one.is_revoked or one.partition in paused or self._is_stalled(one)
+            stands = one.is_revoked or one.partition in paused or self._is_stalled(one, now_ms)
             if (one.is_settled or not self._is_told) if stands else self._is_through(one):
                 self._end(one)
         if self.holding is None and self._is_stubborn:
@@ -168,10 +168,13 @@ class Solo:
             self.slices.chosen(place, now_ms, is_first=not step)
             return
 
-    def _is_stalled(self, one: Holding) -> bool:
+    def _is_stalled(self, one: Holding, now_ms: int) -> bool:
         """AL7."""
-        path = one.reading if self._is_retry else one.slot
-        return one.is_refused or (path is not None and path.is_unreadable)
+        if one.is_refused:
+            return True
+        if self._is_retry:
+            return one.reading is not None and one.reading.is_unreadable
+        return one.slot is not None and one.slot.is_unreadable(now_ms)
 
     def _is_through(self, one: Holding) -> bool:
         if self._is_retry:

@@ -471,7 +471,7 @@ class GroupCore:
             reading.give_away()
         stands = self.is_still(now_ms) or holding.partition in unwanted
         reading.is_held_back = holds_side_path(holding, self._solo.holding, stands=stands)
-        reading.turn(self._ranges, holding.partition)
+        reading.turn(self._ranges, holding.partition, now_ms)
         holding.pass_gone()
 
     def is_still(self, now_ms: int) -> bool:

@@ -55,6 +55,8 @@ class Reading:
         """Records that were to be looked at; who wanted that empties it."""
         self.is_held_back = False
         """Whether nothing of it may be handed out just now."""
+        self.is_unreadable = False
+        """As `Slot.is_unreadable`, at the last turn."""
         self._handed = handed
         self._held = held
         self._slot: Slot | None = None
@@ -112,11 +114,6 @@ class Reading:
         """The one that reads what is wanted, unless it only has to pass what retention took."""
         slot = self._slot if self.wanted or self.is_unreadable else None
         return [] if slot is None or isinstance(slot.trouble, OffsetOutOfRange) else [slot]
-
-    @property
-    def is_unreadable(self) -> bool:
-        """Whether the last fetch has failed, and nothing is left of those before."""
-        return self._slot is not None and self._slot.is_unreadable
 
     @property
     def is_looking(self) -> bool:
@@ -188,12 +185,14 @@ class Reading:
         self.hand([record], [])
         self._handed.tell_spoiled()
 
-    def turn(self, fetcher: Fetcher, partition: TopicPartition) -> None:
+    def turn(self, fetcher: Fetcher, partition: TopicPartition, now_ms: int) -> None:
         """Have the slot read what is wanted next."""
         slot = self._slot
+        self.is_unreadable = slot is not None and slot.is_unreadable(now_ms)
         if not self.wanted:
             if slot is not None:
-                slot.paused, slot.is_shut = self.is_held_back or not slot.is_unreadable, True
+                is_probed = self.is_unreadable and not slot.has_lasting_trouble
+                slot.paused, slot.is_shut = self.is_held_back or not is_probed, True
                 if isinstance(slot.trouble, OffsetOutOfRange):
                     slot.error = None
             return

@@ -12,6 +12,7 @@ from ringlog.client.errors import (
     NoBrokerReachable,
     NotLeader,
     OffsetOutOfRange,
+    PartitionDamaged,
     RinglogError,
 )
 from ringlog.client.fetch_requests import FetchLimits, Outgoing
@@ -61,6 +62,8 @@ class Leader:
         """Per partition every (broker, epoch) that led, the present one last."""
         self.away: set[int] = set()
         """Partitions that nobody can fetch."""
+        self.damaged: set[tuple[int, int]] = set()
+        """(partition, base offset) of batches that nobody can."""
 
     def append(self, partition: int, count: int, padding: int = 0) -> None:
         base = self.end[partition]
@@ -112,6 +115,10 @@ class Leader:
         for base, count, batch in self.batches[at]:
             if base + count <= row.offset:
                 continue
+            if (at, base) in self.damaged:
+                if data:
+                    break
+                return FetchResult(end, start, -1, PartitionDamaged("it is lost").info())
             if (data or frames) and len(data) + len(batch) > (room if data else left):
                 break
             data += batch

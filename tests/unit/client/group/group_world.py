@@ -79,7 +79,8 @@ class Client:
         ]
         for fetcher, request in fetches:
             answer = world.leader.answer(request)
-            if answer.frames or not is_held_back(answer):
+            is_heard = request.broker_id not in world.silent
+            if is_heard and (answer.frames or not is_held_back(answer)):
                 fetcher.on_answer(request, answer, world.now_ms)
             else:
                 world.waiting.append((fetcher, request))
@@ -185,6 +186,8 @@ class GroupWorld:
         self.now_ms = 1_000
         self.clients: list[Client] = []
         self.waiting: list[tuple[Fetcher, Outgoing]] = []
+        self.silent: set[int] = set()
+        """Brokers whose answers wait for the next `append`."""
 
     def client(self, **settings: int) -> Client:
         client = Client(self, **settings)
@@ -212,6 +215,15 @@ class GroupWorld:
             if self.now_ms >= until_ms:
                 return
             self.now_ms = min(until_ms, self.now_ms + 50)
+            self._end_waits()
+
+    def _end_waits(self) -> None:
+        """A leader with nothing to say does say so, before that is late."""
+        for fetcher, request in list(self.waiting):
+            is_due = any(slot.late_ms <= self.now_ms for slot in request.slots)
+            if is_due and request.broker_id not in self.silent:
+                self.waiting.remove((fetcher, request))
+                fetcher.on_answer(request, self.leader.answer(request), self.now_ms)
 
 
 def joined(records: int = 10, partitions: int = 1, **settings: object) -> tuple[GroupWorld, Client]:

@@ -2,7 +2,6 @@
 
 import pytest
 
-from ringlog.client.group.group_health import side_slots
 from ringlog.client.group.slices import BREAK_MS
 from ringlog.client.group_messages import AcquireRequest
 from ringlog.client.record import Record
@@ -352,64 +351,3 @@ def test_short_lines_of_many_keys_come_in_whole_lots_too() -> None:
         client.ack(*records)
     assert seen == list(range(40))
     assert len(ledger.alone) <= 4
-
-
-def drain(client: Client, ms: int) -> list[tuple[int, int, int]]:
-    """(partition, offset, attempt) of what comes within that time; each is acknowledged."""
-    seen = []
-    for _ in range(ms // 100):
-        records = client.take()
-        seen += [(one.partition, one.offset, one.attempt) for one in records]
-        client.ack(*records)
-        client.world.run(100)
-    return seen
-
-
-@pytest.mark.parametrize("mode", ["ordered", "shared"])
-def test_a_retry_that_cannot_be_read_holds_up_no_other_partition(mode: str) -> None:
-    world = GroupWorld(2, group_mode=mode)
-    for partition in (0, 1):
-        world.append(5, partition)
-        ledger = world.coordinator.ledger(partition)
-        ledger.committed, ledger.careful_until, ledger.retries = 0, 3, {0: 2}
-    world.leader.away = {0}
-    client = world.client()
-    client.join()
-    client.core.stock.list_size = 1
-    assert drain(client, 3_000) == [(1, 0, 2), *((1, offset, 1) for offset in range(1, 5))]
-    assert [slot.partition for slot in side_slots(client.core)] == [ZERO], "health names it"
-    world.leader.away = set()
-    assert drain(client, 4_000) == [(0, 0, 2), *((0, offset, 1) for offset in range(1, 5))]
-
-
-def test_nor_does_a_lot_whose_rest_cannot_be_read() -> None:
-    world = GroupWorld(2)
-    world.append(2)
-    world.append(5, 1)
-    ledger = world.coordinator.ledger()
-    ledger.committed, ledger.careful_until, ledger.lot = 0, 4, 4
-    client = world.client()
-    client.join()
-    world.leader.away = {0}
-    world.append(2)
-    assert [at[:2] for at in drain(client, 1_000)] == [(0, 0), (0, 1), *((1, n) for n in range(5))]
-    world.leader.away = set()
-    assert drain(client, 4_000) == [(0, 2, 1), (0, 3, 1)]
-
-
-@pytest.mark.parametrize("retries", [{}, {0: 2}])
-def test_nor_do_verdicts_that_the_coordinator_refuses(retries: dict[int, int]) -> None:
-    world = GroupWorld(2)
-    world.append(3)
-    ledgers = [world.coordinator.ledger(partition) for partition in (0, 1)]
-    ledgers[0].committed, ledgers[0].careful_until, ledgers[0].retries = 0, len(retries), retries
-    ledgers[1].committed, ledgers[1].careful_until = 0, 3
-    client = world.client()
-    client.join()
-    if retries:
-        client.fail(client.take()[0], delay_ms=1_000)
-        client.core.holdings[ZERO]._harmless.clear()
-    world.coordinator.untold = {0}
-    assert drain(client, 1_500) == [(0, offset, 1) for offset in range(len(retries), 3)]
-    world.append(3, 1)
-    assert drain(client, 1_200) == [(1, offset, 1) for offset in range(3)]

@@ -43,7 +43,7 @@ class World:
         found: list[tuple[int, int]] = []
         for _ in range(20):
             self.now_ms += 2_000
-            self.reading.turn(self.fetcher, ZERO)
+            self.reading.turn(self.fetcher, ZERO, 0)
             for request in self.fetcher.turn(self.now_ms, metadata_of(1)):
                 self.fetches += 1
                 self.fetcher.on_answer(request, self.leader.answer(request), self.now_ms)
@@ -118,7 +118,7 @@ def test_what_retention_took_is_no_error_of_the_application() -> None:
     world = World()
     world.leader.delete(0, 50)
     world.want((5, 8, 2))
-    world.reading.turn(world.fetcher, ZERO)
+    world.reading.turn(world.fetcher, ZERO, 0)
     for _ in range(2):
         for request in world.fetcher.turn(world.now_ms, metadata_of(1)):
             world.fetcher.on_answer(request, world.leader.answer(request), world.now_ms)
