@@ -199,10 +199,8 @@ class Slot:
         self.attempts = self.not_before_ms = 0
         self.asked_of = NO_LEADER
         """Broker that was asked last; NO_LEADER: nobody could be."""
-        # When it was asked for last, and last with a good answer; 0: never.
-        self.asked_ms = self.well_ms = 0
-        self.late_ms = 0
-        """When the answer to that is late."""
+        # When it was asked for last, last with a good answer, and when one is late; 0: never.
+        self.asked_ms = self.well_ms = self.late_ms = 0
         # The epoch in which that broker led, and the newest of a leader that was heard of.
         self.asked_epoch = self.leader_epoch = NO_EPOCH
         self.seeks_leader = False

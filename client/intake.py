@@ -9,6 +9,8 @@ Invariants:
         still open, and nobody sends them.
     IN3 No record is refused for a guess, or for what a broker said that may have been started
         anew since: one is asked first.
+    IN4 Nothing that IO keeps refers to serializers or partitioner: they may be methods of the
+        producer's owner, and the two would never be dropped.
 """
 
 import random
@@ -47,6 +49,57 @@ class _Never:
     """No value has this type: with serializers everything goes through `take`."""
 
 
+class Outlook:
+    """What a producer has heard of topics, and how it fares: all of an intake that IO needs."""
+
+    def __init__(
+        self,
+        client: Driver,
+        agent: ProducerAgent,
+        topics: dict[str, Topic],
+        max_block_ms: int,
+        wall_ms: Callable[[], int],
+    ) -> None:
+        self.agent = agent
+        self.looks = LookUps(client, max_block_ms, self.learned)
+        self._topics = topics
+        self._begun_ms = monotonic_ms()
+        self._wall_ms = wall_ms
+
+    def learned(self, name: str, answer: Answer) -> Topic:
+        """The topic that a broker tells of. Raises what it says instead."""
+        if isinstance(answer.error, NoBrokerReachable | DeadlineExceeded):
+            self.agent.unanswered(answer.error, monotonic_ms())
+        found = answer.expect(MetadataResponse).topics[0]
+        if found.error is not None:
+            raise error_from(found.error)
+        with_leader = [row.partition for row in found.partitions if row.leader >= 0]
+        count = len(found.partitions)
+        self.agent.changed.add(name)  # a later answer may have been taken in already
+        topic = self._topics.setdefault(name, Topic(name, count, with_leader))
+        if topic.partitions < count:
+            topic.update(count, with_leader)
+        return topic
+
+    def begin_anew(self) -> None:
+        """The client has a new session, and has forgotten all requests."""
+        self.agent.begin_anew()
+        self.looks.begin_anew()
+
+    def health(self) -> Health:
+        """What `BatchProducer.health` gives."""
+        now_ms = monotonic_ms()
+        failure = self.agent.accumulator.refusal or self.agent.failure
+        if failure is not None:
+            since_ms = self.agent.well_ms or self._begun_ms
+            found = Health("stuck", since_ms, failure.cause, failure.hint)
+        else:
+            found = self.agent.health(list(self.agent.accumulator.live), now_ms, self._begun_ms)
+            if found.state == "ok":
+                found = self.looks.health() or found
+        return dated(found, now_ms, self._wall_ms())
+
+
 class Intake:
     """See the module. One per producer."""
 
@@ -66,12 +119,13 @@ class Intake:
         self.choose = chosen_partitioner(partitioner)
         self.topics: dict[str, Topic] = {}
         self.agent = ProducerAgent(client, config, self.topics, rng, wall_ms)
+        self.outlook = Outlook(client, self.agent, self.topics, config.max_block_ms, wall_ms)
         self.accumulator = self.agent.accumulator = Accumulator(
             owner=self.agent,
             on_opened=self.agent.opened,
             on_short=self.agent.short,
             is_io_thread=lambda: client.is_io_thread,
-            health=self.health,
+            health=self.outlook.health,
             clock=monotonic_ms,
             rng=rng,
             config=config,
@@ -82,9 +136,7 @@ class Intake:
         """A value of this type takes the fast path of `send` into a slot that is large enough."""
         self.max_block_ms = config.max_block_ms
         """How long `send` waits for room, and for a look-up."""
-        self.looks = LookUps(client, config.max_block_ms, self.learned)
-        self._begun_ms = monotonic_ms()
-        self._wall_ms = wall_ms
+        self.looks = self.outlook.looks
         self._config = config
         self._key_serializer = key_serializer
         self._value_serializer = value_serializer
@@ -158,39 +210,6 @@ class Intake:
         if topic is not None and isinstance(number, int) and number >= topic.partitions:
             return None
         return topic
-
-    def learned(self, name: str, answer: Answer) -> Topic:
-        """The topic that a broker tells of. Raises what it says instead."""
-        if isinstance(answer.error, NoBrokerReachable | DeadlineExceeded):
-            self.agent.unanswered(answer.error, monotonic_ms())
-        found = answer.expect(MetadataResponse).topics[0]
-        if found.error is not None:
-            raise error_from(found.error)
-        with_leader = [row.partition for row in found.partitions if row.leader >= 0]
-        count = len(found.partitions)
-        self.agent.changed.add(name)  # a later answer may have been taken in already
-        topic = self.topics.setdefault(name, Topic(name, count, with_leader))
-        if topic.partitions < count:
-            topic.update(count, with_leader)
-        return topic
-
-    def begin_anew(self) -> None:
-        """The client has a new session, and has forgotten all requests."""
-        self.agent.begin_anew()
-        self.looks.begin_anew()
-
-    def health(self) -> Health:
-        """What `BatchProducer.health` gives."""
-        now_ms = monotonic_ms()
-        failure = self.accumulator.refusal or self.agent.failure
-        if failure is not None:
-            since_ms = self.agent.well_ms or self._begun_ms
-            found = Health("stuck", since_ms, failure.cause, failure.hint)
-        else:
-            found = self.agent.health(list(self.accumulator.live), now_ms, self._begun_ms)
-            if found.state == "ok":
-                found = self.looks.health() or found
-        return dated(found, now_ms, self._wall_ms())
 
     def _refuse_for_memory(self, topic: str, record: Record) -> NoReturn:
         if self.agent.is_connected:

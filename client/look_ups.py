@@ -18,7 +18,13 @@ from functools import partial
 from ringlog.client.accumulator import Topic
 from ringlog.client.completion import Completion
 from ringlog.client.engine import Host, monotonic_ms
-from ringlog.client.errors import DeadlineExceeded, NoBrokerReachable, RinglogError, own_copy
+from ringlog.client.errors import (
+    DeadlineExceeded,
+    LeaderNotAvailable,
+    NoBrokerReachable,
+    RinglogError,
+    own_copy,
+)
 from ringlog.client.health import Health
 from ringlog.client.messages import MetadataRequest
 from ringlog.client.requests import ANY_BROKER, PATIENCE_MS, Answer, Request
@@ -33,7 +39,7 @@ MAX_KEPT = 1024
 class LookUp(Completion):
     """One question about one topic."""
 
-    __slots__ = ("begun_ms", "ended_ms", "is_asked", "name", "outcome")
+    __slots__ = ("begun_ms", "ended_ms", "is_asked", "name", "outcome", "request")
 
     def __init__(self, name: str) -> None:
         super().__init__()
@@ -41,6 +47,8 @@ class LookUp(Completion):
         self.begun_ms = self.ended_ms = monotonic_ms()
         self.is_asked = False
         self.outcome: Topic | RinglogError | None = None
+        self.request: Request | None = None
+        """While it is under way."""
 
     @property
     def is_final(self) -> bool:
@@ -103,6 +111,9 @@ class LookUps:
         error, waited_ms = self._client.session.out_of_reach, monotonic_ms() - look.begun_ms
         if error is not None or waited_ms < PATIENCE_MS:
             return error
+        refusal = None if (request := look.request) is None else request.last_error
+        if isinstance(refusal, LeaderNotAvailable):
+            return refusal  # the topic is being made
         return DeadlineExceeded(
             f"no answer about topic {look.name!r} for {waited_ms} ms",
             hint="the brokers hang, are slow, or are far away: look at `ringlog cluster status`",
@@ -122,7 +133,7 @@ class LookUps:
     def _ask(self, look: LookUp, now_ms: int) -> None:
         if not look.is_asked:
             look.is_asked = True
-            request = Request(
+            request = look.request = Request(
                 ANY_BROKER,
                 MetadataRequest([look.name], for_use=True),
                 timeout_ms=max(self._max_block_ms, self._client.config.request_timeout_ms),
@@ -135,7 +146,7 @@ class LookUps:
             look.outcome = self._learn(look.name, answer)
         except RinglogError as error:
             look.outcome = error.with_traceback(None)
-        look.ended_ms = now_ms
+        look.ended_ms, look.request = now_ms, None
         for old in list(self._last.values()):
             # It stands in no more, and would keep the batches of a topic that is deleted.
             if isinstance(old.outcome, Topic) and old.done and now_ms - old.ended_ms > FRESH_MS:

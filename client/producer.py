@@ -224,7 +224,7 @@ class BatchProducer:
 
         After a delivery that failed it says so until another one gets through, or for a minute.
         """
-        return self._intake.health()
+        return self._intake.outlook.health()
 
     # -- waiting and ending -----------------------------------------------------------------
 

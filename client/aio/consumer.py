@@ -10,6 +10,8 @@ Invariants:
     ACN3 `position` is the offset of the next record this consumer hands out (or yields).
     ACN4 Each record is handed out once, whichever tasks poll and iterate.
     ACN5 A task that polls without a pause lets the others run once per poll.
+    ACN6 The topics that it was made with are subscribed to in a task of its own: calls that are
+         cancelled sooner than that takes would begin anew for ever.
 """
 
 import asyncio
@@ -35,6 +37,7 @@ from ringlog.client.consumer_config import (
     configure,
 )
 from ringlog.client.engine import monotonic_ms
+from ringlog.client.errors import RinglogError, own_copy
 from ringlog.client.fetch_agent import Callback
 from ringlog.client.fetcher import Lost
 from ringlog.client.group.group_config import AckPolicy
@@ -130,7 +133,8 @@ class AsyncConsumer(Reader):
         self._set_up(client, config, on_lost, changed=self._word)
         self._wanted = wanted
         """Topics to subscribe to before anything else is awaited."""
-        self._subscribing = asyncio.Lock()
+        self._subscribing: asyncio.Task[RinglogError | None] | None = None
+        """Does that; kept until a call has seen how it ended."""
         at_loop_end.enlist(self, at_loop_end.members, client)
 
     def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
@@ -141,12 +145,29 @@ class AsyncConsumer(Reader):
 
     async def _run(self, call: Waits[T]) -> T:
         self._client.check_loop()
-        if self._wanted and not self._closed:
-            async with self._subscribing:
-                if self._wanted:
-                    await self._go(self._do_subscribe(self._wanted, None, None))
-                    self._wanted = ()
+        while self._wanted and not self._closed:
+            task = self._subscribing = self._subscribing or asyncio.create_task(self._subscribe())
+            if not task.done():
+                await asyncio.wait([task])
+            if self._subscribing is task:
+                self._subscribing = None
+            if not task.cancelled() and (error := task.result()) is not None:
+                raise own_copy(error)
         return await self._go(call)
+
+    async def _subscribe(self) -> RinglogError | None:
+        """ACN6. Its error is given, not raised: nobody may come for it."""
+        try:
+            await self._go(self._do_subscribe(self._wanted, None, None))
+        except RinglogError as error:
+            return error
+        self._wanted = ()
+        return None
+
+    def _want_nothing(self) -> None:
+        self._wanted = ()
+        if self._subscribing is not None and not self._client.forked:
+            self._subscribing.cancel()
 
     async def _go(self, call: Waits[T]) -> T:
         return await loop_waits.run(self._client, self._word, call)
@@ -176,12 +197,12 @@ class AsyncConsumer(Reader):
         on_revoke: Callback | None = None,
     ) -> None:
         """See `Consumer.subscribe`; the functions may be coroutine functions."""
-        self._wanted = ()
+        self._want_nothing()
         await self._run(self._do_subscribe(topics, on_assign, on_revoke))
 
     async def assign(self, partitions: Iterable[TopicPartition]) -> None:
         """See `Consumer.assign`."""
-        self._wanted = ()
+        self._want_nothing()
         await self._run(self._do_assign(partitions))
 
     # -- Reading -----------------------------------------------------------------------------
@@ -343,7 +364,7 @@ class AsyncConsumer(Reader):
     async def close(self, timeout: float | None = None) -> None:
         """See `Consumer.close`. A close that is cancelled counts as one whose time is up."""
         timeout = CLOSE_TIMEOUT_S if timeout is None else check_timeout(timeout)
-        self._wanted = ()
+        self._want_nothing()
         if self._is_waited_for():
             if not self._leaves:
                 at_loop_end.close_soon(self, timeout)

@@ -122,7 +122,7 @@ class AsyncBatchProducer:
         batches = self._accumulator.live
         self._client.open_records = lambda: sum(one.taken() for one in batches if not one.done)
         at_loop_end.enlist(self, at_loop_end.producers, self._client)
-        self._client.begin_anew = intake.begin_anew
+        self._client.begin_anew = intake.outlook.begin_anew
 
     def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
         if is_finalizing():
@@ -277,7 +277,7 @@ class AsyncBatchProducer:
 
         After a delivery that failed it says so until another one gets through, or for a minute.
         """
-        return self._intake.health()
+        return self._intake.outlook.health()
 
     # -- waiting and ending -------------------------------------------------------------------
 

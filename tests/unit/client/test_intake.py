@@ -2,6 +2,7 @@
 
 import random
 import tracemalloc
+import weakref
 from typing import Any
 
 import pytest
@@ -155,13 +156,13 @@ def test_a_topic_is_learned_from_an_answer() -> None:
     intake = intake_of()
     rows = [PartitionMetadata(0, 1, 1, [1]), PartitionMetadata(1, -1, 1, [1])]
     found = MetadataResponse("c", 1, [], [TopicMetadata("t", b"u" * 16, rows)])
-    topic = intake.learned("t", Answer(found))
+    topic = intake.outlook.learned("t", Answer(found))
     assert (topic.partitions, list(topic.available)) == (2, [0])
-    assert intake.learned("t", Answer(found)) is topic, "another task may have been quicker"
+    assert intake.outlook.learned("t", Answer(found)) is topic, "another task may have been quicker"
     info = UnknownTopic("no t").info()
     gone = MetadataResponse("c", 1, [], [TopicMetadata("t", b"", [], info)])
     with pytest.raises(UnknownTopic):
-        intake.learned("t", Answer(gone))
+        intake.outlook.learned("t", Answer(gone))
 
 
 def test_what_is_said() -> None:
@@ -175,8 +176,8 @@ def test_a_producer_whose_first_record_no_broker_answers_says_so() -> None:
     nobody = NoBrokerReachable("a:1: connection refused", hint="start it")
     for _ in range(2):
         with pytest.raises(NoBrokerReachable):
-            intake.learned("t", Answer(error=nobody))
-    found = intake.health()
+            intake.outlook.learned("t", Answer(error=nobody))
+    found = intake.outlook.health()
     assert (found.state, found.why, found.hint) == ("waiting", nobody.cause, "start it")
 
 
@@ -206,5 +207,18 @@ def test_a_full_buffer_of_small_records_takes_what_it_may(kind: str) -> None:
 def test_a_topic_that_is_learned_is_compared_with_what_is_known_by_then() -> None:
     intake = intake_of()
     found = TopicMetadata("t", b"u", [PartitionMetadata(0, 1, 1, [1])])
-    intake.learned("t", Answer(MetadataResponse("c", 1, [], [found])))
+    intake.outlook.learned("t", Answer(MetadataResponse("c", 1, [], [found])))
     assert intake.agent.changed == {"t"}
+
+
+def test_what_io_keeps_does_not_keep_the_owner_of_a_serializer() -> None:
+    class Owner:
+        def encode(self, _value: object) -> bytes:
+            return b""
+
+    owner = Owner()
+    intake, alive = intake_of(owner.encode), weakref.ref(owner)
+    kept = intake.agent, intake.accumulator, intake.outlook, intake.looks
+    del intake, owner
+    assert kept
+    assert alive() is None

@@ -6,7 +6,7 @@ import pytest
 
 from ringlog.client.aio.producer import AsyncBatchProducer
 from ringlog.client.aio.waiting import ended
-from ringlog.client.errors import UnknownTopic
+from ringlog.client.errors import LeaderNotAvailable, UnknownTopic
 from ringlog.client.messages import ApiKey
 from ringlog.client.wire import RequestHeader
 from tests.looped import looped
@@ -67,3 +67,19 @@ async def test_a_topic_that_was_found_is_kept_only_while_that_is_fresh(
         for name in ("t", "u"):
             await (await producer.send(name, b"x"))
         assert list(producer._intake.looks._last) == ["u"]
+
+
+@looped
+async def test_no_broker_is_blamed_for_a_topic_that_is_being_made(
+    broker: ScriptedBroker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def being_made(request: RequestHeader, _count: int) -> object:
+        return LeaderNotAvailable("being made") if request.api_key == ApiKey.METADATA else None
+
+    monkeypatch.setattr("ringlog.client.look_ups.PATIENCE_MS", 0)
+    broker.script = being_made
+    async with AsyncBatchProducer(broker.address) as producer:
+        look, _ = producer._intake.looks.join("t")
+        while look.request is None or look.request.last_error is None:
+            await ended(look, 0.005)
+        assert producer.health().why == "being made"

@@ -1,0 +1,74 @@
+"""The first call of an `AsyncConsumer` subscribes, however impatient its caller is (ACN6)."""
+
+import asyncio
+import time
+from collections.abc import Iterator
+
+import pytest
+
+from ringlog.client import AsyncConsumer, Record, TopicPartition
+from ringlog.client.errors import UnknownTopic
+from tests.looped import looped
+from tests.unit.client.scripted_broker import ScriptedBroker
+
+FAR_S = 10
+
+
+@pytest.fixture
+def broker() -> Iterator[ScriptedBroker]:
+    with ScriptedBroker({"t": 1, "other": 1}) as running:
+        running.fill("t", 0, 3)
+        yield running
+
+
+async def poll_briefly(consumer: AsyncConsumer) -> list[Record]:
+    """A poll that is cancelled behind two rounds of the loop: no answer is as quick."""
+    task = asyncio.create_task(consumer.poll(FAR_S))
+    for _ in range(2):
+        await asyncio.sleep(0)
+    task.cancel()
+    await asyncio.wait([task])
+    return [] if task.cancelled() else task.result()
+
+
+async def first_records(consumer: AsyncConsumer) -> list[Record]:
+    until_s = time.monotonic() + FAR_S
+    while not (records := await poll_briefly(consumer)) and time.monotonic() < until_s:
+        await asyncio.sleep(0.001)
+    return records
+
+
+@looped
+async def test_polls_that_are_all_cancelled_come_to_records(broker: ScriptedBroker) -> None:
+    consumer = AsyncConsumer("t", bootstrap_servers=broker.address, auto_offset_reset="earliest")
+    try:
+        assert [one.offset for one in await first_records(consumer)] == [0, 1, 2]
+    finally:
+        await consumer.close()
+
+
+@looped
+async def test_or_to_the_error_and_a_later_one_tries_anew(broker: ScriptedBroker) -> None:
+    consumer = AsyncConsumer("late", bootstrap_servers=broker.address)
+    try:
+        with pytest.raises(UnknownTopic):
+            await first_records(consumer)
+        broker.topics["late"] = 1
+        await consumer.poll()
+        assert consumer.assignment == {TopicPartition("late", 0)}
+    finally:
+        await consumer.close()
+
+
+@looped
+async def test_what_is_subscribed_to_meanwhile_stands(broker: ScriptedBroker) -> None:
+    consumer = AsyncConsumer("t", bootstrap_servers=broker.address)
+    try:
+        await poll_briefly(consumer)
+        first = consumer._subscribing
+        await consumer.subscribe("other")
+        assert first is not None
+        assert first.cancelled()
+        assert consumer.assignment == {TopicPartition("other", 0)}
+    finally:
+        await consumer.close()
