@@ -264,6 +264,11 @@ class DamagedLogs:
         losses = (one for one in self._losses if one.partition is partition and not one.is_over)
         return next((one.told() for one in losses), None)
 
+    def refusals(self, partition: Partition) -> list[tuple[Exception, BrokerError]]:
+        """Damage of an open partition that does not mend by itself, with what readers are told."""
+        losses = (one for one in self._losses if one.partition is partition and not one.is_over)
+        return [(one.error, answer) for one in losses if (answer := one.answer())]
+
     # -- open ones ---------------------------------------------------------------------------
 
     def met(self, partition: Partition, error: Exception) -> BrokerError:

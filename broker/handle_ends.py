@@ -9,6 +9,8 @@ Invariants:
     HE3 A wait takes the place of a waiting fetch, and is refused where that would be.
     HE4 Ends of another epoch than the one that is known are told at once, equal ones too, and with
         the places where epochs begin: they may be of other records.
+    HE5 Records that are lost are told with every answer, and hasten none: who asks cannot say that
+        it knows of them, and would ask without end.
 """
 
 from typing import NamedTuple
@@ -21,12 +23,13 @@ from ringlog.broker.purgatory import ByteWait
 from ringlog.broker.shell import Reply, Shell, Timer
 from ringlog.client.errors import BrokerError, InvalidRequest
 from ringlog.client.replica_messages import (
+    LostRange,
     PartitionEnds,
     WatchedPartition,
     WatchEndsRequest,
     WatchEndsResponse,
 )
-from ringlog.storage.errors import StorageError
+from ringlog.storage.errors import DamagedLog, StorageError
 
 MAX_WATCHED = 100_000
 MAX_WAIT_MS = 30_000
@@ -62,6 +65,7 @@ class EndsHandler:
 class _Found(NamedTuple):
     changed: list[PartitionEnds]
     watched: list[Partition]
+    only_lost: list[PartitionEnds]
 
 
 class _Watch:
@@ -84,7 +88,7 @@ class _Watch:
         found = self._look()
         shell, readers = self._handler.shell, self._handler.partitions.readers
         if found.changed or not found.watched or shell.monotonic_ms() >= self._deadline_ms:
-            self._reply.send(WatchEndsResponse(found.changed))
+            self._reply.send(WatchEndsResponse(found.changed + found.only_lost))
         elif len(readers) >= self._handler.max_waiting:
             self._reply.fail(too_many_wait(self._handler.max_waiting))
         else:
@@ -98,6 +102,7 @@ class _Watch:
     def _look(self) -> _Found:
         changed: list[PartitionEnds] = []
         watched: list[Partition] = []
+        only_lost: list[PartitionEnds] = []
         for index, target in enumerate(self._request.partitions):
             try:
                 partition = self._handler.partitions.find(
@@ -109,9 +114,16 @@ class _Watch:
                 changed.append(PartitionEnds(index, -1, -1, problem))
                 continue
             watched.append(partition)
+            lost = tuple(
+                LostRange(damage.first_offset, damage.end_offset, answer.info())
+                for damage, answer in self._handler.partitions.damaged_logs.refusals(partition)
+                if isinstance(damage, DamagedLog)
+            )
             if _differs(partition, target):
-                changed.append(_ends_of(index, partition, target))
-        return _Found(changed, watched)
+                changed.append(_ends_of(index, partition, target, lost))
+            elif lost:
+                only_lost.append(_ends_of(index, partition, target, lost))
+        return _Found(changed, watched, only_lost)
 
     def wake(self) -> None:
         """An end moved, or a partition has gone."""
@@ -137,9 +149,11 @@ def _is_new_epoch(partition: Partition, target: WatchedPartition) -> bool:
     return target.leader_epoch not in {None, partition.leader_epoch}
 
 
-def _ends_of(index: int, partition: Partition, target: WatchedPartition) -> PartitionEnds:
-    log = partition.log
+def _ends_of(
+    index: int, partition: Partition, target: WatchedPartition, lost: tuple[LostRange, ...]
+) -> PartitionEnds:
+    log, end = partition.log, partition.high_watermark
     starts = log.raft_log.epoch_starts()[-MAX_EPOCHS:] if _is_new_epoch(partition, target) else ()
     return PartitionEnds(
-        index, log.log_start, partition.high_watermark, None, partition.leader_epoch, tuple(starts)
+        index, log.log_start, end, None, partition.leader_epoch, tuple(starts), lost
     )

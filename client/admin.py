@@ -434,6 +434,9 @@ class Admin:
         `<group_id>.redrive`: what was left out, or interrupted, goes on with the next run. A letter
         that the topic cannot take stays where it is; the result says why, and what to do.
 
+        A partition without a leader ends the run at its deadline, before those behind it: leave
+        its letters out with `match`. One of the dead-letter topic lets none go back.
+
         Args:
             topic: where the records failed.
             group_id: the group that could not process them.

@@ -366,7 +366,8 @@ class Consumer(Reader):
 
         Raises:
             DeadlineExceeded: the group has not handed them out within `request_timeout_ms`, or a
-                leader has not told its end. `Admin.describe_group` tells of the others then.
+                leader has not told its end. No partition is told of then, however many have a
+                leader; `Admin.describe_group` tells of those without that wait.
         """
         return self._run(self._do_lag())
 

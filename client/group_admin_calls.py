@@ -19,6 +19,7 @@ from ringlog.client.errors import (
     InvalidArgument,
     OffsetOutOfRange,
     OutcomeUnknown,
+    PartitionDamaged,
     UnknownGroup,
     UnknownTopic,
     error_from,
@@ -94,10 +95,12 @@ class GroupAdminCalls:
             if (not row.trouble if row.high_watermark < 0 else row.high_watermark < row.committed)
         ]
         if unknown:
-            for row, (start, end) in zip(unknown, (yield from self._ends(unknown)), strict=True):
-                row.log_start, row.high_watermark = start, end
+            for row, answer in zip(unknown, (yield from self._ends(unknown)), strict=True):
+                row.log_start, row.high_watermark = _, end = _ends_of(answer)
+                words = _damage_in(answer)
                 if 0 <= end < row.committed:
                     words = behind_end(group_id, row.topic, row.partition, row.committed, end)
+                if words is not None:
                     row.trouble, row.hint = words
                     found.health, (found.why, found.hint) = "stuck", words
         # The coordinator judges what members subscribe to, to tell them. Here the rest is
@@ -195,8 +198,8 @@ class GroupAdminCalls:
             hint = f"but {group_id!r} is one: name the {first} first"
         return UnknownTopic(error.cause, hint=hint)
 
-    def _ends(self, rows: Sequence[GroupPartition]) -> Steps[list[tuple[int, int]]]:
-        """Log starts and ends of partitions; -1 where a leader does not answer."""
+    def _ends(self, rows: Sequence[GroupPartition]) -> Steps[list[Answer]]:
+        """What leaders say of the log starts and ends of partitions, asked once."""
         answers = yield Ask(
             [
                 (
@@ -213,7 +216,7 @@ class GroupAdminCalls:
             max(1, self._timeout_ms // ATTEMPTS_IN_TIME),
             retry=False,
         )
-        return [_ends_of(answer) for answer in answers]
+        return list(answers)
 
     def _targets(self, topic: TopicMetadata, to: ResetTarget) -> Steps[dict[int, int]]:
         """The offset that each partition goes on at. Raises what a leader answers."""
@@ -285,6 +288,14 @@ def _refuse_behind(topic: str, offsets: Mapping[int, int], ends: Mapping[int, in
                 f"offset {offset} of {topic}-{number} lies behind its end, {ends[number]}",
                 hint="records to come would be passed over",
             )
+
+
+def _damage_in(answer: Answer) -> tuple[str, str] | None:
+    """Why, and what to do, if the one partition of an answer is damaged."""
+    error = answer.error
+    if isinstance(answer.body, ListOffsetsResponse) and (info := answer.body.results[0].error):
+        error = error_from(info)
+    return (error.cause, error.hint) if isinstance(error, PartitionDamaged) else None
 
 
 def _ends_of(answer: Answer) -> tuple[int, int]:

@@ -123,8 +123,17 @@ class WatchEndsRequest(Message):
     wait_ms: Int64
 
 
+class LostRange(Message):
+    """Offsets [`start`, `end`) that a leader cannot read, and that do not come back unaided."""
+
+    start: Int64
+    end: Int64
+    error: ErrorInfo
+    """What a fetch of them is answered with."""
+
+
 class PartitionEnds(Message):
-    """Ends of `partitions[index]` of the request, which differ from what it knew."""
+    """Ends of `partitions[index]` of the request: they differ from what it knew, or have `lost`."""
 
     index: Int64
     log_start: Int64
@@ -133,9 +142,11 @@ class PartitionEnds(Message):
     leader_epoch: Int64 = -1
     starts: tuple[tuple[Int64, Int64], ...] = ()
     """Where `leader_epoch` is news: (epoch, first offset) of the newest epochs of the log."""
+    lost: tuple[LostRange, ...] = ()
+    """Named in each answer as long as it lasts."""
 
 
 class WatchEndsResponse(Message):
-    """Only what changed."""
+    """Only what changed, or has lost records."""
 
     changed: list[PartitionEnds]

@@ -8,6 +8,8 @@ Invariants:
         of the old one told as the new one's.
     GA3 A description has every partition that there is by now of each topic that the group has read
         or subscribes to, begun or not: else its lag would leave out records that wait.
+    GA4 A group is described as `stuck`, with members or without, where a partition is damaged as a
+        whole, or at its committed offset. Lost records behind or ahead of that are not in its way.
 """
 
 from collections.abc import Callable, Sequence
@@ -100,6 +102,9 @@ def describe(
         for name in {*group.met, *group.topics.values(), *subscribed} & topics.keys()
         for number in range(topics[name].partitions)
     ]
+    rows.sort(key=lambda row: (row.topic, row.partition))
+    if health.state != "stuck":
+        health = _damage(desk, rows) or health
     return DescribeGroupResponse(
         group_id,
         attendance.reconciler.state,
@@ -108,10 +113,16 @@ def describe(
             _member(desk, group, member_id, member, attendance.idle_ms(member_id))
             for member_id, member in sorted(group.membership.members.items())
         ],
-        sorted(rows, key=lambda row: (row.topic, row.partition)),
+        rows,
         desk.broker_id,
         *health,
     )
+
+
+def _damage(desk: Desk, rows: Sequence[GroupPartition]) -> Health | None:
+    """GA4. The member that meets it hears of it from the leader."""
+    found = (desk.ends.damage_at((row.topic_uuid, row.partition), row.committed) for row in rows)
+    return next((Health("stuck", one.cause, one.hint) for one in found if one is not None), None)
 
 
 def _hanging(group: Group, attendance: Attendance) -> Health | None:
@@ -180,6 +191,9 @@ def _trouble(desk: Desk, group_id: str, key: PartitionKey, ledger: Ledger) -> tu
     failure = desk.parker.trouble(group_id, *key)
     if failure is not None:
         return f"records cannot be parked: {failure.cause}", failure.hint
+    damage = desk.ends.damage_at(key, ledger.committed)
+    if damage is not None:
+        return damage.cause, damage.hint
     if ledger.is_full():
         return (
             f"{ledger.unsettled_ranges} unsettled ranges wait behind offset {ledger.committed}",

@@ -14,6 +14,7 @@ from typing import NamedTuple
 from ringlog.broker.groups.desk import Desk
 from ringlog.broker.groups.group import Group
 from ringlog.broker.groups.ledger import Ledger
+from ringlog.client.errors import error_from
 from ringlog.client.group_info import NO_END_HINT, behind_end
 
 
@@ -57,13 +58,18 @@ def _condition_of_topics(desk: Desk, names: list[str]) -> Health | None:
         if name not in topics:
             why = f"topic {name!r}, which members subscribe to, does not exist"
             return Health("stuck", why, f"ringlog topic create {name}: they read it then")
+    waits = None
     for name in names:
         for number in range(topics[name].partitions):
-            silence = desk.ends.lasting_trouble((topics[name].topic_uuid, number))
-            if silence is not None:
-                why = f"{name}-{number} cannot be read: {silence.cause}"
-                return Health("waiting", why, silence.hint or NO_END_HINT)
-    return None
+            error = desk.ends.lasting_trouble((topics[name].topic_uuid, number))
+            if error is None:
+                continue
+            why = f"{name}-{number} cannot be read: {error.cause}"
+            # Without a code nobody has answered.
+            if error.code and not error_from(error).retriable:
+                return Health("stuck", why, error.hint)
+            waits = waits or Health("waiting", why, error.hint or NO_END_HINT)
+    return waits
 
 
 def _pause_of(name: str, ledger: Ledger, now_ms: int, ack_timeout_ms: int) -> Health:

@@ -23,7 +23,7 @@ from typing import NamedTuple, Protocol
 from ringlog.broker.groups.courier import Courier
 from ringlog.broker.shell import Timer
 from ringlog.client.epochs import NO_EPOCH, EpochOffsets, end_of, has_lost
-from ringlog.client.errors import ErrorInfo
+from ringlog.client.errors import ErrorCode, ErrorInfo
 from ringlog.client.messages import (
     LATEST,
     ListOffsetsPartition,
@@ -31,6 +31,7 @@ from ringlog.client.messages import (
     ListOffsetsResponse,
 )
 from ringlog.client.replica_messages import (
+    LostRange,
     PartitionEnds,
     WatchedPartition,
     WatchEndsRequest,
@@ -92,15 +93,15 @@ class Clock(Protocol):
         """Call back then."""
 
 
-LeadersOf = Callable[[str, bytes], Sequence[int | None]]
-"""(topic, UUID) -> broker ids of the leaders by partition, as this broker knows them."""
+LeadersOf = Callable[[str, bytes], Sequence[int | ErrorInfo]]
+"""(topic, UUID) -> by partition, as this broker knows it: the leader's id, or why none leads."""
 
 
 class _Watched:
     """One partition."""
 
     __slots__ = ("asked_of", "ends", "epoch", "error", "error_ms", "is_doubted", "listeners",
-                 "partition", "short_of", "starts", "told_end", "told_epoch", "topic",
+                 "lost", "partition", "short_of", "starts", "told_end", "told_epoch", "topic",
                  "uuid")  # fmt: skip
 
     def __init__(self, topic: str, uuid: bytes, partition: int) -> None:
@@ -114,6 +115,7 @@ class _Watched:
         self.error: ErrorInfo | None = None
         self.error_ms = 0
         """Since when there is one."""
+        self.lost: Sequence[LostRange] = ()
         self.asked_of: int | None = None
         """Broker at which a question about it waits."""
         self.told_end: int | None = None
@@ -176,6 +178,18 @@ class EndsBook:
         if row is None or self._clock.monotonic_ms() < row.error_ms + LASTING_MS:
             return None
         return row.error
+
+    def damage_at(self, key: Key, offset: int) -> ErrorInfo | None:
+        """The damage that who reads on from `offset` is answered with, if that is so."""
+        row = self._watched.get(key)
+        if row is None:
+            return None
+        if row.error is not None and row.error.code == ErrorCode.PARTITION_DAMAGED:
+            return row.error
+        if row.ends is None or offset < 0:
+            return None
+        at = max(offset, row.ends.log_start)
+        return next((one.error for one in row.lost if one.start <= at < one.end), None)
 
     def end_below(self, key: Key, offset: int) -> int | None:
         """Where a watched partition ends, if that is below an `offset` that it had reached.
@@ -268,7 +282,9 @@ class EndsBook:
         questions: dict[tuple[str, int | Key], list[Key]] = {}
         for key, topic in asked.items():
             leader = leader_of(topic, key)
-            questions.setdefault((topic, key if leader is None else leader), []).append(key)
+            questions.setdefault((topic, leader if isinstance(leader, int) else key), []).append(
+                key
+            )
         for (topic, _), keys in questions.items():
             self._courier.ask(
                 AtLeader(topic, keys[0][1]),
@@ -305,9 +321,9 @@ class EndsBook:
         for row in self._watched.values():
             if row.asked_of is None:
                 leader = leader_of(row.topic, row.key)
-                if leader is None:
+                if isinstance(leader, ErrorInfo):
                     is_leaderless = True
-                    self._note(row, _NO_LEADER)
+                    self._note(row, leader)
                 else:
                     by_leader.setdefault(leader, []).append(row)
         for leader, rows in by_leader.items():
@@ -315,15 +331,15 @@ class EndsBook:
         if is_leaderless:
             self._ask_within(FAILED_PAUSE_MS)
 
-    def _finder(self) -> Callable[[str, Key], int | None]:
+    def _finder(self) -> Callable[[str, Key], int | ErrorInfo]:
         """Finds leaders, and looks up each topic once."""
-        found: dict[bytes, Sequence[int | None]] = {}
+        found: dict[bytes, Sequence[int | ErrorInfo]] = {}
 
-        def leader_of(topic: str, key: Key) -> int | None:
+        def leader_of(topic: str, key: Key) -> int | ErrorInfo:
             uuid, partition = key
             if uuid not in found:
                 found[uuid] = self._leaders_of(topic, uuid)
-            return found[uuid][partition] if partition < len(found[uuid]) else None
+            return found[uuid][partition] if partition < len(found[uuid]) else _NO_LEADER
 
         return leader_of
 
@@ -359,6 +375,8 @@ class EndsBook:
             }
             for row in {*waiting, *told}:
                 self._note(row, told[row].error if row in told else None)
+            for row in waiting:
+                row.lost = told[row].lost if row in told else ()
         else:
             for row in waiting:
                 self._note(row, ErrorInfo(0, str(answer.error), ""))

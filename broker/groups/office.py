@@ -24,7 +24,7 @@ from ringlog.broker.partitions import Partitions
 from ringlog.broker.retention_clock import RetentionClock
 from ringlog.broker.routing import Routing
 from ringlog.broker.shell import Handler
-from ringlog.client.errors import BrokerError
+from ringlog.client.errors import BrokerError, ErrorInfo
 from ringlog.client.group_messages import PrepareGroupRequest
 from ringlog.client.messages import ApiKey
 from ringlog.registry.model import RegistryState, TopicState
@@ -127,12 +127,12 @@ class GroupOffice:
             max_batch_bytes=self._context.config.max_message_bytes,
         )
 
-    def _leaders_of(self, name: str, topic_uuid: bytes) -> Sequence[int | None]:
-        """Broker ids of the leaders of a topic's partitions, by number."""
+    def _leaders_of(self, name: str, topic_uuid: bytes) -> Sequence[int | ErrorInfo]:
+        """Broker ids of the leaders of a topic's partitions, by number, or why there is none."""
         topic = self._context.registry.view().topics.get(name)
         if topic is None or topic.topic_uuid != topic_uuid:
             return ()
         return [
-            leader.broker_id if leader.error is None else None
+            leader.broker_id if leader.error is None else leader.error.info()
             for leader in self._routing.leaders(topic)
         ]

@@ -1,10 +1,14 @@
 """WatchEnds: what differs is told at once, the rest when it changes."""
 
+import pytest
+
 from ringlog.client import messages as m
-from ringlog.client.errors import Busy, InvalidRequest, UnknownTopic, error_from
+from ringlog.client.errors import Busy, InvalidRequest, LeaderNotAvailable, UnknownTopic, error_from
 from ringlog.client.replica_messages import WatchedPartition, WatchEndsRequest, WatchEndsResponse
 from ringlog.storage.record_codec import encode_batch
+from tests.faults.brokers import FIRST, VALUES, Brokers, served
 from tests.unit.broker.core_bench import Bench, FakeReply
+from tests.unit.broker.test_damaged_logs import damage_now
 
 
 def watch(bench: Bench, *rows: tuple[str, int, int], wait_ms: int = 5_000) -> FakeReply:
@@ -93,3 +97,21 @@ def test_a_new_epoch_is_news_though_the_ends_are_equal_and_comes_with_the_places
     assert (row.leader_epoch, row.starts) == (3, ())
     assert not ask(2, 3).done
     assert not ask(2, None).done, "a coordinator of an older version would ask without end"
+
+
+def test_lost_records_are_told_with_every_answer_and_hasten_none() -> None:
+    brokers = Brokers()
+    for number in (1, 2, 3):
+        damage_now(brokers, number, FIRST)
+    bench = brokers.bench(1)
+    with pytest.raises(LeaderNotAvailable):
+        served(bench)
+    (row,) = watch(bench, ("t", -1, -1)).result(WatchEndsResponse).changed
+    assert row.lost == (), "others may have them"
+    brokers.advance(5_000)
+    reply = watch(bench, ("t", 0, len(VALUES)))
+    assert not reply.done
+    brokers.advance(5_000)
+    for told in (reply, watch(bench, ("t", -1, -1))):
+        ((lost,),) = [row.lost for row in told.result(WatchEndsResponse).changed]
+        assert (lost.start, lost.end, "are lost" in lost.error.cause) == (0, 1, True)

@@ -10,6 +10,7 @@ from ringlog.client.errors import (
     NoBrokerReachable,
     OffsetOutOfRange,
     OutcomeUnknown,
+    PartitionDamaged,
     UnknownGroup,
     UnknownTopic,
 )
@@ -20,6 +21,7 @@ from ringlog.client.requests import Answer
 from ringlog.storage.record_codec import encode_batch
 from tests.unit.broker.core_bench import Bench
 from tests.unit.broker.groups.office_bench import GROUP, TOPIC, User, fill, shortened
+from tests.unit.broker.test_partitions import damage
 from tests.unit.client.steps_bench import Desk
 from tests.unit.client.test_admin_calls import CALLS, play
 
@@ -206,3 +208,49 @@ def test_a_group_is_not_ok_while_a_leader_is_silent(reader: str) -> None:
     for _ in range(2):
         desk.bench.advance(1_000)
     assert desk.go(desk.calls.describe_group(GROUP)).health == "ok"
+
+
+@pytest.mark.parametrize("has_begun", [True, False])
+@pytest.mark.parametrize("reader", ["its own", "another group's", "none"])
+def test_a_group_is_stuck_at_a_damaged_partition(reader: str, *, has_begun: bool) -> None:
+    desk = Desk(2)
+    user = User(desk.bench)
+    user.join()
+    if not has_begun:
+        del user.held[desk.topic_uuid, 1]
+    user.begin()
+    if not (has_member := reader == "its own"):
+        user.beat(epoch=-1)
+    if reader == "another group's":
+        User(desk.bench, "m", "other").join()
+    desk.bench.core.partitions.damage(desk.bench.partition(TOPIC, 1), damage())
+    desk.bench.advance(8_000)
+    found = desk.go(desk.calls.describe_group(GROUP))
+    assert (found.health, "orders-1 is damaged" in found.why) == ("stuck", True)
+    assert "ringlog log verify" in found.hint
+    assert ["is damaged" in row.trouble for row in found.partitions] == [False, True]
+    assert not has_member or user.beat().health == "stuck"
+
+
+@pytest.mark.parametrize("has_member", [True, False])
+def test_a_group_is_stuck_at_lost_records_and_neither_before_nor_behind_them(
+    monkeypatch: pytest.MonkeyPatch, *, has_member: bool
+) -> None:
+    desk, user = with_group(1)
+    if not has_member:
+        user.beat(epoch=-1)
+    refusals = [(damage(), PartitionDamaged("offsets 1 to 4 are lost", hint="pass them"))]
+    monkeypatch.setattr(desk.bench.core.partitions.damaged_logs, "refusals", lambda _: refusals)
+
+    def told_at(offset: int) -> tuple[str, str, str]:
+        desk.go(desk.calls.reset_group(GROUP, TOPIC, {0: offset}, force=True))
+        desk.bench.advance(6_000)
+        if has_member:
+            user.beat()
+        found = desk.go(desk.calls.describe_group(GROUP))
+        return found.health, found.hint, found.partitions[0].trouble
+
+    well, stuck = ("ok", "", ""), ("stuck", "pass them", "offsets 1 to 4 are lost")
+    assert [told_at(offset) for offset in (0, 1, 3, 4, 1)] == [well, stuck, stuck, well, stuck]
+    refusals.clear()  # a disk reads again what it could not
+    assert told_at(1) == well

@@ -16,13 +16,14 @@ from ringlog.broker.groups.ends import (
 )
 from ringlog.broker.timers import HeapTimer, TimerHeap
 from ringlog.client import messages as m
-from ringlog.client.errors import ErrorInfo, NoBrokerReachable
+from ringlog.client.errors import ErrorInfo, LeaderNotAvailable, NoBrokerReachable
 from ringlog.client.messages import Message
 from ringlog.client.replica_messages import PartitionEnds, WatchEndsRequest, WatchEndsResponse
 from ringlog.client.requests import Answer, AtBroker, AtLeader, Route
 from ringlog.storage.types import Buffer
 
 UUID = b"u" * 16
+AWAY = LeaderNotAvailable("nobody leads it: broker 2 is not there").info()
 
 
 class World:
@@ -35,7 +36,7 @@ class World:
         self.asked: list[tuple[int, WatchEndsRequest, OnAnswer]] = []
         self.questions: list[tuple[AtLeader, Message, OnAnswer]] = []
         """Asked anew, besides."""
-        self.leaders: list[int | None] = [1, 1, 2]
+        self.leaders: list[int | ErrorInfo] = [1, 1, 2]
         self.news: list[Key] = []
         self.book = EndsBook(self, self, lambda _topic, _uuid: self.leaders)
 
@@ -145,7 +146,7 @@ def test_an_error_is_kept_until_the_leader_answers_again() -> None:
 
 def test_a_broker_that_does_not_answer_and_a_partition_without_a_leader_are_asked_again() -> None:
     world = World()
-    world.leaders = [1, None]
+    world.leaders = [1, AWAY]
     world.watch(0, 1)
     world.advance(1)
     ((leader, body, on_done),) = world.asked
@@ -215,7 +216,7 @@ def test_a_log_is_called_shorter_only_when_that_is_confirmed() -> None:
 
 def test_each_leader_is_asked_once_for_many_and_all_is_told_together() -> None:
     world = World()
-    world.leaders = [1, 2, 1, None, None]
+    world.leaders = [1, 2, 1, AWAY, AWAY]
     told: list[NewEnds] = []
     world.book.ask_anew({(UUID, number): "t" for number in range(5)}, told.append)
     asked = []
@@ -238,7 +239,7 @@ def test_the_next_leader_is_asked_at_once_whatever_waits_at_one_that_hangs() -> 
     world.book.on_leaders_changed()
     world.advance(1)
     assert world.asked == [], "who still leads is not asked twice"
-    world.leaders = [2, None, 2]
+    world.leaders = [2, AWAY, 2]
     world.book.on_leaders_changed()
     world.advance(1)
     ((leader, body, _),) = world.asked
@@ -251,7 +252,7 @@ def test_the_next_leader_is_asked_at_once_whatever_waits_at_one_that_hangs() -> 
 
 def test_a_leader_is_looked_for_until_there_is_one_though_nothing_else_happens() -> None:
     world = World()
-    world.leaders = [None]
+    world.leaders = [AWAY]
     world.watch(0)
     for _ in range(3):
         world.advance(FAILED_PAUSE_MS)
@@ -284,12 +285,12 @@ def test_a_partition_without_a_leader_is_in_trouble_until_one_answers() -> None:
     world.watch(0)
     world.advance(1)
     world.answer(PartitionEnds(0, 0, 5))
-    world.leaders[0] = None
+    world.leaders[0] = AWAY
     world.advance(PAUSE_MS)
     assert world.book.trouble((UUID, 0)) is not None
     assert world.book.lasting_trouble((UUID, 0)) is None, "it may be an election"
     world.advance(LASTING_MS)
-    assert world.book.lasting_trouble((UUID, 0)) == ErrorInfo(0, "nobody leads it", "")
+    assert world.book.lasting_trouble((UUID, 0)) == AWAY
     world.leaders[0] = 1
     world.advance(FAILED_PAUSE_MS)
     assert world.asked[0][1].wait_ms == 0
