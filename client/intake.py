@@ -88,13 +88,14 @@ class Outlook:
 
     def health(self) -> Health:
         """What `BatchProducer.health` gives."""
-        now_ms = monotonic_ms()
-        failure = self.agent.accumulator.refusal or self.agent.failure
+        now_ms, accumulator = monotonic_ms(), self.agent.accumulator
+        assert accumulator is not None, "the intake has made it"
+        failure = accumulator.refusal or self.agent.failure
         if failure is not None:
             since_ms = self.agent.well_ms or self._begun_ms
             found = Health("stuck", since_ms, failure.cause, failure.hint)
         else:
-            found = self.agent.health(list(self.agent.accumulator.live), now_ms, self._begun_ms)
+            found = self.agent.health(list(accumulator.live), now_ms, self._begun_ms)
             if found.state == "ok":
                 found = self.looks.health() or found
         return dated(found, now_ms, self._wall_ms())
