@@ -159,6 +159,7 @@ class Slot:
         "position",
         "read_to",
         "seeks_leader",
+        "silent_ms",
         "state",
         "target_ms",
         "topic_uuid",
@@ -199,8 +200,9 @@ class Slot:
         self.attempts = self.not_before_ms = 0
         self.asked_of = NO_LEADER
         """Broker that was asked last; NO_LEADER: nobody could be."""
-        # When it was asked for last, last with a good answer, and when one is late; 0: never.
-        self.asked_ms = self.well_ms = self.late_ms = 0
+        # When it was asked for last, and last with a good answer; 0: never. When the answer is
+        # late, and when a slow link does not explain that any more.
+        self.asked_ms = self.well_ms = self.late_ms = self.silent_ms = 0
         # The epoch in which that broker led, and the newest of a leader that was heard of.
         self.asked_epoch = self.leader_epoch = NO_EPOCH
         self.seeks_leader = False
@@ -233,7 +235,7 @@ class Slot:
         if self.trouble is not None and (self.trouble.retriable or self.state is SlotState.HALTED):
             return True
         if self.fetching:
-            return now_ms >= self.late_ms
+            return now_ms >= self.silent_ms
         return self.has_lasting_trouble and now_ms < self.asked_ms + REST_MS
 
     @property

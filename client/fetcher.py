@@ -117,6 +117,8 @@ class Fetcher:
         """How many chunks were handed out to their end."""
         self._batch_bytes = 0
         """Size of a batch that came lately."""
+        self._transit_ms = 0
+        """What the last answer with records took beyond its wait."""
         self._fetches: dict[int, Outgoing] = {}
         """Those on their way, by `id`."""
         self.turns = Turns(self.slots.values())
@@ -262,6 +264,7 @@ class Fetcher:
         for slot in (slot for request in due for slot in request.slots):
             wait_ms = 0 if slot.state is SlotState.LOOKING else self._limits.max_wait_ms
             slot.asked_ms, slot.late_ms = now_ms, now_ms + wait_ms + PATIENCE_MS
+            slot.silent_ms = slot.late_ms + 2 * self._transit_ms
         self.kept.fit(self._limits.buffer_bytes - self.buffered_bytes - self.asked_bytes)
         return due
 
@@ -350,6 +353,8 @@ class Fetcher:
         slot.high_watermark, slot.log_start = row.high_watermark, row.log_start
         if row.error is None:
             slot.get_on()
+            if row.frame >= 0:
+                self._transit_ms = max(0, now_ms - slot.asked_ms - self._limits.max_wait_ms)
             self._on_data(slot, row, answer)
             return
         error = error_from(row.error)

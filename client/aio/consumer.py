@@ -42,6 +42,7 @@ from ringlog.client.fetch_agent import Callback
 from ringlog.client.fetcher import Lost
 from ringlog.client.group.group_config import AckPolicy
 from ringlog.client.group.loops import Loop
+from ringlog.client.look_ups import FRESH_MS
 from ringlog.client.messages import EARLIEST, LATEST
 from ringlog.client.reader import CLOSE_TIMEOUT_S, Reader
 from ringlog.client.record import Record
@@ -133,7 +134,7 @@ class AsyncConsumer(Reader):
         self._set_up(client, config, on_lost, changed=self._word)
         self._wanted = wanted
         """Topics to subscribe to before anything else is awaited."""
-        self._subscribing: asyncio.Task[RinglogError | None] | None = None
+        self._subscribing: asyncio.Task[tuple[RinglogError | None, int]] | None = None
         """Does that; kept until a call has seen how it ended."""
         at_loop_end.enlist(self, at_loop_end.members, client)
 
@@ -146,28 +147,48 @@ class AsyncConsumer(Reader):
     async def _run(self, call: Waits[T]) -> T:
         self._client.check_loop()
         while self._wanted and not self._closed:
-            task = self._subscribing = self._subscribing or asyncio.create_task(self._subscribe())
-            if not task.done():
-                await asyncio.wait([task])
-            if self._subscribing is task:
-                self._subscribing = None
-            if not task.cancelled() and (error := task.result()) is not None:
-                raise own_copy(error)
+            await self._await_subscription()
         return await self._go(call)
 
-    async def _subscribe(self) -> RinglogError | None:
-        """ACN6. Its error is given, not raised: nobody may come for it."""
+    async def _await_subscription(self) -> None:
+        """One attempt (ACN6). Raises its error, unless that is old: its cause may be gone."""
+        task = self._subscribing = self._subscribing or asyncio.create_task(self._subscribe())
+        if not task.done():
+            await asyncio.wait([task])
+        if self._subscribing is task:
+            self._subscribing = None
+        # An exit that has struck it has left the loop already.
+        if task.cancelled() or isinstance(task.exception(), KeyboardInterrupt | SystemExit):
+            return
+        error, ended_ms = task.result()
+        if error is not None and monotonic_ms() <= ended_ms + FRESH_MS:
+            raise own_copy(error)
+        if error is not None:
+            at_loop_end.log.warning("%r subscribes anew: %s", self, error)
+
+    async def _subscribe(self) -> tuple[RinglogError | None, int]:
+        """Its error is given with its time, not raised: nobody may come for it."""
         try:
             await self._go(self._do_subscribe(self._wanted, None, None))
         except RinglogError as error:
-            return error
+            return error, monotonic_ms()
         self._wanted = ()
-        return None
+        return None, monotonic_ms()
 
     def _want_nothing(self) -> None:
         self._wanted = ()
         if self._subscribing is not None and not self._client.forked:
             self._subscribing.cancel()
+
+    async def _run_instead(self, call: Waits[None]) -> None:
+        """A call that takes the place of the topics it was made with, unless it is refused."""
+        wanted = self._wanted
+        self._want_nothing()
+        try:
+            await self._run(call)
+        except RinglogError:
+            self._wanted = wanted
+            raise
 
     async def _go(self, call: Waits[T]) -> T:
         return await loop_waits.run(self._client, self._word, call)
@@ -197,13 +218,11 @@ class AsyncConsumer(Reader):
         on_revoke: Callback | None = None,
     ) -> None:
         """See `Consumer.subscribe`; the functions may be coroutine functions."""
-        self._want_nothing()
-        await self._run(self._do_subscribe(topics, on_assign, on_revoke))
+        await self._run_instead(self._do_subscribe(topics, on_assign, on_revoke))
 
     async def assign(self, partitions: Iterable[TopicPartition]) -> None:
         """See `Consumer.assign`."""
-        self._want_nothing()
-        await self._run(self._do_assign(partitions))
+        await self._run_instead(self._do_assign(partitions))
 
     # -- Reading -----------------------------------------------------------------------------
 

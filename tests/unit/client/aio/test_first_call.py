@@ -72,3 +72,31 @@ async def test_what_is_subscribed_to_meanwhile_stands(broker: ScriptedBroker) ->
         assert consumer.assignment == {TopicPartition("other", 0)}
     finally:
         await consumer.close()
+
+
+@looped
+async def test_an_old_error_is_only_logged(
+    broker: ScriptedBroker, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("ringlog.client.aio.consumer.FRESH_MS", -1)
+    consumer = AsyncConsumer("late", bootstrap_servers=broker.address)
+    try:
+        await poll_briefly(consumer)
+        assert consumer._subscribing is not None
+        await asyncio.wait([consumer._subscribing])
+        broker.topics["late"] = 1
+        await consumer.poll()
+        assert "subscribes anew" in caplog.text
+    finally:
+        await consumer.close()
+
+
+@looped
+async def test_a_refused_subscription_leaves_the_first(broker: ScriptedBroker) -> None:
+    consumer = AsyncConsumer("t", bootstrap_servers=broker.address, auto_offset_reset="earliest")
+    try:
+        with pytest.raises(UnknownTopic):
+            await consumer.subscribe("none")
+        assert len(await consumer.poll(FAR_S)) == 3
+    finally:
+        await consumer.close()

@@ -88,3 +88,16 @@ def test_damage_keeps_neither_retries_before_it_nor_what_a_reset_leads_to() -> N
     for offset in (2, 3):
         world.coordinator.ledger().done(offset)
     assert drain(client, 7_000) == [(0, 4, 1), (0, 5, 1)]
+
+
+def test_a_link_that_was_slow_keeps_its_leases_for_twice_as_long() -> None:
+    world = GroupWorld(2, group_mode="shared")
+    client = world.client()
+    client.join()
+    for partition, is_kept in ((0, False), (1, True)):
+        world.silent = {partition}
+        world.append(1, partition)
+        assert drain(client, 3_000) == []
+        assert bool(world.coordinator.ledger(partition).leased) == is_kept
+        world.silent = set()
+        assert drain(client, 300) == [(partition, 0, 1)]
