@@ -442,6 +442,8 @@ def run(config: BrokerConfig) -> int:
     hear_signals(numbers, _signal_handler(server))
     code = server.serve()
     _tell(server.failure)
+    # All is closed. The interpreter's last collection would take seconds over many partitions.
+    gc.freeze()
     return code
 
 

@@ -286,6 +286,15 @@ def test_who_asks_for_an_end_arms_its_force_and_not_the_reactor(
     assert (armed, give_up.call_count) == (1, 1)
 
 
+def test_what_a_run_leaves_is_spared_the_last_collection(
+    tmp_path: Path, process: mock.Mock
+) -> None:
+    with mock.patch.object(server_module, "Server") as server:
+        server().serve, server().failure = process.serve, None
+        server_module.run(BrokerConfig(listen="127.0.0.1:0", data_dir=str(tmp_path)))
+    assert process.mock_calls[-2:] == [mock.call.serve(), mock.call.freeze()]
+
+
 def test_a_run_that_fails_says_why_in_one_line(
     tmp_path: Path, process: mock.Mock, capsys: pytest.CaptureFixture[str]
 ) -> None:
