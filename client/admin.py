@@ -48,7 +48,8 @@ class Admin:
             bootstrap_servers: list of `host:port`, or one string with commas; None takes
                 `RINGLOG_BOOTSTRAP_SERVERS`, then 127.0.0.1:5555.
             client_id: name for the broker's logs.
-            request_timeout_ms: whole time of a call, retries included.
+            request_timeout_ms: whole time of a call, retries included; 50 ms more for each
+                partition of a topic that is made, grown or deleted.
             bootstrap_timeout_ms: time after which the first call gives up on finding a broker.
             connect_timeout_ms: time for one attempt to connect.
 

@@ -4,7 +4,8 @@ Owns the checks of arguments, and what a retry after a lost answer means for eac
 know who waits, nor how: a call is a generator of `client.steps`.
 
 Invariants:
-    A1  Every call ends within `request_timeout_ms` with a result or a named error.
+    A1  Every call ends within `request_timeout_ms` with a result or a named error; one that makes
+        or deletes partitions has `PARTITION_MS` more for each.
     A2  A retry never does a thing twice, and never fails because the first attempt succeeded.
     A3  When a call that changes something ends without an answer, the error says that it may
         have been carried out.
@@ -83,7 +84,7 @@ HIGH_WATERMARK = -1
 """`before_offset` of `delete_records`: everything that is committed now."""
 
 PARTITION_MS = 50
-"""How much longer a call may take for each partition that it makes."""
+"""How much longer a call may take for each partition that it makes or deletes."""
 
 _MAX_INT32 = 2**31 - 1
 _MAX_INT64 = 2**63 - 1
@@ -180,9 +181,8 @@ class AdminCalls(DeadLetterCalls):
         if topic.error is not None and not topic.topic_uuid:
             raise error_from(topic.error)
         # One that is still being made, perhaps in vain, can be deleted too.
-        answer = yield from self._change(
-            AT_CONTROLLER, DeleteTopicRequest(name, topic.topic_uuid, self._timeout_ms)
-        )
+        body = DeleteTopicRequest(name, topic.topic_uuid, self._timeout_for(len(topic.partitions)))
+        answer = yield from self._change(AT_CONTROLLER, body)
         if isinstance(answer.error, UnknownTopic) and answer.lost:
             # It was there above, and an attempt went unanswered: that one deleted it.
             return
@@ -352,7 +352,7 @@ class AdminCalls(DeadLetterCalls):
     # -- steps ------------------------------------------------------------------------------
 
     def _timeout_for(self, partitions: int) -> int:
-        """Time for a call that makes so many partitions, each of them durable."""
+        """Time for a call that makes or deletes so many partitions, each of them durable."""
         return self._timeout_ms + partitions * PARTITION_MS
 
     def _named(self, broker_id: int) -> Steps[AtBroker]:

@@ -64,6 +64,11 @@ def test_a_topic_is_made_at_the_controller_with_an_id_of_its_own() -> None:
     assert (made.topic_uuid, made.replication_factor) == (b"u" * 16, 3)
 
 
+def test_a_delete_has_time_for_each_partition_as_the_making_had() -> None:
+    _, asked = play(CALLS.delete_topic("t"), Answer(topic_of(100)), Answer(Done()))
+    assert asked[-1] == (AT_CONTROLLER, DeleteTopicRequest("t", b"u" * 16, 10_000))
+
+
 def test_a_lost_delete_that_finds_nothing_has_deleted() -> None:
     gone = Answer(error=UnknownTopic("no t"), lost=True)
     play(CALLS.delete_topic("t"), Answer(topic_of(1)), gone)
