@@ -6,7 +6,6 @@ Python client that its makers give, in the quickest way it has.
 """
 
 import importlib.util
-import shutil
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
@@ -21,6 +20,7 @@ from ringlog.tools.bench.cluster_processes import running_broker
 from ringlog.tools.bench.consume import fill, rate_of, read_in_group, segments
 from ringlog.tools.bench.contest import Comparison, Side, compare
 from ringlog.tools.bench.produce import TOPIC, fitting, raw_rate, send_all
+from ringlog.tools.bench.programs import find
 from ringlog.tools.bench.room import folder_with_room
 
 BATCH_RECORDS = 1024
@@ -66,7 +66,7 @@ def missing() -> dict[str, str]:
     """Peers that cannot run here, each with what it lacks and the command that brings that."""
     found = {}
     for peer in PEERS:
-        lacks = [] if shutil.which(peer.SERVER) else [f"no {peer.SERVER} ({peer.INSTALL})"]
+        lacks = [] if find(peer.SERVER) else [f"no {peer.SERVER} ({peer.INSTALL})"]
         if absent := [name for name in peer.MODULES if importlib.util.find_spec(name) is None]:
             lacks.append(f"no Python package {', '.join(absent)} ({plot.INSTALL})")
         if lacks:

@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from ringlog.tools.bench.programs import find
 from ringlog.tools.bench.watch import watched
 from ringlog.tools.foreground import tie
 from ringlog.tools.loopback import HOST, free_port
@@ -71,7 +72,8 @@ def running(folder: Path) -> Iterator[Peer]:
     with (folder / "redis.log").open("wb") as log:
         process = subprocess.Popen(
             [
-                *("redis-server", "--bind", HOST, "--port", str(port), "--dir", str(folder)),
+                find(SERVER) or SERVER,
+                *("--bind", HOST, "--port", str(port), "--dir", str(folder)),
                 *("--appendonly", "yes", "--appendfsync", "always", "--save", ""),
             ],
             stdout=log,
