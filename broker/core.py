@@ -15,7 +15,6 @@ from collections.abc import Callable, Mapping
 from ringlog.broker.auto_create import AutoCreate
 from ringlog.broker.cluster import Cluster
 from ringlog.broker.context import Context
-from ringlog.broker.copy_pace import CopyPace
 from ringlog.broker.disk_space import DiskSpace
 from ringlog.broker.groups.office import GroupOffice
 from ringlog.broker.handle_broker import BrokerHandlers
@@ -122,9 +121,7 @@ class BrokerCore:
             care=self._care,
             voter=context.directory_id,
             rng=context.rng,
-            pace=CopyPace(
-                self._shell, bytes_per_second=context.config.replica_copy_bytes_per_second
-            ),
+            config=context.config,
             space=self._space,
             metrics=self.metrics,
         )

@@ -11,8 +11,10 @@ Invariants:
 
 import logging
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Protocol
 
+from ringlog.broker.bulk_work import run_in_slices
 from ringlog.broker.error_codes import DAMAGE, broker_error
 from ringlog.broker.holdings import WHOLE_TOPIC, Holding, HoldingState
 from ringlog.broker.partition_opening import REOPEN_MS
@@ -53,9 +55,9 @@ class Departures:
         share.leftovers.update(numbers)
         rows = [(share.identity(n), topic.partitions[n].generation) for n in numbers]
 
-        def leave() -> None:
-            for identity, generation in rows:
-                self._leave_files(identity, config, generation)
+        def leave(row: tuple[PartitionIdentity, int]) -> None:
+            identity, generation = row
+            self._leave_files(identity, config, generation)
 
         def left(_none: None, error: Exception | None) -> None:
             if isinstance(error, DiskFull):
@@ -75,7 +77,7 @@ class Departures:
             f"the replica of topic {topic.name} on this broker went to another one",
             hint="look the topic up again; clients of ringlog do so by themselves",
         )
-        self._partitions.drop(slots, error, lambda: self._shell.run(leave, left))
+        self._partitions.drop(slots, error, lambda: run_in_slices(self._shell, rows, leave, left))
 
     def _leave_files(self, identity: PartitionIdentity, config: LogConfig, generation: int) -> None:
         """On a worker: drop one log, unless it is damaged or knows better (DE2)."""
@@ -98,14 +100,9 @@ class Departures:
         in_memory = share.hosted.settings.in_memory
         numbers = sorted({*share.numbers(), *share.slots, *share.leftovers, *share.left})
         identities = [share.identity(number) for number in numbers]
-
-        def put_aside() -> None:
-            for identity in identities:
-                files.put_aside(identity, in_memory=in_memory)
-
-        def remove() -> None:
-            for identity in identities:
-                files.remove_aside(identity, in_memory=in_memory)
+        for_each = partial(run_in_slices, self._shell, identities)
+        put_aside = partial(files.put_aside, in_memory=in_memory)
+        remove = partial(files.remove_aside, in_memory=in_memory)
 
         def done(_none: None, error: Exception | None) -> None:
             if error is None:
@@ -114,7 +111,7 @@ class Departures:
                     self._announcer.release(topic.topic_uuid, number)
                 self._hold_topic(share, HoldingState.GONE)
                 _log.info("topic %s deleted", topic.name)
-                self._shell.run(remove, _note_removal)
+                for_each(remove, _note_removal)
                 self.forget(share)
                 on_done()
             elif isinstance(error, DiskFull):
@@ -125,9 +122,7 @@ class Departures:
 
         error = UnknownTopic(f"topic {topic.name!r} was deleted")
         self._partitions.topics.pop(topic.name, None)
-        self._partitions.drop(
-            list(share.slots.values()), error, lambda: self._shell.run(put_aside, done)
-        )
+        self._partitions.drop(list(share.slots.values()), error, lambda: for_each(put_aside, done))
 
     def forget(self, share: TopicShare) -> None:
         """A topic was deleted: what replicas had promised that left this broker goes as well."""

@@ -14,6 +14,7 @@ Invariants:
     OP3 What could not be opened for lack of space is opened later; the others do not wait.
     OP4 A broker that stops begins to open or make no partition; the next start goes on.
     OP5 Nothing begins in a slot that was dropped, and who drops one waits for its worker.
+    OP6 Topics take turns at the workers, and leave room for other work (`broker.bulk_work`).
 """
 
 import logging
@@ -21,6 +22,7 @@ import random
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
+from ringlog.broker.bulk_work import TopicTurns
 from ringlog.broker.copy_pace import CopyPace
 from ringlog.broker.error_codes import DAMAGE, broker_error
 from ringlog.broker.partition import Listener, Partition
@@ -108,6 +110,7 @@ class Opener:
         voter: str,
         rng: random.Random,
         pace: CopyPace,
+        threads: int,
     ) -> None:
         self._shell = shell
         self._files = files
@@ -117,10 +120,11 @@ class Opener:
         self._voter = voter
         self._rng = rng
         self._pace = pace
+        self._turns = TopicTurns(shell, threads=threads)
         self._tail_budget = TailBudget()
         self._when_ready: dict[Partition, OnDone] = {}
         self._working: dict[Slot, list[Callable[[], None]]] = {}
-        """Slots whose files a worker has, with who waits for it."""
+        """Slots whose files a worker has or will have, with who waits for it."""
         self.is_stopping = False
         """Set by the reactor, read by workers (OP4)."""
 
@@ -144,7 +148,7 @@ class Opener:
                 else:
                     self._failed(topic, slot, error, create=True, on_done=on_done)
 
-        self._shell.run(prepare, prepared)
+        self._turns.run(topic.name, prepare, prepared)
 
     def open(self, topic: HostedTopic, slot: Slot, *, create: bool, on_done: OnDone) -> None:
         """Open a slot, or with `create` make it from nothing (see `make`).
@@ -194,7 +198,7 @@ class Opener:
 
         if not slot.is_dropped:
             self._working[slot] = []
-            self._shell.run(work, done)
+            self._turns.run(slot.identity.topic, work, done)
 
     def when_idle(self, slot: Slot, callback: Callable[[], None]) -> None:
         """Call back once no worker opens the files of a slot, perhaps at once."""

@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Protocol
 
+from ringlog.broker.config import BrokerConfig
 from ringlog.broker.copy_pace import CopyPace
 from ringlog.broker.damage_notes import DamageNotes
 from ringlog.broker.damaged_logs import DamagedLogs
@@ -72,7 +73,7 @@ class Partitions:
         care: ReplicaCare,
         voter: str,
         rng: random.Random,
-        pace: CopyPace,
+        config: BrokerConfig,
         space: DiskSpace,
         metrics: CoreMetrics,
     ) -> None:
@@ -100,9 +101,11 @@ class Partitions:
         self.news = PartitionNews(shell.monotonic_ms)
         self.damage_notes = DamageNotes(shell, files.root)
         self.damaged_logs = DamagedLogs(shell, self, self._renew, metrics, self.damage_notes)
+        pace = CopyPace(shell, bytes_per_second=config.replica_copy_bytes_per_second)
         self._opener = Opener(
-            shell, files, self, self.news, links=links, voter=voter, rng=rng, pace=pace
-        )
+            shell, files, self, self.news,
+            links=links, voter=voter, rng=rng, pace=pace, threads=config.worker_threads,
+        )  # fmt: skip
 
     # -- look-up ---------------------------------------------------------------------------
 
