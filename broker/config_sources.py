@@ -18,8 +18,10 @@ from ringlog.broker.config import BrokerConfig, ConfigError, setting_names, sett
 
 PREFIX = "RINGLOG_"
 
-CLIENT_VARIABLES = frozenset({"RINGLOG_BOOTSTRAP_SERVERS", "RINGLOG_DEBUG", "RINGLOG_TEST_LOGS"})
-"""Variables of clients, commands and tests, which a broker's environment may hold too."""
+CLIENT_VARIABLES = frozenset(
+    PREFIX + name for name in ("BOOTSTRAP_SERVERS", "DEBUG", "TEST_LOGS", "VENV", "PYTHON")
+)
+"""Variables of clients, commands, tools and tests, which a broker's environment may hold too."""
 
 _TRUE = frozenset({"true", "yes", "on", "1"})
 _FALSE = frozenset({"false", "no", "off", "0"})

@@ -42,6 +42,7 @@ from ringlog.client.errors import (
     PartitionDamaged,
     UnknownTopic,
 )
+from ringlog.client.letter_box import DEAD_LETTER_SUFFIX
 from ringlog.registry.model import INTERNAL_PREFIX
 from ringlog.storage.errors import DiskFull as StorageFull
 from ringlog.storage.log_job import LogJob
@@ -460,7 +461,7 @@ def _pass_over_partition(_partition: Partition) -> None:
 
 def unknown_topic(name: str) -> UnknownTopic:
     """The error for a name that no topic has."""
-    return UnknownTopic(
-        f"topic {name!r} does not exist",
-        hint=f"ringlog topic create {name}; or set auto_create_topics of the broker",
-    )
+    hint = f"ringlog topic create {name}; or set auto_create_topics of the broker"
+    if name.endswith(DEAD_LETTER_SUFFIX):
+        hint = "a group's first dead letter makes it: try again then; one made by hand takes none"
+    return UnknownTopic(f"topic {name!r} does not exist", hint=hint)

@@ -201,7 +201,7 @@ prepare_environment() {
     choose_scratch
     make_environment
     local named="${RINGLOG_VENV:-}"
-    # The broker refuses variables with its prefix that are no settings.
+    # They are meant for this script, not for what it starts.
     unset RINGLOG_VENV RINGLOG_PYTHON
     # An environment that the caller names and that has ringlog already is used as it is.
     [ -z "$named" ] || [ ! -x "$VENV/bin/ringlog" ] || return 0

@@ -56,8 +56,9 @@ def test_a_section_is_told_as_that() -> None:
     assert "no sections" in caught.value.hint
 
 
-def test_the_client_s_variable_is_left_alone() -> None:
-    assert build(environment={"RINGLOG_BOOTSTRAP_SERVERS": "a:1"}) == BrokerConfig()
+@pytest.mark.parametrize("name", ["BOOTSTRAP_SERVERS", "VENV", "PYTHON"])
+def test_the_client_s_variable_is_left_alone(name: str) -> None:
+    assert build(environment={f"RINGLOG_{name}": "a:1"}) == BrokerConfig()
 
 
 @pytest.mark.parametrize(

@@ -379,3 +379,12 @@ def test_abandoned_operations_are_answered() -> None:
         reply.result(m.CreateTopicResponse)
     bench.hold_calls = False
     bench.settle()
+
+
+@pytest.mark.parametrize(("name", "is_advised"), [("t", True), ("t.g.dlq", False)])
+def test_nobody_is_told_to_make_what_would_be_in_the_way_of_dead_letters(
+    bench: Bench, name: str, *, is_advised: bool
+) -> None:
+    error = metadata(bench, name)[name].error
+    assert error is not None
+    assert ("topic create" in error.hint) == is_advised

@@ -100,3 +100,16 @@ async def test_a_refused_subscription_leaves_the_first(broker: ScriptedBroker) -
         assert len(await consumer.poll(FAR_S)) == 3
     finally:
         await consumer.close()
+
+
+@looped
+async def test_so_does_one_that_is_cancelled(broker: ScriptedBroker) -> None:
+    consumer = AsyncConsumer("t", bootstrap_servers=broker.address, auto_offset_reset="earliest")
+    try:
+        task = asyncio.create_task(consumer.subscribe("other"))
+        await asyncio.sleep(0)
+        task.cancel()
+        await asyncio.wait([task])
+        assert len(await consumer.poll(FAR_S)) == 3
+    finally:
+        await consumer.close()
