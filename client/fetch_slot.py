@@ -43,6 +43,7 @@ DIVERGED_ATTEMPTS = 30
 """Fetches that a log refuses before a member gives up hope in its coordinator: some 20 seconds."""
 
 REST_MS = 5_000
+"""For how long damage keeps a partition from lots and leases."""
 
 READ_ANEW = "if there is one of that name by now, subscribe again, or seek, to read it"
 

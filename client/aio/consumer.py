@@ -181,12 +181,12 @@ class AsyncConsumer(Reader):
             self._subscribing.cancel()
 
     async def _run_instead(self, call: Waits[None]) -> None:
-        """A call that takes the place of the topics it was made with, if it gets to its end."""
+        """A call that takes the place of the topics it was made with, unless refused or cancelled."""
         wanted = self._wanted
         self._want_nothing()
         try:
             await self._run(call)
-        except BaseException:
+        except (RinglogError, asyncio.CancelledError):
             self._wanted = wanted
             raise
 
