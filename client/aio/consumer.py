@@ -181,7 +181,7 @@ class AsyncConsumer(Reader):
             self._subscribing.cancel()
 
     async def _run_instead(self, call: Waits[None]) -> None:
-        """A call that takes the place of the topics it was made with, unless refused or cancelled."""
+        """A call that replaces the topics it was made with, unless it is refused or cancelled."""
         wanted = self._wanted
         self._want_nothing()
         try:
