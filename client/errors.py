@@ -118,7 +118,7 @@ class RinglogError(Exception):
 _E = TypeVar("_E", bound=RinglogError)
 
 
-def own_copy(error: RinglogError) -> RinglogError:
+def own_copy(error: _E) -> _E:
     """For one of several callers: a traceback holds the variables of whoever it was raised to."""
     own = copy.copy(error)
     own.__cause__ = error.__cause__
@@ -127,8 +127,7 @@ def own_copy(error: RinglogError) -> RinglogError:
 
 def reworded(error: _E, *, about: str = "", hint: str | None = None) -> _E:
     """A copy from whoever knows more: what it is `about` before its cause, or a hint that fits."""
-    own = copy.copy(error)
-    own.__cause__ = error.__cause__
+    own = own_copy(error)
     cause = f"{about}: {error.cause}" if about else error.cause
     RinglogError.__init__(own, cause, hint=error.hint if hint is None else hint)
     return own

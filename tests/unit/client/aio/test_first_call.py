@@ -2,7 +2,8 @@
 
 import asyncio
 import time
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager
 
 import pytest
 
@@ -19,6 +20,16 @@ def broker() -> Iterator[ScriptedBroker]:
     with ScriptedBroker({"t": 1, "other": 1}) as running:
         running.fill("t", 0, 3)
         yield running
+
+
+@asynccontextmanager
+async def not_entered(broker: ScriptedBroker, topic: str) -> AsyncIterator[AsyncConsumer]:
+    """One that has had no call yet: `async with` on it would be the first."""
+    consumer = AsyncConsumer(topic, bootstrap_servers=broker.address, auto_offset_reset="earliest")
+    try:
+        yield consumer
+    finally:
+        await consumer.close()
 
 
 async def poll_briefly(consumer: AsyncConsumer) -> list[Record]:
@@ -40,38 +51,29 @@ async def first_records(consumer: AsyncConsumer) -> list[Record]:
 
 @looped
 async def test_polls_that_are_all_cancelled_come_to_records(broker: ScriptedBroker) -> None:
-    consumer = AsyncConsumer("t", bootstrap_servers=broker.address, auto_offset_reset="earliest")
-    try:
+    async with not_entered(broker, "t") as consumer:
         assert [one.offset for one in await first_records(consumer)] == [0, 1, 2]
-    finally:
-        await consumer.close()
 
 
 @looped
 async def test_or_to_the_error_and_a_later_one_tries_anew(broker: ScriptedBroker) -> None:
-    consumer = AsyncConsumer("late", bootstrap_servers=broker.address)
-    try:
+    async with not_entered(broker, "late") as consumer:
         with pytest.raises(UnknownTopic):
             await first_records(consumer)
         broker.topics["late"] = 1
         await consumer.poll()
         assert consumer.assignment == {TopicPartition("late", 0)}
-    finally:
-        await consumer.close()
 
 
 @looped
 async def test_what_is_subscribed_to_meanwhile_stands(broker: ScriptedBroker) -> None:
-    consumer = AsyncConsumer("t", bootstrap_servers=broker.address)
-    try:
+    async with not_entered(broker, "t") as consumer:
         await poll_briefly(consumer)
         first = consumer._subscribing
         await consumer.subscribe("other")
         assert first is not None
         assert first.cancelled()
         assert consumer.assignment == {TopicPartition("other", 0)}
-    finally:
-        await consumer.close()
 
 
 @looped
@@ -79,37 +81,28 @@ async def test_an_old_error_is_only_logged(
     broker: ScriptedBroker, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("ringlog.client.aio.consumer.FRESH_MS", -1)
-    consumer = AsyncConsumer("late", bootstrap_servers=broker.address)
-    try:
+    async with not_entered(broker, "late") as consumer:
         await poll_briefly(consumer)
         assert consumer._subscribing is not None
         await asyncio.wait([consumer._subscribing])
         broker.topics["late"] = 1
         await consumer.poll()
         assert "subscribes anew" in caplog.text
-    finally:
-        await consumer.close()
 
 
 @looped
 async def test_a_refused_subscription_leaves_the_first(broker: ScriptedBroker) -> None:
-    consumer = AsyncConsumer("t", bootstrap_servers=broker.address, auto_offset_reset="earliest")
-    try:
+    async with not_entered(broker, "t") as consumer:
         with pytest.raises(UnknownTopic):
             await consumer.subscribe("none")
         assert len(await consumer.poll(FAR_S)) == 3
-    finally:
-        await consumer.close()
 
 
 @looped
 async def test_so_does_one_that_is_cancelled(broker: ScriptedBroker) -> None:
-    consumer = AsyncConsumer("t", bootstrap_servers=broker.address, auto_offset_reset="earliest")
-    try:
+    async with not_entered(broker, "t") as consumer:
         task = asyncio.create_task(consumer.subscribe("other"))
         await asyncio.sleep(0)
         task.cancel()
         await asyncio.wait([task])
         assert len(await consumer.poll(FAR_S)) == 3
-    finally:
-        await consumer.close()
