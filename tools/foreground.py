@@ -11,7 +11,8 @@ Invariants:
         with all that it has started, and without the folders that were to be removed. That needs
         no main thread, which may be in a call that does not end, nor an exception, which a library
         may swallow.
-    FG4 A main thread that began to wait as the signal came, and has not heard it, is woken.
+    FG4 A main thread that began to wait as the signal came, and has not heard it, is woken. One
+        that was where nothing can be raised, as in a `__del__`, is interrupted again.
     FG5 What has to be known of a block that is ended so is told first, if that can be done soon.
     FG6 What is started with `tie` within `children_tied` does not outlive even a `kill -9`.
 """
@@ -59,6 +60,9 @@ _ending = threading.Lock()
 _heard: signal.Signals | None = None
 """Which signal has interrupted."""
 
+_is_lost = False
+"""Whether that came to nothing, and is to be repeated (FG4)."""
+
 
 def _raise() -> None:
     """In an event loop between two callbacks: amid one it would leave a client half way."""
@@ -73,7 +77,12 @@ def _raise() -> None:
         raise KeyboardInterrupt
 
     def stop() -> None:
-        for task in asyncio.all_tasks(loop):
+        global _is_lost  # noqa: PLW0603 a process has one set of signals
+        tasks = asyncio.all_tasks(loop)
+        if not tasks:  # the loop is about to stop; cut short, it would do so amid its next run
+            _is_lost = True
+            return
+        for task in tasks:
             task.cancel()
         raise KeyboardInterrupt
 
@@ -86,24 +95,43 @@ def interrupted_by(*numbers: signal.Signals, hear: Callable[[], object] = _raise
 
     `hear` is called in the place of that, between any two steps of the main thread.
     """
-    global _heard
-    _heard, is_heard = None, False
+    global _heard, _is_lost
+    _heard, _is_lost, is_heard = None, False, False
 
     def interrupt(number: int, _frame: FrameType | None) -> None:
-        global _heard
+        global _heard, _is_lost
         nonlocal is_heard
-        if not is_heard:
-            _heard, is_heard = signal.Signals(number), True
+        if _is_lost or not is_heard:
+            _heard, _is_lost, is_heard = signal.Signals(number), False, True
             hear()
 
     heard = [each for each in numbers if signal.getsignal(each) is not signal.SIG_IGN]
-    with _watched(heard, lambda: is_heard):
+    with _watched(heard, lambda: is_heard and not _is_lost), _losses_noted():
         before = {number: signal.signal(number, interrupt) for number in heard}
         try:
             yield
         finally:
             for number, handler in before.items():
                 signal.signal(number, handler)
+
+
+@contextmanager
+def _losses_noted() -> Iterator[None]:
+    """Learn of an interrupt that Python drops, as it does all that a finalizer raises."""
+    before = sys.unraisablehook
+
+    def dropped(what: "sys.UnraisableHookArgs") -> None:
+        global _is_lost  # noqa: PLW0603 as above
+        if _heard is not None and isinstance(what.exc_value, KeyboardInterrupt):
+            _is_lost = True
+        else:
+            before(what)
+
+    sys.unraisablehook = dropped
+    try:
+        yield
+    finally:
+        sys.unraisablehook = before
 
 
 @contextmanager
@@ -114,7 +142,7 @@ def _watched(numbers: Sequence[int], is_heard: Callable[[], bool]) -> Iterator[N
     def watch() -> None:
         first, first_s, is_woken = 0, 0.0, False
         while True:
-            here.settimeout(WAKE_S if first and not is_heard() else None)
+            here.settimeout(WAKE_S if first else None)
             try:
                 told = here.recv(1)
             except TimeoutError:

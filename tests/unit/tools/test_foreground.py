@@ -65,6 +65,37 @@ def test_a_loop_is_interrupted_between_two_steps_and_its_tasks_are_cancelled() -
         assert (steps, task.cancelling()) == (["went on"], 1)
 
 
+def test_an_interrupt_that_a_finalizer_swallows_comes_again() -> None:
+    class Finalized:
+        def __del__(self) -> None:
+            send(signal.SIGTERM)
+
+    def work() -> None:
+        with interrupted_by(signal.SIGTERM):
+            Finalized()
+            select.poll().poll(PATIENCE_S * 1_000)
+
+    with pytest.raises(KeyboardInterrupt):
+        work()
+
+
+def test_a_loop_that_is_interrupted_in_its_last_step_can_run_again() -> None:
+    """As it does to close a client."""
+
+    async def last_step() -> None:
+        send(signal.SIGTERM)
+
+    def work() -> None:
+        with interrupted_by(signal.SIGTERM):
+            runner.run(last_step())
+            select.poll().poll(PATIENCE_S * 1_000)
+
+    with asyncio.Runner() as runner:
+        with pytest.raises(KeyboardInterrupt):
+            work()
+        assert runner.run(asyncio.sleep(0.001, "closed")) == "closed"
+
+
 def test_the_first_signal_may_be_heard_in_another_way() -> None:
     heard: list[None] = []
     with interrupted_by(signal.SIGINT, hear=lambda: heard.append(None)):
