@@ -90,19 +90,23 @@ def _metadata(address: str, topics: list[str]) -> m.MetadataResponse:
         return client.call(m.ApiKey.METADATA, m.MetadataRequest(topics), m.MetadataResponse)[0]
 
 
-def everything_in(bootstrap: str, topic: str) -> dict[int, list[Record]]:
+def everything_in(
+    bootstrap: str, topic: str, patience_s: float = PATIENCE_S
+) -> dict[int, list[Record]]:
     """All records of a topic, by partition, each in the order in which they came."""
     found: dict[int, list[Record]] = defaultdict(list)
     reading = Consumer(topic, bootstrap_servers=bootstrap, auto_offset_reset="earliest")
     with reading as consumer:
-        read_to_the_end(consumer, found)
+        read_to_the_end(consumer, found, patience_s)
     return found
 
 
-def read_to_the_end(consumer: Consumer, found: dict[int, list[Record]]) -> None:
+def read_to_the_end(
+    consumer: Consumer, found: dict[int, list[Record]], patience_s: float = PATIENCE_S
+) -> None:
     """Read what is stored now of one topic, behind the consumer's positions."""
     ends = consumer.end_offsets(consumer.assignment)
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + patience_s
     while left := _unread(consumer, ends):
         assert time.monotonic() < deadline, f"{left} are not read: {consumer.health()}"
         for record in consumer.poll(1.0):

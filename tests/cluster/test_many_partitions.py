@@ -16,11 +16,12 @@ from ringlog.tools.bench.process_usage import usage_of
 from tests.cluster import cluster_clients as ask
 from tests.cluster.cli_process import CliBroker
 
-TOPIC, FEW, MANY = "many", 1_000, 10_000
+TOPIC, FEW, MANY = "many", 2_000, 10_000
 LONGEST_S = 1_200
 """On a busy machine; what is judged is processor time."""
 MOST_GROWTH = 2.0
-"""Of what one partition costs, from `FEW` to `MANY`. Seconds would judge the machine."""
+"""Of what one partition costs, from `FEW` to `MANY`: both have far more files than stay open.
+Seconds would judge the machine."""
 MOST_DESCRIPTORS = 700
 """`max_open_files` is 512; sockets and threads have some too."""
 
@@ -62,7 +63,7 @@ def life(folder: Path, partitions: int) -> dict[str, float]:
         with step("started after kill -9", is_start=True):
             broker.start(LONGEST_S)
         write(broker.address, partitions, b"second")
-        found = ask.everything_in(broker.address, TOPIC)
+        found = ask.everything_in(broker.address, TOPIC, LONGEST_S)
         assert [[one.value for one in found[number]] for number in range(partitions)] == [
             [b"first", b"second"]
         ] * partitions
