@@ -8,7 +8,8 @@ Invariants:
     CE1 An offset is stored only where the log of its partition reaches it. One behind the end
         would pass over records to come, and nobody would ever hear of them.
     CE2 What is known of an end may be old: an offset is refused on the word of the leader alone,
-        asked after it was named. Where no leader gives it the member is told to ask again.
+        asked after it was named. Where no leader gives it the member is told why, and to ask again;
+        but not where the partition is damaged, which waiting does not mend.
     CE3 What hinders one partition does not hinder the others of the request, and each row of the
         answer says what became of it. A request that is to be sent again is refused as a whole.
     CE4 An offset is stored with the epoch of the end that it was held against, or a later one that
@@ -29,11 +30,14 @@ from ringlog.client.epochs import NO_EPOCH
 from ringlog.client.errors import (
     BrokerError,
     Busy,
+    ErrorCode,
+    ErrorInfo,
     FencedMember,
     InvalidRequest,
     NotLeader,
     OffsetOutOfRange,
     UnknownPartition,
+    error_from,
 )
 from ringlog.client.group_admin_messages import ResetGroupRequest
 from ringlog.client.group_messages import (
@@ -129,6 +133,8 @@ class Commits:
         return True
 
     def _reset(self, request: ResetGroupRequest, reply: Reply, ends: NewEnds) -> None:
+        if damage := next(filter(None, map(_damage_in, ends.values())), None):
+            raise damage  # before any that is silent: that would be waited for in vain
         for row in request.partitions:
             key = (request.topic_uuid, row.partition)
             _refuse_beyond(request.topic, key, row.offset, ends)
@@ -136,7 +142,7 @@ class Commits:
             if self._group.ledger(key).parking and not self._is_told(ends, key):
                 # These outlive the reset, and would pass for records of its epoch.
                 self._rewinds.catch_up([key])
-                raise _silent(request.topic, row.partition)
+                raise _silent(request.topic, row.partition, ends[key])
         commands, keys = reset(self._desk, request, self._group, partial(self._epoch_of, ends))
         self._attendance.change_ledgers(commands, keys)
         self._desk.answer(reply, Done())
@@ -148,8 +154,9 @@ class Commits:
         if not request.only_first:
             # Nothing is stored yet, and the client sends all of it again by itself.
             for row in request.partitions:
-                if not self._is_told(ends, (row.topic_uuid, row.partition)):
-                    raise _silent(row.topic, row.partition)
+                key = (row.topic_uuid, row.partition)
+                if not (self._is_told(ends, key) or _damage_in(ends[key])):
+                    raise _silent(row.topic, row.partition, ends[key])
         results = [self._commit_one(request, row, ends) for row in request.partitions]
         self._desk.answer(reply, CommitOffsetsResponse(results))
         self._on_moved((row.topic_uuid, row.partition) for row in request.partitions)
@@ -159,12 +166,12 @@ class Commits:
         if key not in ends:
             return True
         end, epoch = ends[key], self._group.ledger(key).log_epoch
-        return end is not None and (epoch == NO_EPOCH or end.epoch <= epoch)
+        return isinstance(end, NewEnd) and (epoch == NO_EPOCH or end.epoch <= epoch)
 
     def _epoch_of(self, ends: NewEnds, key: PartitionKey) -> int:
         """See CE4."""
         end, ledger, known = ends.get(key), self._group.ledger(key), self._desk.ends.epoch(key)
-        if end is not None:
+        if isinstance(end, NewEnd):
             return end.epoch if known is None or end.epoch == NO_EPOCH else max(end.epoch, known)
         return ledger.log_epoch if ledger.has_begun or known is None else known
 
@@ -222,10 +229,10 @@ class Commits:
 
 
 def _refuse_beyond(topic: str, key: PartitionKey, offset: int, ends: NewEnds) -> None:
-    """Raise OffsetOutOfRange behind an end that was asked for, Busy where nobody told it."""
+    """Raise OffsetOutOfRange behind an end that was asked for, or why nobody told it."""
     end = ends.get(key, NewEnd(offset, NO_EPOCH))
-    if end is None:
-        raise _silent(topic, key[1])
+    if isinstance(end, ErrorInfo):
+        raise _damage_in(end) or _silent(topic, key[1], end)
     if offset > end.offset:
         raise OffsetOutOfRange(
             f"offset {offset} of {topic}-{key[1]} lies behind its end, {end.offset}",
@@ -233,8 +240,15 @@ def _refuse_beyond(topic: str, key: PartitionKey, offset: int, ends: NewEnds) ->
         )
 
 
-def _silent(topic: str, partition: int) -> Busy:
+def _damage_in(end: NewEnd | ErrorInfo) -> BrokerError | None:
+    if isinstance(end, ErrorInfo) and end.code == ErrorCode.PARTITION_DAMAGED:
+        return error_from(end)
+    return None
+
+
+def _silent(topic: str, partition: int, end: NewEnd | ErrorInfo) -> Busy:
+    why = f": {end.cause}" if isinstance(end, ErrorInfo) else ""
     return Busy(
-        f"the leader of {topic}-{partition} does not say how far its log goes",
+        f"the leader of {topic}-{partition} does not say how far its log goes{why}",
         hint="try again; see ringlog cluster status for the partition",
     )

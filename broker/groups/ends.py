@@ -23,7 +23,7 @@ from typing import NamedTuple, Protocol
 from ringlog.broker.groups.courier import Courier
 from ringlog.broker.shell import Timer
 from ringlog.client.epochs import NO_EPOCH, EpochOffsets, end_of, has_lost
-from ringlog.client.errors import ErrorCode, ErrorInfo
+from ringlog.client.errors import BrokerError, ErrorCode, ErrorInfo
 from ringlog.client.messages import (
     LATEST,
     ListOffsetsPartition,
@@ -72,8 +72,8 @@ class NewEnd(NamedTuple):
     epoch: int
 
 
-NewEnds = Mapping[Key, NewEnd | None]
-"""Where partitions end; None: nobody can tell."""
+NewEnds = Mapping[Key, NewEnd | ErrorInfo]
+"""Where partitions end, or why nobody can tell."""
 
 
 class Ends(NamedTuple):
@@ -208,7 +208,7 @@ class EndsBook:
         def answered(ends: NewEnds) -> None:
             end = ends[key]
             row.is_doubted = False
-            row.short_of = offset if end is not None and end.offset < offset else None
+            row.short_of = offset if isinstance(end, NewEnd) and end.offset < offset else None
 
         if not row.is_doubted:
             row.is_doubted = True
@@ -262,19 +262,23 @@ class EndsBook:
 
     def ask_anew(self, asked: Mapping[Key, str], on_ends: Callable[[NewEnds], None]) -> None:
         """Where partitions, named with their topics, end by now (EN4), watched or not."""
-        ends: dict[Key, NewEnd | None] = {}
+        ends: dict[Key, NewEnd | ErrorInfo] = {}
 
         def answered(topic: str, keys: list[Key], answer: Answer) -> None:
-            ends.update(dict.fromkeys(keys))
             if isinstance(answer.body, ListOffsetsResponse):
                 rows = answer.body.results
                 ends.update(
-                    (key, NewEnd(row.offset, row.leader_epoch))
+                    (key, row.error or NewEnd(row.offset, row.leader_epoch))
                     for key, row in zip(keys, rows, strict=True)
-                    if row.error is None
                 )
                 if any(row.error is not None for row in rows):
                     self._courier.refresh([topic])
+            else:
+                error = answer.error
+                why = ErrorInfo(0, "no answer came" if error is None else error.cause)
+                ends.update(dict.fromkeys(keys, why))
+                if isinstance(error, BrokerError):
+                    ends[keys[0]] = error.info()  # it was sent by this one: the others may be sound
             if len(ends) == len(asked):
                 on_ends(ends)
 

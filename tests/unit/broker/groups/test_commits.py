@@ -20,6 +20,7 @@ from ringlog.client.errors import (
     NoBrokerReachable,
     NotLeader,
     OffsetOutOfRange,
+    PartitionDamaged,
     RinglogError,
     UnknownPartition,
     error_from,
@@ -168,11 +169,21 @@ def test_a_reset_behind_the_end_is_refused_whoever_asks_and_moves_nothing() -> N
     courier.refuse = deaf_to(WatchEndsRequest, m.ListOffsetsRequest)
     bench.advance(WAIT_MS + 100)  # the question that waits
     fill(bench, 3)
-    with pytest.raises(Busy, match="orders-0 does not say how far"):
+    with pytest.raises(Busy, match="orders-0 does not say how far its log goes: away"):
         move(8, 5)
     courier.refuse = lambda _body: None
     move(8, 5)
     assert committed(bench) == {0: 8, 1: 5}
+
+
+def test_damage_is_named_at_once_and_keeps_no_other_offset_from_being_stored() -> None:
+    bench, _, user = with_member()
+    ((topic_uuid, _), *_) = user.held
+    bench.core.partitions.damage(bench.partition(TOPIC, 0), PartitionDamaged("planted"))
+    body = ga.ResetGroupRequest(GROUP, TOPIC, topic_uuid, [ga.ResetPartition(0, 6)], force=True)
+    with pytest.raises(PartitionDamaged, match="planted"):
+        bench.ask(m.ApiKey.RESET_GROUP, body, m.Done)
+    assert commit(user, {0: 6, 1: 3}) == [PartitionDamaged, 3]
 
 
 def test_a_reset_and_the_loss_of_the_owner_are_one_entry(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -16,7 +16,7 @@ from ringlog.broker.groups.ends import (
 )
 from ringlog.broker.timers import HeapTimer, TimerHeap
 from ringlog.client import messages as m
-from ringlog.client.errors import ErrorInfo, LeaderNotAvailable, NoBrokerReachable
+from ringlog.client.errors import ErrorInfo, LeaderNotAvailable, NoBrokerReachable, PartitionDamaged
 from ringlog.client.messages import Message
 from ringlog.client.replica_messages import PartitionEnds, WatchEndsRequest, WatchEndsResponse
 from ringlog.client.requests import Answer, AtBroker, AtLeader, Route
@@ -189,9 +189,18 @@ def test_who_asks_anew_is_told_what_the_leader_says_now_or_that_nobody_can_tell(
         assert route == AtLeader("t", 1)
         assert body == m.ListOffsetsRequest([m.ListOffsetsPartition("t", UUID, 1, m.LATEST)])
         on_done(answer)
-    assert told == [{key: NewEnd(9, -1)}, {key: None}, {key: None}]
+    assert told == [{key: NewEnd(9, -1)}, {key: ErrorInfo(11, "no")}, {key: ErrorInfo(0, "away")}]
     # Others lead by now: without a new look the next question would go the same way.
     assert world.refreshed == [["t"]]
+
+
+def test_damage_that_ends_a_question_is_of_the_partition_by_which_it_was_sent() -> None:
+    world, damage = World(), PartitionDamaged("t-0 is damaged")
+    world.leaders = [1, 1]
+    told: list[NewEnds] = []
+    world.book.ask_anew({(UUID, 0): "t", (UUID, 1): "t"}, told.append)
+    world.questions.pop()[2](Answer(error=damage))
+    assert told == [{(UUID, 0): damage.info(), (UUID, 1): ErrorInfo(0, damage.cause)}]
 
 
 def test_a_log_is_called_shorter_only_when_that_is_confirmed() -> None:
