@@ -28,6 +28,7 @@ Invariants:
 import copy
 import enum
 import functools
+from collections.abc import Sequence
 from typing import ClassVar, TypeVar
 
 import msgspec
@@ -449,3 +450,9 @@ class OutcomeUnknown(DeadlineExceeded, retriable=False):
 
 class DeliveryUnknown(DeadlineExceeded, retriable=False):
     """The record was sent and no answer came in time: it may be stored."""
+
+
+def some_of(names: Sequence[object], most: int = 12) -> str:
+    """Names for the text of an error: there may be thousands."""
+    rest = f" and {len(names) - most} more" if len(names) > most else ""
+    return ", ".join(map(str, names[:most])) + rest

@@ -60,6 +60,8 @@ from ringlog.client.group_messages import (
 
 ENDS_PATIENCE_MS = 3_000
 """How long verdicts wait for the leader of their partition to tell its high watermark."""
+MIXED_PATIENCE_MS = 500
+"""The same where others of the request could be taken: a member that closes may wait for those."""
 
 MAX_ACQUIRE_MS = 30_000
 MAX_ACQUIRED = 10_000
@@ -112,19 +114,20 @@ class Deliveries:
     def settle(self, request: SettleRequest, reply: Reply) -> None:
         """Take verdicts, once it is known that the records they are about are there."""
         self._attendance.check(request.member_id, request.member_epoch)
-        due_ms = self._desk.shell.monotonic_ms() + ENDS_PATIENCE_MS
+        is_mixed = not all(map(self._is_early, request.partitions))
+        patience_ms = MIXED_PATIENCE_MS if is_mixed else ENDS_PATIENCE_MS
+        due_ms = self._desk.shell.monotonic_ms() + patience_ms
         self._settle_or_wait(_Early(request, reply, due_ms))
 
     def _settle_or_wait(self, early: _Early) -> None:
-        shell = self._desk.shell
-        if self._is_early(early.request) and shell.monotonic_ms() < early.due_ms:
+        shell, request = self._desk.shell, early.request
+        if any(map(self._is_early, request.partitions)) and shell.monotonic_ms() < early.due_ms:
             self._early.append(early)
             if early.timer is None:
                 early.timer = shell.call_at(early.due_ms, self._look_at_early)
             return
         if early.timer is not None:
             early.timer.cancel()
-        request = early.request
         try:
             self._rewinds.hear(request.member_id, request.member_epoch, request.partitions)
             self._attendance.check(request.member_id, request.member_epoch)
@@ -134,11 +137,9 @@ class Deliveries:
             early.reply.fail(error)
         self._feed()
 
-    def _is_early(self, request: SettleRequest) -> bool:
-        return any(
-            self._desk.sure_end(self.group.ledger((row.topic_uuid, row.partition))) < _end_of(row)
-            for row in request.partitions
-        )
+    def _is_early(self, row: SettlePartition) -> bool:
+        ledger = self.group.ledger((row.topic_uuid, row.partition))
+        return self._desk.sure_end(ledger) < _end_of(row)
 
     def _look_at_early(self) -> None:
         early, self._early = self._early, []
@@ -172,9 +173,11 @@ class Deliveries:
             self._name_lot(ledger, request, row.alone, end)
             if end < _end_of(row):
                 # The leader has died, say, and the next one has not told of its end yet.
+                trouble = self._desk.ends.trouble(key)
                 raise Busy(
                     f"{self.group.name_of(key)}: verdicts go to offset {_end_of(row)}, and its "
-                    f"leader has not told the coordinator that its log goes so far",
+                    "leader has not told the coordinator that its log goes so far"
+                    + (f": {trouble.cause}" if trouble else ""),
                     hint="they are sent again; see ringlog cluster status for the partition",
                 )
         except BrokerError as error:

@@ -16,6 +16,7 @@ Invariants:
 """
 
 import contextlib
+import logging
 import random
 import sys
 from collections import deque
@@ -38,9 +39,11 @@ from ringlog.client.group.core import GroupCore
 from ringlog.client.group.crew import serving
 from ringlog.client.group.handed import ACKED
 from ringlog.client.group.held import Held
+from ringlog.client.group.holding import Holding
 from ringlog.client.group.loops import Loop
 from ringlog.client.group.member import Member, MemberState
 from ringlog.client.group.presence import Presence
+from ringlog.client.group.settling import unstored
 from ringlog.client.group_messages import (
     GROUPS_TOPIC,
     NACK,
@@ -61,10 +64,12 @@ from ringlog.client.steps import ask
 from ringlog.client.waits import Told, Until, Waits
 from ringlog.storage.types import TopicPartition
 
+log = logging.getLogger("ringlog.client")
+
 MAX_DELAY_MS = 7 * 86_400_000
 LAST_WORD_MS = 250
-"""So long a member that leaves has to say so, however short its time: else the group waits for it
-until its session ends."""
+"""So long a member that leaves has for its verdicts, however short its time, and as long again to
+say goodbye, however they fare: else the group waits for it until its session ends."""
 
 
 class GroupCalls:
@@ -229,10 +234,9 @@ class GroupCalls:
         if offsets is None:
             self._ack_for_commit()
         with self._agent.changed:
-            if not (yield from self._flush(group, until_ms)):
-                why = group.core.line.trouble
+            if left := (yield from self._flush(group, until_ms)):
                 raise DeadlineExceeded(
-                    "not every verdict is stored yet" + (f": {why.cause}" if why else ""),
+                    unstored(left, group.core.line.trouble),
                     hint="they go on being sent; call commit() again to wait for them",
                 )
         if offsets:
@@ -425,7 +429,6 @@ class GroupCalls:
         with self._agent.changed:
             core.stop()
             yield from self._await_handlers(group, until_ms)
-            until_ms = max(until_ms, monotonic_ms() + LAST_WORD_MS)
             assigned, on_revoke = sorted(core.assignment), group.callbacks.in_force().on_revoke
         before = serving.get()
         try:
@@ -441,9 +444,12 @@ class GroupCalls:
                     self._presence.leave(reason)
                     # Before the last verdicts are collected: none can come behind them.
                     self._marks.end()
-                    yield from self._flush(group, until_ms)
+                    until_ms = max(until_ms - LAST_WORD_MS, monotonic_ms() + LAST_WORD_MS)
+                    left = yield from self._flush(group, until_ms)
+                    if left := [one for one in left if one.has_own_verdicts]:
+                        log.warning("records may come again: %s", unstored(left, core.line.trouble))
                     core.member.leave()
-                    yield from group.wait_until(lambda: core.member.is_out, until_ms)
+                    yield from group.wait_until(lambda: core.member.is_out, until_ms + LAST_WORD_MS)
 
     def _await_handlers(self, group: GroupAgent, until_ms: int) -> Waits[None]:
         """Give the handlers of `run` half of the time to end, so that their verdicts count."""
@@ -451,11 +457,12 @@ class GroupCalls:
             until_ms = (monotonic_ms() + until_ms) // 2
             yield from group.wait_until(lambda: not self._ahead.running, until_ms)
 
-    def _flush(self, group: GroupAgent, until_ms: int) -> Waits[bool]:
-        wanted = group.core.flush(monotonic_ms())
-        if not wanted:
-            return True
-        return (yield from group.wait_until(lambda: group.core.is_flushed(wanted), until_ms))
+    def _flush(self, group: GroupAgent, until_ms: int) -> Waits[list[Holding]]:
+        """Wait for the verdicts given so far; returns those whose are not stored by then."""
+        core, wanted = group.core, group.core.flush(monotonic_ms())
+        if wanted:
+            yield from group.wait_until(lambda: core.is_flushed(wanted), until_ms)
+        return [core.holdings[one] for one in wanted if not core.is_flushed({one: wanted[one]})]
 
     def _ask_coordinator(self, body: Message) -> Waits[Answer]:
         timeout_ms = self._client.config.request_timeout_ms

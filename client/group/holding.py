@@ -55,6 +55,8 @@ class Holding(SidePath):
 
     most = PORTION_BYTES
     """Verdicts that may go at once; beyond a request's size it says nothing."""
+    refusal: RinglogError | None = None
+    """Why its verdicts were not taken, if the last answer said that."""
     look_ms: int | None = None
     """When to ask the coordinator, though there is nothing to tell."""
     _named = NO_OFFSET, NO_OFFSET

@@ -12,11 +12,11 @@ Invariants:
 """
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Protocol
 
-from ringlog.client.errors import RinglogError, error_from
+from ringlog.client.errors import RinglogError, error_from, some_of
 from ringlog.client.group.holding import Holding
 from ringlog.client.group.line import Ask, Line
 from ringlog.client.group_messages import (
@@ -110,8 +110,9 @@ class Settling:
         self._line.trouble = None
         for holding, result in zip(asked, body.results, strict=True):
             part = holding.sent.part if holding.sent is not None else None
-            if result.error is not None:
-                self._refused(holding, error_from(result.error), now_ms)
+            holding.refusal = None if result.error is None else error_from(result.error)
+            if holding.refusal is not None:
+                self._refused(holding, holding.refusal, now_ms)
             elif part is not None and holdings.get(holding.partition) is holding:
                 holding.on_stored(result, now_ms)
                 if part.alone == NO_CARE:
@@ -135,3 +136,10 @@ class Settling:
             )
         holding.on_refused()
         self._on_late(holding)
+
+
+def unstored(left: Sequence[Holding], trouble: RinglogError | None) -> str:
+    """Says whose verdicts wait, and why; `trouble`: that of the line, which any answer ends."""
+    why = next((one.refusal for one in left if one.refusal), trouble)
+    cause = "the coordinator has not answered" if why is None else why.cause
+    return f"verdicts on {some_of([one.partition for one in left])} are not stored: {cause}"

@@ -8,6 +8,7 @@ from ringlog.client import messages as m
 from ringlog.client.errors import (
     FencedMember,
     InvalidRequest,
+    PartitionDamaged,
     error_from,
 )
 from tests.unit.broker.groups.office_bench import (
@@ -348,3 +349,21 @@ def test_lots_and_leases_are_settled_though_no_leader_tells_of_its_end(
     beyond = user.send_settle(topic_uuid, [7, 9])
     bench.settle()
     assert not beyond.done
+
+
+def test_verdicts_that_wait_for_a_leader_do_not_keep_the_others_of_their_request_long() -> None:
+    bench, _, topic_uuid = office(2)
+    fill(bench, 5, 1)
+    user = User(bench)
+    user.join()
+    user.begin()
+    bench.core.partitions.damage(bench.partition(TOPIC, 0), PartitionDamaged("planted"))
+    bench.advance(100)
+    rows = [g.SettlePartition(topic_uuid, number, [0, 5], [], 5) for number in (0, 1)]
+    reply = bench.send(m.ApiKey.SETTLE, g.SettleRequest(GROUP, user.name, user.epoch, rows))
+    bench.advance(600)
+    away, sound = reply.result(g.SettleResponse).results
+    assert (away.committed, sound.committed, sound.error) == (0, 5, None)
+    assert away.error is not None
+    assert away.error.cause.startswith("orders-0: ")
+    assert "planted" in away.error.cause

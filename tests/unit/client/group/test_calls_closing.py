@@ -4,12 +4,17 @@ import asyncio
 import gc
 import threading
 import weakref
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from typing import Any
 
 import pytest
 
-from ringlog.client import AsyncConsumer, TopicPartition
+from ringlog.client import AsyncConsumer, Consumer, TopicPartition
+from ringlog.client.errors import DeadlineExceeded
+from ringlog.client.group.agent import GroupAgent
 from ringlog.client.record import Record
+from ringlog.client.waits import Waits
 from tests.looped import looped
 from tests.unit.client.group.calls_world import FAR_S, World
 
@@ -138,3 +143,46 @@ def test_a_closed_member_keeps_no_error_that_it_was_made_amid(world: World) -> N
     consumer.close(FAR_S)
     gc.collect()
     assert earlier() is None
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@looped
+async def test_verdicts_that_are_not_taken_are_named_and_leave_time_for_the_goodbye(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, *, is_async: bool
+) -> None:
+    world = World(partitions=2)
+    world.broker.fill("t", 1, 10)
+    world.coordinator.untold = {0}
+    deadlines: list[int] = []
+    wait_until = GroupAgent.wait_until
+
+    def until_refused(group: GroupAgent, done: Callable[[], bool], until_ms: int) -> Waits[bool]:
+        """Time is up once all is stored that can be."""
+        core = group.core
+        deadlines.append(until_ms)
+
+        def is_up() -> bool:
+            is_stored = world.coordinator.ledger(1).committed == 10
+            return not core.member.is_gone and is_stored and core.line.trouble is not None
+
+        yield from wait_until(group, lambda: done() or is_up(), until_ms)
+        core.line.trouble = None  # as by any answer about another partition
+        return done()
+
+    async def call(result: Any) -> Any:  # noqa: ANN401  of either kind of consumer
+        return await result if is_async else result
+
+    with world.broker:
+        kind = AsyncConsumer if is_async else Consumer
+        consumer = kind("t", bootstrap_servers=world.broker.address, group_id="g")
+        count = 0
+        while count < 20:
+            count += len(await call(consumer.poll(FAR_S)))
+        monkeypatch.setattr(GroupAgent, "wait_until", until_refused)
+        named = "verdicts on t-0 are not stored: its leader has not told of its end"
+        with pytest.raises(DeadlineExceeded, match=named):
+            await call(consumer.commit())
+        await call(consumer.close(FAR_S))
+    assert deadlines[-2] < deadlines[-1], "the goodbye has time of its own"
+    assert not world.coordinator.members
+    assert f"records may come again: {named}" in caplog.messages
