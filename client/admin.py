@@ -435,8 +435,9 @@ class Admin:
         `<group_id>.redrive`: what was left out, or interrupted, goes on with the next run. A letter
         that the topic cannot take stays where it is; the result says why, and what to do.
 
-        A partition without a leader ends the run at its deadline, before those behind it: leave
-        its letters out with `match`. One of the dead-letter topic lets none go back.
+        Partitions without a leader, of the topic or of its dead letters, are waited for until the
+        deadline. The others are done all the same; then the error of such a partition is raised,
+        and says how many records went back and which partitions are left for the next run.
 
         Args:
             topic: where the records failed.

@@ -24,7 +24,17 @@ from ringlog.client.group_messages import (
     FetchCommittedRequest,
     FetchCommittedResponse,
 )
-from ringlog.client.letter_box import Brought, LetterBox, box_of, boxes_of, ends_of, read_pieces
+from ringlog.client.letter_box import (
+    Brought,
+    Ends,
+    Faults,
+    LetterBox,
+    ask_ends,
+    box_of,
+    boxes_of,
+    ends_of,
+    read_pieces,
+)
 from ringlog.client.messages import (
     DeleteRecordsRequest,
     DeleteRecordsResponse,
@@ -102,19 +112,31 @@ class DeadLetterCalls(GroupAdminCalls):
         found = yield from self._described(topic)  # one that was deleted takes nothing back
         largest = int(found.config["max.message.bytes"])
         limits = Limits(match, rate, len(found.partitions), largest)
-        ends = {}
+        ends: dict[LetterBox, Ends] = {}
+        unread: Faults = {}
         for box in boxes:
-            ends[box] = yield from ends_of(box, self._timeout_ms)
-        total = sum(end - start for rows in ends.values() for start, end in rows)
+            numbers = range(box.partitions)
+            ends[box], away = yield from ask_ends(
+                box.name, box.topic_uuid, numbers, self._timeout_ms
+            )
+            unread |= away
+        total = sum(end - start for rows in ends.values() for start, end in rows.values())
         counts = Counts(total, on_progress)
+        counts.faults |= unread
         for box, rows in ends.items():
+            if not rows:
+                continue
             # Also before a real run: the question takes the ledger back where letters were lost.
             brought = yield from self._brought(box)
             if dry_run:
                 kept = [Kept(brought[number], 0) for number in range(box.partitions)]
-                yield from self._redrive(box, None, limits, counts).run(rows, kept)
+                yield from self._redrive(box, None, limits, counts).run(rows, kept, {})
             else:
-                yield from self._bring_back(box, rows, limits, counts)
+                # Before it joins, and all at once: else each that is away would cost a session.
+                due = [n for n in rows if n < limits.partitions and brought[n].left_of(*rows[n])]
+                _, away = yield from ask_ends(topic, b"", due, self._timeout_ms)
+                yield from self._bring_back(box, rows, away, limits, counts)
+        counts.raise_faults(topic, dry_run=dry_run)
         return counts.result()
 
     # -- one dead-letter topic --------------------------------------------------------------
@@ -176,7 +198,7 @@ class DeadLetterCalls(GroupAdminCalls):
         return sum(end - ends[number][0] for number, end in wanted.items())
 
     def _bring_back(
-        self, box: LetterBox, ends: Sequence[tuple[int, int]], limits: Limits, counts: Counts
+        self, box: LetterBox, ends: Ends, away: Faults, limits: Limits, counts: Counts
     ) -> Steps[None]:
         """Redrive as the one member of the redrive's own group."""
         member = RedriveMember(
@@ -185,8 +207,8 @@ class DeadLetterCalls(GroupAdminCalls):
         run = self._redrive(box, member, limits, counts)
         kept = None
         try:
-            kept = yield from member.join([start for start, _ in ends])
-            yield from run.run(ends, kept)
+            kept = yield from member.join({number: start for number, (start, _) in ends.items()})
+            yield from run.run(ends, kept, away)
         except GeneratorExit:
             raise
         except BaseException:
@@ -197,10 +219,11 @@ class DeadLetterCalls(GroupAdminCalls):
                     box.topic,
                     counts.redriven,
                 )
-            if not run.is_unsure:
+            if not run.unsure:
                 yield from member.leave()
             raise
-        yield from member.leave()
+        if not run.unsure:
+            yield from member.leave()
 
     def _redrive(
         self, box: LetterBox, member: RedriveMember | None, limits: Limits, counts: Counts

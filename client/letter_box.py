@@ -11,13 +11,14 @@ Invariants:
 
 import hashlib
 from bisect import bisect_right
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
 from ringlog.client.errors import (
     CorruptRecord,
     OffsetNotAvailable,
+    RinglogError,
     error_from,
 )
 from ringlog.client.group_info import DeadLetter
@@ -98,6 +99,12 @@ class Piece(NamedTuple):
     end: int
 
 
+Ends = Mapping[int, tuple[int, int]]
+"""Log start and end (exclusive), by partition."""
+Faults = dict[int, RinglogError]
+"""What hinders partitions, by their numbers."""
+
+
 def box_name(setting: str | int | None, topic: str, group_id: str) -> str:
     """Name of the dead-letter topic, by the group's setting; one that is off may have been on."""
     if isinstance(setting, str) and setting not in {"", AUTO}:
@@ -148,29 +155,43 @@ def _source_of(box: LetterBox, timeout_ms: int) -> Steps[str]:
 
 def ends_of(box: LetterBox, timeout_ms: int) -> Steps[list[tuple[int, int]]]:
     """Log start and end (exclusive) of each partition. Raises what a leader answers."""
+    ends, faults = yield from ask_ends(box.name, box.topic_uuid, range(box.partitions), timeout_ms)
+    if faults:
+        raise faults[min(faults)]
+    return list(ends.values())
+
+
+def ask_ends(
+    topic: str, topic_uuid: bytes, numbers: Sequence[int], timeout_ms: int
+) -> Steps[tuple[Ends, Faults]]:
+    """Ask partitions side by side: those that are away take `timeout_ms` together."""
     answers = yield Ask(
         [
             (
-                AtLeader(box.name, number),
+                AtLeader(topic, number),
                 ListOffsetsRequest(
                     [
-                        ListOffsetsPartition(box.name, box.topic_uuid, number, place)
-                        for place in (EARLIEST, LATEST)
+                        ListOffsetsPartition(topic, topic_uuid, number, at)
+                        for at in (EARLIEST, LATEST)
                     ]
                 ),
             )
-            for number in range(box.partitions)
+            for number in numbers
         ],
         timeout_ms,
     )
-    found = []
-    for answer in answers:
+    ends: dict[int, tuple[int, int]] = {}
+    faults: Faults = {}
+    for number, answer in zip(numbers, answers, strict=True):
+        if answer.error is not None:
+            faults[number] = answer.error
+            continue
         start, end = answer.expect(ListOffsetsResponse).results
-        for row in (start, end):
-            if row.error is not None:
-                raise error_from(row.error)
-        found.append((start.offset, end.offset))
-    return found
+        if info := start.error or end.error:
+            faults[number] = error_from(info)
+        else:
+            ends[number] = start.offset, end.offset
+    return ends, faults
 
 
 def read_pieces(box: LetterBox, places: dict[int, int], timeout_ms: int) -> Steps[dict[int, Piece]]:

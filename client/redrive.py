@@ -18,6 +18,8 @@ Invariants:
     RV5 Key, value and the headers of the original are kept, byte for byte.
     RV6 A letter that the topic cannot take (it is too large, or the topic was made again with fewer
         partitions) stays where it is, is told of, and holds up no other.
+    RV7 What fails at one partition, of the topic or of its dead letters, ends the work on that one
+        alone. It is raised when the others are done.
 
 Source: KIP-98 (what is numbered is stored once).
 """
@@ -34,9 +36,11 @@ from ringlog.client.errors import (
     OutcomeUnknown,
     RinglogError,
     error_from,
+    reworded,
+    some_of,
 )
 from ringlog.client.group_info import DeadLetter, RedriveResult
-from ringlog.client.letter_box import Brought, LetterBox, Piece, read_pieces
+from ringlog.client.letter_box import Brought, Ends, Faults, LetterBox, Piece, read_pieces
 from ringlog.client.messages import (
     ACKS_ALL,
     ProducePartition,
@@ -76,8 +80,8 @@ class Counts:
     """What became of the letters of all dead-letter topics looked at. See `RedriveResult`."""
 
     __slots__ = (
-        "_looked_at", "_on_progress", "_total", "already", "redriven", "refused", "stopped",
-        "strange", "unmatched", "why",
+        "_looked_at", "_on_progress", "_total", "already", "faults", "redriven", "refused",
+        "stopped", "strange", "unmatched", "why",
     )  # fmt: skip
 
     def __init__(self, total: int, on_progress: OnProgress | None) -> None:
@@ -86,6 +90,20 @@ class Counts:
         self._looked_at = 0
         self.redriven = self.unmatched = self.already = self.strange = self.refused = 0
         self.stopped = self.why = ""
+        self.faults: Faults = {}
+
+    def fail(self, number: int, error: RinglogError) -> None:
+        """Letters of a partition stay, or may."""
+        if not isinstance(self.faults.get(number), OutcomeUnknown):
+            self.faults[number] = error
+
+    def raise_faults(self, topic: str, *, dry_run: bool) -> None:
+        """RV7. A doubt goes before the rest: it says how the next run is to be made."""
+        if self.faults:
+            error = max(self.faults.values(), key=lambda one: isinstance(one, OutcomeUnknown))
+            names = some_of([f"{topic}-{number}" for number in sorted(self.faults)])
+            done = f"{self.redriven} record(s) {'would go' if dry_run else 'went'} back"
+            raise reworded(error, about=f"{done}; not done with {names}")
 
     def refuse(self, letters: int, why: str) -> None:
         """The topic cannot take so many more; `why` ends with what to do."""
@@ -132,20 +150,36 @@ class Redrive:
         self._timeout_ms = timeout_ms
         self._clock = clock
         self._wall_ms = wall_ms
-        self.is_unsure = False
-        """Whether a batch was sent of which nobody knows what became of it."""
+        self.unsure: set[int] = set()
+        """Partitions to which a batch was sent of which nobody knows what became of it."""
+        self._away: Faults = {}
+        self._has_failed = False
+        """Whether that ended the work on the last partition: it may have taken long."""
         self._counts = counts
         self._due_ms = clock()
 
-    def run(self, ends: Sequence[tuple[int, int]], kept: Sequence[Kept]) -> Steps[None]:
-        """Go through all partitions: their (start, end), and what is known of them."""
-        for number, ((start, end), known) in enumerate(zip(ends, kept, strict=True)):
-            try:
-                yield from self._partition(number, start, end, known)
-            except OffsetOutOfRange:
-                self._counts.stopped = (
-                    f"letters of {self._box.name}-{number} were deleted meanwhile; run it again"
-                )
+    def run(self, ends: Ends, kept: Sequence[Kept], away: Faults) -> Steps[None]:
+        """Go through partitions of letters; `away`: those of the topic that are not to be tried."""
+        self._away = away
+        for number, (start, end) in ends.items():
+            if self._has_failed and self._member is not None:
+                self._has_failed = False
+                try:
+                    kept = (yield from self._member.rejoin()) or kept
+                except RinglogError as error:
+                    for left in (one for one in ends if one >= number):
+                        self._fail(left, error)
+                    return
+            yield from self._partition(number, start, end, kept[number])
+
+    def _fail(self, number: int, error: RinglogError) -> None:
+        if isinstance(error, OffsetOutOfRange):
+            self._counts.stopped = (
+                f"letters of {self._box.name}-{number} were deleted meanwhile; run it again"
+            )
+        else:
+            self._has_failed = True
+            self._counts.fail(number, error)
 
     def _partition(self, number: int, start: int, end: int, known: Kept) -> Steps[None]:
         at = min(end, max(start, known.brought.committed))
@@ -157,10 +191,12 @@ class Redrive:
             if at < known.careful_until < stop:
                 stop = known.careful_until
             while piece.end < stop:
-                more = (yield from read_pieces(self._box, {number: piece.end}, self._timeout_ms))[
-                    number
-                ]
-                piece = Piece(piece.records + more.records, more.end)
+                try:
+                    more = yield from read_pieces(self._box, {number: piece.end}, self._timeout_ms)
+                except RinglogError as error:
+                    self._fail(number, error)
+                    return
+                piece = Piece(piece.records + more[number].records, more[number].end)
             chosen = self._choose(piece, stop, known.brought)
             piece = Piece([one for one in piece.records if one.offset >= stop], piece.end)
             for letters, batch in self._batches(number, chosen):
@@ -254,25 +290,29 @@ class Redrive:
         if member is None:
             counts.redriven += len(letters)
             return False
+        if number in self._away:
+            self._fail(number, self._away[number])
+            return True
         yield from member.wait(self._due_ms)
         yield from member.settle(number, (), handed_end)
         try:
-            is_full = yield from self._send(number, letters, batch, handed_end)
+            outcome = yield from self._send(number, letters, batch, handed_end)
         except (GeneratorExit, RinglogError):
             raise
         except BaseException:
             # Interrupted: it may have been stored. The same once more is stored once (RV4).
-            yield from self._send(number, letters, batch, handed_end)
-            self.is_unsure = False
-            counts.redriven += len(letters)
+            outcome = yield from self._send(number, letters, batch, handed_end)
+            if isinstance(outcome, RinglogError):
+                raise outcome  # noqa: B904  it is not caused by the interrupt
             raise
-        self.is_unsure = False
-        counts.redriven += len(letters)
+        if isinstance(outcome, RinglogError):
+            self._fail(number, outcome)
+            return True
         if self._limits.rate is not None:
             due_ms = max(self._clock(), self._due_ms)
             self._due_ms = due_ms + round(1_000 * len(letters) / self._limits.rate)
         # A run that leaves nothing out only closes gaps.
-        is_full &= bool(counts.unmatched or counts.strange or counts.refused)
+        is_full = outcome and bool(counts.unmatched or counts.strange or counts.refused)
         if is_full:
             counts.stopped = (
                 f"too many letters of {self._box.name}-{number} were left out between those that "
@@ -282,26 +322,31 @@ class Redrive:
 
     def _send(
         self, number: int, letters: list[DeadLetter], batch: bytes, handed_end: int
-    ) -> Steps[bool]:
+    ) -> Steps[bool | RinglogError]:
+        """Returns whether the ledger is full, or what has failed at the leader."""
         topic, member = self._box.topic, self._member
         assert member is not None, "no dry run"
         body = ProduceRequest(ACKS_ALL, self._timeout_ms, [ProducePartition(topic, b"", number)])
-        was_sent, self.is_unsure = self.is_unsure, True
+        was_sent = number in self.unsure
+        self.unsure.add(number)
         (answer,) = yield Ask([(AtLeader(topic, number), body, (batch,))], self._timeout_ms)
         refusal = answer.error
         if refusal is None and (info := answer.expect(ProduceResponse).results[0].error):
             refusal = error_from(info)
         if refusal is not None:
             if was_sent or answer.lost or isinstance(refusal, UNKNOWN_OUTCOME):
-                raise OutcomeUnknown(
+                return OutcomeUnknown(
                     f"{refusal.cause}; letters from offset {letters[0].record.offset} of "
                     f"{self._box.name}-{number} may be back",
                     hint="run it again with the same options: the same batch is not stored twice",
                 )
-            self.is_unsure = False
-            raise refusal
+            self.unsure.remove(number)
+            return refusal
         offsets = [letter.record.offset for letter in letters]
-        return (yield from member.settle(number, offsets, handed_end))
+        is_full = yield from member.settle(number, offsets, handed_end)
+        self.unsure.remove(number)
+        self._counts.redriven += len(letters)
+        return is_full
 
     def _batch(self, letters: list[DeadLetter], compression: str | None = None) -> bytes:
         mark = "" if self._member is None else self._member.marks[letters[0].record.partition]

@@ -6,14 +6,15 @@ Invariants:
     RM1 It is alone: the group's mode is `exclusive`, so of two redrives the second is refused.
     RM2 Before a letter is sent, the coordinator has been told that it may be (`handed_end`): a
         redrive that is killed leaves behind how far it may have come (`Kept.careful_until`).
+    RM3 It asks nothing of the leaders of partitions that it is not to work on.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from itertools import pairwise
 
 import msgspec
 
-from ringlog.client.errors import DeadlineExceeded, RinglogError, error_from
+from ringlog.client.errors import DeadlineExceeded, RinglogError, UnknownMember, error_from
 from ringlog.client.group_messages import (
     GROUPS_TOPIC,
     JOINING,
@@ -69,18 +70,20 @@ class RedriveMember:
         self._clock = clock
         self._epoch = JOINING
         self._may_be_in = False
+        self._starts: Mapping[int, int] = {}
         self.marks: dict[int, str] = {}
         """By partition: tells this life of its ledger from those that were reset or deleted."""
         self._ledgers: dict[int, LedgerView] = {}
         self._heard_ms = clock()
 
-    def join(self, starts: Sequence[int]) -> Steps[list[Kept]]:
-        """Come in, hold every partition; `starts`: where each one's letters begin.
+    def join(self, starts: Mapping[int, int]) -> Steps[list[Kept]]:
+        """Come in, hold every partition; `starts`: where the letters begin in those to work on.
 
         Raises:
             GroupTaken: another redrive is under way, or was killed less than a session ago.
             DeadlineExceeded: not every partition was granted in time.
         """
+        self._starts, self._epoch, self._ledgers = starts, JOINING, {}
         until_ms = self._clock() + self._timeout_ms
         settings = GroupSettings(
             group_mode="exclusive", session_timeout_ms=SESSION_MS, dead_letter_topic=""
@@ -103,9 +106,17 @@ class RedriveMember:
         yield from self._beat(
             0, owned=[PartitionSet(self._box.name, self._box.topic_uuid, numbers)]
         )
-        yield from self._begin(starts)
+        yield from self._begin()
         yield from self._mark()
         return [_kept(self._ledgers[number]) for number in numbers]
+
+    def rejoin(self) -> Steps[list[Kept] | None]:
+        """Come in again, if a long wait for a leader has cost the session. None: it has not."""
+        try:
+            yield from self._beat(0)
+        except UnknownMember:
+            return (yield from self.join(self._starts))
+        return None
 
     def settle(self, number: int, offsets: Sequence[int], handed_end: int) -> Steps[bool]:
         """Keep that these letters were brought back; those below `handed_end` may be next.
@@ -136,10 +147,10 @@ class RedriveMember:
             self._epoch = LEAVING
             yield from self._ask(self._body(0))
 
-    def _begin(self, starts: Sequence[int]) -> Steps[None]:
+    def _begin(self) -> Steps[None]:
         rows = [
             CommitPartition(self._box.name, self._box.topic_uuid, number, start)
-            for number, start in enumerate(starts)
+            for number, start in self._starts.items()
             if self._ledgers[number].committed == NO_OFFSET
         ]
         yield from self._commit(rows, only_first=True)
@@ -158,7 +169,7 @@ class RedriveMember:
                 row.topic, row.topic_uuid, row.partition, row.offset, metadata=self._member_id
             )
             for row in found
-            if not row.metadata
+            if not row.metadata and row.partition in self._starts
         ]
         yield from self._commit(rows, only_first=False)
 

@@ -138,7 +138,7 @@ def redrive(
     """Send dead letters of TOPIC and GROUP_ID back to the topic, each of them once.
 
     Every group that reads the topic gets them. What is left out stays for another run.
-    A partition without a leader ends the run: start it again when that is back.
+    Where a partition has no leader the others are done, and it is named: run it again later.
     """
     chosen = _matching(match)
     with admin_of(bootstrap_servers) as admin:

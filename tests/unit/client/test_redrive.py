@@ -11,19 +11,23 @@ from ringlog.broker.groups.coordinator import EXPIRY_EVERY_MS
 from ringlog.broker.groups.ledger import Ledger
 from ringlog.client.errors import (
     BatchTooLarge,
+    DeadlineExceeded,
     InternalError,
     InvalidArgument,
     OutcomeUnknown,
+    PartitionDamaged,
     UnknownGroup,
 )
 from ringlog.client.group_info import RedriveResult
 from ringlog.client.group_messages import FetchCommittedRequest
 from ringlog.client.message import Message
-from ringlog.client.messages import ProduceRequest, ProduceResponse, ProduceResult
-from ringlog.client.requests import Answer
+from ringlog.client.messages import FetchRequest, ProduceRequest, ProduceResponse, ProduceResult
+from ringlog.client.requests import Answer, AtLeader
 from ringlog.storage.record_codec import encode_batch
 from tests.unit.broker.groups.office_bench import GROUP, TOPIC, described, fill, records_of
 from tests.unit.client.steps_bench import Desk, fail, parked
+
+LETTERS = f"{TOPIC}.{GROUP}.dlq"
 
 
 def whole_result(desk: Desk, **named: object) -> RedriveResult:
@@ -165,6 +169,62 @@ def test_a_batch_in_doubt_stays_so_over_a_run_that_sends_nothing() -> None:
     fail(desk, (6, 7))
     assert redrive(desk) == (5, 0, 0)
     assert len(records_of(desk.bench, TOPIC)) == 10
+
+
+def three_partitions() -> Desk:
+    desk = Desk(3)
+    for partition in range(3):
+        parked(desk, 2, partition=partition)
+    return desk
+
+
+@pytest.mark.parametrize(
+    ("topic", "kind"),
+    [(TOPIC, Message), (TOPIC, ProduceRequest), (LETTERS, Message), (LETTERS, FetchRequest)],
+)
+def test_partitions_that_are_away_or_go_away_are_named_when_the_others_are_done(
+    monkeypatch: pytest.MonkeyPatch, topic: str, kind: type[Message]
+) -> None:
+    desk = three_partitions()
+    honest = desk._answer
+
+    def answer(question: tuple[object, ...]) -> Answer:
+        if question[0] in {AtLeader(topic, 0), AtLeader(topic, 1)} and isinstance(
+            question[1], kind
+        ):
+            desk.bench.advance(31_000)  # longer than a session
+            return Answer(error=DeadlineExceeded("nobody leads it"), sent=False)
+        return honest(question)
+
+    monkeypatch.setattr(desk, "_answer", answer)
+    with pytest.raises(DeadlineExceeded) as error:
+        redrive(desk)
+    assert (
+        error.value.cause
+        == "2 record(s) went back; not done with orders-0, orders-1: nobody leads it"
+    )
+    monkeypatch.undo()
+    assert redrive(desk) == (4, 0, 2)
+    assert [len(records_of(desk.bench, TOPIC, number)) for number in range(3)] == [4, 4, 4]
+
+
+def test_a_batch_in_doubt_is_told_first_and_stays_so_while_others_go_back() -> None:
+    desk = three_partitions()
+    desk.bench.core.partitions.damage(desk.bench.partition(TOPIC, 0), PartitionDamaged("planted"))
+    desk.lose = lambda body: isinstance(body, ProduceRequest) and body.partitions[0].partition == 1
+    with pytest.raises(
+        OutcomeUnknown, match=r"2 record\(s\) went back; .* with orders-0, orders-1: "
+    ):
+        redrive(desk)
+    desk.lose = lambda _body: False
+    fill(desk.bench, 2, 1)
+    fail(desk, (4, 5), partition=1)
+    desk.bench.advance(40_000)
+    with pytest.raises(
+        PartitionDamaged, match=r"4 record\(s\) went back; .* with orders-0: .*planted"
+    ):
+        redrive(desk)
+    assert len(records_of(desk.bench, TOPIC, 1)) == 8
 
 
 def test_a_run_whose_batch_was_refused_does_not_keep_the_next_one_out() -> None:

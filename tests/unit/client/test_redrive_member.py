@@ -17,13 +17,13 @@ def test_of_two_redrives_the_second_is_refused_until_the_first_is_gone() -> None
     desk = Desk()
     parked(desk, 2)
     first, second = member(desk, "a"), member(desk, "b")
-    kept = desk.go(first.join([0]))
+    kept = desk.go(first.join({0: 0}))
     assert (kept[0].brought.committed, kept[0].careful_until) == (0, 0)
     with pytest.raises(GroupTaken):
-        desk.go(second.join([0]))
+        desk.go(second.join({0: 0}))
     assert desk.go(first.settle(0, [0], 2)) is False
     desk.go(first.leave())
-    assert desk.go(second.join([0]))[0].brought.committed == 1
+    assert desk.go(second.join({0: 0}))[0].brought.committed == 1
     desk.go(second.leave())
     assert described(desk.bench, f"{GROUP}.redrive").state == "empty"
 
@@ -32,16 +32,16 @@ def test_one_that_was_killed_leaves_behind_how_far_it_may_have_come() -> None:
     desk = Desk()
     parked(desk, 4)
     first, second = member(desk, "a"), member(desk, "b")
-    desk.go(first.join([0]))
+    desk.go(first.join({0: 0}))
     desk.go(first.settle(0, (), 3))
     desk.bench.advance(40_000)
-    assert desk.go(second.join([0]))[0].careful_until == 3
+    assert desk.go(second.join({0: 0}))[0].careful_until == 3
 
 
 def test_one_that_is_interrupted_while_it_joins_says_goodbye() -> None:
     desk = Desk()
     parked(desk, 2)
     first = member(desk, "a")
-    desk.call_all(next(first.join([0])).questions, timeout_ms=1)
+    desk.call_all(next(first.join({0: 0})).questions, timeout_ms=1)
     desk.go(first.leave())
     assert described(desk.bench, f"{GROUP}.redrive").state == "empty"
