@@ -361,8 +361,8 @@ class Consumer(Reader):
 
         In a group: between what is settled without a gap and the end, of this member's partitions.
         An `ack` counts once it is stored: a moment later, or behind `commit()`. One that has just
-        joined waits for its partitions: empty means that the group has none for it. A partition of
-        which it is not known because of an error is left out.
+        joined waits for its partitions: empty means that the group has none for it. No partition
+        is left out, so that the sum is never too small: what keeps one from being known is raised.
 
         Raises:
             DeadlineExceeded: the group has not handed them out within `request_timeout_ms`, or a
@@ -394,7 +394,8 @@ class Consumer(Reader):
             OffsetOutOfRange: one lies behind the end: records to come would be passed over.
             FencedMember: a partition is another's by now; or its log has lost records that the
                 offset may stem from, and those that take their offsets were not polled yet.
-            DeadlineExceeded: that took longer than `request_timeout_ms`.
+            DeadlineExceeded: that took longer than `request_timeout_ms`. Where it names partitions
+                whose verdicts wait, those of the others are stored, and no `offsets` are.
         """
         self._run(self._do_commit(offsets, metadata))
 
@@ -409,9 +410,10 @@ class Consumer(Reader):
 
         Idempotent; nothing can be lost by it, whatever the timeout. A member of a group begins
         nothing more, gives handlers of `run` half of that time to end, sends its verdicts and
-        leaves, for which it takes up to a quarter of a second if need be; what it holds without one
-        goes back without an attempt. So does the record of a handler that takes longer, and the log
-        warns of it. What `on_revoke` raises comes out when all that is done.
+        leaves, for each of which it takes up to a quarter of a second if need be; what it holds
+        without one goes back without an attempt. So does the record of a handler that takes longer,
+        or whose verdict is not stored in time, and the log warns of it. What `on_revoke` raises
+        comes out when all that is done.
 
         Called by a handler of `run` it returns at once: `run` ends when that is done, and the
         handler's verdict counts. So it does in a signal handler that interrupts a call of this

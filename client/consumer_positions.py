@@ -23,7 +23,7 @@ from ringlog.client.arguments import (
 )
 from ringlog.client.config import check_number
 from ringlog.client.engine import Driver
-from ringlog.client.errors import InvalidArgument, UnknownPartition
+from ringlog.client.errors import InvalidArgument, UnknownPartition, reworded
 from ringlog.client.fetch_agent import FetchAgent
 from ringlog.client.fetch_slot import NO_OFFSET, Slot
 from ringlog.client.fetcher import Fetcher
@@ -114,12 +114,20 @@ class Positions:
         return {partition: None if offset < 0 else offset for partition, offset in found.items()}
 
     def _do_lag(self) -> Waits[dict[TopicPartition, int]]:
-        with self._changed:
-            # Positions first: they only move towards the ends that are asked for then.
-            known = {one: self._position(slot) for one, slot in self._fetcher.slots.items()}
+        # Positions first: they only move towards the ends that are asked for then.
         if self._group is not None:
             yield from self._await_share()
             known = yield from self._committed_here()
+        else:
+            with self._changed:
+                assigned = list(self._fetcher.slots)
+            yield from self._await_positions(assigned, leave_errors=True)
+            with self._changed:
+                slots = self._fetcher.slots
+                known = {one: self._position(slot) for one, slot in slots.items()}
+                for one, slot in slots.items():
+                    if known[one] == NO_OFFSET and slot.trouble is not None:
+                        raise reworded(slot.trouble, about=f"the lag of {one} is not known")
         positions = {one: offset for one, offset in known.items() if offset != NO_OFFSET}
         ends = yield from self._do_find_each(positions, LATEST)
         return {one: max(0, ends[one] - offset) for one, offset in positions.items()}

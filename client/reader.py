@@ -21,7 +21,14 @@ from ringlog.client.config import check_functions, check_number
 from ringlog.client.consumer_config import ConsumerConfig
 from ringlog.client.consumer_positions import Positions
 from ringlog.client.engine import Driver, forked_error, monotonic_ms, new_rng, wall_ms
-from ringlog.client.errors import ClientClosed, DeadlineExceeded, InvalidArgument, error_from
+from ringlog.client.errors import (
+    ClientClosed,
+    DeadlineExceeded,
+    InvalidArgument,
+    RinglogError,
+    error_from,
+    reworded,
+)
 from ringlog.client.fetch_agent import Callback, FetchAgent
 from ringlog.client.fetcher import RESETS, Lost
 from ringlog.client.group.crew import Bell, Crew, serving
@@ -137,16 +144,23 @@ class Reader(ListCalls, Positions):
         """Until this member has partitions and knows where they begin, or is to have none.
 
         To be told of none says nothing yet: another member may still have to give them back.
+        Where it is not known of one, that is raised: a lag without it would be too small.
         """
         group = self._in_group("lag")
         self._client.refuse_io_thread("lag()")
         core, member = group.core, group.core.member
         until_ms, pause_ms = monotonic_ms() + self._client.config.request_timeout_ms, 10
+        beginning: list[Holding] = []
 
         def is_known() -> bool:
             self._check_open()
-            held = core.holdings.values()
-            return member.is_gone or (bool(held) and not any(map(_is_beginning, held)))
+            beginning[:] = filter(_is_beginning, core.holdings.values())
+            for one in beginning:
+                if one.slot is not None and one.slot.trouble and not one.slot.trouble.retriable:
+                    raise reworded(
+                        one.slot.trouble, about=f"the lag of {one.partition} is not known"
+                    )
+            return member.is_gone or (bool(core.holdings) and not beginning)
 
         while True:
             with self._changed:
@@ -162,8 +176,8 @@ class Reader(ListCalls, Positions):
                 if found.state == "stable" and owned.get(member.member_id) == []:
                     return
             if monotonic_ms() >= until_ms:
-                if has_some:
-                    return
+                if beginning:
+                    raise _not_begun(beginning[0], core.line.trouble)
                 raise DeadlineExceeded(
                     f"group {member.group_id!r} has not handed out its partitions yet",
                     hint=f"ask again; ringlog group describe {member.group_id} shows who has them",
@@ -354,6 +368,13 @@ class Reader(ListCalls, Positions):
 
 
 def _is_beginning(holding: Holding) -> bool:
-    """Whether the group is about to store where it begins there, and nothing hinders that."""
-    is_hindered = holding.slot is not None and holding.slot.trouble is not None
-    return not (holding.begun or holding.is_revoked or is_hindered)
+    """Whether the group has yet to store where it begins there."""
+    return not (holding.begun or holding.is_revoked)
+
+
+def _not_begun(holding: Holding, trouble: RinglogError | None) -> DeadlineExceeded:
+    why = (holding.slot and holding.slot.trouble) or trouble
+    return DeadlineExceeded(
+        f"the lag of {holding.partition} is not known: {why.cause if why else 'no answer came'}",
+        hint="ask again; ringlog group describe tells of the other partitions",
+    )

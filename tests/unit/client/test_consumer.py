@@ -316,16 +316,16 @@ def test_lag_counts_from_what_is_handed_out(broker: ScriptedBroker) -> None:
         assert consumer.lag() == {ZERO: 0, ONE: 0}
 
 
-def test_lag_leaves_out_what_has_no_position(broker: ScriptedBroker) -> None:
+def test_lag_does_not_leave_out_what_has_no_position(broker: ScriptedBroker) -> None:
     with reading(broker, "two") as consumer:
         with consumer._changed:
             slot = consumer._fetcher.slots[ONE]
             consumer._fetcher.look_for(slot, 0)
             slot.halt(PartitionDamaged("bad"))
-        assert consumer.lag() == {ZERO: 5}
-        assert places(take(consumer, 5)) == BOTH[:5]
+        with pytest.raises(PartitionDamaged, match="the lag of two-1 is not known: bad"):
+            consumer.lag()
         with pytest.raises(PartitionDamaged):
-            consumer.poll(FAR_S)
+            take(consumer, 6)  # the other one has five
         with pytest.raises(PartitionDamaged):
             consumer.position(*ONE)
 

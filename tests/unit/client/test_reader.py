@@ -1,5 +1,6 @@
 """What both consumers are, without waiting; the calls that wait are in the tests of the façades."""
 
+import contextlib
 import itertools
 
 import pytest
@@ -8,14 +9,16 @@ from ringlog.client import TopicPartition
 from ringlog.client.consumer import Consumer
 from ringlog.client.engine import monotonic_ms
 from ringlog.client.errors import (
+    BrokerError,
     ClientClosed,
     DeadlineExceeded,
     InvalidArgument,
+    LeaderNotAvailable,
     NoBrokerReachable,
     PartitionDamaged,
 )
 from ringlog.client.group_admin_messages import DescribeGroupRequest
-from ringlog.client.messages import ApiKey
+from ringlog.client.messages import ApiKey, ListOffsetsPartition, ListOffsetsResult
 from ringlog.client.session import Session
 from tests.unit.client.group.calls_world import FAR_S, World
 from tests.unit.client.scripted_broker import ScriptedBroker
@@ -86,6 +89,28 @@ def test_no_lag_is_told_only_of_a_member_that_is_to_have_no_partition() -> None:
             patch.setattr("ringlog.client.reader.monotonic_ms", lambda: next(hours))
             with pytest.raises(DeadlineExceeded, match="has not handed out its partitions"):
                 consumer.lag()
+
+
+@pytest.mark.parametrize(
+    ("said", "raised"), [(LeaderNotAvailable, DeadlineExceeded), (PartitionDamaged,) * 2]
+)
+def test_no_lag_is_told_without_a_partition_where_the_group_could_not_begin(
+    monkeypatch: pytest.MonkeyPatch, said: type[BrokerError], raised: type[Exception]
+) -> None:
+    world = World(partitions=2)
+    honest = world.broker._look
+
+    def find(row: ListOffsetsPartition) -> ListOffsetsResult:
+        return ListOffsetsResult(-1, -1, said("away").info()) if row.partition else honest(row)
+
+    monkeypatch.setattr(world.broker, "_look", find)
+    with world.broker, world.consumer() as consumer:
+        with contextlib.suppress(PartitionDamaged):
+            consumer.poll(FAR_S)
+        hours = itertools.count(monotonic_ms() - 2 * 3_600_000, 3_600_000)
+        monkeypatch.setattr("ringlog.client.reader.monotonic_ms", lambda: next(hours))
+        with pytest.raises(raised, match="the lag of t-1 is not known: away"):
+            consumer.lag()
 
 
 def test_the_health_of_a_shared_member_tells_what_it_cannot_fetch() -> None:
