@@ -12,6 +12,7 @@ Invariants:
     ACN5 A task that polls without a pause lets the others run once per poll.
     ACN6 The topics that it was made with are subscribed to in a task of its own: calls that are
          cancelled sooner than that takes would begin anew for ever.
+    ACN7 A first call that replaces them decides what is read: other calls wait until it has.
 """
 
 import asyncio
@@ -36,12 +37,13 @@ from ringlog.client.consumer_config import (
     OffsetReset,
     configure,
 )
-from ringlog.client.engine import monotonic_ms
+from ringlog.client.engine import monotonic_ms, wall_ms
 from ringlog.client.errors import RinglogError, own_copy
 from ringlog.client.fetch_agent import Callback
 from ringlog.client.fetcher import Lost
 from ringlog.client.group.group_config import AckPolicy
 from ringlog.client.group.loops import Loop
+from ringlog.client.health import Health
 from ringlog.client.look_ups import FRESH_MS
 from ringlog.client.messages import EARLIEST, LATEST
 from ringlog.client.reader import CLOSE_TIMEOUT_S, Reader
@@ -136,6 +138,10 @@ class AsyncConsumer(Reader):
         """Topics to subscribe to before anything else is awaited."""
         self._subscribing: asyncio.Task[tuple[RinglogError | None, int]] | None = None
         """Does that; kept until a call has seen how it ended."""
+        self._hindered: Health | None = None
+        """Why the last attempt has failed."""
+        self._decided = asyncio.Event()
+        self._decided.set()
         at_loop_end.enlist(self, at_loop_end.members, client)
 
     def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
@@ -146,9 +152,15 @@ class AsyncConsumer(Reader):
 
     async def _run(self, call: Waits[T]) -> T:
         self._client.check_loop()
-        while self._wanted and not self._closed:
-            await self._await_subscription()
+        while (self._wanted or self._is_undecided()) and not self._closed:
+            await (self._await_subscription() if self._wanted else self._decided.wait())
         return await self._go(call)
+
+    def _is_undecided(self) -> bool:
+        """ACN7. Without a group it has decided before it tells `on_assign`, which may call."""
+        if self._group is None and self._fetcher.slots:
+            self._decided.set()
+        return not self._decided.is_set()
 
     async def _await_subscription(self) -> None:
         """One attempt (ACN6). Raises its error, unless that is old: its cause may be gone."""
@@ -171,6 +183,9 @@ class AsyncConsumer(Reader):
         try:
             await self._go(self._do_subscribe(self._wanted, None, None))
         except RinglogError as error:
+            since_ms = wall_ms() if self._hindered is None else self._hindered.since_ms
+            state = "waiting" if error.retriable else "stuck"
+            self._hindered = Health(state, since_ms, f"not subscribed: {error.cause}", error.hint)
             return error, monotonic_ms()
         self._wanted = ()
         return None, monotonic_ms()
@@ -182,13 +197,22 @@ class AsyncConsumer(Reader):
 
     async def _run_instead(self, call: Waits[None]) -> None:
         """A call that replaces the topics it was made with, unless it is refused or cancelled."""
-        wanted = self._wanted
+        self._client.check_loop()
+        while self._is_undecided():
+            await self._decided.wait()
+        if not (wanted := self._wanted):
+            await self._go(call)
+            return
         self._want_nothing()
+        self._decided.clear()
         try:
-            await self._run(call)
-        except (RinglogError, asyncio.CancelledError):
-            self._wanted = wanted
+            await self._go(call)
+        except BaseException:
+            if self._is_undecided() and not self._closed:
+                self._wanted = wanted
             raise
+        finally:
+            self._decided.set()
 
     async def _go(self, call: Waits[T]) -> T:
         return await loop_waits.run(self._client, self._word, call)
@@ -362,6 +386,12 @@ class AsyncConsumer(Reader):
     async def lag(self) -> dict[TopicPartition, int]:
         """See `Consumer.lag`."""
         return await self._run(self._do_lag())
+
+    def health(self) -> Health:
+        """See `Consumer.health`; it also tells why its first subscription has failed."""
+        health = super().health()
+        is_hindered = self._wanted and health.state != "stuck"
+        return self._hindered if is_hindered and self._hindered is not None else health
 
     # -- Offsets of the group ----------------------------------------------------------------
 

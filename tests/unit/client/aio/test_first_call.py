@@ -3,12 +3,12 @@
 import asyncio
 import time
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
 import pytest
 
 from ringlog.client import AsyncConsumer, Record, TopicPartition
-from ringlog.client.errors import UnknownTopic
+from ringlog.client.errors import ClientClosed, UnknownTopic
 from tests.looped import looped
 from tests.unit.client.scripted_broker import ScriptedBroker
 
@@ -106,3 +106,70 @@ async def test_so_does_one_that_is_cancelled(broker: ScriptedBroker) -> None:
         task.cancel()
         await asyncio.wait([task])
         assert len(await consumer.poll(FAR_S)) == 3
+
+
+@looped
+async def test_health_names_its_error_until_it_is_subscribed(broker: ScriptedBroker) -> None:
+    async with not_entered(broker, "late") as consumer:
+        await poll_briefly(consumer)
+        assert consumer._subscribing is not None
+        await asyncio.wait([consumer._subscribing])
+        unasked = consumer.health()
+        with pytest.raises(UnknownTopic) as told:
+            await consumer.poll()
+        for health in (unasked, consumer.health()):
+            assert (health.state, health.why) == ("stuck", f"not subscribed: {told.value.cause}")
+        broker.topics["late"] = 1
+        await consumer.poll()
+        assert consumer.health().state == "ok"
+
+
+@pytest.mark.parametrize("is_poll_first", [True, False])
+@pytest.mark.parametrize(("topic", "read"), [("other", "other"), ("none", "t")])
+@looped
+async def test_a_poll_beside_a_subscribe_reads_what_stands_then(
+    broker: ScriptedBroker, topic: str, read: str, *, is_poll_first: bool
+) -> None:
+    broker.fill("other", 0, 3)
+    async with not_entered(broker, "t") as consumer:
+        poll = asyncio.create_task(consumer.poll(FAR_S))
+        for _ in range(2 if is_poll_first else 0):
+            await asyncio.sleep(0)
+        with suppress(UnknownTopic):
+            await consumer.subscribe(topic)
+        assert {one.topic for one in await poll} == {read}
+
+
+@looped
+async def test_a_refused_one_does_not_undo_another_beside_it(broker: ScriptedBroker) -> None:
+    async with not_entered(broker, "t") as consumer:
+        calls = map(consumer.subscribe, ("none", "other"))
+        await asyncio.gather(*calls, return_exceptions=True)
+        await consumer.poll()
+        assert consumer.assignment == {TopicPartition("other", 0)}
+
+
+@pytest.mark.parametrize("kind", [ValueError, UnknownTopic])
+@looped
+async def test_an_on_assign_that_raises_keeps_its_subscription(
+    broker: ScriptedBroker, kind: type[Exception]
+) -> None:
+    async def on_assign(partitions: list[TopicPartition]) -> None:
+        await asyncio.wait_for(consumer.position(partitions[0]), FAR_S)  # is not held up
+        raise kind("its own")
+
+    broker.fill("other", 0, 3)
+    async with not_entered(broker, "t") as consumer:
+        with pytest.raises(kind, match="its own"):
+            await consumer.subscribe("other", on_assign)
+        assert {one.topic for one in await consumer.poll(FAR_S)} == {"other"}
+
+
+@looped
+async def test_who_waits_for_a_subscribe_hears_of_the_close(broker: ScriptedBroker) -> None:
+    async with not_entered(broker, "t") as consumer:
+        calls = consumer.subscribe("other"), consumer.lag(), consumer.subscribe("t")
+        tasks = [asyncio.create_task(one) for one in calls]
+        await asyncio.sleep(0)
+    ends = await asyncio.wait_for(asyncio.gather(*tasks, return_exceptions=True), FAR_S)
+    assert [type(one) for one in ends] == [ClientClosed] * 3
