@@ -8,6 +8,7 @@ from collections.abc import Iterator
 import click
 import msgspec
 
+from ringlog.client.letter_box import DEAD_LETTER_SUFFIX
 from ringlog.client.topic_info import PartitionInfo, TopicInfo
 from ringlog.tools.cli.options import (
     admin_of,
@@ -52,6 +53,11 @@ def create(
     say(f"created {name} with {_partitions(partitions, made.replication_factor)}")
     for text in made.warnings:
         say(f"warning: {text}")
+    if name.endswith(DEAD_LETTER_SUFFIX):
+        say(
+            "warning: a group makes its dead-letter topic itself, and refuses one that was made by "
+            f"hand; if this was meant to be one: ringlog topic delete {name}"
+        )
 
 
 @command.command(name="list")

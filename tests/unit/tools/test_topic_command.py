@@ -138,6 +138,13 @@ def test_what_is_worth_knowing_of_a_new_topic_is_said(
     assert capsys.readouterr() == ("", said)
 
 
+def test_a_name_like_that_of_dead_letters_is_warned_of(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["topic", "create", "o.g.dlq"]) == Exit.DONE
+    warning = capsys.readouterr().err.splitlines()[-1]
+    assert warning.startswith("warning: ")
+    assert warning.endswith("ringlog topic delete o.g.dlq")
+
+
 def test_list_is_a_name_per_line_or_json(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["topic", "list"]) == Exit.DONE
     assert capsys.readouterr().out == "a\norders\n"
