@@ -161,7 +161,10 @@ class PlanHandlers:
             replicas=plan.replicas,
             moves=[
                 plan_move(
-                    row, state_of(row, view) if plan.has_run else MoveState.WAITING, under_way
+                    row,
+                    state_of(row, view) if plan.has_run else MoveState.WAITING,
+                    under_way,
+                    plan.plan_id,
                 )
                 for row in plan.moves
             ],
@@ -177,7 +180,9 @@ class PlanHandlers:
         return next_moves(by_state(plan.moves, view), view, self._cluster.room, at_once)[1]
 
 
-def plan_move(row: Move, state: MoveState, under_way: Mapping[Key, Progress]) -> PlanMove:
+def plan_move(
+    row: Move, state: MoveState, under_way: Mapping[Key, Progress], plan_id: str = "PLAN"
+) -> PlanMove:
     """A move as it is told, with what is known of it while it is under way."""
     percent, obstacle = (100 if state is MoveState.DONE else 0), None
     if state is MoveState.MOVING:
@@ -190,7 +195,7 @@ def plan_move(row: Move, state: MoveState, under_way: Mapping[Key, Progress]) ->
         row.generation,
         str(state),
         percent,
-        str(obstacle or ""),
+        "" if obstacle is None else str(obstacle.of_plan(plan_id)),
     )
 
 

@@ -211,7 +211,7 @@ class Mover:
         for move in moves[MoveState.MOVING]:
             progress = under_way.get((move.topic_uuid, move.partition))
             if progress is not None and progress.obstacle is not None:
-                obstacle = progress.obstacle
+                obstacle = progress.obstacle.of_plan(plan.plan_id)
                 held = f"its move of {move.topic}-{move.partition} does not get on"
                 return PlanRefused(f"{cause}; {held}: {obstacle.cause}", hint=obstacle.hint)
         if plan.state is PlanState.RUNNING:

@@ -15,6 +15,7 @@ Invariants:
         a broker that everybody else talks to.
 """
 
+import re
 from collections.abc import Mapping
 from typing import NamedTuple, Protocol
 
@@ -48,6 +49,12 @@ class Obstacle(NamedTuple):
     def __str__(self) -> str:
         """For people."""
         return f"{self.cause}; {self.hint}"
+
+    def of_plan(self, plan_id: str) -> "Obstacle":
+        """The same from who knows the plan: its commands can be pasted."""
+        return self._replace(
+            hint=re.sub(r"(cluster (?:apply|cancel)) PLAN", rf"\1 {plan_id}", self.hint)
+        )
 
 
 class Progress(NamedTuple):

@@ -26,14 +26,15 @@ def obstacles(cluster: Replicated, besides: int = 0) -> set[str]:
 def test_a_move_that_comes_no_nearer_to_its_end_is_told_of_until_it_does() -> None:
     cluster = four()
     cluster.bench(4).hold_flushes = True
-    apply(cluster, plan(cluster, "replace", 3, by=4))
+    made = plan(cluster, "replace", 3, by=4)
+    apply(cluster, made)
     cluster.advance(STILL_MS - 5_000)
     assert obstacles(cluster) == {""}
     cluster.produce(b"c")
     cluster.advance(10_000)
     (why,) = obstacles(cluster)
     assert why.startswith("it has come no nearer to its end for a minute: producers write faster")
-    assert "ringlog cluster apply PLAN --max-bytes-per-second N gives it more speed" in why
+    assert f"ringlog cluster apply {made} --max-bytes-per-second N gives it more speed" in why
     cluster.bench(4).hold_flushes = False
     cluster.until(lambda: cluster.topic().partitions[0].replicas == (1, 2, 4))
     cluster.advance(2 * STILL_MS)
@@ -140,9 +141,11 @@ def test_whom_the_leader_cannot_reach_is_named_by_all_who_hear_it(*, is_dead: bo
         cluster.part(cluster.leader, 4)
     cluster.advance(5_000)
     leader = f"broker {cluster.leader}, which leads it, cannot reach broker 4"
-    assert leader in refusal(cluster, second).cause
+    refused = refusal(cluster, second)
+    assert leader in refused.cause
+    assert refused.hint.endswith(f"cancel {first}")
     (why,) = obstacles(cluster, besides=4)
-    assert why == f"{leader}; start broker 4, or end the plan: ringlog cluster cancel PLAN"
+    assert why == f"{leader}; start broker 4, or end the plan: ringlog cluster cancel {first}"
     assert cancel(cluster, first) == "cancelling"
     (why,) = obstacles(cluster, besides=4)
     assert why == f"{leader}; start broker 4", "to cancel it once more changes nothing"
