@@ -209,7 +209,8 @@ class Consumer(Reader):
                 is not raised: members go on when the topic is there again; see `health`.
             CorruptRecord, PartitionDamaged and the like: one partition cannot go on; the next
                 poll goes on with the others. Seek to try it again; a group goes on by itself when
-                its brokers have mended it.
+                its brokers have mended it. A member may be told of the same damage again, once it
+                has read elsewhere in that partition.
             DeserializationFailed: `record` has the raw record; seek past it to go on. In a group
                 the next poll goes on behind it, and it wants a verdict like any other: `reject`
                 it, or `ack` it to pass it over.

@@ -90,6 +90,29 @@ def test_damage_keeps_neither_retries_before_it_nor_what_a_reset_leads_to() -> N
     assert drain(client, 7_000) == [(0, 4, 1), (0, 5, 1)]
 
 
+@pytest.mark.parametrize(("mode", "again"), [("ordered", 0), ("shared", 1)])
+def test_damage_is_raised_once_unless_leases_have_led_elsewhere(mode: str, again: int) -> None:
+    def raised() -> int:
+        count = 0
+        for _ in range(40):
+            client.ack(*client.take())
+            count += sum(one.take_error() is not None for one in (client.fetcher, client.ranges))
+            world.run(300)
+        return count
+
+    world = GroupWorld(group_mode=mode)
+    for _ in range(2):
+        world.append(2)
+    world.leader.damaged = {(0, 2)}
+    client = world.client()
+    client.join()
+    first, second = client.take()
+    client.ack(second)
+    assert raised() == 1, "however often it is tried"
+    client.fail(first)
+    assert raised() == again, "the retry before it was read meanwhile"
+
+
 def test_a_link_that_was_slow_keeps_its_leases_for_twice_as_long() -> None:
     world = GroupWorld(2, group_mode="shared")
     client = world.client()
