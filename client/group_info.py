@@ -1,7 +1,7 @@
 """What the administration calls tell about consumer groups and dead letters.
 
-Owns those shapes, and the words for an offset behind the end. Must not know how they are asked
-for.
+Owns those shapes, and the words for an offset behind the end or at lost records. Must not know how
+they are asked for.
 
 Invariants:
     GI1 What is not known has a value that says so: -1, None or empty.
@@ -63,7 +63,7 @@ class GroupProgress(msgspec.Struct, frozen=True):
     unsettled: int
     """Settled ranges and retries that wait behind the committed offset."""
     retrying: int
-    """Records that wait for another delivery."""
+    """Records that have failed, and wait for another attempt."""
     parking: int
     """Records on their way to the dead-letter topic."""
     parked: int
@@ -239,6 +239,11 @@ _NAMES = tuple(
     )
 )
 """Headers of a dead letter, in their order."""
+
+
+def for_group(hint: str, group_id: str) -> str:
+    """The hint of a leader, which does not know who reads, as that group can paste it."""
+    return hint.replace("ringlog group reset GROUP ", f"ringlog group reset {group_id} ")
 
 
 def behind_end(

@@ -26,9 +26,10 @@ from ringlog.client.ahead import Ahead
 from ringlog.client.consumer_config import Deserializer
 from ringlog.client.deserializing import TAKE_MS, Deserializing
 from ringlog.client.engine import monotonic_ms
-from ringlog.client.errors import InvalidArgument
+from ringlog.client.errors import InvalidArgument, reworded
 from ringlog.client.fetch_agent import Callback, FetchAgent
 from ringlog.client.fetcher import BehindEnd, Fetcher, Lost
+from ringlog.client.group_info import for_group
 from ringlog.client.hand_out import HandOut
 from ringlog.client.record import Record
 from ringlog.client.waits import Until, Waits, tell
@@ -110,6 +111,7 @@ class Poller:
         )
         self._sources = [(agent.fetcher, self._make(agent.fetcher))]
         self.group: GroupSide | None = None
+        self._group_id = "GROUP"
         self._presence: AbstractContextManager[None] = nullcontext()
         self._on_lost = on_lost or _warn_lost
         self._check_open = check_open
@@ -144,13 +146,17 @@ class Poller:
         return records
 
     def join(
-        self, group: "GroupSide", ranges: Fetcher, presence: AbstractContextManager[None]
+        self,
+        group: "GroupSide",
+        group_id: str,
+        ranges: Fetcher,
+        presence: AbstractContextManager[None],
     ) -> None:
         """Report what a group has to say, and take what it reads in `ranges` before the rest.
 
         Whoever waits for records does so in `presence`.
         """
-        self.group = group
+        self.group, self._group_id = group, group_id
         self._presence = presence
         self._sources.insert(0, (ranges, self._make(ranges)))
 
@@ -220,7 +226,8 @@ class Poller:
                 for fetcher, _ in self._sources:
                     error = fetcher.take_error()
                     if error is not None:
-                        raise error
+                        hint = for_group(error.hint, self._group_id)
+                        raise error if hint == error.hint else reworded(error, hint=hint)
                 if monotonic_ms() >= until_ms or is_over():
                     return
                 yield Until(until_ms)

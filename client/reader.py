@@ -37,6 +37,7 @@ from ringlog.client.group.holding import Holding
 from ringlog.client.group.lists import ListCalls
 from ringlog.client.group.overseer import Overseer
 from ringlog.client.group_admin_messages import DescribeGroupRequest, DescribeGroupResponse
+from ringlog.client.group_info import for_group
 from ringlog.client.health import Health, dated, health_of
 from ringlog.client.messages import EARLIEST, LATEST, MetadataRequest, MetadataResponse
 from ringlog.client.offsets import refuse_unknown, unknown_topics
@@ -339,6 +340,8 @@ class Reader(ListCalls, Positions):
                 away = self._client.session.out_of_reach
                 health = health_in_group(self._group.core, health, now_ms, away)
                 patience_ms = self._group.core.max_processing_ms
+                group_id = self._group.core.member.group_id
+                health = health._replace(hint=for_group(health.hint, group_id))
             if failure is None:
                 health = self._poller.deserializing.judge(health, now_ms, patience_ms)
             return dated(health, now_ms, wall_ms())

@@ -33,7 +33,7 @@ from ringlog.client.group_admin_messages import (
     MemberDescription,
     ResetGroupRequest,
 )
-from ringlog.client.group_info import NO_END_HINT
+from ringlog.client.group_info import NO_END_HINT, for_group
 from ringlog.client.group_messages import (
     NO_OFFSET,
     CommittedPartition,
@@ -115,7 +115,9 @@ def describe(
         ],
         rows,
         desk.broker_id,
-        *health,
+        health.state,
+        health.why,
+        for_group(health.hint, group_id),
     )
 
 
@@ -167,12 +169,12 @@ def _partition(desk: Desk, group_id: str, group: Group, key: PartitionKey) -> Gr
         log_start=NO_OFFSET if ends is None else ends.log_start,
         high_watermark=NO_OFFSET if ends is None else ends.high_watermark,
         unsettled=ledger.unsettled_ranges,
-        retrying=ledger.retries.record_count,
+        retrying=sum(end - start for start, end, one in ledger.retries if one.attempt > 1),
         parking=ledger.parking.record_count,
         parked=ledger.parked,
         lost=ledger.lost,
         trouble=trouble,
-        hint=hint,
+        hint=for_group(hint, group_id),
         rejected=ledger.rejected,
         rewound=ledger.rewound,
     )

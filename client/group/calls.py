@@ -342,7 +342,7 @@ class GroupCalls:
         self._agent.finders.append(ranges)
         self._group = GroupAgent(self._client, self._agent, core)
         self._presence = Presence(core, self._ahead, self._agent)
-        self._poller.join(self._group, ranges, self._presence)
+        self._poller.join(self._group, member.group_id, ranges, self._presence)
         # Before the group's side, whose turn lets records fail one by one.
         self._client.attach(self._presence)
         self._client.attach(self._group)

@@ -12,6 +12,7 @@ from ringlog.client.errors import (
     PartitionDamaged,
     UnknownTopic,
 )
+from ringlog.client.group_info import for_group
 from ringlog.storage.crash_images import CrashMode
 from ringlog.storage.durable_marks import DurableMarks
 from ringlog.storage.errors import DamagedLog
@@ -283,7 +284,7 @@ def test_who_reads_what_no_replica_has_is_told_what_is_lost(brokers: Brokers) ->
     with pytest.raises(PartitionDamaged, match=r"are lost, within offsets 0 to 1 \(") as told:
         served(brokers.bench(1))
     assert "seek to offset 1" in told.value.hint
-    assert "reset GROUP t --offset 0=1" in told.value.hint
+    assert "reset g t --offset 0=1" in for_group(told.value.hint, "g")
     assert served(brokers.bench(1), 1) == VALUES[1:]
     (place,) = lost_places(brokers)
     assert place.startswith(told.value.cause)

@@ -239,7 +239,8 @@ def test_a_group_is_stuck_at_lost_records_and_neither_before_nor_behind_them(
     desk, user = with_group(1)
     if not has_member:
         user.beat(epoch=-1)
-    refusals = [(damage(), PartitionDamaged("offsets 1 to 4 are lost", hint="pass them"))]
+    hint = "ringlog group reset {} t"
+    refusals = [(damage(), PartitionDamaged("offsets 1 to 4 are lost", hint=hint.format("GROUP")))]
     monkeypatch.setattr(desk.bench.core.partitions.damaged_logs, "refusals", lambda _: refusals)
 
     def told_at(offset: int) -> tuple[str, str, str]:
@@ -248,9 +249,10 @@ def test_a_group_is_stuck_at_lost_records_and_neither_before_nor_behind_them(
         if has_member:
             user.beat()
         found = desk.go(desk.calls.describe_group(GROUP))
+        assert found.partitions[0].hint == found.hint
         return found.health, found.hint, found.partitions[0].trouble
 
-    well, stuck = ("ok", "", ""), ("stuck", "pass them", "offsets 1 to 4 are lost")
+    well, stuck = ("ok", "", ""), ("stuck", hint.format(GROUP), "offsets 1 to 4 are lost")
     assert [told_at(offset) for offset in (0, 1, 3, 4, 1)] == [well, stuck, stuck, well, stuck]
     refusals.clear()  # a disk reads again what it could not
     assert told_at(1) == well

@@ -5,7 +5,7 @@ import itertools
 
 import pytest
 
-from ringlog.client import TopicPartition
+from ringlog.client import Record, TopicPartition
 from ringlog.client.consumer import Consumer
 from ringlog.client.engine import monotonic_ms
 from ringlog.client.errors import (
@@ -126,6 +126,42 @@ def test_the_health_of_a_shared_member_tells_what_it_cannot_fetch() -> None:
         with pytest.raises(PartitionDamaged):
             consumer.poll(FAR_S)
         assert consumer.health().why == "t-0: a byte has changed"
+
+
+@pytest.mark.parametrize("mode", ["ordered", "shared"])
+def test_a_member_is_told_the_reset_of_its_own_group(mode: str) -> None:
+    world = World()
+    world.coordinator.settings.group_mode = mode
+    world.coordinator.ends["t", 0] = 10
+    damage = PartitionDamaged("lost", hint="ringlog group reset GROUP GROUP --force")
+    world.broker.script = lambda request, count: (
+        damage if request.api_key == ApiKey.FETCH else world.serve(request, count)
+    )
+    with world.broker, world.consumer() as consumer:
+        with pytest.raises(PartitionDamaged, match="reset g GROUP --force") as told:
+            consumer.poll(FAR_S)
+        assert consumer.health().hint == told.value.hint
+
+
+def test_run_can_be_called_again_behind_damage() -> None:
+    world, seen, is_damaged = World(), [], True
+    world.broker.script = lambda request, count: (
+        PartitionDamaged("lost")
+        if is_damaged and request.api_key == ApiKey.FETCH
+        else world.serve(request, count)
+    )
+
+    def handle(record: Record) -> None:
+        seen.append((record.offset, record.attempt))
+        if record.offset == 9:
+            consumer.close()
+
+    with world.broker, world.consumer() as consumer:
+        with pytest.raises(PartitionDamaged):
+            consumer.run(handle)
+        is_damaged = False
+        consumer.run(handle)
+    assert seen == [(offset, 1) for offset in range(10)]
 
 
 def test_the_health_of_a_member_tells_that_no_broker_is_connected(

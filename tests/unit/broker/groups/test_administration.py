@@ -157,3 +157,14 @@ def test_a_reset_for_a_topic_that_was_made_anew_is_refused() -> None:
     body = ga.ResetGroupRequest(GROUP, TOPIC, bytes(16), [ga.ResetPartition(0, 0)], force=True)
     with pytest.raises(StaleTopic):
         bench.ask(m.ApiKey.RESET_GROUP, body, m.Done)
+
+
+def test_what_was_only_given_back_is_not_counted_as_retrying() -> None:
+    bench, _, topic_uuid = office()
+    fill(bench, 10)
+    user = User(bench)
+    user.join()
+    user.begin()
+    user.settle(topic_uuid, [], [nack(0, 1), nack(1, 1), nack(2, 1, kind=g.GIVEN_BACK)])
+    user.settle(topic_uuid, [], [nack(1, 2, kind=g.GIVEN_BACK)])  # it has failed before
+    assert described(bench).partitions[0].retrying == 2
