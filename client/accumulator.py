@@ -15,9 +15,9 @@ While anybody is in the line for room (`client.room`), whoever asks gets in behi
 Invariants:
     U1  At most one batch per partition takes records at a time; records that one thread gives
         to a partition are in its batches in that order, those of its signal handlers too.
-    U2  What is counted never passes `buffer_memory`. Before anybody waits for room, or is refused,
-        every slot that nobody has taken was given back. No batch of several records holds twice
-        `batch_bytes`.
+    U2  What is counted never passes `buffer_memory`, but by the objects of the batches that were
+        let in last. Before anybody waits for room, or is refused, every slot that nobody has taken
+        was given back. No batch of several records holds twice `batch_bytes`.
     U3  Every batch that opened is in `live` until it has ended, and its callbacks have run.
     U4  A closed accumulator has no sticky batch, so the fast path ends in `add`, which says why.
     U5  The IO thread never waits for a thread that fills, and a thread that comes in twice, by a
@@ -52,6 +52,11 @@ AHEAD = 64
 run at once hinder each other, and the broker has nothing to do meanwhile."""
 CATCH_UP_S = 0.01
 """Longest such pause: perhaps it is the broker that is late."""
+
+OBJECT_BYTES = 2_304
+"""What a batch takes in memory beside its records, with its timer (measured)."""
+FREE_BATCHES = 128
+"""So many do not count for that, nor the first of each partition: only those that pile up."""
 
 Clock = Callable[[], int]
 """Monotonic milliseconds."""
@@ -242,6 +247,7 @@ class Accumulator:
         """A batch was encoded, and holds this much from now on."""
         self._encodings += 1
         self._encoded(batch)
+        size_bytes += batch.object_bytes
         # In one piece: see `batch`.
         self.room.used_bytes += size_bytes - batch.reserved_bytes
         batch.reserved_bytes = size_bytes
@@ -393,6 +399,8 @@ class Accumulator:
         ready = min(1 + spare, size)
         batch = Batch(topic.name, partition, size, self._clock(), self._owner, ready)
         batch.deadline_ms = batch.opened_ms + self._config.delivery_timeout_ms
+        if len(self.live) >= FREE_BATCHES and topic.open.get(partition) in self.live:
+            batch.object_bytes = OBJECT_BYTES
         _fill(batch, next(batch.slots), record)
         return batch
 
@@ -459,7 +467,7 @@ class Accumulator:
         held_bytes = batch.weigh()
         made = batch.made if batch.count < 0 else batch.count
         slot_bytes = batch.slot_bytes + SLOT_OVERHEAD_BYTES
-        self._count(batch, held_bytes + (made - batch.weighed) * slot_bytes)
+        self._count(batch, batch.object_bytes + held_bytes + (made - batch.weighed) * slot_bytes)
 
     def _count(self, batch: Batch, size_bytes: int) -> None:
         # In one piece. The IO thread may have encoded, and counted, it meanwhile.

@@ -130,6 +130,7 @@ class Batch(Completion):
         "keys",
         "known",
         "made",
+        "object_bytes",
         "opened_ms",
         "outstanding",
         "overtaken",
@@ -185,6 +186,8 @@ class Batch(Completion):
         self.closed, self.count = False, -1
         self.holes: tuple[int, ...] = ()
         self.weighed = self.weighed_bytes = self.reserved_bytes = self.slot_bytes = 0
+        self.object_bytes = 0
+        """What it counts for beside its records."""
         # Sending; the producer core alone touches these.
         self.opened_ms = opened_ms
         self.deadline_ms = 0

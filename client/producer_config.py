@@ -45,10 +45,10 @@ class ProducerConfig:
     compression: Compression | None = None
     """None or "lz4"."""
     buffer_memory: int = 64 * MIB
-    """Most bytes that wait to be acknowledged; beyond it `send` waits. Beside them the process
-    holds a copy of what is on its way (to each broker what the link carries in 2 s, at most 16 MiB
-    and one batch, or the batches of one partition that go again), and some 300 bytes for each
-    callback."""
+    """Most bytes that wait to be acknowledged; beyond it `send` waits. Batches that pile up count
+    for 2 kB more than they hold: all but 128, and one of each partition. The process also holds a
+    copy of what is on its way (to each broker what the link carries in 2 s, at most 16 MiB and one
+    batch, or the batches of one partition that go again), and some 300 bytes for each callback."""
     max_block_ms: int = 60_000
     """Longest time `send` waits for room or for metadata; the look-up goes on without it."""
     delivery_timeout_ms: int = 120_000

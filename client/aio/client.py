@@ -19,6 +19,7 @@ Invariants:
     AC6 At most `CALLS_AT_ONCE` calls are under way; others wait in order, within their own time.
     AC7 Nothing goes on from a round that was cut short, as by a signal handler that raises. A
         producer begins anew; any other client ends at once, and the log says so.
+    AC8 Where the loop stood still while work was open, the log says so: errors would blame brokers.
 """
 
 import asyncio
@@ -63,6 +64,9 @@ T = TypeVar("T")
 
 CALLS_AT_ONCE = 64
 """Of thousands at a broker each would be late, be asked again, and make the others later."""
+
+STALLED_MS = 3_000
+"""A round that comes so late is told of."""
 
 log = logging.getLogger("ringlog.client")
 
@@ -260,6 +264,7 @@ class AsyncClient(Engine):
             if self._is_cut:
                 self._put_right()
             now_ms = monotonic_ms()
+            self._tell_of_stall(now_ms)
             for address, wire in list(self._wires.items()):
                 self._receive(address, wire, now_ms)
                 if self._wires.get(address) is wire:
@@ -284,6 +289,19 @@ class AsyncClient(Engine):
             log.error("%s: %s", self.config.client_id, closed)
             self._end(closed)
             raise
+
+    def _tell_of_stall(self, now_ms: int) -> None:
+        late_ms = now_ms - self._timer_ms
+        if not self._timer_ms or late_ms < STALLED_MS:
+            return
+        self._timer_ms = 0
+        if self._calls or self._probes or self._ungreeted or self.open_records():
+            log.warning(
+                "%s: its event loop stood still for %.0f s or more, so deadlines may have passed "
+                "through no fault of a broker; give what blocks to asyncio.to_thread",
+                self.config.client_id,
+                late_ms / 1000,
+            )
 
     def _put_right(self) -> None:
         """Behind a round that was cut short (AC7). Again, if this is."""
@@ -322,6 +340,8 @@ class AsyncClient(Engine):
     def _on_timer(self) -> None:
         self._timer = None
         self._round()
+        if self._timer is None:
+            self._timer_ms = 0  # nothing is due, so nothing is late
 
     def _watch(self, wire: Wire) -> None:
         assert self._loop is not None, "it has started"

@@ -1,6 +1,7 @@
 """The line for room: who is served when, and that nobody who leaves takes any along."""
 
 import contextlib
+import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -233,3 +234,23 @@ def test_threads_that_send_without_a_pause_take_turns() -> None:
             world.accumulator.refuse(ClientClosed("closed"))
     assert served[:8] == served[:4] * 2
     assert sorted(served[:4]) == [0, 1, 2, 3]
+
+
+@pytest.mark.parametrize("is_encoded", [False, True])
+def test_batches_of_one_small_record_take_no_more_memory_than_the_buffer(is_encoded: bool) -> None:
+    world = World(batch_size=1, buffer_memory=2 << 20, max_block_ms=0)
+    tracemalloc.start()
+    try:
+        with contextlib.suppress(BufferFull):
+            while True:
+                batch = world.add(bytes(100)).batch
+                if is_encoded:
+                    batch.close()
+                    world.accumulator.measured(batch, 170)
+        taken_bytes, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert taken_bytes < 2 << 20
+    for batch in world.opened:
+        world.end(batch)
+    assert world.accumulator.room.used_bytes == 0

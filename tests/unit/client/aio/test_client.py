@@ -417,3 +417,23 @@ async def test_of_a_crowd_of_calls_few_are_under_way_and_the_others_keep_their_t
         finally:
             await client.close()
         await asyncio.wait(first)
+
+
+@pytest.mark.parametrize("is_waiting", [True, False])
+@looped
+async def test_a_loop_that_stood_still_is_named_where_a_call_waited(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, is_waiting: bool
+) -> None:
+    with ScriptedBroker({"t": 1}) as broker:
+        client = client_of(broker.address)
+        await client.call(ANY_BROKER, ID)
+        monkeypatch.setattr(
+            "ringlog.client.aio.client.monotonic_ms", lambda: monotonic_ms() + 9_000
+        )
+        if is_waiting:
+            await client.call(ANY_BROKER, ID)
+        else:
+            client.post(lambda _: None)
+            await asyncio.sleep(0)
+        await client.close()
+    assert caplog.text.count("its event loop stood still") == is_waiting
