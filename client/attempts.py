@@ -88,6 +88,8 @@ class Attempts:
         link.in_flight[request.correlation_id] = request
         if request.retry:
             self._late.expect(link, request, now_ms)
+        elif request.on_look is not None:
+            self._late.watch(request, request.on_look, now_ms)
 
     def failed(
         self, request: Request, error: RinglogError, now_ms: int, *, after_ms: int = 0

@@ -116,14 +116,20 @@ class FetchAgent:
                 fetcher.on_answer(outgoing, answer, now_ms)
                 self.changed.notify_all()
 
+        def on_look(is_arriving: bool) -> None:
+            with self.changed:
+                outgoing.note_arriving(is_arriving)
+
         is_look = isinstance(body, ListOffsetsRequest)
-        return Request(
+        request = Request(
             AtBroker(outgoing.broker_id),
             body,
             timeout_ms=self._look_timeout_ms if is_look else self._fetch_timeout_ms,
             on_done=on_done,
             retry=False,
         )
+        request.on_look = on_look
+        return request
 
     def _measure_trips(self, now_ms: int) -> None:
         for broker_id, flow in self._flows.items():

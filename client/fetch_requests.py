@@ -7,6 +7,7 @@ Invariants:
     FR1 Each partition of a request counts as being asked for; at most
         `MAX_PARTITIONS_PER_REQUEST` of them share one (`in_requests`).
     FR2 An answer never waits for `min_bytes` that only a share of the room keeps from coming.
+    FR3 For one record one batch is asked for.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -48,6 +49,12 @@ class Outgoing(NamedTuple):
         """Whether what it brings for one of its slots will be dropped, as behind a seek."""
         return [slot.version for slot in self.slots] != self.versions
 
+    def note_arriving(self, is_arriving: bool) -> None:
+        """Tell the slots that still wait for it whether a slow link is why its answer is late."""
+        for slot, version in zip(self.slots, self.versions, strict=True):
+            if slot.version == version:
+                slot.is_arriving = is_arriving
+
 
 class FetchLimits(NamedTuple):
     """The settings a fetcher needs. Sizes in bytes."""
@@ -83,7 +90,8 @@ def fetch_request(leader: int, sizes: Mapping[Slot, int], limits: FetchLimits) -
     min_bytes = limits.min_bytes
     for slot in slots:
         slot.asked_bytes = sizes[slot]
-        if slot.high_watermark > slot.fetch_from and sizes[slot] < limits.partition_bytes:
+        is_cut = slot.high_watermark > slot.fetch_from and sizes[slot] < limits.partition_bytes
+        if is_cut or slot.wants_one:
             min_bytes = min(min_bytes, 1)
     rows = [
         FetchPartition(
@@ -91,7 +99,7 @@ def fetch_request(leader: int, sizes: Mapping[Slot, int], limits: FetchLimits) -
             slot.topic_uuid,
             slot.partition.partition,
             slot.fetch_from,
-            min(slot.asked_bytes, limits.partition_bytes) or 1,
+            1 if slot.wants_one else min(slot.asked_bytes, limits.partition_bytes) or 1,
             slot.epoch_before,
         )
         for slot in slots
@@ -103,7 +111,7 @@ def fetch_request(leader: int, sizes: Mapping[Slot, int], limits: FetchLimits) -
 
 def _outgoing(leader: int, body: FetchRequest | ListOffsetsRequest, slots: list[Slot]) -> Outgoing:
     for slot in slots:
-        slot.fetching = True
+        slot.fetching, slot.is_arriving = True, False
         slot.asked_of = leader
         slot.asked_epoch = slot.leader_epoch
     return Outgoing(leader, body, slots, [slot.version for slot in slots])

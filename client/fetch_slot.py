@@ -14,6 +14,7 @@ Invariants:
 """
 
 import enum
+import sys
 from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple, Protocol
@@ -44,6 +45,9 @@ DIVERGED_ATTEMPTS = 30
 
 REST_MS = 5_000
 """For how long damage keeps a partition from lots and leases."""
+
+ARRIVING_MS = 10_000
+"""For how much longer an answer that is seen arriving may keep other partitions waiting."""
 
 READ_ANEW = "if there is one of that name by now, subscribe again, or seek, to read it"
 
@@ -130,6 +134,7 @@ class Slot:
     """See the module. Guarded by the lock of the fetcher's owner."""
 
     __slots__ = (
+        "ahead_until",
         "asked_bytes",
         "asked_epoch",
         "asked_ms",
@@ -148,6 +153,7 @@ class Slot:
         "has_gone_back",
         "high_watermark",
         "hops",
+        "is_arriving",
         "is_fresh",
         "is_shut",
         "late_ms",
@@ -189,7 +195,10 @@ class Slot:
         """In a group: `Record.generation` of a batch, by its epoch and its base offset."""
         self.is_shut = False
         """Whether its gate lets nothing through just now; it is fetched from all the same."""
-        self.fetching = False
+        self.fetching = self.is_arriving = False
+        """Whether it is asked for; and whether that answer is amid or behind bytes that are coming."""
+        self.ahead_until = sys.maxsize
+        """From this offset on nothing is fetched while it has a chunk."""
         # Its part of the request, while it is `fetching`; the largest batch of its last chunk.
         self.asked_bytes = self.batch_bytes = 0
         self.chunks: deque[Chunk] = deque()
@@ -236,13 +245,23 @@ class Slot:
         if self.trouble is not None and (self.trouble.retriable or self.state is SlotState.HALTED):
             return True
         if self.fetching:
-            return now_ms >= self.silent_ms
+            return now_ms >= self.silent_ms + (ARRIVING_MS if self.is_arriving else 0)
         return self.has_lasting_trouble and now_ms < self.asked_ms + REST_MS
 
     @property
     def is_behind(self) -> bool:
         """Whether there may be more to fetch: its leader did not say that this is the end."""
         return self.fetch_from != self.high_watermark
+
+    @property
+    def has_enough(self) -> bool:
+        """Two chunks: one being handed out, one ready behind it, unless that is not wanted soon."""
+        return len(self.chunks) >= (2 if self.fetch_from < self.ahead_until else 1)
+
+    @property
+    def wants_one(self) -> bool:
+        """Whether the next record is all that is wanted: one batch will do."""
+        return self.ahead_until == self.fetch_from + 1
 
     @property
     def held_bytes(self) -> int:

@@ -297,8 +297,7 @@ class Fetcher:
             return False
         if slot.fetching and (now_ms < slot.late_ms or not self._leaders.gives_up(slot, metadata)):
             return False
-        # Two chunks a partition: one being handed out, one ready behind it.
-        if slot.state is SlotState.READY and (slot.paused or len(slot.chunks) >= 2):
+        if slot.state is SlotState.READY and (slot.paused or slot.has_enough):
             return False
         return ends_pause(slot, now_ms, metadata)
 

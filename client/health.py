@@ -5,6 +5,7 @@ a producer. Must not know threads or requests.
 
 Invariants:
     HE1 `ok` is said only when no partition is in trouble, and no answer is late.
+    HE2 A late answer whose bytes are seen arriving is put down to the link, not to the broker.
 """
 
 from collections.abc import Iterable
@@ -13,6 +14,11 @@ from typing import NamedTuple
 from ringlog.client.errors import DeadlineExceeded, RinglogError
 from ringlog.client.fetch_slot import Slot, SlotState
 from ringlog.storage.types import TopicPartition
+
+SLOW_LINK_HINT = (
+    "all answers wait behind a download: lower max_partition_fetch_bytes, and batch_bytes of the "
+    "producers, for a batch comes whole"
+)
 
 
 class Health(NamedTuple):
@@ -67,6 +73,9 @@ def dated(health: Health, now_ms: int, wall_ms: int) -> Health:
 def _late(slot: Slot, late_ms: int) -> RinglogError | None:
     if not slot.fetching or slot.asked_ms >= late_ms:
         return None
+    if slot.is_arriving:
+        why = f"the link to broker {slot.asked_of} is slow: data is still arriving"
+        return DeadlineExceeded(why, hint=SLOW_LINK_HINT)
     return DeadlineExceeded(
         f"no answer from broker {slot.asked_of}",
         hint="it is asked again once its connection ends, or another broker leads",

@@ -58,7 +58,7 @@ def no_transit(_address: str, _now_ms: int) -> Transit:
 
 
 class _Respite:
-    """Of a request whose time is up."""
+    """Of a request that is watched, or whose time is up."""
 
     __slots__ = ("is_moving", "newest_id")
 
@@ -134,6 +134,17 @@ class LateAnswers:
             request.attempt_timer.cancel()
         request.attempt_timer = self._timers.at(min(late_ms, end_ms), look)
 
+    def watch(self, request: Request, on_look: Callable[[bool], None], now_ms: int) -> None:
+        """Its only attempt has just left: tell again and again whether the link holds it up."""
+        respite = _Respite()
+
+        def look(now_ms: int) -> None:
+            on_look(self._waits(request, respite, now_ms))
+            request.attempt_timer = self._timers.at(now_ms + AGAIN_MS, look)
+
+        held_ms = getattr(request.body, "max_wait_ms", 0)
+        request.attempt_timer = self._timers.at(now_ms + held_ms + AGAIN_MS, look)
+
     def leave_link(self, request: Request) -> None:
         """Take a request off the connection it waits on for its answer."""
         if (link := self._link_of(request)) is not None:
@@ -145,7 +156,7 @@ class LateAnswers:
         return link if link is not None and request.correlation_id in link.in_flight else None
 
     def _waits(self, request: Request, respite: _Respite, now_ms: int) -> bool:
-        """Whether a request whose time is up waits on (LA3)."""
+        """Whether its link explains that a request has no answer: it waits on then (LA3)."""
         link = self._link_of(request)
         if link is None or request.api is ApiKey.GROUP_HEARTBEAT:
             return False

@@ -137,6 +137,7 @@ class Request:
         "lost",
         "most_ms",
         "on_done",
+        "on_look",
         "outran",
         "retry",
         "route",
@@ -184,6 +185,8 @@ class Request:
         self.frame_limit_bytes = 0
         """The limit of the broker, when it has ended unsent for a frame above that."""
         self.on_done = on_done
+        self.on_look: Callable[[bool], None] | None = None
+        """Without `retry`: told, while no answer comes, whether a slow link explains that."""
         self.retry = retry
         self.look_ms = look_ms
         self.follows_rows = follows_rows

@@ -9,7 +9,11 @@ Owns the reasons for both. Must not know how they come about, or end.
 Invariants:
     GAT1 What waits for another partition, for time or for the application takes no room from what
         may go on; and what gave its room away is not fetched again before it may go on itself.
+    GAT2 Among lots nothing is read ahead: each takes answers of the coordinator, and on a slow
+        link they would wait behind it.
 """
+
+import sys
 
 from ringlog.client.group.holding import Holding
 
@@ -26,10 +30,12 @@ def set_gate(holding: Holding, solo: Holding | None, *, stands: bool) -> bool:
     if slot is None:
         return False
     offset, was_shut = holding.next_offset(slot.position), slot.is_shut
+    slot.ahead_until = 0 if offset < holding.careful_until else sys.maxsize
     slot.paused = (
         stands
         or holding.is_revoked
         or holding.is_blocked
+        or holding.is_shared  # it only finds where the group begins: records come by leases
         or (holding.is_at_limit(offset) if solo is None else solo is not holding)
     )
     slot.is_shut = (

@@ -14,8 +14,10 @@ from ringlog.client.group.core import GroupCore
 from ringlog.client.group.holding import Holding
 from ringlog.client.group.member import Health as Told
 from ringlog.client.group.member import Member, MemberState
-from ringlog.client.health import Health
+from ringlog.client.health import SLOW_LINK_HINT, Health
 from ringlog.client.requests import PATIENCE_MS
+
+_OR_SLOW = f"; on a slow link {SLOW_LINK_HINT}"
 
 _LEFT_OUT = Told(
     "ok",
@@ -57,7 +59,7 @@ def health_in_group(
             why, hint = member.trouble.cause, member.trouble.hint
         elif member.is_lapsed(now_ms):
             why = "the group's coordinator has not confirmed this member for session_timeout_ms"
-            hint = "nothing is handed out until it does; see ringlog cluster status"
+            hint = f"nothing is handed out until it does; see ringlog cluster status{_OR_SLOW}"
         return reading._replace(state="waiting", why=why, hint=hint)
     if reading.state != "ok":
         return reading
@@ -71,8 +73,8 @@ def _silence_of(member: Member, reading: Health, now_ms: int) -> Health | None:
     confirmed_ms = member.confirmed_ms
     if confirmed_ms is None or now_ms <= confirmed_ms + 2 * member.wait_ms + PATIENCE_MS:
         return None
-    why = "no answer from the group's coordinator"
-    hint = "it is asked again until it answers, or another broker leads"
+    why = "the group's coordinator is silent, or the link to it is slow"
+    hint = f"it is asked again until it answers, or another broker leads{_OR_SLOW}"
     return reading._replace(state="waiting", since_ms=confirmed_ms, why=why, hint=hint)
 
 

@@ -146,7 +146,7 @@ class Holding(SidePath):
             self._keep_before(sys.maxsize)
             return
         self._keep_before(0 if self.slot is None else self.slot.position)
-        if not self._is_shared:
+        if not self.is_shared:
             self._inherit([Due.of(one, now_ms) for one in ledger.retries], now_ms)
         waiting = [edge for one in ledger.retries for edge in (one.start, one.end)]
         self._skip = merged([*ledger.settled, *ledger.parking, *waiting])
@@ -235,7 +235,7 @@ class Holding(SidePath):
         fresh: list[int] = []
         # Since it was taken back, a retry may have got its turn anew, or been committed by name.
         passed = -1, min(self._named[0], self.committed)
-        known = [] if self._is_shared else merged([*passed, *self._coming])
+        known = [] if self.is_shared else merged([*passed, *self._coming])
         for block, offset in () if self.is_revoked else reversed(back):
             if not block.of_ranges or self.reading is None:
                 fresh.append(offset)

@@ -64,7 +64,7 @@ class SidePath(MainPath):
         """Careful records that have failed in a lot, and not killed this process."""
 
     @property
-    def _is_shared(self) -> bool:
+    def is_shared(self) -> bool:
         """Whether all records come by leases, those that have failed too."""
         return self._settings().group_mode == "shared"
 
@@ -230,7 +230,7 @@ class SidePath(MainPath):
         """Keep what waits and is not committed (SPA2); from `end` on the main path brings it."""
         kept = range(self.committed, end)
         self.retries = within(self.retries, kept)
-        if self.reading is not None and not self._is_shared:
+        if self.reading is not None and not self.is_shared:
             self.reading.keep(kept)
         coming = self._coming
         for first in self.lines.keep(kept):
@@ -254,7 +254,7 @@ class SidePath(MainPath):
 
     def _line_up(self, *, is_all: bool = False) -> None:
         """What was about to come again may have lost its turn to an older record (SPA1)."""
-        if self.retry_order != "continue" and not self._is_shared:
+        if self.retry_order != "continue" and not self.is_shared:
             is_all |= self.retry_order == "block"
             self.unread(lambda at: is_all or self.lines.is_behind(at))
 

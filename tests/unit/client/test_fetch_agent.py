@@ -12,7 +12,8 @@ from ringlog.client.errors import (
     NotLeader,
     PartitionDamaged,
 )
-from ringlog.client.fetch_slot import SlotState
+from ringlog.client.fetch_slot import ARRIVING_MS, SlotState
+from ringlog.client.health import health_of
 from ringlog.client.messages import EARLIEST, FetchRequest, ListOffsetsRequest, MetadataResponse
 from ringlog.client.requests import PATIENCE_MS, Answer, AtBroker
 from ringlog.storage.types import TopicPartition
@@ -267,3 +268,18 @@ def test_no_turn_is_taken_before_the_answers_that_have_come() -> None:
         world.session.has_answers = has_answers
         world.turn()
         assert len(world.asked()) == count
+
+
+@pytest.mark.parametrize("is_arriving", [False, True])
+def test_an_answer_that_is_arriving_is_not_taken_for_silence(*, is_arriving: bool) -> None:
+    world = AgentWorld()
+    world.assign(0)
+    world.run(1)
+    world.turn()
+    (fetch,), slot = world.asked(), world.slot()
+    assert fetch.on_look is not None
+    fetch.on_look(is_arriving)
+    why = health_of([slot], None, 0, slot.late_ms).why
+    assert ("is slow" if is_arriving else "no answer") in why
+    assert slot.is_unreadable(slot.silent_ms) != is_arriving
+    assert slot.is_unreadable(slot.silent_ms + ARRIVING_MS), "a trickle holds nobody up for long"

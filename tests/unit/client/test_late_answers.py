@@ -148,6 +148,20 @@ def test_a_busy_link_does_not_excuse_a_broker_that_answers_later_questions() -> 
         assert request.done == is_up
 
 
+def test_who_asks_is_told_whether_the_link_holds_the_answer_up() -> None:
+    world, told = ready(), list[bool]()
+    request = Request(LEADER, ID, timeout_ms=30_000, on_done=lambda *_: None, retry=False)
+    request.on_look = told.append
+    world.session.submit(request, world.now_ms)
+    world.act()
+    for is_arriving in (False, True, False, False):
+        world.transit = Transit(is_arriving=is_arriving)
+        world.wait(AGAIN_MS)
+    world.reply(world.take(ApiKey.INIT_PRODUCER_ID), GIVEN)
+    world.wait(AGAIN_MS)
+    assert told == [False, True, True, False]
+
+
 def test_heartbeats_go_on_leaving_behind_a_download() -> None:
     world = ready()
     beat = world.ask(LEADER, HEARTBEAT, timeout_ms=15_000)

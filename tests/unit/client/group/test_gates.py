@@ -29,3 +29,26 @@ def test_a_full_ledger_gets_what_it_waits_for_and_is_asked_until_it_has_room() -
     assert (client.core.next_deadline_ms(world.now_ms) or 2**62) <= world.now_ms + LOOK_MS
     world.coordinator.full.clear()
     assert client.later(LOOK_MS) == [(4, 1), (5, 1)]
+
+
+def test_in_mode_shared_nothing_is_fetched_to_find_the_beginning() -> None:
+    world = GroupWorld(group_mode="shared")
+    world.append(3)
+    client = world.client()
+    client.join()
+    assert client.core.holdings[ZERO].begun
+    assert client.fetcher._batch_bytes == 0
+
+
+def test_among_lots_nothing_is_read_ahead_and_behind_them_again() -> None:
+    world = GroupWorld()
+    for _ in range(30):
+        world.append(10)
+    ledger = world.coordinator.ledger()
+    ledger.committed, ledger.careful_until = 0, 1
+    client = world.client()
+    client.join()
+    chunks = client.fetcher.slots[ZERO].chunks
+    assert len(chunks) == 1
+    assert client.offsets() == [0]
+    assert len(chunks) == 2, "though that record is not settled"

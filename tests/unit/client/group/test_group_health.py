@@ -59,7 +59,9 @@ def test_a_silent_coordinator_is_told_long_before_the_session_lapses() -> None:
     late_ms = due_ms + PATIENCE_MS + 1
     assert not member.is_lapsed(late_ms)
     found = health_in_group(client.core, OK, late_ms)
-    assert (found.state, found.why) == ("waiting", "no answer from the group's coordinator")
+    assert found.state == "waiting"
+    assert found.why == "the group's coordinator is silent, or the link to it is slow"
+    assert "max_partition_fetch_bytes" in found.hint
     assert found.since_ms == member.confirmed_ms
 
 

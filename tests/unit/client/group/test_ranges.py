@@ -214,3 +214,14 @@ def test_what_comes_a_third_time_is_not_fetched_again_nor_decoded_on_the_way(
     world.want((7, 8, 3), (495, 496, 3), (250, 251, 3))
     assert world.take() == [(7, 3), (495, 3), (250, 3)]
     assert decode.call_count == 3
+
+
+@pytest.mark.parametrize(("count", "fetches"), [(1, 1), (2, 1), (50, 2)])
+def test_it_reads_ahead_only_for_much_and_one_batch_for_one_record(
+    count: int, fetches: int
+) -> None:
+    world = World()
+    world.want((5, 5 + count, 2))
+    assert world.take(0) == []
+    assert world.fetches == fetches
+    assert (world.fetcher.slots[ZERO].fetch_from == 10) == (count == 1)
