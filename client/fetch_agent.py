@@ -116,9 +116,9 @@ class FetchAgent:
                 fetcher.on_answer(outgoing, answer, now_ms)
                 self.changed.notify_all()
 
-        def on_look(is_arriving: bool) -> None:
+        def on_look(is_arriving: bool) -> None:  # noqa: FBT001 all that a callback is told
             with self.changed:
-                outgoing.note_arriving(is_arriving)
+                outgoing.note_arriving(is_arriving=is_arriving)
 
         is_look = isinstance(body, ListOffsetsRequest)
         request = Request(

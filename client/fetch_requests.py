@@ -49,7 +49,7 @@ class Outgoing(NamedTuple):
         """Whether what it brings for one of its slots will be dropped, as behind a seek."""
         return [slot.version for slot in self.slots] != self.versions
 
-    def note_arriving(self, is_arriving: bool) -> None:
+    def note_arriving(self, *, is_arriving: bool) -> None:
         """Tell the slots that still wait for it whether a slow link is why its answer is late."""
         for slot, version in zip(self.slots, self.versions, strict=True):
             if slot.version == version:

@@ -195,10 +195,9 @@ class Slot:
         """In a group: `Record.generation` of a batch, by its epoch and its base offset."""
         self.is_shut = False
         """Whether its gate lets nothing through just now; it is fetched from all the same."""
+        # Whether it is asked for; whether that answer is amid or behind bytes that are coming.
         self.fetching = self.is_arriving = False
-        """Whether it is asked for; and whether that answer is amid or behind bytes that are coming."""
-        self.ahead_until = sys.maxsize
-        """From this offset on nothing is fetched while it has a chunk."""
+        self.ahead_until = sys.maxsize  # from there on nothing is fetched while it has a chunk
         # Its part of the request, while it is `fetching`; the largest batch of its last chunk.
         self.asked_bytes = self.batch_bytes = 0
         self.chunks: deque[Chunk] = deque()
@@ -221,8 +220,7 @@ class Slot:
         """Where what was fetched last ends, and the epoch of the batch that ends there."""
         self.epochs: EpochsRead | None = None
         """In a group: takes note of what is fetched, for the coordinator."""
-        self.hops = 0
-        """Pauses in a row that were cut short because another broker leads now."""
+        self.hops = 0  # pauses in a row that were cut short because another broker leads now
         self.high_watermark = self.log_start = NO_OFFSET
 
     @property

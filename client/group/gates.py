@@ -35,7 +35,7 @@ def set_gate(holding: Holding, solo: Holding | None, *, stands: bool) -> bool:
         stands
         or holding.is_revoked
         or holding.is_blocked
-        or holding.is_shared  # it only finds where the group begins: records come by leases
+        or (holding.is_shared and not holding.begun)  # only its place is wanted
         or (holding.is_at_limit(offset) if solo is None else solo is not holding)
     )
     slot.is_shut = (
