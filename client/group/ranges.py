@@ -8,8 +8,8 @@ Invariants:
         was taken back is wanted again.
     RR2 A partition of which nothing is wanted is not fetched from, but to learn that it can be
         read again.
-    RR3 It reads ahead only as far again as is wanted: the rest may never be needed, and on a slow
-        link the answers of the coordinator wait behind it.
+    RR3 It reads ahead only as far again as is wanted, for first deliveries also as was handed out:
+        the rest may never be needed, and on a slow link the coordinator's answers wait behind it.
 """
 
 from bisect import bisect_left
@@ -216,7 +216,8 @@ class Reading:
         start = self.wanted[0].start
         if not slot.comes_to(start) or start > slot.fetch_from:
             fetcher.rewind(slot, start)
-        slot.ahead_until = start + 2 * self.count - 1
+        flow = slot.had if self.wanted[0].attempt == 1 else 0
+        slot.ahead_until = start + 2 * self.count - 1 + flow
         slot.paused = slot.is_shut = self.is_held_back
 
     def _pass_what_is_gone(self, fetcher: Fetcher, slot: Slot) -> None:

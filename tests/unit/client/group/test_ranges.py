@@ -225,3 +225,13 @@ def test_it_reads_ahead_only_for_much_and_one_batch_for_one_record(
     assert world.take(0) == []
     assert world.fetches == fetches
     assert (world.fetcher.slots[ZERO].fetch_from == 10) == (count == 1)
+
+
+@pytest.mark.parametrize("attempt", [1, 2])
+def test_leases_that_flow_are_read_ahead_of_and_retries_are_not(attempt: int) -> None:
+    world = World()
+    world.want((0, 9, 1))
+    world.take()
+    world.want((99, 100, attempt))
+    world.take(0)
+    assert (world.fetcher.slots[ZERO].ahead_until > 100) == (attempt == 1)
