@@ -185,12 +185,10 @@ class Batch(Completion):
         self.timestamps: list[int] | None = None
         self.closed, self.count = False, -1
         self.holes: tuple[int, ...] = ()
-        self.weighed = self.weighed_bytes = self.reserved_bytes = self.slot_bytes = 0
-        self.object_bytes = 0
-        """What it counts for beside its records."""
+        self.weighed = self.weighed_bytes = self.slot_bytes = 0
+        self.reserved_bytes = self.object_bytes = 0
         # Sending; the producer core alone touches these.
-        self.opened_ms = opened_ms
-        self.deadline_ms = 0
+        self.opened_ms, self.deadline_ms = opened_ms, 0
         self.empty_since_ms: int | None = None
         self.known = self.hurried = False  # known: the core has heard of it
         self.body: EncodedRecords | None = None

@@ -65,6 +65,9 @@ class GroupSide(Protocol):
     def nudge(self) -> None:
         """Nothing was taken out, and somebody waits: have it looked again where that may help."""
 
+    def waited(self, time_ms: int) -> None:
+        """Somebody has waited so long in vain, and goes."""
+
 
 class Poller:
     """See the module. One per consumer."""
@@ -205,6 +208,7 @@ class Poller:
     def _go_on(
         self, take: Callable[[], int], until_ms: int, is_over: Callable[[], bool]
     ) -> Waits[None]:
+        began_ms = monotonic_ms()
         while True:
             self._check_open()
             yield from self.report()
@@ -223,14 +227,18 @@ class Poller:
                     self.group.nudge()
                 if self._has_events or any(one.has_records for one, _ in self._sources):
                     continue
-                for fetcher, _ in self._sources:
-                    error = fetcher.take_error()
-                    if error is not None:
-                        hint = for_group(error.hint, self._group_id)
-                        raise error if hint == error.hint else reworded(error, hint=hint)
-                if monotonic_ms() >= until_ms or is_over():
+                self._raise_error()
+                if (now_ms := monotonic_ms()) >= until_ms or is_over():
+                    if self.group is not None:
+                        self.group.waited(now_ms - began_ms)
                     return
                 yield Until(until_ms)
+
+    def _raise_error(self) -> None:
+        for fetcher, _ in self._sources:
+            if (error := fetcher.take_error()) is not None:
+                hint = for_group(error.hint, self._group_id)
+                raise error if hint == error.hint else reworded(error, hint=hint)
 
     def _in_turn(self, take: Callable[[], int], until_ms: int) -> int | None:
         """PO1. None: another thread was slow to decode, and time is up."""

@@ -139,17 +139,29 @@ find_python() {
 # An environment left by an older Python, or copied from elsewhere, does not count.
 environment_works() {
     [ -x "$1/bin/python" ] && [ -w "$1" ] && python_is_new_enough "$1/bin/python" &&
-        [ "$("$1/bin/python" -c 'import sys; print(sys.prefix)' 2>/dev/null)" = "$1" ] &&
+        [ "$("$1/bin/python" -c 'import sys; print(sys.prefix)' 2>/dev/null)" -ef "$1" ] &&
         "$1/bin/python" -m pip --version >/dev/null 2>&1
 }
 
+has_files() (
+    shopt -s dotglob nullglob
+    set -- "$1"/*
+    [ "$#" -gt 0 ]
+)
+
 make_environment() {
     VENV="${RINGLOG_VENV:-$ROOT/.venv}"
+    [[ "$VENV" == /* ]] || VENV="$PWD/$VENV"
     # A clone that this user cannot write, or an environment that another user made in it.
     if [ -e "$VENV" ] && [ ! -w "$VENV" ] || [ ! -e "$VENV" ] && [ ! -w "$(dirname "$VENV")" ]; then
         VENV="$SCRATCH/venv"
     fi
     environment_works "$VENV" && return 0
+    # Making one empties the folder: only ours may have something in it.
+    if [ "$VENV" != "$ROOT/.venv" ] && [ "$VENV" != "$SCRATCH/venv" ] && has_files "$VENV"; then
+        fail "RINGLOG_VENV: $VENV is not empty, and no environment of Python $MINIMUM_PYTHON or newer with pip" \
+            "name a folder that is not there yet, or remove this one"
+    fi
     find_python
     say "making a virtual environment in $VENV with $PYTHON"
     rm -f "$VENV/ringlog-installed"

@@ -90,6 +90,10 @@ class GroupAgent:
             held.wants_turn = False
             self.wake()
 
+    def waited(self, time_ms: int) -> None:
+        """See `GroupSide`."""
+        self.core.stock.waited(time_ms)
+
     def attend(self, ahead: Ahead) -> Waits[None]:
         """See `GroupSide`."""
         return self._tell(self.core.take_notice(ahead), self.callbacks.in_force())

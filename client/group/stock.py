@@ -15,7 +15,8 @@ Invariants:
     SK1 Nothing is wanted for an application that is away, and its stock is too much.
     SK2 One that waits is not away, however long records take: it is woken to ask again.
     SK3 One that only looks in now and then, and never waits, gets records all the same: where they
-        went back before it came, the next stay for twice that time.
+        went back before it came, the next stay for twice that time. One that has waited a period
+        in vain does not need that.
     SK4 Nothing goes back while a deserializer runs: the record that it hangs on, or dies of, would
         go from member to member, and no attempt would count.
 """
@@ -60,6 +61,11 @@ class Stock:
             return False
         self._is_asked = True
         return self.is_away
+
+    def waited(self, time_ms: int) -> None:
+        """A call has waited so long, and ends without a record."""
+        if time_ms >= PERIOD_MS and not self._count + self._arrived:
+            self._patience_ms = PATIENCE_MS  # SK3
 
     def leased(self, count: int) -> None:
         """So many records have come."""

@@ -7,6 +7,7 @@ import os
 import shutil
 import subprocess
 import sys
+import venv
 from pathlib import Path
 
 import pytest
@@ -202,6 +203,37 @@ def test_an_argument_that_means_nothing_is_refused(
     assert "error: " in done.stderr
     assert argument in done.stderr
     assert "hint: " in done.stderr
+
+
+def make_environment(named: str, folder: Path) -> subprocess.CompletedProcess[str]:
+    steps = f'. "$0/tools/environment.bash"; ROOT="$0" SCRATCH="{folder}"; make_environment'
+    return subprocess.run(
+        [str(shutil.which("bash")), "-euc", steps, str(ROOT)],
+        env={"PATH": os.environ["PATH"], "RINGLOG_VENV": named},
+        cwd=folder,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+
+
+@pytest.mark.parametrize("named", ["mine/", "./mine/../mine"])
+def test_an_environment_that_is_named_is_used_however_it_is_spelled(
+    named: str, tmp_path: Path
+) -> None:
+    venv.create(tmp_path / "mine", symlinks=True)
+    (packages,) = (tmp_path / "mine").glob("lib/*/site-packages")
+    (packages / "pip.py").touch()  # that it runs is all that is asked
+    done = make_environment(named, tmp_path)
+    assert (done.returncode, done.stderr) == (0, "")
+
+
+def test_a_folder_that_is_named_and_no_environment_is_not_emptied(tmp_path: Path) -> None:
+    (tmp_path / ".precious").touch()
+    done = make_environment(str(tmp_path), tmp_path)
+    assert done.returncode == 1
+    assert "is not empty" in done.stderr
+    assert (tmp_path / ".precious").exists()
 
 
 def test_every_script_is_executable_has_no_ending_and_no_folder_of_its_name() -> None:

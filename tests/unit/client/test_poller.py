@@ -4,6 +4,7 @@ import logging
 import sys
 import threading
 from collections.abc import Callable, Iterator
+from unittest.mock import create_autospec
 
 import pytest
 
@@ -12,7 +13,7 @@ from ringlog.client.errors import ClientClosed, DeserializationFailed, Partition
 from ringlog.client.fetcher import BehindEnd, Lost
 from ringlog.client.hand_out import Sink
 from ringlog.client.monitor import Monitor
-from ringlog.client.poller import Poller
+from ringlog.client.poller import GroupSide, Poller
 from ringlog.storage.types import TopicPartition
 from tests.unit.client.agent_world import AgentWorld
 
@@ -45,6 +46,16 @@ def test_what_is_there_comes_at_once_and_nothing_when_time_is_up() -> None:
     assert world.poll(4) == [0, 1, 2, 3]
     assert world.poll() == [4, 5, 6, 7, 8, 9]
     assert world.poll() == []
+
+
+def test_a_group_is_told_for_how_long_a_poll_has_waited_in_vain() -> None:
+    world = PollerWorld()
+    group = world.poller.group = create_autospec(GroupSide, instance=True)
+    group.attention = group.is_idle = False
+    assert world.poll()
+    group.waited.assert_not_called()
+    assert world.poll(wait_ms=200) == []
+    assert 0 < group.waited.call_args.args[0] < FAR_S * 1_000
 
 
 def test_what_comes_again_is_first_but_starves_nothing() -> None:

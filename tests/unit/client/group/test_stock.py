@@ -127,6 +127,26 @@ def test_who_looks_in_now_and_then_without_waiting_gets_records() -> None:
     assert stock.look(1, 10_001 + PATIENCE_MS)
 
 
+@pytest.mark.parametrize(
+    ("waited_ms", "under_way", "goes_back"),
+    [(PERIOD_MS, 0, True), (PERIOD_MS - 1, 0, False), (PERIOD_MS, 1, False)],
+)
+def test_a_break_is_forgotten_once_a_poll_has_waited_in_vain(
+    waited_ms: int, under_way: int, goes_back: bool
+) -> None:
+    stock = Stock()
+    stock.ask()
+    stock.look(0, 0)
+    stock.leased(1)
+    assert any(stock.look(1, at) for at in range(0, 5_000, PERIOD_MS))
+    stock.ask()
+    stock.look(0, 60_000)
+    stock.leased(under_way)
+    stock.waited(waited_ms)
+    stock.leased(1 - under_way)
+    assert any(stock.look(1, at) for at in range(61_000, 66_000, PERIOD_MS)) == goes_back
+
+
 def test_who_waits_for_records_that_are_slow_to_come_is_woken_and_keeps_them() -> None:
     stock = Stock()
     stock.ask()
