@@ -34,12 +34,14 @@ from ringlog.broker.groups.leasing import (
     held_alone,
     hold_alone,
     holds,
+    to_give,
     untold,
 )
 from ringlog.broker.groups.ledger import Ledger
 from ringlog.broker.groups.lots import Lots
 from ringlog.broker.groups.ranges import RangeSet
 from ringlog.broker.groups.rewinds import Rewinds
+from ringlog.broker.groups.rota import Rota, spread
 from ringlog.broker.groups.verdicts import Judge, not_held, settle, verdicts_end
 from ringlog.broker.shell import Reply, Timer
 from ringlog.client.errors import BrokerError, Busy, FencedMember, InvalidRequest
@@ -105,7 +107,7 @@ class Deliveries:
         self._early: list[_Early] = []
         self._gaps: dict[tuple[str, int], RangeSet] = {}
         """Not told yet, by topic and partition."""
-        self._lots = Lots()
+        self._lots, self._rota = Lots(), Rota()
         self._retry_timer: Timer | None = None
         self.on_topics_changed()
 
@@ -291,7 +293,7 @@ class Deliveries:
         self._desk.answer(reply, body)
 
     def _acquire(self, request: AcquireRequest) -> list[Acquired]:
-        """Lease what there is, taking turns between partitions."""
+        """Lease what there is; of which partitions, `broker.groups.rota` says."""
         member_id, group = request.member_id, self.group
         again = self._untold(request)
         if again:
@@ -299,38 +301,43 @@ class Deliveries:
         if any(held_alone(ledger, member_id) for ledger in group.ledgers.values()):
             return []
         is_idle = not any(holds(ledger, member_id) for ledger in group.ledgers.values())
-        left, now_ms = min(request.max_records, MAX_ACQUIRED), self._desk.shell.monotonic_ms()
+        most, now_ms = min(request.max_records, MAX_ACQUIRED), self._desk.shell.monotonic_ms()
         found: list[Acquired] = []
-        keys = self._open_to(request, is_idle=is_idle)
-        share = max(1, left // max(1, len(keys)))
-        for portion in (share, left):
-            for key in keys:
-                if left <= 0:
-                    return found
-                ends = self._desk.ends_for(group.ledger(key))
-                if ends is None:
-                    continue
-                lot = self._lots.size(key, now_ms, request.handlers)
-                leased = acquire(
-                    group.ledger(key),
-                    member_id,
-                    min(portion, left),
-                    is_idle=is_idle and not found,
-                    high_watermark=ends.high_watermark,
-                    settings=group.settings,
-                    now_ms=self._desk.log.now_ms(),
-                    most_alone=min(lot, max(min(portion, left), request.handlers)),
-                )
-                self._change(leased)
-                name = group.topics.get(key[0], "")
-                for row in leased:
-                    found.append(Acquired(name, *key, row.start, row.end, row.attempt))
-                    left -= row.end - row.start
-                if any(row.is_alone for row in leased):
-                    self._lots.given(key, now_ms, member_id)
-                    self._desk.shell.call_at(now_ms, self._feed)  # the others may go on
-                    return found
+
+        def give(key: PartitionKey, count: int) -> int:
+            lot = self._lots.size(key, now_ms, request.handlers)
+            leased = acquire(
+                group.ledger(key),
+                member_id,
+                count,
+                is_idle=is_idle and not found,
+                high_watermark=self._end(key),
+                settings=group.settings,
+                now_ms=self._desk.log.now_ms(),
+                most_alone=min(lot, max(count, request.handlers)),
+            )
+            self._change(leased)
+            name = group.topics.get(key[0], "")
+            found.extend(Acquired(name, *key, row.start, row.end, row.attempt) for row in leased)
+            if not any(row.is_alone for row in leased):
+                return sum(row.end - row.start for row in leased)
+            self._lots.given(key, now_ms, member_id)
+            self._desk.shell.call_at(now_ms, self._feed)  # the others may go on
+            return most  # nothing beside a lot
+
+        keys, wall_ms = self._open_to(request, is_idle=is_idle), self._desk.log.now_ms()
+        if is_idle and keys and self._has_lot(keys[0]):
+            spread(keys, most, give)
+            return found
+        counts = ((key, to_give(group.ledger(key), self._end(key), wall_ms, most)) for key in keys)
+        self._rota.keep(group.membership)
+        self._rota.deal(request, {key: n for key, n in counts if any(n)}, most, now_ms, give)
         return found
+
+    def _end(self, key: PartitionKey) -> int:
+        """High watermark; NO_OFFSET: not known."""
+        ends = self._desk.ends_for(self.group.ledger(key))
+        return NO_OFFSET if ends is None else ends.high_watermark
 
     def _open_to(self, request: AcquireRequest, *, is_idle: bool) -> list[PartitionKey]:
         """Partitions of which a member may get records now: lots come first."""
@@ -346,10 +353,8 @@ class Deliveries:
     def _has_lot(self, key: PartitionKey) -> bool:
         """Whether a partition has something to be given out alone now."""
         ledger = self.group.ledger(key)
-        ends = self._desk.ends_for(ledger)
-        if ends is None or not ledger.has_begun:
-            return False
-        return first_careful(ledger, ends.high_watermark, self._desk.log.now_ms()) is not None
+        now_ms = self._desk.log.now_ms()
+        return ledger.has_begun and first_careful(ledger, self._end(key), now_ms) is not None
 
     def _untold(self, request: AcquireRequest) -> list[Acquired]:
         """Leases whose answer did not arrive: nothing changes, they are told again."""

@@ -80,6 +80,21 @@ def acquire(
     return found
 
 
+def to_give(ledger: Ledger, high_watermark: int, now_ms: int, most: int) -> tuple[int, int]:
+    """How many retries are due, counted up to `most`, and how many records may be fresh.
+
+    None of either while `high_watermark` is negative: not known.
+    """
+    if not ledger.has_begun or high_watermark < 0:
+        return 0, 0
+    due = 0
+    for start, end in ledger.due.by(now_ms) if ledger.retries else ():
+        due += end - start
+        if due >= most:
+            break
+    return due, max(0, high_watermark - _first_fresh(ledger))
+
+
 def _lease_due(ledger: Ledger, member_id: str, most: int, now_ms: int) -> tuple[list[Leased], int]:
     """Retries up to the next that is a lot; and the room behind them, if they end the sweep."""
     found: list[Leased] = []
