@@ -129,6 +129,14 @@ class Chunk:
         """Whether every record was handed out."""
         return self.index >= len(self.batch) and self.position_bytes >= len(self.data)
 
+    def put_away(self) -> None:
+        """Keep no decoded records: what is left of a batch is decoded again in its time."""
+        offset, at_bytes = self.offset, self.position_bytes
+        if self.index < len(self.batch):
+            offset = self.batch[self.index].offset
+            at_bytes = _place_of(self.data, offset)
+        self.offset, self.position_bytes, self.batch, self.index = offset, at_bytes, [], 0
+
 
 class Slot:
     """See the module. Guarded by the lock of the fetcher's owner."""
@@ -322,9 +330,7 @@ class Slot:
         # New chunks: whoever is amid one of the old ones finds that it is live no more.
         chunks = deque(Chunk(self, one.read_from[0], one) for one in run)
         chunks[0].offset = offset
-        chunks[0].position_bytes = next(
-            at for at, header in iter_batches(run[0].data) if offset < header.next_offset
-        )
+        chunks[0].position_bytes = _place_of(run[0].data, offset)
         read_to = run[-1].read_to
         if read_to != (self.fetch_from, self.epoch_before):
             self.start_at(offset)  # else an answer on its way is still what follows
@@ -410,3 +416,8 @@ class Slot:
         self.chunks.clear()
         self.error = None
         self.get_on()
+
+
+def _place_of(data: memoryview, offset: int) -> int:
+    """Byte position of the batch that holds `offset`, or follows it."""
+    return next(at for at, header in iter_batches(data) if offset < header.next_offset)

@@ -22,6 +22,8 @@ Invariants:
     HO7 When the time of a take is up, no deserializer is begun but for its first record.
     HO8 A take that has records ends once it has unpacked `UNPACKED_BYTES` from compressed batches
         of few records: `buffer_memory` counts them as they are stored.
+    HO9 Of compressed batches whose partitions hold back, or that are handed out, only the last
+        `MAX_LEFT` stay decoded.
 """
 
 import logging
@@ -100,6 +102,8 @@ class HandOut:
         self._deserializing = deserializing or Deserializing()
         self._open: list[Chunk] = []
         """Where a batch may be handed out in part, in the order in which they were begun."""
+        self._unpacked: list[Chunk] = []
+        """Where a compressed batch is decoded, the latest last."""
         self._is_busy = False
         self._unpacked_bytes = 0
 
@@ -259,6 +263,8 @@ class HandOut:
                 batch = [structs.replace(one, generation=generation) for one in batch]
             end_bytes = chunk.position_bytes + header.size_bytes
             chunk.batch, chunk.index, chunk.position_bytes = batch, 0, end_bytes
+            if header.codec:
+                self._note_unpacked(chunk)
             if chunk.batch:
                 return True
         with self._lock:
@@ -268,6 +274,17 @@ class HandOut:
                 elif chunk.is_done:
                     self._fetcher.finish(chunk)
         return False
+
+    def _note_unpacked(self, chunk: Chunk) -> None:
+        """HO9."""
+        with self._lock:
+            others = [
+                one for one in self._unpacked if one.batch and one.is_live and one is not chunk
+            ]
+            self._unpacked = [*others, chunk]
+            idle = [one for one in others if one.slot.holds_back or one.index >= len(one.batch)]
+            for one in idle[:-MAX_LEFT]:
+                one.put_away()
 
     def _hand_up_to(self, chunk: Chunk, record: Record) -> list[Record]:
         """HO6, with the lock held: the gate holds `record` and those before it, which nobody gets.

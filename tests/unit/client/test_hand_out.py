@@ -332,3 +332,28 @@ def test_a_chunk_of_a_slot_that_was_dropped_is_not_touched() -> None:
     world.assign()
     assert world.take() == []
     assert world.fetcher.buffered_bytes == 0
+
+
+def test_few_compressed_batches_stay_decoded_where_partitions_hold_back() -> None:
+    numbers = range(3 * MAX_LEFT)
+    world = FetchWorld(len(numbers))
+    world.assign(*numbers)
+    world.go_on(1)
+    data = b"".join(
+        encode_batch([b"v" * 99] * 3, base_offset=at, compression="lz4") for at in (0, 3)
+    )
+    while due := [one for one in world.ask() if not one.slots[0].chunks]:
+        for request in due:
+            rows = [FetchResult(6, 0, 0)] * len(request.slots)
+            world.reply(request, fetched(*rows, frames=[data]))
+    slots = [world.slot(number) for number in numbers]
+    for count in 2, 1, 1:  # amid a batch, at its end, amid the next
+        for slot in slots:
+            for other in slots:
+                other.paused = other is not slot
+            first = slot.position
+            assert world.offsets(count) == list(range(first, first + count))
+        assert sum(bool(slot.chunks[0].batch) for slot in slots) == MAX_LEFT + 1
+    for slot in slots:
+        slot.paused = False
+    assert sorted(world.offsets()) == [4] * len(slots) + [5] * len(slots)
