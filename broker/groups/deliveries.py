@@ -330,7 +330,7 @@ class Deliveries:
             spread(keys, most, give)
             return found
         counts = ((key, to_give(group.ledger(key), self._end(key), wall_ms, most)) for key in keys)
-        self._rota.keep(group.membership)
+        self._rota.keep(group.membership.members)
         self._rota.deal(request, {key: n for key, n in counts if any(n)}, most, now_ms, give)
         return found
 

@@ -7,14 +7,14 @@ A member downloads whole batches, and has room for those of a few partitions. So
 and goes on where its last lease ended (decision 76).
 
 Invariants:
-    RO1 A member stays at one partition for each handler, `MAX_WIDTH` at most, for `TURN_MS` times
-        that number; handlers need several, for the records of one key wait for each other.
-    RO2 Then it goes to the one that has waited longest, to that of another member last.
-    RO3 Retries that are due, and then partitions that one lease empties, wait for no turn. They
-        get half of a lease before the others, so that they starve nobody either.
-    RO4 A member that newly does without a partition gets one lease of all others: if a broker is
-        silent, it finds out about all its partitions at once.
-    RO5 No lease is smaller for any of this.
+    ROT1 A member stays at one partition for each handler, `MAX_WIDTH` at most, for `TURN_MS` times
+         that number; handlers need several, for the records of one key wait for each other.
+    ROT2 Then it goes to the one that has waited longest, to that of another member last.
+    ROT3 Retries that are due, and then partitions that one lease empties, wait for no turn. They
+         get half of a lease before the others, so that they starve nobody either.
+    ROT4 A member that newly does without a partition gets one lease of all others: if a broker is
+         silent, it finds out about all its partitions at once.
+    ROT5 No lease is smaller for any of this.
 """
 
 from collections.abc import Callable, Container, Mapping
@@ -101,7 +101,7 @@ class Rota:
 
 
 def spread(keys: list[PartitionKey], most: int, give: Give, width: int = 0) -> None:
-    """Equal parts of the first `width` that have records (0: of all), then what there is (RO5)."""
+    """Equal parts of the first `width` that have records (0: of all), then what there is (ROT5)."""
     share = -(-most // max(1, width or len(keys)))
     for portion in (share, most):
         for key in keys:
@@ -111,7 +111,7 @@ def spread(keys: list[PartitionKey], most: int, give: Give, width: int = 0) -> N
 
 
 def _give_pressing(waiting: Waiting, taken: Container[PartitionKey], most: int, give: Give) -> int:
-    """RO3; returns how much of the lease that has used."""
+    """ROT3; returns how much of the lease that has used."""
     left = most
     for key, (due, _) in waiting.items():
         if due and left > 0:

@@ -62,7 +62,7 @@ def test_a_member_stays_with_few_partitions_and_each_has_its_turn(most: int, han
 def test_members_keep_out_of_each_others_way_while_nothing_waits() -> None:
     world = World(MANY, MANY)
     for _ in range(5):
-        for member, number in ("a", 0), ("b", 1), ("b", 1):
+        for member, number in ("a", 0), ("b", 1), ("b", 1), ("b", 1):
             assert world.lease(10, member) == {number: 10}
             world.now_ms += TURN_MS * 3 // 5
     assert world.lease(10, "c").total() == 10
