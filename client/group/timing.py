@@ -7,7 +7,7 @@ requests, or how isolation ends.
 Invariants:
     TM1 No record fails by its time while the application is starved, or was within that time:
         all time begins anew, and `starved` asks for an end of isolation.
-    TM2 Where that is refused, the next that is late fails.
+    TM2 Where that is refused, the next that is late fails; the rest of its list has its turn then.
 """
 
 import logging
@@ -93,6 +93,8 @@ class Timing:
         for listing, listed in lists.items():
             listing.goes_on |= self.goes_on
             self._look_at_list(listing, listed, now_ms, timeout_ms, longest_ms)
+            # Who waits for more is not at work on a record: the rest of a lot would hold up all.
+            listing.is_stuck &= not is_starved
         self.goes_on = False
 
     def _spare(self, blocks: list[Block], now_ms: int, timeout_ms: int) -> None:
