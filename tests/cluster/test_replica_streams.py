@@ -337,8 +337,14 @@ def test_words_under_another_s_name_are_not_handed_on() -> None:
 
 def test_bad_words_of_a_broker_are_ignored_and_its_links_stay() -> None:
     with pair() as (one, other):
-        for frames in ([b"\x92\x01\xc1"], [b"\x92"], encode([]) + [b"x"]):
+
+        def has_ignored(count: int) -> bool:
+            return one.node.replica_links.lost[Lost.BAD] == count
+
+        words = ([b"\x92\x01\xc1"], [b"\x92"], encode([]) + [b"x"])
+        for count, frames in enumerate(words, 1):
             assert other.node.do(partial(other.node.peers.send_bulk, 1, frames))
+            until(partial(has_ignored, count))  # the link queues only a few, and refuses more
         other.say(1, append(5), (b"x",))
         until(lambda: one.hears(append(5)))
         assert one.node.replica_links.lost == {Lost.BAD: 3}
