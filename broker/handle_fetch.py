@@ -6,7 +6,8 @@ Invariants:
     G1  Each result's bytes lie below the high watermark that the result states.
     G2  One answer holds at most the bytes asked for, except that its first batch always fits.
     G3  A fetch waits only while it has neither an error nor enough bytes, and never beyond its
-        deadline; a partition that goes away ends the wait.
+        deadline; a partition that goes away ends the wait. One that has more than it may give
+        counts as enough: no wait would bring that.
     G4  The reactor never waits for a disk: what is not in memory is read on a worker.
     G5  Whoever says of which epoch the records before its offset were is told when this log has
         others there, and is never given what follows those. With flushes on a majority it cannot
@@ -55,7 +56,7 @@ MAX_REPLANS = 3
 class _Read:
     """One partition of one attempt."""
 
-    __slots__ = ("data", "error", "failed_at", "partition", "plan")
+    __slots__ = ("data", "error", "failed_at", "is_cut", "partition", "plan")
 
     def __init__(self) -> None:
         self.partition: Partition | None = None
@@ -64,6 +65,8 @@ class _Read:
         """The high watermark that `error` was judged by."""
         self.plan: ReadPlan | None = None
         self.data = b""
+        self.is_cut = False
+        """Whether more could be read behind `data`."""
 
 
 _Outcomes = list[tuple[_Read, ReadResult | Exception | None]]
@@ -266,6 +269,8 @@ class _Fetch:
             read.data = result.data
             if not result.data:
                 read.plan = None
+            elif read.partition is not None:
+                read.is_cut = result.next_offset < read.partition.high_watermark
 
     def _failed(self, read: _Read, error: Exception) -> None:
         partition = read.partition
@@ -303,6 +308,7 @@ class _Fetch:
         is_final = (
             total >= self._min_bytes
             or (self._woken and total > 0)
+            or any(read.is_cut for read in self._reads)
             # What came while a worker read would not wake this request: do not wait for it.
             or self._was_cold
             or any(read.error is not None for read in self._reads)

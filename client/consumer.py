@@ -280,6 +280,10 @@ class Consumer(Reader):
                 of one before 1974. Partitions left out of a mapping are read from their earliest.
             end: the same, exclusive; None, and for partitions left out: what is there when the
                 replay begins.
+
+        Raises:
+            OffsetOutOfRange: `start` names an offset that the log does not have, or records were
+                removed before it came to them. `on_lost` is not called.
         """
         self._check_open()
         patience_ms = self._client.config.request_timeout_ms

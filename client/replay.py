@@ -74,7 +74,7 @@ class Replay:
         """The next records, maybe none; None: it has ended."""
         if not self._open:
             return None
-        with _pointing_at_start():
+        with self._pointing_at_start():
             records = yield from reader._do_poll(POLL_S, RECORDS)
         self._empty_polls = 0 if records else self._empty_polls + 1
         if self._empty_polls > self._patience_polls:
@@ -88,13 +88,24 @@ class Replay:
         """Pause partitions that have come to their end; returns whether one is beyond it."""
         is_beyond = False
         for partition in sorted(self._open):
-            with _pointing_at_start():
+            with self._pointing_at_start():
                 position = yield from reader._do_position(*partition)
             if position >= self._ends[partition]:
                 reader.pause(partition)
                 self._open.remove(partition)
                 is_beyond |= position > self._ends[partition]
         return is_beyond
+
+    @contextmanager
+    def _pointing_at_start(self) -> Iterator[None]:
+        """Neither a seek nor `auto_offset_reset` reaches the reader of a replay."""
+        try:
+            yield
+        except OffsetOutOfRange as error:
+            hint = "retention or delete_records has overtaken the replay: begin it again"
+            if isinstance(self._start, Mapping):
+                hint = f"give `start` an offset in that range; if it had one, {hint}"
+            raise reworded(error, hint=hint) from None
 
     def _check_named(self, count: int) -> None:
         for bound in (self._start, self._end):
@@ -125,16 +136,6 @@ class Replay:
             return {one: missing[one] if at is None else at for one, at in found.items()}
         rest = unnamed or missing
         return {one: bound.get(one.partition, rest[one]) for one in partitions}
-
-
-@contextmanager
-def _pointing_at_start() -> Iterator[None]:
-    """Neither a seek nor `auto_offset_reset` reaches the reader of a replay."""
-    try:
-        yield
-    except OffsetOutOfRange as error:
-        hint = "give `start` an offset in that range; a partition left out begins at its earliest"
-        raise reworded(error, hint=hint) from None
 
 
 def _check_bound(name: str, bound: object) -> None:

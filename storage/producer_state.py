@@ -21,7 +21,6 @@ Source: KIP-98 (sequences), KIP-360 (unknown producers), Kafka's remembered batc
 """
 
 import struct
-from collections import deque
 
 import msgspec
 from crc32c import crc32c
@@ -50,8 +49,8 @@ class BatchSnapshot(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """Offset of its first record."""
 
 
-class ProducerSnapshot(msgspec.Struct, frozen=True, array_like=True):
-    """One producer with its newest epoch."""
+class ProducerSnapshot(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """One producer with its newest epoch: a row, which a table and its snapshots share."""
 
     producer_id: ProducerId
     producer_epoch: int
@@ -64,11 +63,6 @@ class TableSnapshot(msgspec.Struct, frozen=True):
 
     producers: tuple[ProducerSnapshot, ...] = ()
     """The producer whose last batch is oldest comes first."""
-
-
-class _Row(msgspec.Struct, gc=False):
-    epoch: int
-    batches: deque[BatchSnapshot]
 
 
 def next_sequence(sequence: int, count: int = 1) -> int:
@@ -84,7 +78,7 @@ class ProducerTable:
     def __init__(self, max_producers: int = 10_000, remembered: int = 16) -> None:
         self._max_producers = max_producers
         self._remembered = remembered
-        self._rows: dict[ProducerId, _Row] = {}
+        self._rows: dict[ProducerId, ProducerSnapshot] = {}
 
     def __len__(self) -> int:
         return len(self._rows)
@@ -112,14 +106,14 @@ class ProducerTable:
         if row is None:
             # Forgotten or new: nothing is known that a first sequence could contradict.
             return None
-        if header.producer_epoch < row.epoch:
+        if header.producer_epoch < row.producer_epoch:
             raise ProducerFenced(
                 f"producer {header.producer_id} is fenced: epoch {header.producer_epoch} is older "
-                f"than {row.epoch}",
+                f"than {row.producer_epoch}",
                 expected=next_sequence(row.batches[-1].last_sequence),
                 hint="another incarnation of this producer is active; close this one",
             )
-        if header.producer_epoch > row.epoch:
+        if header.producer_epoch > row.producer_epoch:
             if header.base_sequence != 0:
                 raise SequenceError(
                     f"producer {header.producer_id} begins epoch {header.producer_epoch} at "
@@ -138,31 +132,25 @@ class ProducerTable:
         rows = self._rows
         # Taken out and put back: the dict's order is the order of last batches (PT1).
         row = rows.pop(producer_id, None)
-        if row is None or row.epoch != header.producer_epoch:
-            row = _Row(header.producer_epoch, deque(maxlen=self._remembered))
+        epoch = header.producer_epoch
         last_sequence = next_sequence(header.base_sequence, header.last_offset_delta)
-        row.batches.append(BatchSnapshot(header.base_sequence, last_sequence, base_offset))
-        rows[producer_id] = row
+        before = () if row is None or row.producer_epoch != epoch else row.batches
+        batches = (*before, BatchSnapshot(header.base_sequence, last_sequence, base_offset))
+        rows[producer_id] = ProducerSnapshot(producer_id, epoch, batches[-self._remembered :])
         if len(rows) > self._max_producers:
             del rows[next(iter(rows))]
 
     def snapshot(self) -> TableSnapshot:
         """Return the whole table; the table may change afterwards."""
-        return TableSnapshot(
-            tuple(
-                ProducerSnapshot(producer_id, row.epoch, tuple(row.batches))
-                for producer_id, row in self._rows.items()
-            )
-        )
+        return TableSnapshot(tuple(self._rows.values()))
 
     def restore(self, snapshot: TableSnapshot) -> None:
         """Become `snapshot`, cut to this table's bounds."""
-        self._rows = {
-            producer.producer_id: _Row(
-                producer.producer_epoch, deque(producer.batches, maxlen=self._remembered)
-            )
-            for producer in snapshot.producers[-self._max_producers :]
-        }
+        self._rows, most = {}, self._remembered
+        for row in snapshot.producers[-self._max_producers :]:
+            is_long = len(row.batches) > most
+            kept = msgspec.structs.replace(row, batches=row.batches[-most:]) if is_long else row
+            self._rows[row.producer_id] = kept
 
     def encode_snapshot(self, position: Position, *, seed: int = 0) -> bytes:
         """Return the cache file for the table as it is at `position`.
@@ -192,7 +180,7 @@ def decode_snapshot(data: Buffer, *, seed: int = 0) -> tuple[Position, TableSnap
     return Position(Offset(offset), own), table
 
 
-def _check_same_epoch(header: BatchHeader, row: _Row) -> Offset | None:
+def _check_same_epoch(header: BatchHeader, row: ProducerSnapshot) -> Offset | None:
     expected = next_sequence(row.batches[-1].last_sequence)
     if header.base_sequence == expected:
         return None

@@ -99,6 +99,8 @@ class AsyncClient(Engine):
         """Stands behind a round that comes soon: the loop forgets one that an exit strikes."""
         self._timer: asyncio.TimerHandle | None = None
         self._timer_ms = 0
+        self._due_ms: int | None = None
+        """When the next round should come at the latest (AC8)."""
         self._files: dict[Wire, tuple[int, int]] = {}
         self._dials: set[asyncio.Task[Dialled]] = set()
         self._left: asyncio.Future[None] | None = None
@@ -251,6 +253,7 @@ class AsyncClient(Engine):
     def _soon(self) -> None:
         if self._spare is None:
             assert self._loop is not None, "it has started"
+            self._due_ms = min(self._due_ms or sys.maxsize, monotonic_ms())
             self._loop.call_soon(self._round)
             self._spare = self._loop.call_soon(self._round)
 
@@ -291,10 +294,9 @@ class AsyncClient(Engine):
             raise
 
     def _tell_of_stall(self, now_ms: int) -> None:
-        late_ms = now_ms - self._timer_ms
-        if not self._timer_ms or late_ms < STALLED_MS:
+        late_ms, self._due_ms = now_ms - (self._due_ms or now_ms), None
+        if late_ms < STALLED_MS:
             return
-        self._timer_ms = 0
         if self._calls or self._probes or self._ungreeted or self.open_records():
             log.warning(
                 "%s: its event loop stood still for %.0f s or more, so deadlines may have passed "
@@ -327,6 +329,7 @@ class AsyncClient(Engine):
         if deadline_ms <= now_ms:
             self._soon()
             return
+        self._due_ms = self._due_ms or deadline_ms
         if self._timer is not None:
             if now_ms < self._timer_ms <= deadline_ms:
                 # That round comes in time, and arms the next. One that is due may be forgotten.
@@ -340,8 +343,6 @@ class AsyncClient(Engine):
     def _on_timer(self) -> None:
         self._timer = None
         self._round()
-        if self._timer is None:
-            self._timer_ms = 0  # nothing is due, so nothing is late
 
     def _watch(self, wire: Wire) -> None:
         assert self._loop is not None, "it has started"

@@ -54,6 +54,8 @@ class Stock:
         """In this period, and in the one before."""
         self._period_ms = self._heard_ms = self._begun_ms = 0
         self._patience_ms = PATIENCE_MS
+        self._waited_ms = 0
+        """By all calls since the last lease."""
 
     def ask(self) -> bool:
         """The application found nothing to take; returns whether a turn has to hear of that."""
@@ -64,12 +66,14 @@ class Stock:
 
     def waited(self, time_ms: int) -> None:
         """A call has waited so long, and ends without a record."""
-        if time_ms >= PERIOD_MS and not self._count + self._arrived:
+        self._waited_ms = 0 if self._count + self._arrived else self._waited_ms + time_ms
+        if self._waited_ms >= PERIOD_MS:
             self._patience_ms = PATIENCE_MS  # SK3
 
     def leased(self, count: int) -> None:
         """So many records have come."""
         self._arrived += count
+        self._waited_ms = 0
 
     def look(self, unread: int, now_ms: int) -> bool:
         """Take note of what is left; True: all of it has to go back, and counts as gone.

@@ -27,7 +27,7 @@ from ringlog.replication.raft_messages import (
     Reset,
     encode,
 )
-from ringlog.storage.types import Offset, Position
+from ringlog.storage.types import Buffer, Offset, Position
 from tests.cluster.mesh_node import TOPIC, EchoReplica, MeshNode, running
 from tests.cluster.peer_strangers import (
     PING,
@@ -341,7 +341,7 @@ def test_bad_words_of_a_broker_are_ignored_and_its_links_stay() -> None:
         def has_ignored(count: int) -> bool:
             return one.node.replica_links.lost[Lost.BAD] == count
 
-        words = ([b"\x92\x01\xc1"], [b"\x92"], encode([]) + [b"x"])
+        words: list[list[Buffer]] = [[b"\x92\x01\xc1"], [b"\x92"], [*encode([]), b"x"]]
         for count, frames in enumerate(words, 1):
             assert other.node.do(partial(other.node.peers.send_bulk, 1, frames))
             until(partial(has_ignored, count))  # the link queues only a few, and refuses more

@@ -116,6 +116,17 @@ def test_min_bytes_counts_over_all_partitions(bench: Bench) -> None:
     assert lengths(reply) == [1, 2]
 
 
+def test_a_backlog_of_which_no_answer_holds_min_bytes_is_not_waited_for(bench: Bench) -> None:
+    bench.produce(batch())
+    bench.produce(batch())
+    replies = [
+        fetch_many(bench, ("t", offset), max_wait_ms=1000, min_bytes=10_000, each=1)
+        for offset in (0, 1)
+    ]
+    bench.settle()
+    assert [reply.done for reply in replies] == [True, False]
+
+
 def test_who_was_woken_gets_what_there_is(bench: Bench) -> None:
     # The first batch counts when it commits, but lies below the offset asked for.
     bench.hold_flushes = True

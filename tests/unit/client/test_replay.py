@@ -162,6 +162,8 @@ def test_a_start_that_is_gone_is_an_error(monkeypatch: pytest.MonkeyPatch, call:
     monkeypatch.setattr(ListReader, call, gone)
     with pytest.raises(OffsetOutOfRange, match=r"gone \(give `start` an offset in that range"):
         places({0: 1})
+    with pytest.raises(OffsetOutOfRange, match=r"gone \(retention or delete_records has overtaken"):
+        places(None)
 
 
 def test_nothing_is_read_before_the_first_record_is_asked_for() -> None:

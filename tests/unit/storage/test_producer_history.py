@@ -1,6 +1,7 @@
 """The producer table after a truncation, against a replay."""
 
 import random
+import tracemalloc
 
 import msgspec
 import pytest
@@ -57,12 +58,24 @@ def test_any_cut_gives_the_replayed_table_or_says_that_it_is_too_deep(span: int)
     assert len(history._batches) <= 2 * span
 
 
-def test_what_is_kept_is_little_unless_there_are_many_producers() -> None:
-    for producers, most in ((1, 2 * SPAN_BATCHES), (1000, 2 * 1000)):
+def test_what_is_kept_is_little_however_many_producers_there_are() -> None:
+    for producers in (1, 1000):
         history = ProducerHistory(ProducerTable(), Offset(0))
         for number in range(5000):
             history.note(header(number % producers, number // producers), Offset(number))
-        assert most // 2 <= len(history._batches) <= most
+        assert SPAN_BATCHES <= len(history._batches) <= 2 * SPAN_BATCHES
+
+
+def test_a_producer_that_has_come_and_gone_costs_a_few_hundred_bytes() -> None:
+    tracemalloc.start()
+    try:
+        history = ProducerHistory(ProducerTable(), Offset(0))
+        for number in range(3000):
+            history.note(header(number, 0), Offset(number))
+        taken_bytes, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert taken_bytes < 3000 * 400
 
 
 def test_a_table_that_is_brought_back_for_an_older_cut_is_not_taken() -> None:

@@ -142,7 +142,8 @@ def test_a_break_is_forgotten_once_a_poll_has_waited_in_vain(
     stock.ask()
     stock.look(0, 60_000)
     stock.leased(under_way)
-    stock.waited(waited_ms)
+    stock.waited(100)
+    stock.waited(waited_ms - 100)
     stock.leased(1 - under_way)
     assert any(stock.look(1, at) for at in range(61_000, 66_000, PERIOD_MS)) == goes_back
 
