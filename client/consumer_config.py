@@ -56,7 +56,8 @@ class ConsumerConfig:
     latest, or none (start at the earliest; a gone offset is an error). After an offset behind the
     end it goes on at the end, with a warning, whichever of the two: nothing is read twice."""
     fetch_min_bytes: int = 1
-    """An answer may wait until so much can be read."""
+    """An answer may wait until so much can be read. Not for what is known to be there: retries,
+    leases of mode `shared`, a replay."""
     fetch_max_wait_ms: int = 500
     """Longest wait of a broker for `fetch_min_bytes`."""
     fetch_max_bytes: int = 50 * MIB
@@ -124,7 +125,12 @@ class ConsumerConfig:
 
     def ranges_fetcher(self, io_config: ClientConfig, rng: random.Random) -> Fetcher:
         """A fetcher for short ranges beside the main one: records that come again, leases."""
-        limits = self.limits._replace(buffer_bytes=min(self.buffer_memory, RANGES_BYTES))
+        # What it is asked for is there: no wait for more would bring that sooner.
+        buffer_bytes, min_bytes = (
+            min(self.buffer_memory, RANGES_BYTES),
+            min(self.fetch_min_bytes, 1),
+        )
+        limits = self.limits._replace(buffer_bytes=buffer_bytes, min_bytes=min_bytes)
         backoff = Backoff(io_config.retry_backoff_ms, io_config.retry_backoff_max_ms)
         return Fetcher(limits, reset=OWNER, backoff=backoff, rng=rng)
 

@@ -322,7 +322,7 @@ class Reader(ListCalls, Positions):
         config = self._config
         if config.deserialization_errors == "dead-letter":
             config = replace(config, deserialization_errors="skip")  # to park is the group's matter
-        return replace(config, auto_offset_reset="none", group=None)
+        return replace(config, auto_offset_reset="none", group=None, fetch_min_bytes=1)
 
     # -- State -------------------------------------------------------------------------------
 

@@ -153,13 +153,13 @@ make_environment() {
     VENV="${RINGLOG_VENV:-$ROOT/.venv}"
     [[ "$VENV" == /* ]] || VENV="$PWD/$VENV"
     # A clone that this user cannot write, or an environment that another user made in it.
-    if [ -e "$VENV" ] && [ ! -w "$VENV" ] || [ ! -e "$VENV" ] && [ ! -w "$(dirname "$VENV")" ]; then
-        VENV="$SCRATCH/venv"
+    if [ -z "${RINGLOG_VENV:-}" ]; then
+        if [ -e "$VENV" ]; then [ -w "$VENV" ]; else [ -w "$ROOT" ]; fi || VENV="$SCRATCH/venv"
     fi
     environment_works "$VENV" && return 0
     # Making one empties the folder: only ours may have something in it.
     if [ "$VENV" != "$ROOT/.venv" ] && [ "$VENV" != "$SCRATCH/venv" ] && has_files "$VENV"; then
-        fail "RINGLOG_VENV: $VENV is not empty, and no environment of Python $MINIMUM_PYTHON or newer with pip" \
+        fail "RINGLOG_VENV: $VENV is not empty, and no environment that you can write, of Python $MINIMUM_PYTHON or newer with pip" \
             "name a folder that is not there yet, or remove this one"
     fi
     find_python

@@ -29,7 +29,7 @@ import random
 import sys
 import warnings
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Sequence, Sized
 from functools import partial
 from typing import TypeVar
 
@@ -90,6 +90,8 @@ class AsyncClient(Engine):
         """Whether this is a child's copy of what the parent uses."""
         self.open_records: Callable[[], int] = int
         """How many its end would lose; a producer's."""
+        self.open_work: Sized = ()
+        """What waits beside its calls: a producer's batches, a consumer's tasks."""
         self.begin_anew: Callable[[], None] | None = None
         """Takes them up again in a new session, whatever stands half done; a producer's."""
         self._is_cut = False
@@ -293,11 +295,13 @@ class AsyncClient(Engine):
             self._end(closed)
             raise
 
+    @property
+    def _is_at_work(self) -> bool:
+        return bool(self._calls or self.open_work or self._probes or self._ungreeted)
+
     def _tell_of_stall(self, now_ms: int) -> None:
         late_ms, self._due_ms = now_ms - (self._due_ms or now_ms), None
-        if late_ms < STALLED_MS:
-            return
-        if self._calls or self._probes or self._ungreeted or self.open_records():
+        if late_ms >= STALLED_MS and self._is_at_work:
             log.warning(
                 "%s: its event loop stood still for %.0f s or more, so deadlines may have passed "
                 "through no fault of a broker; give what blocks to asyncio.to_thread",
@@ -329,7 +333,8 @@ class AsyncClient(Engine):
         if deadline_ms <= now_ms:
             self._soon()
             return
-        self._due_ms = self._due_ms or deadline_ms
+        if self._due_ms is None and self._is_at_work:
+            self._due_ms = deadline_ms
         if self._timer is not None:
             if now_ms < self._timer_ms <= deadline_ms:
                 # That round comes in time, and arms the next. One that is due may be forgotten.

@@ -142,6 +142,7 @@ class AsyncConsumer(Reader):
         """Why the last attempt has failed."""
         self._decided = asyncio.Event()
         self._decided.set()
+        client.open_work = self._word.crowd
         at_loop_end.enlist(self, at_loop_end.members, client)
 
     def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:

@@ -119,7 +119,7 @@ class AsyncBatchProducer:
         """Tasks that were in the line for room: one that comes again sends in a loop."""
         self._closed = False
         self._client.attach(self._agent)
-        batches = self._accumulator.live
+        batches = self._client.open_work = self._accumulator.live
         self._client.open_records = lambda: sum(one.taken() for one in batches if not one.done)
         at_loop_end.enlist(self, at_loop_end.producers, self._client)
         self._client.begin_anew = intake.outlook.begin_anew

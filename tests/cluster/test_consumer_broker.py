@@ -275,3 +275,21 @@ def test_arguments_and_ends(tmp_path: Path) -> None:
         waiter.join(PATIENCE_S)
         assert len(failed) == 1
         consumer.close()
+
+
+@pytest.mark.parametrize("is_replay", [False, True])
+def test_leases_and_replays_do_not_wait_for_fetch_min_bytes(
+    tmp_path: Path, is_replay: bool
+) -> None:
+    with serving(tmp_path) as address:
+        fill(address, "few", 20)
+        with Consumer(
+            "few",
+            bootstrap_servers=address,
+            group_id="g",
+            group_mode="shared",
+            fetch_min_bytes=1 << 20,
+            fetch_max_wait_ms=60_000,
+            request_timeout_ms=15_000,
+        ) as consumer:
+            assert list(consumer.replay("few")) if is_replay else consumer.poll(15)

@@ -205,11 +205,11 @@ def test_an_argument_that_means_nothing_is_refused(
     assert "hint: " in done.stderr
 
 
-def make_environment(named: str, folder: Path) -> subprocess.CompletedProcess[str]:
+def make_environment(named: str, folder: Path, **more: str) -> subprocess.CompletedProcess[str]:
     steps = f'. "$0/tools/environment.bash"; ROOT="$0" SCRATCH="{folder}"; make_environment'
     return subprocess.run(
         [str(shutil.which("bash")), "-euc", steps, str(ROOT)],
-        env={"PATH": os.environ["PATH"], "RINGLOG_VENV": named},
+        env={"PATH": os.environ["PATH"], "RINGLOG_VENV": named, **more},
         cwd=folder,
         capture_output=True,
         text=True,
@@ -226,6 +226,14 @@ def test_an_environment_that_is_named_is_used_however_it_is_spelled(
     (packages / "pip.py").touch()  # that it runs is all that is asked
     done = make_environment(named, tmp_path)
     assert (done.returncode, done.stderr) == (0, "")
+
+
+def test_an_environment_is_made_where_it_is_named_also_below_new_folders(tmp_path: Path) -> None:
+    python = tmp_path / "python"
+    python.write_text('#!/bin/bash\n[ "$1" != -m ] || echo "$*"\n')  # says what it would make
+    python.chmod(0o755)
+    done = make_environment("new/env", tmp_path, RINGLOG_PYTHON=str(python))
+    assert f"{tmp_path}/new/env" in done.stderr
 
 
 def test_a_folder_that_is_named_and_no_environment_is_not_emptied(tmp_path: Path) -> None:

@@ -420,28 +420,33 @@ async def test_of_a_crowd_of_calls_few_are_under_way_and_the_others_keep_their_t
 
 
 @pytest.mark.parametrize(
-    ("is_waiting", "before_ms", "behind_ms"),
-    [(True, 9_000, 0), (True, 0, 3_000), (False, 9_000, 0)],
+    ("steps", "is_told"),
+    [
+        ("open post round stall post", True),
+        ("post open stall", True),
+        ("post stall", False),
+        ("post round stall open post", False),
+    ],
 )
 @looped
 async def test_a_loop_that_stood_still_is_named_where_work_was_open(
-    monkeypatch: pytest.MonkeyPatch,
-    caplog: pytest.LogCaptureFixture,
-    is_waiting: bool,
-    before_ms: int,
-    behind_ms: int,
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, steps: str, is_told: bool
 ) -> None:
-    """It stands still before a round is asked for, or behind that."""
     stood_ms = 0
     monkeypatch.setattr("ringlog.client.aio.client.monotonic_ms", lambda: monotonic_ms() + stood_ms)
     with ScriptedBroker({"t": 1}) as broker:
         client = client_of(broker.address)
         await client.call(ANY_BROKER, ID)
         caplog.clear()
-        client.open_records = lambda: is_waiting
-        stood_ms += before_ms
-        client.post(lambda _: None)
-        stood_ms += behind_ms
-        await asyncio.sleep(0)
+        for step in [*steps.split(), "round"]:
+            match step:
+                case "open":
+                    client.open_work = ["a batch"]
+                case "post":
+                    client.post(lambda _: None)
+                case "stall":
+                    stood_ms = 9_000
+                case _:
+                    await asyncio.sleep(0)
         await client.close()
-    assert caplog.text.count("its event loop stood still") == is_waiting
+    assert caplog.text.count("its event loop stood still") == is_told
