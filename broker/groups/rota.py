@@ -9,9 +9,10 @@ and goes on where its last lease ended (decision 76).
 Invariants:
     ROT1 A member stays at one partition for each handler, `MAX_WIDTH` at most, for `TURN_MS` times
          that number; handlers need several, for the records of one key wait for each other.
-    ROT2 Then it goes to the one that has waited longest, to that of another member last.
-    ROT3 Retries that are due, and then partitions that one lease empties, wait for no turn. They
-         get half of a lease before the others, so that they starve nobody either.
+    ROT2 Then it goes to the one that has waited longest, to that of another member last; but
+         rather there than where it was, or a slow member would keep one partition to itself.
+    ROT3 Retries that are due, and then partitions with `FEW` records or what half a lease empties,
+         wait for no turn. They get that half before the others, so that they starve nobody either.
     ROT4 A member that newly does without a partition gets one lease of all others: if a broker is
          silent, it finds out about all its partitions at once.
     ROT5 No lease is smaller for any of this.
@@ -27,6 +28,8 @@ TURN_MS = 1_000
 MAX_WIDTH = 8
 """Two answers of each fit into what a member buffers for leases."""
 
+FEW = 10
+
 Waiting = Mapping[PartitionKey, tuple[int, int]]
 """Partitions that have records to give: how many are due retries, and how many fresh."""
 
@@ -40,6 +43,8 @@ class _Seat:
 
     until_ms: dict[PartitionKey, int] = field(default_factory=dict)
     """Where it is, and when that turn ends."""
+    left: frozenset[PartitionKey] = frozenset()
+    """Where its last turns have ended."""
     paused: frozenset[PartitionKey] = frozenset()
     leases: int = 0
 
@@ -78,11 +83,15 @@ class Rota:
         seat.leases += 1
         half = (most + seat.leases % 2) // 2  # of leases of one record, every other
         most -= _give_pressing(waiting, taken, half, give)
+        seat.left = frozenset(key for key, at in seat.until_ms.items() if at <= now_ms) or seat.left
         own = seat.until_ms = {
             key: at_ms for key, at_ms in seat.until_ms.items() if now_ms < at_ms and key in waiting
         }
         width = min(max(request.handlers, 1), MAX_WIDTH)
-        line = sorted(waiting, key=lambda key: (key not in own, key in taken, self._rank(key)))
+        line = sorted(
+            waiting,
+            key=lambda key: (key not in own, key in seat.left, key in taken, self._rank(key)),
+        )
         line[:width] = sorted(line[:width], key=self._rank)
 
         def give_turn(key: PartitionKey, count: int) -> int:
@@ -117,6 +126,6 @@ def _give_pressing(waiting: Waiting, taken: Container[PartitionKey], most: int, 
         if due and left > 0:
             left -= give(key, min(due, left))
     for key, (_, fresh) in waiting.items():
-        if 0 < fresh <= left and key not in taken:
-            left -= give(key, fresh)
+        if left > 0 and 0 < fresh <= max(left, FEW) and key not in taken:
+            left -= give(key, min(fresh, left))
     return most - left

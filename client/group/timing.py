@@ -7,7 +7,8 @@ requests, or how isolation ends.
 Invariants:
     TM1 No record fails by its time while the application is starved, or was within that time:
         all time begins anew, and `starved` asks for an end of isolation.
-    TM2 Where that is refused, the next that is late fails; the rest of its list has its turn then.
+    TM2 Where that is refused, what is late next fails, with all of its list: each record would
+        hold up the group for two more such times.
 """
 
 import logging
@@ -79,7 +80,7 @@ class Timing:
             self._spares_until_ms = now_ms + timeout_ms
         # Also once isolation has ended, as by another member: the wait has used up the time.
         if is_starved or now_ms < self._spares_until_ms:
-            self._spare([block for _, block in blocks], now_ms, timeout_ms)
+            self._spare(blocks, now_ms, timeout_ms)
         lists: dict[Listing, list[tuple[Handed, Block]]] = {}
         for handed, block in blocks:
             for place, allowance in block.overrun(now_ms):
@@ -93,23 +94,26 @@ class Timing:
         for listing, listed in lists.items():
             listing.goes_on |= self.goes_on
             self._look_at_list(listing, listed, now_ms, timeout_ms, longest_ms)
-            # Who waits for more is not at work on a record: the rest of a lot would hold up all.
-            listing.is_stuck &= not is_starved
         self.goes_on = False
 
-    def _spare(self, blocks: list[Block], now_ms: int, timeout_ms: int) -> None:
+    def _spare(self, blocks: list[tuple[Handed, Block]], now_ms: int, timeout_ms: int) -> None:
         """TM1, TM2."""
-        late = next((block for block in blocks if block.is_late(now_ms, timeout_ms)), None)
-        if late is None:
+        overdue = [one for one in blocks if one[1].is_late(now_ms, timeout_ms)]
+        if not overdue:
             return
+        _, late = overdue[0]
         offset, then = late.base + late.marks.find(OPEN), _FAILS if self.is_refused else _GOES_ON
         log.warning(_STARVED, late.partition, offset, timeout_ms, then)
         self._has_verdict = True  # that says more than the word to who never acks
         if self.is_refused:
             self.is_refused = False
+            for handed, block in overdue:
+                if block.listing is not None:  # the others run out by themselves
+                    for start, end in block.passed_over(block.serial, block.size):
+                        self._expire(handed, block, start, end, timeout_ms)
             return
         self.starved = late.partition
-        for block in blocks:
+        for _, block in blocks:
             block.begin_anew(now_ms)
 
     def _look_at_list(

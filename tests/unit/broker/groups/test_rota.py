@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 
 from ringlog.broker.groups.assignors import PartitionKey
-from ringlog.broker.groups.rota import MAX_WIDTH, TURN_MS, Rota
+from ringlog.broker.groups.rota import FEW, MAX_WIDTH, TURN_MS, Rota
 from ringlog.client import group_messages as g
 from tests.unit.broker.groups.office_bench import User, fill, nack, office
 
@@ -60,12 +60,29 @@ def test_a_member_stays_with_few_partitions_and_each_has_its_turn(most: int, han
 
 
 def test_members_keep_out_of_each_others_way_while_nothing_waits() -> None:
-    world = World(MANY, MANY)
+    world, at = World(*[MANY] * 4), dict[str, set[int]]()
     for _ in range(5):
-        for member, number in ("a", 0), ("b", 1), ("b", 1), ("b", 1):
-            assert world.lease(10, member) == {number: 10}
-            world.now_ms += TURN_MS * 3 // 5
+        for member in "abbb":
+            at[member] = set(world.lease(10, member))
+            assert not at["a"] & at.get("b", set())
+            world.now_ms += TURN_MS * 2 // 5
     assert world.lease(10, "c").total() == 10
+
+
+def test_no_partition_is_left_to_a_slow_member() -> None:
+    world = World(MANY, MANY)
+    for _ in range(50):
+        world.lease(1, "slow")
+        world.lease(100, "quick")
+        world.now_ms += TURN_MS // 5
+    assert all(MANY - left > 2_000 for left in world.fresh)
+
+
+def test_a_few_records_wait_for_no_turn_however_small_leases_are() -> None:
+    world = World(*[MANY] * 40, FEW)
+    for _ in range(2 * FEW):
+        world.lease(1)
+    assert world.fresh[-1] == 0
 
 
 def test_retries_and_light_traffic_wait_for_no_turn() -> None:

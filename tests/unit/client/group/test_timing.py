@@ -67,6 +67,7 @@ def test_a_refusal_holds_for_the_next_that_is_late_and_no_longer(*, is_list: boo
     held.timing.is_refused = True
     assert not fails_at(held, 999)
     assert (fails_at(held, 1_000), held.timing.is_refused) == (True, False)
+    assert not any(handed.has_open for handed in held.partitions.values())
 
 
 @both_ways
