@@ -42,6 +42,7 @@ from ringlog.client.errors import (
     PartitionDamaged,
     UnknownTopic,
 )
+from ringlog.client.group_messages import GROUPS_TOPIC
 from ringlog.client.letter_box import DEAD_LETTER_SUFFIX
 from ringlog.registry.model import INTERNAL_PREFIX
 from ringlog.storage.errors import DiskFull as StorageFull
@@ -464,4 +465,6 @@ def unknown_topic(name: str) -> UnknownTopic:
     hint = f"ringlog topic create {name}; or set auto_create_topics of the broker"
     if name.endswith(DEAD_LETTER_SUFFIX):
         hint = "a group's first dead letter makes it: try again then; one made by hand takes none"
+    elif name == GROUPS_TOPIC:
+        hint = "brokers make it when a member joins a group: try again then"
     return UnknownTopic(f"topic {name!r} does not exist", hint=hint)

@@ -96,7 +96,9 @@ class Delivery(msgspec.Struct, gc=False, eq=False):
                 while callbacks hold up the IO thread, none of them for as long as that.
 
         Raises:
-            DeadlineExceeded: not ended in that time; it goes on and may end later.
+            DeadlineExceeded: not ended in that time; it goes on and may end later. But from one
+                that is `done()` before the call: `delivery_timeout_ms` is over, and the record is
+                definitely not stored.
             DeliveryUnknown: no answer came; the record may be stored.
             RinglogError: any other: the record is definitely not stored.
         """

@@ -9,8 +9,8 @@ and goes on where its last lease ended (decision 76).
 Invariants:
     ROT1 A member stays at one partition for each handler, `MAX_WIDTH` at most, for `TURN_MS` times
          that number; handlers need several, for the records of one key wait for each other.
-    ROT2 Then it goes to the one that has waited longest, to that of another member last; but
-         rather there than where it was, or a slow member would keep one partition to itself.
+    ROT2 Then it goes to the one that has waited longest, to that of another member last. But
+         first to one that it has left to others for two rounds: they may be slow.
     ROT3 Retries that are due, and then partitions with `FEW` records or what half a lease empties,
          wait for no turn. They get that half before the others, so that they starve nobody either.
     ROT4 A member that newly does without a partition gets one lease of all others: if a broker is
@@ -43,8 +43,8 @@ class _Seat:
 
     until_ms: dict[PartitionKey, int] = field(default_factory=dict)
     """Where it is, and when that turn ends."""
-    left: frozenset[PartitionKey] = frozenset()
-    """Where its last turns have ended."""
+    left_ms: dict[PartitionKey, int] = field(default_factory=dict)
+    """Where it has seen others, and when, and has not been since."""
     paused: frozenset[PartitionKey] = frozenset()
     leases: int = 0
 
@@ -83,15 +83,11 @@ class Rota:
         seat.leases += 1
         half = (most + seat.leases % 2) // 2  # of leases of one record, every other
         most -= _give_pressing(waiting, taken, half, give)
-        seat.left = frozenset(key for key, at in seat.until_ms.items() if at <= now_ms) or seat.left
         own = seat.until_ms = {
             key: at_ms for key, at_ms in seat.until_ms.items() if now_ms < at_ms and key in waiting
         }
         width = min(max(request.handlers, 1), MAX_WIDTH)
-        line = sorted(
-            waiting,
-            key=lambda key: (key not in own, key in seat.left, key in taken, self._rank(key)),
-        )
+        line = self._line(seat, waiting, taken, now_ms)
         line[:width] = sorted(line[:width], key=self._rank)
 
         def give_turn(key: PartitionKey, count: int) -> int:
@@ -100,10 +96,32 @@ class Rota:
                 own.pop(key, None)  # it keeps its place in the line: it holds up nobody
             else:
                 own.setdefault(key, now_ms + width * TURN_MS)
+                seat.left_ms.pop(key, None)
                 self._served[key] = self._serial = self._serial + 1
             return used
 
         spread(line, most, give_turn, width)
+
+    def _line(
+        self, seat: _Seat, waiting: Waiting, taken: Container[PartitionKey], now_ms: int
+    ) -> list[PartitionKey]:
+        """Where a member is, and then where it goes (ROT2)."""
+        own, before = seat.until_ms, seat.left_ms
+        left = seat.left_ms = {
+            key: before.get(key, now_ms)
+            for key in waiting
+            if key not in own and (key in taken or key in before)
+        }
+        long_ago_ms = now_ms - 2 * len(waiting) * TURN_MS
+
+        def place(key: PartitionKey) -> tuple[int, int]:
+            if key in own:
+                return 0, 0
+            if left.get(key, now_ms) <= long_ago_ms:
+                return 1, left[key]
+            return (3 if key in taken else 2), self._rank(key)
+
+        return sorted(waiting, key=place)
 
     def _rank(self, key: PartitionKey) -> int:
         return self._served.get(key, 0)
@@ -126,6 +144,6 @@ def _give_pressing(waiting: Waiting, taken: Container[PartitionKey], most: int, 
         if due and left > 0:
             left -= give(key, min(due, left))
     for key, (_, fresh) in waiting.items():
-        if left > 0 and 0 < fresh <= max(left, FEW) and key not in taken:
+        if left > 0 and 0 < fresh <= (FEW if key in taken else max(left, FEW)):
             left -= give(key, min(fresh, left))
     return most - left

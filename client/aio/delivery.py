@@ -49,7 +49,9 @@ class AsyncDelivery(msgspec.Struct, gc=False, eq=False):
         """Wait for the end, as `await` does, for `timeout` seconds at most.
 
         Raises:
-            DeadlineExceeded: not ended within `timeout`; it goes on and may end later.
+            DeadlineExceeded: not ended in that time; it goes on and may end later. But from one
+                that is `done()` before the call: `delivery_timeout_ms` is over, and the record is
+                definitely not stored.
             DeliveryUnknown: no answer came; the record may be stored.
             RinglogError: any other: the record is definitely not stored.
         """

@@ -276,6 +276,7 @@ class AsyncBatchProducer:
         """Whether records get through, since when not, why, and what to do. Never waits.
 
         After a delivery that failed it says so until another one gets through, or for a minute.
+        Whatever is tried again is `waiting`, also a full disk: alert on its `since_ms`, too.
         """
         return self._intake.outlook.health()
 

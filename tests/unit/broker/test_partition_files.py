@@ -235,3 +235,14 @@ def test_names_of_what_is_put_aside_fit_and_stay_apart() -> None:
     }
     assert len(made) == 4
     assert max(map(len, made)) <= MAX_NAME_BYTES
+
+
+def test_a_replica_that_has_come_back_is_there_behind_a_power_cut() -> None:
+    disk = SimulatedDisk()
+    root = disk.directory()
+    root.create()
+    files = Files(root, DurableMarks.open(root), memory_bytes=1 << 20)
+    files.create(identity(), CONFIG, ["v", "o"], in_memory=False, now_ms=0).log.close()
+    assert files.leave(identity(), CONFIG, 1)
+    files.create(identity(), CONFIG, None, in_memory=False, now_ms=0)
+    assert disk.crash(random.Random(0), CrashMode.LOSE_ALL).directory().exists("t-0")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from ringlog.broker.partitions import Partitions
+from ringlog.broker.partitions import Partitions, unknown_topic
 from ringlog.client.errors import (
     Busy,
     PartitionDamaged,
@@ -140,3 +140,8 @@ def test_moves_of_the_brokers_own_log_starts_are_no_news(
         assert partition.log.log_start == 1
     (line,) = [line for line in caplog.messages if "removed the records" in line]
     assert "partition t-0" in line
+
+
+@pytest.mark.parametrize(("name", "is_advised"), [("t", True), ("__groups", False)])
+def test_no_hint_advises_to_make_the_topic_of_groups(name: str, is_advised: bool) -> None:
+    assert ("topic create" in unknown_topic(name).hint) == is_advised

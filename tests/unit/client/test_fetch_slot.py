@@ -4,6 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
+from ringlog.client.epochs import NO_EPOCH
 from ringlog.client.errors import Busy, PartitionDamaged
 from ringlog.client.fetch_slot import NO_OFFSET, Chunk, Fetched, Slot, SlotState
 from ringlog.client.messages import EARLIEST, LATEST
@@ -85,3 +86,12 @@ def test_a_chunk_is_done_when_bytes_and_records_are(slot: Slot) -> None:
     assert not chunk.is_done
     chunk.position_bytes = 2
     assert chunk.is_done
+
+
+def test_a_seek_to_where_it_stands_forgets_the_epoch_of_what_was_read(slot: Slot) -> None:
+    """Who seeks asks for what is there now, also where the log is another one since."""
+    slot.start_at(5)
+    slot.read_to = (5, 3)
+    before = slot.epoch_before
+    slot.start_at(5)
+    assert (before, slot.epoch_before) == (3, NO_EPOCH)

@@ -69,13 +69,26 @@ def test_members_keep_out_of_each_others_way_while_nothing_waits() -> None:
     assert world.lease(10, "c").total() == 10
 
 
-def test_no_partition_is_left_to_a_slow_member() -> None:
-    world = World(MANY, MANY)
-    for _ in range(50):
-        world.lease(1, "slow")
-        world.lease(100, "quick")
+@pytest.mark.parametrize("partitions", [2, 3, 4, 10])
+@pytest.mark.parametrize("handlers", [1, 8])
+@pytest.mark.parametrize("has_one", [False, True])
+def test_no_partition_is_left_to_a_slow_member(
+    partitions: int, handlers: int, has_one: bool
+) -> None:
+    world = World(*[MANY] * partitions)
+    without = tuple(range(1, partitions)) if has_one else ()
+    for _ in range(50 * partitions):
+        world.lease(handlers, "slow", handlers=handlers, paused=without)
+        world.lease(1_000, "quick")
         world.now_ms += TURN_MS // 5
-    assert all(MANY - left > 2_000 for left in world.fresh)
+    given = [MANY - left for left in world.fresh]
+    assert min(given) > sum(given) / partitions / 3
+
+
+def test_the_last_few_records_are_not_left_to_a_slow_member() -> None:
+    world = World(FEW + 1, MANY, MANY)
+    assert world.lease(1, "slow") == {0: 1}
+    assert world.lease(100, "quick")[0] == FEW
 
 
 def test_a_few_records_wait_for_no_turn_however_small_leases_are() -> None:
