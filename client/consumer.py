@@ -282,8 +282,9 @@ class Consumer(Reader):
                 replay begins.
 
         Raises:
-            OffsetOutOfRange: `start` names an offset that the log does not have, or records were
-                removed before it came to them. `on_lost` is not called.
+            OffsetOutOfRange: `start` names an offset before the log start, or records were removed
+                before it came to them; `on_lost` is not called. A `start` at or behind the end is
+                no error: that range is empty.
         """
         self._check_open()
         patience_ms = self._client.config.request_timeout_ms

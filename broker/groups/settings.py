@@ -138,10 +138,11 @@ def refuse_other(group_id: str, settings: Settings, wish: GroupSettings | None) 
     for name, value in wished(wish).items():
         stands = getattr(settings, name)
         if value != stands:
+            text = "off" if value == "" else value
             raise GroupSettingsDiffer(
                 f"group {group_id!r} has {name}={stands!r}, and this member names {value!r}",
                 hint=f"leave it out, name {stands!r}, or change the group: "
-                f"Admin.alter_group({group_id!r}, {name}={value!r})",
+                f"ringlog group alter {group_id} --config {name}={text}",
             )
 
 

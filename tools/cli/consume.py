@@ -184,13 +184,16 @@ def _copy(
     until_end: bool,
 ) -> None:
     trouble: list[RinglogError] = []
-    written = 0 if until_end else _follow(consumer, write, max_records, trouble)
-    if until_end or trouble:
-        most = None if max_records is None else max_records - written
-        ends = _ends(consumer, bootstrap_servers, trouble)
-        _read_to_end(consumer, write, most, ends, trouble)
-    if trouble:
-        raise trouble[0]
+    try:
+        written = 0 if until_end else _follow(consumer, write, max_records, trouble)
+        if until_end or trouble:
+            most = None if max_records is None else max_records - written
+            ends = _ends(consumer, bootstrap_servers, trouble)
+            _read_to_end(consumer, write, most, ends, trouble)
+        if trouble:
+            raise trouble[0]
+    except OffsetOutOfRange as error:  # of `poll` or of `position`, whichever came first
+        raise reworded(error, hint="give an --offset in that range, or --from-beginning") from None
 
 
 def _read_to_end(
@@ -242,8 +245,6 @@ def _poll(consumer: Consumer, most: int, trouble: list[RinglogError]) -> list[Re
     refuse_unread()
     try:
         return consumer.poll(POLL_S, most)
-    except OffsetOutOfRange as error:
-        trouble.append(reworded(error, hint="give an --offset in that range, or --from-beginning"))
     except ONE_PARTITION as error:
         trouble.append(error)
     return []

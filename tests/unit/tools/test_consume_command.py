@@ -348,3 +348,14 @@ def test_an_offset_that_is_not_there_gets_a_hint_for_the_command_line(
     code = main(["consume", "t", "--partition", "1", "--offset", "0"])
     assert code != Exit.DONE
     assert "t-1 is outside [0, 0]; give an --offset in that range" in capsys.readouterr().err
+
+
+def test_the_hint_is_the_same_where_the_position_is_first_to_fail(
+    log: type[Log], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def position(*_: object) -> int:
+        raise OffsetOutOfRange("outside", hint="seek")
+
+    monkeypatch.setattr(log, "position", position)
+    assert main(["consume", "t", "--partition", "1", "--offset", "9", "--until-end"]) != Exit.DONE
+    assert "outside; give an --offset in that range" in capsys.readouterr().err

@@ -47,7 +47,7 @@ def test_only_what_is_named_differs() -> None:
     with pytest.raises(GroupSettingsDiffer) as raised:
         refuse_other("g", Settings(), GroupSettings(dead_letter_topic=""))
     assert "'auto'" in raised.value.cause
-    assert "Admin.alter_group('g', dead_letter_topic='')" in raised.value.hint
+    assert "ringlog group alter g --config dead_letter_topic=off" in raised.value.hint
 
 
 def test_dead_letters_are_off_with_an_empty_name() -> None:
