@@ -82,7 +82,8 @@ class Rota:
         }
         seat.leases += 1
         half = (most + seat.leases % 2) // 2  # of leases of one record, every other
-        most -= _give_pressing(waiting, taken, half, give)
+        if len(waiting) > 1:  # else nobody is passed, and the lease would only come in two pieces
+            most -= _give_pressing(waiting, taken, half, give)
         own = seat.until_ms = {
             key: at_ms for key, at_ms in seat.until_ms.items() if now_ms < at_ms and key in waiting
         }

@@ -46,9 +46,12 @@ def test_a_member_assigns_nothing_by_itself() -> None:
 
 
 def test_a_replay_has_the_settings_of_its_consumer_but_no_group() -> None:
-    consumer = Consumer(group_id="g", fetch_min_bytes=7, bootstrap_servers="127.0.0.1:1")
+    consumer = Consumer(
+        group_id="g", fetch_min_bytes=7, fetch_max_bytes=9, bootstrap_servers="127.0.0.1:1"
+    )
     config = consumer._reader_config()
-    assert (config.group, config.auto_offset_reset, config.fetch_min_bytes) == (None, "none", 7)
+    assert (config.group, config.auto_offset_reset, config.fetch_max_bytes) == (None, "none", 9)
+    assert config.fetch_min_bytes == 1, "all that it reads is there"
     consumer.close(0)
 
 
