@@ -125,12 +125,11 @@ class ConsumerConfig:
 
     def ranges_fetcher(self, io_config: ClientConfig, rng: random.Random) -> Fetcher:
         """A fetcher for short ranges beside the main one: records that come again, leases."""
-        # What it is asked for is there: no wait for more would bring that sooner.
-        buffer_bytes, min_bytes = (
-            min(self.buffer_memory, RANGES_BYTES),
-            min(self.fetch_min_bytes, 1),
+        limits = self.limits._replace(
+            buffer_bytes=min(self.buffer_memory, RANGES_BYTES),
+            # What it is asked for is there: no wait for more would bring that sooner.
+            min_bytes=min(self.fetch_min_bytes, 1),
         )
-        limits = self.limits._replace(buffer_bytes=buffer_bytes, min_bytes=min_bytes)
         backoff = Backoff(io_config.retry_backoff_ms, io_config.retry_backoff_max_ms)
         return Fetcher(limits, reset=OWNER, backoff=backoff, rng=rng)
 

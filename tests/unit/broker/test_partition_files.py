@@ -184,17 +184,19 @@ def test_what_a_replica_has_promised_outlives_its_leaving(place: Place) -> None:
     assert (place.names(), place.marks.keys()) == ([], [])
 
 
+def left() -> tuple[SimulatedDisk, Files]:
+    """A disk whose replica has left its partition."""
+    disk = SimulatedDisk()
+    root = disk.directory()
+    root.create()
+    files = Files(root, DurableMarks.open(root), memory_bytes=1 << 20)
+    files.create(identity(), CONFIG, ["v", "o"], in_memory=False, now_ms=0).log.close()
+    assert files.leave(identity(), CONFIG, 1)
+    return disk, files
+
+
 def test_a_promise_is_forgotten_whole_wherever_the_power_is_cut() -> None:
     """What is left of it always has its mark: else it would look damaged."""
-
-    def left() -> tuple[SimulatedDisk, Files]:
-        disk = SimulatedDisk()
-        root = disk.directory()
-        root.create()
-        files = Files(root, DurableMarks.open(root), memory_bytes=1 << 20)
-        files.create(identity(), CONFIG, ["v", "o"], in_memory=False, now_ms=0).log.close()
-        assert files.leave(identity(), CONFIG, 1)
-        return disk, files
 
     disk, files = left()
     before = disk.call_count
@@ -238,11 +240,6 @@ def test_names_of_what_is_put_aside_fit_and_stay_apart() -> None:
 
 
 def test_a_replica_that_has_come_back_is_there_behind_a_power_cut() -> None:
-    disk = SimulatedDisk()
-    root = disk.directory()
-    root.create()
-    files = Files(root, DurableMarks.open(root), memory_bytes=1 << 20)
-    files.create(identity(), CONFIG, ["v", "o"], in_memory=False, now_ms=0).log.close()
-    assert files.leave(identity(), CONFIG, 1)
+    disk, files = left()
     files.create(identity(), CONFIG, None, in_memory=False, now_ms=0)
     assert disk.crash(random.Random(0), CrashMode.LOSE_ALL).directory().exists("t-0")

@@ -146,6 +146,12 @@ def test_every_record_between_the_bounds_and_no_other(
     assert places(start, end) == expected
 
 
+def test_a_start_behind_the_end_of_the_log_gives_nothing_and_is_no_error() -> None:
+    reader = ListReader()
+    assert not list(replay({0: 998, 1: 998}, {0: 999, 1: 999}, reader=reader))
+    assert reader.polls == 0
+
+
 def test_a_range_that_is_empty_is_not_waited_for() -> None:
     reader = ListReader()
     assert not list(replay({0: 5, 1: 5}, {0: 5, 1: 2}, reader=reader))

@@ -73,13 +73,19 @@ def test_nor_do_verdicts_that_the_coordinator_refuses(retries: dict[int, int]) -
     assert drain(client, 1_200) == [(1, offset, 1) for offset in range(3)]
 
 
-def test_damage_keeps_neither_retries_before_it_nor_what_a_reset_leads_to() -> None:
-    world = GroupWorld(group_mode="shared")
-    for _ in range(3):
+def before_damage(mode: str, *, batches: int) -> tuple[GroupWorld, Client]:
+    """A member of a partition with batches of two records; the second is damaged."""
+    world = GroupWorld(group_mode=mode)
+    for _ in range(batches):
         world.append(2)
     world.leader.damaged = {(0, 2)}
     client = world.client()
     client.join()
+    return world, client
+
+
+def test_damage_keeps_neither_retries_before_it_nor_what_a_reset_leads_to() -> None:
+    world, client = before_damage("shared", batches=3)
     first, second = client.take()
     client.ack(second)
     assert drain(client, 1_000) == []
@@ -100,12 +106,7 @@ def test_damage_is_raised_once_unless_leases_have_led_elsewhere(mode: str, again
             world.run(300)
         return count
 
-    world = GroupWorld(group_mode=mode)
-    for _ in range(2):
-        world.append(2)
-    world.leader.damaged = {(0, 2)}
-    client = world.client()
-    client.join()
+    world, client = before_damage(mode, batches=2)
     first, second = client.take()
     client.ack(second)
     assert raised() == 1, "however often it is tried"
