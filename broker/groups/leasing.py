@@ -83,16 +83,20 @@ def acquire(
 def to_give(ledger: Ledger, high_watermark: int, now_ms: int, most: int) -> tuple[int, int]:
     """How many retries are due, counted up to `most`, and how many records may be fresh.
 
-    None of either while `high_watermark` is negative: not known.
+    One that was only given back is as good as fresh. None of either while `high_watermark` is
+    negative: not known.
     """
     if not ledger.has_begun or high_watermark < 0:
         return 0, 0
-    due = 0
+    due = back = 0
     for start, end in ledger.due.by(now_ms) if ledger.retries else ():
-        due += end - start
-        if due >= most:
+        if ledger.attempt_of(start) > 1:
+            due += end - start
+        else:
+            back += end - start
+        if due + back >= most:
             break
-    return due, max(0, high_watermark - _first_fresh(ledger))
+    return due, back + max(0, high_watermark - _first_fresh(ledger))
 
 
 def _lease_due(ledger: Ledger, member_id: str, most: int, now_ms: int) -> tuple[list[Leased], int]:

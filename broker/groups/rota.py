@@ -9,6 +9,7 @@ and goes on where its last lease ended (decision 76).
 Invariants:
     ROT1 A member stays at one partition for each handler, `MAX_WIDTH` at most, for `TURN_MS` times
          that number; handlers need several, for the records of one key wait for each other.
+         That time begins with its next request: before, it works off what it had from elsewhere.
     ROT2 Then it goes to the one that has waited longest, to that of another member last. But
          first to one that it has left to others for two rounds: they may be slow.
     ROT3 Retries that are due, and then partitions with `FEW` records or what half a lease empties,
@@ -43,6 +44,8 @@ class _Seat:
 
     until_ms: dict[PartitionKey, int] = field(default_factory=dict)
     """Where it is, and when that turn ends."""
+    new: set[PartitionKey] = field(default_factory=set)
+    """Those of them that it came to with its last lease."""
     left_ms: dict[PartitionKey, int] = field(default_factory=dict)
     """Where it has seen others, and when, and has not been since."""
     paused: frozenset[PartitionKey] = frozenset()
@@ -84,10 +87,12 @@ class Rota:
         half = (most + seat.leases % 2) // 2  # of leases of one record, every other
         if len(waiting) > 1:  # else nobody is passed, and the lease would only come in two pieces
             most -= _give_pressing(waiting, taken, half, give)
-        own = seat.until_ms = {
-            key: at_ms for key, at_ms in seat.until_ms.items() if now_ms < at_ms and key in waiting
-        }
         width = min(max(request.handlers, 1), MAX_WIDTH)
+        turns = seat.until_ms | dict.fromkeys(seat.new, now_ms + width * TURN_MS)
+        own = seat.until_ms = {
+            key: at_ms for key, at_ms in turns.items() if now_ms < at_ms and key in waiting
+        }
+        before_own = set(own)
         line = self._line(seat, waiting, taken, now_ms)
         line[:width] = sorted(line[:width], key=self._rank)
 
@@ -102,6 +107,7 @@ class Rota:
             return used
 
         spread(line, most, give_turn, width)
+        seat.new = own.keys() - before_own
 
     def _line(
         self, seat: _Seat, waiting: Waiting, taken: Container[PartitionKey], now_ms: int

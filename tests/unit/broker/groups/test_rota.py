@@ -49,14 +49,25 @@ def test_a_member_stays_with_few_partitions_and_each_has_its_turn(most: int, han
     seen: list[int] = []
     for _ in range(2 * 40 // width):
         turn: Counter[int] = Counter()
-        for _ in range(width):
+        for _ in range(width + 1):
             turn += world.lease(most, handlers=handlers)
         world.now_ms += width * TURN_MS - 1
         turn += world.lease(most, handlers=handlers)
         world.now_ms += 1
-        assert (len(turn), turn.total()) == (width, (width + 1) * most)
+        assert (len(turn), turn.total()) == (width, (width + 2) * most)
         seen += turn
     assert sorted(seen[:40]) == sorted(seen[40:]) == list(range(40))
+
+
+def test_a_turn_is_not_used_up_by_what_the_member_had_from_elsewhere() -> None:
+    world = World(MANY, MANY)
+    assert world.lease(1) == {0: 1}
+    world.now_ms += 5 * TURN_MS  # a long job was in hand
+    assert world.lease(1) == {0: 1}
+    world.now_ms += TURN_MS - 1
+    assert world.lease(1) == {0: 1}
+    world.now_ms += 1
+    assert world.lease(1) == {1: 1}
 
 
 def test_members_keep_out_of_each_others_way_while_nothing_waits() -> None:
@@ -120,23 +131,39 @@ def test_who_gives_a_partition_up_tries_all_others_once() -> None:
     assert world.lease(8, paused=(0,)) == {1: 8}
 
 
-def test_the_coordinator_goes_on_where_a_lease_ended_and_retries_come_between() -> None:
-    bench, _, topic_uuid = office(8)
-    for number in range(8):
-        fill(bench, 100, number)
-    user = User(bench)
-    user.join(group_mode="shared")
-    user.begin()
+class Backlog:
+    """A real coordinator, eight partitions of 100 records, and one member."""
 
-    def lease(most: int) -> list[tuple[int, int, int]]:
-        reply = user.acquire(most)
-        bench.settle()
+    def __init__(self) -> None:
+        self.bench, _, self.topic_uuid = office(8)
+        for number in range(8):
+            fill(self.bench, 100, number)
+        self.user = User(self.bench)
+        self.user.join(group_mode="shared")
+        self.user.begin()
+
+    def lease(self, most: int) -> list[tuple[int, int, int]]:
+        reply = self.user.acquire(most)
+        self.bench.settle()
         return [
             (one.partition, one.start, one.end) for one in reply.result(g.AcquireResponse).ranges
         ]
 
-    ((first, *span),) = lease(20)
-    assert (span, lease(80)) == ([0, 20], [(first, 20, 100)])
-    ((second, _, _),) = lease(20)
-    user.settle(topic_uuid, failed=[nack(3, 1, delay_ms=0)], partition=first)
-    assert lease(20) == [(first, 3, 4), (second, 20, 39)]
+
+def test_the_coordinator_goes_on_where_a_lease_ended_and_retries_come_between() -> None:
+    backlog = Backlog()
+    ((first, *span),) = backlog.lease(20)
+    assert (span, backlog.lease(80)) == ([0, 20], [(first, 20, 100)])
+    ((second, _, _),) = backlog.lease(20)
+    backlog.user.settle(backlog.topic_uuid, failed=[nack(3, 1, delay_ms=0)], partition=first)
+    assert backlog.lease(20) == [(first, 3, 4), (second, 20, 39)]
+
+
+def test_what_was_given_back_waits_for_its_turn_and_has_it() -> None:
+    backlog = Backlog()
+    ((first, _, _),) = backlog.lease(100)
+    ((second, _, _),) = backlog.lease(20)
+    back = g.Failure(0, 100, g.GIVEN_BACK, -1, "", 1)
+    backlog.user.settle(backlog.topic_uuid, failed=[back], partition=first)
+    assert backlog.lease(20) == [(second, 20, 40)]
+    assert (first, 0, 100) in backlog.lease(1_000)
