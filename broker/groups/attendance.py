@@ -26,6 +26,7 @@ from ringlog.broker.groups.commands import (
     SESSION_ENDED,
     Command,
     GroupEmptied,
+    LetGo,
     ParkingStarted,
     PartitionsReleased,
 )
@@ -302,6 +303,9 @@ class Attendance:
         if len(membership) == 1:
             commands.append(GroupEmptied(self._desk.log.now_ms()))
         self._desk.change(self.group_id, commands)
+        for row in first:
+            if self._is_shared and isinstance(row, LetGo):
+                self._tell_ends((row.topic_uuid, row.partition))  # others may wait for records
         self._sessions.forget(member_id)
         self.reconciler.forget(member_id)
         self.handed = {key: end for key, end in self.handed.items() if key[0] != member_id}

@@ -1,8 +1,8 @@
 """Verdicts and leases of one group while this broker coordinates it.
 
-Owns who may say what about a partition, the wait for ends that are not known yet, and who waits
-for records in mode `shared`. Must not know sessions, nor what a verdict leads to
-(`broker.groups.verdicts`).
+Owns who may say what about a partition, and the wait for ends that are not known yet. Must not know
+sessions, what a verdict leads to (`broker.groups.verdicts`), nor who gets which lease
+(`broker.groups.lending`).
 
 Invariants:
     DV1 A verdict counts only from the owner of the partition, since its grant or later; in mode
@@ -11,15 +11,10 @@ Invariants:
         that goes beyond what is known waits for the leader to say more. If that takes too long the
         member is told so, and sends it again: an answer without an error means that all is taken.
         Leases and lots need no leader: a member could take no others while one is away.
-    DV3 Who waits for records is answered when there are some, at its deadline, or when it is put
-        out; at most one request of a member waits.
-    DV4 In mode `shared` nobody reads up to a gap: the next member that asks for records of that
-        topic is told of it, at most once.
 """
 
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from itertools import pairwise
 
 import msgspec
 
@@ -28,20 +23,14 @@ from ringlog.broker.groups.attendance import Attendance
 from ringlog.broker.groups.commands import Command, ParkingStarted
 from ringlog.broker.groups.desk import Desk
 from ringlog.broker.groups.leasing import (
-    acquire,
     end_care,
-    first_careful,
     held_alone,
     hold_alone,
-    holds,
-    to_give,
-    untold,
 )
 from ringlog.broker.groups.ledger import Ledger
+from ringlog.broker.groups.lending import Lending, isolating
 from ringlog.broker.groups.lots import Lots
-from ringlog.broker.groups.ranges import RangeSet
 from ringlog.broker.groups.rewinds import Rewinds
-from ringlog.broker.groups.rota import Rota, spread
 from ringlog.broker.groups.verdicts import Judge, not_held, settle, verdicts_end
 from ringlog.broker.shell import Reply, Timer
 from ringlog.client.errors import BrokerError, Busy, FencedMember, InvalidRequest
@@ -49,10 +38,7 @@ from ringlog.client.group_messages import (
     NO_CARE,
     NO_LOT,
     NO_OFFSET,
-    Acquired,
     AcquireRequest,
-    AcquireResponse,
-    Gap,
     Retry,
     SettlePartition,
     SettleRequest,
@@ -64,17 +50,6 @@ ENDS_PATIENCE_MS = 3_000
 """How long verdicts wait for the leader of their partition to tell its high watermark."""
 MIXED_PATIENCE_MS = 500
 """The same where others of the request could be taken: a member that closes may wait for those."""
-
-MAX_ACQUIRE_MS = 30_000
-MAX_ACQUIRED = 10_000
-
-
-class _Hungry(msgspec.Struct):
-    """A member of mode `shared` that waits for records."""
-
-    request: AcquireRequest
-    reply: Reply
-    timer: Timer
 
 
 class _Early(msgspec.Struct):
@@ -103,12 +78,9 @@ class Deliveries:
         self._rewinds = rewinds
         self.group_id = attendance.group_id
         self.group = attendance.group
-        self._hungry: dict[str, _Hungry] = {}
         self._early: list[_Early] = []
-        self._gaps: dict[tuple[str, int], RangeSet] = {}
-        """Not told yet, by topic and partition."""
-        self._lots, self._rota = Lots(), Rota()
-        self._retry_timer: Timer | None = None
+        self._lots = Lots()
+        self._lending = Lending(desk, attendance, self._lots)
         self.on_topics_changed()
 
     # -- verdicts --------------------------------------------------------------------------
@@ -137,7 +109,7 @@ class Deliveries:
             self._desk.answer(early.reply, SettleResponse(results))
         except BrokerError as error:
             early.reply.fail(error)
-        self._feed()
+        self._lending.feed()
 
     def _is_early(self, row: SettlePartition) -> bool:
         ledger = self.group.ledger((row.topic_uuid, row.partition))
@@ -194,9 +166,9 @@ class Deliveries:
         if offset == NO_LOT:
             self._change(ledger.let_go(member_id))
         elif offset == NO_CARE:
-            isolating = self._isolating(member_id)
-            if isolating and self._lots.waive(key, ledger.committed):
-                for each in isolating:
+            ledgers = isolating(self.group, member_id)
+            if ledgers and self._lots.waive(key, ledger.committed):
+                for each in ledgers:
                     self._change(end_care(each, member_id, is_shared=self._is_shared))
         elif offset != NO_OFFSET:
             now_ms = self._desk.shell.monotonic_ms()
@@ -205,21 +177,6 @@ class Deliveries:
             if hold:
                 self._lots.given(key, now_ms, member_id)
                 self._change(hold)
-
-    def _isolating(self, member_id: str) -> list[Ledger]:
-        """Ledgers that may keep records from a member until it has settled what it has."""
-        group, member = self.group, self.group.membership.members.get(member_id)
-        if member is None:
-            return []
-
-        def is_read(key: PartitionKey) -> bool:
-            return group.topics[key[0]] in member.topics if self._is_shared else key in member.owned
-
-        return [
-            ledger
-            for key, ledger in group.ledgers.items()
-            if (ledger.careful_until and is_read(key)) or held_alone(ledger, member_id)
-        ]
 
     def _result(self, ledger: Ledger, member_id: str, row: SettlePartition) -> SettleResult:
         now_ms = self._desk.log.now_ms()
@@ -234,7 +191,7 @@ class Deliveries:
                 parking += (start, end)
         lots = held_alone(ledger, member_id) if row.alone != NO_OFFSET else []
         alone_end = lots[-1][1] if lots and lots[0][0] == row.alone else NO_OFFSET
-        keeps_care = row.alone == NO_CARE and bool(self._isolating(member_id))
+        keeps_care = row.alone == NO_CARE and bool(isolating(self.group, member_id))
         return SettleResult(
             ledger.committed, retries, parking, ledger.is_full(), None, alone_end, keeps_care
         )
@@ -269,161 +226,7 @@ class Deliveries:
             )
         if request.max_records < 1:
             raise InvalidRequest("max_records is below 1")
-        self._stop_waiting(request.member_id)
-        body = self._offer(request)
-        wait_ms = min(max(request.wait_ms, 0), MAX_ACQUIRE_MS)
-        if body.ranges or body.gaps or wait_ms == 0:
-            self._answer(request.member_id, reply, body)
-            return
-        member_id, shell = request.member_id, self._desk.shell
-        timer = shell.call_at(shell.monotonic_ms() + wait_ms, lambda: self._stop_waiting(member_id))
-        self._hungry[member_id] = _Hungry(request, reply, timer)
-        self._set_retry_timer()
-
-    def _offer(self, request: AcquireRequest) -> AcquireResponse:
-        """What there is for a member: it counts as told."""
-        ranges = self._acquire(request)
-        topics = self.group.membership.members[request.member_id].topics
-        places = [place for place in self._gaps if place[0] in topics]
-        gaps = tuple(Gap(*place, *gap) for place in places for gap in self._gaps.pop(place))
-        return AcquireResponse(ranges, gaps)
-
-    def _answer(self, member_id: str, reply: Reply, body: AcquireResponse) -> None:
-        body.is_isolating = bool(self._isolating(member_id))
-        self._desk.answer(reply, body)
-
-    def _acquire(self, request: AcquireRequest) -> list[Acquired]:
-        """Lease what there is; of which partitions, `broker.groups.rota` says."""
-        member_id, group = request.member_id, self.group
-        again = self._untold(request)
-        if again:
-            return again
-        if any(held_alone(ledger, member_id) for ledger in group.ledgers.values()):
-            return []
-        is_idle = not any(holds(ledger, member_id) for ledger in group.ledgers.values())
-        most, now_ms = min(request.max_records, MAX_ACQUIRED), self._desk.shell.monotonic_ms()
-        found: list[Acquired] = []
-
-        def give(key: PartitionKey, count: int) -> int:
-            lot = self._lots.size(key, now_ms, request.handlers)
-            leased = acquire(
-                group.ledger(key),
-                member_id,
-                count,
-                is_idle=is_idle and not found,
-                high_watermark=self._end(key),
-                settings=group.settings,
-                now_ms=self._desk.log.now_ms(),
-                most_alone=min(lot, max(count, request.handlers)),
-            )
-            self._change(leased)
-            name = group.topics.get(key[0], "")
-            found.extend(Acquired(name, *key, row.start, row.end, row.attempt) for row in leased)
-            if not any(row.is_alone for row in leased):
-                return sum(row.end - row.start for row in leased)
-            self._lots.given(key, now_ms, member_id)
-            self._desk.shell.call_at(now_ms, self._feed)  # the others may go on
-            return most  # nothing beside a lot
-
-        keys, wall_ms = self._open_to(request, is_idle=is_idle), self._desk.log.now_ms()
-        if is_idle and keys and self._has_lot(keys[0]):
-            spread(keys, most, give)
-            return found
-        counts = ((key, to_give(group.ledger(key), self._end(key), wall_ms, most)) for key in keys)
-        self._rota.keep(group.membership.members)
-        self._rota.deal(request, {key: n for key, n in counts if any(n)}, most, now_ms, give)
-        return found
-
-    def _end(self, key: PartitionKey) -> int:
-        """High watermark; NO_OFFSET: not known."""
-        ends = self._desk.ends_for(self.group.ledger(key))
-        return NO_OFFSET if ends is None else ends.high_watermark
-
-    def _open_to(self, request: AcquireRequest, *, is_idle: bool) -> list[PartitionKey]:
-        """Partitions of which a member may get records now: lots come first."""
-        paused = set(request.paused)
-        keys = [key for key in self._keys_of(request.member_id) if key not in paused]
-        careful = [key for key in keys if self._has_lot(key)]
-        if is_idle or not careful:
-            return careful or keys
-        # Until a lot is out: else no member might ever be idle, and nobody would take one.
-        leases = (lease for key in careful for *_, lease in self.group.ledger(key).leases)
-        return keys if any(lease.is_alone for lease in leases) else []
-
-    def _has_lot(self, key: PartitionKey) -> bool:
-        """Whether a partition has something to be given out alone now."""
-        ledger = self.group.ledger(key)
-        now_ms = self._desk.log.now_ms()
-        return ledger.has_begun and first_careful(ledger, self._end(key), now_ms) is not None
-
-    def _untold(self, request: AcquireRequest) -> list[Acquired]:
-        """Leases whose answer did not arrive: nothing changes, they are told again."""
-        if request.held is None:
-            return []
-        held: dict[PartitionKey, RangeSet] = {}
-        for row in request.held:
-            if len(row.ranges) % 2 or any(low >= high for low, high in pairwise(row.ranges)):
-                raise InvalidRequest("ranges in hand are not sorted, or touch, or are empty")
-            held[row.topic_uuid, row.partition] = RangeSet(row.ranges)
-        return [
-            Acquired(self.group.topics.get(key[0], ""), *key, row.start, row.end, row.attempt)
-            for key, ledger in self.group.ledgers.items()
-            for row in untold(ledger, request.member_id, held.get(key, RangeSet()))
-        ]
-
-    def _keys_of(self, member_id: str) -> list[PartitionKey]:
-        """Partitions that a member may have records of; each time another one is the first."""
-        topics = self._desk.topics()
-        shapes = [
-            topics[name]
-            for name in self.group.membership.members[member_id].topics
-            if name in topics
-        ]
-        keys = [
-            (shape.topic_uuid, number) for shape in shapes for number in range(shape.partitions)
-        ]
-        turn = self._desk.rng.randrange(len(keys)) if keys else 0
-        return keys[turn:] + keys[:turn]
-
-    def _feed(self) -> None:
-        """Give those that wait what there is by now."""
-        for member_id, hungry in list(self._hungry.items()):
-            if member_id not in self.group.membership:
-                self._stop_waiting(member_id)
-                continue
-            try:
-                body = self._offer(hungry.request)
-            except BrokerError as error:
-                del self._hungry[member_id]
-                hungry.timer.cancel()
-                hungry.reply.fail(error)
-                continue
-            if body.ranges or body.gaps:
-                del self._hungry[member_id]
-                hungry.timer.cancel()
-                self._answer(member_id, hungry.reply, body)
-        self._set_retry_timer()
-
-    def _stop_waiting(self, member_id: str) -> None:
-        hungry = self._hungry.pop(member_id, None)
-        if hungry is not None:
-            hungry.timer.cancel()
-            self._answer(member_id, hungry.reply, AcquireResponse([]))
-
-    def _set_retry_timer(self) -> None:
-        """While somebody waits, look again when the next retry is due."""
-        if self._retry_timer is not None:
-            self._retry_timer.cancel()
-            self._retry_timer = None
-        if not self._hungry:
-            return
-        now_ms = self._desk.log.now_ms()
-        times = (ledger.due.next_ms(now_ms) for ledger in self.group.ledgers.values())
-        due_ms = min((time for time in times if time is not None), default=None)
-        if due_ms is not None:
-            shell = self._desk.shell
-            wait_ms = due_ms - now_ms
-            self._retry_timer = shell.call_at(shell.monotonic_ms() + wait_ms, self._feed)
+        self._lending.acquire(request, reply)
 
     # -- what happens elsewhere ------------------------------------------------------------
 
@@ -431,7 +234,7 @@ class Deliveries:
         """A leader told where a partition begins and ends now."""
         self._pass_gone(key)
         self._look_at_early()
-        self._feed()
+        self._lending.feed_soon()  # a leader tells of many partitions at once
 
     def _pass_gone(self, key: PartitionKey) -> None:
         """Nobody waits for what retention took."""
@@ -447,7 +250,7 @@ class Deliveries:
         with suppress(BrokerError):  # what cannot be logged now is noticed again later
             self._change(gone)
             for gap in gaps:
-                self._gaps.setdefault((self.group.topics[key[0]], key[1]), RangeSet()).add(*gap)
+                self._lending.tell_gap(key, *gap)
 
     def on_topics_changed(self) -> None:
         """What is to be copied may have a topic again, as far as this broker sees."""
@@ -457,21 +260,19 @@ class Deliveries:
 
     def on_settled(self) -> None:
         """A dead letter was written: there may be more to hand out."""
-        self._feed()
+        self._lending.feed()
 
     def on_moved(self, keys: Iterable[PartitionKey]) -> None:
         """Offsets were moved, perhaps below what there is."""
         for key in keys:
             self._pass_gone(key)
-        self._feed()
+        self._lending.feed()
 
     def drop(self, error: BrokerError) -> None:
         """Answer everybody who waits with `error`; no timer calls any more."""
-        if self._retry_timer is not None:
-            self._retry_timer.cancel()
-        waiting: list[_Hungry | _Early] = [*self._hungry.values(), *self._early]
-        self._hungry, self._early = {}, []
-        for each in waiting:
+        self._lending.drop(error)
+        early, self._early = self._early, []
+        for each in early:
             if each.timer is not None:
                 each.timer.cancel()
             each.reply.fail(error)

@@ -7,7 +7,7 @@ Below `careful_until` a record killed its consumer, and it is not known which. S
 a few records that are out for the first time or one that comes again, is given to a member that
 holds nothing else of the group, which gets nothing more until it is settled; while one is to be
 had, other members get nothing of the partition either; and while no lot is out, nothing of any
-other, so that one of them becomes idle (`broker.groups.deliveries`).
+other, so that one of them becomes idle (`broker.groups.lending`).
 
 Invariants:
     LE1 No record that is settled, parking, leased or not yet due is given out.
@@ -181,11 +181,6 @@ def end_care(ledger: Ledger, member_id: str, *, is_shared: bool) -> list[AnyLedg
     if ledger.careful_until:
         commands.append(CareEnded(ledger.topic_uuid, ledger.partition))
     return commands
-
-
-def holds(ledger: Ledger, member_id: str) -> bool:
-    """Whether a member holds records of the partition."""
-    return any(lease.member_id == member_id for _, _, lease in ledger.leases)
 
 
 def untold(ledger: Ledger, member_id: str, held: RangeSet) -> list[Leased]:

@@ -19,7 +19,7 @@ Invariants:
     ROT5 No lease is smaller for any of this.
 """
 
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Callable, Collection, Container, Mapping
 from dataclasses import dataclass, field
 
 from ringlog.broker.groups.assignors import PartitionKey
@@ -61,9 +61,10 @@ class Rota:
         """The higher, the later it was left with records to give."""
         self._serial = 0
 
-    def keep(self, members: Container[str]) -> None:
-        """Forget the others."""
-        self._seats = {name: seat for name, seat in self._seats.items() if name in members}
+    def keep(self, members: Collection[str]) -> None:
+        """Forget the others, once they would be too many."""
+        if len(self._seats) > len(members):
+            self._seats = {name: seat for name, seat in self._seats.items() if name in members}
 
     def deal(
         self, request: AcquireRequest, waiting: Waiting, most: int, now_ms: int, give: Give

@@ -14,12 +14,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ringlog.broker.groups.commands import AnyLedgerCommand, decode_commands, encode_commands
-from ringlog.broker.groups.leasing import acquire, held_alone, hold_alone, holds
+from ringlog.broker.groups.leasing import acquire, held_alone, hold_alone
 from ringlog.broker.groups.ledger import Ledger
 from ringlog.broker.groups.losses import Held, lose
 from ringlog.broker.groups.settings import Settings
 from ringlog.broker.groups.verdicts import Judge, settle
 from ringlog.client.group_messages import NACK, Failure
+from tests.unit.broker.groups.ledger_steps import holds
 
 UUID = b"0123456789abcdef"
 SESSION_MS = 10_000

@@ -4,7 +4,7 @@ import random
 from collections.abc import Sequence
 
 from ringlog.broker.groups.commands import AnyLedgerCommand, Leased
-from ringlog.broker.groups.leasing import acquire, hold_alone, holds
+from ringlog.broker.groups.leasing import acquire, hold_alone
 from ringlog.broker.groups.ledger import Ledger
 from ringlog.broker.groups.losses import Held, lose
 from ringlog.broker.groups.settings import Settings
@@ -108,3 +108,8 @@ def failure(
 
 def _plain(each: Leased) -> tuple[int, int, int, bool]:
     return each.start, each.end, each.attempt, each.is_alone
+
+
+def holds(ledger: Ledger, member_id: str) -> bool:
+    """Whether a member holds records of the partition."""
+    return any(lease.member_id == member_id for _, _, lease in ledger.leases)

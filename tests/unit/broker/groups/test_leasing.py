@@ -4,11 +4,11 @@ from collections import Counter
 
 import pytest
 
-from ringlog.broker.groups.leasing import acquire, held_alone, hold_alone, holds
+from ringlog.broker.groups.leasing import acquire, held_alone, hold_alone
 from ringlog.broker.groups.ledger import Ledger
 from ringlog.broker.groups.settings import Settings
 from ringlog.client.group_messages import GIVEN_BACK, REJECT
-from tests.unit.broker.groups.ledger_steps import UUID, Steps, failure, nack
+from tests.unit.broker.groups.ledger_steps import UUID, Steps, failure, holds, nack
 
 
 def test_fresh_records_go_out_once_and_in_order() -> None:
