@@ -5,7 +5,8 @@ that ending a batch costs the same for one record as for a thousand.
 
 Invariants:
     V1  A delivery ends exactly once: with metadata, or with an error that says what is known.
-        `DeliveryUnknown` is the only one after which the record may be stored.
+        `DeliveryUnknown` is the only one after which the record may be stored. None is a plain
+        `DeadlineExceeded`: that says that a wait is over, and not the delivery.
     V2  Deliveries are not seen by the garbage collector, for speed, so no cycle may lead through
         one: a batch that has ended knows no producer, and its error is handed out as a copy.
 """
@@ -96,10 +97,10 @@ class Delivery(msgspec.Struct, gc=False, eq=False):
                 while callbacks hold up the IO thread, none of them for as long as that.
 
         Raises:
-            DeadlineExceeded: not ended in that time; it goes on and may end later. But from one
-                that is `done()` before the call: `delivery_timeout_ms` is over, and the record is
-                definitely not stored.
-            DeliveryUnknown: no answer came; the record may be stored.
+            DeliveryExpired: it has ended, for lack of time; the record is definitely not stored.
+            DeliveryUnknown: it has ended, and no answer came; the record may be stored.
+            DeadlineExceeded: only this wait is over; it goes on, and the record may yet be stored.
+                Catch the two above first: they are its subclasses. `exception` raises this alone.
             RinglogError: any other: the record is definitely not stored.
         """
         batch = self.batch

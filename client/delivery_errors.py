@@ -11,6 +11,7 @@ from ringlog.client.batch import Batch
 from ringlog.client.errors import (
     ClientClosed,
     DeadlineExceeded,
+    DeliveryExpired,
     DeliveryUnknown,
     OutOfOrderSequence,
     RinglogError,
@@ -43,6 +44,11 @@ def lost_its_place(lane: Lane, acks: int) -> OutOfOrderSequence:
 def cut_short() -> ClientClosed:
     """A batch was on its way when a round was cut short, and cannot be sent again."""
     return ClientClosed("the connection was closed: a signal handler raised amid the client's work")
+
+
+def expired(error: DeadlineExceeded) -> DeliveryExpired:
+    """A batch ends for lack of time, and no attempt can have stored it."""
+    return DeliveryExpired(error.cause, hint=error.hint)
 
 
 def outcome_unknown(error: RinglogError) -> DeliveryUnknown:

@@ -15,6 +15,7 @@
         └── DeadlineExceeded        also a TimeoutError
             ├── BufferFull          no room came free in time; the record was not taken
             ├── OutcomeUnknown      no answer in time: the change may have been carried out
+            ├── DeliveryExpired     the delivery has ended: the record is definitely not stored
             └── DeliveryUnknown     no answer in time: the record may be stored
 
 Owns texts and facts (retriable, refresh_metadata). Must not know sockets or storage.
@@ -446,6 +447,10 @@ class BufferFull(DeadlineExceeded, retriable=True):
 
 class OutcomeUnknown(DeadlineExceeded, retriable=False):
     """A change was sent and no answer came in time: it may have been carried out."""
+
+
+class DeliveryExpired(DeadlineExceeded, retriable=True):
+    """The delivery has ended for lack of time. The record is definitely not stored."""
 
 
 class DeliveryUnknown(DeadlineExceeded, retriable=False):

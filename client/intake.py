@@ -25,6 +25,7 @@ from ringlog.client.engine import Driver, monotonic_ms
 from ringlog.client.errors import (
     ClientClosed,
     DeadlineExceeded,
+    DiskFull,
     InvalidArgument,
     NoBrokerReachable,
     RecordTooLarge,
@@ -72,7 +73,10 @@ class Outlook:
             self.agent.unanswered(answer.error, monotonic_ms())
         found = answer.expect(MetadataResponse).topics[0]
         if found.error is not None:
-            raise error_from(found.error)
+            error = error_from(found.error)
+            if isinstance(error, DiskFull):
+                self.agent.unanswered(error, monotonic_ms())
+            raise error
         with_leader = [row.partition for row in found.partitions if row.leader >= 0]
         count = len(found.partitions)
         self.agent.changed.add(name)  # a later answer may have been taken in already

@@ -41,7 +41,12 @@ from ringlog.client.producer_effects import (
     WantProducerId,
     Withdraw,
 )
-from ringlog.client.producer_health import FAILURE_COUNTS_MS, health_after, producer_health
+from ringlog.client.producer_health import (
+    FAILURE_COUNTS_MS,
+    health_after,
+    producer_health,
+    state_of,
+)
 from ringlog.client.requests import ANY_BROKER, Answer, AtBroker, Request
 from ringlog.client.retry import Backoff
 
@@ -134,8 +139,8 @@ class ProducerAgent:
         return producer_health(batches, self._core.lanes, metadata, now_ms, otherwise)
 
     def unanswered(self, error: RinglogError, now_ms: int) -> None:
-        """No broker told of a topic, so that a record could not even be taken."""
-        self._keep_failure(Health("waiting", now_ms, error.cause, error.hint), now_ms)
+        """No broker told of a topic, or had room to make it: a record could not even be taken."""
+        self._keep_failure(Health(state_of(error), now_ms, error.cause, error.hint), now_ms)
 
     # -- the IO thread ----------------------------------------------------------------------
 

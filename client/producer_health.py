@@ -9,6 +9,8 @@ Invariants:
         none under way when asked. Not so where the records were at fault: others may get through.
     PH3 After a minute without another failure that is no news any more: where traffic is kept away
         by it, nothing could get through and end it.
+    PH4 A full disk is `stuck`, though records are sent again: somebody has to make room. It is said
+        before whatever only waits.
 """
 
 from collections.abc import Iterable, Mapping
@@ -17,6 +19,7 @@ from ringlog.client.batch import Batch
 from ringlog.client.errors import (
     BatchTooLarge,
     DeadlineExceeded,
+    DiskFull,
     InvalidTimestamp,
     LeaderNotAvailable,
     RecordTooLarge,
@@ -41,7 +44,7 @@ def producer_health(
     now_ms: int,
     otherwise: Health,
 ) -> Health:
-    """Judge what is under way, oldest first. Times are of the monotonic clock.
+    """Judge what is under way: the worst, then the oldest. Times are of the monotonic clock.
 
     Args:
         batches: those that have not ended.
@@ -50,12 +53,19 @@ def producer_health(
         now_ms: the time.
         otherwise: what is said when all of them get on.
     """
+    found: dict[Lane, Health] = {}
     for batch in batches:
         lane = lanes.get((batch.topic, batch.partition))
-        trouble = None if lane is None else _trouble(batch, lane, metadata, now_ms)
-        if trouble is not None:
-            return _health("waiting", batch, trouble)
-    return otherwise
+        if lane is None or lane in found:
+            continue
+        if (trouble := _trouble(batch, lane, metadata, now_ms)) is not None:
+            found[lane] = _health(state_of(trouble), batch, trouble)
+    return min(found.values(), key=lambda one: one.state != "stuck", default=otherwise)
+
+
+def state_of(trouble: RinglogError) -> str:
+    """What it means that records are held up by something that is tried again (PH4)."""
+    return "stuck" if isinstance(trouble, DiskFull) else "waiting"
 
 
 def health_after(
@@ -65,7 +75,8 @@ def health_after(
     if isinstance(error, _OF_THE_RECORDS):
         return None
     if isinstance(error, DeadlineExceeded):
-        return _health("waiting", batch, _trouble(batch, lane, metadata, now_ms) or error)
+        trouble = _trouble(batch, lane, metadata, now_ms) or error
+        return _health(state_of(trouble), batch, trouble)
     return _health("waiting" if error.retriable else "stuck", batch, error)
 
 

@@ -7,6 +7,7 @@ Invariants:
     POU1 Whatever a batch that may be stored ends badly for, it ends as DeliveryUnknown.
     POU2 With `acks=0` nothing is stored twice: without a sequence only what was refused goes again.
     POU3 A record that a broker refuses fails alone, unless an earlier attempt may be stored whole.
+    POU4 A batch that is not stored and ends for lack of time ends as DeliveryExpired.
 """
 
 import random
@@ -14,10 +15,11 @@ from collections.abc import Iterable
 
 from ringlog.client import leader_watch
 from ringlog.client.batch import Batch
-from ringlog.client.delivery_errors import outcome_unknown, too_late
+from ringlog.client.delivery_errors import expired, outcome_unknown, too_late
 from ringlog.client.errors import (
     BatchTooLarge,
     BrokerError,
+    DeadlineExceeded,
     InternalError,
     OutOfOrderSequence,
     ProducerFenced,
@@ -221,6 +223,8 @@ class Outcomes:
             lane.queue.remove(batch)
         if batch.may_be_stored:
             error = outcome_unknown(error)
+        elif isinstance(error, DeadlineExceeded):
+            error = expired(error)
         self._ended(batch, -1, error)
         self._look[lane] = None
 

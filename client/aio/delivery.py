@@ -49,10 +49,10 @@ class AsyncDelivery(msgspec.Struct, gc=False, eq=False):
         """Wait for the end, as `await` does, for `timeout` seconds at most.
 
         Raises:
-            DeadlineExceeded: not ended in that time; it goes on and may end later. But from one
-                that is `done()` before the call: `delivery_timeout_ms` is over, and the record is
-                definitely not stored.
-            DeliveryUnknown: no answer came; the record may be stored.
+            DeliveryExpired: it has ended, for lack of time; the record is definitely not stored.
+            DeliveryUnknown: it has ended, and no answer came; the record may be stored.
+            DeadlineExceeded: only this wait is over; it goes on, and the record may yet be stored.
+                Catch the two above first: they are its subclasses. `exception` raises this alone.
             RinglogError: any other: the record is definitely not stored.
         """
         if not await ended(self.batch, optional_timeout(timeout)):

@@ -276,7 +276,9 @@ class AsyncBatchProducer:
         """Whether records get through, since when not, why, and what to do. Never waits.
 
         After a delivery that failed it says so until another one gets through, or for a minute.
-        Whatever is tried again is `waiting`, also a full disk: alert on its `since_ms`, too.
+        A broker that has no room is `stuck`, though records are sent again and go through once it
+        has. Whatever else is tried again is `waiting`, also a broker that is away: alert on its
+        `since_ms`, too.
         """
         return self._intake.outlook.health()
 

@@ -170,10 +170,10 @@ class AsyncWorkers:
             # The loop is gone: there is nothing to wait by.
             raise
         except BaseException as error:
-            self._judge.nack(record, reason=reason_of(error))
+            counts = self._judge.nack(record, reason=reason_of(error))
             if not isinstance(error, Exception):
                 raise
-            self._crew.tell(record, error, monotonic_ms())
+            self._crew.tell(record, error, monotonic_ms(), counts=counts)
         else:
             ack_if_run(self._judge, record, done)
 

@@ -19,7 +19,7 @@ from typing import Protocol
 
 from ringlog.client.ahead import Ahead, Turn
 from ringlog.client.group.core import GroupCore
-from ringlog.client.group.hanging import Limits, hanging, limits_of
+from ringlog.client.group.hanging import MAX_ATTEMPTS, Limits, hanging, limits_of
 from ringlog.client.group_messages import REJECT, Hanging, PartitionSet
 from ringlog.client.pace import Pace
 from ringlog.client.record import Record
@@ -109,15 +109,22 @@ class Crew:
         behind = self._ahead.drop({TopicPartition(record.topic, record.partition)})
         self._core.give_back([record, *behind])
 
-    def tell(self, record: Record, error: BaseException, now_ms: int) -> None:
-        """A handler has raised: only the log gets the traceback. Called without the lock."""
+    def tell(self, record: Record, error: BaseException, now_ms: int, *, counts: bool) -> None:
+        """A handler has raised: only the log gets the traceback. Called without the lock.
+
+        `counts`: the nack was taken; the record had no other verdict, and was still this member's.
+        """
         with self.changed:
-            times = self._told.count((record.topic, type(error)), now_ms)
+            settings = self._core.member.in_force
+            is_last = record.attempt >= (settings.max_attempts or MAX_ATTEMPTS)
+            is_parked = counts and is_last and settings.dead_letter_topic != ""
+            times = self._told.count((record.topic, type(error), is_parked), now_ms)
         if times:
             others = f" (and for {times - 1} more records before)" if times > 1 else ""
-            text = "%s-%d: the handler raised at offset %d, attempt %d%s"
+            fate = ", the last: it goes to the dead-letter topic" if is_parked else ""
+            text = "%s-%d: the handler raised at offset %d, attempt %d%s%s"
             place = record.topic, record.partition, record.offset
-            log.warning(text, *place, record.attempt, others, exc_info=error)
+            log.warning(text, *place, record.attempt, fate, others, exc_info=error)
 
     def look(self, now_ms: int) -> int:
         """Go round handlers that do not end; returns when to look again."""

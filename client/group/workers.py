@@ -149,10 +149,10 @@ class Workers:
         try:
             done = self._handler(record)
         except BaseException as error:
-            self._judge.nack(record, reason=reason_of(error))
+            counts = self._judge.nack(record, reason=reason_of(error))
             if not isinstance(error, Exception):
                 raise
-            self._crew.tell(record, error, monotonic_ms())
+            self._crew.tell(record, error, monotonic_ms(), counts=counts)
         else:
             ack_if_run(self._judge, record, done)
 

@@ -11,7 +11,7 @@ import random
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from ringlog.client.errors import DeadlineExceeded
+from ringlog.client.errors import DeliveryExpired
 from ringlog.client.producer_config import Acks
 from tests.property.replicated_partition import Log, World, check
 
@@ -138,6 +138,6 @@ def test_a_definite_failure_needs_a_refusal_of_each_attempt() -> None:
             world.arrive(1)
         world.now_ms += 100
         world.settle()
-    assert type(batch.error) is DeadlineExceeded
+    assert type(batch.error) is DeliveryExpired
     world.finish()
     check(world)

@@ -16,6 +16,7 @@ from ringlog.client.errors import (
     BufferFull,
     ClientClosed,
     DeadlineExceeded,
+    DiskFull,
     InvalidArgument,
     NoBrokerReachable,
     RecordTooLarge,
@@ -179,6 +180,14 @@ def test_a_producer_whose_first_record_no_broker_answers_says_so() -> None:
             intake.outlook.learned("t", Answer(error=nobody))
     found = intake.outlook.health()
     assert (found.state, found.why, found.hint) == ("waiting", nobody.cause, "start it")
+
+
+def test_a_producer_for_whose_topic_there_is_no_room_is_stuck() -> None:
+    intake = intake_of()
+    refused = TopicMetadata("t", b"", [], DiskFull("no room").info())
+    with pytest.raises(DiskFull):
+        intake.outlook.learned("t", Answer(MetadataResponse("c", 1, [], [refused])))
+    assert intake.outlook.health().state == "stuck"
 
 
 @pytest.mark.parametrize("kind", ["headers", "timestamp_ms"])

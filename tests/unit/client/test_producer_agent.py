@@ -16,7 +16,9 @@ from ringlog.client.errors import (
     BrokerError,
     ClientClosed,
     DeadlineExceeded,
+    DeliveryExpired,
     DeliveryUnknown,
+    DiskFull,
     InvalidTimestamp,
     PartitionDamaged,
     UnknownTopic,
@@ -218,7 +220,7 @@ def test_behind_a_proxy_that_takes_all_a_slow_link_is_still_seen_to_be_outrun() 
     assert isinstance(sent[0].exception(timeout=0), DeliveryUnknown)
     for old in sent[1:]:
         assert "than the link carries" in str(old.exception(timeout=0))
-        assert isinstance(old.exception(timeout=0), DeadlineExceeded), "it has never left"
+        assert isinstance(old.exception(timeout=0), DeliveryExpired), "it has never left"
     assert young.batch.outstanding
 
 
@@ -290,6 +292,23 @@ def test_only_what_may_hit_others_too_is_held_against_the_producer(
     world.reply(world.produced(), ProduceResponse([ProduceResult(-1, 0, error.info())]))
     assert delivery.done()
     assert health(world).state == state
+
+
+def test_a_full_disk_is_stuck_also_behind_the_delivery_that_has_expired_of_it() -> None:
+    world = World(delivery_timeout_ms=3_000)
+    delivery = world.send()
+    world.give_id()
+    full = ProduceResponse([ProduceResult(-1, 0, DiskFull("no room", hint="make some").info())])
+    world.reply(world.produced(), full)
+    with pytest.raises(DeadlineExceeded) as waited:
+        delivery.result(0)
+    assert type(waited.value) is DeadlineExceeded, "only the wait is over"
+    world.now_ms += 3_000
+    world.act()
+    with pytest.raises(DeliveryExpired, match="no room"):
+        delivery.result(0)
+    found = health(world)
+    assert (found.state, found.why, found.hint) == ("stuck", "t-0: no room", "make some")
 
 
 def serve(world: World, *, dead: str = "") -> None:

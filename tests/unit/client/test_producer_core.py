@@ -7,7 +7,7 @@ from ringlog.client.errors import (
     BatchTooLarge,
     Busy,
     ClientClosed,
-    DeadlineExceeded,
+    DeliveryExpired,
     DeliveryUnknown,
     InternalError,
     NotLeader,
@@ -49,7 +49,7 @@ def test_an_id_that_does_not_come_is_asked_for_again() -> None:
     assert world.wants_id == 2
     world.wait(10_000)
     error = world.error_of(batch)
-    assert type(error) is DeadlineExceeded
+    assert type(error) is DeliveryExpired
     assert "closed" in error.cause
 
 
@@ -280,7 +280,7 @@ def test_a_deadline_before_anything_was_sent_is_a_clean_failure() -> None:
     world.wait(9_999)
     world.wait(1)
     error = world.error_of(batch)
-    assert type(error) is DeadlineExceeded
+    assert type(error) is DeliveryExpired
     assert "definitely not stored" in error.hint
     assert "has no leader" in error.cause
     assert list(batch.slots) == []
@@ -308,7 +308,7 @@ def test_a_deadline_behind_clean_refusals_is_a_clean_failure() -> None:
             world.answer(world.take(), Busy("no room"))
         world.wait(100)
     error = world.error_of(batch)
-    assert type(error) is DeadlineExceeded
+    assert type(error) is DeliveryExpired
     assert "no room" in error.cause
 
 
@@ -320,7 +320,7 @@ def test_a_deadline_while_the_request_still_waits_to_leave_is_a_clean_failure() 
     assert batch.carrier is not None
     batch.carrier.sent = False
     world.wait(10_000)
-    assert type(world.error_of(batch)) is DeadlineExceeded
+    assert type(world.error_of(batch)) is DeliveryExpired
     world.fail(produce, LOST, sent=False)
 
 

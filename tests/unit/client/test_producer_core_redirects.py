@@ -4,6 +4,7 @@ from ringlog.client.batch import Batch
 from ringlog.client.errors import (
     Busy,
     DeadlineExceeded,
+    DeliveryExpired,
     DeliveryUnknown,
     LeaderNotAvailable,
     NoBrokerReachable,
@@ -317,7 +318,7 @@ def test_what_was_refused_in_every_attempt_is_definitely_not_stored() -> None:
             world.answer(produce, LeaderNotAvailable("an election is under way"))
         world.sent.clear()
         world.wait(200)
-    assert type(world.error_of(batch)) is DeadlineExceeded
+    assert type(world.error_of(batch)) is DeliveryExpired
 
 
 def test_with_acks_1_a_new_leader_may_not_know_the_producer() -> None:

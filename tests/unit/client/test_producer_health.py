@@ -4,7 +4,7 @@ import pytest
 
 from ringlog.client.batch import Batch
 from ringlog.client.delivery_errors import too_late
-from ringlog.client.errors import Busy, NoBrokerReachable
+from ringlog.client.errors import Busy, DiskFull, NoBrokerReachable
 from ringlog.client.health import Health
 from ringlog.client.lane import Lane
 from ringlog.client.producer_health import producer_health
@@ -96,3 +96,26 @@ def test_nobody_gives_a_producer_id() -> None:
     found = judge(world)
     assert found.why == f"t-0: nothing could be sent for {PATIENCE_MS} ms"
     assert "producer id" in found.hint
+
+
+def test_a_full_disk_is_stuck_before_older_trouble_and_until_there_is_room() -> None:
+    world = World()
+    world.proven()
+    world.open()
+    world.answer(world.take(), Busy("in a moment"))
+    assert judge(world).state == "waiting"
+    world.open(partition=1)
+    world.answer(world.take(), DiskFull("no room", hint="make some"))
+    assert judge(world) == Health("stuck", world.now_ms, "t-1: no room", "make some")
+    world.wait(1_000)
+    for sent in list(world.sent):
+        world.answer(sent, *[1] * len(sent.batches))
+    assert judge(world).state == "ok"
+
+
+def test_so_is_one_that_keeps_a_partition_from_being_led() -> None:
+    world = World()
+    world.proven()
+    world.lead(-1, 1, because=DiskFull("no room"))
+    world.open()
+    assert judge(world).state == "stuck"

@@ -8,7 +8,7 @@ from ringlog.client.errors import (
     BrokerStopping,
     Busy,
     ClientClosed,
-    DeadlineExceeded,
+    DeliveryExpired,
     DeliveryUnknown,
     InvalidTimestamp,
     OutOfOrderSequence,
@@ -128,7 +128,7 @@ def test_what_passes_is_waited_for_and_named() -> None:
     assert not batch.done
     world.wait(10_000)
     error = world.error_of(batch)
-    assert type(error) is DeadlineExceeded
+    assert type(error) is DeliveryExpired
     assert "moving" in error.cause
 
 

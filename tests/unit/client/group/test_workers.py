@@ -10,6 +10,7 @@ import pytest
 from ringlog.client.errors import InvalidArgument, RinglogError
 from ringlog.client.group.crew import Crew
 from ringlog.client.group.workers import Workers
+from ringlog.client.group_messages import GroupSettings
 from ringlog.client.monitor import Monitor
 from ringlog.client.record import Record
 from tests.unit.client.group.crew_world import Ready, record
@@ -20,6 +21,7 @@ FAR_S = 20
 class Judge:
     def __init__(self) -> None:
         self.said: list[tuple[str, int, object]] = []
+        self.counts = True
 
     def ack(self, record: Record) -> bool:
         self.said.append(("ack", record.offset, None))
@@ -27,7 +29,7 @@ class Judge:
 
     def nack(self, record: Record, delay_ms: int | None = None, reason: str = "") -> bool:
         self.said.append(("nack", record.offset, reason))
-        return True
+        return self.counts
 
 
 def handle_all(
@@ -56,6 +58,21 @@ def test_what_handlers_raise_is_logged_with_its_traceback_but_not_each_time(
     handle_all(Ready(*map(record, range(20))), Judge(), lambda one: one.offset / 0)
     assert caplog.text.count("one.offset / 0") == 5
     assert "t-0: the handler raised at offset 0, attempt 1" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("topic", "counts", "is_said"),
+    [("auto", True, True), ("", True, False), ("auto", False, False)],
+)
+def test_the_last_attempt_is_logged_as_that_however_many_came_before(
+    caplog: pytest.LogCaptureFixture, topic: str, *, counts: bool, is_said: bool
+) -> None:
+    ready, judge = Ready(*map(record, range(9)), record(9, attempt=2)), Judge()
+    ready.core.member.in_force = GroupSettings(max_attempts=2, dead_letter_topic=topic)
+    judge.counts = counts
+    handle_all(ready, judge, lambda one: one.offset / 0)
+    assert caplog.text.count("the last") == is_said
+    assert ("9, attempt 2, the last: it goes to the dead-letter topic" in caplog.text) == is_said
 
 
 def test_a_coroutine_that_nobody_awaits_is_no_handled_record() -> None:
