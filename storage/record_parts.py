@@ -202,14 +202,17 @@ def encode_parts(
 
 
 def _encode_headers(headers: Sequence[Header]) -> bytes:
-    parts = [encode_varint(len(headers))]
+    # No list of parts: to join millions takes a large part of a second, and no other thread runs.
+    data = bytearray(encode_varint(len(headers)))
     for name, content in headers:
         raw_name = name.encode()
         size = len(raw_name)
-        parts += (VARINTS[size] if size < _TABLE_SIZE else encode_varint(size), raw_name)
+        data += VARINTS[size] if size < _TABLE_SIZE else encode_varint(size)
+        data += raw_name
         if content is None:
-            parts.append(_NULL)
+            data += _NULL
         else:
             size = len(content)
-            parts += (VARINTS[size] if size < _TABLE_SIZE else encode_varint(size), content)
-    return b"".join(parts)
+            data += VARINTS[size] if size < _TABLE_SIZE else encode_varint(size)
+            data += content
+    return bytes(data)

@@ -9,6 +9,7 @@ Invariants:
 
 from collections.abc import Iterable, Mapping, Sequence
 
+from ringlog.broker.bulk_work import TopicTurns
 from ringlog.broker.context import Context
 from ringlog.broker.groups.assignors import PartitionKey, TopicShape
 from ringlog.broker.groups.coordinator import GroupCoordinator
@@ -47,6 +48,8 @@ class GroupOffice:
         self._ends_handler = EndsHandler(
             context.shell, partitions, max_waiting=context.config.max_waiting_fetches
         )
+        # As for one thread, whatever there are: the others stay free for the disk.
+        self._turns = TopicTurns(context.shell, threads=1)
         self._seen: RegistryState | None = None
         self._topics: Mapping[str, TopicShape] = {}
         self._announced: Mapping[str, TopicShape] = {}
@@ -80,7 +83,7 @@ class GroupOffice:
             context.shell,
             book=self,
             ends=self._ends,
-            parker=Parker(context.shell, context.courier, context.rng),
+            parker=Parker(context.shell, context.courier, self._turns, context.rng),
             rng=context.rng,
             broker_id=context.broker_id,
         )

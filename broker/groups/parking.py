@@ -19,6 +19,7 @@ Invariants:
         made or grown by the controller before the copy: the first dead letter makes it.
     PK6 A record of a later epoch than its ledger is not the one that failed, and is not copied: it
         has taken the offset of one that the log has lost.
+    PK7 Batches are opened and copies made on a worker: a client decides how long that takes.
 
 Source: KIP-1191 (dead letters of share groups) for the idea of the broker as the writer.
 """
@@ -26,7 +27,7 @@ Source: KIP-1191 (dead letters of share groups) for the idea of the broker as th
 import random
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, TypeVar, cast
 
 from ringlog.broker.groups.courier import Courier
 from ringlog.broker.shell import Timer
@@ -52,7 +53,7 @@ from ringlog.client.messages import (
     ProduceResponse,
 )
 from ringlog.client.requests import AT_CONTROLLER, Answer, AtLeader, Route
-from ringlog.storage.errors import CodecMissing, CorruptBatch
+from ringlog.storage.errors import StorageError
 from ringlog.storage.record_batch import read_header
 from ringlog.storage.record_codec import Record, decode_records, encode_batch
 from ringlog.storage.types import NO_TIMESTAMP, Buffer
@@ -65,6 +66,8 @@ FIRST_PAUSE_MS = 100
 LONGEST_PAUSE_MS = 5_000
 COUNTER_BITS = 20
 RANDOM_BITS = 43
+
+T = TypeVar("T")
 
 
 class Numbers(NamedTuple):
@@ -133,12 +136,22 @@ class Clock(Protocol):
         """Call back then."""
 
 
+class Turns(Protocol):
+    """What of `broker.bulk_work.TopicTurns` is needed."""
+
+    def run(
+        self, topic: str, fn: Callable[[], T], on_done: Callable[[T | None, Exception | None], None]
+    ) -> None:
+        """Call `fn` on a worker, then `on_done`."""
+
+
 class Parker:
     """See the module. One per coordinator, for the time it coordinates."""
 
-    def __init__(self, clock: Clock, courier: Courier, rng: random.Random) -> None:
+    def __init__(self, clock: Clock, courier: Courier, turns: Turns, rng: random.Random) -> None:
         self.clock = clock
         self.courier = courier
+        self.turns = turns
         self.is_dropped = False
         self._rng = rng
         self._copiers: dict[tuple[str, bytes, int], _Copier] = {}
@@ -256,16 +269,18 @@ class _Copier:
             if result.error is not None and letter.offset >= result.log_start:
                 raise error_from(result.error)
             frame = answer.frames[result.frame] if result.frame >= 0 else b""
-            record = _record_of(letter, frame)
+            _refuse_another(letter, frame)
         except RinglogError as error:
             self._unread(letter, error)
             return
-        except (CorruptBatch, CodecMissing) as error:
-            self._failed(
-                letter, RinglogError(f"the record cannot be read: {error}", hint=error.hint)
-            )
+        except StorageError as error:
+            self._failed(letter, _cannot_be("read", error))
             return
-        if record is None and letter.offset < result.log_start:
+        find = partial(_record_at, letter.offset, frame)
+        self._work(letter, "read", find, partial(self._on_found, letter, result.log_start))
+
+    def _on_found(self, letter: Letter, log_start: int, record: Record | None) -> None:
+        if record is None and letter.offset < log_start:
             if letter.numbers is not None:
                 self._take_new_producer()
             self._settle(partial(self._owner.gone, letter, letter.offset + 1))
@@ -306,7 +321,10 @@ class _Copier:
     def _write(self, letter: Letter, record: Record, numbers: Numbers) -> None:
         now_ms = NO_TIMESTAMP if self._is_timeless else self._parker.clock.now_ms()
         compression = "lz4" if self._is_packed else None
-        batch = copy_of(record, letter, numbers, now_ms, compression)
+        make = partial(copy_of, record, letter, numbers, now_ms, compression)
+        self._work(letter, "copied", make, partial(self._send, letter, record))
+
+    def _send(self, letter: Letter, record: Record, batch: bytes) -> None:
         target = ProducePartition(letter.dead_letter_topic, b"", letter.partition)
         self._ask(
             AtLeader(letter.dead_letter_topic, letter.partition),
@@ -370,6 +388,21 @@ class _Copier:
         if is_news:
             self._owner.troubled(self._key[0])
 
+    def _work(
+        self, letter: Letter, what: str, fn: Callable[[], T], then: Callable[[T], None]
+    ) -> None:
+        """Go on with what a worker makes of `fn` (PK7)."""
+
+        def done(result: T | None, error: Exception | None) -> None:
+            if self._is_stopped:
+                return
+            if error is None:
+                then(cast("T", result))
+            else:
+                self._failed(letter, _cannot_be(what, error))
+
+        self._parker.turns.run(letter.topic, fn, done)
+
     def _ask(
         self,
         route: Route,
@@ -400,17 +433,24 @@ def _silence(route: Route) -> RinglogError:
     )
 
 
-def _record_of(letter: Letter, frame: Buffer) -> Record | None:
-    """Its record in the first batch of an answer. Raises RinglogError: another is there (PK6)."""
-    if len(frame) == 0:
-        return None
-    offset = letter.offset
-    if NO_EPOCH < letter.log_epoch < read_header(frame).leader_epoch:
+def _cannot_be(what: str, error: Exception) -> RinglogError:
+    hint = error.hint if isinstance(error, StorageError) else ""
+    return RinglogError(f"the record cannot be {what}: {error}", hint=hint)
+
+
+def _refuse_another(letter: Letter, frame: Buffer) -> None:
+    """Raise RinglogError if another record has taken the offset (PK6)."""
+    if len(frame) and NO_EPOCH < letter.log_epoch < read_header(frame).leader_epoch:
         raise RinglogError(
-            f"the log has lost the record at offset {offset}",
+            f"the log has lost the record at offset {letter.offset}",
             hint="the group goes back by itself once the leader says where its log parts",
         )
-    return next((one for one in decode_records(frame) if one.offset == offset), None)
+
+
+def _record_at(offset: int, frame: Buffer) -> Record | None:
+    """Of the first batch of an answer."""
+    records = decode_records(frame, from_offset=offset) if len(frame) else []
+    return records[0] if records and records[0].offset == offset else None
 
 
 def copy_of(

@@ -2,9 +2,11 @@
 
 import random
 from collections.abc import Callable, Sequence
+from typing import Any
 
 import pytest
 
+from ringlog.broker.groups import parking
 from ringlog.broker.groups.courier import OnAnswer
 from ringlog.broker.groups.parking import (
     FIRST_PAUSE_MS,
@@ -31,6 +33,7 @@ from ringlog.client.errors import (
     UnknownTopic,
 )
 from ringlog.client.requests import Answer, Route
+from ringlog.storage.errors import StorageError
 from ringlog.storage.record_batch import read_header
 from ringlog.storage.record_codec import Record, decode_records, encode_batch
 from ringlog.storage.types import Buffer, Offset
@@ -53,7 +56,22 @@ class World:
         self.refreshed: list[list[str]] = []
         self.asked: list[tuple[m.Message, Sequence[Buffer], OnAnswer]] = []
         self.numbering: list[Callable[[RinglogError | None], None]] = []
-        self.parker = Parker(self, self, random.Random(1))
+        self.begin: Callable[[Callable[[], None]], None] = lambda job: job()
+        self.parker = Parker(self, self, self, random.Random(1))
+
+    def run(
+        self, topic: str, fn: Callable[[], Any], on_done: Callable[[Any, Exception | None], None]
+    ) -> None:
+        def job() -> None:
+            try:
+                result = fn()
+            except StorageError as error:
+                on_done(None, error)
+            else:
+                on_done(result, None)
+
+        del topic
+        self.begin(job)
 
     def now_ms(self) -> int:
         return 1_700_000_000_000
@@ -421,3 +439,36 @@ def test_a_copy_whose_number_was_not_stored_is_begun_again() -> None:
     world.numbered()
     world.write()
     assert world.log == ["number 7", "number 7", "parked 7"]
+
+
+@pytest.mark.parametrize("jobs_before_the_drop", [0, 1, 2])
+def test_records_are_read_and_copied_by_workers_which_a_drop_overtakes(
+    monkeypatch: pytest.MonkeyPatch, jobs_before_the_drop: int
+) -> None:
+    world = World(7)
+    jobs: list[Callable[[], None]] = []
+    world.begin = jobs.append
+    world.look()
+    steps: list[Callable[[], None]] = [world.read, world.numbered]
+    for done, step in enumerate(steps):
+        with monkeypatch.context() as on_the_reactor:
+            on_the_reactor.delattr(parking, "decode_records")
+            on_the_reactor.delattr(parking, "encode_batch")
+            step()
+        if done == jobs_before_the_drop:
+            world.parker.drop()
+        jobs.pop()()
+        if world.parker.is_dropped:
+            assert (world.numbering, world.asked) == ([], [])
+            return
+    world.write()
+    assert world.log == ["number 7", "parked 7"]
+
+
+def test_a_record_with_no_room_for_more_headers_is_trouble(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("ringlog.storage.record_codec.MAX_HEADER_COUNT", 9)
+    world = World(7)
+    world.look()
+    world.read()
+    world.numbered()
+    assert "cannot be copied: over 9 headers" in str(world.parker.trouble("g", UUID, 0))
