@@ -42,7 +42,12 @@ from ringlog.client.producer_config import ProducerConfig
 from ringlog.client.requests import Answer
 from ringlog.client.serializers import HeadersLike, Serializer, to_bytes, to_headers
 from ringlog.storage.record_batch import HEADER_SIZE
-from ringlog.storage.record_codec import MAX_TIMESTAMP, record_size_bound
+from ringlog.storage.record_codec import (
+    MAX_HEADER_COUNT,
+    MAX_TIMESTAMP,
+    record_size,
+    record_size_bound,
+)
 from ringlog.storage.types import NO_TIMESTAMP
 
 
@@ -188,7 +193,7 @@ class Intake:
 
     def place(self, topic: Topic, record: Record, partition: int | None) -> int:
         """The partition a record goes to, ANY_PARTITION without key and partition."""
-        self._check_limit(topic.name, record.wire_bytes)
+        self._check_limit(topic.name, record)
         if partition is not None:
             number = as_int(partition)
             if isinstance(number, bool) or not isinstance(number, int):
@@ -208,7 +213,7 @@ class Intake:
     def known(self, name: str, record: Record, partition: int | None) -> Topic | None:
         """A topic; None when a broker is to be asked, also for its partitions or limit by now."""
         agent = self.agent
-        if not agent.is_connected and record.wire_bytes + HEADER_SIZE > agent.max_message_bytes:
+        if not agent.is_connected and _size_above(agent.max_message_bytes, record):
             return None
         topic = self.topics.get(name)
         number = as_int(partition)
@@ -218,22 +223,36 @@ class Intake:
 
     def _refuse_for_memory(self, topic: str, record: Record) -> NoReturn:
         if self.agent.is_connected:
-            self._check_limit(topic, record.wire_bytes)  # more memory would not help then
+            self._check_limit(topic, record)  # more memory would not help then
         raise RecordTooLarge(
-            f"the record takes {record.size_bytes} bytes, buffer_memory is "
+            f"the record takes {record.size_bytes} bytes in memory, buffer_memory is "
             f"{self._config.buffer_memory}",
             hint="raise buffer_memory",
         )
 
-    def _check_limit(self, topic: str, size_bytes: int) -> None:
+    def _check_limit(self, topic: str, record: Record) -> None:
+        if len(record.headers) > MAX_HEADER_COUNT:
+            raise RecordTooLarge(
+                f"the record has {len(record.headers)} headers, a batch holds {MAX_HEADER_COUNT}",
+                hint="put them into the value",
+            )
         limit_bytes = self.agent.max_message_bytes
-        if size_bytes + HEADER_SIZE > limit_bytes > 0:
+        if limit_bytes > 0 and (size_bytes := _size_above(limit_bytes, record)):
             raise RecordTooLarge(
                 f"the record takes {size_bytes} bytes uncompressed, brokers take at most "
                 f"{limit_bytes - HEADER_SIZE}, and topic {topic!r} perhaps less",
                 hint="raise max.message.bytes of the topic and max_message_bytes of the brokers, "
                 "or store the value elsewhere and send a reference",
             )
+
+
+def _size_above(limit_bytes: int, record: Record) -> int:
+    """Its true size if a batch of it alone exceeds the limit, else 0."""
+    room_bytes = limit_bytes - HEADER_SIZE
+    if record.wire_bytes <= room_bytes:
+        return 0
+    size_bytes = record_size(record.value, record.key, record.headers)
+    return size_bytes if size_bytes > room_bytes else 0
 
 
 def closed_error() -> ClientClosed:

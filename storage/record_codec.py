@@ -121,6 +121,11 @@ def record_size_bound(
     return size + (1 if size < 64 else 2 if size < 8192 else 5)
 
 
+def record_size(value: bytes | None, key: bytes | None, headers: Sequence[Header]) -> int:
+    """Bytes of a record that is alone in an uncompressed batch. Slower than the bound."""
+    return sum(map(len, encode_parts([value], [key], [headers], None, None)))
+
+
 def encode_batch(  # noqa: PLR0913  # one argument per field of the format
     values: Sequence[bytes | None],
     *,

@@ -32,6 +32,8 @@ from ringlog.client.messages import (
 from ringlog.client.producer_config import ProducerConfig
 from ringlog.client.requests import Answer
 from ringlog.client.serializers import Serializer
+from ringlog.storage.record_batch import HEADER_SIZE
+from ringlog.storage.record_codec import encode_batch
 
 
 def intake_of(serializer: Serializer | None = None, **settings: int) -> Intake:
@@ -66,7 +68,30 @@ def test_a_record_that_no_batch_can_hold_is_refused() -> None:
         intake.take("t", b"x" * (2 << 20), None, None, None, None)
     intake.agent.max_message_bytes = 500
     with pytest.raises(RecordTooLarge, match=r"max\.message\.bytes"):
-        intake.place(Topic("t", 1, [0]), record_of(None, 600), None)
+        intake.place(Topic("t", 1, [0]), Record(b"x" * 600, None, (), 0, 620), None)
+
+
+@pytest.mark.parametrize("given", [{"value": b"x" * 9_000}, {"headers": [("ä", None)] * 3_000}])
+def test_a_record_is_judged_and_named_by_its_true_size(given: dict[str, Any]) -> None:
+    intake, topic = intake_of(), Topic("t", 1, [0])
+    intake.topics["t"] = topic
+    record = take(intake, given)
+    assert isinstance(record, Record)
+    size_bytes = len(encode_batch([record.value], headers=[record.headers], timestamps=5_000))
+    intake.agent.max_message_bytes = size_bytes
+    assert intake.known("t", record, 0) is topic
+    assert intake.place(topic, record, 0) == 0
+    intake.agent.max_message_bytes -= 1
+    with pytest.raises(RecordTooLarge, match=f"takes {size_bytes - HEADER_SIZE} bytes"):
+        intake.place(topic, record, 0)
+
+
+def test_more_headers_than_a_batch_holds_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("ringlog.client.intake.MAX_HEADER_COUNT", 2)
+    intake, topic = intake_of(), Topic("t", 1, [0])
+    assert intake.place(topic, Record(b"", None, (("", None),) * 2, 0, 50), 0) == 0
+    with pytest.raises(RecordTooLarge, match="has 3 headers"):
+        intake.place(topic, Record(b"", None, (("", None),) * 3, 0, 50), 0)
 
 
 def test_the_partition_is_the_one_named_or_that_of_the_key() -> None:
