@@ -75,7 +75,9 @@ class Commits:
             for row in request.partitions
             if self._is_far(request, row)
         }
-        self._with_ends(reply, asked, partial(self._commit, request, reply))
+        # Of a first offset the refusal is in its row, and a redrive does not ask again.
+        go_on = partial(self._commit, request, reply)
+        self._with_ends(reply, asked, go_on, is_patient=request.only_first)
 
     def reset(self, request: ResetGroupRequest, reply: Reply) -> None:
         """An administrator moves those of a topic; whoever reads it is told."""
@@ -86,7 +88,7 @@ class Commits:
             for row in request.partitions
             if self._is_beyond((request.topic_uuid, row.partition), row.offset)
         }
-        self._with_ends(reply, asked, partial(self._reset, request, reply))
+        self._with_ends(reply, asked, partial(self._reset, request, reply), is_patient=False)
 
     def drop(self, error: BrokerError) -> None:
         """Answer everybody who waits with `error`."""
@@ -95,7 +97,12 @@ class Commits:
             reply.fail(error)
 
     def _with_ends(
-        self, reply: Reply, asked: Mapping[PartitionKey, str], go_on: Callable[[NewEnds], None]
+        self,
+        reply: Reply,
+        asked: Mapping[PartitionKey, str],
+        go_on: Callable[[NewEnds], None],
+        *,
+        is_patient: bool,
     ) -> None:
         """Go on once leaders have told where partitions, named with their topics, end."""
 
@@ -111,7 +118,7 @@ class Commits:
             go_on({})
             return
         self._waiting.add(reply)
-        self._desk.ends.ask_anew(asked, told)
+        self._desk.ends.ask_anew(asked, told, is_patient=is_patient)
 
     def _is_beyond(self, key: PartitionKey, offset: int) -> bool:
         """Whether an offset lies behind all that is known of its partition."""

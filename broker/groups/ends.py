@@ -51,6 +51,9 @@ ASK_TIMEOUT_MS = 3 * WAIT_MS + 5_000
 ANEW_TIMEOUT_MS = 3_000
 """How long somebody waits for the answer to `EndsBook.ask_anew`."""
 
+LEADERLESS_TIMEOUT_MS = 300
+"""The same where nobody leads, for a client that asks again: less than its shortest attempt."""
+
 GLANCE_MS = 1_500
 """How long somebody waits in `EndsBook.when_known`: time for a second and a third question."""
 
@@ -260,8 +263,17 @@ class EndsBook:
         for key, topic in asked.items():
             self.watch(topic, *key, heard)
 
-    def ask_anew(self, asked: Mapping[Key, str], on_ends: Callable[[NewEnds], None]) -> None:
-        """Where partitions, named with their topics, end by now (EN4), watched or not."""
+    def ask_anew(
+        self,
+        asked: Mapping[Key, str],
+        on_ends: Callable[[NewEnds], None],
+        *,
+        is_patient: bool = True,
+    ) -> None:
+        """Where partitions, named with their topics, end by now (EN4), watched or not.
+
+        `is_patient`: whether an election is waited for.
+        """
         ends: dict[Key, NewEnd | ErrorInfo] = {}
 
         def answered(topic: str, keys: list[Key], answer: Answer) -> None:
@@ -289,11 +301,12 @@ class EndsBook:
             questions.setdefault((topic, leader if isinstance(leader, int) else key), []).append(
                 key
             )
-        for (topic, _), keys in questions.items():
+        for (topic, who), keys in questions.items():
+            waits = is_patient or isinstance(who, int)
             self._courier.ask(
                 AtLeader(topic, keys[0][1]),
                 ListOffsetsRequest([ListOffsetsPartition(topic, *key, LATEST) for key in keys]),
-                timeout_ms=ANEW_TIMEOUT_MS,
+                timeout_ms=ANEW_TIMEOUT_MS if waits else LEADERLESS_TIMEOUT_MS,
                 on_done=partial(answered, topic, keys),
             )
 

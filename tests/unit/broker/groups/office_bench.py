@@ -45,6 +45,7 @@ class LoopCourier:
         """What to answer a request with instead of asking."""
         self.refreshed: list[list[str]] = []
         self.asked: list[m.Message] = []
+        self.last_timeout_ms = 0
         self.closed = False
         self.hears_epochs = True
         """False: leaders answer as those of an older version."""
@@ -58,7 +59,8 @@ class LoopCourier:
         timeout_ms: int,
         on_done: OnAnswer,
     ) -> None:
-        del route, timeout_ms
+        del route
+        self.last_timeout_ms = timeout_ms
         bench = self.bench
         assert bench is not None
         self.asked.append(body)

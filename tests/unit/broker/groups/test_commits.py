@@ -8,7 +8,7 @@ import pytest
 from ringlog.broker.groups.commands import Command, OffsetCommitted, PartitionsReleased
 from ringlog.broker.groups.courier import OnAnswer
 from ringlog.broker.groups.desk import Desk
-from ringlog.broker.groups.ends import WAIT_MS
+from ringlog.broker.groups.ends import WAIT_MS, EndsBook
 from ringlog.broker.groups.group_log import GroupLog
 from ringlog.client import group_admin_messages as ga
 from ringlog.client import group_messages as g
@@ -16,6 +16,7 @@ from ringlog.client import messages as m
 from ringlog.client.errors import (
     BrokerStopping,
     Busy,
+    ErrorInfo,
     InvalidRequest,
     NoBrokerReachable,
     NotLeader,
@@ -26,7 +27,7 @@ from ringlog.client.errors import (
     error_from,
 )
 from ringlog.client.replica_messages import WatchEndsRequest
-from ringlog.client.requests import Answer
+from ringlog.client.requests import MIN_ATTEMPT_MS, Answer
 from ringlog.storage.types import Position
 from tests.unit.broker.core_bench import Bench, FakeReply
 from tests.unit.broker.groups.office_bench import (
@@ -174,6 +175,25 @@ def test_a_reset_behind_the_end_is_refused_whoever_asks_and_moves_nothing() -> N
     courier.refuse = lambda _body: None
     move(8, 5)
     assert committed(bench) == {0: 8, 1: 5}
+
+
+def test_that_nobody_leads_is_told_within_the_shortest_attempt_of_who_asks_again(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    bench, courier, user = with_member()
+    ((topic_uuid, _), *_) = user.held
+    body = ga.ResetGroupRequest(GROUP, TOPIC, topic_uuid, [ga.ResetPartition(0, 8)], force=True)
+    courier.refuse = deaf_to(m.ListOffsetsRequest)
+
+    def waited_ms(call: Callable[[], object]) -> int:
+        with pytest.raises(Busy):
+            call()
+        return courier.last_timeout_ms
+
+    calls = (lambda: bench.ask(m.ApiKey.RESET_GROUP, body, m.Done), lambda: commit(user, {0: 8}))
+    assert min(map(waited_ms, calls)) > MIN_ATTEMPT_MS, "a leader may be slow"
+    monkeypatch.setattr(EndsBook, "_finder", lambda _: lambda *_: ErrorInfo(0, "nobody leads"))
+    assert max(map(waited_ms, calls)) < MIN_ATTEMPT_MS
 
 
 def test_damage_is_named_at_once_and_keeps_no_other_offset_from_being_stored() -> None:

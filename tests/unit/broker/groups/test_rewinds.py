@@ -1,6 +1,6 @@
 """Groups go back where a log has lost records, and nowhere else."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -16,7 +16,7 @@ from ringlog.broker.groups.commands import (
 )
 from ringlog.broker.groups.deliveries import ENDS_PATIENCE_MS
 from ringlog.broker.groups.desk import Desk
-from ringlog.broker.groups.ends import GLANCE_MS, EndsBook, NewEnd, NewEnds
+from ringlog.broker.groups.ends import GLANCE_MS, EndsBook, Key, NewEnd, NewEnds
 from ringlog.broker.groups.group_log import GroupLog
 from ringlog.broker.groups.ledger import Ledger
 from ringlog.broker.groups.parking import LONGEST_PAUSE_MS
@@ -304,7 +304,9 @@ def test_an_end_that_was_told_before_a_change_of_leaders_takes_no_ledger_back_to
     lives, courier = Lives(policy="majority"), deaf_to(WatchEndsRequest)
     ask_anew = EndsBook.ask_anew
 
-    def of_the_first_life(book: EndsBook, asked: Any, then: Callable[[NewEnds], None]) -> None:  # noqa: ANN401  passed on
+    def of_the_first_life(
+        book: EndsBook, asked: Mapping[Key, str], then: Callable[[NewEnds], None], **_: bool
+    ) -> None:
         ask_anew(book, asked, lambda _: late.append(lambda: then({(lives.uuid, 0): NewEnd(20, 1)})))
 
     late: list[Callable[[], None]] = []
