@@ -4,10 +4,10 @@ import pytest
 
 from ringlog.storage.errors import DamagedLog
 from ringlog.storage.scrub import SegmentCheck
-from ringlog.storage.segment import SEAL_SUFFIX, segment_name
+from ringlog.storage.segment import SEAL_SUFFIX, read_whole, segment_name, write_whole
 from ringlog.storage.simulated_files import Call, SimulatedDisk
 from ringlog.storage.types import Offset
-from tests.crash.log_harness import NAME, Harness
+from tests.crash.log_harness import NAME, Harness, read_all
 
 
 @pytest.fixture
@@ -116,3 +116,27 @@ def test_without_a_proof_each_byte_is_counted_once(
     segment = next(iter(harness.log._segments))
     segment.proof = None
     assert sum(size or 0 for size in iter(first(harness).run, 0)) == segment.size_bytes
+
+
+@pytest.mark.parametrize("suffix", [".index", ".timeindex"])
+def test_a_damaged_index_is_no_damage_and_no_answer_changes(suffix: str) -> None:
+    harness = Harness(SimulatedDisk())
+    harness.start()
+    for time_ms in range(12):
+        harness.append(2, None, time_ms, padding=90)
+    harness.flush()
+    log, name = harness.log, segment_name(Offset(0), suffix)
+    directory = harness.disk.directory().subdirectory(NAME)
+    segment = log._segments.containing(Offset(0))
+
+    def answers() -> list[object]:
+        segment.replace_index(None)
+        found = [log.offset_for_timestamp(time_ms, end=log.end.offset) for time_ms in range(12)]
+        return [*found, *(read_all(log, Offset(at)) for at in range(segment.next_offset))]
+
+    before, data = answers(), read_whole(directory, name)
+    assert data
+    for at in range(len(data)):
+        write_whole(directory, name, data[:at] + bytes([data[at] ^ 0x80]) + data[at + 1 :])
+        run(first(harness))
+        assert answers() == before
