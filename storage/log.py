@@ -467,6 +467,7 @@ class PartitionLog:
             offset, base=self.base, dropped=dropped,
             configuration=None if told is None else decode_voters(told.body),
             epoch_at=before.epoch_at, raft_log=self.raft_log,
+            producers=self._history.snapshot() if dropped else None,
         ))  # fmt: skip
 
     def reset(self, start: StartState, *, now_ms: int) -> None:

@@ -41,7 +41,7 @@ from ringlog.storage.producer_replay import (
     producers_at,
     save_producers,
 )
-from ringlog.storage.producer_state import SNAPSHOT_NAME, ProducerTable, TableSnapshot
+from ringlog.storage.producer_state import SNAPSHOT_NAME, ProducerTable, TableSnapshot, share_rows
 from ringlog.storage.raft_log import RaftLog
 from ringlog.storage.segment import Segment, save_index, save_seal
 from ringlog.storage.start_state import StartState
@@ -219,7 +219,7 @@ class MoveLogStart:
     """`start-state` moves up, and what lies whole below it goes (J3)."""
 
     __slots__ = ("_base", "_configuration", "_dropped", "_epoch_at", "_log_start", "_own_rest",
-                 "_term_before", "start")  # fmt: skip
+                 "_producers", "_term_before", "start")  # fmt: skip
 
     def __init__(
         self,
@@ -230,6 +230,7 @@ class MoveLogStart:
         configuration: Members | None,
         epoch_at: EpochAt,
         raft_log: RaftLog,
+        producers: TableSnapshot | None,
     ) -> None:
         """Plan the move.
 
@@ -240,6 +241,7 @@ class MoveLogStart:
             configuration: at the base, when one of the entries dropped tells it.
             epoch_at: of the Raft log as it was before it was trimmed.
             raft_log: as it is after it was trimmed to the base.
+            producers: at the log end, only to share its rows.
         """
         self._log_start = log_start
         self._base = base
@@ -248,6 +250,7 @@ class MoveLogStart:
         self._epoch_at = epoch_at
         self._term_before = raft_log.term_before(base)
         self._own_rest = raft_log.copy()
+        self._producers = producers or TableSnapshot()
         self.start: StartState | None = None
 
     def run(self, disk: PartitionDisk) -> None:
@@ -288,7 +291,7 @@ class MoveLogStart:
             # What goes need not be readable. Who wrote there last cannot be told, so everybody is
             # forgotten who has written nothing since, and may go on with any sequence.
             table = ProducerTable()
-        return table.snapshot()
+        return share_rows(table.snapshot(), self._producers)
 
 
 class Reset:

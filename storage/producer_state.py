@@ -70,6 +70,21 @@ def next_sequence(sequence: int, count: int = 1) -> int:
     return (sequence + count) & MAX_SEQUENCE
 
 
+def share_rows(snapshot: TableSnapshot, other: TableSnapshot) -> TableSnapshot:
+    """Return the equal of `snapshot` that is made of the rows of `other` wherever they are equal.
+
+    A log keeps the table at its base beside that at its end. Who last wrote below the base has the
+    same row in both, and need not take memory twice.
+    """
+    known = {row.producer_id: row for row in other.producers}
+    return TableSnapshot(
+        tuple(
+            known[row.producer_id] if known.get(row.producer_id) == row else row
+            for row in snapshot.producers
+        )
+    )
+
+
 class ProducerTable:
     """The producers of one partition. Owned by `PartitionLog`; its thread alone may call."""
 

@@ -33,7 +33,7 @@ from ringlog.storage.partition_identity import (
     save_partition_identity,
 )
 from ringlog.storage.producer_replay import ROLL_SNAPSHOT_NAME, save_producers
-from ringlog.storage.producer_state import ProducerTable
+from ringlog.storage.producer_state import ProducerTable, share_rows
 from ringlog.storage.raft_log import RAFT_LOG_NAME, RaftLog, scan_entries
 from ringlog.storage.raft_state import FIRST_TERM, RaftState, load_raft_state, save_raft_state
 from ringlog.storage.segment import Place, Segment, read_whole, segment_name
@@ -328,6 +328,8 @@ def _hand_out(
     found: FoundSegments,
     report: RecoveryReport,
 ) -> Found:
+    if found.producers is not None and disk.start is not None:
+        found.producers.restore(share_rows(found.producers.snapshot(), disk.start.producers))
     log = PartitionLog(
         disk, config, segments=found.segments, raft_log=raft_log, producers=found.producers
     )

@@ -1,6 +1,7 @@
 """The log in memory: positions, rolling, retention, log start."""
 
 import dataclasses
+import random
 
 import pytest
 
@@ -10,7 +11,7 @@ from ringlog.storage.producer_replay import ROLL_SNAPSHOT_NAME
 from ringlog.storage.segment import segment_name
 from ringlog.storage.simulated_files import SimulatedDisk
 from ringlog.storage.types import LeaderEpoch, Offset, Position
-from tests.crash.log_harness import CONFIG, NAME, Harness, replay
+from tests.crash.log_harness import CONFIG, KILL, NAME, Harness, replay
 
 
 def started(config: LogConfig = CONFIG) -> Harness:
@@ -151,6 +152,29 @@ def test_the_log_start_moves_at_once_and_the_base_with_whole_segments() -> None:
     log.move_log_start(Offset(3))
     assert log.log_start == 5
     assert log.take_job() is None
+
+
+@pytest.mark.parametrize("then", ["goes on", "is stopped", "is killed"])
+def test_a_producer_whose_records_are_gone_takes_memory_once(then: str) -> None:
+    harness = started()
+    for producer in (1, 2, 3):
+        harness.append(1, producer, 1)
+    harness.flush()
+    harness.delete_records(Offset(3))
+    harness.append(1, 2, 1)
+    harness.flush()
+    if then == "is stopped":
+        harness.restart_cleanly()
+    elif then == "is killed":
+        harness.disk = harness.disk.image(random.Random(0), KILL)
+        harness.start()
+    start, entries = harness.log.start_state, harness.model.entries
+    assert start is not None
+    at_end = harness.log.producers.snapshot()
+    assert start.producers == replay(harness.model.origin, entries[:-1])
+    assert at_end == replay(harness.model.origin, entries)
+    at_base = {id(row) for row in start.producers.producers}
+    assert [row.producer_id for row in at_end.producers if id(row) in at_base] == [1, 3]
 
 
 def test_an_idempotent_batch_is_known_after_a_truncation_far_back() -> None:

@@ -10,6 +10,7 @@ from ringlog.storage.producer_state import (
     TableSnapshot,
     decode_snapshot,
     next_sequence,
+    share_rows,
 )
 from ringlog.storage.record_batch import BatchHeader
 from ringlog.storage.types import LeaderEpoch, Offset, Position, ProducerId
@@ -146,6 +147,15 @@ def test_restoring_into_smaller_bounds_keeps_the_newest() -> None:
     rows = small.snapshot().producers
     assert [row.producer_id for row in rows] == [3, 4]
     assert [kept.base_offset for kept in rows[1].batches] == [6, 7, 8]
+
+
+def test_sharing_rows_changes_neither_rows_nor_their_order() -> None:
+    one, two, three = (batch(0, producer_id=n) for n in (1, 2, 3))
+    mine = table_of((one, 0), (two, 1), (three, 2)).snapshot()
+    other = table_of((three, 2), (two, 1), (batch(1, producer_id=2), 3), (batch(0), 4)).snapshot()
+    shared = share_rows(mine, other)
+    assert shared == mine
+    assert shared.producers[2] is other.producers[0]
 
 
 def test_the_cache_file_is_taken_whole_or_not_at_all() -> None:
