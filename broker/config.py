@@ -252,6 +252,7 @@ class BrokerConfig:
         "needs this broker. Below half of it replicas store "
         "no records either, and catch up when there is room. What is kept lets retention, "
         "deletes and a stop still write what frees space; with 0 a full disk can refuse those too. "
+        "Groups go on storing offsets, but not in its last 16 MiB (a quarter, if that is less). "
         "For each 16 KiB of it an inode is kept in the same way, an eighth of all at most.",
         limits=(0, 1024 * GIB),
     )

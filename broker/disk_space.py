@@ -12,6 +12,8 @@ Invariants:
         hears of it first; what is in a log is written, and so is what frees space behind it.
     V4  All of this holds for inodes, where a file system has a limit on them: deleting makes files
         too. Their reserve follows from that of bytes, but is an eighth of all at most.
+    V5  The logs of groups may use the reserve, for consumers go on where producers are refused. But
+        not its last part: they grow without any record, and nothing could be deleted any more.
 """
 
 from ringlog.client.errors import DiskFull
@@ -23,6 +25,9 @@ WARN_EVERY_MS = 30_000
 
 CALM_MEASUREMENTS = 10
 """Measurements in a row that find room before a disk that was full is full no more."""
+
+LAST_BYTES = 16 << 20
+"""Of the reserve, a quarter at most: what only deleting may use (V5)."""
 
 NEW_PARTITION_BYTES = 64 * 1024
 """Space that the files of one new partition take, with room for its first job."""
@@ -151,6 +156,18 @@ class DiskSpace:
                 + (f"; {inodes} are needed" if inodes else ""),
                 hint=INODES_HINT,
             )
+
+    def why_no_commands(self) -> DiskFull | None:
+        """What keeps the logs of groups from growing, as leader or follower; None: nothing (V5)."""
+        last_bytes = min(LAST_BYTES, self.reserve_bytes // 4)
+        if self._free_bytes is None or self.free_bytes >= last_bytes:
+            return None
+        return DiskFull(
+            f"about {self.free_bytes} bytes are free in the broker's data directory: groups store "
+            f"nothing in the last {last_bytes} of disk_reserve_bytes",
+            hint="free some space, delete topics or records, or lower retention.ms or "
+            "retention.bytes",
+        )
 
     def why_not_stored(self) -> StorageFull | None:
         """What keeps a replica from storing batches that a leader took; None: nothing (V3)."""

@@ -20,6 +20,7 @@ Invariants:
 import logging
 import random
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Protocol
 
 from ringlog.broker.bulk_work import TopicTurns
@@ -86,7 +87,7 @@ class Host(Listener, Protocol):
     def joins(self, topic: HostedTopic, slot: Slot, partition: Partition) -> None:
         """A partition that was opened is about to start."""
 
-    def has_room(self) -> bool:
+    def has_room(self, *, is_internal: bool) -> bool:
         """Whether replicas may take batches of their leaders."""
 
     def shut(self, partition: Partition, error: Exception) -> None:
@@ -321,12 +322,11 @@ class Opener:
             ready(None)
 
     def _join(self, topic: HostedTopic, slot: Slot, opened: Opened) -> Partition:
-        # What brokers keep for themselves may use the reserve.
         is_internal = slot.identity.topic.startswith(INTERNAL_PREFIX)
-        is_limited = not (is_internal or topic.settings.in_memory)
+        has_room = partial(self._host.has_room, is_internal=is_internal)
         raft = Raft(
             opened.log, opened.state, me=self._voter, rng=self._rng, budget=self._tail_budget,
-            is_new=opened.is_new, has_room=self._host.has_room if is_limited else None,
+            is_new=opened.is_new, has_room=None if topic.settings.in_memory else has_room,
         )  # fmt: skip
         group = ReplicaGroup(slot.identity, raft, links=self._links, shell=self._shell)
 

@@ -377,9 +377,15 @@ class Partitions:
         self.check_space(count * NEW_PARTITION_BYTES, count * NEW_PARTITION_INODES)
         self.space.promised(count * NEW_PARTITION_INODES)
 
-    def has_room(self) -> bool:
+    def check_space_for_commands(self) -> None:
+        """As `check_space`, for the log of a group."""
+        if (full := self.space.why_no_commands()) is not None:
+            self._warn_full(f"requests are refused: {full.cause}")
+            raise full
+
+    def has_room(self, *, is_internal: bool) -> bool:
         """Whether replicas may take batches of their leaders; why not is logged now and then."""
-        full = self.space.why_not_stored()
+        full = self.space.why_no_commands() if is_internal else self.space.why_not_stored()
         if full is not None:
             self._warn_full(f"replicas here take no records, and fall behind: {full}")
         return full is None

@@ -164,7 +164,8 @@ class FetchAgent:
             wanted = [TopicPartition(topic, number) for number in range(len(view.partitions))]
             new = [partition for partition in wanted if partition not in have]
             if new and any(partition in have for partition in wanted):
-                self.fetcher.assign([*have, *new], EARLIEST)
+                for partition in new:  # not by `assign`: what is halted stays so
+                    self.fetcher.add(partition, b"").look_for(EARLIEST)
                 self.gained += new
 
 

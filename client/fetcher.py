@@ -152,7 +152,7 @@ class Fetcher:
                     self.seek(slot, slot.position)
 
     def add(self, partition: TopicPartition, topic_uuid: bytes) -> Slot:
-        """Take one more that a coordinator granted; its owner gives it a gate and a start."""
+        """Take one more; whoever does gives it a start, and in a group a gate."""
         slot = self.slots[partition] = Slot(partition)
         slot.topic_uuid = topic_uuid
         return slot

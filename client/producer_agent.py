@@ -29,6 +29,7 @@ from ringlog.client.health import Health
 from ringlog.client.late_answers import outran
 from ringlog.client.messages import InitProducerIdRequest, InitProducerIdResponse
 from ringlog.client.metadata import NO_LEADER, TopicView
+from ringlog.client.outage import Outage
 from ringlog.client.pace import Pace
 from ringlog.client.producer_config import ProducerConfig
 from ringlog.client.producer_core import ProducerCore
@@ -42,7 +43,6 @@ from ringlog.client.producer_effects import (
     Withdraw,
 )
 from ringlog.client.producer_health import (
-    FAILURE_COUNTS_MS,
     health_after,
     producer_health,
     state_of,
@@ -83,9 +83,8 @@ class ProducerAgent:
         self.watch = CallbackWatch(config.delivery_timeout_ms)
         self.well_ms = 0
         """When a batch was last acknowledged (monotonic clock); 0: never."""
-        self._failed: Health | None = None
-        """What has gone wrong since."""
-        self._failed_ms = 0
+        self._outage = Outage()
+        """Of all partitions: records without a key go from one to the next."""
         """When it last did."""
         self.changed = client.session.metadata.watch()
         """Topics to bring up to date at the next answer with metadata (PA5). IO thread."""
@@ -134,13 +133,14 @@ class ProducerAgent:
         if (held := self.watch.health(self._now_ms, now_ms)) is not None:
             return held
         batches = [batch for batch in batches if not batch.done]
-        otherwise = self._last_failure(now_ms) or Health("ok", self.well_ms or since_ms, "", "")
+        otherwise = self._outage.news(now_ms) or Health("ok", self.well_ms or since_ms, "", "")
         metadata = self._client.session.metadata
-        return producer_health(batches, self._core.lanes, metadata, now_ms, otherwise)
+        found = producer_health(batches, self._core.lanes, metadata, now_ms, otherwise)
+        return found if found is otherwise else self._outage.dated(found)
 
     def unanswered(self, error: RinglogError, now_ms: int) -> None:
         """No broker told of a topic, or had room to make it: a record could not even be taken."""
-        self._keep_failure(Health(state_of(error), now_ms, error.cause, error.hint), now_ms)
+        self._outage.failed(Health(state_of(error), now_ms, error.cause, error.hint), now_ms)
 
     # -- the IO thread ----------------------------------------------------------------------
 
@@ -190,24 +190,18 @@ class ProducerAgent:
 
     def _note(self, batch: Batch, error: RinglogError | None, now_ms: int) -> None:
         """Keep for `health` what became of a batch."""
-        if error is None:
-            self.well_ms, self._failed = now_ms, None
-            return
         lane = self._core.lanes[batch.topic, batch.partition]
+        if error is None:
+            self.well_ms = now_ms
+            lane.outage.end()
+            self._outage.end()
+            return
         found = self.watch.health_after(batch.opened_ms, now_ms) or health_after(
             batch, error, lane, self._client.session.metadata, now_ms
         )
         if found is not None:
-            self._keep_failure(found, now_ms)
-
-    def _keep_failure(self, found: Health, now_ms: int) -> None:
-        before = self._last_failure(now_ms)
-        since_ms = found.since_ms if before is None else before.since_ms
-        self._failed_ms, self._failed = now_ms, found._replace(since_ms=since_ms)
-
-    def _last_failure(self, now_ms: int) -> Health | None:
-        """What `health` says between two requests; None: nothing, or it was too long ago (PH3)."""
-        return self._failed if now_ms - self._failed_ms < FAILURE_COUNTS_MS else None
+            lane.outage.failed(found, now_ms)
+            self._outage.failed(lane.outage.dated(found), now_ms)
 
     def on_client_ended(self, error: RinglogError) -> None:
         """The IO thread ends: so does every batch."""

@@ -58,7 +58,8 @@ class ProducerConfig:
     """Batches per partition that may be under way, counted from the oldest one that has not ended
     to the newest one sent; 1 without idempotence, to keep the order."""
     enable_idempotence: bool = True
-    """A retry never duplicates. Without it, and with acks=0, what got no answer is not retried."""
+    """A retry never duplicates. Without it one may; only with acks=0 as well is nothing
+    retried that got no answer."""
 
     def __post_init__(self) -> None:
         """Check every value. Raises InvalidArgument."""

@@ -11,6 +11,7 @@ Invariants:
         by it, nothing could get through and end it.
     PH4 A full disk is `stuck`, though records are sent again: somebody has to make room. It is said
         before whatever only waits.
+    PH5 Trouble dates from the beginning of its outage, not from the batch that has it now.
 """
 
 from collections.abc import Iterable, Mapping
@@ -29,8 +30,6 @@ from ringlog.client.health import Health
 from ringlog.client.lane import Lane
 from ringlog.client.metadata import NO_LEADER, MetadataCache
 from ringlog.client.requests import PATIENCE_MS
-
-FAILURE_COUNTS_MS = 60_000
 
 _NOBODY = "no broker gives a producer id: look at `ringlog cluster status`"
 
@@ -59,8 +58,10 @@ def producer_health(
         if lane is None or lane in found:
             continue
         if (trouble := _trouble(batch, lane, metadata, now_ms)) is not None:
-            found[lane] = _health(state_of(trouble), batch, trouble)
-    return min(found.values(), key=lambda one: one.state != "stuck", default=otherwise)
+            found[lane] = lane.outage.dated(_health(state_of(trouble), batch, trouble))
+    return min(
+        found.values(), key=lambda one: (one.state != "stuck", one.since_ms), default=otherwise
+    )
 
 
 def state_of(trouble: RinglogError) -> str:

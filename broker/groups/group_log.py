@@ -23,7 +23,7 @@ Source: Raft sections 7 and 8.
 
 import logging
 from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 from ringlog.broker.error_codes import broker_error
 from ringlog.broker.groups.commands import Command
@@ -41,10 +41,18 @@ MAX_UNCOMMITTED_BYTES = 8 << 20
 """More is not appended while so much waits for its commit."""
 
 Ended = Callable[[BrokerError | None], None]
-NoteAppended = Callable[[Partition, int], None]
-"""(partition, size of a batch in bytes): see `broker.partitions.Partitions.note_appended`."""
 
 _log = logging.getLogger(__name__)
+
+
+class Space(Protocol):
+    """What of `broker.partitions.Partitions` is needed."""
+
+    def check_space_for_commands(self) -> None:
+        """Raise DiskFull where there is none."""
+
+    def note_appended(self, partition: Partition, size_bytes: int) -> None:
+        """Count a batch."""
 
 
 class Limits(NamedTuple):
@@ -65,7 +73,7 @@ class GroupLog:
         partition: Partition,
         shell: Shell,
         state: GroupState,
-        note_appended: NoteAppended,
+        space: Space,
         limits: Limits = DEFAULT_LIMITS,
     ) -> None:
         """Begin a term; `replay` comes before anything else.
@@ -74,13 +82,13 @@ class GroupLog:
             partition: led by this broker now.
             shell: clocks and workers.
             state: all groups of the partition.
-            note_appended: is told of every batch.
+            space: is asked for room, and told of every batch.
             limits: of snapshots.
         """
         self._partition = partition
         self._shell = shell
         self._state = state
-        self._note_appended = note_appended
+        self._space = space
         self._limits = limits
         self._term = partition.leader_epoch
         self._is_closed = False
@@ -158,6 +166,7 @@ class GroupLog:
         Raises:
             NotLeader: this broker leads no more, or is handing over.
             Busy: too much waits for its commit.
+            DiskFull: only what deleting needs is free.
             BrokerError: the partition is closed, or refuses it. Nothing was appended.
         """
         if self._uncommitted_bytes >= MAX_UNCOMMITTED_BYTES:
@@ -166,6 +175,7 @@ class GroupLog:
                 f"wait for their commit",
                 hint="try again in a moment; if it lasts, a majority of brokers or a disk is slow",
             )
+        self._space.check_space_for_commands()
         now_ms = self.now_ms()
         end = self._append(commands_batch(group_id, commands, now_ms), now_ms)
         self._commands += len(commands)
@@ -187,7 +197,7 @@ class GroupLog:
         size_bytes = len(batch)
         self._size_bytes += size_bytes
         self._uncommitted_bytes += size_bytes
-        self._note_appended(partition, size_bytes)
+        self._space.note_appended(partition, size_bytes)
         partition.await_commit(end, _Release(self, size_bytes))
         return end
 

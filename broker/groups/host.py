@@ -255,8 +255,7 @@ class GroupHost(Generic[S]):
 
     def _take_seat(self, number: int, partition: Partition, pause_ms: int = FIRST_PAUSE_MS) -> None:
         state = self._new_state()
-        note_appended = self._partitions.note_appended
-        log = GroupLog(partition, self._shell, state, note_appended, self._limits)
+        log = GroupLog(partition, self._shell, state, self._partitions, self._limits)
         seat = self._seats[number] = _Seat(partition, log)
         began_ms = self._shell.monotonic_ms()
 

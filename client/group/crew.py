@@ -116,12 +116,13 @@ class Crew:
         """
         with self.changed:
             settings = self._core.member.in_force
-            is_last = record.attempt >= (settings.max_attempts or MAX_ATTEMPTS)
-            is_parked = counts and is_last and settings.dead_letter_topic != ""
-            times = self._told.count((record.topic, type(error), is_parked), now_ms)
+            most = settings.max_attempts or MAX_ATTEMPTS
+            is_last = counts and record.attempt >= most and settings.dead_letter_topic != ""
+            times = self._told.count((record.topic, type(error), is_last), now_ms)
         if times:
             others = f" (and for {times - 1} more records before)" if times > 1 else ""
-            fate = ", the last: it goes to the dead-letter topic" if is_parked else ""
+            # No more than that: whether it is parked, the coordinator has yet to decide.
+            fate = f", the last by max_attempts={most}" if is_last else ""
             text = "%s-%d: the handler raised at offset %d, attempt %d%s%s"
             place = record.topic, record.partition, record.offset
             log.warning(text, *place, record.attempt, fate, others, exc_info=error)

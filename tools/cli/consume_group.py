@@ -154,7 +154,8 @@ def _unsettled(admin: Admin, group_id: str, topic: str, ends: Mapping[int, int])
         if row is None or row.committed < end:
             at = "not begun" if row is None or row.committed < 0 else f"settled to {row.committed}"
             owner = f", held by member {row.owner}" if row is not None and row.owner else ""
-            return f"{topic}-{number} is {at} of {end}{owner}"
+            retries = f"; retries to come: {row.retrying}" if row and row.retrying else ""
+            return f"{topic}-{number} is {at} of {end}{owner}{retries}"
     return ""
 
 

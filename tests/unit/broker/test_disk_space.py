@@ -178,3 +178,15 @@ def test_a_disk_without_inodes_is_full_until_it_has_some_besides() -> None:
         for _ in range(CALM_MEASUREMENTS):
             counted(space, free)
         assert is_full(space) == (free == 111)
+
+
+@pytest.mark.parametrize(("reserve_bytes", "last_bytes"), [(400, 100), (1 << 40, 16 << 20)])
+def test_groups_may_use_the_reserve_but_for_its_last_part(
+    reserve_bytes: int, last_bytes: int
+) -> None:
+    space = DiskSpace(reserve_bytes)
+    assert space.why_no_commands() is None
+    measured(space, last_bytes)
+    assert space.why_no_commands() is None
+    space.appended(1, SEGMENT_BYTES)
+    assert f"nothing in the last {last_bytes} of" in str(space.why_no_commands())

@@ -11,6 +11,7 @@ from ringlog.client.errors import (
     NoBrokerReachable,
     NotLeader,
     PartitionDamaged,
+    StaleTopic,
 )
 from ringlog.client.fetch_slot import ARRIVING_MS, SlotState
 from ringlog.client.health import health_of
@@ -178,6 +179,17 @@ def test_a_subscribed_topic_gains_partitions_from_their_first_record() -> None:
     assert world.slot(1).target_ms == EARLIEST
     grown(world, 3)
     assert len(world.agent.gained) == 2
+
+
+def test_growth_does_not_start_what_is_halted_nor_swallow_its_error() -> None:
+    world = AgentWorld()
+    world.assign(0)
+    world.agent.subscribed = ("t",)
+    world.run()
+    world.agent.fetcher.fail(world.slot(0), StaleTopic("made again"))
+    grown(world, 2)
+    assert world.agent.gained == [world.place(1)]
+    assert isinstance(world.agent.fetcher.take_error(), StaleTopic)
 
 
 def test_what_is_assigned_by_hand_gains_nothing() -> None:

@@ -34,9 +34,9 @@ from ringlog.client.messages import (
     ProduceResult,
 )
 from ringlog.client.metadata import MetadataCache
+from ringlog.client.outage import FAILURE_COUNTS_MS
 from ringlog.client.producer_agent import ProducerAgent
 from ringlog.client.producer_config import MIB, ProducerConfig
-from ringlog.client.producer_health import FAILURE_COUNTS_MS
 from ringlog.client.requests import ANY_BROKER, PATIENCE_MS
 from ringlog.storage.record_batch import read_header
 from ringlog.storage.types import NO_TIMESTAMP
@@ -262,6 +262,23 @@ def test_a_delivery_that_failed_is_said_until_another_one_gets_through() -> None
     world.reply(world.produced(), ProduceResponse([ProduceResult(1, 0)]))
     assert first.done()
     assert health(world) == Health("ok", world.now_ms, "", "")
+
+
+@pytest.mark.parametrize("others_get_through", [False, True])
+def test_trouble_dates_from_its_outage_not_from_its_batch(*, others_get_through: bool) -> None:
+    world = World(delivery_timeout_ms=3_000)
+    begun_ms, first = world.now_ms, world.send()
+    world.give_id()
+    world.lose("a:1")
+    pass_time(world, world.now_ms + 4_000, "a:1")
+    assert first.done()
+    if others_get_through:
+        world.agent._outage.end()
+    world.leaders["t"] = [1, 1]
+    second = world.send(partition=0 if others_get_through else 1)
+    pass_time(world, world.now_ms + 2_000, "a:1")
+    assert not second.done()
+    assert health(world)[:2] == ("waiting", begun_ms)
 
 
 def test_a_failure_is_no_news_after_a_minute_without_another() -> None:

@@ -1,6 +1,7 @@
 """The log of one partition of groups: what is appended is replayed, in this term and no other."""
 
 import itertools
+from contextlib import nullcontext
 
 import pytest
 
@@ -8,7 +9,14 @@ from ringlog.broker.groups import group_log as module
 from ringlog.broker.groups.group_log import GroupLog, Limits
 from ringlog.broker.groups.group_records import commands_batch
 from ringlog.broker.partition import Wait
-from ringlog.client.errors import BrokerError, BrokerStopping, Busy, NotLeader, RequestTimedOut
+from ringlog.client.errors import (
+    BrokerError,
+    BrokerStopping,
+    Busy,
+    DiskFull,
+    NotLeader,
+    RequestTimedOut,
+)
 from ringlog.client.group_messages import GROUPS_TOPIC
 from ringlog.storage.crash_images import CrashMode
 from ringlog.storage.types import Position
@@ -25,9 +33,7 @@ class Desk:
         self.bench = bench
         self.partition = bench.partition(GROUPS_TOPIC, 3)
         self.state = Tally()
-        self.log = GroupLog(
-            self.partition, bench, self.state, bench.core.partitions.note_appended, limits
-        )
+        self.log = GroupLog(self.partition, bench, self.state, bench.core.partitions, limits)
         self.replayed: list[BrokerError | None] = []
         self.log.replay(self.replayed.append)
 
@@ -243,6 +249,19 @@ def test_too_much_uncommitted_is_refused_and_changes_nothing(
     bench.hold_flushes = False
     bench.settle()
     desk.put("g", "taken")
+
+
+@pytest.mark.parametrize(("free_bytes", "has_room"), [(1_000, True), (999, False)])
+def test_what_deleting_needs_is_left_by_leaders_and_followers(
+    bench: Bench, free_bytes: int, *, has_room: bool
+) -> None:
+    desk, space = Desk(bench).ready(), bench.core.partitions.space
+    space.reserve_bytes, end = 4_000, desk.log.end
+    space.measured(free_bytes, space.begin_measurement(0))
+    assert desk.partition.group._raft._replica.has_room() == has_room
+    with nullcontext() if has_room else pytest.raises(DiskFull, match="groups store nothing"):
+        desk.put("g", "a")
+    assert (desk.log.end > end) == has_room
 
 
 # -- snapshots -----------------------------------------------------------------------------

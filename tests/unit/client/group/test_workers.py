@@ -72,7 +72,7 @@ def test_the_last_attempt_is_logged_as_that_however_many_came_before(
     judge.counts = counts
     handle_all(ready, judge, lambda one: one.offset / 0)
     assert caplog.text.count("the last") == is_said
-    assert ("9, attempt 2, the last: it goes to the dead-letter topic" in caplog.text) == is_said
+    assert ("9, attempt 2, the last by max_attempts=2" in caplog.text) == is_said
 
 
 def test_a_coroutine_that_nobody_awaits_is_no_handled_record() -> None:
