@@ -108,6 +108,8 @@ class GroupCalls:
     def ack(self, record: Record) -> bool:
         """The record was processed: it never comes again to this group.
 
+        It is known by its place and attempt, not by who handed it out: give it to its own consumer.
+
         Returns:
             False: it had a verdict already, or this member does not hold it any more.
         """

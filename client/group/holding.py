@@ -125,14 +125,15 @@ class Holding(SidePath):
         if self._has_sought and not has_sought:
             # The seek made it forget these: the group would pass them, and they would seem lost.
             self._skip = merged([*self._skip, *ledger.settled, *ledger.parking])
-        self.take_ledger(ledger, now_ms)
+        self.take_ledger(ledger, now_ms, went_on=row.only_forward)
         self._has_sought = has_sought
         self._named = row.offset, self.committed
 
-    def take_ledger(self, ledger: LedgerView, now_ms: int) -> None:
-        """Know what became of the partition so far."""
+    def take_ledger(self, ledger: LedgerView, now_ms: int, *, went_on: bool = False) -> None:
+        """Know what became of the partition so far; `went_on`: by a commit of this member."""
         # A commit that went back leaves nothing above it; one that went on changed nothing there.
-        is_known = self.begun and bool(ledger.settled or ledger.retries or ledger.careful_until)
+        has_rest = bool(ledger.settled or ledger.retries or ledger.careful_until)
+        is_known = self.begun and (went_on or has_rest)
         if ledger.committed < self.committed and self.slot is not None:
             self._left = range(ledger.committed, self.slot.position)
         self.committed, self.commits_to = ledger.committed, 0

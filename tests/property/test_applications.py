@@ -277,3 +277,8 @@ def live(life: Life) -> None:
 @given(st.integers(0, 2**32))
 def test_every_record_gets_through_in_its_order(share: int, seed: int) -> None:
     live(Life(seed * SHARES + share))
+
+
+def test_a_commit_that_goes_on_does_not_bring_twice_what_waited_for_its_key() -> None:
+    """A life that the long profile found: the ledger was empty behind the commit."""
+    live(Life(16_409_781))

@@ -269,16 +269,18 @@ def test_trouble_dates_from_its_outage_not_from_its_batch(*, others_get_through:
     world = World(delivery_timeout_ms=3_000)
     begun_ms, first = world.now_ms, world.send()
     world.give_id()
+    world.leaders["t"], world.epoch = [1, 1], 2
     world.lose("a:1")
     pass_time(world, world.now_ms + 4_000, "a:1")
     assert first.done()
     if others_get_through:
         world.agent._outage.end()
-    world.leaders["t"] = [1, 1]
-    second = world.send(partition=0 if others_get_through else 1)
+    partition = 0 if others_get_through else 1
+    second = world.send(partition=partition)
     pass_time(world, world.now_ms + 2_000, "a:1")
     assert not second.done()
-    assert health(world)[:2] == ("waiting", begun_ms)
+    found = health(world)
+    assert (found.state, found.since_ms, found.why[:3]) == ("waiting", begun_ms, f"t-{partition}")
 
 
 def test_a_failure_is_no_news_after_a_minute_without_another() -> None:

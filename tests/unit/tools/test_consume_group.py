@@ -6,6 +6,7 @@ import time
 from bisect import insort
 from collections.abc import Callable
 from typing import ClassVar, Self
+from unittest.mock import Mock
 
 import pytest
 
@@ -115,6 +116,12 @@ def test_the_end_is_reached_when_the_whole_group_has_settled_what_was_there(
     assert capsysbinary.readouterr().out == b"0\n1\n2\n"
     assert world.acked == [0, 1, 2]
     assert world.elsewhere == [], "it ended before the other member had"
+
+
+def test_a_wait_for_retries_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    row = GroupProgress("t", 0, "m", 1, 0, 4, 2, 1, 0, 0, 0, "", "", "")
+    monkeypatch.setattr(consume_group, "_progress", lambda *_: [row])
+    assert consume_group._unsettled(Mock(), "g", "t", {0: 4}).endswith("retries to come: 1")
 
 
 def test_no_more_is_taken_than_asked_for(
