@@ -377,11 +377,11 @@ class Partitions:
         self.check_space(count * NEW_PARTITION_BYTES, count * NEW_PARTITION_INODES)
         self.space.promised(count * NEW_PARTITION_INODES)
 
-    def check_space_for_commands(self) -> None:
-        """As `check_space`, for the log of a group."""
+    def why_no_commands(self) -> DiskFull | None:
+        """What keeps the log of a group from growing, logged now and then; None: nothing."""
         if (full := self.space.why_no_commands()) is not None:
             self._warn_full(f"requests are refused: {full.cause}")
-            raise full
+        return full
 
     def has_room(self, *, is_internal: bool) -> bool:
         """Whether replicas may take batches of their leaders; why not is logged now and then."""

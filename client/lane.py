@@ -28,7 +28,7 @@ from collections.abc import Sequence
 from ringlog.client.batch import Batch
 from ringlog.client.errors import RinglogError
 from ringlog.client.metadata import SecondLook
-from ringlog.client.outage import Outage
+from ringlog.client.outage import PARTITION_LULL_MS, Outage
 from ringlog.client.requests import PATIENCE_MS
 from ringlog.storage.record_codec import EncodedRecords, seal_batch
 from ringlog.storage.types import NO_PRODUCER_ID
@@ -88,7 +88,7 @@ class Lane:
         """A sequence was used up by a batch that ended badly: go on under a new epoch."""
         self.proven_ms: int | None = None
         """When a batch under this producer id was last acknowledged by this log, if ever."""
-        self.outage = Outage()
+        self.outage = Outage(PARTITION_LULL_MS)
         self.failures = 0
         """Failed attempts in a row; the pause before the next one grows with it."""
         self.hops = 0

@@ -31,6 +31,8 @@ HEALTHY = Health("ok", "", "")
 
 def condition_of(group_id: str, group: Group, desk: Desk, subscribed: Iterable[str]) -> Health:
     """The worst that there is; `subscribed`: topics that members want."""
+    if (full := desk.log.lack_of_room()) is not None:
+        return Health("stuck", full.cause, full.hint)
     waits = HEALTHY
     for key, ledger in group.ledgers.items():
         name = group.name_of(key)

@@ -48,8 +48,8 @@ _log = logging.getLogger(__name__)
 class Space(Protocol):
     """What of `broker.partitions.Partitions` is needed."""
 
-    def check_space_for_commands(self) -> None:
-        """Raise DiskFull where there is none."""
+    def why_no_commands(self) -> BrokerError | None:
+        """None: there is room."""
 
     def note_appended(self, partition: Partition, size_bytes: int) -> None:
         """Count a batch."""
@@ -157,6 +157,10 @@ class GroupLog:
         """Position behind everything appended: a reply about the state waits for it."""
         return self._partition.log.end
 
+    def lack_of_room(self) -> BrokerError | None:
+        """Why this broker's disk takes no commands; None: it does."""
+        return self._space.why_no_commands()
+
     def append(self, group_id: str, commands: Sequence[Command]) -> Position:
         """Append commands of one group, as one batch; the caller applies them at once.
 
@@ -175,7 +179,8 @@ class GroupLog:
                 f"wait for their commit",
                 hint="try again in a moment; if it lasts, a majority of brokers or a disk is slow",
             )
-        self._space.check_space_for_commands()
+        if (full := self.lack_of_room()) is not None:
+            raise full
         now_ms = self.now_ms()
         end = self._append(commands_batch(group_id, commands, now_ms), now_ms)
         self._commands += len(commands)

@@ -388,7 +388,7 @@ class GroupCalls:
                 why = "no answer came" if member.trouble is None else member.trouble.cause
                 raise DeadlineExceeded(
                     f"group {member.group_id!r} did not let this member in: {why}",
-                    hint="it goes on trying; or raise request_timeout_ms",
+                    hint="try again, or raise request_timeout_ms",
                 )
             if member.failure is not None:
                 raise member.failure

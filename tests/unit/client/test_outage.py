@@ -3,6 +3,7 @@
 import pytest
 
 from ringlog.client.health import Health
+from ringlog.client.lane import Lane
 from ringlog.client.outage import FAILURE_COUNTS_MS, Outage
 
 
@@ -25,3 +26,10 @@ def test_a_lull_or_a_success_ends_it() -> None:
     assert outage.dated(since(10 + FAILURE_COUNTS_MS)) == since(10 + FAILURE_COUNTS_MS)
     outage.end()
     assert outage.dated(since(20)) == since(20)
+
+
+def test_that_of_a_partition_is_not_joined_to_one_half_a_minute_later() -> None:
+    outage = Lane("t", 0).outage
+    outage.failed(since(5), 10)
+    assert outage.dated(since(1_000)) == since(5)
+    assert outage.dated(since(30_000)) == since(30_000)

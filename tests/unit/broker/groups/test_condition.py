@@ -60,7 +60,7 @@ def test_a_record_on_its_way_to_the_dead_letters_is_waited_for() -> None:
     group = Group(steps.settings)
     group.ledgers[UUID, 0] = steps.ledger
     parker = SimpleNamespace(trouble=lambda *_: None)
-    log = SimpleNamespace(now_ms=lambda: 0)
+    log = SimpleNamespace(now_ms=lambda: 0, lack_of_room=lambda: None)
     desk = SimpleNamespace(parker=parker, topics=dict, ends_for=lambda _: None, log=log)
     found = condition_of("g", group, cast("Desk", desk), [])
     assert found.state == "waiting"
@@ -85,3 +85,15 @@ def test_a_log_that_came_back_shorter_is_told_until_the_group_is_reset() -> None
     bench.ask(ApiKey.RESET_GROUP, reset, Done)
     bench.advance(1_000)
     assert described(bench).health == "ok"
+
+
+def test_a_group_whose_coordinator_has_no_room_is_stuck() -> None:
+    bench, _, _ = office(1)
+    user = User(bench)
+    user.join()
+    space = bench.core.partitions.space
+    space.reserve_bytes = 4_000
+    bench.advance(1_500)
+    space.measured(999, space.begin_measurement(0))
+    found = described(bench)
+    assert (found.health, "groups store nothing" in found.why) == ("stuck", True)
