@@ -71,6 +71,7 @@ class BrokerCore:
         self.partitions = self._make_partitions(links)
         self.cluster = cluster = Cluster(context, self.partitions, links, self._on_cluster_change)
         self._care.is_full = cluster.space.is_full
+        self._care.takes_no_commands = cluster.space.takes_no_commands
         self._produce = ProduceHandler(
             shell,
             self.partitions,

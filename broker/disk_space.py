@@ -14,6 +14,7 @@ Invariants:
         too. Their reserve follows from that of bytes, but is an eighth of all at most.
     V5  The logs of groups may use the reserve, for consumers go on where producers are refused. But
         not its last part: they grow without any record, and nothing could be deleted any more.
+        As in V3 leaders refuse first, also for a majority; followers store down to a quarter of it.
 """
 
 from ringlog.client.errors import DiskFull
@@ -157,9 +158,9 @@ class DiskSpace:
                 hint=INODES_HINT,
             )
 
-    def why_no_commands(self) -> DiskFull | None:
-        """What keeps the logs of groups from growing, as leader or follower; None: nothing (V5)."""
-        last_bytes = min(LAST_BYTES, self.reserve_bytes // 4)
+    def why_no_commands(self, *, as_follower: bool = False) -> DiskFull | None:
+        """What keeps the logs of groups from growing; None: nothing (V5)."""
+        last_bytes = min(LAST_BYTES, self.reserve_bytes // 4) // (4 if as_follower else 1)
         if self._free_bytes is None or self.free_bytes >= last_bytes:
             return None
         return DiskFull(

@@ -385,7 +385,8 @@ class Partitions:
 
     def has_room(self, *, is_internal: bool) -> bool:
         """Whether replicas may take batches of their leaders; why not is logged now and then."""
-        full = self.space.why_no_commands() if is_internal else self.space.why_not_stored()
+        space = self.space
+        full = space.why_no_commands(as_follower=True) if is_internal else space.why_not_stored()
         if full is not None:
             self._warn_full(f"replicas here take no records, and fall behind: {full}")
         return full is None

@@ -84,6 +84,8 @@ class ReplicaCare:
         self._stopped = False
         self.is_full: Callable[[int], bool] = lambda _broker_id: False
         """Whether a broker, perhaps this one, has no space for records (`broker.core` sets it)."""
+        self.takes_no_commands: Callable[[int], bool] = lambda _broker_id: False
+        """The same for the logs of groups, which may use most of the reserve."""
         self.on_news: Callable[[Partition], None] = lambda _partition: None
         """What there is to say of members has changed (`broker.partitions` sets it)."""
 
@@ -91,9 +93,7 @@ class ReplicaCare:
         """Care for a partition that is about to start, whenever it is led here."""
         self._slots[partition] = slot
         partition.group.on_peer_up = partial(self._on_peer_up, slot, partition)
-        # What brokers keep for themselves may use the reserve.
-        if not partition.key.topic.startswith(INTERNAL_PREFIX):
-            partition.group.lack_of_room = partial(self._lack_of_room, partition)
+        partition.group.lack_of_room = partial(self._lack_of_room, partition)
 
     def reassigned(self, slot: Slot) -> None:
         """The registry names other brokers for a partition, or other directories."""
@@ -240,7 +240,9 @@ class ReplicaCare:
         group = partition.group
         voters = group.configuration.voters
         there = [self._links.broker_of(voter) for voter in voters if group.is_up(voter)]
-        full = [n for n in there if n is not None and n != self._broker_id and self.is_full(n)]
+        is_internal = partition.key.topic.startswith(INTERNAL_PREFIX)
+        is_full = self.takes_no_commands if is_internal else self.is_full
+        full = [n for n in there if n is not None and n != self._broker_id and is_full(n)]
         if not len(there) - len(full) <= len(voters) // 2 < len(there):
             return None
         away = ", or bring back a broker that is away" if len(there) < len(voters) else ""

@@ -1,6 +1,6 @@
 """How much space brokers have for records: announcing it of this one, and knowing it of others.
 
-Owns the one row that says so. Must not know how space is measured (`broker.disk_space`), nor what
+Owns the rows that say so. Must not know how space is measured (`broker.disk_space`), nor what
 follows from it: who leads (`broker.replica_care`), who may be asked to lead, what is warned of,
 what may move where (`broker.move_room`).
 
@@ -15,6 +15,7 @@ Invariants:
         forgotten by the mesh.
     BS3 A broker announces no more than is free, and at least four fifths of it: what is written and
         removed moves the row seldom, and never to and fro.
+    BS4 A second row has an error while there is no space even for the commands of groups.
 """
 
 from collections.abc import Collection, Mapping
@@ -26,6 +27,8 @@ from ringlog.client.errors import DiskFull, ErrorInfo
 
 NO_TOPIC: Final = bytes(16)
 """UUID that no topic has: those are drawn with a version in them."""
+COMMANDS: Final = 0
+"""In the place of a partition: the row of BS4."""
 
 
 def no_space_on(brokers: Collection[int]) -> str:
@@ -58,7 +61,16 @@ class SpaceNews:
         is_full = self._space.is_full
         if is_full != self.is_full(self._broker_id) or not (is_full or self._is_told()):
             self._mesh.hold(self._full_row() if is_full else self._room_row())
+        lack = self._space.why_no_commands()
+        if (lack is not None) != self.takes_no_commands(self._broker_id):
+            state = HoldingState.READY if lack is None else HoldingState.DOWN
+            self._mesh.hold(Holding(NO_TOPIC, COMMANDS, state, error=lack.info() if lack else None))
         return is_full
+
+    def takes_no_commands(self, broker_id: int) -> bool:
+        """Whether a broker, perhaps this one, has announced that (BS4)."""
+        row = self._mesh.rows_of(NO_TOPIC).get(COMMANDS, {}).get(broker_id)
+        return row is not None and row.error is not None
 
     def is_full(self, broker_id: int) -> bool:
         """Whether a broker, perhaps this one, has announced that it has no space."""

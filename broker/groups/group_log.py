@@ -31,7 +31,14 @@ from ringlog.broker.groups.group_records import commands_batch, snapshot_batches
 from ringlog.broker.groups.group_replay import GroupState, Replay
 from ringlog.broker.partition import Partition
 from ringlog.broker.shell import Shell
-from ringlog.client.errors import BrokerError, Busy, NotLeader, RequestTimedOut, StorageFailed
+from ringlog.client.errors import (
+    BrokerError,
+    Busy,
+    DiskFull,
+    NotLeader,
+    RequestTimedOut,
+    StorageFailed,
+)
 from ringlog.storage.errors import StorageError
 from ringlog.storage.types import Offset, Position
 
@@ -158,7 +165,10 @@ class GroupLog:
         return self._partition.log.end
 
     def lack_of_room(self) -> BrokerError | None:
-        """Why this broker's disk takes no commands; None: it does."""
+        """Why this broker's disk, or those of a majority, take no commands; None: they do."""
+        partition = self._partition
+        if partition.closed_by is None and (lack := partition.group.lack_of_room()):
+            return DiskFull(f"partition {partition.key} {lack}", hint="groups go on by themselves")
         return self._space.why_no_commands()
 
     def append(self, group_id: str, commands: Sequence[Command]) -> Position:

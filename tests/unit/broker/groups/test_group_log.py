@@ -251,14 +251,15 @@ def test_too_much_uncommitted_is_refused_and_changes_nothing(
     desk.put("g", "taken")
 
 
-@pytest.mark.parametrize(("free_bytes", "has_room"), [(1_000, True), (999, False)])
+@pytest.mark.parametrize("free_bytes", [1_000, 999, 250, 249])
 def test_what_deleting_needs_is_left_by_leaders_and_followers(
-    bench: Bench, free_bytes: int, *, has_room: bool
+    bench: Bench, free_bytes: int
 ) -> None:
     desk, space = Desk(bench).ready(), bench.core.partitions.space
     space.reserve_bytes, end = 4_000, desk.log.end
     space.measured(free_bytes, space.begin_measurement(0))
-    assert desk.partition.group._raft._replica.has_room() == has_room
+    assert desk.partition.group._raft._replica.has_room() == (free_bytes >= 250)
+    has_room = free_bytes >= 1_000
     with nullcontext() if has_room else pytest.raises(DiskFull, match="groups store nothing"):
         desk.put("g", "a")
     assert (desk.log.end > end) == has_room

@@ -14,6 +14,7 @@ from ringlog.client import group_messages as g
 from ringlog.client.errors import (
     BrokerStopping,
     CoordinatorNotReady,
+    DiskFull,
     InvalidGroup,
     InvalidRequest,
     LeaderNotAvailable,
@@ -263,6 +264,30 @@ def test_after_a_kill_the_next_leader_has_all_that_was_acknowledged() -> None:
     cluster.kill(second)
     cluster.advance(5000)
     assert members(cluster.hosts[cluster.leader()]) == ["a", "b", "c", "d"]
+
+
+def test_a_coordinator_refuses_what_its_followers_would_soon_not_store(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    cluster = Offices()
+    leader = cluster.leader()
+    followers = set(cluster.brokers) - {leader}
+
+    def leave_free(free_bytes: int) -> None:
+        for number in followers:
+            bench = cluster.brokers[number]
+            bench.core.partitions.space.reserve_bytes = 1 << 30
+            monkeypatch.setattr(bench.disk, "free_bytes", lambda: free_bytes)
+        cluster.advance(2_500)
+
+    leave_free(20 << 20)
+    cluster.ask("in the reserve", leader)
+    leave_free(10 << 20)
+    with pytest.raises(DiskFull, match="lacks a majority with room: no disk space on brokers"):
+        cluster.ask("refused", leader)
+    leave_free(20 << 20)
+    cluster.ask("again", leader)
+    assert members(cluster.hosts[leader]) == ["in the reserve", "again"]
 
 
 def test_nobody_is_answered_before_the_replay_is_whole() -> None:
