@@ -185,7 +185,8 @@ def test_in_a_pause_not_even_an_end_gets_through(shouter: Shouter, proxy: Cuttin
         shouter.wait_for(b"one")
         proxy.restore()
         assert late.recv(4) == b"LATE"
-    assert b"end" in shouter.heard
+        with shouter.changed:  # another thread of it hears that
+            assert shouter.changed.wait_for(lambda: b"end" in shouter.heard, PATIENCE_S)
 
 
 def test_a_cut_resets_both_ends_and_new_connections_are_served(
