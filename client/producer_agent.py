@@ -42,11 +42,7 @@ from ringlog.client.producer_effects import (
     WantProducerId,
     Withdraw,
 )
-from ringlog.client.producer_health import (
-    health_after,
-    producer_health,
-    state_of,
-)
+from ringlog.client.producer_health import health_after, producer_health, state_of
 from ringlog.client.requests import ANY_BROKER, Answer, AtBroker, Request
 from ringlog.client.retry import Backoff
 
@@ -85,7 +81,6 @@ class ProducerAgent:
         """When a batch was last acknowledged (monotonic clock); 0: never."""
         self._outage = Outage()
         """Of all partitions: records without a key go from one to the next."""
-        """When it last did."""
         self.changed = client.session.metadata.watch()
         """Topics to bring up to date at the next answer with metadata (PA5). IO thread."""
         self._client = client

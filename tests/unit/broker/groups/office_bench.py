@@ -255,6 +255,16 @@ class User:
         return self.bench.send(m.ApiKey.ACQUIRE, body)
 
 
+def shared_pair(bench: Bench) -> tuple[User, User]:
+    """Two members of mode `shared`, in a group that has begun and knows the ends."""
+    first, second = User(bench, "a"), User(bench, "b")
+    first.join(group_mode="shared")
+    second.join()
+    first.begin()
+    bench.advance(60)
+    return first, second
+
+
 def nack(start: int, attempt: int, *, kind: int = g.NACK, delay_ms: int = -1) -> g.Failure:
     """A failure of one record."""
     return g.Failure(start, start + 1, kind, delay_ms, "no good", attempt)

@@ -19,6 +19,7 @@ from tests.unit.broker.groups.office_bench import (
     described,
     fill,
     office,
+    shared_pair,
 )
 
 
@@ -78,11 +79,7 @@ def test_verdicts_of_who_does_not_own_the_partition_are_refused_by_name() -> Non
 def test_a_goodbye_gives_leases_back_without_an_attempt() -> None:
     bench, _, _ = office(1)
     fill(bench, 10)
-    first, second = User(bench, "a"), User(bench, "b")
-    first.join(group_mode="shared")
-    second.join()
-    first.begin()
-    bench.advance(60)
+    first, second = shared_pair(bench)
     first.acquire(4)
     bench.settle()
     first.beat(epoch=g.LEAVING)

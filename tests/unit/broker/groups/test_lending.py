@@ -20,17 +20,24 @@ from tests.unit.broker.groups.office_bench import (
     fill,
     nack,
     office,
+    shared_pair,
 )
+
+
+def beside_a_silent_one(bench: Bench, count: int) -> tuple[User, User]:
+    """Two that have yet to join a member which asks for `count` records, and is lost in 1 s."""
+    lost = User(bench, "a")
+    lost.join(group_mode="shared", session_timeout_ms=1_000)
+    lost.begin()
+    bench.advance(60)
+    lost.acquire(count)
+    return User(bench, "b"), User(bench, "c")
 
 
 def test_shared_members_lease_different_records_and_wait_for_more() -> None:
     bench, _, topic_uuid = office(1)
     fill(bench, 10)
-    first, second = User(bench, "a"), User(bench, "b")
-    first.join(group_mode="shared")
-    second.join()
-    first.begin()
-    bench.advance(60)
+    first, second = shared_pair(bench)
     got = first.acquire(4)
     bench.settle()
     (mine,) = got.result(g.AcquireResponse).ranges
@@ -89,11 +96,7 @@ def test_shared_members_get_lots_of_a_lost_one_and_nothing_beside_them() -> None
 def test_busy_members_get_nothing_until_one_of_them_has_taken_a_lot() -> None:
     bench, _, topic_uuid = office(2)
     fill(bench, 4)
-    lost, one, other = (User(bench, name) for name in "abc")
-    lost.join(group_mode="shared", session_timeout_ms=1_000)
-    lost.begin()
-    bench.advance(60)
-    lost.acquire(4)
+    one, other = beside_a_silent_one(bench, 4)
     bench.settle()
     fill(bench, 9, 1)
     bench.advance(500)
@@ -206,11 +209,7 @@ def test_one_that_waits_in_vain_keeps_nothing_from_those_with_other_wishes() -> 
 def test_a_busy_member_that_waits_keeps_no_lot_from_an_idle_one_behind_it() -> None:
     bench, _, _ = office(1)
     fill(bench, 2)
-    lost, busy, idle = (User(bench, name) for name in "abc")
-    lost.join(group_mode="shared", session_timeout_ms=1_000)
-    lost.begin()
-    bench.advance(60)
-    lost.acquire(1)
+    busy, idle = beside_a_silent_one(bench, 1)
     bench.advance(500)
     busy.join()
     idle.join()
