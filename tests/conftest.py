@@ -4,6 +4,7 @@
 `tools/test --long`; `unshrunk` is `gate` for `tests.mutation`, which needs no smallest example.
 """
 
+import contextlib
 import gc
 import os
 import signal
@@ -14,7 +15,7 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, Phase, settings
 
-from ringlog.tools.foreground import ASKED_TO_END
+from ringlog.tools.foreground import ASKED_TO_END, children_tied
 from ringlog.tools.loopback import keep_to_share
 from tests.complaints.clients import Clients
 from tests.zookeeper_process import ZooKeeperProcess, ZooKeeperRoom
@@ -63,6 +64,13 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if _CLUSTER in item.path.parents:
             item.add_marker(pytest.mark.cluster)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    """Brokers and ZooKeepers have sessions of their own: a run that is killed would leave them."""
+    with children_tied() if item.get_closest_marker("cluster") else contextlib.nullcontext():
+        return (yield)
 
 
 @pytest.fixture(scope="session")
