@@ -75,8 +75,9 @@ class BatchProducer:
         """Nothing is sent before the first record; `ProducerConfig` explains the other settings.
 
         `partitioner` is "crc32", "murmur2" (as Kafka's Java client), "md5", or a callable
-        (key, number of partitions) -> partition; records without a key are spread. A serializer
-        gets every key or value, None too, and returns bytes, text (UTF-8) or None.
+        (key, number of partitions) -> partition; records without a key go to one partition for a
+        whole batch, then to another. A serializer gets every key or value, None too, and returns
+        bytes, text (UTF-8) or None.
 
         Raises:
             InvalidArgument: an address or a setting that no producer can use.

@@ -70,7 +70,7 @@ class Settings(msgspec.Struct, frozen=True, array_like=True):
             raise InvalidGroup(
                 f"retry_backoff_max_ms is {self.retry_backoff_max_ms}, below retry_backoff_ms, "
                 f"which is {self.retry_backoff_ms}",
-                hint="name both, the second the larger",
+                hint=f"set retry_backoff_max_ms to {self.retry_backoff_ms} or more with it",
             )
 
     @property

@@ -202,7 +202,7 @@ def kinds(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:
     """Mixed lengths, text, keys and headers, written and read beside bare values."""
     found = kinds_bench.measure(data_dir, **sizes)
     if as_json:
-        print_json({**_versions(), **msgspec.to_builtins(found)})
+        print_json({**_machine(), **msgspec.to_builtins(found)})
         return
     for one in found.values():
         _print_comparison(one)
@@ -218,7 +218,7 @@ def peers(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:
         say(f"{name} is left out: {lacks}")
     figures = peers_bench.measure(data_dir, **sizes)
     if as_json:
-        print_json({**_versions(), **msgspec.to_builtins(figures), "missing": absent})
+        print_json({**_machine(), **msgspec.to_builtins(figures), "missing": absent})
         return
     _print_comparison(figures.produce)
     _print_comparison(figures.consume)
@@ -233,7 +233,7 @@ def batches(data_dir: Path | None, png: Path | None, *, as_json: bool, **sizes: 
     found = batches_bench.measure(data_dir, **sizes)
     if as_json:
         rows = {size: msgspec.to_builtins(one) for size, one in found.items()}
-        print_json({**_versions(), "batch_records": rows})
+        print_json({**_machine(), "batch_records": rows})
     else:
         for one in found.values():
             _print_comparison(one)
@@ -254,7 +254,7 @@ def load(data_dir: Path | None, png: Path | None, *, as_json: bool, **sizes: int
     """Latency percentiles against load, beside the raw loop, as a picture."""
     found = load_bench.measure(data_dir, **sizes)
     if as_json:
-        print_json({**_versions(), "rates": msgspec.to_builtins(found)})
+        print_json({**_machine(), "rates": msgspec.to_builtins(found)})
     else:
         print_table(
             ("records/s", "side", "reached", *(f"{name}, ms" for name in load_bench.SHARES)),
@@ -267,7 +267,7 @@ def load(data_dir: Path | None, png: Path | None, *, as_json: bool, **sizes: int
                 )
                 for row in found
             ],
-            title="From the moment a record was due to its acknowledgement, medians of the runs",
+            title=_at_load("From the moment a record was due to its ack, medians of the runs"),
         )
     _draw(load_bench.chart(found), png, as_json=as_json)
 
@@ -286,7 +286,7 @@ def latency(blocks: int, data_dir: Path | None, *, as_json: bool) -> None:
     """A lone send().result(), flushed, beside a raw round trip plus fdatasync."""
     figures = latency_bench.measure(data_dir, blocks=blocks)
     if as_json:
-        print_json({**_versions(), **msgspec.to_builtins(figures)})
+        print_json({**_machine(), **msgspec.to_builtins(figures)})
         return
     print_table(
         ("", "lowest", "median", "highest"),
@@ -297,7 +297,7 @@ def latency(blocks: int, data_dir: Path | None, *, as_json: bool) -> None:
             ("fdatasync p50, us", *_whole(figures.fdatasync_p50)),
             ("ratio of p50 to the sum", *(f"{value:.2f}" for value in figures.ratio)),
         ],
-        title=f"{figures.records} lone records, {blocks} blocks of {latency_bench.BLOCK}",
+        title=_at_load(f"{figures.records} lone records, {blocks} blocks of {latency_bench.BLOCK}"),
     )
 
 
@@ -335,7 +335,7 @@ def idle(
         data_dir, partitions=partitions, replication_factor=replication_factor, seconds=seconds
     )
     if as_json:
-        print_json({**_versions(), **msgspec.to_builtins(figures)})
+        print_json({**_machine(), **msgspec.to_builtins(figures)})
         return
     print_table(
         ("broker", "of a core", "resident memory"),
@@ -343,9 +343,11 @@ def idle(
             (row.broker_id, f"{row.core_percent:.1f} %", f"{row.rss_bytes / 2**20:,.0f} MiB")
             for row in figures.brokers
         ],
-        title=f"{figures.partitions:,} partitions with replication factor "
-        f"{figures.replication_factor}, made in {figures.made_s:.1f} s, then left alone; "
-        f"{figures.seconds:.0f} s",
+        title=_at_load(
+            f"{figures.partitions:,} partitions with replication factor "
+            f"{figures.replication_factor}, made in {figures.made_s:.1f} s, then left alone; "
+            f"{figures.seconds:.0f} s"
+        ),
     )
 
 
@@ -401,7 +403,7 @@ def start(
         cold=cold,
     )
     if as_json:
-        print_json({**_versions(), **msgspec.to_builtins(figures)})
+        print_json({**_machine(), **msgspec.to_builtins(figures)})
         return
     print_table(
         ("", "lowest", "median", "highest"),
@@ -412,17 +414,19 @@ def start(
             ("of it processor time", *_hundredths(figures.after_kill_cpu)),
             ("clean stop, s", *_hundredths(figures.stopped)),
         ],
-        title=f"{figures.data_bytes / 1e9:.2f} GB in {figures.partitions:,} partitions, page cache "
-        f"{'cold' if figures.cold else 'warm'}; created in {figures.made_s:.1f} s, filled in "
-        f"{figures.filled_s:.1f} s; {figures.filled_rss_bytes / 2**20:,.0f} MiB resident and "
-        f"{figures.filled_files} files open when "
-        f"filled, {figures.started_rss_bytes / 2**20:,.0f} MiB when started",
+        title=_at_load(
+            f"{figures.data_bytes / 1e9:.2f} GB in {figures.partitions:,} partitions, page cache "
+            f"{'cold' if figures.cold else 'warm'}; created in {figures.made_s:.1f} s, filled in "
+            f"{figures.filled_s:.1f} s; {figures.filled_rss_bytes / 2**20:,.0f} MiB resident and "
+            f"{figures.filled_files} files open when "
+            f"filled, {figures.started_rss_bytes / 2**20:,.0f} MiB when started"
+        ),
     )
 
 
 def _show(figures: Comparison, *, as_json: bool) -> None:
     if as_json:
-        print_json({**_versions(), **msgspec.to_builtins(figures)})
+        print_json({**_machine(), **msgspec.to_builtins(figures)})
     else:
         _print_comparison(figures)
 
@@ -474,10 +478,15 @@ def _hundredths(values: Spread) -> tuple[str, ...]:
     return tuple(f"{value:,.2f}" for value in values)
 
 
-def _versions() -> dict[str, str]:
+def _at_load(title: str) -> str:
+    return f"{title}; load average {os.getloadavg()[0]:.1f}"
+
+
+def _machine() -> dict[str, object]:
     return {
         "ringlog_version": __version__,
         "python": platform.python_version(),
         "libzmq": zmq.zmq_version(),
         "kernel": platform.release(),
+        "load_average": os.getloadavg()[0],
     }

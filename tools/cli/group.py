@@ -90,8 +90,11 @@ def describe(
     `retrying` the records that wait for another attempt, `parking` those on their way to the dead
     letters, `parked` all that ever got there, `rejected` those that were dropped because the group
     has no dead letters, `lost` those that retention took first, `rewound` settled ones that their
-    log has lost: the group went back for those that took their offsets. With --watch the partitions
-    are shown again and again, until Ctrl-C; with --json too, all of it as one line each time.
+    log has lost: the group went back for those that took their offsets.
+
+    `ok` says that nothing stops the group, not that its records succeed: those that fail, or get
+    no verdict in time, show as `retrying` and then `parked`. With --watch the partitions are shown
+    again and again, until Ctrl-C; with --json too, all of it as one line each time.
     """
     with admin_of(bootstrap_servers) as admin:
         if watch is not None:
@@ -155,7 +158,7 @@ def reset(
     target: ResetTarget
     if place is None:
         target = {
-            _number(name, "a partition"): _number(text, "an offset")
+            _partition(name, topic): _number(text, "an offset, as 1500")
             for name, text in settings_from(
                 offsets, "--offset", "PARTITION=OFFSET", "0=1500"
             ).items()
@@ -313,6 +316,11 @@ def _time(text: str) -> int | datetime:
         raise click.UsageError(
             f"{text!r} is not earliest, latest or a time, as 2026-01-31T08:00"
         ) from error
+
+
+def _partition(text: str, topic: str) -> int:
+    """By its number, or by its name as `describe` prints it."""
+    return _number(text.removeprefix(f"{topic}-"), f"a partition of {topic}, as 0 or {topic}-0")
 
 
 def _number(text: str, what: str) -> int:

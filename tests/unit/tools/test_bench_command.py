@@ -128,6 +128,17 @@ def test_json_says_with_what_it_was_measured(
 
 
 @pytest.mark.usefixtures("measured")
+@pytest.mark.parametrize("name", ["latency", "load", "idle", "start"])
+def test_times_are_told_with_the_load_of_the_machine(
+    measured: Asked, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    monkeypatch.setattr("os.getloadavg", lambda: (7.5, 1.0, 1.0))
+    assert main(["bench", name]) == Exit.DONE
+    assert "load average 7.5" in " ".join(capsys.readouterr().out.split())
+    assert main(["bench", name, "--json"]) == Exit.DONE
+    assert json.loads(capsys.readouterr().out)["load_average"] == 7.5
+
+
 def test_a_server_that_is_there_is_not_said_to_be_missing(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -149,6 +149,7 @@ def test_what_was_rejected_and_what_is_on_its_way_is_shown(
         ("--to 1970-01-01T00:01Z", datetime.fromtimestamp(60, UTC)),
         ("--to 1970-01-01T01:01:02.5+01:00", datetime.fromtimestamp(62.5, UTC)),
         ("--offset 0=5 --offset 2=9", {0: 5, 2: 9}),
+        ("--offset orders-3=1", {3: 1}),
     ],
 )
 def test_a_reset_says_where(admin: type[Admin], typed: str, to: object) -> None:
@@ -161,7 +162,7 @@ def test_a_reset_says_where(admin: type[Admin], typed: str, to: object) -> None:
 
 @pytest.mark.parametrize(
     "typed",
-    ["", "--to soon", "--to earliest --offset 0=1", "--offset x=1", "--offset 0=-1"],
+    ["", "--to soon", "--to earliest --offset 0=1", "--offset x-0=1", "--offset 0=-1"],
 )
 def test_a_reset_to_nowhere_is_usage(admin: type[Admin], typed: str) -> None:
     assert main(["group", "reset", "billing", "orders", *typed.split()]) == Exit.USAGE

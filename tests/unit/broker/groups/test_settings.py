@@ -25,6 +25,7 @@ def test_every_field_is_named_on_the_wire() -> None:
         ({"max_attempts": 0}, "it may be 1 to 1000"),
         ({"session_timeout_ms": 999}, "it may be 1000 to 3600000"),
         ({"retry_backoff_ms": 2_000, "retry_backoff_max_ms": 1_999}, "below retry_backoff_ms"),
+        ({"retry_backoff_ms": 60_000}, "set retry_backoff_max_ms to 60000 or more"),
         ({"dead_letter_topic": "bad name!"}, "dead_letter_topic"),
         ({"dead_letter_topic": "__x"}, "dead_letter_topic: names that begin with '__'"),
     ],
