@@ -11,7 +11,8 @@ Invariants:
     SB1 One piece at a time, and over any stretch of pieces no more than `bytes_per_second`.
     SB2 The reactor reads no file and walks over all partitions once a round.
     SB3 Every partition that was there at the begin of a round and stays is read once in it,
-        whatever is started anew meanwhile; one that was under way is begun again.
+        whatever is started anew meanwhile, and as far as it went when its turn came: one that is
+        written faster than it is read holds up no other.
     SB4 What is kept is a convenience: lost or damaged, a new round begins.
 """
 
@@ -29,6 +30,7 @@ from ringlog.broker.shell import Shell, Timer
 from ringlog.storage.errors import FileMissing, LogDirFailed, StorageError
 from ringlog.storage.files import Directory
 from ringlog.storage.scrub import SegmentCheck
+from ringlog.storage.segment import ClosedSegment
 from ringlog.storage.state_file import read_state, write_state
 from ringlog.storage.types import Offset
 
@@ -58,6 +60,9 @@ class ScrubState(msgspec.Struct, frozen=True, kw_only=True):
     topic: str = ""
     partition: int = 0
     """The first partition that is left in it; an empty topic: the round is over."""
+    offset: int = 0
+    until: int | None = None
+    """What is left of that partition, `until` exclusive; None: its turn has not come."""
     whole_ms: int = 0
     """Begin of the last round that is over: all that was closed then has been read since."""
 
@@ -98,7 +103,8 @@ class Scrubber:
         self._partitions = partitions
         self._on_damage = on_damage
         self._left: deque[Partition] = deque()
-        self._offset = Offset(0)
+        self._offset = 0
+        self._until: int | None = None
         self._timer: Timer | None = None
         self._kept_ms = 0
         self._stopped = False
@@ -146,7 +152,8 @@ class Scrubber:
         place = (state.topic, state.partition)
         parts = [part for part in self._partitions() if not part.settings.in_memory]
         self._left = deque(sorted((part for part in parts if _place(part) >= place), key=_place))
-        self._offset = Offset(0)
+        is_under_way = self._left and _place(self._left[0]) == place
+        self._offset, self._until = (state.offset, state.until) if is_under_way else (0, None)
         self._go_on()
 
     def _go_on(self) -> None:
@@ -156,15 +163,24 @@ class Scrubber:
                 self._end()
                 return
             partition = self._left[0]
-            closed = None
-            if partition.closed_by is None:
-                closed = partition.log.closed_segment(self._offset)
-            if closed is not None:
+            if (closed := self._next_segment(partition)) is not None:
                 self._read(partition, SegmentCheck(closed))
                 return
-            self._left.popleft()
-            self._offset = Offset(0)
+            self._end_turn()
         self._call_in(PAUSE_MS, self._go_on)
+
+    def _next_segment(self, partition: Partition) -> ClosedSegment | None:
+        if partition.closed_by is not None:
+            return None
+        if self._until is None:
+            self._until = partition.log.written.offset
+        if self._offset >= self._until:
+            return None
+        return partition.log.closed_segment(Offset(self._offset))
+
+    def _end_turn(self) -> None:
+        self._left.popleft()
+        self._offset, self._until = 0, None
 
     def _end(self) -> None:
         begun_ms = self.state.begun_ms
@@ -184,8 +200,7 @@ class Scrubber:
                 self._on_damage(partition, error)
             elif isinstance(error, StorageError):
                 _log.warning("partition %s cannot be checked now: %s", partition.key, error)
-                self._left.popleft()
-                self._offset = Offset(0)
+                self._end_turn()
             elif error is not None:
                 raise error  # our bug: it belongs into the log
             if size_bytes:
@@ -204,7 +219,9 @@ class Scrubber:
         now_ms = self._shell.monotonic_ms()
         if self._left and now_ms - self._kept_ms >= KEEP_MS:
             topic, partition = _place(self._left[0])
-            self.state = msgspec.structs.replace(self.state, topic=topic, partition=partition)
+            self.state = msgspec.structs.replace(
+                self.state, topic=topic, partition=partition, offset=self._offset, until=self._until
+            )
             self._keep(self._go_on)
         else:
             self._call_in(PAUSE_MS, self._go_on)

@@ -4,7 +4,6 @@ Owns arguments and what is printed. The methods are in `tools.bench`.
 """
 
 import os
-import platform
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -12,9 +11,7 @@ from typing import Any, TypeVar, cast
 
 import click
 import msgspec
-import zmq
 
-from ringlog import __version__
 from ringlog.tools.bench import batches as batches_bench
 from ringlog.tools.bench import cluster as cluster_bench
 from ringlog.tools.bench import consume as consume_bench
@@ -23,8 +20,8 @@ from ringlog.tools.bench import ingest as ingest_bench
 from ringlog.tools.bench import kinds as kinds_bench
 from ringlog.tools.bench import latency as latency_bench
 from ringlog.tools.bench import load as load_bench
+from ringlog.tools.bench import machine, plot
 from ringlog.tools.bench import peers as peers_bench
-from ringlog.tools.bench import plot
 from ringlog.tools.bench import produce as produce_bench
 from ringlog.tools.bench import replay as replay_bench
 from ringlog.tools.bench import start as start_bench
@@ -41,9 +38,17 @@ from ringlog.tools.foreground import children_tied, end_at_once, is_interrupted
 
 F = TypeVar("F", bound=Callable[..., Any])
 
+
+def _with_caveat(_: click.Context, __: click.Parameter, folder: Path | None) -> Path | None:
+    if caveat := machine.caveat(folder):
+        say(f"warning: {caveat}")
+    return folder
+
+
 _data_dir = click.option(
     "--data-dir",
     type=click.Path(exists=True, file_okay=False, path_type=Path),
+    callback=_with_caveat,
     help="Where the data of the run goes, and is removed after it. Default: the temporary folder.",
 )
 
@@ -267,7 +272,9 @@ def load(data_dir: Path | None, png: Path | None, *, as_json: bool, **sizes: int
                 )
                 for row in found
             ],
-            title=_at_load("From the moment a record was due to its ack, medians of the runs"),
+            title=machine.at_load(
+                "From the moment a record was due to its ack, medians of the runs"
+            ),
         )
     _draw(load_bench.chart(found), png, as_json=as_json)
 
@@ -297,7 +304,9 @@ def latency(blocks: int, data_dir: Path | None, *, as_json: bool) -> None:
             ("fdatasync p50, us", *_whole(figures.fdatasync_p50)),
             ("ratio of p50 to the sum", *(f"{value:.2f}" for value in figures.ratio)),
         ],
-        title=_at_load(f"{figures.records} lone records, {blocks} blocks of {latency_bench.BLOCK}"),
+        title=machine.at_load(
+            f"{figures.records} lone records, {blocks} blocks of {latency_bench.BLOCK}"
+        ),
     )
 
 
@@ -343,7 +352,7 @@ def idle(
             (row.broker_id, f"{row.core_percent:.1f} %", f"{row.rss_bytes / 2**20:,.0f} MiB")
             for row in figures.brokers
         ],
-        title=_at_load(
+        title=machine.at_load(
             f"{figures.partitions:,} partitions with replication factor "
             f"{figures.replication_factor}, made in {figures.made_s:.1f} s, then left alone; "
             f"{figures.seconds:.0f} s"
@@ -414,7 +423,7 @@ def start(
             ("of it processor time", *_hundredths(figures.after_kill_cpu)),
             ("clean stop, s", *_hundredths(figures.stopped)),
         ],
-        title=_at_load(
+        title=machine.at_load(
             f"{figures.data_bytes / 1e9:.2f} GB in {figures.partitions:,} partitions, page cache "
             f"{'cold' if figures.cold else 'warm'}; created in {figures.made_s:.1f} s, filled in "
             f"{figures.filled_s:.1f} s; {figures.filled_rss_bytes / 2**20:,.0f} MiB resident and "
@@ -478,15 +487,5 @@ def _hundredths(values: Spread) -> tuple[str, ...]:
     return tuple(f"{value:,.2f}" for value in values)
 
 
-def _at_load(title: str) -> str:
-    return f"{title}; load average {os.getloadavg()[0]:.1f}"
-
-
 def _machine() -> dict[str, object]:
-    return {
-        "ringlog_version": __version__,
-        "python": platform.python_version(),
-        "libzmq": zmq.zmq_version(),
-        "kernel": platform.release(),
-        "load_average": os.getloadavg()[0],
-    }
+    return machine.facts(click.get_current_context().params["data_dir"])

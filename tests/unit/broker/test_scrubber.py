@@ -103,14 +103,30 @@ def test_with_others_a_damaged_replica_is_mended_before_anybody_reads_it() -> No
     assert cluster.bench(3).core.metrics.renewed_replicas == 0
 
 
-def test_a_restart_goes_on_with_the_partition_that_was_under_way() -> None:
+def test_a_restart_goes_on_with_the_segment_that_was_under_way() -> None:
     bench = filled(scrub_bytes_per_second=1000)
     while bench.core._scrubber.state.topic != "b":
         bench.advance(30_000)
     bench = bench.restarted()
     bench.advance(HOUR_MS)
-    b_bytes = sum(s.size_bytes for s in list(bench.partition("b").log._segments)[:-1])
-    assert bench.core.metrics.scrubbed_bytes == b_bytes
+    _read, left, _active = bench.partition("b").log._segments
+    assert bench.core.metrics.scrubbed_bytes == left.size_bytes
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_partition_that_grows_faster_than_it_is_read_holds_up_no_other(*, restarts: bool) -> None:
+    bench = filled(scrub_bytes_per_second=1000)
+    flip(bench, f"b-0/{segment_name(Offset(0))}")
+    # Time for one segment or two, and three are added.
+    for _ in range(8):
+        bench.advance(3 * SETTLE_MS)
+        if bench.core.metrics.scrub_damage:
+            return
+        for _ in range(6):
+            bench.produce(batch(b"x" * 30_000), topic="a")
+        if restarts:
+            bench = bench.restarted()
+    pytest.fail("`b` was never read")
 
 
 @pytest.mark.parametrize("years", [-10, 10])

@@ -1,6 +1,7 @@
 """`ringlog bench` as it is typed: what is measured, what is printed."""
 
 import json
+import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -137,6 +138,27 @@ def test_times_are_told_with_the_load_of_the_machine(
     assert "load average 7.5" in " ".join(capsys.readouterr().out.split())
     assert main(["bench", name, "--json"]) == Exit.DONE
     assert json.loads(capsys.readouterr().out)["load_average"] == 7.5
+
+
+@pytest.mark.parametrize("kind", ["tmpfs", "xfs"])
+def test_a_folder_in_memory_is_told(
+    measured: Asked,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+    tmp_path: Path,
+    kind: str,
+) -> None:
+    device = tmp_path.stat().st_dev
+    mounts = tmp_path / "mountinfo"
+    mounts.write_text(
+        "21 1 4095:7 / /other rw shared:1 - ramfs none rw\n"
+        f"22 1 {os.major(device)}:{os.minor(device)} / /a\\040b rw shared:2 - {kind} none rw\n"
+    )
+    monkeypatch.setattr("ringlog.tools.bench.machine.MOUNTS", mounts)
+    assert main(["bench", "replay", "--data-dir", str(tmp_path), "--json"]) == Exit.DONE
+    found = capsys.readouterr()
+    assert json.loads(found.out)["file_system"] == kind
+    assert ("a flush does nothing" in found.err) == (kind == "tmpfs")
 
 
 def test_a_server_that_is_there_is_not_said_to_be_missing(
