@@ -330,11 +330,20 @@ class Consumer(Reader):
     # -- Positions ---------------------------------------------------------------------------
 
     def seek_to_beginning(self, *partitions: TopicPartition) -> None:
-        """Go on at the log start of `partitions` (none given: all); `poll` raises what hinders."""
+        """Go on at the log start of `partitions` (none given: all); `poll` raises what hinders.
+
+        In a group "all" are those that this member holds, here and in the other seeks. One that
+        has just joined waits for its first ones. What it gets later is not moved: seek in
+        `on_assign`, or move the whole group by a reset.
+
+        Raises:
+            UnknownPartition: one is not assigned, or the group has none for this member.
+            DeadlineExceeded: the group has not handed them out within `request_timeout_ms`.
+        """
         self._run(self._do_look_for(partitions, EARLIEST))
 
     def seek_to_end(self, *partitions: TopicPartition) -> None:
-        """Go on behind the last record of `partitions` (none given: all)."""
+        """Go on behind the last record of `partitions` (none given: as `seek_to_beginning`)."""
         self._run(self._do_look_for(partitions, LATEST))
 
     def seek_to_timestamp(self, timestamp_ms: int, *partitions: TopicPartition) -> None:

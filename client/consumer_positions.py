@@ -59,6 +59,9 @@ class Positions:
     def _await_share(self) -> Waits[None]:
         raise NotImplementedError
 
+    def _await_some(self) -> Waits[None]:
+        raise NotImplementedError
+
     def _committed_here(self) -> Waits[dict[TopicPartition, int]]:
         raise NotImplementedError
 
@@ -135,16 +138,19 @@ class Positions:
     def pause(self, *partitions: TopicPartition) -> None:
         """Hand out nothing of `partitions` (none given: all) until `resume`.
 
-        In a group that outlasts a rebalance; in mode `shared` their records go to other members.
+        "All" are those too that it gets later, up to the next `resume` of any. In a group a pause
+        outlasts a rebalance; in mode `shared` their records go to other members.
         """
         with self._changed:
             if self._group is not None:
                 core = self._group.core
                 core.paused.update(self._held(partitions))
+                core.pauses_all |= not partitions
                 core.shut(self._ahead)
                 self._group.wake()
                 return
             slots = self._slots(partitions)
+            self._fetcher.pauses_all |= not partitions
             for slot in slots:
                 slot.paused = True
             # What an iteration holds of them comes again.
@@ -159,12 +165,14 @@ class Positions:
         with self._changed:
             if self._group is not None:
                 # Those too that another member has at the moment: they may come back.
-                paused, named = self._group.core.paused, set(map(one_partition, partitions))
+                paused, named = self.paused, set(map(one_partition, partitions))
                 self._held(list(named - paused))
-                paused.difference_update(named or set(paused))
+                self._group.core.paused = paused - named if named else set()
+                self._group.core.pauses_all = False
             else:
                 for slot in self._slots(partitions):
                     slot.paused = False
+                self._fetcher.pauses_all = False
                 self._changed.notify_all()  # what is buffered comes with no answer that says so
         self._agent.wake()
 
@@ -173,7 +181,8 @@ class Positions:
         """Partitions that `pause` holds back."""
         with self._changed:
             if self._group is not None:
-                return set(self._group.core.paused)
+                core = self._group.core
+                return core.paused.union(core.holdings if core.pauses_all else ())
             return {one for one, slot in self._fetcher.slots.items() if slot.paused}
 
     # -- Within ------------------------------------------------------------------------------
@@ -221,6 +230,8 @@ class Positions:
             )
 
     def _do_look_for(self, partitions: Sequence[TopicPartition], target_ms: int) -> Waits[None]:
+        if self._group is not None and not partitions:
+            yield from self._await_some()
         with self._changed:
             slots = self._slots(partitions)
             for slot in slots:

@@ -106,6 +106,8 @@ class Fetcher:
         self._backoff = backoff
         self._rng = rng
         self.slots: dict[TopicPartition, Slot] = {}
+        self.pauses_all = False
+        """Whether what `assign` adds is paused."""
         self.lost: list[Lost | BehindEnd] = []
         """Events not yet reported, oldest first."""
         self._leaders = Leaders()
@@ -144,6 +146,7 @@ class Fetcher:
             if slot is None:
                 slot = self.slots[partition] = Slot(partition)
                 slot.look_for(target_ms)
+                slot.paused = self.pauses_all
             elif slot.state is SlotState.HALTED:
                 is_other = isinstance(slot.trouble, StaleTopic | UnknownTopic)
                 if is_other or slot.position == NO_OFFSET:

@@ -26,6 +26,7 @@ from ringlog.client.errors import (
     DeadlineExceeded,
     InvalidArgument,
     RinglogError,
+    UnknownPartition,
     error_from,
     reworded,
 )
@@ -144,45 +145,84 @@ class Reader(ListCalls, Positions):
     def _await_share(self) -> Waits[None]:
         """Until this member has partitions and knows where they begin, or is to have none.
 
-        To be told of none says nothing yet: another member may still have to give them back.
         Where it is not known of one, that is raised: a lag without it would be too small.
         """
-        group = self._in_group("lag")
-        self._client.refuse_io_thread("lag()")
-        core, member = group.core, group.core.member
-        until_ms, pause_ms = monotonic_ms() + self._client.config.request_timeout_ms, 10
+        core = self._in_group("lag").core
         beginning: list[Holding] = []
 
         def is_known() -> bool:
-            self._check_open()
             beginning[:] = filter(_is_beginning, core.holdings.values())
             for one in beginning:
                 if one.slot is not None and one.slot.trouble and not one.slot.trouble.retriable:
                     raise reworded(
                         one.slot.trouble, about=f"the lag of {one.partition} is not known"
                     )
-            return member.is_gone or (bool(core.holdings) and not beginning)
+            return bool(core.holdings) and not beginning
+
+        if not (yield from self._await_grant("lag", is_known)):
+            if beginning:
+                raise _not_begun(beginning[0], core.line.trouble)
+            raise _not_handed_out(core.member.group_id, "ask again")
+
+    def _await_some(self) -> Waits[None]:
+        """Until this member has partitions of its topics; raises where it gets none.
+
+        Also until the group has begun in them: else a seek might decide where, or not, by chance.
+        """
+        core = self._in_group("seek").core
+        member = core.member
+
+        def held() -> list[Holding]:
+            topics = set(member.topics)
+            return [one for one in core.holdings.values() if one.partition.topic in topics]
+
+        def has_begun() -> bool:
+            mine = held()
+            waiting = (one for one in mine if one.slot is not None and not one.slot.trouble)
+            return bool(mine) and not any(map(_is_beginning, waiting))
+
+        if core.is_shared or not member.topics:
+            return
+        is_in_time = yield from self._await_grant("seek", has_begun)
+        with self._changed:
+            if held() or member.is_gone:
+                return
+        advice = "nothing was moved: seek in on_assign, or reset the group"
+        if not is_in_time:
+            raise _not_handed_out(member.group_id, advice)
+        raise UnknownPartition(
+            f"group {member.group_id!r} has no partition for this member: others hold all, and one "
+            "that has died keeps them for session_timeout_ms",
+            hint=advice,
+        )
+
+    def _await_grant(self, call: str, is_enough: Callable[[], bool]) -> Waits[bool]:
+        """Until `is_enough`, or this member is to have no partition; False: neither in time.
+
+        To be told of none says nothing yet: another member may still have to give them back.
+        """
+        group = self._in_group(call)
+        self._client.refuse_io_thread(f"{call}()")
+        core, member = group.core, group.core.member
+        until_ms, pause_ms = monotonic_ms() + self._client.config.request_timeout_ms, 10
+
+        def is_over() -> bool:
+            self._check_open()
+            return is_enough() or member.is_gone
 
         while True:
             with self._changed:
-                if (
-                    yield from group.wait_until(is_known, min(until_ms, monotonic_ms() + pause_ms))
-                ):
-                    return
+                if (yield from group.wait_until(is_over, min(until_ms, monotonic_ms() + pause_ms))):
+                    return True
                 has_some = bool(core.holdings)
             if not (has_some or core.is_shared):
                 answer = yield from self._ask_coordinator(DescribeGroupRequest(member.group_id))
                 found = answer.expect(DescribeGroupResponse)
                 owned = {row.member_id: row.owned for row in found.members}
                 if found.state == "stable" and owned.get(member.member_id) == []:
-                    return
+                    return True
             if monotonic_ms() >= until_ms:
-                if beginning:
-                    raise _not_begun(beginning[0], core.line.trouble)
-                raise DeadlineExceeded(
-                    f"group {member.group_id!r} has not handed out its partitions yet",
-                    hint=f"ask again; ringlog group describe {member.group_id} shows who has them",
-                )
+                return False
             pause_ms = min(2 * pause_ms, PATIENCE_MS)
 
     def _do_assign(self, partitions: Iterable[TopicPartition]) -> Waits[None]:
@@ -373,6 +413,13 @@ class Reader(ListCalls, Positions):
 def _is_beginning(holding: Holding) -> bool:
     """Whether the group has yet to store where it begins there."""
     return not (holding.begun or holding.is_revoked)
+
+
+def _not_handed_out(group_id: str, advice: str) -> DeadlineExceeded:
+    return DeadlineExceeded(
+        f"group {group_id!r} has not handed out its partitions yet",
+        hint=f"{advice}; ringlog group describe {group_id} shows who has them",
+    )
 
 
 def _not_begun(holding: Holding, trouble: RinglogError | None) -> DeadlineExceeded:

@@ -83,6 +83,7 @@ class GroupCore:
         self.attention = False
         """Whether there is something to attend to."""
         self.paused: set[TopicPartition] = set()
+        self.pauses_all = False
         self.known: dict[bytes, int] = {}
         """Partition counts when the topics were subscribed to, by UUID: what came later, topics
         that were made again too, begins at its start."""
@@ -168,7 +169,7 @@ class GroupCore:
     @property
     def unwanted(self) -> set[TopicPartition]:
         """What is held and not to be handed out: paused, or of a topic that was left (GC5)."""
-        topics = set(self.member.topics)
+        topics = set(() if self.pauses_all else self.member.topics)
         return {one for one in self.holdings if one.topic not in topics or one in self.paused}
 
     def shut(self, ahead: Ahead) -> None:
@@ -393,7 +394,8 @@ class GroupCore:
         is_first = not holding.begun
         holding.take_ledger(ledger, now_ms)
         if holding.begun and is_first:
-            if (first := holding.next_offset(holding.committed)) != holding.slot.position:
+            first = holding.next_offset(holding.committed)
+            if first != holding.slot.position and not holding.is_sought:
                 self._fetcher.rewind(holding.slot, first)
             self._on_begun(holding)
 

@@ -134,6 +134,7 @@ class Holding(SidePath):
         # A commit that went back leaves nothing above it; one that went on changed nothing there.
         has_rest = bool(ledger.settled or ledger.retries or ledger.careful_until)
         is_known = self.begun and (went_on or has_rest)
+        sought_first = self.is_sought and not self.begun
         if ledger.committed < self.committed and self.slot is not None:
             self._left = range(ledger.committed, self.slot.position)
         self.committed, self.commits_to = ledger.committed, 0
@@ -152,7 +153,7 @@ class Holding(SidePath):
         waiting = [edge for one in ledger.retries for edge in (one.start, one.end)]
         self._skip = merged([*ledger.settled, *ledger.parking, *waiting])
         self._ledger_end = max(self._skip, default=0)
-        self._has_sought = False
+        self._has_sought = sought_first
 
     def end_care(self) -> None:
         """The coordinator has nothing of it handed out in lots any more."""

@@ -62,6 +62,19 @@ def test_what_another_member_has_at_the_moment_is_resumed_too(
         assert {one.partition for one in take(first, 2)} == {0, 1}
 
 
+def test_a_pause_of_all_holds_what_a_member_gets_later(tmp_path: Path) -> None:
+    with broker_with_topic(tmp_path, partitions=2) as address, member(address) as first:
+        with member(address) as second:
+            group_when(address, lambda _: len(second.assignment) == 1, first, second)
+            first.pause()
+        fill(address, 2, 2)
+        group_when(address, lambda _: len(first.assignment) == 2, first)
+        assert (first.paused, first.poll(0.2)) == ({ZERO, ONE}, [])
+        first.resume(ONE)
+        assert first.paused == {ZERO}
+        assert [one.partition for one in take(first, 1)] == [1]
+
+
 def test_in_mode_shared_what_one_pauses_goes_to_the_others(tmp_path: Path) -> None:
     with (
         broker_with_topic(tmp_path, partitions=2) as address,

@@ -83,6 +83,17 @@ def test_a_member_pauses_what_it_holds_and_goes_on_where_it_was(
         assert member.poll(FAR_S, 1)[0].offset == 1
 
 
+def test_a_pause_of_all_holds_what_is_assigned_later_until_a_resume() -> None:
+    with ScriptedBroker({"t": 3}) as broker, Consumer(bootstrap_servers=broker.address) as reader:
+        one, two = TopicPartition("t", 1), TopicPartition("t", 2)
+        reader.pause()
+        reader.assign([T, one])
+        assert reader.paused == {T, one}
+        reader.resume(T)
+        reader.assign([T, one, two])
+        assert reader.paused == {one}
+
+
 def test_seconds_or_an_offset_for_a_time_are_warned_of_once(
     consumer: Consumer, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -16,6 +16,7 @@ from ringlog.client.errors import (
     LeaderNotAvailable,
     NoBrokerReachable,
     PartitionDamaged,
+    UnknownPartition,
 )
 from ringlog.client.group_admin_messages import DescribeGroupRequest
 from ringlog.client.messages import ApiKey, ListOffsetsPartition, ListOffsetsResult
@@ -66,7 +67,9 @@ def test_partitions_that_go_and_come_are_told_in_this_order() -> None:
     assert told == ["out 1", "in 2"]
 
 
-def test_the_lag_of_a_new_member_waits_for_its_partitions(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.fixture
+def slow_to_grant(monkeypatch: pytest.MonkeyPatch) -> World:
+    """A member gets its partition only once it has asked who has it."""
     world = World()
     coordinator, describe = world.coordinator, world.coordinator.describe
     coordinator.pinned = {("t", 0): "one that has yet to give it back"}
@@ -76,8 +79,18 @@ def test_the_lag_of_a_new_member_waits_for_its_partitions(monkeypatch: pytest.Mo
         return found
 
     monkeypatch.setattr(coordinator, "describe", hand_over)
-    with world.broker, world.consumer() as consumer:
+    return world
+
+
+def test_the_lag_of_a_new_member_waits_for_its_partitions(slow_to_grant: World) -> None:
+    with slow_to_grant.broker, slow_to_grant.consumer() as consumer:
         assert consumer.lag() == {TopicPartition("t", 0): 10}
+
+
+def test_a_seek_of_a_new_member_waits_for_its_partitions(slow_to_grant: World) -> None:
+    with slow_to_grant.broker, slow_to_grant.consumer() as consumer:
+        consumer.seek_to_end()
+        assert (consumer.position("t", 0), consumer.committed("t", 0)) == (10, 0)
 
 
 def test_no_lag_is_told_only_of_a_member_that_is_to_have_no_partition() -> None:
@@ -85,13 +98,16 @@ def test_no_lag_is_told_only_of_a_member_that_is_to_have_no_partition() -> None:
     world.coordinator.pinned = {}
     with world.broker, world.consumer() as consumer:
         assert consumer.lag() == {}
+        with pytest.raises(UnknownPartition, match="no partition for this member"):
+            consumer.seek_to_end()
         world.coordinator.pinned = {("t", 0): "one that has yet to give it back"}
         # Each look at the clock finds an hour gone.
-        with pytest.MonkeyPatch.context() as patch:
-            hours = itertools.count(monotonic_ms() - 2 * 3_600_000, 3_600_000)
-            patch.setattr("ringlog.client.reader.monotonic_ms", lambda: next(hours))
-            with pytest.raises(DeadlineExceeded, match="has not handed out its partitions"):
-                consumer.lag()
+        for call in (consumer.lag, consumer.seek_to_beginning):
+            with pytest.MonkeyPatch.context() as patch:
+                hours = itertools.count(monotonic_ms() - 2 * 3_600_000, 3_600_000)
+                patch.setattr("ringlog.client.reader.monotonic_ms", hours.__next__)
+                with pytest.raises(DeadlineExceeded, match="has not handed out its partitions"):
+                    call()
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ import pytest
 from ringlog.client import portions
 from ringlog.client.errors import Busy
 from ringlog.client.group_messages import CommitOffsetsRequest
-from ringlog.client.messages import LATEST
+from ringlog.client.messages import EARLIEST, LATEST
 from tests.unit.client.group.group_world import Client, GroupWorld
 
 
@@ -51,6 +51,28 @@ def test_where_another_member_began_first_this_one_reads_too() -> None:
     client.join()
     assert begins(client) == [(0, 9)]
     assert client.offsets() == list(range(2, 9))
+
+
+@pytest.mark.parametrize(("reset_ms", "committed"), [(EARLIEST, 0), (LATEST, 4)])
+def test_a_seek_while_the_beginning_is_stored_stands(reset_ms: int, committed: int) -> None:
+    world = GroupWorld()
+    world.append(9)
+    client = world.client(reset_ms=reset_ms)
+    serve = world.coordinator.commit
+
+    def seek_meanwhile(body: CommitOffsetsRequest) -> object:
+        if body.only_first:
+            ((partition, slot),) = client.fetcher.slots.items()
+            client.core.sought(partition, [])
+            client.fetcher.seek(slot, 4)
+        return serve(body)
+
+    world.coordinator.commit = seek_meanwhile  # type: ignore[method-assign, assignment]  # of this one
+    client.join()
+    if reset_ms == EARLIEST:
+        assert [one._got for one in client.core.holdings.values()] == [4]
+    assert client.offsets() == list(range(4, 9))
+    assert world.coordinator.ledger().committed == committed
 
 
 def test_a_failure_is_tried_again_and_nothing_is_handed_out_before() -> None:
