@@ -6,6 +6,7 @@ not know threads or requests.
 Invariants:
     GH1 What somebody has to act on is told before what passes by itself.
     GH2 A late heartbeat is told: who fetches nothing has no other sign of a frozen broker.
+    GH3 Trouble of the group, or with its coordinator, grows older also while records go out.
 """
 
 from ringlog.client.errors import RinglogError
@@ -40,6 +41,18 @@ def health_in_group(
 
     `out_of_reach`: why no broker is connected. Who fetches nothing just now hears it no other way.
     """
+    found = _worst(core, reading, now_ms, out_of_reach)
+    member, line, since_ms = core.member, core.line, found.since_ms
+    if member.health.state != "ok" and not member.is_deserted:
+        since_ms = min(since_ms, member.unwell_ms)
+    if line.trouble is not None:
+        since_ms = min(since_ms, line.trouble_ms)
+    return found._replace(since_ms=since_ms)
+
+
+def _worst(
+    core: GroupCore, reading: Health, now_ms: int, out_of_reach: RinglogError | None
+) -> Health:
     member = core.member
     told = member.health
     failure = member.failure

@@ -47,6 +47,8 @@ class Line:
         """Nothing is asked before that."""
         self.trouble: RinglogError | None = None
         """Why the last request failed; None: it did not."""
+        self.trouble_ms = 0
+        """When the first of those failed that have in a row."""
         self._route = AtLeader(GROUPS_TOPIC, coordinator_partition(member.group_id))
         self._timeout_ms = timeout_ms
 
@@ -68,5 +70,7 @@ class Line:
 
     def failed(self, error: RinglogError, now_ms: int) -> None:
         """Something was refused, or got no answer."""
+        if self.trouble is None:
+            self.trouble_ms = now_ms
         self.trouble = error
         self.not_before_ms = now_ms + PAUSE_MS

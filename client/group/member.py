@@ -139,6 +139,8 @@ class Member:
     """Why it stays with the subscription before (ME8); who tells of that takes it."""
     handlers = 1
     """How many records its application works on at once."""
+    unwell_ms = 0
+    """Since when the coordinator has said that the group is not `ok`, while it does."""
     is_deserted = False
     """Whether it left because nobody polls any more."""
 
@@ -372,6 +374,8 @@ class Member:
         self.confirmed_ms = max(sent_ms, self.confirmed_ms or 0)
         self.wait_ms = answer.heartbeat_interval_ms
         self._take_settings(answer.settings)
+        if self.health.state == "ok":
+            self.unwell_ms = now_ms
         self.health = Health(answer.health, answer.why, answer.hint)
         if answer.assignment is not None:
             self._reconcile(answer.assignment, now_ms)

@@ -1,9 +1,12 @@
 """What somebody has to act on is told first."""
 
-from ringlog.client.errors import Busy, InvalidGroup, OffsetOutOfRange
+import pytest
+
+from ringlog.client.errors import Busy, DiskFull, InvalidGroup, OffsetOutOfRange
 from ringlog.client.group.group_health import health_in_group, side_slots
 from ringlog.client.group.listing import Listing
 from ringlog.client.group.member import Health as Told
+from ringlog.client.group_messages import GroupHeartbeatResponse, SettleResponse
 from ringlog.client.health import Health
 from ringlog.client.requests import PATIENCE_MS
 from tests.unit.client.group.group_world import ZERO, GroupWorld, joined
@@ -15,6 +18,7 @@ def test_each_trouble_in_its_order() -> None:
     world, client = joined(3)
     core, is_lapsed = client.core, False
     records = client.take()
+    core.member.unwell_ms = core.line.trouble_ms = 1 << 60
 
     def says(reading: Health = OK) -> tuple[str, str]:
         found = health_in_group(core, reading, world.now_ms)
@@ -63,6 +67,37 @@ def test_a_silent_coordinator_is_told_long_before_the_session_lapses() -> None:
     assert found.why == "the group's coordinator is silent, or the link to it is slow"
     assert "max_partition_fetch_bytes" in found.hint
     assert found.since_ms == member.confirmed_ms
+
+
+@pytest.mark.parametrize("is_told", [True, False], ids=["by heartbeats", "by refusals"])
+def test_trouble_keeps_its_start_while_records_go_out(
+    monkeypatch: pytest.MonkeyPatch, *, is_told: bool
+) -> None:
+    world, client = joined(10)
+    name, is_full = "nothing_new" if is_told else "serve", True
+    answer = getattr(world.coordinator, name)
+
+    def answer_of_a_full_disk(request: object) -> object:
+        body = answer(request)
+        if is_full and is_told and isinstance(body, GroupHeartbeatResponse):
+            body.health = "stuck"
+        elif is_full and isinstance(body, SettleResponse):
+            body.results[0].error = DiskFull("full").info()
+        return body
+
+    def later() -> Health:
+        client.ack(*client.take(1))
+        world.run(4_000)
+        return health_in_group(client.core, OK._replace(since_ms=world.now_ms), world.now_ms)
+
+    monkeypatch.setattr(world.coordinator, name, answer_of_a_full_disk)
+    first = later()
+    assert first.state != "ok"
+    assert later() == later() == first
+    is_full = False
+    assert later()[:2] == ("ok", world.now_ms)
+    is_full, well_ms = True, world.now_ms
+    assert later().since_ms >= well_ms
 
 
 def test_who_is_not_in_yet_waits() -> None:
