@@ -46,10 +46,9 @@ from ringlog.client.group_messages import (
     SettleResult,
 )
 
-ENDS_PATIENCE_MS = 3_000
-"""How long verdicts wait for the leader of their partition to tell its high watermark."""
-MIXED_PATIENCE_MS = 500
-"""The same where others of the request could be taken: a member that closes may wait for those."""
+ENDS_PATIENCE_MS = 500
+"""How long verdicts wait for the leader of their partition to tell its high watermark. Less than a
+client's shortest attempt, or it would never hear why they are not taken."""
 
 
 class _Early(msgspec.Struct):
@@ -88,9 +87,7 @@ class Deliveries:
     def settle(self, request: SettleRequest, reply: Reply) -> None:
         """Take verdicts, once it is known that the records they are about are there."""
         self._attendance.check(request.member_id, request.member_epoch)
-        is_mixed = not all(map(self._is_early, request.partitions))
-        patience_ms = MIXED_PATIENCE_MS if is_mixed else ENDS_PATIENCE_MS
-        due_ms = self._desk.shell.monotonic_ms() + patience_ms
+        due_ms = self._desk.shell.monotonic_ms() + ENDS_PATIENCE_MS
         self._settle_or_wait(_Early(request, reply, due_ms))
 
     def _settle_or_wait(self, early: _Early) -> None:
