@@ -7,7 +7,8 @@ Invariants:
         says so.
     HC3 A partition whose leader this broker has no link to is a trouble: it may have died.
     HC4 So is one that takes no records, because a broker that its majority needs has no space.
-    HC5 So is one of `__groups` whose leader could not replay it: its groups stand still.
+    HC5 So is one of `__groups` whose leader could not replay it, or has no room for commands,
+        itself or in its majority: its groups stand still.
 """
 
 from collections import Counter
@@ -249,15 +250,19 @@ class ClusterHandlers:
                 f"its groups have no coordinator: broker {leader.broker_id} cannot read their "
                 f"state: {loss.cause}; {loss.hint}"
             )
-        routing, is_full = self._routing, self._cluster.space.is_full
+        routing, space = self._routing, self._cluster.space
+        is_full = space.takes_no_commands if topic.is_internal else space.is_full
         replicas = topic.partitions[number].replicas
-        if not any(map(is_full, replicas)) or topic.is_internal or _is_in_memory(topic):
+        if not any(map(is_full, replicas)) or _is_in_memory(topic):
             return ""
         there = [b for b in replicas if routing.is_linked(b) and routing.has_vote(topic, number, b)]
         full = [broker for broker in there if is_full(broker)]
-        if not full or len(there) - len(full) > len(replicas) // 2:
+        # A coordinator stays where the others are in their reserves.
+        is_stranded = topic.is_internal and leader.broker_id in full
+        if not is_stranded and (not full or len(there) - len(full) > len(replicas) // 2):
             return ""  # one that has space leads it, or is about to
-        return f"refuses records: {no_space_on(full)}"
+        what = "the commits and joins of its groups" if topic.is_internal else "records"
+        return f"refuses {what}: {no_space_on(full)}"
 
     def _brokers(
         self, view: RegistryState, members: Membership, leading: "Counter[int]"

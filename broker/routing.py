@@ -29,6 +29,7 @@ from typing import NamedTuple, Protocol
 from ringlog.broker.holdings import Holding, HoldingState
 from ringlog.broker.kept import Kept
 from ringlog.broker.partitions import unknown_topic
+from ringlog.broker.space_news import no_space_on
 from ringlog.client.errors import (
     BrokerError,
     Busy,
@@ -336,6 +337,8 @@ class Routing:
             f"broker {broker} ({condition})"
             for broker, condition in zip(replicas, conditions, strict=True)
         )
+        if full := [one for one in replicas if self.is_linked(one) and self.is_full(one)]:
+            told += f"; {no_space_on(full)}"  # a vote has to be stored
         back = "that broker is back" if len(replicas) == 1 else "a majority of them can vote"
         return LeaderNotAvailable(
             f"nobody leads partition {topic.name}-{number}; it is held by {told}",

@@ -124,7 +124,7 @@ class Desk:
             else:
                 reply.fail(error)
 
-        self.log.when_committed(self.log.end, committed)
+        self.log.before_reply(self.log.end, committed)
 
     def answer_read(self, reply: Reply, make: Callable[[], Message]) -> None:
         """Answer a question about the state once it is sure that this broker leads."""

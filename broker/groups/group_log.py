@@ -4,7 +4,8 @@ Owns append, the wait for commits, replay and snapshots, for one term of leaders
 what commands do, nor requests.
 
     append(group, commands) -> position      the caller applies them at once, in the same call
-    when_committed(position) -> callback     a reply leaves here
+    when_committed(position) -> callback     what rests on them goes on here
+    before_reply(position) -> callback       a reply leaves here
 
 Invariants:
     GL1 A command is appended before it is applied, and what was not appended is not applied.
@@ -17,6 +18,8 @@ Invariants:
     GL6 Times of what is written only grow, whatever the clocks of brokers do.
     GL7 Snapshots take no more of the log than commands do: none is begun before commands have
         taken as much as the last snapshot.
+    GL8 No reply waits long for a commit that disks have no room for: it names them, and says that
+        the outcome is unknown. The term goes on, so whoever acts on the state waits on.
 
 Source: Raft sections 7 and 8.
 """
@@ -30,7 +33,7 @@ from ringlog.broker.groups.commands import Command
 from ringlog.broker.groups.group_records import commands_batch, snapshot_batches
 from ringlog.broker.groups.group_replay import GroupState, Replay
 from ringlog.broker.partition import Partition
-from ringlog.broker.shell import Shell
+from ringlog.broker.shell import Shell, Timer
 from ringlog.client.errors import (
     BrokerError,
     Busy,
@@ -46,6 +49,9 @@ SNAPSHOT_BYTES = 2 << 20
 SNAPSHOT_COMMANDS = 10_000
 MAX_UNCOMMITTED_BYTES = 8 << 20
 """More is not appended while so much waits for its commit."""
+
+ROOM_LOOK_MS = 500
+"""How often it is looked why replies wait: within a client's shortest attempt."""
 
 Ended = Callable[[BrokerError | None], None]
 
@@ -105,6 +111,10 @@ class GroupLog:
         self._snapshot_posted = False
         self._set_clock(0)
         self._ended: list[tuple[Ended, BrokerError | None]] = []
+        self._replies: dict[object, Ended] = {}
+        self._room_look: Timer | None = None
+        self._overdue = 0
+        """Waits whose replies have left without them (GL8)."""
 
     # -- replay ----------------------------------------------------------------------------
 
@@ -169,7 +179,11 @@ class GroupLog:
         partition = self._partition
         if partition.closed_by is None and (lack := partition.group.lack_of_room()):
             return DiskFull(f"partition {partition.key} {lack}", hint="groups go on by themselves")
-        return self._space.why_no_commands()
+        full = self._space.why_no_commands()
+        if full is None and partition.waits_for_space:
+            cause = f"the broker's disk has no space for partition {partition.key}"
+            return DiskFull(cause, hint="free some there: groups go on by themselves")
+        return full
 
     def append(self, group_id: str, commands: Sequence[Command]) -> Position:
         """Append commands of one group, as one batch; the caller applies them at once.
@@ -250,6 +264,41 @@ class GroupLog:
 
         self._partition.await_commit(position, _Wait(self, told))
 
+    def before_reply(self, position: Position, callback: Ended) -> None:
+        """`when_committed` for a client that waits: sooner where room is lacking (GL8)."""
+        if self._overdue and (full := self.lack_of_room()) is not None:
+            # Clients ask again and again, and each wait would be kept until there is room.
+            self.ended(callback, _unknown(full))
+            return
+        key = object()
+        self._replies[key] = callback
+        if self._room_look is None:
+            self._look_later()
+
+        def told(error: BrokerError | None) -> None:
+            if self._replies.pop(key, None) is None:
+                self._overdue -= 1
+            else:
+                callback(error)
+
+        self.when_committed(position, told)
+
+    def _look_later(self) -> None:
+        due_ms = self._shell.monotonic_ms() + ROOM_LOOK_MS
+        self._room_look = self._shell.call_at(due_ms, self._look_at_room)
+
+    def _look_at_room(self) -> None:
+        self._room_look = None
+        if not self._replies:
+            return
+        if (full := self.lack_of_room()) is None:
+            self._look_later()
+            return
+        replies, self._replies = self._replies, {}
+        self._overdue += len(replies)
+        for callback in replies.values():
+            callback(_unknown(full))
+
     def confirm(self, callback: Ended) -> None:
         """Call back once it is sure that this broker leads and everything appended is committed.
 
@@ -266,7 +315,7 @@ class GroupLog:
             if error is not None:
                 callback(error)
             else:
-                self.when_committed(end, callback)
+                self.before_reply(end, callback)
 
         try:
             self._partition.confirm(_Wait(self, led))
@@ -287,6 +336,8 @@ class GroupLog:
     def close(self) -> None:
         """Append and replay nothing more. Waits go on and end by themselves."""
         self._is_closed = True
+        if self._room_look is not None:
+            self._room_look.cancel()
         if self._replay is not None:
             self._replay.cancel()
             self._replay = None

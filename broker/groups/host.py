@@ -16,6 +16,8 @@ Invariants:
     GH2 A coordinator gets requests only for groups of its partition, after a whole replay.
     GH3 Whoever waits at a coordinator that is dropped is answered.
     GH4 A replay that failed is announced, until one succeeds or the term ends.
+    GH5 That a group is not there is told only once that is committed: a client that sends a delete
+        again takes it for success.
 """
 
 import logging
@@ -34,6 +36,7 @@ from ringlog.client.errors import (
     CoordinatorNotReady,
     InvalidRequest,
     NotLeader,
+    UnknownGroup,
 )
 from ringlog.client.group_admin_messages import (
     AlterGroupRequest,
@@ -204,7 +207,12 @@ class GroupHost(Generic[S]):
         del now_ms
         _refuse_frames(frames)
         check_group_id(request.group_id)
-        call(self._find(coordinator_partition(request.group_id)))(request, reply)
+        number = coordinator_partition(request.group_id)
+        try:
+            call(self._find(number))(request, reply)
+        except UnknownGroup as error:
+            log, refusal = self._seats[number].log, error
+            log.before_reply(log.end, lambda unknown: reply.fail(unknown or refusal))
 
     def _list_groups(
         self, request: ListGroupsRequest, frames: list[memoryview], reply: Reply, now_ms: int
@@ -223,6 +231,10 @@ class GroupHost(Generic[S]):
                 return seat.coordinator
             if seat.failure is not None:
                 raise seat.failure
+            if (full := seat.log.lack_of_room()) is not None:
+                # The opening of its term may have no room either.
+                cause = f"partition {partition.key} has a new coordinator, which is not ready"
+                raise CoordinatorNotReady(f"{cause}: {full.cause}", hint=full.hint)
         raise CoordinatorNotReady(
             f"partition {partition.key} has a new coordinator, which reads the state of its groups",
             hint="try again in a moment; clients of ringlog do so by themselves",

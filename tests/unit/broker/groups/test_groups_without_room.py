@@ -1,0 +1,167 @@
+"""What waits for a commit that disks have no room for is answered, and names them."""
+
+import pytest
+
+from ringlog.broker.groups.group_log import ROOM_LOOK_MS, GroupLog
+from ringlog.client import cluster_messages as c
+from ringlog.client import group_admin_messages as ga
+from ringlog.client import group_messages as g
+from ringlog.client import messages as m
+from ringlog.client.errors import (
+    BrokerError,
+    Busy,
+    CoordinatorNotReady,
+    DiskFull,
+    RequestTimedOut,
+    UnknownGroup,
+)
+from ringlog.client.requests import MIN_ATTEMPT_MS
+from tests.unit.broker.cluster_bench import ClusterBench
+from tests.unit.broker.core_bench import Bench, FakeReply
+from tests.unit.broker.groups.group_bench import PREPARE
+from tests.unit.broker.groups.office_bench import GROUP, LoopCourier, User, again, fill, office
+
+NUMBER = g.coordinator_partition(GROUP)
+RESERVE_BYTES = 1 << 30
+
+
+def leave_free(bench: Bench, free_bytes: int) -> None:
+    """It knows at once; the others hear of it with its next measurement."""
+    space = bench.core.partitions.space
+    space.reserve_bytes = RESERVE_BYTES
+    bench.disk.free_bytes = lambda: free_bytes  # type: ignore[method-assign]
+    space.measured(free_bytes, space.begin_measurement(0))
+
+
+def seats(bench: Bench) -> dict[int, GroupLog]:
+    return {number: seat.log for number, seat in bench.core._groups._host._seats.items()}
+
+
+class Three(ClusterBench):
+    """Three brokers, and a group that has had a member."""
+
+    def __init__(self) -> None:
+        super().__init__(3, leader_balance_interval_ms=600_000)
+        self.controller.send(m.ApiKey.PREPARE_GROUP, PREPARE)
+        self.advance(2_000)
+        (self.leader,) = (n for n, bench in self.brokers.items() if NUMBER in seats(bench))
+        self.followers = sorted(set(self.brokers) - {self.leader})
+        self.bench = self.brokers[self.leader]
+        user = User(self.bench)
+        self.answered(user.send_beat(0, epoch=g.JOINING, topics=["t"]))
+        self.answered(user.send_beat(0, epoch=g.LEAVING))
+
+    def leave_followers(self, free_bytes: int) -> None:
+        for number in self.followers:
+            leave_free(self.brokers[number], free_bytes)
+
+    def answered(self, reply: FakeReply, within_ms: int = MIN_ATTEMPT_MS - 1) -> BrokerError | None:
+        self.advance(within_ms)
+        assert reply.done
+        return reply.error
+
+    def delete(self) -> FakeReply:
+        return self.bench.send(m.ApiKey.DELETE_GROUP, ga.DeleteGroupRequest(GROUP))
+
+    def troubles(self) -> list[str]:
+        body = c.DescribeClusterRequest()
+        status = self.bench.ask(m.ApiKey.DESCRIBE_CLUSTER, body, c.DescribeClusterResponse)
+        return [row.trouble for row in status.troubles if row.partition == NUMBER]
+
+
+def test_a_command_that_cannot_commit_is_unknown_and_nothing_shows_it_until_it_has() -> None:
+    cluster = Three()
+    partition = cluster.bench.partition(g.GROUPS_TOPIC, NUMBER)
+    cluster.leave_followers(0)
+    errors = [cluster.answered(cluster.delete(), 2_000)]
+    waits, acted = partition.commit_waits, list[BrokerError | None]()
+    log = seats(cluster.bench)[NUMBER]
+    replies = [
+        cluster.delete(),
+        cluster.bench.send(m.ApiKey.DESCRIBE_GROUP, ga.DescribeGroupRequest(GROUP)),
+        cluster.bench.send(m.ApiKey.LIST_GROUPS, ga.ListGroupsRequest(NUMBER)),
+    ]
+    errors += map(cluster.answered, replies)
+    for error in errors:
+        assert isinstance(error, RequestTimedOut)
+        assert "no disk space on brokers {}, {}".format(*cluster.followers) in error.cause
+    assert partition.commit_waits == waits, "who asks again leaves nothing behind"
+    log.when_committed(log.end, acted.append)
+    cluster.advance(2 * ROOM_LOOK_MS)
+    assert acted == [], "a dead letter would be sent under numbers that are not committed"
+    cluster.leave_followers(2 * RESERVE_BYTES)
+    cluster.advance(2_000)
+    assert acted == [None]
+    assert isinstance(cluster.answered(cluster.delete()), UnknownGroup)
+
+
+def test_a_new_coordinator_that_waits_for_room_says_so() -> None:
+    cluster = Three()
+    heir, full = cluster.followers
+    leave_free(cluster.brokers[full], 0)
+    cluster.answered(cluster.delete())
+    cluster.kill(cluster.leader)
+    cluster.advance(5_000)
+    cluster.bench = cluster.brokers[heir]
+    error = cluster.answered(cluster.delete())
+    assert isinstance(error, CoordinatorNotReady)
+    assert f"no disk space on broker {full}" in error.cause
+
+
+def test_where_nobody_leads_the_full_disks_are_named() -> None:
+    cluster = Three()
+    left, gone = cluster.followers
+    cluster.bench = cluster.brokers[left]
+    leave_free(cluster.bench, 0)
+    cluster.kill(gone)
+    cluster.kill(cluster.leader)
+    cluster.advance(3_000)
+    (trouble,) = cluster.troubles()
+    assert trouble.startswith("nobody leads")
+    assert trouble.endswith(f"; no disk space on broker {left}")
+
+
+def test_the_status_lists_groups_that_are_refused_and_not_those_in_the_reserve() -> None:
+    cluster, refuses = Three(), "refuses the commits and joins of its groups: no disk space on"
+    cluster.leave_followers(10 << 20)
+    cluster.advance(1_500)
+    assert cluster.troubles() == ["{} brokers {}, {}".format(refuses, *cluster.followers)]
+    cluster.leave_followers(20 << 20)
+    cluster.advance(1_500)
+    assert cluster.troubles() == []
+    leave_free(cluster.bench, 10 << 20)
+    cluster.advance(1_500)
+    assert cluster.troubles() == [f"{refuses} broker {cluster.leader}"], "nobody takes over"
+
+
+def test_a_disk_that_refuses_a_command_is_named_whatever_was_measured(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    bench, _, _ = office()
+    bench.hold_flushes = True
+    reply = User(bench).send_beat(0, epoch=g.JOINING, topics=["t"])
+    bench.advance(3 * ROOM_LOOK_MS)
+    assert not reply.done, "a slow disk is not a full one"
+    monkeypatch.setattr(type(bench.partition(g.GROUPS_TOPIC, NUMBER)), "waits_for_space", True)
+    bench.advance(ROOM_LOOK_MS)
+    with pytest.raises(RequestTimedOut, match=r"disk has no space .* the outcome is unknown"):
+        reply.result(g.GroupHeartbeatResponse)
+
+
+def test_behind_a_restart_verdicts_hear_of_the_disk_within_one_attempt() -> None:
+    """The ledger cannot follow the new epoch of its leader, so no end counts for it."""
+    bench, _, topic_uuid = office(1)
+    fill(bench, 5)
+    user = User(bench)
+    user.join()
+    user.begin()
+    user.settle(topic_uuid, [0, 1])
+    courier = LoopCourier()
+    courier.refuse = lambda _body: Busy("not before the disk is full")
+    user.bench = again(bench, courier)
+    leave_free(user.bench, 1 << 20)
+    courier.refuse = lambda _body: None
+    user.bench.advance(2_000)
+    reply = user.send_settle(topic_uuid, [1, 2])
+    user.bench.advance(MIN_ATTEMPT_MS - 1)
+    assert isinstance(reply.error, DiskFull)
