@@ -29,7 +29,7 @@ def leave_free(bench: Bench, free_bytes: int) -> None:
     """It knows at once; the others hear of it with its next measurement."""
     space = bench.core.partitions.space
     space.reserve_bytes = RESERVE_BYTES
-    bench.disk.free_bytes = lambda: free_bytes  # type: ignore[method-assign]
+    bench.disk.free_bytes = lambda: free_bytes  # type: ignore[method-assign]  # as a test double
     space.measured(free_bytes, space.begin_measurement(0))
 
 
