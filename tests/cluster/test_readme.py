@@ -147,8 +147,10 @@ def test_the_workers_of_the_guide_park_what_is_no_json_and_leave_at_sigterm(
 
 
 STOPPED_AMID = """
-def handle(record):
-    print(record.offset)
+import builtins
+
+def print(value):  # what the example does with a record
+    builtins.print(value)
     signal.raise_signal(signal.SIGTERM)
 """
 
