@@ -6,7 +6,6 @@ Invariants:
     TI1 What a broker does not tell has a value that says so: -1, 0 or empty.
 """
 
-import types
 from collections.abc import Mapping
 from typing import Self
 
@@ -83,7 +82,7 @@ class TopicInfo(msgspec.Struct, frozen=True):
             found.topic_uuid,
             found.state,
             found.replication_factor,
-            types.MappingProxyType(found.config),
+            dict(found.config),
             tuple(found.overrides),
             tuple(
                 PartitionInfo(

@@ -1,6 +1,6 @@
 """What a broker tells of a topic, for users."""
 
-import pytest
+import copy
 
 from ringlog.client.errors import UnknownTopic
 from ringlog.client.messages import DescribeTopicResponse, PartitionDescription
@@ -25,5 +25,6 @@ def test_a_topic_as_a_broker_tells_it() -> None:
     assert (first.replicas, first.size_bytes, first.error) == ((1, 2), 800, None)
     assert isinstance(second.error, UnknownTopic)
     assert second.conditions == ("starting",)
-    with pytest.raises(TypeError):
-        topic.config["a"] = "c"  # type: ignore[index]  # on purpose
+    twin = copy.deepcopy(topic)  # takes it apart as pickle does
+    assert twin.config == {"a": "b"}
+    assert repr(twin) == repr(topic)
