@@ -105,6 +105,7 @@ class Owner(Protocol):
     """Whoever sends batches: the producer."""
 
     watch: CallbackWatch
+    forked: bool
 
     def hurry(self, batch: "Batch") -> None:
         """Send `batch` without waiting for more records; somebody waits for it."""

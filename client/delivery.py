@@ -19,6 +19,7 @@ from ringlog.client.arguments import optional_timeout
 from ringlog.client.batch import NO_OFFSET, Batch
 from ringlog.client.callback_watch import held_up
 from ringlog.client.config import check_function, refuse_unrun
+from ringlog.client.engine import forked_error
 from ringlog.client.errors import DeadlineExceeded, RinglogError, own_copy
 
 
@@ -64,6 +65,13 @@ def not_ended(timeout: float | None) -> DeadlineExceeded:
         f"the delivery did not end within {timeout} s; it is still open",
         hint="wait again, or lower delivery_timeout_ms",
     )
+
+
+def call_at_end(batch: Batch, callback: Callable[[], object]) -> None:
+    """Call back once it has ended. Raises ClientForked where it never will."""
+    if (owner := batch.owner) is not None and owner.forked:
+        raise forked_error()
+    batch.add_callback(callback)
 
 
 def _wait(batch: Batch, timeout: float | None) -> None:
@@ -123,4 +131,4 @@ class Delivery(msgspec.Struct, gc=False, eq=False):
         producer has not sent to that topic yet.
         """
         check_function("callback", callback)
-        self.batch.add_callback(lambda: refuse_unrun("callback", callback(self)))
+        call_at_end(self.batch, lambda: refuse_unrun("callback", callback(self)))

@@ -127,7 +127,7 @@ class BatchProducer:
     ) -> None:
         timeout = at_exit.timeout_of_with(error)
         with at_exit.yielding_to(error, self):
-            if at_exit.is_cancellation(error):
+            if at_exit.is_cancellation(error) and not self._client.forked:
                 try:
                     self.flush(timeout)
                 except DeadlineExceeded:
@@ -244,8 +244,11 @@ class BatchProducer:
 
         Raises:
             DeadlineExceeded: some are still open, or their callbacks; the text has their number.
+            ClientForked: it is the parent's.
         """
         timeout = optional_timeout(timeout)
+        if self._client.forked:
+            raise forked_error()
         batches = list(self._accumulator.live)
         if not batches:
             return
@@ -335,7 +338,7 @@ class BatchProducer:
 
     def _await_close(self, timeout: float | None) -> None:
         """Another thread may be at it, which the end of the program does not wait for."""
-        if not self._client.is_io_thread:
+        if not (self._client.is_io_thread or self._client.forked):
             try:
                 self.flush(timeout)
             except ClientClosed:
@@ -348,6 +351,7 @@ class BatchProducer:
     def on_forked(self) -> None:
         """In the child of a fork: refuse, unless nothing was started yet."""
         if self._client.forked:
+            self._agent.forked = True
             self._accumulator.forked(forked_error())
 
 

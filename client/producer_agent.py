@@ -76,6 +76,8 @@ class ProducerAgent:
         self.accumulator: Accumulator | None = None
         self.failure: RinglogError | None = None
         """Why the client ended."""
+        self.forked = False
+        """Whether this is a child's copy, in which no batch ends."""
         self.watch = CallbackWatch(config.delivery_timeout_ms)
         self.well_ms = 0
         """When a batch was last acknowledged (monotonic clock); 0: never."""

@@ -17,7 +17,7 @@ from ringlog.client.aio.waiting import ended
 from ringlog.client.arguments import optional_timeout
 from ringlog.client.batch import Batch
 from ringlog.client.config import check_function, refuse_unrun
-from ringlog.client.delivery import RecordMetadata, failure, not_ended, outcome, state
+from ringlog.client.delivery import RecordMetadata, call_at_end, failure, not_ended, outcome, state
 from ringlog.client.errors import RinglogError
 
 
@@ -77,4 +77,4 @@ class AsyncDelivery(msgspec.Struct, gc=False, eq=False):
         def call() -> None:
             refuse_unrun("callback", callback(self))
 
-        self.batch.add_callback(call if self.batch.done else partial(call_back, call))
+        call_at_end(self.batch, call if self.batch.done else partial(call_back, call))

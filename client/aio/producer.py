@@ -147,7 +147,7 @@ class AsyncBatchProducer:
         try:
             if not at_exit.is_cancellation(error):
                 # Not in `close`, where a cancellation would give up what is open.
-                with contextlib.suppress(DeadlineExceeded):
+                with contextlib.suppress(DeadlineExceeded, ClientForked):
                     await self.flush(timeout)
                 with at_exit.yielding_to(error, self):
                     await self.close(None if timeout is None else 0)
@@ -295,8 +295,11 @@ class AsyncBatchProducer:
 
         Raises:
             DeadlineExceeded: some are still open; the text has their number.
+            ClientForked: it is the parent's.
         """
         timeout = optional_timeout(timeout)
+        if self._client.forked:
+            raise forked_error()
         batches = list(self._accumulator.live)
         if not batches:
             return
@@ -323,7 +326,8 @@ class AsyncBatchProducer:
         """
         timeout = optional_timeout(timeout)
         if self._closed:
-            await self.flush(timeout)
+            with contextlib.suppress(ClientForked):
+                await self.flush(timeout)
             return
         self._closed = True
         self._accumulator.refuse(closed_error())
@@ -340,6 +344,7 @@ class AsyncBatchProducer:
     def on_forked(self) -> None:
         """In the child of a fork: refuse, unless nothing was started yet."""
         if self._client.forked:
+            self._agent.forked = True
             self._accumulator.forked(forked_error())
 
 

@@ -51,7 +51,9 @@ for _ in range(3):
     if child == 0:
         delivery = unused.send(topic, b"child")
         assert refused(lambda: producer.send(topic, b"x"), lambda: consumer.poll(1))
+        assert refused(producer.flush)
         delivery.result(30)
+        producer.close()
         producer.close()
         consumer.close()
         # What ends here drains `unused`, and leaves alone what is the parent's.
@@ -68,12 +70,16 @@ import asyncio
 
 async def main():
     async with AsyncBatchProducer(address) as producer:
-        await (await producer.send(topic, b"parent"))
+        waiting = await producer.send(topic, b"parent")
         child = os.fork()
         if child == 0:
             try:
                 await producer.send(topic, b"x")
             except ClientForked:
+                assert refused(lambda: producer.flush().send(None))
+                assert refused(lambda: waiting.add_done_callback(print))
+                await producer.__aexit__(None, None, None)
+                await producer.close()
                 with BatchProducer(address) as own:
                     own.send(topic, b"child").result(30)
                 os._exit(0)

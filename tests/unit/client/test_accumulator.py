@@ -40,7 +40,7 @@ class World:
             config=ProducerConfig(**values),  # type: ignore[arg-type]  # by name
         )
         self.topic = Topic("t", 3, [0, 1, 2])
-        self.watch = CallbackWatch(1000)
+        self.watch, self.forked = CallbackWatch(1000), False
 
     def hurry(self, batch: Batch) -> None:
         self.hurried.append(batch)

@@ -208,6 +208,7 @@ def test_a_batch_in_parts_ends_with_its_last_part() -> None:
 def test_who_waits_hurries_the_owner() -> None:
     class Owner:
         watch = CallbackWatch(1000)
+        forked = False
 
         def __init__(self) -> None:
             self.hurried: list[Batch] = []

@@ -76,6 +76,7 @@ class Application:
     """Keeps a delivery, and is what that was sent by."""
 
     watch = CallbackWatch(1000)
+    forked = False
 
     def __init__(self) -> None:
         batch, (self.delivery,) = opened(1)

@@ -383,13 +383,15 @@ def test_after_a_fork_the_child_is_refused_and_the_parent_goes_on(
             lambda: producer.send("t", b"x"),
             lambda: producer.send("many", b"x"),
             lambda: waiting.result(1),
+            lambda: waiting.add_done_callback(print),
+            producer.flush,
         ):
             try:
                 call()
             except ClientForked:
                 refused += 1
         producer.close(1)
-        os._exit(0 if refused == 3 else 1)
+        os._exit(0 if refused == 5 else 1)
     _, status = os.waitpid(child, 0)
     assert os.waitstatus_to_exitcode(status) == 0
     assert not waiting.done()

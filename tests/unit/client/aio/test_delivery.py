@@ -14,6 +14,7 @@ from tests.looped import looped
 
 class Hurried:
     watch = CallbackWatch(1000)
+    forked = False
 
     def __init__(self) -> None:
         self.batches: list[Batch] = []
