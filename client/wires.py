@@ -147,7 +147,8 @@ class Wire:
 
     def close(self, linger_ms: int) -> None:
         """Give the sockets back; what was sent has `linger_ms` to leave."""
-        self.dealer.disable_monitor()
+        if not self.dealer.closed:  # by the garbage collector, with a loop that nobody closed
+            self.dealer.disable_monitor()
         self.monitor.close(linger=0)
         self.dealer.close(linger=linger_ms)
 
@@ -212,6 +213,7 @@ class WireMaker:
         if self._context is not None:
             self._context.term()
             _open_contexts.discard(self._context)
+            self._context = None
 
 
 def _try_threads() -> None:

@@ -6,10 +6,12 @@ Must not know what closing is.
 Invariants:
     ALE1 A loop that closes its asynchronous generators, as `asyncio.run` does behind all tasks,
          closes members of groups first and then producers, each kind within its time. So does the
-         end of the program with a loop that runs in another thread.
+         end of the program with a loop that runs in another thread. The application's generators,
+         which may have a last word, have `at_exit.GOODBYES_S` before that.
     ALE2 A client that nobody refers to any more is closed in the background, or at that end. So is
          a producer whose `async with` was cancelled.
-    ALE3 Records that were open when a loop ended otherwise are told of, with their number.
+    ALE3 A loop that is closed, or collected, ends whatever is still at work in it, there and then.
+         Records that were open are told of, with their number; so at the end of the program.
     ALE4 `sys.exit` in a callback leaves the loop between two rounds, and behind the closing of
          ALE1 if that is near. Only the first does: the next would cut that closing short.
     ALE5 To be listed here keeps no client alive, also where its work refers back to it: as by a
@@ -28,9 +30,12 @@ from contextvars import Context
 from typing import Protocol, cast
 
 from ringlog.client import at_exit
+from ringlog.client.aio.waiting import give_up
 from ringlog.client.errors import RinglogError
 
 log = at_exit.log
+
+DAY_S = 86_400
 
 
 class Closing(Protocol):
@@ -50,6 +55,9 @@ class AtWork(Protocol):
     def open_records(self) -> int:
         """How many records its end would lose."""
 
+    def on_loop_closed(self) -> None:
+        """End at once, and give everything back. Idempotent."""
+
 
 Clients = weakref.WeakKeyDictionary[Closing, AtWork]
 Flush = Callable[[float], Awaitable[None]]
@@ -59,8 +67,31 @@ members: Clients = weakref.WeakKeyDictionary()
 
 producers: Clients = weakref.WeakKeyDictionary()
 
-_leaving: dict[Closing, "asyncio.Task[None] | None"] = {}
-"""Those that nobody else refers to, until they are closed, and by which task."""
+
+class _Kept:
+    """What a loop keeps until it is closed (ALE3).
+
+    A loop tells nobody that it is closed, but it drops its timers then. So nothing but a timer may
+    refer to this.
+    """
+
+    def __init__(self) -> None:
+        self._pid = os.getpid()
+        self.works: set[AtWork] = set()
+        self.leaving: dict[Closing, asyncio.Task[None]] = {}
+        """Those that are closed in the background, and by which task."""
+
+    def stay(self) -> None:
+        """In the running loop. Not for ever at once: some loops count time in 32 bits."""
+        asyncio.get_running_loop().call_later(DAY_S, self.stay, context=Context())
+
+    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        if is_finalizing() or os.getpid() != self._pid:
+            return  # modules may be emptied by now; or it is all the parent's
+        for work in list(self.works):
+            work.on_loop_closed()
+        for task in self.leaving.values():
+            give_up(task)
 
 
 class LoopEnd:
@@ -78,6 +109,8 @@ class LoopEnd:
         drain_s = at_exit.drain_s()
         self._is_closing = True
         try:
+            if generators := [task for task in asyncio.all_tasks() if _closes_generator(task)]:
+                await asyncio.wait(generators, timeout=at_exit.GOODBYES_S)
             for clients, timeout in ((members, at_exit.GOODBYES_S), (producers, drain_s)):
                 await asyncio.gather(*(_close(client, timeout) for client in self._here(clients)))
         finally:
@@ -113,7 +146,7 @@ class LoopEnd:
             with contextlib.suppress(TimeoutError):  # what that costs is told below
                 asyncio.run_coroutine_threadsafe(self.aclose(), loop).result(timeout)
         for producer, work in self._here(producers).items():
-            _tell(producer, work)
+            tell_of_loss(repr(producer), work)
 
     def _here(self, clients: Clients) -> dict[Closing, AtWork]:
         loop = self._loop()
@@ -124,6 +157,28 @@ _ends: "weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, LoopEnd]" = weakref
 # No loop of the parent runs in a child.
 os.register_at_fork(after_in_child=_ends.clear)
 
+_kept: "weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, weakref.ref[_Kept]]"
+_kept = weakref.WeakKeyDictionary()
+os.register_at_fork(after_in_child=_kept.clear)
+
+
+def _kept_by(loop: asyncio.AbstractEventLoop) -> _Kept | None:
+    return _kept[loop]() if loop in _kept else None
+
+
+def _kept_here() -> _Kept:
+    loop = asyncio.get_running_loop()
+    if (kept := _kept_by(loop)) is None:
+        kept = _Kept()
+        kept.stay()
+        _kept[loop] = weakref.ref(kept)
+    return kept
+
+
+def _closes_generator(task: "asyncio.Task[object]") -> bool:
+    """Whether it runs an `aclose()`, whose type has no public name."""
+    return type(task.get_coro()).__name__ == "async_generator_athrow"
+
 
 def _is_ending() -> bool:
     """Whether the running loop is about to close its generators: that takes two rounds to begin."""
@@ -131,8 +186,10 @@ def _is_ending() -> bool:
     return asyncio.AbstractEventLoop.shutdown_asyncgens.__name__ in names
 
 
-def watch(loop: asyncio.AbstractEventLoop) -> None:
-    """Close what is left when `loop`, which runs this, ends."""
+def watch(work: AtWork) -> None:
+    """It begins in the running loop: close what is left when that ends."""
+    _kept_here().works.add(work)
+    loop = asyncio.get_running_loop()
     if loop in _ends:
         return
     end = _ends[loop] = LoopEnd(loop)
@@ -143,6 +200,12 @@ def watch(loop: asyncio.AbstractEventLoop) -> None:
         begun(cast("AsyncGenerator[None]", end))
 
 
+def unwatch(work: AtWork, loop: asyncio.AbstractEventLoop) -> None:
+    """It has ended."""
+    if (kept := _kept_by(loop)) is not None:
+        kept.works.discard(work)
+
+
 def call_back(callback: Callable[[], object]) -> None:
     """Call a function of the application's amid a round, which an exit must not cut short."""
     try:
@@ -151,7 +214,10 @@ def call_back(callback: Callable[[], object]) -> None:
         # Other threads cannot end a program: `completion` logs it there.
         if threading.current_thread() is not threading.main_thread():
             raise
-        _ends[asyncio.get_running_loop()].exit_soon(error)
+        try:
+            _ends[asyncio.get_running_loop()].exit_soon(error)
+        except (RuntimeError, KeyError):  # nor can a finalizer (ALE3)
+            log.warning("a delivery callback exits with %r behind its loop: in vain", error.code)
 
 
 def enlist(client: Closing, clients: Clients, work: AtWork) -> None:
@@ -162,16 +228,12 @@ def enlist(client: Closing, clients: Clients, work: AtWork) -> None:
 def abandoned(client: Closing, clients: Clients, work: AtWork, flush: Flush | None = None) -> None:
     """The last reference to an open client goes (`__del__`), in whichever thread: see ALE2."""
     loop = work.loop
-    if loop is None:
-        return
-    if loop.is_closed():
-        _tell(client, work)
+    if loop is None or loop.is_closed():
         return
     enlist(client, clients, work)
-    _leaving[client] = None
 
     def begin() -> None:
-        if client in _leaving:
+        if work.loop is not None:
             leave(client, flush)
 
     loop.call_soon_threadsafe(begin)
@@ -190,21 +252,22 @@ def leave(client: Closing, flush: Flush | None) -> "asyncio.Task[None]":
                 await flush(at_exit.DRAIN_S)
         await _close(client, at_exit.GOODBYES_S if flush is None else 0)
 
-    task = _leaving[client] = asyncio.create_task(flush_and_close())
+    task = _kept_here().leaving[client] = asyncio.create_task(flush_and_close())
     return task
 
 
 def close_soon(client: Closing, timeout: float) -> None:
     """Close a client in a task of its own: what runs in this one is waited for meanwhile."""
-    if client not in _leaving:
-        _leaving[client] = asyncio.create_task(_close(client, timeout), context=Context())
+    if client not in (leaving := _kept_here().leaving):
+        leaving[client] = asyncio.create_task(_close(client, timeout), context=Context())
 
 
-def _tell(client: Closing, work: AtWork) -> None:
+def tell_of_loss(name: str, work: AtWork) -> None:
+    """See ALE3."""
     if count := work.open_records():
         log.error(
-            "%r: its event loop ended with %d records open, which may be lost; "
-            "use it in `async with`, or await its close()", client, count,
+            "%s: its event loop ended with %d records open, which may be lost; "
+            "use it in `async with`, or await its close()", name, count,
         )  # fmt: skip
 
 
@@ -216,4 +279,4 @@ async def _close(client: Closing, timeout: float) -> None:
     except Exception:
         # Of a function of the application's.
         log.exception("%r", client)
-    _leaving.pop(client, None)
+    _kept_here().leaving.pop(client, None)

@@ -20,6 +20,7 @@ Invariants:
     AC7 Nothing goes on from a round that was cut short, as by a signal handler that raises. A
         producer begins anew; any other client ends at once, and the log says so.
     AC8 Where the loop stood still while work was open, the log says so: errors would blame brokers.
+    AC9 It ends with its loop at the latest. However it ends, sockets and context are given back.
 """
 
 import asyncio
@@ -27,7 +28,6 @@ import logging
 import os
 import random
 import sys
-import warnings
 import weakref
 from collections.abc import Callable, Sequence, Sized
 from functools import partial
@@ -35,7 +35,7 @@ from typing import TypeVar
 
 from ringlog.client.aio import at_loop_end
 from ringlog.client.aio.dialling import dial
-from ringlog.client.aio.waiting import aside
+from ringlog.client.aio.waiting import aside, give_up
 from ringlog.client.config import ClientConfig
 from ringlog.client.dialling import Dialled, Progress
 from ringlog.client.engine import (
@@ -116,17 +116,6 @@ class AsyncClient(Engine):
         """Where it is at work; None before its first call, after its end and in a fork's child."""
         return None if self._failure is not None or self.forked else self._loop
 
-    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
-        if is_finalizing():
-            return  # modules may be emptied by now
-        if getattr(self, "_loop", None) is not None and self.loop is not None:
-            warnings.warn(
-                f"the client {self.config.client_id!r} was not closed: await its close()",
-                ResourceWarning,
-                source=self,
-                stacklevel=2,
-            )
-
     # -- what agents and façades ask ------------------------------------------------------------
 
     def post(self, fn: Callable[[int], None]) -> None:
@@ -205,10 +194,7 @@ class AsyncClient(Engine):
         """
         if self.forked:
             raise forked_error()
-        try:
-            loop = asyncio.get_running_loop()
-        except RuntimeError:
-            loop = None
+        loop = _running_loop()
         if loop is None or self._loop not in {None, loop}:
             raise InvalidArgument(
                 "this object belongs to another event loop",
@@ -231,13 +217,25 @@ class AsyncClient(Engine):
         Cancelled or not, it is closed then; it only waits for what lingers, a second at most.
         """
         self.end(closed_error())
-        if self._left is not None:
+        if self._left is not None and self._left.get_loop() is _running_loop():
             await asyncio.shield(self._left)
 
     def end(self, error: RinglogError) -> None:
         """The same at once; what lingers leaves in the background."""
         if self._failure is None and not self.forked:
             self._end(error)
+
+    def on_loop_closed(self) -> None:
+        """See AC9. Called by a finalizer, where no thread should be started: so nothing lingers."""
+        if self.loop is None:
+            return
+        at_loop_end.tell_of_loss(self.config.client_id, self)
+        if not self._is_cut:
+            for address in list(self._wires):
+                self._drop(address)
+            self._maker.close()
+        hint = "make one in each loop, and close it there"
+        self._end(ClientClosed("the client has ended: its event loop was closed", hint=hint))
 
     def on_forked(self) -> None:
         """In the child: leave everything to the parent, unless nothing was started."""
@@ -248,7 +246,7 @@ class AsyncClient(Engine):
             raise self._failure.with_traceback(None)
         self.check_loop()
         self._loop = asyncio.get_running_loop()
-        at_loop_end.watch(self._loop)
+        at_loop_end.watch(self)
 
     # -- the loop -------------------------------------------------------------------------------
 
@@ -316,7 +314,7 @@ class AsyncClient(Engine):
         for address in [*self._wires, *self._probes]:
             self._drop(address)
         maker, self._maker = self._maker, WireMaker(self.config.connect_timeout_ms)
-        if maker.is_open and self._loop is not None and not self._loop.is_closed():
+        if maker.is_open and self._loop is not None:
             # A socket that was half made, or half closed, may hold up its context for ever.
             aside(self._loop, maker.close, daemon=True)
         if self.begin_anew is not None:
@@ -387,13 +385,16 @@ class AsyncClient(Engine):
         for future in self._calls:  # a session that was cut short has lost sight of some
             _answered(future, Answer(error=error, lost=True), 0)
         for task in list(self._dials):
-            task.cancel()
+            give_up(task)
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        if self._maker.is_open and self._loop is not None and not self._loop.is_closed():
-            # It waits for what lingers, which the loop must not.
-            self._left = aside(self._loop, self._maker.close, daemon=False)
+        if self._loop is None:
+            return
+        at_loop_end.unwatch(self, self._loop)
+        if self._maker.is_open:
+            # It waits for what lingers, which no loop must; `close` may be awaited in another.
+            self._left = aside(_running_loop() or self._loop, self._maker.close, daemon=False)
 
 
 async def run(client: AsyncClient, steps: Steps[T]) -> T:
@@ -418,6 +419,13 @@ async def run(client: AsyncClient, steps: Steps[T]) -> T:
         return result
 
 
+def _running_loop() -> asyncio.AbstractEventLoop | None:
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError:
+        return None
+
+
 def _answered(future: "asyncio.Future[Answer]", answer: Answer, _now_ms: int) -> None:
-    if not future.done():
+    if not (future.done() or future.get_loop().is_closed()):
         future.set_result(answer)

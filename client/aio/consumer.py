@@ -26,6 +26,7 @@ from ringlog.client.aio import at_loop_end
 from ringlog.client.aio import waits as loop_waits
 from ringlog.client.aio.amid import knows_its_error
 from ringlog.client.aio.client import AsyncClient
+from ringlog.client.aio.waiting import give_up
 from ringlog.client.aio.workers import AsyncWorkers
 from ringlog.client.arguments import check_timeout, topic_names
 from ringlog.client.config import check_function, check_number
@@ -194,7 +195,7 @@ class AsyncConsumer(Reader):
     def _want_nothing(self) -> None:
         self._wanted = ()
         if self._subscribing is not None and not self._client.forked:
-            self._subscribing.cancel()
+            give_up(self._subscribing)
 
     async def _run_instead(self, call: Waits[None]) -> None:
         """A call that replaces the topics it was made with, unless it is refused or cancelled."""

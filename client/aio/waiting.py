@@ -8,6 +8,7 @@ Invariants:
 """
 
 import asyncio
+import contextlib
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -90,6 +91,17 @@ async def released(waiter: LoopWaiter, timeout: float | None) -> None:
         await waiter.future
     finally:
         timer.cancel()
+
+
+def give_up(task: "asyncio.Task[T]") -> None:
+    """Cancel a task of our own. In a closed loop nothing runs: there it is unwound at once."""
+    if not task.get_loop().is_closed():
+        task.cancel()
+    elif not task.done() and (coroutine := task.get_coro()) is not None:
+        # "Task was destroyed but it is pending" would send people looking among their own.
+        task._log_destroy_pending = False  # type: ignore[attr-defined]  # noqa: SLF001 as `gather` does
+        with contextlib.suppress(RuntimeError):  # of what it asks of the loop on its way out
+            coroutine.close()
 
 
 def aside(

@@ -105,7 +105,7 @@ class GroupAgent:
 
     def wait_until(self, done: Callable[[], bool], until_ms: int) -> Waits[bool]:
         """Wait, with the lock held, until something is so; False: time was up, or nothing runs."""
-        self._agent.wake()
+        self.wake()
         while not done():
             if monotonic_ms() >= until_ms or self._agent.failure is not None:
                 return False

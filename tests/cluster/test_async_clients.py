@@ -302,3 +302,22 @@ async def test_a_graceful_restart_with_both_open(broker: CliBroker) -> None:
         await asyncio.to_thread(broker.start)
         assert (first.offset, (await second.result(30)).offset) == (0, 1)
         assert [one.value for one in await take(consumer, 2)] == [b"first", b"second"]
+
+
+def test_a_member_may_be_closed_behind_its_loop(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def work(address: str) -> AsyncConsumer:
+        async with AsyncAdmin(address) as admin, AsyncBatchProducer(address) as sender:
+            await admin.create_topic("t")
+            await sender.send("t", b"x")
+        member = AsyncConsumer("t", group_id="g", bootstrap_servers=address)
+        member.ack(*await take(member, 1))
+        return member
+
+    with broker_on_loopback(tmp_path) as endpoint:
+        loop = asyncio.new_event_loop()
+        member = loop.run_until_complete(work(str(endpoint)))
+        loop.close()
+        asyncio.run(member.close())
+    assert "records may come again" in caplog.text

@@ -19,7 +19,6 @@ from ringlog.client import (
     Consumer,
     at_exit,
 )
-from ringlog.client.aio.client import AsyncClient
 from ringlog.client.errors import ClientClosed, DeadlineExceeded
 
 PATIENCE_S = 30
@@ -236,7 +235,7 @@ def test_a_child_ends_as_it_was_started_whatever_start_method_it_sets(
 
 @pytest.mark.parametrize(
     "kind",
-    [Consumer, BatchProducer, Admin, AsyncConsumer, AsyncBatchProducer, AsyncAdmin, AsyncClient],
+    [Consumer, BatchProducer, Admin, AsyncConsumer, AsyncBatchProducer, AsyncAdmin],
 )
 def test_who_is_collected_at_the_very_end_looks_at_nothing(kind: type[Consumer]) -> None:
     """Modules may be emptied by then, also of `sys`: the question is bound beforehand."""

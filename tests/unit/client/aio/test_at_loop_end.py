@@ -6,7 +6,6 @@ import subprocess
 import sys
 import threading
 import weakref
-from collections.abc import Iterator
 
 import pytest
 
@@ -26,10 +25,13 @@ class Client:
         self.name = name
         self.fails = fails
         self.closed = asyncio.Event()
-        at_loop_end.watch(self.loop)
+        at_loop_end.watch(self)
 
     def open_records(self) -> int:
         return 7
+
+    def on_loop_closed(self) -> None:
+        self.loop = None
 
     async def flush(self, timeout: float) -> None:
         self.log.append((f"flush {self.name}", timeout))
@@ -45,14 +47,12 @@ class Client:
 
 
 @pytest.fixture(autouse=True)
-def alone(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+def alone(monkeypatch: pytest.MonkeyPatch) -> None:
     """Without the clients of other tests."""
     monkeypatch.setattr(at_exit, "members", weakref.WeakSet())
     monkeypatch.setattr(at_exit, "producers", weakref.WeakSet())
     monkeypatch.setattr(at_loop_end, "members", weakref.WeakKeyDictionary())
     monkeypatch.setattr(at_loop_end, "producers", weakref.WeakKeyDictionary())
-    yield
-    assert not at_loop_end._leaving
 
 
 def test_members_leave_first_and_a_failure_stops_nobody(caplog: pytest.LogCaptureFixture) -> None:
@@ -142,9 +142,8 @@ def test_a_loop_in_another_thread_closes_them_when_the_program_ends() -> None:
     loop.close()
 
 
-@pytest.mark.parametrize("is_kept", [True, False])
-def test_records_that_were_open_when_the_loop_was_closed_are_told_of(
-    *, is_kept: bool, caplog: pytest.LogCaptureFixture
+def test_records_that_are_open_in_a_loop_that_stands_are_told_of_when_the_program_ends(
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     loop = asyncio.new_event_loop()
 
@@ -152,19 +151,16 @@ def test_records_that_were_open_when_the_loop_was_closed_are_told_of(
         return Client([], "producer")
 
     client = loop.run_until_complete(main())
+    at_loop_end.producers[client] = client
+    at_exit.close_all()
     loop.close()
-    if is_kept:
-        at_loop_end.producers[client] = client
-        at_exit.close_all()
-    else:
-        at_loop_end.abandoned(client, at_loop_end.producers, client)
     assert "ended with 7 records open" in caplog.text
 
 
 def test_a_loop_is_not_kept() -> None:
     async def main() -> "weakref.ref[asyncio.AbstractEventLoop]":
         loop = asyncio.get_running_loop()
-        at_loop_end.watch(loop)
+        Client([], "producer")
         return weakref.ref(loop)
 
     ended = asyncio.run(main())
@@ -202,6 +198,9 @@ def test_an_exit_just_as_the_loop_ends_leaves_no_client_unclosed(rounds: int) ->
         def open_records(self) -> int:
             return 0
 
+        def on_loop_closed(self) -> None:
+            pass
+
     def exit_after(left: int) -> None:
         if left:
             asyncio.get_running_loop().call_soon(exit_after, left - 1)
@@ -211,7 +210,7 @@ def test_an_exit_just_as_the_loop_ends_leaves_no_client_unclosed(rounds: int) ->
     async def main() -> None:
         client.loop = asyncio.get_running_loop()
         at_loop_end.producers[client] = client
-        at_loop_end.watch(client.loop)
+        at_loop_end.watch(client)
         exit_after(rounds)
 
     client = Open()

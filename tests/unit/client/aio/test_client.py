@@ -1,7 +1,6 @@
 """The edge to zmq and the loop, against a broker of one thread and against no broker."""
 
 import asyncio
-import gc
 import os
 import socket
 import threading
@@ -319,28 +318,6 @@ def test_another_loop_is_refused_and_so_is_none() -> None:
         first.run_until_complete(client.close())
         first.run_until_complete(first.shutdown_default_executor())
         first.close()
-
-
-def collect(world: list[AsyncClient]) -> None:
-    world.clear()
-    gc.collect()
-
-
-def test_a_client_that_nobody_closed_is_named() -> None:
-    with ScriptedBroker({}) as broker:
-        client = client_of(broker.address)
-        loop = asyncio.new_event_loop()
-        loop.run_until_complete(client.call(ANY_BROKER, ID))
-        for wire in client._wires.values():
-            wire.close(0)
-        client._maker.close()
-        loop.run_until_complete(loop.shutdown_default_executor())
-        loop.close()
-        del loop, wire
-        world = [client]
-        del client
-        with pytest.warns(ResourceWarning, match="was not closed"):
-            collect(world)
 
 
 @looped

@@ -1,0 +1,185 @@
+"""Clients that outlive their loop: they end with it, give everything back, and say what is lost."""
+
+import asyncio
+import contextlib
+import gc
+import os
+import sys
+import weakref
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
+
+import pytest
+
+from ringlog.client import AsyncAdmin, AsyncBatchProducer, AsyncConsumer, at_exit, wires
+from ringlog.client.aio import at_loop_end
+from ringlog.client.aio.delivery import AsyncDelivery
+from ringlog.client.errors import ClientClosed, InvalidArgument
+from tests.unit.client.scripted_broker import ScriptedBroker
+
+Client = AsyncAdmin | AsyncBatchProducer | AsyncConsumer
+Start = Callable[[str], Awaitable[Client]]
+
+
+@pytest.fixture
+def broker() -> Iterator[ScriptedBroker]:
+    """And no context is left behind it."""
+    before = set(wires._open_contexts)
+    with ScriptedBroker({"t": 1}) as running:
+        yield running
+    assert wires._open_contexts <= before
+
+
+async def admin(address: str) -> AsyncAdmin:
+    client = AsyncAdmin(address)
+    await client.list_topics()
+    return client
+
+
+async def producer(address: str) -> AsyncBatchProducer:
+    client = AsyncBatchProducer(address, linger_ms=60_000)
+    await (await client.send("t", b"first"))
+    return client
+
+
+async def consumer(address: str) -> AsyncConsumer:
+    client = AsyncConsumer("t", bootstrap_servers=address)
+    await client.poll()
+    return client
+
+
+def new_loop() -> contextlib.closing[asyncio.AbstractEventLoop]:
+    return contextlib.closing(asyncio.new_event_loop())
+
+
+@pytest.mark.parametrize("start", [admin, producer, consumer])
+def test_a_loop_that_is_closed_ends_its_clients(
+    broker: ScriptedBroker, start: Start, caplog: pytest.LogCaptureFixture
+) -> None:
+    with new_loop() as loop:
+        client = loop.run_until_complete(start(broker.address))
+        context = client._client._maker._context
+    assert context is not None
+    assert context.closed
+    if not isinstance(client, AsyncAdmin):
+        assert client.health().state == "stuck"
+        assert "its event loop was closed" in client.health().why
+    asyncio.run(client.close())
+    assert not caplog.records
+
+
+@pytest.mark.parametrize("start", [admin, producer, consumer])
+def test_a_close_in_another_loop_gives_everything_back(
+    broker: ScriptedBroker, start: Start
+) -> None:
+    with new_loop() as loop:
+        client = loop.run_until_complete(start(broker.address))
+        asyncio.run(client.close())
+        assert not client._client._maker.is_open
+
+
+@pytest.mark.filterwarnings("ignore::ResourceWarning")
+@pytest.mark.parametrize("is_closed", [True, False])
+def test_a_job_that_closes_nothing_leaves_nothing(
+    broker: ScriptedBroker, caplog: pytest.LogCaptureFixture, *, is_closed: bool
+) -> None:
+    async def job() -> "weakref.ref[object]":
+        client = await producer(broker.address)
+        await client.send("t", b"open")
+        return weakref.ref(client._client)
+
+    loop = asyncio.new_event_loop()
+    work = loop.run_until_complete(job())
+    if is_closed:
+        loop.close()
+    del loop
+    gc.collect()
+    assert caplog.text.count("its event loop ended with 1 records open") == 1
+    assert "destroyed" not in caplog.text or not is_closed
+    assert work() is None
+
+
+def test_open_records_end_with_their_loop_and_no_more_are_taken(
+    broker: ScriptedBroker, caplog: pytest.LogCaptureFixture
+) -> None:
+    told: list[AsyncDelivery] = []
+    with new_loop() as loop:
+        client = loop.run_until_complete(producer(broker.address))
+        delivery = loop.run_until_complete(client.send("t", b"open"))
+        delivery.add_done_callback(lambda _: sys.exit(3))
+        delivery.add_done_callback(told.append)
+    assert told == [delivery]
+    assert "its event loop was closed" in str(asyncio.run(delivery.exception()))
+    assert "ended with 1 records open" in caplog.text
+    assert "exits with 3 behind its loop" in caplog.text
+    with pytest.raises(InvalidArgument, match="another event loop"):
+        asyncio.run(client.send("t", b"by the fast path"))
+
+
+@pytest.mark.parametrize("rounds", range(1, 8))
+def test_a_loop_may_be_closed_amid_a_first_call(
+    broker: ScriptedBroker, rounds: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    client = AsyncConsumer("t", bootstrap_servers=broker.address)
+
+    async def begin() -> None:
+        polling = asyncio.create_task(client.poll(30))
+        for _ in range(rounds):
+            await asyncio.sleep(0)
+        polling.cancel()
+        await asyncio.wait([polling])
+
+    with new_loop() as loop:
+        loop.run_until_complete(begin())
+    asyncio.run(client.close())
+    assert not caplog.records
+
+
+def test_a_loop_that_runs_for_days_keeps_its_clients(
+    broker: ScriptedBroker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(at_loop_end, "DAY_S", 0)
+
+    async def main() -> None:
+        async with await admin(broker.address) as client:
+            assert await client.list_topics() == ["t"]
+
+    asyncio.run(main())
+
+
+def test_a_child_that_closes_the_parents_loop_ends_nothing(
+    broker: ScriptedBroker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Also where no hook has told the clients of the fork."""
+    with monkeypatch.context() as child, new_loop() as loop:
+        client = loop.run_until_complete(admin(broker.address))
+        child.setattr(os, "getpid", lambda: 0)
+    assert client._client.loop is loop
+    asyncio.run(client.close())
+
+
+@pytest.mark.parametrize("hangs", [False, True])
+def test_a_generator_has_its_last_word_unless_it_waits_for_the_end(
+    broker: ScriptedBroker, monkeypatch: pytest.MonkeyPatch, *, hangs: bool
+) -> None:
+    kept: list[object] = []
+    if hangs:
+        monkeypatch.setattr(at_exit, "GOODBYES_S", 0)
+
+    async def generator() -> AsyncGenerator[None]:
+        async with await producer(broker.address) as client:
+            try:
+                yield
+            finally:
+                for _ in range(10):
+                    await asyncio.sleep(0)
+                while hangs and client.health().state == "ok":
+                    await asyncio.sleep(0)
+                with contextlib.suppress(ClientClosed):
+                    await client.send("t", b"last")
+
+    async def main() -> None:
+        kept.append(begun := generator())
+        await anext(begun)
+
+    asyncio.run(main())
+    assert broker.values("t") == ([b"first"] if hangs else [b"first", b"last"])
