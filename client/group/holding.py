@@ -239,7 +239,10 @@ class Holding(SidePath):
         passed = -1, min(self._named[0], self.committed)
         known = [] if self.is_shared else merged([*passed, *self._coming])
         for block, offset in () if self.is_revoked else reversed(back):
-            if not block.of_ranges or self.reading is None:
+            if self.is_sought and not block.of_ranges:
+                # The place of the main path is the seek's until that is through (MPA2).
+                self.come_again(Due(offset, offset + 1, block.attempt, 0))
+            elif not block.of_ranges or self.reading is None:
                 fresh.append(offset)
             elif not holds(known, offset):
                 self.reading.want_again(Wanted(offset, offset + 1, block.attempt))

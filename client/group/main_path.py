@@ -5,6 +5,7 @@ own. Must not know verdicts, keys, or what comes again beside it.
 
 Invariants:
     MPA1 Going back brings what was asked for, and nothing else that the path had passed.
+    MPA2 While a seek is under way nothing else moves the path.
 """
 
 from bisect import bisect_right
@@ -79,7 +80,7 @@ class MainPath:
 
     def brings(self, offset: int) -> bool:
         """Whether the path has yet to come to an offset, and will not pass over it."""
-        is_ahead = self.slot is not None and offset >= self.slot.position
+        is_ahead = self.slot is not None and NO_OFFSET != self.slot.position <= offset
         return is_ahead and self.next_offset(offset) == offset
 
     def is_at_limit(self, offset: int) -> bool:

@@ -4,7 +4,9 @@ import pytest
 
 from ringlog.client.ahead import Ahead
 from ringlog.client.group.holding import Holding
+from ringlog.client.group.listing import Listing
 from ringlog.client.group_messages import NACK, REJECT, LedgerView
+from ringlog.client.messages import LATEST
 from tests.unit.client.group.group_world import ZERO, joined
 from tests.unit.client.group.test_holding import hand, holding_of, passing, record, stored
 
@@ -32,6 +34,8 @@ def test_a_long_line_comes_all_at_once_when_its_failure_is_through() -> None:
 
 def test_who_stood_in_line_and_was_not_passed_comes_by_the_main_path_alone() -> None:
     holding = parked_first()
+    assert holding.slot is not None
+    holding.slot.position = 1
     assert holding.choose([record(1, b"a")]) == (1, [])
     stored(holding, 1)
     assert passing(holding, [record(1, b"a")]) == (1, [1])
@@ -188,3 +192,30 @@ def test_a_retry_that_is_taken_back_is_looked_for_though_retention_has_passed_it
     client.core.holdings[ZERO].committed = 1
     client.core.give_back(client.ahead.drop({ZERO}))
     assert client.core.holdings[ZERO].in_hand == [0, 1], "so its loss is told, and its line ends"
+
+
+@pytest.mark.parametrize("order", ["key", "block"])
+@pytest.mark.parametrize("is_placed", [True, False])
+def test_a_failure_amid_a_seek_leaves_nothing_out(order: str, *, is_placed: bool) -> None:
+    world, client = joined(0, retry_order=order)
+    world.leader.keys = 2
+    world.append(4)
+    client.core.held.listing = Listing(0)
+    first, *rest = client.take()
+    client.core.held.listing = None
+    slot = client.fetcher.slots[ZERO]
+    client.core.sought(ZERO, ())
+    if is_placed:
+        client.fetcher.seek(slot, 4)
+    else:
+        client.fetcher.look_for(slot, LATEST)
+    client.fail(first)
+    if order == "key":
+        client.ack(rest[0], rest[2])
+    came = []
+    for _ in range(6):
+        world.run(600)
+        came += (records := client.take())
+        client.ack(*records)
+    assert [one.offset for one in came] == ([0, 2] if order == "key" else [0, 1, 2, 3])
+    assert world.coordinator.ledger().committed == 4
