@@ -353,8 +353,8 @@ _GROUP_HINT = (
 
 def _failed(record: Record, cause: Exception, hint: str) -> DeserializationFailed:
     error = DeserializationFailed(
-        f"a deserializer raised {reason_of(cause)} for {record.topic}-{record.partition} at offset "
-        f"{record.offset}",
+        f"for {record.topic}-{record.partition} at offset {record.offset} a deserializer raised "
+        f"{reason_of(cause)}",
         record=record,
         hint=hint.format(following=record.offset + 1),
     )

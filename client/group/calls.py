@@ -43,6 +43,7 @@ from ringlog.client.group.holding import Holding
 from ringlog.client.group.loops import Loop
 from ringlog.client.group.member import Member, MemberState
 from ringlog.client.group.presence import Presence
+from ringlog.client.group.reasons import Reason, text_of
 from ringlog.client.group.settling import unstored
 from ringlog.client.group_messages import (
     GROUPS_TOPIC,
@@ -145,13 +146,13 @@ class GroupCalls:
             group.wake()
         return done
 
-    def nack(self, record: Record, delay_ms: int | None = None, reason: str = "") -> bool:
+    def nack(self, record: Record, delay_ms: int | None = None, reason: Reason = "") -> bool:
         """The record was not processed: it comes again, `max_attempts` deliveries in all.
 
         Args:
             record: as it was handed out.
             delay_ms: wait so long before that; None: as the group's backoff says.
-            reason: kept with it, and told in the dead-letter topic: its first 256 characters.
+            reason: a text or an exception; the dead letter tells its first 256 characters.
 
         Returns:
             False: as for `ack`.
@@ -162,7 +163,7 @@ class GroupCalls:
             check_number("delay_ms", delay_ms, 0, MAX_DELAY_MS)
         return self._fail("nack", record, NACK, -1 if delay_ms is None else delay_ms, reason)
 
-    def reject(self, record: Record, reason: str = "") -> bool:
+    def reject(self, record: Record, reason: Reason = "") -> bool:
         """The record can never be processed: it goes to the dead-letter topic at once.
 
         In a group without one it is dropped; `describe_group` counts those as `rejected`.
@@ -189,9 +190,8 @@ class GroupCalls:
         with self._agent.changed:
             return self._marks.extend(record, monotonic_ms(), time_ms)
 
-    def _fail(self, call: str, record: Record, kind: int, delay_ms: int, reason: str) -> bool:
-        if not isinstance(reason, str):
-            raise InvalidArgument(f"reason is {reason!r}, no text", hint="give repr(error)")
+    def _fail(self, call: str, record: Record, kind: int, delay_ms: int, reason: Reason) -> bool:
+        reason = text_of(reason)
         group = self._in_group(call)
         if self._agent.changed.is_mine:
             return self._give_later(partial(self._fail, call, record, kind, delay_ms, reason))
@@ -491,5 +491,5 @@ def _refuse_reason(delay_ms: object) -> None:
     if isinstance(delay_ms, str | BaseException):
         raise InvalidArgument(
             f"delay_ms is {delay_ms!r}, not an integer",
-            hint='give a reason as text, by its name: nack(record, reason="...")',
+            hint="give a reason by its name: nack(record, reason=error)",
         )

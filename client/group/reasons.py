@@ -7,16 +7,37 @@ Invariants:
         text, and a request can hold it: a verdict is never held up by its reason.
 """
 
+from ringlog.client.errors import InvalidArgument
+
+Reason = str | BaseException
+
 MAX_REASON_CHARACTERS = 256
 """Of a reason so much is kept: a ledger has one for each range. More is not sent."""
 
 
 def reason_of(error: BaseException) -> str:
-    """What is told of an error: as it shows itself or, where that raises, its type's name."""
+    """An error as the last line of its traceback tells it, shortened; of a group, its members.
+
+    Not its `repr`: that of a `UnicodeDecodeError` holds the whole record, and that of an `OSError`
+    lacks the file.
+    """
     try:
-        return repr(error)
+        if isinstance(error, BaseExceptionGroup):
+            text = "; ".join(map(reason_of, error.exceptions))
+        else:
+            text = " ".join(str(error)[:MAX_REASON_CHARACTERS].split())
     except BaseException:  # noqa: BLE001 whatever a user's class raises
-        return type(error).__name__
+        text = ""
+    return sendable(type(error).__name__ + (text and f": {text}"))
+
+
+def text_of(reason: Reason) -> str:
+    """What an application gave with a verdict; raises InvalidArgument for anything else."""
+    if isinstance(reason, BaseException):
+        return reason_of(reason)
+    if not isinstance(reason, str):
+        raise InvalidArgument(f"reason is {reason!r}", hint="give a text, or the exception")
+    return reason
 
 
 def sendable(reason: str) -> str:

@@ -83,7 +83,11 @@ def show(
     pending: bool,
     as_json: bool,
 ) -> None:
-    """Show records of TOPIC that GROUP_ID could not process, the oldest first, and why."""
+    """Show records of TOPIC that GROUP_ID could not process, the oldest first, and why.
+
+    With --json each is an object on a line of its own; a key or value that is not UTF-8 is in
+    `key_base64` or `value_base64`.
+    """
     with admin_of(bootstrap_servers) as admin:
         letters = admin.list_dead_letters(topic, group_id, max_records, pending=pending)
         count = len(letters)

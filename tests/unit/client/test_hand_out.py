@@ -197,7 +197,7 @@ def test_what_a_deserializer_raises_comes_again_until_a_seek() -> None:
     assert world.offsets() == [0, 1, 2]
     for _ in range(2):
         with pytest.raises(
-            DeserializationFailed, match=r"ValueError\('no'\) for t-0 at offset 3"
+            DeserializationFailed, match="t-0 at offset 3 a deserializer raised ValueError: no"
         ) as caught:
             world.take()
         assert isinstance(caught.value.record, Record)

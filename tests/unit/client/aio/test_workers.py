@@ -9,6 +9,7 @@ import pytest
 from ringlog.client.aio.waits import LoopChanged
 from ringlog.client.aio.workers import AsyncWorkers
 from ringlog.client.errors import DeserializationFailed, InvalidArgument
+from ringlog.client.group.reasons import reason_of
 from ringlog.client.record import Record
 from tests.looped import looped
 from tests.unit.client.group.crew_world import Ready, record
@@ -57,7 +58,7 @@ async def test_what_returns_is_acked_and_what_raises_is_nacked() -> None:
 
     await world.handle(handle)
     assert world.notes.acked == [0, 2]
-    assert world.notes.nacked == {1: "ValueError('bad')"}
+    assert world.notes.nacked == {1: "ValueError: bad"}
 
 
 @looped
@@ -151,7 +152,7 @@ async def test_an_error_of_the_block_finishes_what_was_begun_and_nothing_else() 
 
 
 class Silent(Exception):
-    def __repr__(self) -> str:
+    def __str__(self) -> str:
         raise RuntimeError("nothing to show")
 
 
@@ -182,7 +183,7 @@ def test_what_is_no_exception_ends_all_of_it(error: BaseException, concurrency: 
     with pytest.raises(type(error)) as raised:
         asyncio.run(asyncio.wait_for(world.handle(handle, concurrency), 20))
     assert raised.value is error
-    assert (world.notes.acked, world.notes.nacked) == ([0], {1: repr(error)})
+    assert (world.notes.acked, world.notes.nacked) == ([0], {1: reason_of(error)})
     assert world.ready.left() == list(range(2, 9))
 
 

@@ -107,7 +107,7 @@ def test_the_record_in_which_an_application_ends_by_an_error_has_failed(
         leave(world)
     ledger = world.coordinator.ledger()
     assert (ledger.committed, ledger.retries) == (2, {2: 2})
-    assert ledger.reasons == ["ValueError('boom')"]
+    assert ledger.reasons == ["ValueError: boom"]
     assert not world.coordinator.members
 
 
@@ -251,6 +251,16 @@ def test_what_cannot_be_deserialized_comes_once_for_each_delivery_and_wants_a_ve
     ledger = world.coordinator.ledger()
     assert (ledger.committed, ledger.parked) == (10, [3])
     assert set(ledger.acks.values()) == {1}
+
+
+@pytest.mark.parametrize("call", ["nack", "reject"])
+def test_a_reason_is_a_text_or_an_exception(world: World, call: str) -> None:
+    with world.consumer() as consumer:
+        (record,) = consumer.poll(FAR_S, 1)
+        with pytest.raises(InvalidArgument, match="give a text, or the exception"):
+            getattr(consumer, call)(record, reason=b"bytes")
+        assert getattr(consumer, call)(record, reason=KeyError("id"))
+    assert world.coordinator.ledger().reasons == ["KeyError: 'id'"]
 
 
 @looped

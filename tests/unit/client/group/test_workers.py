@@ -9,6 +9,7 @@ import pytest
 
 from ringlog.client.errors import InvalidArgument, RinglogError
 from ringlog.client.group.crew import Crew
+from ringlog.client.group.reasons import reason_of
 from ringlog.client.group.workers import Workers
 from ringlog.client.group_messages import GroupSettings
 from ringlog.client.monitor import Monitor
@@ -49,7 +50,7 @@ def test_what_returns_is_acked_and_what_raises_is_nacked_with_its_reason() -> No
             raise ValueError("no")
 
     handle_all(Ready(*map(record, range(3))), judge, handler)
-    assert judge.said == [("ack", 0, None), ("nack", 1, "ValueError('no')"), ("ack", 2, None)]
+    assert judge.said == [("ack", 0, None), ("nack", 1, "ValueError: no"), ("ack", 2, None)]
 
 
 def test_what_handlers_raise_is_logged_with_its_traceback_but_not_each_time(
@@ -175,7 +176,7 @@ def test_a_handler_that_hangs_is_left_behind(caplog: pytest.LogCaptureFixture) -
 
 
 class Silent(Exception):
-    def __repr__(self) -> str:
+    def __str__(self) -> str:
         raise RuntimeError("nothing to show")
 
 
@@ -207,7 +208,7 @@ def test_what_is_no_exception_ends_all_of_it(error: BaseException, concurrency: 
     with pytest.raises(type(error)) as raised:
         read()
     assert raised.value is error
-    assert judge.said == [("ack", 0, None), ("nack", 1, repr(error))]
+    assert judge.said == [("ack", 0, None), ("nack", 1, reason_of(error))]
     assert ready.left() == list(range(2, 9))
 
 
