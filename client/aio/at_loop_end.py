@@ -30,7 +30,7 @@ from contextvars import Context
 from typing import Protocol, cast
 
 from ringlog.client import at_exit
-from ringlog.client.aio.waiting import give_up
+from ringlog.client.aio.waiting import give_up, quiet, running_loop
 from ringlog.client.errors import RinglogError
 
 log = at_exit.log
@@ -189,8 +189,13 @@ def _is_ending() -> bool:
 def watch(work: AtWork) -> None:
     """It begins in the running loop: close what is left when that ends."""
     _kept_here().works.add(work)
-    loop = asyncio.get_running_loop()
-    if loop in _ends:
+    _await_end()
+
+
+def _await_end() -> None:
+    """Of the running loop, if any; too late once that closes its generators."""
+    loop = running_loop()
+    if loop is None or loop in _ends:
         return
     end = _ends[loop] = LoopEnd(loop)
     at_exit.producers.add(end)
@@ -223,6 +228,7 @@ def call_back(callback: Callable[[], object]) -> None:
 def enlist(client: Closing, clients: Clients, work: AtWork) -> None:
     """Have a client closed at the end of its loop. It has to keep `work` itself: see ALE5."""
     clients[client] = weakref.proxy(work)
+    _await_end()  # its first call may be a generator's last word
 
 
 def abandoned(client: Closing, clients: Clients, work: AtWork, flush: Flush | None = None) -> None:
@@ -252,14 +258,14 @@ def leave(client: Closing, flush: Flush | None) -> "asyncio.Task[None]":
                 await flush(at_exit.DRAIN_S)
         await _close(client, at_exit.GOODBYES_S if flush is None else 0)
 
-    task = _kept_here().leaving[client] = asyncio.create_task(flush_and_close())
+    task = _kept_here().leaving[client] = quiet(asyncio.create_task(flush_and_close()))
     return task
 
 
 def close_soon(client: Closing, timeout: float) -> None:
     """Close a client in a task of its own: what runs in this one is waited for meanwhile."""
     if client not in (leaving := _kept_here().leaving):
-        leaving[client] = asyncio.create_task(_close(client, timeout), context=Context())
+        leaving[client] = quiet(asyncio.create_task(_close(client, timeout), context=Context()))
 
 
 def tell_of_loss(name: str, work: AtWork) -> None:

@@ -35,7 +35,7 @@ from typing import TypeVar
 
 from ringlog.client.aio import at_loop_end
 from ringlog.client.aio.dialling import dial
-from ringlog.client.aio.waiting import aside, give_up
+from ringlog.client.aio.waiting import aside, give_up, running_loop, within
 from ringlog.client.config import ClientConfig
 from ringlog.client.dialling import Dialled, Progress
 from ringlog.client.engine import (
@@ -119,15 +119,16 @@ class AsyncClient(Engine):
     # -- what agents and façades ask ------------------------------------------------------------
 
     def post(self, fn: Callable[[int], None]) -> None:
-        """Call `fn(now_ms)` in the next round, which comes soon.
+        """Call `fn(now_ms)` in the next round, which comes soon. Once started, from any thread.
 
         Raises:
             ClientClosed, ClientForked, InvalidArgument (another loop), or the error that ended it.
         """
         if self._loop is None or self._failure is not None or self.forked:
             self._start()
+        assert self._loop is not None, "it has started"
         self._inbox.append(fn)
-        self._soon()
+        within(self._loop, self._soon)
 
     def submit(self, request: Request) -> None:
         """Start a request; `request.on_done(answer, now_ms)` is called in a round."""
@@ -194,7 +195,7 @@ class AsyncClient(Engine):
         """
         if self.forked:
             raise forked_error()
-        loop = _running_loop()
+        loop = running_loop()
         if loop is None or self._loop not in {None, loop}:
             raise InvalidArgument(
                 "this object belongs to another event loop",
@@ -217,7 +218,7 @@ class AsyncClient(Engine):
         Cancelled or not, it is closed then; it only waits for what lingers, a second at most.
         """
         self.end(closed_error())
-        if self._left is not None and self._left.get_loop() is _running_loop():
+        if self._left is not None and self._left.get_loop() is running_loop():
             await asyncio.shield(self._left)
 
     def end(self, error: RinglogError) -> None:
@@ -394,7 +395,7 @@ class AsyncClient(Engine):
         at_loop_end.unwatch(self, self._loop)
         if self._maker.is_open:
             # It waits for what lingers, which no loop must; `close` may be awaited in another.
-            self._left = aside(_running_loop() or self._loop, self._maker.close, daemon=False)
+            self._left = aside(running_loop() or self._loop, self._maker.close, daemon=False)
 
 
 async def run(client: AsyncClient, steps: Steps[T]) -> T:
@@ -417,13 +418,6 @@ async def run(client: AsyncClient, steps: Steps[T]) -> T:
     except StopIteration as end:
         result: T = end.value
         return result
-
-
-def _running_loop() -> asyncio.AbstractEventLoop | None:
-    try:
-        return asyncio.get_running_loop()
-    except RuntimeError:
-        return None
 
 
 def _answered(future: "asyncio.Future[Answer]", answer: Answer, _now_ms: int) -> None:

@@ -74,6 +74,8 @@ class AsyncConsumer(Reader):
         async with AsyncConsumer("orders", auto_offset_reset="earliest") as consumer:
             async for record in consumer:
                 print(record.offset, record.value)
+
+    Once it is at work, calls that are not awaited, as `ack` and `nack`, may come from any thread.
     """
 
     _client: AsyncClient

@@ -28,9 +28,30 @@ class LoopWaiter:
         self.future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     def release(self) -> None:
-        """Let it go on (`completion.Waiter`)."""
-        if not (self.future.done() or self.future.get_loop().is_closed()):
+        """Let it go on (`completion.Waiter`); from any thread."""
+        if not self.future.done():
+            within(self.future.get_loop(), self._go_on)
+
+    def _go_on(self) -> None:
+        if not self.future.done():
             self.future.set_result(None)
+
+
+def running_loop() -> asyncio.AbstractEventLoop | None:
+    """That of this thread, if any."""
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError:
+        return None
+
+
+def within(loop: asyncio.AbstractEventLoop, call: Callable[[], None]) -> None:
+    """Call at once if this is that loop, else there; not at all if it is closed."""
+    if running_loop() is loop:
+        call()
+    else:
+        with contextlib.suppress(RuntimeError):
+            loop.call_soon_threadsafe(call)
 
 
 async def ended(completion: Completion, timeout: float | None) -> bool:
@@ -74,7 +95,7 @@ class Crowd:
 
     def wake(self) -> None:
         """Let everybody look."""
-        for waiter in self._waiters:
+        for waiter in list(self._waiters):  # it may be another thread that says so
             waiter.release()
 
 
@@ -93,13 +114,18 @@ async def released(waiter: LoopWaiter, timeout: float | None) -> None:
         timer.cancel()
 
 
+def quiet(task: "asyncio.Task[T]") -> "asyncio.Task[T]":
+    """Our own: "Task was destroyed but it is pending" would send people looking among theirs."""
+    task._log_destroy_pending = False  # type: ignore[attr-defined]  # noqa: SLF001 as `gather` does
+    return task
+
+
 def give_up(task: "asyncio.Task[T]") -> None:
     """Cancel a task of our own. In a closed loop nothing runs: there it is unwound at once."""
     if not task.get_loop().is_closed():
         task.cancel()
     elif not task.done() and (coroutine := task.get_coro()) is not None:
-        # "Task was destroyed but it is pending" would send people looking among their own.
-        task._log_destroy_pending = False  # type: ignore[attr-defined]  # noqa: SLF001 as `gather` does
+        quiet(task)
         with contextlib.suppress(RuntimeError):  # of what it asks of the loop on its way out
             coroutine.close()
 

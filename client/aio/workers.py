@@ -24,6 +24,7 @@ import types
 from collections.abc import Awaitable, Callable
 
 from ringlog.client.ahead import Turn
+from ringlog.client.aio.waiting import quiet
 from ringlog.client.engine import monotonic_ms
 from ringlog.client.errors import DeserializationFailed
 from ringlog.client.group.crew import Crew
@@ -83,7 +84,7 @@ class AsyncWorkers:
         self._has_cancelled = False
 
     async def __aenter__(self) -> Crew:
-        self._tasks = [_Worker(self._work()) for _ in range(self._concurrency)]
+        self._tasks = [quiet(_Worker(self._work())) for _ in range(self._concurrency)]
         return self._crew
 
     async def __aexit__(
@@ -93,6 +94,8 @@ class AsyncWorkers:
         traceback: types.TracebackType | None,
     ) -> None:
         self._crew.end()
+        if isinstance(error, GeneratorExit):
+            return  # the loop is gone: there is nothing to wait by
         try:
             if error is None or isinstance(error, Exception):
                 waiting = set(self._tasks)

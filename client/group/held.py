@@ -56,7 +56,7 @@ class Held:
         self.keeps_sizes = False
         """Whether `stored_size` is: never of a list."""
         self.timing = Timing()
-        self._is_over = False
+        self.is_over = False
         self._careful: set[TopicPartition] = set()
         self._pasts: dict[TopicPartition, Past] = {}
         self._serial = 0
@@ -87,7 +87,7 @@ class Held:
 
     def end(self) -> None:
         """The consumer ends: whatever is said from now on counts no more."""
-        self._is_over, self.last = True, _NOWHERE
+        self.is_over, self.last = True, _NOWHERE
 
     def be_careful(self, partition: TopicPartition, careful: bool) -> None:  # noqa: FBT001 a state
         """Whether verdicts on a partition are waited for before more of it is handed out."""
@@ -163,7 +163,7 @@ class Held:
 
     def block_of(self, record: Record) -> Block | None:
         """The block of a delivery, remembered for the next; None: it is not held (any more)."""
-        if self._is_over:
+        if self.is_over:
             return None
         block = self._find(record)
         if block is None or block.attempt > 1 or block.partition in self._careful:
@@ -209,7 +209,7 @@ class Held:
         if block.marks[place] != ACKED:
             return True  # it was collected, and is being sent
         handed = self.partitions.get(block.partition)
-        if not self._is_over and handed is not None and block in handed.blocks:
+        if not self.is_over and handed is not None and block in handed.blocks:
             return True
         block.marks[place] = OPEN
         return False

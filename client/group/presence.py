@@ -15,6 +15,7 @@ Invariants:
     PS2 The next poll joins again.
     PS3 Where a thread took over from one that had ended and left nothing open, they take turns:
         silence between two of them says nothing from then on.
+    PS4 Once the client has ended, however, nothing is handed out and no verdict seems to count.
 """
 
 import logging
@@ -168,7 +169,15 @@ class Presence:
             return None
 
     def on_client_ended(self, error: RinglogError) -> None:
-        """Nothing to do (`Agent.on_client_ended`)."""
+        """See PS4 (`Agent.on_client_ended`)."""
+        core = self._core
+        with self._agent.changed:
+            is_abrupt = not core.held.is_over and bool(core.holdings)
+            core.held.end()
+            self._ahead.drop(core.holdings.keys())
+        if is_abrupt:
+            text = "group %s: this member ends as in a crash, and its last verdicts may be lost: %s"
+            log.warning(text, core.member.group_id, error)
 
     def _desert(self) -> None:
         core, why = self._core, self.end

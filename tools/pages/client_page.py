@@ -67,8 +67,9 @@ the variable `RINGLOG_BOOTSTRAP_SERVERS`, then 127.0.0.1:5555.
   and leaves its group; so it is in children of `multiprocessing`, and at the end of `asyncio.run`.
   Producers are closed in no certain order there: if callbacks of one send through another, close
   the first yourself, or those sends may raise `ClientClosed`.
-  An event loop that is closed by hand loses what is open, and the log says how many records. A
-  process that ends by `os._exit` or a signal can do nothing: workers of a `multiprocessing.Pool`
+  An event loop that is closed by hand loses what is open, and the log says how many records;
+  a member of a group ends there as in a crash.
+  A process that ends by `os._exit` or a signal can do nothing: workers of a `multiprocessing.Pool`
   that is left by `with` (`close` and `join` it before), and those of Celery (close clients at its
   `worker_process_shutdown`).
 - **A topic that may be there already**: `create_topic` raises `TopicExists`; catch it, and look

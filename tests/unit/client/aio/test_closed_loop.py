@@ -183,3 +183,21 @@ def test_a_generator_has_its_last_word_unless_it_waits_for_the_end(
 
     asyncio.run(main())
     assert broker.values("t") == ([b"first"] if hangs else [b"first", b"last"])
+
+
+def test_a_last_word_is_delivered_also_if_it_is_the_first(broker: ScriptedBroker) -> None:
+    kept: list[object] = []
+
+    async def generator(client: AsyncBatchProducer) -> AsyncGenerator[None]:
+        try:
+            yield
+        finally:
+            await client.send("t", b"last")
+
+    async def main() -> None:
+        client = AsyncBatchProducer(broker.address, linger_ms=60_000)
+        kept.extend([client, begun := generator(client)])
+        await anext(begun)
+
+    asyncio.run(main())
+    assert broker.values("t") == [b"last"]

@@ -129,3 +129,14 @@ async def test_what_may_block_runs_on_a_thread_as_long_as_there_are_any(
     assert await aside(loop, threading.get_ident, daemon=True) != threading.get_ident()
     monkeypatch.setattr(threading.Thread, "start", mock.Mock(side_effect=RuntimeError))
     assert await aside(loop, threading.get_ident, daemon=True) == threading.get_ident()
+
+
+def test_another_thread_may_wake_a_crowd() -> None:
+    async def main() -> None:
+        crowd = Crowd()
+        waiting = asyncio.create_task(crowd.wait(None))
+        await asyncio.sleep(0)
+        await asyncio.to_thread(crowd.wake)
+        await waiting
+
+    asyncio.run(main(), debug=True)
