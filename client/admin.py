@@ -442,7 +442,7 @@ class Admin:
         Args:
             topic: where the records failed.
             group_id: the group that could not process them.
-            match: which letters; None: all. It is called with each `DeadLetter`.
+            match: which letters; None: all. It is called with each `DeadLetter`, and has 25 s.
             rate: records a second at most; None: as fast as they go.
             dry_run: look and count only.
             on_progress: called with (letters looked at, letters in all).

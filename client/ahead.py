@@ -14,7 +14,8 @@ Invariants:
         step, or by one of the others, which are called with the consumer's lock held.
     AH2 `extend` is called only when nothing is left but what was set aside, so that order holds
         per partition.
-    AH3 Of the records that `next` gives, those of one order key run one at a time, in order.
+    AH3 Of the records that `next` gives, those of one order key run one at a time, in order; one
+        that comes again goes before those with later offsets.
     AH4 At most `MAX_ASIDE` records are set aside, and no more once they may have
         `max_aside_bytes`; beyond that nothing passes them.
     AH5 A record whose handler still runs is not begun again, unless nobody waits for that handler
@@ -183,7 +184,10 @@ class Ahead:
     def _set_aside(self, order: object, record: Record) -> None:
         before = self._largest_bytes if self._aside_count else 0
         self._largest_bytes = max(before, self.size_of(record))
-        self._aside.setdefault(order, deque()).append(record)
+        line = self._aside.setdefault(order, deque())
+        # One that comes again has had its wait.
+        later = (at for at, one in enumerate(line) if _is_later(one, record))
+        line.insert(next(later, len(line)) if record.attempt > 1 else len(line), record)
         self._aside_count += 1
         self._is_mixed = True
 
@@ -256,6 +260,11 @@ def stored_bytes(record: Record) -> int:
 
 def _place_of(record: Record) -> tuple[str, int, int]:
     return record.topic, record.partition, record.offset
+
+
+def _is_later(record: Record, other: Record) -> bool:
+    is_beside = record.partition == other.partition and record.topic == other.topic
+    return is_beside and record.offset > other.offset
 
 
 def _order_of(record: Record, key: bytes | None, *, in_sequence: bool) -> object:

@@ -197,7 +197,7 @@ class Redrive:
                     self._fail(number, error)
                     return
                 piece = Piece(piece.records + more[number].records, more[number].end)
-            chosen = self._choose(piece, stop, known.brought)
+            chosen = yield from self._choose(piece, stop, known.brought)
             piece = Piece([one for one in piece.records if one.offset >= stop], piece.end)
             for letters, batch in self._batches(number, chosen):
                 if (yield from self._bring_back(number, letters, batch, stop)):
@@ -207,7 +207,7 @@ class Redrive:
                 yield from self._member.wait(0)
             at = stop
 
-    def _choose(self, piece: Piece, stop: int, brought: Brought) -> list[DeadLetter]:
+    def _choose(self, piece: Piece, stop: int, brought: Brought) -> Steps[list[DeadLetter]]:
         chosen = []
         counts, match = self._counts, self._limits.match
         for record in piece.records:
@@ -222,6 +222,8 @@ class Redrive:
                 counts.unmatched += 1
             else:
                 chosen.append(letter)
+            if match is not None and self._member is not None:
+                yield from self._member.wait(0)  # it may ask another service
         return chosen
 
     def _is_ours(self, letter: DeadLetter) -> bool:

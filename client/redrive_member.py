@@ -138,8 +138,15 @@ class RedriveMember:
         """Stay until then (monotonic ms), at the coordinator; at least say that it is alive."""
         while (left_ms := until_ms - self._clock()) > 0:
             yield from self._beat(min(left_ms, LONGEST_WAIT_MS))
-        if self._clock() - self._heard_ms >= SILENCE_MS:
-            yield from self._beat(0)
+        if (silent_ms := self._clock() - self._heard_ms) >= SILENCE_MS:
+            try:
+                yield from self._beat(0)
+            except UnknownMember as error:
+                raise DeadlineExceeded(
+                    f"the redrive stood still for {silent_ms // 1000} s, and has lost its turn",
+                    hint=f"run it again; a call of match or on_progress has "
+                    f"{(SESSION_MS - SILENCE_MS) // 1000} s",
+                ) from error
 
     def leave(self) -> Steps[None]:
         """Go. What does not reach the coordinator does not matter: the session ends by itself."""

@@ -339,8 +339,9 @@ class AsyncConsumer(Reader):
         """Await `handler(record)` for each record, in `concurrency` tasks, until closed.
 
         Verdicts, order and time are those of `Consumer.run`. When this is cancelled, so are the
-        handlers: what they were busy with comes again, and no attempt counts. One that
-        blocks the loop for longer than `session_timeout_ms` loses its record and the session.
+        handlers, and those that `close` has not waited for: what they were busy with comes again,
+        and no attempt counts. One that blocks the loop for longer than `session_timeout_ms` loses
+        its record and the session.
 
         Raises:
             What `poll` raises, and what a handler raises that is no `Exception`, such as

@@ -4,9 +4,9 @@ Owns the tasks of `AsyncConsumer.run`, and the verdict on what they handle. What
 is `client.group.crew`'s. Must not know where records come from.
 
 Invariants:
-    AWO1 What was begun is handled to its end before the block is left, unless it hangs or that is
-         cancelled: then the handlers are, too, and what they were busy with comes again, without
-         a verdict. Nothing is begun from then on.
+    AWO1 What was begun is handled to its end before the block is left, unless it hangs, the consumer
+         has closed meanwhile, or that is cancelled: then the handlers are, too, and what they were
+         busy with comes again, without a verdict. Nothing is begun from then on.
     AWO2 What a handler raises that is no `Exception` ends all of it, as with threads (WO2). But a
          handler that was cancelled by itself has failed, also if it returns then, and the others go
          on.
@@ -31,6 +31,8 @@ from ringlog.client.group.crew import Crew
 from ringlog.client.group.reasons import reason_of
 from ringlog.client.group.workers import Judge, ack_if_run
 from ringlog.client.record import Record
+
+LOOK_MS = 1_000
 
 
 class _Worker(asyncio.Task[None]):
@@ -99,7 +101,7 @@ class AsyncWorkers:
         try:
             if error is None or isinstance(error, Exception):
                 waiting = set(self._tasks)
-                while waiting and (left_ms := self._crew.patience_ms(monotonic_ms())):
+                while waiting and (left_ms := self._patience_ms()):
                     _, waiting = await asyncio.wait(
                         waiting, timeout=left_ms / 1000, return_when=asyncio.FIRST_COMPLETED
                     )
@@ -114,6 +116,10 @@ class AsyncWorkers:
             await asyncio.gather(*self._tasks, return_exceptions=True)
         if self._crew.error is not None and not isinstance(error, asyncio.CancelledError):
             raise self._crew.error
+
+    def _patience_ms(self) -> int:
+        """Until the next look at who is still busy; 0: they are cancelled (AWO1)."""
+        return 0 if self._crew.is_closed else min(LOOK_MS, self._crew.patience_ms(monotonic_ms()))
 
     async def _work(self) -> None:
         self._crew.enter()

@@ -32,9 +32,10 @@ from ringlog.client.group.line import Ask, Line
 from ringlog.client.group.listing import Listing
 from ringlog.client.group.member import AllLost, Granted, Key, Member, MemberState, Revoked
 from ringlog.client.group.notices import Notice, Notices
+from ringlog.client.group.precedence import Precedence
 from ringlog.client.group.preparation import Preparation
 from ringlog.client.group.ranges import Reading, Wanted
-from ringlog.client.group.settling import Settling
+from ringlog.client.group.settling import Settling, is_stored, rounds_to_store
 from ringlog.client.group_messages import Grant, GroupHeartbeatResponse, LedgerView
 from ringlog.client.messages import EARLIEST
 from ringlog.client.record import Record
@@ -99,7 +100,7 @@ class GroupCore:
         self.stock = self._leases.stock
         self._preparation = Preparation(member, request_timeout_ms)
         self._solo = Solo(self.held)
-        self._notices = Notices()
+        self._notices, self._precedence = Notices(), Precedence()
         self._tick_ms = 0
         self._give_back: set[TopicPartition] = set()
         self._stopped = self._was_in = self._was_lapsed = False
@@ -195,19 +196,11 @@ class GroupCore:
         """Send what is given so far; `is_flushed` says when it is stored."""
         self._collect(now_ms)
         self.held.hurried = True
-        return {
-            one.partition: one.rounds + (2 if one.sent is not None else 1)
-            for one in self.holdings.values()
-            if one.sent is not None or one.handed.has_verdicts or one.is_moving
-        }
+        return rounds_to_store(self.holdings.values())
 
     def is_flushed(self, wanted: dict[TopicPartition, int]) -> bool:
         """Whether all of that is stored; what was lost meanwhile is not waited for."""
-        held = ((self.holdings[one], wanted[one]) for one in wanted.keys() & self.holdings.keys())
-        return not any(
-            one.is_moving or (one.rounds < rounds and (one.sent or one.handed.has_verdicts))
-            for one, rounds in held
-        )
+        return is_stored(self.holdings, wanted)
 
     def failed(self, record: Record) -> None:
         """A record was just told to have failed: what has to wait for it is taken back."""
@@ -269,6 +262,7 @@ class GroupCore:
             for holding in self.holdings.values():
                 if holding.handed.failures:
                     self._note_failures(holding)
+            self._let_retries_by(now_ms)
         if self.member.state is not MemberState.IN:
             return asks
         self.woke |= self._beginnings.turn(asks, self.holdings, now_ms)
@@ -475,6 +469,12 @@ class GroupCore:
         reading.is_held_back = holds_side_path(holding, self._solo.holding, stands=stands)
         reading.turn(self._ranges, holding.partition, now_ms)
         holding.pass_gone()
+
+    def _let_retries_by(self, now_ms: int) -> None:
+        waits = bool(self.stock.ahead) and self._ranges.has_records and not self.is_shared
+        if self._precedence.is_due(now_ms, waits=waits, is_out=self.held.has_open_retry):
+            self._give_back.update(self.holdings)
+            self.woke = self.attention = True
 
     def is_still(self, now_ms: int) -> bool:
         """Whether nothing at all is handed out."""

@@ -179,6 +179,11 @@ class Crew:
         return max(0, max(times, default=0))
 
     @property
+    def is_closed(self) -> bool:
+        """Whether the consumer has ended: no verdict counts any more."""
+        return self._core.held.is_over
+
+    @property
     def busy(self) -> int:
         """How many handlers have not ended."""
         return self._ahead.running

@@ -89,6 +89,11 @@ class Held:
         """The consumer ends: whatever is said from now on counts no more."""
         self.is_over, self.last = True, _NOWHERE
 
+    @property
+    def has_open_retry(self) -> bool:
+        """Whether a record that came again waits for its verdict."""
+        return any(one.has_open_retry for one in self.partitions.values() if one.blocks)
+
     def be_careful(self, partition: TopicPartition, careful: bool) -> None:  # noqa: FBT001 a state
         """Whether verdicts on a partition are waited for before more of it is handed out."""
         (self._careful.add if careful else self._careful.discard)(partition)

@@ -9,7 +9,7 @@ Invariants:
 
 from collections.abc import Callable, Sequence
 
-from ringlog.client.errors import InternalError, reworded
+from ringlog.client.errors import InternalError, InvalidGroup, reworded
 from ringlog.client.group.member import Member
 from ringlog.client.group_messages import (
     GROUPS_TOPIC,
@@ -75,7 +75,7 @@ class Preparation:
         if isinstance(answer.body, PrepareGroupResponse):
             self._join()
         else:
-            self._fail(answer, about=_NOT_MADE)
+            self._fail(answer, about="" if isinstance(answer.error, InvalidGroup) else _NOT_MADE)
 
     def _join(self) -> None:
         self.is_under_way = False

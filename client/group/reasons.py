@@ -28,7 +28,9 @@ def reason_of(error: BaseException) -> str:
             text = " ".join(str(error)[:MAX_REASON_CHARACTERS].split())
     except BaseException:  # noqa: BLE001 whatever a user's class raises
         text = ""
-    return sendable(type(error).__name__ + (text and f": {text}"))
+    kind = type(error)
+    module = "" if kind.__module__ in {"builtins", "__main__"} else f"{kind.__module__}."
+    return sendable(module + kind.__qualname__ + (text and f": {text}"))
 
 
 def text_of(reason: Reason) -> str:

@@ -12,7 +12,7 @@ Invariants:
 """
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Protocol
 
@@ -137,6 +137,26 @@ class Settling:
             )
         holding.on_refused()
         self._on_late(holding)
+
+
+def rounds_to_store(holdings: Iterable[Holding]) -> dict[TopicPartition, int]:
+    """The `Holding.rounds` by which the verdicts so far are stored, of those that have any."""
+    return {
+        one.partition: one.rounds + (2 if one.sent is not None else 1)
+        for one in holdings
+        if one.sent is not None or one.handed.has_verdicts or one.is_moving
+    }
+
+
+def is_stored(
+    holdings: Mapping[TopicPartition, Holding], wanted: Mapping[TopicPartition, int]
+) -> bool:
+    """Whether those rounds are through."""
+    held = ((holdings[one], wanted[one]) for one in wanted.keys() & holdings.keys())
+    return not any(
+        one.is_moving or (one.rounds < rounds and (one.sent or one.handed.has_verdicts))
+        for one, rounds in held
+    )
 
 
 def unstored(left: Sequence[Holding], trouble: RinglogError | None) -> str:

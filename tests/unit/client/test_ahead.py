@@ -171,3 +171,13 @@ def test_records_that_wait_no_more_leave_their_room_aside(is_looked_at: bool) ->
         assert ahead.first_of(ZERO) == 1
     ahead.done(first)
     assert place(begin(ahead)) == (0, 1)
+
+
+def test_a_retry_goes_before_later_records_of_its_key_and_never_before_earlier_ones() -> None:
+    ahead = Ahead()
+    places = [(0, 0, 1), (1, 50, 1), (0, 2, 1), (0, 9, 1), (0, 5, 2), (0, 12, 2)]
+    ahead.extend([record(partition, offset, b"k", tries) for partition, offset, tries in places])
+    turn = begin(ahead)
+    assert begin(ahead) is None
+    came = [place(turn := begin(ahead, turn)) for _ in range(5)]
+    assert came == [(1, 50), (0, 2), (0, 5), (0, 9), (0, 12)]

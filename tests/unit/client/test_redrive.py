@@ -426,3 +426,16 @@ def test_an_answer_that_is_yet_to_come_is_no_match(make: Callable[[], object]) -
     with pytest.raises(InvalidArgument, match="on_progress gave a coroutine"):
         redrive(desk, dry_run=True, on_progress=lambda *_: asyncio.sleep(0))
     assert redrive(desk) == (3, 0, 0)
+
+
+def test_a_match_may_be_slow_and_one_that_is_too_slow_is_named() -> None:
+    desk = Desk()
+    parked(desk, 4)
+
+    def taking(time_ms: int, _letter: object) -> bool:
+        desk.bench.advance(time_ms)
+        return True
+
+    with pytest.raises(DeadlineExceeded, match=r"stood still for 40 s.*a call of match"):
+        redrive(desk, match=partial(taking, 40_000))
+    assert redrive(desk, match=partial(taking, 12_000)) == (4, 0, 0)

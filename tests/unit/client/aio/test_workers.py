@@ -164,7 +164,7 @@ async def test_an_error_that_cannot_be_shown_is_told_by_its_type() -> None:
         raise Silent
 
     await world.handle(handle)
-    assert world.notes.nacked == dict.fromkeys(range(3), "Silent")
+    assert world.notes.nacked == dict.fromkeys(range(3), f"{__name__}.Silent")
 
 
 class Ended(BaseException):
@@ -371,3 +371,20 @@ async def test_a_handler_that_swallows_the_cancellation_of_its_task_has_failed(
     await world.handle(handle)
     assert world.notes.acked == [1, 3, 5]
     assert world.notes.nacked == dict.fromkeys((0, 2, 4), "the handler was cancelled, and returned")
+
+
+@looped
+async def test_handlers_that_a_close_has_not_waited_for_are_cancelled() -> None:
+    world, begun = World(1), asyncio.Event()
+
+    async def handle(_: Record) -> None:
+        begun.set()
+        await asyncio.Event().wait()
+
+    def close() -> None:
+        world.ready.core.held.is_over = True
+
+    async with asyncio.timeout(20), world.workers(handle):
+        await begun.wait()
+        asyncio.get_running_loop().call_soon(close)
+    assert (world.notes.acked, world.notes.nacked) == ([], {})

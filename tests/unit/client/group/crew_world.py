@@ -48,7 +48,7 @@ class Ready:
             stock=Stock(),
             give_back=self.back.extend,
             may_begin=lambda _now_ms: self.is_open,
-            held=SimpleNamespace(begin=self.begin, late_ms=lambda _record: None),
+            held=SimpleNamespace(begin=self.begin, late_ms=lambda _record: None, is_over=False),
         )
         self.ahead.extend(list(records))
 

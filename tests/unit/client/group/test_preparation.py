@@ -2,7 +2,7 @@
 
 import random
 
-from ringlog.client.errors import ErrorInfo, NoBrokerReachable, RegistryUnavailable
+from ringlog.client.errors import ErrorInfo, InvalidGroup, NoBrokerReachable, RegistryUnavailable
 from ringlog.client.group.member import Member, MemberState
 from ringlog.client.group.preparation import Preparation
 from ringlog.client.group_messages import GroupSettings, PrepareGroupRequest, PrepareGroupResponse
@@ -78,3 +78,11 @@ def test_a_topic_that_is_gone_is_looked_for_again_at_most_once_a_second() -> Non
     world.preparation.again(6_000)
     assert world.preparation.turn() != []
     assert world.member.member_id == "id"
+
+
+def test_a_bad_name_is_no_fault_of_the_topic_of_all_groups() -> None:
+    world = World()
+    world.look(missing=True)
+    error = InvalidGroup("'my group' is no group id")
+    world.preparation.turn()[0][3](Answer(error=error), 0)
+    assert world.member.failure is error

@@ -1,5 +1,7 @@
 """Reasons as texts that a request can hold."""
 
+import re
+
 import msgspec
 import pytest
 
@@ -14,7 +16,8 @@ class Unkind(Exception):
 def test_an_error_is_told_as_it_shows_itself_or_by_its_type() -> None:
     assert reason_of(ValueError("no")) == "ValueError: no"
     assert reason_of(TimeoutError()) == "TimeoutError"
-    assert reason_of(Unkind()) == "Unkind"
+    assert reason_of(Unkind()) == f"{__name__}.Unkind"
+    assert reason_of(re.error("bad")) == f"re.{re.error.__name__}: bad"
 
 
 def test_a_reason_is_one_short_line_with_the_cause_and_without_the_record() -> None:
@@ -25,7 +28,7 @@ def test_a_reason_is_one_short_line_with_the_cause_and_without_the_record() -> N
     assert reason_of(ValueError("two\n  lines")) == "ValueError: two lines"
     assert len(reason_of(ValueError("x" * 10_000))) == MAX_REASON_CHARACTERS
     of_tasks = ExceptionGroup("unhandled errors in a TaskGroup", [KeyError("id"), Unkind()])
-    assert reason_of(of_tasks) == "ExceptionGroup: KeyError: 'id'; Unkind"
+    assert reason_of(of_tasks) == f"ExceptionGroup: KeyError: 'id'; {__name__}.Unkind"
 
 
 @pytest.mark.parametrize("said", ["", "größer als 5 €", "a" * 2_000, "\udcff" * 2_000, "x\ud800"])

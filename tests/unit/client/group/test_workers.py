@@ -187,7 +187,7 @@ def test_an_error_that_cannot_be_shown_is_told_by_its_type() -> None:
         raise Silent
 
     handle_all(Ready(record(0), record(1)), judge, handler)
-    assert judge.said == [("nack", 0, "Silent"), ("nack", 1, "Silent")]
+    assert judge.said == [("nack", at, f"{__name__}.Silent") for at in (0, 1)]
 
 
 @pytest.mark.parametrize("error", [SystemExit(3), asyncio.CancelledError(), KeyboardInterrupt()])
