@@ -4,9 +4,9 @@ Owns the tasks of `AsyncConsumer.run`, and the verdict on what they handle. What
 is `client.group.crew`'s. Must not know where records come from.
 
 Invariants:
-    AWO1 What was begun is handled to its end before the block is left, unless it hangs, the consumer
-         has closed meanwhile, or that is cancelled: then the handlers are, too, and what they were
-         busy with comes again, without a verdict. Nothing is begun from then on.
+    AWO1 What was begun is handled to its end before the block is left, unless it hangs, the
+         consumer has closed meanwhile, or that is cancelled: then the handlers are, too, and what
+         they were busy with comes again, without a verdict. Nothing is begun from then on.
     AWO2 What a handler raises that is no `Exception` ends all of it, as with threads (WO2). But a
          handler that was cancelled by itself has failed, also if it returns then, and the others go
          on.

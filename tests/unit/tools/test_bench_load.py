@@ -31,7 +31,7 @@ class _Producer:
 
     def send(self, _topic: str, _value: bytes) -> Delivery:
         number, self._sent = self._sent, self._sent + 1
-        batch = Mock(done=True, add_callback=lambda call: call())
+        batch = Mock(done=True, owner=None, add_callback=lambda call: call())
         batch.error_of.return_value = (
             RinglogError("no", hint="") if number == self._failing else None
         )
@@ -44,8 +44,8 @@ class _Producer:
 
 @pytest.mark.parametrize("failing", range(6))
 def test_a_failed_delivery_fails_the_run_timed_or_not(failing: int) -> None:
-    with pytest.raises(RinglogError):
+    with pytest.raises(RinglogError, match=r"^no"):
         send_at(cast("BatchProducer", _Producer(failing)), b"", 2000, 0.003)
-    with pytest.raises(RinglogError):
+    with pytest.raises(RinglogError, match=r"^no"):
         send_all(cast("BatchProducer", _Producer(failing)), b"", 6)
     assert len(send_at(cast("BatchProducer", _Producer(6)), b"", 2000, 0.003).latencies_s) == 3
