@@ -84,11 +84,12 @@ class Crowd:
     def __len__(self) -> int:
         return len(self._waiters)
 
-    async def wait(self, timeout: float | None) -> None:
-        """Wait until `wake` is called, or `timeout` seconds."""
+    async def wait(self, timeout: float | None, unlock: Callable[[], object] = int) -> None:
+        """Wait until `wake` is called, or `timeout` seconds; `unlock` when no word is missed."""
         waiter = LoopWaiter()
         self._waiters[waiter] = None
         try:
+            unlock()
             await released(waiter, timeout)
         finally:
             self._waiters.pop(waiter, None)

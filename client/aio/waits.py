@@ -4,8 +4,8 @@ Owns the twin of `client.waits.run`, and what stands for a consumer's lock in a 
 nothing.
 
 Invariants:
-    AWT1 Between two awaits no other task comes in between, so no task waits for the lock. It tells
-        a signal handler, or a `__del__`, that it came amid a call.
+    AWT1 Between two awaits no other task comes in between, so no task waits for the lock. It keeps
+        other threads out, and tells a signal handler, or a `__del__`, that it came amid a call.
     AWT2 A cancellation is raised where the call waits, so that whatever it holds is given back.
 """
 
@@ -45,8 +45,7 @@ class LoopChanged(Monitor):  # type: ignore[misc]  # see there
         """Wait for a change; others may call meanwhile."""
         try:
             try:
-                self.release()
-                await self.crowd.wait(max(0, until_ms - monotonic_ms()) / 1000)
+                await self.crowd.wait(max(0, until_ms - monotonic_ms()) / 1000, self.release)
             finally:
                 self._take_back()
         finally:

@@ -95,7 +95,8 @@ class AsyncWorkers:
         error: BaseException | None,
         traceback: types.TracebackType | None,
     ) -> None:
-        self._crew.end()
+        with self._crew.changed:
+            self._crew.end()
         if isinstance(error, GeneratorExit):
             return  # the loop is gone: there is nothing to wait by
         try:
@@ -107,7 +108,8 @@ class AsyncWorkers:
                     )
         except asyncio.CancelledError:
             if isinstance(error, DeserializationFailed):
-                self._crew.give_back(error.record)  # nobody hears of it: the next call does
+                with self._crew.changed:
+                    self._crew.give_back(error.record)  # nobody hears of it: the next call does
             raise
         finally:
             self._has_cancelled = True
@@ -119,7 +121,9 @@ class AsyncWorkers:
 
     def _patience_ms(self) -> int:
         """Until the next look at who is still busy; 0: they are cancelled (AWO1)."""
-        return 0 if self._crew.is_closed else min(LOOK_MS, self._crew.patience_ms(monotonic_ms()))
+        crew = self._crew
+        with crew.changed:
+            return 0 if crew.is_closed else min(LOOK_MS, crew.patience_ms(monotonic_ms()))
 
     async def _work(self) -> None:
         self._crew.enter()
@@ -131,16 +135,19 @@ class AsyncWorkers:
                 await self._handle(turn.record, task)
                 await self._between_records(lambda: asyncio.sleep(0), task)
         except (asyncio.CancelledError, GeneratorExit):
-            self._crew.let_go(turn)
+            with self._crew.changed:
+                self._crew.let_go(turn)
             raise
         except BaseException as error:  # noqa: BLE001 raised where the block is left
-            self._crew.end(error)
-            self._crew.leave(turn)
+            with self._crew.changed:
+                self._crew.end(error)
+                self._crew.leave(turn)
 
     async def _next(self, before: Turn | None, task: _Worker) -> Turn | None:
         """What to begin with after `before`; None: it is over."""
         while True:
-            turn = self._crew.next(before, monotonic_ms())
+            with self._crew.changed:  # other threads may pause, seek or give verdicts
+                turn = self._crew.next(before, monotonic_ms())
             if turn is not None or self._crew.is_over:
                 return turn
             before = None

@@ -39,12 +39,12 @@ from ringlog.client.group.core import GroupCore
 from ringlog.client.group.crew import serving
 from ringlog.client.group.handed import ACKED
 from ringlog.client.group.held import Held
-from ringlog.client.group.holding import Holding
+from ringlog.client.group.last_waits import LastWaits, last_word
 from ringlog.client.group.loops import Loop
 from ringlog.client.group.member import Member, MemberState
 from ringlog.client.group.presence import Presence
 from ringlog.client.group.reasons import Reason, text_of
-from ringlog.client.group.settling import unstored
+from ringlog.client.group.settling import unflushed, unstored
 from ringlog.client.group_messages import (
     GROUPS_TOPIC,
     NACK,
@@ -68,9 +68,6 @@ from ringlog.storage.types import TopicPartition
 log = logging.getLogger("ringlog.client")
 
 MAX_DELAY_MS = 7 * 86_400_000
-LAST_WORD_MS = 250
-"""So long a member that leaves has for its verdicts, however short its time, and as long again to
-say goodbye, however they fare: else the group waits for it until its session ends."""
 
 
 class GroupCalls:
@@ -236,7 +233,9 @@ class GroupCalls:
         if offsets is None:
             self._ack_for_commit()
         with self._agent.changed:
-            if left := (yield from self._flush(group, until_ms)):
+            if wanted := group.core.flush(monotonic_ms()):
+                yield from group.wait_until(partial(group.core.is_flushed, wanted), until_ms)
+            if left := unflushed(group.core.holdings, wanted):
                 raise DeadlineExceeded(
                     unstored(left, group.core.line.trouble),
                     hint="they go on being sent; call commit() again to wait for them",
@@ -428,43 +427,29 @@ class GroupCalls:
         core = group.core
         reason = self._presence.why_left(self._begun_amid, is_dropped=self._is_dropped)
         self._leaves_failing = reason is not None
-        with self._agent.changed:
-            core.stop()
-            yield from self._await_handlers(group, until_ms)
-            assigned, on_revoke = sorted(core.assignment), group.callbacks.in_force().on_revoke
-        before = serving.get()
-        try:
-            if assigned and on_revoke is not None:
-                serving.set(self._ahead)
-                yield Told(partial(on_revoke, assigned))
-        finally:
-            serving.set(before)
-            self._closed, self._begun_amid = True, None
-            if core.member.state is not MemberState.OUT and not self._client.is_io_thread:
-                with self._agent.changed:
-                    self._agent.changed.notify_all()
-                    self._presence.leave(reason)
-                    # Before the last verdicts are collected: none can come behind them.
-                    self._marks.end()
-                    until_ms = max(until_ms - LAST_WORD_MS, monotonic_ms() + LAST_WORD_MS)
-                    left = yield from self._flush(group, until_ms)
-                    if left := [one for one in left if one.has_own_verdicts]:
-                        log.warning("records may come again: %s", unstored(left, core.line.trouble))
-                    core.member.leave()
-                    yield from group.wait_until(lambda: core.member.is_out, until_ms + LAST_WORD_MS)
-
-    def _await_handlers(self, group: GroupAgent, until_ms: int) -> Waits[None]:
-        """Give the handlers of `run` half of the time to end, so that their verdicts count."""
-        if self._ahead.running and not self._client.is_io_thread:
-            until_ms = (monotonic_ms() + until_ms) // 2
-            yield from group.wait_until(lambda: not self._ahead.running, until_ms)
-
-    def _flush(self, group: GroupAgent, until_ms: int) -> Waits[list[Holding]]:
-        """Wait for the verdicts given so far; returns those whose are not stored by then."""
-        core, wanted = group.core, group.core.flush(monotonic_ms())
-        if wanted:
-            yield from group.wait_until(lambda: core.is_flushed(wanted), until_ms)
-        return [core.holdings[one] for one in wanted if not core.is_flushed({one: wanted[one]})]
+        with LastWaits(group.wait_until) as waits:
+            with self._agent.changed:
+                core.stop()
+                if self._ahead.running and not self._client.is_io_thread:
+                    # Handlers of `run` have half of the time to end, so that their verdicts count.
+                    half_ms = (monotonic_ms() + until_ms) // 2
+                    yield from waits.until(lambda: not self._ahead.running, half_ms, grace_ms=0)
+                assigned, on_revoke = sorted(core.assignment), group.callbacks.in_force().on_revoke
+            before = serving.get()
+            try:
+                if assigned and on_revoke is not None:
+                    serving.set(self._ahead)
+                    yield Told(partial(on_revoke, assigned))
+            finally:
+                serving.set(before)
+                self._closed, self._begun_amid = True, None
+                if core.member.state is not MemberState.OUT and not self._client.is_io_thread:
+                    with self._agent.changed:
+                        self._agent.changed.notify_all()
+                        self._presence.leave(reason)
+                        # Before the last verdicts are collected: none can come behind them.
+                        self._marks.end()
+                        yield from last_word(core, waits, until_ms)
 
     def _ask_coordinator(self, body: Message) -> Waits[Answer]:
         timeout_ms = self._client.config.request_timeout_ms

@@ -35,7 +35,7 @@ from ringlog.client.group.notices import Notice, Notices
 from ringlog.client.group.precedence import Precedence
 from ringlog.client.group.preparation import Preparation
 from ringlog.client.group.ranges import Reading, Wanted
-from ringlog.client.group.settling import Settling, is_stored, rounds_to_store
+from ringlog.client.group.settling import Settling, rounds_to_store, unflushed
 from ringlog.client.group_messages import Grant, GroupHeartbeatResponse, LedgerView
 from ringlog.client.messages import EARLIEST
 from ringlog.client.record import Record
@@ -200,7 +200,7 @@ class GroupCore:
 
     def is_flushed(self, wanted: dict[TopicPartition, int]) -> bool:
         """Whether all of that is stored; what was lost meanwhile is not waited for."""
-        return is_stored(self.holdings, wanted)
+        return not unflushed(self.holdings, wanted)
 
     def failed(self, record: Record) -> None:
         """A record was just told to have failed: what has to wait for it is taken back."""

@@ -148,15 +148,16 @@ def rounds_to_store(holdings: Iterable[Holding]) -> dict[TopicPartition, int]:
     }
 
 
-def is_stored(
+def unflushed(
     holdings: Mapping[TopicPartition, Holding], wanted: Mapping[TopicPartition, int]
-) -> bool:
-    """Whether those rounds are through."""
-    held = ((holdings[one], wanted[one]) for one in wanted.keys() & holdings.keys())
-    return not any(
-        one.is_moving or (one.rounds < rounds and (one.sent or one.handed.has_verdicts))
+) -> list[Holding]:
+    """Those that are still held, and have not got through these rounds."""
+    held = ((holdings[one], rounds) for one, rounds in wanted.items() if one in holdings)
+    return [
+        one
         for one, rounds in held
-    )
+        if one.is_moving or (one.rounds < rounds and (one.sent or one.handed.has_verdicts))
+    ]
 
 
 def unstored(left: Sequence[Holding], trouble: RinglogError | None) -> str:

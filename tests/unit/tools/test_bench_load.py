@@ -44,8 +44,8 @@ class _Producer:
 
 @pytest.mark.parametrize("failing", range(6))
 def test_a_failed_delivery_fails_the_run_timed_or_not(failing: int) -> None:
-    with pytest.raises(RinglogError, match=r"^no"):
+    with pytest.raises(RinglogError, match=r"^no|1 of 6 records were not stored"):
         send_at(cast("BatchProducer", _Producer(failing)), b"", 2000, 0.003)
-    with pytest.raises(RinglogError, match=r"^no"):
+    with pytest.raises(RinglogError, match=r"^no|1 of 6 records were not stored"):
         send_all(cast("BatchProducer", _Producer(failing)), b"", 6)
     assert len(send_at(cast("BatchProducer", _Producer(6)), b"", 2000, 0.003).latencies_s) == 3

@@ -172,3 +172,16 @@ async def test_closing_the_awaiting_coroutine_closes_the_call() -> None:
 def test_nobody_blocks_a_loop() -> None:
     with pytest.raises(AssertionError):
         LoopChanged().wait(1)
+
+
+@looped
+async def test_a_word_of_another_thread_right_behind_the_lock_is_heard() -> None:
+    class Overtaken(LoopChanged):  # type: ignore[misc]  # see `Monitor`
+        def release(self) -> None:
+            super().release()
+            self.notify_all()
+
+    changed = Overtaken()
+    with changed:
+        async with asyncio.timeout(5):
+            await changed.word(monotonic_ms() + 60_000)

@@ -388,3 +388,24 @@ async def test_handlers_that_a_close_has_not_waited_for_are_cancelled() -> None:
         await begun.wait()
         asyncio.get_running_loop().call_soon(close)
     assert (world.notes.acked, world.notes.nacked) == ([], {})
+
+
+@looped
+async def test_records_are_begun_and_given_back_with_the_lock_held() -> None:
+    """Another thread may pause just then."""
+    world, begun, held = World(1), asyncio.Event(), []
+
+    def note(_: object) -> bool:
+        held.append(world.changed.is_mine)
+        return True
+
+    async def handle(_: Record) -> None:
+        begun.set()
+        await asyncio.Event().wait()
+
+    world.ready.core.may_begin = world.ready.core.give_back = note
+    running = asyncio.create_task(world.handle(handle))
+    await begun.wait()
+    running.cancel()
+    await asyncio.wait([running])
+    assert held == [True, True]

@@ -1,4 +1,4 @@
-"""A member of an event loop that is closed by hand, or called from another thread."""
+"""A member of an event loop that is closed by hand, cancelled amid its close, or in threads."""
 
 import asyncio
 import contextlib
@@ -9,6 +9,8 @@ import pytest
 
 from ringlog.client import AsyncConsumer
 from ringlog.client.errors import InvalidArgument
+from ringlog.client.group import last_waits
+from ringlog.client.group_messages import LEAVING
 from ringlog.client.record import Record
 from tests.unit.client.group.calls_world import FAR_S, World
 
@@ -76,3 +78,23 @@ def test_calls_that_are_not_awaited_may_come_from_another_thread(world: World) -
     asyncio.run(main(), debug=True)
     ledger = world.coordinator.ledger()
     assert (ledger.committed, ledger.retries) == (1, {1: 2})
+
+
+def test_a_close_that_is_cancelled_again_and_again_has_its_last_word(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As in a scope of anyio."""
+    monkeypatch.setattr(last_waits, "LAST_WORD_MS", FAR_S * 1000)
+
+    async def main() -> None:
+        consumer = member(world)
+        assert all(map(consumer.ack, await consumer.poll(FAR_S, 3)))
+        closing = asyncio.create_task(consumer.close())
+        while not closing.done():
+            await asyncio.sleep(0)
+            closing.cancel()
+        assert closing.cancelled()
+
+    asyncio.run(main())
+    assert world.coordinator.ledger().committed == 3
+    assert world.goodbye() == (LEAVING, {})

@@ -1,0 +1,74 @@
+"""The waits of a member that closes, which a cancellation shortens and does not skip.
+
+Owns the cancellation meanwhile, and the last two waits. Must not know the application.
+
+A scope of anyio cancels every await in it anew. Without its last word a member would drop its
+verdicts, and be taken for crashed a session later.
+
+Invariants:
+    LW1 Behind a cancellation each wait lasts its `grace_ms` at most, however many more come.
+    LW2 The cancellation is raised where the block is left.
+"""
+
+import logging
+import types
+from collections.abc import Callable
+from typing import Self
+
+from ringlog.client.at_exit import is_cancellation
+from ringlog.client.engine import monotonic_ms
+from ringlog.client.group.core import GroupCore
+from ringlog.client.group.settling import unflushed, unstored
+from ringlog.client.waits import Waits
+
+log = logging.getLogger("ringlog.client")
+
+LAST_WORD_MS = 250
+"""So long a member that leaves has for its verdicts, however short its time, and as long again to
+say goodbye, however they fare: else the group waits for it until its session ends."""
+
+WaitUntil = Callable[[Callable[[], bool], int], Waits[bool]]
+
+
+class LastWaits:
+    """See the module; a context manager."""
+
+    def __init__(self, wait_until: WaitUntil) -> None:
+        self._wait_until = wait_until
+        self._cancelled: BaseException | None = None
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: types.TracebackType | None,
+    ) -> None:
+        if self._cancelled is not None and isinstance(error, Exception | None):
+            raise self._cancelled
+
+    def until(self, done: Callable[[], bool], until_ms: int, *, grace_ms: int) -> Waits[bool]:
+        """Wait until something is so; False: time was up."""
+        while True:
+            if self._cancelled is not None:
+                until_ms = min(until_ms, monotonic_ms() + grace_ms)
+            try:
+                return (yield from self._wait_until(done, until_ms))
+            except BaseException as error:
+                if not is_cancellation(error):
+                    raise
+                self._cancelled = self._cancelled or error
+
+
+def last_word(core: GroupCore, waits: LastWaits, until_ms: int) -> Waits[None]:
+    """Have the verdicts stored, and leave the group; the lock of the consumer is held."""
+    until_ms = max(until_ms - LAST_WORD_MS, monotonic_ms() + LAST_WORD_MS)
+    if wanted := core.flush(monotonic_ms()):
+        yield from waits.until(lambda: core.is_flushed(wanted), until_ms, grace_ms=LAST_WORD_MS)
+    if left := [one for one in unflushed(core.holdings, wanted) if one.has_own_verdicts]:
+        log.warning("records may come again: %s", unstored(left, core.line.trouble))
+    core.member.leave()
+    until_ms += LAST_WORD_MS
+    yield from waits.until(lambda: core.member.is_out, until_ms, grace_ms=LAST_WORD_MS)
