@@ -15,7 +15,7 @@ Invariants:
     AH2 `extend` is called only when nothing is left but what was set aside, so that order holds
         per partition.
     AH3 Of the records that `next` gives, those of one order key run one at a time, in order; one
-        that comes again goes before those with later offsets.
+        that comes again waits only for those with earlier offsets in its partition.
     AH4 At most `MAX_ASIDE` records are set aside, and no more once they may have
         `max_aside_bytes`; beyond that nothing passes them.
     AH5 A record whose handler still runs is not begun again, unless nobody waits for that handler
@@ -104,6 +104,10 @@ class Ahead:
     def take(self, most: int) -> list[Record]:
         """Take up to `most` records out."""
         self._line_up()
+        return self.take_next(most)
+
+    def take_next(self, most: int) -> list[Record]:
+        """The same, but what is set aside stays: that is older than the others of its key."""
         taken: list[Record] = []
         while len(taken) < most:
             try:
@@ -185,9 +189,11 @@ class Ahead:
         before = self._largest_bytes if self._aside_count else 0
         self._largest_bytes = max(before, self.size_of(record))
         line = self._aside.setdefault(order, deque())
-        # One that comes again has had its wait.
-        later = (at for at, one in enumerate(line) if _is_later(one, record))
-        line.insert(next(later, len(line)) if record.attempt > 1 else len(line), record)
+        if record.attempt == 1:
+            line.append(record)
+        else:  # it has had its wait
+            before = (at for at, one in enumerate(line, 1) if _goes_before(one, record))
+            line.insert(max(before, default=0), record)
         self._aside_count += 1
         self._is_mixed = True
 
@@ -262,9 +268,9 @@ def _place_of(record: Record) -> tuple[str, int, int]:
     return record.topic, record.partition, record.offset
 
 
-def _is_later(record: Record, other: Record) -> bool:
-    is_beside = record.partition == other.partition and record.topic == other.topic
-    return is_beside and record.offset > other.offset
+def _goes_before(record: Record, retry: Record) -> bool:
+    is_beside = record.partition == retry.partition and record.topic == retry.topic
+    return is_beside and record.offset < retry.offset
 
 
 def _order_of(record: Record, key: bytes | None, *, in_sequence: bool) -> object:

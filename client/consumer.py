@@ -431,8 +431,9 @@ class Consumer(Reader):
         comes out when all that is done.
 
         Called by a handler of `run` it returns at once: `run` ends when that is done, and the
-        handler's verdict counts. So it does in a signal handler that interrupts a call of this
-        consumer, and closes as soon as that call lets it; the end of the program waits for it.
+        handler's verdict counts if it comes within that half. So it does in a signal handler that
+        interrupts a call of this consumer, and closes as soon as that call lets it; the end of the
+        program waits for it.
         """
         timeout = CLOSE_TIMEOUT_S if timeout is None else check_timeout(timeout)
         # The child of a handler looks like that handler, but nobody waits for it there.

@@ -154,11 +154,13 @@ class Positions:
             for slot in slots:
                 slot.paused = True
             # What an iteration holds of them comes again.
-            first: dict[TopicPartition, int] = {}
+            back: dict[TopicPartition, list[int]] = {}
             for record in self._ahead.drop({slot.partition for slot in slots}):
-                first.setdefault(TopicPartition(record.topic, record.partition), record.offset)
-            for partition, offset in first.items():
-                self._fetcher.rewind(self._fetcher.slots[partition], offset)
+                where = TopicPartition(record.topic, record.partition)
+                back.setdefault(where, []).append(record.offset)
+            for partition, offsets in back.items():
+                self._fetcher.turns.take_back(self._fetcher.slots[partition], len(offsets))
+                self._fetcher.rewind(self._fetcher.slots[partition], offsets[0])
 
     def resume(self, *partitions: TopicPartition) -> None:
         """Undo `pause`."""

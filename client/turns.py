@@ -8,6 +8,7 @@ Invariants:
         however they were written, and however long a turn is.
     TU2 One that has nothing, or holds back, saves up nothing for later.
     TU3 Among equals it goes round.
+    TU4 What is taken back does not count: else the last of each take would never get anywhere.
 
 Source: start-time fair queueing (Goyal, Vin and Cheng, 1996).
 """
@@ -49,3 +50,9 @@ class Turns:
     def put_last(self, slot: Slot) -> None:
         """One that does not get on has had nothing, and would have every turn: others go first."""
         slot.had = max((one.had for one in self._slots), default=0) + 1
+
+    def take_back(self, slot: Slot, count: int) -> None:
+        """Nobody has seen so many of its records: it has not had them, nor lost its place (TU4)."""
+        if count:
+            slot.had -= count
+            self._level = min(self._level, slot.had)

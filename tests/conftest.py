@@ -95,6 +95,13 @@ def own_zookeeper(tmp_path: Path) -> Iterator[ZooKeeperProcess]:
 
 
 @pytest.fixture
+def no_turn_by_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    """For who counts rounds of the loop: a busy machine would add some."""
+    for module in ("producer", "consumer"):
+        monkeypatch.setattr(f"ringlog.client.aio.{module}.clock_s", float)
+
+
+@pytest.fixture
 def no_ignored_signals() -> Iterator[None]:
     """What `nohup` has tests ignore is inherited by what they start, and stays ignored there."""
     before = {number: signal.signal(number, signal.SIG_DFL) for number in ASKED_TO_END}

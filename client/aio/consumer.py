@@ -9,7 +9,8 @@ Invariants:
          told. Deserializers run in the loop.
     ACN3 `position` is the offset of the next record this consumer hands out (or yields).
     ACN4 Each record is handed out once, whichever tasks poll and iterate.
-    ACN5 A task that polls without a pause lets the others run once per poll.
+    ACN5 A task that polls without a pause lets the others run once per poll; one that iterates,
+         also over a replay, after `TURN_S` at the latest.
     ACN6 The topics that it was made with are subscribed to in a task of its own: calls that are
          cancelled sooner than that takes would begin anew for ever.
     ACN7 A first call that replaces them decides what is read: other calls wait until it has.
@@ -26,7 +27,7 @@ from ringlog.client.aio import at_loop_end
 from ringlog.client.aio import waits as loop_waits
 from ringlog.client.aio.amid import knows_its_error
 from ringlog.client.aio.client import AsyncClient
-from ringlog.client.aio.waiting import give_up
+from ringlog.client.aio.waiting import TURN_S, clock_s, give_up, let_others_run
 from ringlog.client.aio.workers import AsyncWorkers
 from ringlog.client.arguments import check_timeout, topic_names
 from ringlog.client.config import check_function, check_number
@@ -270,8 +271,12 @@ class AsyncConsumer(Reader):
         return self._iterate() if self._config.group is None else self._iterate_in_group()
 
     async def _iterate(self) -> AsyncIterator[Record]:
-        pop = self._ahead.pop
+        pop, turn_s = self._ahead.pop, clock_s() + TURN_S
         while not self._closed:
+            if clock_s() >= turn_s:
+                turn_s = await let_others_run()
+                if self._closed:
+                    return
             try:
                 record = pop()
             except IndexError:
@@ -287,7 +292,12 @@ class AsyncConsumer(Reader):
         pop, held, core = self._ahead.pop, self._marks, self._group.core
         acks, loop = self._acks_after, _loop_here()
         self._begin_loop(loop)
+        turn_s = clock_s() + TURN_S
         while not self._closed:
+            if clock_s() >= turn_s:
+                turn_s = await let_others_run()
+                if self._closed:
+                    return
             if core.attention:
                 await self._run(self._poller.report())
             try:
@@ -324,8 +334,11 @@ class AsyncConsumer(Reader):
         async with self._reader() as reader:
             run = reader._run  # noqa: SLF001 another of this class
             await run(replay.begin(reader))
+            turn_s = clock_s() + TURN_S
             while (records := await run(replay.go_on(reader))) is not None:
                 for record in records:
+                    if clock_s() >= turn_s:
+                        turn_s = await let_others_run()
                     yield record
 
     def _reader(self) -> "AsyncConsumer":

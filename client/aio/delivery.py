@@ -8,6 +8,7 @@ Invariants:
 """
 
 from collections.abc import Callable, Generator
+from contextvars import copy_context
 from functools import partial
 
 import msgspec
@@ -25,7 +26,7 @@ class AsyncDelivery(msgspec.Struct, gc=False, eq=False):
     """The handle that `send` gives; `await` it for the metadata, or the error.
 
     It ends within `delivery_timeout_ms`, awaited or not. Its batch is sent at once when somebody
-    awaits it.
+    awaits it. It is no `Future`: `asyncio.gather` takes it, `asyncio.wait` does not.
     """
 
     batch: Batch
@@ -68,13 +69,14 @@ class AsyncDelivery(msgspec.Struct, gc=False, eq=False):
     def add_done_callback(self, callback: Callable[["AsyncDelivery"], object]) -> None:
         """Call `callback(delivery)` once it has ended; at once when it has.
 
-        Runs in the event loop, which it holds up: start a task for longer work. An exception it
-        raises is logged. The first `sys.exit` ends the loop of the main thread, once the other
-        deliveries that have ended are told.
+        Runs in the event loop, which it holds up: start a task for longer work. It sees the context
+        variables of whoever added it. An exception it raises is logged. The first `sys.exit` ends
+        the loop of the main thread, once the other deliveries that have ended are told.
         """
         check_function("callback", callback)
+        context = copy_context()
 
         def call() -> None:
-            refuse_unrun("callback", callback(self))
+            refuse_unrun("callback", context.run(callback, self))
 
         call_at_end(self.batch, call if self.batch.done else partial(call_back, call))

@@ -8,7 +8,8 @@ Invariants:
          taken. After it was taken `send` waits for nothing.
     ABP2 Every await ends within its deadline; every delivery ends within `delivery_timeout_ms`.
     ABP3 A task that sends without a pause lets the others run once per `BATCHES_A_TURN` batches;
-         with large ones after `RECORDS_A_TURN` records, or each.
+         with large ones after `RECORDS_A_TURN` records, or each. Where it works between its
+         records, after `TURN_S`, which is looked at with every eighth record at least.
     ABP4 Callbacks run in the loop, between two of its rounds.
 """
 
@@ -26,7 +27,7 @@ from ringlog.client.accumulator import Record, Topic
 from ringlog.client.aio import at_loop_end
 from ringlog.client.aio.client import AsyncClient
 from ringlog.client.aio.delivery import AsyncDelivery
-from ringlog.client.aio.waiting import LoopWaiter, ended, released
+from ringlog.client.aio.waiting import TURN_S, LoopWaiter, clock_s, ended, let_others_run, released
 from ringlog.client.arguments import existing_topic, optional_timeout
 from ringlog.client.batch import NO_BATCH
 from ringlog.client.delivery import Delivery
@@ -109,7 +110,11 @@ class AsyncBatchProducer:
         self._agent, self._accumulator = intake.agent, intake.accumulator
         # Of the fast path: one attribute each.
         self._sticky = self._accumulator.sticky
-        self._plain_type = intake.plain_type
+        self._plain_type: type | None = intake.plain_type
+        self._turn_s = 0.0
+        """When to look whether the others have to run."""
+        self._sender: Callable[[], object] = lambda: None
+        """Gives the task that sent at the last look."""
         self._batches_a_turn = max(1, min(BATCHES_A_TURN, RECORDS_A_TURN // batch_size))
         self._opened = 0
         """Batches that one task has opened in a row since the others were last let run."""
@@ -206,6 +211,8 @@ class AsyncBatchProducer:
             if len(value) <= batch.slot_bytes:  # type: ignore[arg-type]  # it is bytes
                 for index in batch.slots:
                     batch.values[index] = value  # type: ignore[call-overload]  # it is bytes
+                    if not index & 7 and clock_s() >= self._turn_s:
+                        self._plain_type = None  # the next takes the way on which it may wait
                     return AsyncDelivery(batch, index)
         return await self._send(topic, value, key, headers, partition, timestamp_ms)
 
@@ -220,6 +227,8 @@ class AsyncBatchProducer:
     ) -> AsyncDelivery:
         intake = self._intake
         self._client.check_loop()
+        if clock_s() >= self._turn_s:
+            await self._take_turns()
         record = intake.take(topic, value, key, headers, partition, timestamp_ms)
         if isinstance(record, Delivery):
             return AsyncDelivery(record.batch, record.index)
@@ -238,6 +247,14 @@ class AsyncBatchProducer:
             self._opened = self._opened + 1 if self._opener() is task else 1
             self._opener = weakref.ref(task)
         return AsyncDelivery(delivery.batch, delivery.index)
+
+    async def _take_turns(self) -> None:
+        """ABP3. Not at the first record of a task: that would be overtaken by later tasks."""
+        self._plain_type, self._turn_s = self._intake.plain_type, clock_s() + TURN_S
+        if (task := asyncio.current_task()) is self._sender():
+            self._turn_s = await let_others_run()
+        elif task is not None:
+            self._sender = weakref.ref(task)
 
     async def _send_with_room(self, place: Topic, partition: int, record: Record) -> Delivery:
         until_ms = monotonic_ms() + self._intake.max_block_ms

@@ -10,6 +10,7 @@ Invariants:
 import asyncio
 import contextlib
 import threading
+import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from typing import TypeVar
@@ -17,6 +18,18 @@ from typing import TypeVar
 from ringlog.client.completion import Completion
 
 T = TypeVar("T")
+
+clock_s = time.monotonic  # noqa: TID251 this is the shell, and reads it for each record
+
+TURN_S = 0.02
+"""So long a task goes on with calls that need not wait. Counting records would not do: the
+application's work on each may take any time, and meanwhile not even a heartbeat leaves."""
+
+
+async def let_others_run() -> float:
+    """One round of the loop; returns when the next is due, by `clock_s`."""
+    await asyncio.sleep(0)
+    return clock_s() + TURN_S
 
 
 class LoopWaiter:

@@ -233,9 +233,10 @@ class GroupCalls:
         if offsets is None:
             self._ack_for_commit()
         with self._agent.changed:
+            held = group.core.holdings
             if wanted := group.core.flush(monotonic_ms()):
-                yield from group.wait_until(partial(group.core.is_flushed, wanted), until_ms)
-            if left := unflushed(group.core.holdings, wanted):
+                yield from group.wait_until(lambda: not unflushed(held, wanted), until_ms)
+            if left := unflushed(held, wanted):
                 raise DeadlineExceeded(
                     unstored(left, group.core.line.trouble),
                     hint="they go on being sent; call commit() again to wait for them",

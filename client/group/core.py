@@ -220,8 +220,10 @@ class GroupCore:
     def _bring_again(self, back: list[tuple[Block, int]]) -> None:
         for partition in {block.partition for block, _ in back}:
             holding = self.holdings[partition]
-            first = holding.bring_again([one for one in back if one[0].partition == partition])
-            self._go_back(holding, first)
+            own = [one for one in back if one[0].partition == partition]
+            if holding.slot is not None:
+                self._fetcher.turns.take_back(holding.slot, sum(not at.of_ranges for at, _ in own))
+            self._go_back(holding, holding.bring_again(own))
 
     def _go_back(self, holding: Holding, first: int | None) -> None:
         if first is not None and holding.slot is not None:
@@ -237,6 +239,7 @@ class GroupCore:
         if self._give_back:
             self.give_back(ahead.drop(self._give_back))
             self._give_back.clear()
+        self.give_back(self._precedence.in_the_way(ahead))
         notice = self._notices.take()
         self.attention = bool(self._notices)
         if notice is not None and notice.revoked:
@@ -262,7 +265,9 @@ class GroupCore:
             for holding in self.holdings.values():
                 if holding.handed.failures:
                     self._note_failures(holding)
-            self._let_retries_by(now_ms)
+            waits = bool(self.stock.ahead) and self._ranges.has_records and not self.is_shared
+            if self._precedence.is_due(now_ms, waits=waits, is_out=self.held.has_open_retry):
+                self.woke = self.attention = True
         if self.member.state is not MemberState.IN:
             return asks
         self.woke |= self._beginnings.turn(asks, self.holdings, now_ms)
@@ -469,12 +474,6 @@ class GroupCore:
         reading.is_held_back = holds_side_path(holding, self._solo.holding, stands=stands)
         reading.turn(self._ranges, holding.partition, now_ms)
         holding.pass_gone()
-
-    def _let_retries_by(self, now_ms: int) -> None:
-        waits = bool(self.stock.ahead) and self._ranges.has_records and not self.is_shared
-        if self._precedence.is_due(now_ms, waits=waits, is_out=self.held.has_open_retry):
-            self._give_back.update(self.holdings)
-            self.woke = self.attention = True
 
     def is_still(self, now_ms: int) -> bool:
         """Whether nothing at all is handed out."""

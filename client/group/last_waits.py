@@ -13,6 +13,7 @@ Invariants:
 import logging
 import types
 from collections.abc import Callable
+from functools import partial
 from typing import Self
 
 from ringlog.client.at_exit import is_cancellation
@@ -65,9 +66,9 @@ class LastWaits:
 def last_word(core: GroupCore, waits: LastWaits, until_ms: int) -> Waits[None]:
     """Have the verdicts stored, and leave the group; the lock of the consumer is held."""
     until_ms = max(until_ms - LAST_WORD_MS, monotonic_ms() + LAST_WORD_MS)
-    if wanted := core.flush(monotonic_ms()):
-        yield from waits.until(lambda: core.is_flushed(wanted), until_ms, grace_ms=LAST_WORD_MS)
-    if left := [one for one in unflushed(core.holdings, wanted) if one.has_own_verdicts]:
+    open_ones = partial(unflushed, core.holdings, core.flush(monotonic_ms()))
+    yield from waits.until(lambda: not open_ones(), until_ms, grace_ms=LAST_WORD_MS)
+    if left := [one for one in open_ones() if one.has_own_verdicts]:
         log.warning("records may come again: %s", unstored(left, core.line.trouble))
     core.member.leave()
     until_ms += LAST_WORD_MS

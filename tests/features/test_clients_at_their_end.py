@@ -86,6 +86,7 @@ def test_a_program_ends_amid_the_look_up_of_a_name() -> None:
 
 
 @pytest.mark.parametrize("end", ["with", "amid a wait", "left open"])
+@pytest.mark.usefixtures("no_turn_by_time")
 def test_callbacks_that_exit_end_the_program_once_and_behind_all_deliveries(
     broker: ScriptedBroker, end: str, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -181,3 +181,13 @@ def test_a_retry_goes_before_later_records_of_its_key_and_never_before_earlier_o
     assert begin(ahead) is None
     came = [place(turn := begin(ahead, turn)) for _ in range(5)]
     assert came == [(1, 50), (0, 2), (0, 5), (0, 9), (0, 12)]
+
+
+def test_a_retry_does_not_wait_for_its_key_in_other_partitions() -> None:
+    ahead = Ahead()
+    places = [(1, 50, 1), (1, 51, 1), (1, 52, 1), (0, 5, 2)]
+    ahead.extend([record(partition, offset, b"k", tries) for partition, offset, tries in places])
+    turn = begin(ahead)
+    assert begin(ahead) is None
+    assert ahead.take_next(10) == []
+    assert place(begin(ahead, turn)) == (0, 5)

@@ -49,3 +49,11 @@ def test_nobody_has_a_turn_without_records() -> None:
     table.slots[0].chunks.clear()
     assert table.turns.next() is None
     assert Turns([]).next() is None
+
+
+def test_what_is_taken_back_has_not_been_had() -> None:
+    table = Table(5, 5, 5)
+    assert table.go(6) == [0, 1, 2, 0, 1, 2]
+    for slot, count in zip(table.slots, (0, 5, 10), strict=True):
+        table.turns.take_back(slot, count)
+    assert sorted(table.go(3)) == [1, 2, 2]

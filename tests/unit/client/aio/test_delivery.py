@@ -1,6 +1,7 @@
 """The awaitable handle of one record."""
 
 import asyncio
+from contextvars import ContextVar
 
 import pytest
 
@@ -103,3 +104,15 @@ def test_a_delivery_shows_its_state() -> None:
     assert repr(deliveries[0]) == "<AsyncDelivery to t-4: open>"
     batch.finish(5, None)
     assert repr(deliveries[1]) == "<AsyncDelivery to t-4: stored at offset 6>"
+
+
+@looped
+async def test_a_callback_sees_the_context_of_who_added_it() -> None:
+    request: ContextVar[int] = ContextVar("request")
+    batch, deliveries = opened()
+    seen: list[int] = []
+    for number, delivery in enumerate(deliveries):
+        request.set(number)
+        delivery.add_done_callback(lambda _: seen.append(request.get()))
+    batch.finish(10, None)
+    assert seen == [0, 1, 2]

@@ -91,6 +91,7 @@ async def test_many_tasks_send_each_in_its_order(broker: ScriptedBroker) -> None
 
 
 @pytest.mark.parametrize(("batch_size", "batches", "turns"), [(100, 10, 3), (4096, 4, 4)])
+@pytest.mark.usefixtures("no_turn_by_time")
 @looped
 async def test_a_task_that_sends_without_a_pause_lets_the_others_run(
     broker: ScriptedBroker, batch_size: int, batches: int, turns: int

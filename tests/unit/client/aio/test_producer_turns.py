@@ -106,3 +106,18 @@ async def test_a_send_that_has_room_at_once_stays_behind_one_that_was_just_woken
             await producer.send("t", b"later")
             await earlier
         assert broker.values("t") == [b"first", b"earlier", b"later"]
+
+
+@looped
+async def test_gathered_sends_keep_their_order_when_a_turn_is_always_due() -> None:
+    values = [b"%d" % number for number in range(20)]
+    with ScriptedBroker({"t": 1}) as broker:
+        async with AsyncBatchProducer(broker.address) as producer:
+            await (await producer.send("t", b"first"))
+
+            async def send(value: bytes) -> None:
+                producer._turn_s = float("inf") if int(value) % 2 else 0.0
+                await producer.send("t", value, key=b"k")
+
+            await asyncio.gather(*map(send, values))
+        assert broker.values("t") == [b"first", *values]

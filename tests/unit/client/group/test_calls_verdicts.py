@@ -386,6 +386,7 @@ def test_a_gap_that_the_coordinator_tells_of_comes_to_on_lost(
     assert lost == [(("t", 0), 3, 8)]
 
 
+@pytest.mark.usefixtures("no_turn_by_time")
 @looped
 async def test_an_iteration_gives_what_it_has_at_hand_without_a_turn_of_the_loop(
     world: World,

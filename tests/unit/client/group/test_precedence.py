@@ -1,7 +1,7 @@
 """A retry before the backlog, and the backlog's share of the time."""
 
 from ringlog.client.group.precedence import PATIENCE_MS, Precedence
-from tests.unit.client.group.group_world import joined
+from tests.unit.client.group.group_world import ZERO, joined
 
 
 def test_quick_work_is_left_alone() -> None:
@@ -44,3 +44,12 @@ def test_a_retry_does_not_wait_for_the_backlog() -> None:
 
 def test_records_that_keep_failing_starve_nobody() -> None:
     assert slow_jobs({0, 1}, 12) == [0, 1, 0, 1, 2, 3, 0, 1, 4, 5, 0, 1]
+
+
+def test_what_goes_back_for_a_retry_costs_its_partition_no_share() -> None:
+    _, client = joined(100)
+    client.attend()
+    client.fill()
+    client.core.held.current = client.ahead.pop()
+    client.core.give_back(client.ahead.take_next(1_000))
+    assert client.fetcher.slots[ZERO].had == 1
