@@ -192,8 +192,8 @@ class Ahead:
         if record.attempt == 1:
             line.append(record)
         else:  # it has had its wait
-            before = (at for at, one in enumerate(line, 1) if _goes_before(one, record))
-            line.insert(max(before, default=0), record)
+            earlier = (at for at, one in enumerate(line, 1) if _goes_before(one, record))
+            line.insert(max(earlier, default=0), record)
         self._aside_count += 1
         self._is_mixed = True
 

@@ -275,8 +275,7 @@ class AsyncConsumer(Reader):
         while not self._closed:
             if clock_s() >= turn_s:
                 turn_s = await let_others_run()
-                if self._closed:
-                    return
+                continue
             try:
                 record = pop()
             except IndexError:
@@ -296,8 +295,7 @@ class AsyncConsumer(Reader):
         while not self._closed:
             if clock_s() >= turn_s:
                 turn_s = await let_others_run()
-                if self._closed:
-                    return
+                continue
             if core.attention:
                 await self._run(self._poller.report())
             try:
