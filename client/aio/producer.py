@@ -235,7 +235,7 @@ class AsyncBatchProducer:
         # Another task has just had its turn, and would only be overtaken by those begun behind it.
         if self._opened >= self._batches_a_turn and self._opener() is asyncio.current_task():
             self._opened = 0
-            await asyncio.sleep(0)
+            self._turn_s = await let_others_run()
         place = intake.known(topic, record, partition)
         place = place or await self._look_up(topic, record, partition)
         chosen = intake.place(place, record, partition)
