@@ -351,8 +351,8 @@ class AsyncConsumer(Reader):
 
         Verdicts, order and time are those of `Consumer.run`. When this is cancelled, so are the
         handlers, and those that `close` has not waited for: what they were busy with comes again,
-        and no attempt counts. One that blocks the loop for longer than `session_timeout_ms` loses
-        its record and the session.
+        and no attempt counts. Handlers that block the loop for longer than `session_timeout_ms`,
+        all of them added up, lose their records and the session.
 
         Raises:
             What `poll` raises, and what a handler raises that is no `Exception`, such as

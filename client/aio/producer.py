@@ -9,7 +9,7 @@ Invariants:
     ABP2 Every await ends within its deadline; every delivery ends within `delivery_timeout_ms`.
     ABP3 A task that sends without a pause lets the others run once per `BATCHES_A_TURN` batches;
          with large ones after `RECORDS_A_TURN` records, or each. Where it works between its
-         records, after `TURN_S`, which is looked at with every eighth record at least.
+         records, after `TURN_S`, which is looked at with each while they are slow, else each eighth.
     ABP4 Callbacks run in the loop, between two of its rounds.
 """
 
@@ -229,6 +229,8 @@ class AsyncBatchProducer:
         self._client.check_loop()
         if clock_s() >= self._turn_s:
             await self._take_turns()
+        else:
+            self._plain_type = intake.plain_type  # records come quickly again
         record = intake.take(topic, value, key, headers, partition, timestamp_ms)
         if isinstance(record, Delivery):
             return AsyncDelivery(record.batch, record.index)
@@ -250,7 +252,7 @@ class AsyncBatchProducer:
 
     async def _take_turns(self) -> None:
         """ABP3. Not at the first record of a task: that would be overtaken by later tasks."""
-        self._plain_type, self._turn_s = self._intake.plain_type, clock_s() + TURN_S
+        self._plain_type, self._turn_s = None, clock_s() + TURN_S
         if (task := asyncio.current_task()) is self._sender():
             self._turn_s = await let_others_run()
         elif task is not None:

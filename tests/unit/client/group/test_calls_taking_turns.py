@@ -46,14 +46,25 @@ async def test_an_iteration_has_a_turn_behind_each_slow_record(world: World, way
     assert work.most_in_a_row == 1
 
 
-@pytest.mark.parametrize(("key", "most"), [(None, 9), (b"k", 2)])
+@pytest.mark.parametrize("key", [None, b"k"])
 @looped
-async def test_a_sender_has_a_turn_behind_few_slow_records(
-    world: World, key: bytes | None, most: int
-) -> None:
-    work = Work()
+async def test_a_sender_has_a_turn_behind_few_slow_records(world: World, key: bytes | None) -> None:
+    """It notices within nine that they have become slow, and from then on looks at each."""
+    first, later = Work(), Work()
     async with AsyncBatchProducer(world.broker.address, linger_ms=60_000) as producer:
-        for _ in range(30):
+        for _ in range(300):
+            await producer.send("t", b"quick", key)
+        for work in [first] * 12 + [later] * 12:
             await producer.send("t", b"x", key)
             work.do()
-    assert work.most_in_a_row <= most
+    assert first.most_in_a_row <= 9
+    assert later.most_in_a_row == 1
+
+
+@looped
+async def test_a_sender_that_is_quick_again_takes_the_short_way(world: World) -> None:
+    async with AsyncBatchProducer(world.broker.address, linger_ms=60_000) as producer:
+        await producer.send("t", b"slow")
+        producer._turn_s = float("inf")
+        await producer.send("t", b"quick")
+        assert producer._plain_type is bytes
