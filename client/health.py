@@ -6,6 +6,7 @@ a producer. Must not know threads or requests.
 Invariants:
     HE1 `ok` is said only when no partition is in trouble, and no answer is late.
     HE2 A late answer whose bytes are seen arriving is put down to the link, not to the broker.
+    HE3 Trouble that passes by itself is not told of a paused partition: nobody asks if it has.
 """
 
 from collections.abc import Iterable
@@ -53,7 +54,7 @@ def health_of(
     halted = tuple(one.partition for one in slots if one.state is is_halted and not one.chunks)
     for slot in slots:
         trouble = slot.trouble or _late(slot, late_ms)
-        if trouble is None:
+        if trouble is None or _may_be_over(slot):
             continue
         why = f"{slot.partition}: {trouble.cause}"
         begun_ms = slot.well_ms or since_ms
@@ -68,6 +69,11 @@ def health_of(
 def dated(health: Health, now_ms: int, wall_ms: int) -> Health:
     """The same, its time in milliseconds since 1970 and no longer of the monotonic clock."""
     return health._replace(since_ms=wall_ms - (now_ms - health.since_ms))
+
+
+def _may_be_over(slot: Slot) -> bool:
+    is_left_alone = slot.paused and slot.state is SlotState.READY and not slot.fetching
+    return is_left_alone and not slot.has_lasting_trouble
 
 
 def _late(slot: Slot, late_ms: int) -> RinglogError | None:

@@ -48,7 +48,7 @@ class ProducerConfig:
     """Most bytes that wait to be acknowledged; beyond it `send` waits. Batches that pile up count
     for 2 kB more than they hold: all but 128, and one of each partition. The process also holds a
     copy of what is on its way (to each broker what the link carries in 2 s, at most 16 MiB and one
-    batch, or the batches of one partition that go again), and 300 to 600 bytes for each callback."""
+    batch, or the batches of one partition that go again), and 300 to 600 bytes for a callback."""
     max_block_ms: int = 60_000
     """Longest time `send` waits for room or for metadata; the look-up goes on without it."""
     delivery_timeout_ms: int = 120_000

@@ -9,7 +9,7 @@ Invariants:
     ABP2 Every await ends within its deadline; every delivery ends within `delivery_timeout_ms`.
     ABP3 A task that sends without a pause lets the others run once per `BATCHES_A_TURN` batches;
          with large ones after `RECORDS_A_TURN` records, or each. Where it works between its
-         records, after `TURN_S`, which is looked at with each while they are slow, else each eighth.
+         records, after `TURN_S`: looked at with each while they are slow, else with each eighth.
     ABP4 Callbacks run in the loop, between two of its rounds.
 """
 

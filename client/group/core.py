@@ -281,6 +281,7 @@ class GroupCore:
         if self.is_shared and is_open:
             self.woke |= self._leases.turn(asks, self.holdings, now_ms, unwanted)
         self._open_and_shut(now_ms, unwanted)
+        self.line.on_turn_ended(now_ms, has_sent_all=is_due)
         return asks
 
     def _collect(self, now_ms: int) -> None:

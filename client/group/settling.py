@@ -107,8 +107,6 @@ class Settling:
                 holding.on_lost()
             self._line.on_error(answer, now_ms)
             return
-        if not any(row.error and error_from(row.error).retriable for row in body.results):
-            self._line.trouble = None
         for holding, result in zip(asked, body.results, strict=True):
             part = holding.sent.part if holding.sent is not None else None
             holding.refusal = None if result.error is None else error_from(result.error)

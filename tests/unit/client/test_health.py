@@ -44,3 +44,11 @@ def test_an_io_thread_that_ended_is_the_worst() -> None:
     failure = ClientClosed("the client is closed", hint="make a new one")
     bad = slot(0, error=PartitionDamaged("bad bytes"))
     assert health_of([bad], failure, 5) == Health("stuck", 5, failure.cause, "make a new one")
+
+
+def test_of_a_paused_partition_only_lasting_trouble_is_told() -> None:
+    one = slot(0, waits=True)
+    one.paused = True
+    assert health_of([one], None, 5).state == "ok"
+    one.back_off(PartitionDamaged("bad bytes"), 50)
+    assert health_of([one], None, 5).state == "stuck"

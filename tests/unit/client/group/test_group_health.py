@@ -6,7 +6,13 @@ from ringlog.client.errors import Busy, DiskFull, InvalidGroup, OffsetOutOfRange
 from ringlog.client.group.group_health import health_in_group, side_slots
 from ringlog.client.group.listing import Listing
 from ringlog.client.group.member import Health as Told
-from ringlog.client.group_messages import GroupHeartbeatResponse, SettleResponse
+from ringlog.client.group_messages import (
+    AcquireRequest,
+    CommitOffsetsRequest,
+    GroupHeartbeatResponse,
+    SettleRequest,
+    SettleResponse,
+)
 from ringlog.client.health import Health
 from ringlog.client.requests import PATIENCE_MS
 from tests.unit.client.group.group_world import ZERO, GroupWorld, joined
@@ -144,3 +150,38 @@ def test_what_reads_a_retry_is_judged_too() -> None:
     (slot,) = side_slots(client.core)
     slot.trouble = OffsetOutOfRange("retention was faster")
     assert side_slots(client.core) == []
+
+
+def refuse(patch: pytest.MonkeyPatch, world: GroupWorld, kind: type) -> None:
+    serve = world.coordinator.serve
+    patch.setattr(
+        world.coordinator, "serve", lambda body: Busy("no") if type(body) is kind else serve(body)
+    )
+
+
+@pytest.mark.parametrize(
+    ("mode", "kind"), [("shared", AcquireRequest), ("ordered", CommitOffsetsRequest)]
+)
+def test_an_idle_member_is_well_again_once_what_failed_works(mode: str, kind: type) -> None:
+    world = GroupWorld(group_mode=mode)
+    client = world.client()
+    with pytest.MonkeyPatch.context() as patch:
+        refuse(patch, world, kind)
+        client.join()
+        client.take()
+        world.run(4_000)
+        assert health_in_group(client.core, OK, world.now_ms).why == "no"
+    world.run(4_000)
+    assert health_in_group(client.core, OK, world.now_ms) == OK
+
+
+def test_the_trouble_of_verdicts_goes_with_their_partition(monkeypatch: pytest.MonkeyPatch) -> None:
+    world, client = joined(1)
+    records = client.take()
+    refuse(monkeypatch, world, SettleRequest)
+    client.ack(*records)
+    world.run(1_000)
+    assert health_in_group(client.core, OK, world.now_ms).why == "no"
+    client.member.forget("put out")
+    world.run(1_000)
+    assert health_in_group(client.core, OK, world.now_ms).state == "ok"

@@ -10,6 +10,7 @@ from ringlog.client.group.member import Member, MemberState
 from ringlog.client.group_messages import (
     GROUPS_TOPIC,
     AcquireRequest,
+    AcquireResponse,
     GroupHeartbeatResponse,
     GroupSettings,
     SettleRequest,
@@ -65,3 +66,15 @@ def test_other_failures_pause_and_are_told() -> None:
         assert line.not_before_ms == 50 + PAUSE_MS
         assert line.trouble is not None
     assert line.member.state is MemberState.IN
+
+
+def test_a_trouble_outlasts_other_answers_its_pause_and_its_next_attempt() -> None:
+    line, settle, error = line_of(), SettleRequest("g", "id", 1, []), Busy("full")
+    line.ask(settle, line.on_error).on_answer(Answer(error=error), 0)
+    other = line.ask(AcquireRequest("g", "id", 1, 5, 0), lambda _answer, _now: None)
+    other.on_answer(Answer(AcquireResponse([])), 1)
+    line.on_turn_ended(PAUSE_MS - 1, has_sent_all=True)
+    line.on_turn_ended(PAUSE_MS, has_sent_all=False)
+    line.ask(settle, line.on_error)
+    line.on_turn_ended(PAUSE_MS, has_sent_all=True)
+    assert line.trouble is error
