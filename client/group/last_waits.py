@@ -6,8 +6,8 @@ A scope of anyio cancels every await in it anew. Without its last word a member 
 verdicts, and be taken for crashed a session later.
 
 Invariants:
-    LW1 Behind a cancellation each wait lasts its `grace_ms` at most, however many more come.
-    LW2 The cancellation is raised where the block is left.
+    LAW1 Behind a cancellation each wait lasts its `grace_ms` at most, however many more come.
+    LAW2 The cancellation is raised where the block is left.
 """
 
 import logging

@@ -99,8 +99,8 @@ SHELLS: dict[str, tuple[str, str]] = {
     "client/aio/client.py": ("*", "waits for the sockets in an asyncio loop"),
     "client/aio/producer.py": ("asyncio", "façade: waits in the loop up to a deadline"),
     "client/aio/waiting.py": (
-        "asyncio concurrent threading",
-        "tasks wait, and threads for what may block",
+        "asyncio concurrent threading time",
+        "tasks wait and take turns by the clock, and threads for what may block",
     ),
     "client/aio/consumer.py": ("asyncio", "façade: waits in the loop up to a deadline"),
     "client/aio/workers.py": ("asyncio", "tasks that handle records, as threads do elsewhere"),
