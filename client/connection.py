@@ -20,6 +20,7 @@ Invariants:
         the sockets nor the thread, which are the parent's.
 """
 
+import contextlib
 import logging
 import os
 import queue
@@ -154,7 +155,7 @@ class Client(Engine):
         while len(answers) < len(questions):
             # The session answers by the deadline; the guard only catches a thread that is stuck.
             try:
-                place, answer = answered.get(timeout=(timeout_ms + _GUARD_MS) / 1000)
+                place, answer = _guarded(answered, timeout_ms)
             except queue.Empty:
                 if monotonic_ms() - self._moved_ms < _GUARD_MS:
                     continue  # the deadline is put off for a slow link
@@ -337,3 +338,12 @@ class Client(Engine):
         """By whichever thread comes late, one after the other."""
         with self._ending:
             super()._refuse_inbox()
+
+
+def _guarded(
+    answered: queue.SimpleQueue[tuple[int, Answer]], timeout_ms: int
+) -> tuple[int, Answer]:
+    """In two waits: a process that is stopped uses up one, and its IO thread has had no turn."""
+    with contextlib.suppress(queue.Empty):
+        return answered.get(timeout=(timeout_ms + _GUARD_MS / 2) / 1000)
+    return answered.get(timeout=_GUARD_MS / 2 / 1000)

@@ -6,6 +6,7 @@ Invariants:
     LKN1 The end of a connection that nobody waits for is no news (DEBUG).
     LKN2 An address that somebody needs and that cannot be reached for `PATIENCE_MS` is a WARNING,
         then one a minute, and its return an INFO.
+    LKN3 That a client goes on with another cluster is a WARNING.
 """
 
 import logging
@@ -43,3 +44,8 @@ class LinkNews:
         """A broker has greeted."""
         if self._pace.over(address):
             log.info("connected to %s again", address)
+
+    def on_replaced(self, old: str, new: str) -> None:
+        """Another cluster answers at all addresses; both are cluster ids."""
+        text = "cluster %s answers at every address of cluster %s: this client goes on with it"
+        log.warning(text, new, old)

@@ -54,6 +54,9 @@ NO_LOOK_UP = "the look-up of its name has no answer"
 DAMAGED = "messages are damaged on the way"
 """How the reason begins where bytes do not come as they were sent."""
 
+STRANGER = "a broker of another cluster answers"
+"""How the reason begins where an address has gone to somebody else."""
+
 NO_THREAD = "no thread can be started"
 NO_FILE = "too many open files"
 """How reasons begin that lie with this process."""

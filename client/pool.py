@@ -9,6 +9,8 @@ Invariants:
         set to try one.
     O3  Every link that is not IDLE has a timer or a living connection behind it.
     O4  While a connection takes long, `on_slow(link, now_ms)` is called every `PATIENCE_MS`.
+    O5  Every ready link leads to one cluster, that which greeted first: addresses are given out
+        again. Another takes its place only when it has greeted at every address that is known.
 """
 
 import random
@@ -25,6 +27,7 @@ from ringlog.client.links import (
     NO_FILE,
     NO_LOOK_UP,
     NO_THREAD,
+    STRANGER,
     Link,
     LinkState,
 )
@@ -204,6 +207,14 @@ class LinkPool:
                 link.fatal = error = self._with_both_versions(link, error)
             self.drop(link, error.cause, now_ms, close=True)
             return False
+        ours = self._metadata.cluster_id
+        if ours not in {"", link.cluster_id}:
+            if not self._is_everywhere(link.cluster_id):
+                reason = f"{STRANGER} ({link.cluster_id}, not {ours})"
+                self.drop(link, reason, now_ms, close=True)
+                return False
+            self._news.on_replaced(ours, link.cluster_id)
+        self._metadata.cluster_id = link.cluster_id
         link.state = LinkState.READY
         link.attempts = 0
         link.is_silent = False
@@ -214,6 +225,10 @@ class LinkPool:
         if link.timer is not None:
             link.timer.cancel()
         return True
+
+    def _is_everywhere(self, cluster_id: str) -> bool:
+        known = self.candidates()
+        return self.any_ready() is None and all(one.cluster_id == cluster_id for one in known)
 
     def on_malformed(self, link: Link, error: MalformedFrame, now_ms: int) -> None:
         """A message came damaged, or is none of a broker: a new connection gets all of them again.
@@ -369,6 +384,8 @@ def out_of_reach(rows: Sequence[tuple[str, str]], *, advertised: bool = False) -
         hint += "; its port for other brokers (peer_listen) answers no client"
     if any(reason.startswith(DAMAGED) for _, reason in rows):
         hint += "; a proxy, a network card or memory alters what passes through it"
+    if any(reason.startswith(STRANGER) for _, reason in rows):
+        hint += "; a client keeps to its cluster: if that was replaced, make a new client"
     if advertised:
         hint += "; what a broker advertises (--advertise) must be within reach of its clients"
     return NoBrokerReachable(text, reasons=tuple(rows), hint=hint)

@@ -52,8 +52,9 @@ class ProducerConfig:
     max_block_ms: int = 60_000
     """Longest time `send` waits for room or for metadata; the look-up goes on without it."""
     delivery_timeout_ms: int = 120_000
-    """From `send` to the end of the delivery, all retries included. Where more is sent than a link
-    carries, a delivery may be given up after half of it."""
+    """From `send` to the end of the delivery, all retries included. It counts from the first record
+    of a batch, so a later one has up to a tenth less. Where more is sent than a link carries, a
+    batch may be given up after half of it."""
     max_in_flight: int = MAX_IN_FLIGHT
     """Batches per partition that may be under way, counted from the oldest one that has not ended
     to the newest one sent; 1 without idempotence, to keep the order."""

@@ -12,7 +12,8 @@ The driver executes: `Produce` (send once to that broker, then `on_produced`), `
 bytes), `Ended` (call `batch.finish`).
 
 Invariants:
-    R1  Every batch ends exactly once, at the latest at its deadline.
+    R1  Every batch ends exactly once, at the latest at its deadline. It takes records for a tenth
+        of its time at most.
     R2  Well: a broker has said so. Badly but not DeliveryUnknown: no attempt can have stored it.
         DeliveryUnknown: some attempt left, and nobody has said what became of it.
     R3  With idempotence the records of a partition are stored in the order given, each at most
@@ -115,7 +116,7 @@ class ProducerCore(Outcomes):
         if lane.open is not None:
             lane.queue.append(lane.open)
         lane.open = batch
-        self._set_deadline(lane, batch)
+        self._set_closing(lane, batch)
         if not lane.idle:
             linger_ms = batch.opened_ms + self._config.linger_ms
             self._timers.at(max(linger_ms, now_ms), lambda _: self._look_at(lane))

@@ -41,6 +41,10 @@ from ringlog.client.retry import Backoff
 from ringlog.client.split import of_the_record, sift, split_batch, too_large
 from ringlog.client.timers import Timers
 
+BATCHES_A_TIMEOUT = 10
+"""A batch takes records for this part of `delivery_timeout_ms`. With more of them, a trickle to
+many partitions would fill `buffer_memory` in an outage."""
+
 
 class Outcomes:
     """See the module. One thread at a time."""
@@ -203,6 +207,19 @@ class Outcomes:
 
     def _set_deadline(self, lane: Lane, batch: Batch) -> None:
         batch.timer = self._timers.at(batch.deadline_ms, lambda now: self._expire(lane, batch, now))
+
+    def _set_closing(self, lane: Lane, batch: Batch) -> None:
+        """Close it early in its time: who joined it later would have next to none of their own."""
+
+        def close(now_ms: int) -> None:
+            batch.close()
+            if now_ms < batch.deadline_ms:
+                self._set_deadline(lane, batch)
+            else:
+                self._expire(lane, batch, now_ms)
+
+        open_ms = (batch.deadline_ms - batch.opened_ms) // BATCHES_A_TIMEOUT
+        batch.timer = self._timers.at(batch.opened_ms + open_ms, close)
 
     def _expire(self, lane: Lane, batch: Batch, now_ms: int) -> None:
         self.shed(lane, batch, too_late(lane, batch, self._metadata, now_ms))

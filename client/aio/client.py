@@ -35,7 +35,7 @@ from typing import TypeVar
 
 from ringlog.client.aio import at_loop_end
 from ringlog.client.aio.dialling import dial
-from ringlog.client.aio.waiting import aside, give_up, running_loop, within
+from ringlog.client.aio.waiting import TURN_S, aside, clock_s, give_up, running_loop, within
 from ringlog.client.config import ClientConfig
 from ringlog.client.dialling import Dialled, Progress
 from ringlog.client.engine import (
@@ -64,6 +64,9 @@ T = TypeVar("T")
 
 CALLS_AT_ONCE = 64
 """Of thousands at a broker each would be late, be asked again, and make the others later."""
+
+CONNECTING_SHARE, CONNECTING_S = 0.05, 0.1
+"""While a connection is made a task waits for this share of its own time, and so long at most."""
 
 STALLED_MS = 3_000
 """A round that comes so late is told of."""
@@ -101,6 +104,7 @@ class AsyncClient(Engine):
         """Stands behind a round that comes soon: the loop forgets one that an exit strikes."""
         self._timer: asyncio.TimerHandle | None = None
         self._timer_ms = 0
+        self._turn_s = float("inf")
         self._due_ms: int | None = None
         """When the next round should come at the latest (AC8)."""
         self._files: dict[Wire, tuple[int, int]] = {}
@@ -174,6 +178,23 @@ class AsyncClient(Engine):
         finally:
             self._turns.release()
             self._calls.difference_update(waiting)
+
+    async def let_others_run(self) -> float:
+        """Give the loop its turn; returns when the next is due, by `clock_s`.
+
+        That is one round. But a connection takes many within `connect_timeout_ms`: with one behind
+        each slow record it would never be made.
+        """
+        pause_s = min((clock_s() - self._turn_s) * CONNECTING_SHARE, CONNECTING_S)
+        await asyncio.sleep(0)
+        if pause_s > 0.001 and (self._probes or self._ungreeted):  # a loop's timers are no finer
+            await asyncio.sleep(pause_s)
+        self._turn_s = clock_s() + TURN_S
+        asyncio.get_running_loop().call_soon(self._on_loop_ran)
+        return self._turn_s
+
+    def _on_loop_ran(self) -> None:
+        self._turn_s = float("inf")  # time in which a task awaits something blocks nobody
 
     def _no_turn(self, timeout_ms: int) -> DeadlineExceeded:
         text = f"not sent within {timeout_ms} ms: {CALLS_AT_ONCE} earlier calls are under way"

@@ -27,7 +27,7 @@ from ringlog.client.aio import at_loop_end
 from ringlog.client.aio import waits as loop_waits
 from ringlog.client.aio.amid import knows_its_error
 from ringlog.client.aio.client import AsyncClient
-from ringlog.client.aio.waiting import TURN_S, clock_s, give_up, let_others_run
+from ringlog.client.aio.waiting import TURN_S, clock_s, give_up
 from ringlog.client.aio.workers import AsyncWorkers
 from ringlog.client.arguments import check_timeout, topic_names
 from ringlog.client.config import check_function, check_number
@@ -260,7 +260,7 @@ class AsyncConsumer(Reader):
 
         Raises what `Consumer.poll` does. When it is cancelled, the records come in the next one.
         """
-        await asyncio.sleep(0)
+        await self._client.let_others_run()
         return await self._run(self._do_poll(timeout, max_records))
 
     def __aiter__(self) -> AsyncIterator[Record]:
@@ -274,7 +274,7 @@ class AsyncConsumer(Reader):
         pop, turn_s = self._ahead.pop, clock_s() + TURN_S
         while not self._closed:
             if clock_s() >= turn_s:
-                turn_s = await let_others_run()
+                turn_s = await self._client.let_others_run()
                 continue
             try:
                 record = pop()
@@ -294,7 +294,7 @@ class AsyncConsumer(Reader):
         turn_s = clock_s() + TURN_S
         while not self._closed:
             if clock_s() >= turn_s:
-                turn_s = await let_others_run()
+                turn_s = await self._client.let_others_run()
                 continue
             if core.attention:
                 await self._run(self._poller.report())
@@ -314,7 +314,7 @@ class AsyncConsumer(Reader):
                 return
 
     async def _fill(self) -> bool:
-        await asyncio.sleep(0)
+        await self._client.let_others_run()
         return await self._run(self._do_fill())
 
     def replay(
@@ -330,13 +330,13 @@ class AsyncConsumer(Reader):
 
     async def _replay(self, replay: Replay) -> AsyncIterator[Record]:
         async with self._reader() as reader:
-            run = reader._run  # noqa: SLF001 another of this class
+            run, client = reader._run, reader._client  # noqa: SLF001 another of this class
             await run(replay.begin(reader))
             turn_s = clock_s() + TURN_S
             while (records := await run(replay.go_on(reader))) is not None:
                 for record in records:
                     if clock_s() >= turn_s:
-                        turn_s = await let_others_run()
+                        turn_s = await client.let_others_run()
                     yield record
 
     def _reader(self) -> "AsyncConsumer":

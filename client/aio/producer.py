@@ -27,7 +27,7 @@ from ringlog.client.accumulator import Record, Topic
 from ringlog.client.aio import at_loop_end
 from ringlog.client.aio.client import AsyncClient
 from ringlog.client.aio.delivery import AsyncDelivery
-from ringlog.client.aio.waiting import TURN_S, LoopWaiter, clock_s, ended, let_others_run, released
+from ringlog.client.aio.waiting import TURN_S, LoopWaiter, clock_s, ended, released
 from ringlog.client.arguments import existing_topic, optional_timeout
 from ringlog.client.batch import NO_BATCH
 from ringlog.client.delivery import Delivery
@@ -237,7 +237,7 @@ class AsyncBatchProducer:
         # Another task has just had its turn, and would only be overtaken by those begun behind it.
         if self._opened >= self._batches_a_turn and self._opener() is asyncio.current_task():
             self._opened = 0
-            self._turn_s = await let_others_run()
+            self._turn_s = await self._client.let_others_run()
         place = intake.known(topic, record, partition)
         place = place or await self._look_up(topic, record, partition)
         chosen = intake.place(place, record, partition)
@@ -254,7 +254,7 @@ class AsyncBatchProducer:
         """ABP3. Not at the first record of a task: that would be overtaken by later tasks."""
         self._plain_type, self._turn_s = None, clock_s() + TURN_S
         if (task := asyncio.current_task()) is self._sender():
-            self._turn_s = await let_others_run()
+            self._turn_s = await self._client.let_others_run()
         elif task is not None:
             self._sender = weakref.ref(task)
 

@@ -26,12 +26,6 @@ TURN_S = 0.02
 application's work on each may take any time, and meanwhile not even a heartbeat leaves."""
 
 
-async def let_others_run() -> float:
-    """One round of the loop; returns when the next is due, by `clock_s`."""
-    await asyncio.sleep(0)
-    return clock_s() + TURN_S
-
-
 class LoopWaiter:
     """One task that waits."""
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from ringlog.client import BatchProducer, Consumer
+from ringlog.client import Admin, BatchProducer, Consumer
 from ringlog.tools.broker_process import BrokerProcess
 from ringlog.tools.loopback import free_port
 from tests.complaints.clients import PATIENCE_S, Clients, make_topic, read, until_so
@@ -33,18 +33,24 @@ def is_refused(client: BatchProducer | Consumer) -> bool:
     return health.state == "waiting" and "connection refused" in health.why
 
 
-def test_c01_c43_clients_find_a_broker_whose_name_leads_elsewhere(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kinds: list[Clients]
-) -> None:
-    """All addresses they know are dead. Members get on by themselves, and say how they are."""
-    port, ip = free_port(), "127.0.0.2"
-    resolve = socket.getaddrinfo
+@pytest.fixture
+def names(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
+    """The name service."""
+    known, resolve = {NAME: "127.0.0.2"}, socket.getaddrinfo
 
     def look_up(host: str, *rest: object, **named: object) -> object:
-        return resolve(ip if host == NAME else host, *rest, **named)  # type: ignore[arg-type]  # passed on
+        return resolve(known.get(host, host), *rest, **named)  # type: ignore[arg-type]  # passed on
 
     monkeypatch.setattr(socket, "getaddrinfo", look_up)
-    broker = BrokerProcess(tmp_path, address=f"{ip}:{port}")
+    return known
+
+
+def test_c01_c43_clients_find_a_broker_whose_name_leads_elsewhere(
+    tmp_path: Path, names: dict[str, str], kinds: list[Clients]
+) -> None:
+    """All addresses they know are dead. Members get on by themselves, and say how they are."""
+    port = free_port()
+    broker = BrokerProcess(tmp_path, address=f"{names[NAME]}:{port}")
     broker.start()
     topic = make_topic(broker.address, "c43")
     settings = {"reconnect_backoff_max_ms": 100}
@@ -63,8 +69,8 @@ def test_c01_c43_clients_find_a_broker_whose_name_leads_elsewhere(
     clients: list[BatchProducer | Consumer] = [*producers, *consumers]
     for client in clients:
         until_so(partial(is_refused, client), "it says how it is")
-    ip = "127.0.0.3"
-    broker.address = f"{ip}:{port}"
+    names[NAME] = "127.0.0.3"
+    broker.address = f"{names[NAME]}:{port}"
     broker.start()
     for delivery in waiting:
         delivery.result(PATIENCE_S)
@@ -75,3 +81,37 @@ def test_c01_c43_clients_find_a_broker_whose_name_leads_elsewhere(
     for client in clients:
         client.close()
     broker.stop()
+
+
+def is_turned_away(producer: BatchProducer) -> bool:
+    return "a broker of another cluster answers" in producer.health().why
+
+
+def test_c43_no_record_goes_to_a_stranger_at_the_old_address(
+    tmp_path_factory: pytest.TempPathFactory, names: dict[str, str], kinds: list[Clients]
+) -> None:
+    port = free_port()
+    broker, stranger = (
+        BrokerProcess(tmp_path_factory.mktemp("c43"), address=f"{names[NAME]}:{port}")
+        for _ in range(2)
+    )
+    broker.start()
+    topic = make_topic(broker.address, "c43")
+    producers = [kind.producer(f"{NAME}:{port}", retry_backoff_max_ms=100) for kind in kinds]
+    for producer in producers:
+        producer.send(topic, b"before").result(PATIENCE_S)
+    names[NAME] = "127.0.0.3"
+    broker.kill()
+    stranger.start()
+    with Admin(stranger.address) as admin:
+        admin.create_topic(topic)
+    waiting = [producer.send(topic, b"meanwhile") for producer in producers]
+    for producer in producers:
+        until_so(partial(is_turned_away, producer), "it names the stranger")
+    broker.address = f"{names[NAME]}:{port}"
+    broker.start()
+    assert {delivery.result(PATIENCE_S).offset for delivery in waiting} == {2, 3}
+    for producer in producers:
+        producer.close()
+    broker.stop()
+    stranger.stop()

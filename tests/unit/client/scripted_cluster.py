@@ -43,7 +43,7 @@ class ScriptedCluster:
         if api is ApiKey.METADATA:
             endpoints = [BrokerEndpoint(one, b.address) for one, b in self.brokers.items()]
             rows = [PartitionMetadata(p, leader, 1, [leader]) for p, leader in self.led.items()]
-            return MetadataResponse("c", 2, endpoints, [TopicMetadata("t", UUID, rows)])
+            return MetadataResponse("cluster", 2, endpoints, [TopicMetadata("t", UUID, rows)])
         if api is ApiKey.DESCRIBE_TOPIC:
             described = [
                 PartitionDescription(p, leader, 1, [leader], 5, 7, 8, 100 * number)

@@ -98,7 +98,7 @@ def test_a_growth_that_was_carried_out_is_looked_for_at_the_controller(
     rows = [PartitionMetadata(0, 1, 1, [1])]
     for number in (1, 3):
         endpoints = [BrokerEndpoint(one, b.address) for one, b in cluster.brokers.items()]
-        lagging = MetadataResponse("c", 2, endpoints, [TopicMetadata("t", UUID, rows)])
+        lagging = MetadataResponse("cluster", 2, endpoints, [TopicMetadata("t", UUID, rows)])
         cluster.answers[number, ApiKey.METADATA] = lagging
     admin.add_partitions("t", 4)
     assert cluster.asked(ApiKey.ADD_PARTITIONS) == {1: 0, 2: 2, 3: 0}
@@ -205,7 +205,7 @@ def test_nothing_is_fetched_from_nobody_and_nobody_is_not_waited_for(
     rows = [PartitionMetadata(0, -1, 1, [1, 2, 3], error)]
     endpoints = [BrokerEndpoint(one, b.address) for one, b in cluster.brokers.items()]
     for number in cluster.brokers:
-        told = MetadataResponse("c", 2, endpoints, [TopicMetadata("t", UUID, rows)])
+        told = MetadataResponse("cluster", 2, endpoints, [TopicMetadata("t", UUID, rows)])
         cluster.answers[number, ApiKey.METADATA] = told
     with pytest.raises(LeaderNotAvailable, match="nobody leads t-0"):
         admin.refetch_replica("t", 0, 1)

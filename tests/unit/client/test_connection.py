@@ -1,15 +1,17 @@
 """The edge to zmq and threads, against a broker of one thread and against no broker."""
 
 import os
+import queue
 import socket
 import threading
 import time
+from unittest.mock import Mock
 
 import pytest
 
 from ringlog.client import io_log
 from ringlog.client.config import ClientConfig
-from ringlog.client.connection import Client, monotonic_ms
+from ringlog.client.connection import Client, _guarded, monotonic_ms
 from ringlog.client.errors import (
     ClientClosed,
     ClientForked,
@@ -354,3 +356,9 @@ def test_an_io_thread_that_fails_wakes_everybody_at_once(place: str) -> None:
     client.close(5)
     assert bomb.ended
     assert other.ended, "although the first one failed there too"
+
+
+def test_the_io_thread_has_a_turn_when_a_stop_has_used_up_a_wait() -> None:
+    late = (0, Answer())
+    answered = Mock(get=Mock(side_effect=[queue.Empty, late]))
+    assert _guarded(answered, 1_000) is late

@@ -2,6 +2,8 @@
 
 import random
 
+import pytest
+
 from ringlog.client.config import ClientConfig
 from ringlog.client.errors import InternalError, UnsupportedVersion
 from ringlog.client.links import Link, LinkState
@@ -185,3 +187,32 @@ def test_a_link_that_was_told_as_slow_is_still_given_up_in_time() -> None:
         timers.run(now_ms)
     assert slow_ms
     assert dropped_ms == [10_000]
+
+
+def greets_as(made: LinkPool, address: str, cluster_id: str) -> bool:
+    link, body = made.link(address), SessionWorld().greeting(1)
+    made.drop(link, "gone", 0, close=False)
+    made.open(link, 0)
+    body.cluster_id = cluster_id
+    return made.on_greeting(link, body, None, 0)
+
+
+def test_a_broker_of_another_cluster_is_turned_away_and_named() -> None:
+    made, _, _ = pool("a:1", "b:1")
+    assert greets_as(made, "a:1", "ours")
+    assert not greets_as(made, "a:1", "theirs")
+    assert made.effects[-1] == Close("a:1")
+    assert "another cluster answers (theirs, not ours)" in str(made.out_of_reach)
+    assert "make a new client" in str(made.out_of_reach)
+    assert greets_as(made, "a:1", "ours")
+
+
+def test_a_cluster_that_has_every_address_is_followed(caplog: pytest.LogCaptureFixture) -> None:
+    made, _, _ = pool("a:1", "b:1")
+    assert greets_as(made, "named by a call:1", "old")
+    assert not greets_as(made, "a:1", "new")
+    assert not greets_as(made, "b:1", "new"), "the old one is still connected"
+    made.drop(made.link("named by a call:1"), "gone", 0, close=False)
+    assert greets_as(made, "b:1", "new")
+    assert "cluster new answers at every address of cluster old" in caplog.text
+    assert not greets_as(made, "a:1", "old")

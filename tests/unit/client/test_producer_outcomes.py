@@ -301,3 +301,24 @@ def test_a_batch_that_may_be_stored_whole_is_not_sifted() -> None:
     world.wait(100)
     refuse_dates(world, world.take())
     assert type(world.error_of(batch)) is DeliveryUnknown
+
+
+def test_a_batch_that_cannot_leave_takes_records_for_a_tenth_of_its_time() -> None:
+    world = World()
+    batch = world.open()
+    world.wait(999)
+    assert not batch.closed
+    world.wait(1)
+    assert next(batch.slots, None) is None
+    world.wait(8_999)
+    assert world.ended == []
+    world.wait(1)
+    assert len(world.ended) == 1
+
+
+def test_a_batch_ends_at_once_when_all_its_time_has_passed_unseen() -> None:
+    world = World()
+    world.open()
+    world.now_ms += 10_000
+    world.turn()
+    assert len(world.ended) == 1

@@ -4,11 +4,15 @@ import asyncio
 import time
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, cast
+from unittest.mock import AsyncMock
 
 import pytest
 
 from ringlog.client import AsyncBatchProducer, AsyncConsumer
+from ringlog.client.aio.client import CONNECTING_S, AsyncClient
 from ringlog.client.aio.waiting import TURN_S
+from ringlog.client.config import ClientConfig
+from ringlog.client.dialling import Progress
 from tests.looped import looped
 from tests.unit.client.group.calls_world import World
 
@@ -68,3 +72,22 @@ async def test_a_sender_that_is_quick_again_takes_the_short_way(world: World) ->
         producer._turn_s = float("inf")
         await producer.send("t", b"quick")
         assert producer._plain_type is bytes
+
+
+@pytest.mark.parametrize("blocks", [False, True])
+@pytest.mark.parametrize("is_connecting", [False, True])
+@looped
+async def test_behind_slow_work_a_connection_gets_more_than_one_round(
+    monkeypatch: pytest.MonkeyPatch, *, is_connecting: bool, blocks: bool
+) -> None:
+    client, sleep = AsyncClient(ClientConfig(("a:1",))), AsyncMock(wraps=asyncio.sleep)
+    if is_connecting:
+        client._probes["a:1"] = Progress()
+    monkeypatch.setattr(asyncio, "sleep", sleep)
+    monkeypatch.setattr("ringlog.client.aio.client.clock_s", iter([0, 0, 60, 60]).__next__)
+    await client.let_others_run()
+    if not blocks:
+        await asyncio.sleep(0)
+    await client.let_others_run()
+    pauses = [call.args[0] for call in sleep.await_args_list if call.args[0]]
+    assert pauses == ([CONNECTING_S] if is_connecting and blocks else [])
