@@ -301,6 +301,7 @@ class Consumer(Reader):
         """A consumer like this one, with nothing assigned."""
         reader = Consumer.__new__(Consumer)
         client = Client(self._client.config)
+        client.session.metadata.begin_with(self._client.session.metadata)
         reader._begin(self._reader_config(), client)  # noqa: SLF001 another of this class
         return reader
 

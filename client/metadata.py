@@ -238,6 +238,11 @@ class MetadataCache:
             del self._missing[name]
         return is_new or before != (self.controller_id, self._brokers)
 
+    def begin_with(self, other: "MetadataCache") -> None:
+        """Know the cluster and the brokers of another, whose thread may be at work."""
+        self.cluster_id = other.cluster_id
+        self._brokers = {broker.broker_id: broker for broker in other.brokers}
+
     def forget(self, topic: str) -> None:
         """Drop what is known of a topic, also that it is missing; the next lookup asks again."""
         if topic in self._topics:

@@ -343,6 +343,7 @@ class AsyncConsumer(Reader):
         """A consumer like this one, with nothing assigned."""
         reader = AsyncConsumer.__new__(AsyncConsumer)
         client = AsyncClient(self._client.config)
+        client.session.metadata.begin_with(self._client.session.metadata)
         reader._begin(self._reader_config(), client)  # noqa: SLF001 another of this class
         return reader
 

@@ -1,5 +1,6 @@
 """Rows 1 and 43: a broker comes back at another address, and everybody finds it."""
 
+import asyncio
 import socket
 from collections.abc import Iterator
 from functools import partial
@@ -7,10 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from ringlog.client import Admin, BatchProducer, Consumer
+from ringlog.client import Admin, AsyncConsumer, BatchProducer, Consumer
 from ringlog.tools.broker_process import BrokerProcess
 from ringlog.tools.loopback import free_port
 from tests.complaints.clients import PATIENCE_S, Clients, make_topic, read, until_so
+from tests.cutting_proxy import CuttingProxy
 
 NAME = "ringlog.test"
 
@@ -115,3 +117,22 @@ def test_c43_no_record_goes_to_a_stranger_at_the_old_address(
         producer.close()
     broker.stop()
     stranger.stop()
+
+
+def test_c43_a_replay_knows_the_brokers_of_its_consumer(broker: str) -> None:
+    """The address that they began with is dead by then."""
+    topic = make_topic(broker, "c43")
+    with BatchProducer(broker) as producer:
+        producer.send(topic, b"one")
+
+    async def replayed() -> list[object]:
+        with CuttingProxy(broker) as first:
+            blocking = Consumer(topic, bootstrap_servers=first.address)
+            twin = AsyncConsumer(bootstrap_servers=first.address)
+            await twin.subscribe(topic)
+        with blocking:
+            async with twin:
+                records = [*blocking.replay(topic), *[one async for one in twin.replay(topic)]]
+        return [one.value for one in records]
+
+    assert asyncio.run(replayed()) == [b"one"] * 2
