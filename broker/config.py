@@ -263,7 +263,7 @@ class BrokerConfig:
         60_000, "How often old segments are looked for.", limits=(10, 86_400_000)
     )
     group_offsets_retention_ms: int = setting(
-        604_800_000, "How long a group without members is kept.", limits=(60_000, 2**53)
+        604_800_000, "How long empty groups are kept; checked every 10 min.", limits=(60_000, 2**53)
     )
     max_open_files: int = setting(
         512, "Descriptors of log files kept open.", limits=(16, 1_000_000)

@@ -39,9 +39,9 @@ class Settings(msgspec.Struct, frozen=True, array_like=True):
     max_attempts: int = USUAL_ATTEMPTS
     """Deliveries of a record before it is parked, the first included."""
     retry_backoff_ms: int = 500
-    """Wait before the second delivery; doubled for each further one."""
+    """Wait before the second delivery; doubled for each further one; each ±20 %, by chance."""
     retry_backoff_max_ms: int = 30_000
-    """The longest such wait."""
+    """The longest such wait; those that have reached it are up to 20 % shorter."""
     retry_order: str = "continue"
     """What waits while a record is to come again: `continue`: nothing; `key`: later records of its
     key; `block`: all later ones of its partition. In mode `shared` what members already have goes

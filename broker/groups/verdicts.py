@@ -113,11 +113,12 @@ def count_attempt(
 
 
 def backoff_ms(attempt: int, judge: Judge) -> int:
-    """Wait after delivery `attempt` failed: doubled each time up to a cap, then +-20 %."""
+    """Wait after delivery `attempt` failed: doubled each time, +-20 %, never above the cap."""
     settings = judge.settings
     doubled = settings.retry_backoff_ms << min(attempt - 1, _MAX_DOUBLINGS)
     capped = min(doubled, settings.retry_backoff_max_ms)
-    return round(capped * judge.rng.uniform(1 - _JITTER, 1 + _JITTER))
+    most = min(1 + _JITTER, settings.retry_backoff_max_ms / max(1, capped))
+    return round(capped * judge.rng.uniform(1 - _JITTER, most))
 
 
 def not_held(

@@ -144,6 +144,8 @@ class AsyncConsumer(Reader):
         """Does that; kept until a call has seen how it ended."""
         self._hindered: Health | None = None
         """Why the last attempt has failed."""
+        self._cancels: list[Callable[[], None]] = []
+        """Of each `run` that is under way, what cancels its handlers."""
         self._decided = asyncio.Event()
         self._decided.set()
         client.open_work = self._word.crowd
@@ -362,8 +364,13 @@ class AsyncConsumer(Reader):
         check_function("handler", handler, awaited=True)
         check_number("concurrency", concurrency, 1, 1_000)
         self._begin_loop(_loop_here())
-        async with AsyncWorkers(self, handler, concurrency, self._make_crew) as crew:
-            await self._run(self._do_feed(crew))
+        workers = AsyncWorkers(self, handler, concurrency, self._make_crew)
+        self._cancels.append(workers.cancel)
+        try:
+            async with workers as crew:
+                await self._run(self._do_feed(crew))
+        finally:
+            self._cancels.remove(workers.cancel)
 
     # -- Positions ---------------------------------------------------------------------------
 
@@ -441,7 +448,7 @@ class AsyncConsumer(Reader):
             return
         try:
             if in_group:
-                await self._go(self._leave_group(until_ms))
+                await self._go(self._leave_group(until_ms, self._cancels))
         finally:
             self._close_to_others()
             try:

@@ -4,9 +4,10 @@ Owns the tasks of `AsyncConsumer.run`, and the verdict on what they handle. What
 is `client.group.crew`'s. Must not know where records come from.
 
 Invariants:
-    AWO1 What was begun is handled to its end before the block is left, unless it hangs, the
-         consumer has closed meanwhile, or that is cancelled: then the handlers are, too, and what
-         they were busy with comes again, without a verdict. Nothing is begun from then on.
+    AWO1 What was begun is handled to its end before the block is left, unless it hangs, `close`
+         waits no longer, or the block is cancelled: then the handlers are, too, once, and what they
+         were busy with comes again, without a verdict, however they end. Nothing is begun from then
+         on.
     AWO2 What a handler raises that is no `Exception` ends all of it, as with threads (WO2). But a
          handler that was cancelled by itself has failed, also if it returns then, and the others go
          on.
@@ -26,7 +27,6 @@ from collections.abc import Awaitable, Callable
 from ringlog.client.ahead import Turn
 from ringlog.client.aio.waiting import quiet
 from ringlog.client.engine import monotonic_ms
-from ringlog.client.errors import DeserializationFailed
 from ringlog.client.group.crew import Crew
 from ringlog.client.group.reasons import reason_of
 from ringlog.client.group.workers import Judge, ack_if_run
@@ -99,6 +99,18 @@ class AsyncWorkers:
             self._crew.end()
         if isinstance(error, GeneratorExit):
             return  # the loop is gone: there is nothing to wait by
+        with self._crew.putting_off(error):
+            await self._finish(error)
+
+    def cancel(self) -> None:
+        """Cancel the handlers, unless they were: that would hit their clean-up (AWO1)."""
+        if not self._has_cancelled:
+            self._has_cancelled = True
+            for task in self._tasks:
+                if not task.get_loop().is_closed():
+                    task.cancel()
+
+    async def _finish(self, error: BaseException | None) -> None:
         try:
             if error is None or isinstance(error, Exception):
                 waiting = set(self._tasks)
@@ -106,15 +118,8 @@ class AsyncWorkers:
                     _, waiting = await asyncio.wait(
                         waiting, timeout=left_ms / 1000, return_when=asyncio.FIRST_COMPLETED
                     )
-        except asyncio.CancelledError:
-            if isinstance(error, DeserializationFailed):
-                with self._crew.changed:
-                    self._crew.give_back(error.record)  # nobody hears of it: the next call does
-            raise
         finally:
-            self._has_cancelled = True
-            for task in self._tasks:
-                task.cancel()
+            self.cancel()
             await asyncio.gather(*self._tasks, return_exceptions=True)
         if self._crew.error is not None and not isinstance(error, asyncio.CancelledError):
             raise self._crew.error
@@ -134,13 +139,12 @@ class AsyncWorkers:
             while (turn := await self._next(turn, task)) is not None:
                 await self._handle(turn.record, task)
                 await self._between_records(lambda: asyncio.sleep(0), task)
-        except (asyncio.CancelledError, GeneratorExit):
+        except BaseException as error:
             with self._crew.changed:
-                self._crew.let_go(turn)
-            raise
-        except BaseException as error:  # noqa: BLE001 raised where the block is left
-            with self._crew.changed:
-                self._crew.end(error)
+                if isinstance(error, asyncio.CancelledError) or _is_dropped(task):
+                    self._crew.let_go(turn)
+                    raise
+                self._crew.end(error)  # raised where the block is left
                 self._crew.leave(turn)
 
     async def _next(self, before: Turn | None, task: _Worker) -> Turn | None:
@@ -182,21 +186,35 @@ class AsyncWorkers:
                 raise
             # Not this task: something that the handler waited for.
             self._judge.nack(record, reason="the handler was cancelled")
-        except GeneratorExit:
-            # The loop is gone: there is nothing to wait by.
-            raise
         except BaseException as error:
-            counts = self._judge.nack(record, reason=reason_of(error))
-            if not isinstance(error, Exception):
-                raise
-            self._crew.tell(record, error, monotonic_ms(), counts=counts)
+            if _is_dropped(task):
+                raise GeneratorExit from error
+            self._on_raised(record, error)
         else:
             ack_if_run(self._judge, record, done)
+
+    def _on_raised(self, record: Record, error: BaseException) -> None:
+        if self._is_cancelled():
+            # Its clean-up has failed, which says nothing of the record.
+            self._crew.tell(record, error, monotonic_ms(), counts=False)
+            if not isinstance(error, Exception):
+                with self._crew.changed:
+                    self._crew.end(error)
+            raise asyncio.CancelledError from error
+        counts = self._judge.nack(record, reason=reason_of(error))
+        if not isinstance(error, Exception):
+            raise error
+        self._crew.tell(record, error, monotonic_ms(), counts=counts)
 
     def _is_cancelled(self) -> bool:
         """Whether this task is, with all the others (AWO4)."""
         is_over = self._has_cancelled or _cancels(self._owner) > self._owner_cancels
         return is_over and _cancels(asyncio.current_task()) > 0
+
+
+def _is_dropped(task: _Worker) -> bool:
+    """Whether its coroutine runs only to be closed: the loop is gone."""
+    return asyncio.current_task(task.get_loop()) is not task
 
 
 def _cancels(task: "asyncio.Task[object] | None") -> int:

@@ -421,8 +421,10 @@ class GroupCalls:
             self._has_left = True
             self._agent.changed.notify_all()
 
-    def _leave_group(self, until_ms: int) -> Waits[None]:
-        """Send the verdicts, tell the application, and go."""
+    def _leave_group(
+        self, until_ms: int, cancels: Iterable[Callable[[], None]] = ()
+    ) -> Waits[None]:
+        """Send the verdicts, tell the application, and go. `cancels` end the handlers of `run`."""
         group = self._in_group("close")
         self._give()
         core = group.core
@@ -435,6 +437,8 @@ class GroupCalls:
                     # Handlers of `run` have half of the time to end, so that their verdicts count.
                     half_ms = (monotonic_ms() + until_ms) // 2
                     yield from waits.until(lambda: not self._ahead.running, half_ms, grace_ms=0)
+                for cancel in cancels:
+                    cancel()  # before `on_revoke`, which may need what they hold
                 assigned, on_revoke = sorted(core.assignment), group.callbacks.in_force().on_revoke
             before = serving.get()
             try:

@@ -10,14 +10,19 @@ Invariants:
     CW2 Whoever is idle is woken when there may be something for them, one at a time: who begins
         with a record wakes the next while there are more.
     CW3 A handler that does not end is gone round, as `client.group.hanging` says.
+    CW4 A record that no deserializer took does not fail while `run` waits to raise that. If it
+        raises something else, the record comes again, and no attempt counts.
 """
 
 import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from operator import attrgetter
 from typing import Protocol
 
 from ringlog.client.ahead import Ahead, Turn
+from ringlog.client.errors import DeserializationFailed
 from ringlog.client.group.core import GroupCore
 from ringlog.client.group.hanging import MAX_ATTEMPTS, Limits, hanging, limits_of
 from ringlog.client.group_messages import REJECT, Hanging, PartitionSet
@@ -108,6 +113,23 @@ class Crew:
         """A record comes again, and before later ones of its partition that nobody has begun."""
         behind = self._ahead.drop({TopicPartition(record.topic, record.partition)})
         self._core.give_back([record, *behind])
+
+    @contextmanager
+    def putting_off(self, error: BaseException | None) -> Iterator[None]:
+        """`run` raises `error` behind this block, unless that raises (CW4). Without the lock."""
+        if not isinstance(error, DeserializationFailed):
+            yield
+            return
+        try:
+            with self.changed:
+                self._core.held.set_unheard(error.record, is_unheard=True)
+            yield
+            with self.changed:
+                self._core.held.set_unheard(error.record, is_unheard=False)
+        except BaseException:
+            with self.changed:
+                self.give_back(error.record)  # nobody hears of it: the next call does
+            raise
 
     def tell(self, record: Record, error: BaseException, now_ms: int, *, counts: bool) -> None:
         """A handler has raised: only the log gets the traceback. Called without the lock.

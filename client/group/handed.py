@@ -55,6 +55,7 @@ class Block:
         "extended",
         "generation",
         "is_spoiled",
+        "is_unheard",
         "keys",
         "listing",
         "marks",
@@ -103,6 +104,8 @@ class Block:
         """Likewise the bytes of each record."""
         self.is_spoiled = False
         """Whether no deserializer took its only record: that failed, unless a verdict comes."""
+        self.is_unheard = False
+        """Whether `run` has yet to raise that: until then it has no time, and has not failed."""
 
     def place_of(self, record: Record) -> int:
         """Place of a record in it; -1: not here."""
@@ -122,7 +125,7 @@ class Block:
 
     def note_progress(self, reached: tuple[int, int], now_ms: int) -> None:
         """How far the application is with it; of a list only verdicts tell that."""
-        if self.listing is not None:
+        if self.listing is not None or self.is_unheard:
             return
         seen = self.count_seen(reached)
         if seen > (self.seen[-1][0] if self.seen else 0):

@@ -248,7 +248,7 @@ class Held:
             (handed, block)
             for handed in self.partitions.values()
             for block in handed.blocks
-            if OPEN in block.marks
+            if OPEN in block.marks and not block.is_unheard
         ]
         failed = [one for one in blocks if one[1].is_spoiled]
         if reason is not None and not failed:
@@ -315,6 +315,12 @@ class Held:
             block.marks[place] = TAKEN
             handed.add_acked(record.offset, record.offset + 1)
         self.hurried |= self.rejects_spoiled or block.partition in self._careful
+
+    def set_unheard(self, record: Record, *, is_unheard: bool) -> None:
+        """Whether the application has yet to hear that no deserializer took a record (HL2)."""
+        block = self._find(record)
+        if block is not None and block.is_spoiled:
+            block.is_unheard, block.seen = is_unheard, []
 
     def extend(self, record: Record, now_ms: int, time_ms: int) -> bool:
         """Give a record so much time: from now, or once it is in turn. False: as for `ack`."""

@@ -111,6 +111,10 @@ class Workers:
         error: BaseException | None,
         traceback: types.TracebackType | None,
     ) -> None:
+        with self._crew.putting_off(error):
+            self._finish()
+
+    def _finish(self) -> None:
         crew = self._crew
         with crew.changed:
             crew.end()

@@ -76,9 +76,6 @@ class Application:
             try:
                 await getattr(self, self.rng.choice(self._styles))()
             except errors.DeserializationFailed as error:
-                if "runs" in self._styles and "ack_timeout_ms" in self.witness.settings:
-                    # `run` raises behind its handlers: a slow one uses up this record's time.
-                    self.witness.repeatable.add(place_of(error.record))
                 if await self._succeeds(error.record, at_once=True):
                     self.consumer.ack(error.record)
             while self.chores and not self.is_closed:

@@ -115,7 +115,7 @@ class LedgerTwin:
             least, most = bounds(failure.attempt, settings)
             if failure.attempt >= settings.max_attempts:
                 least = settings.retry_backoff_max_ms * 8 // 10
-                most = settings.retry_backoff_max_ms * 12 // 10 + 1
+                most = settings.retry_backoff_max_ms
             if failure.delay_ms >= 0:
                 least = most = failure.delay_ms
             assert least <= wait(offset) - now_ms <= most
@@ -303,4 +303,4 @@ class LedgerTwin:
 def bounds(attempt: int, settings: Settings) -> tuple[int, int]:
     """Shortest and longest wait after a failed delivery, in milliseconds."""
     wait = min(settings.retry_backoff_ms * 2 ** (attempt - 1), settings.retry_backoff_max_ms)
-    return wait * 8 // 10, wait * 12 // 10 + 1
+    return wait * 8 // 10, min(wait * 12 // 10 + 1, settings.retry_backoff_max_ms)

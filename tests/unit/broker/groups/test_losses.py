@@ -178,7 +178,7 @@ def test_without_dead_letters_a_killer_comes_again_for_ever() -> None:
         steps.hold(0)
         assert steps.ledger.attempt_of(0) == attempt
         steps.lose(1)
-    assert steps.retries == [(0, 1, 12, steps.now_ms + 30_000)]
+    assert steps.retries == [(0, 1, 12, steps.now_ms + 27_000)]  # amid 80 and 100 % of the cap
 
 
 def test_where_care_was_given_up_only_a_failure_of_its_own_lets_a_record_be_blamed_again() -> None:

@@ -47,7 +47,7 @@ def test_without_dead_letters_a_record_comes_again_for_ever_and_a_rejected_one_i
     steps = Steps(OFF)
     for attempt in range(1, 30):
         steps.settle([], nack(5, attempt=attempt))
-    assert steps.retries == [(5, 6, 30, steps.now_ms + 30_000)]
+    assert steps.retries == [(5, 6, 30, steps.now_ms + 27_000)]  # amid 80 and 100 % of the cap
     steps.settle([], failure(7, 9, REJECT))
     assert (steps.ledger.settled.flat(), steps.ledger.rejected) == ([7, 9], 2)
     steps.settle([], failure(7, 9, REJECT))
@@ -76,7 +76,11 @@ def test_backoff_has_a_cap_and_jitter_of_a_fifth() -> None:
     for attempt, middle in ((1, 500), (3, 2_000), (7, 30_000), (2**31, 30_000)):
         waits = [backoff_ms(attempt, judge) for _ in range(400)]
         assert middle * 0.8 <= min(waits) < middle * 0.85
-        assert middle * 1.15 < max(waits) <= middle * 1.2
+        most = min(middle * 1.2, 30_000)
+        assert most * 0.96 < max(waits) <= most
+        assert waits.count(max(waits)) < 20, "they do not gather at the cap"
+    near = Judge(Settings(retry_backoff_ms=29_000), 0, rng)
+    assert max(backoff_ms(1, near) for _ in range(400)) <= 30_000
 
 
 def test_one_draw_for_a_range() -> None:

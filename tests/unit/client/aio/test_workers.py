@@ -171,7 +171,7 @@ class Ended(BaseException):
     """As what `pytest.fail` raises."""
 
 
-@pytest.mark.parametrize("error", [SystemExit(3), Ended()])
+@pytest.mark.parametrize("error", [SystemExit(3), Ended(), GeneratorExit()])
 @pytest.mark.parametrize("concurrency", [1, 3])
 def test_what_is_no_exception_ends_all_of_it(error: BaseException, concurrency: int) -> None:
     world = World(9, b"k")
@@ -409,3 +409,27 @@ async def test_records_are_begun_and_given_back_with_the_lock_held() -> None:
     running.cancel()
     await asyncio.wait([running])
     assert held == [True, True]
+
+
+@pytest.mark.parametrize("kind", [ConnectionError, Ended])
+@looped
+async def test_a_clean_up_that_raises_under_a_cancellation_is_no_verdict(
+    kind: type[BaseException], caplog: pytest.LogCaptureFixture
+) -> None:
+    world, begun = World(2), asyncio.Event()
+
+    async def handle(_: Record) -> None:
+        begun.set()
+        try:
+            await asyncio.Event().wait()
+        finally:
+            raise kind("no rollback")
+
+    running = asyncio.create_task(world.handle(handle))
+    await begun.wait()
+    running.cancel()
+    await asyncio.wait([running])
+    assert running.cancelled()
+    assert (world.notes.acked, world.notes.nacked) == ([], {})
+    assert [one.offset for one in world.ready.back] == [0, 1]
+    assert "no rollback" in caplog.text

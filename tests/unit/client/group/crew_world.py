@@ -48,7 +48,12 @@ class Ready:
             stock=Stock(),
             give_back=self.back.extend,
             may_begin=lambda _now_ms: self.is_open,
-            held=SimpleNamespace(begin=self.begin, late_ms=lambda _record: None, is_over=False),
+            held=SimpleNamespace(
+                begin=self.begin,
+                late_ms=lambda _record: None,
+                is_over=False,
+                set_unheard=lambda _record, **_how: None,
+            ),
         )
         self.ahead.extend(list(records))
 
