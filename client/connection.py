@@ -51,7 +51,7 @@ from ringlog.client.links import NO_THREAD
 from ringlog.client.messages import Message
 from ringlog.client.pool import out_of_reach
 from ringlog.client.requests import Answer, Request, Route
-from ringlog.client.runtime import check_runtime
+from ringlog.client.runtime import check_runtime, refuse_at_shutdown
 from ringlog.client.wires import Wire
 from ringlog.storage.types import Buffer
 
@@ -142,6 +142,7 @@ class Client(Engine):
             InvalidArgument: called on the IO thread, by a callback.
         """
         self.refuse_io_thread("a blocking call")
+        refuse_at_shutdown()
         # Its `put` waits for nobody, not even for a thread whose signal handler waits for us.
         answered: queue.SimpleQueue[tuple[int, Answer]] = queue.SimpleQueue()
         answers: dict[int, Answer] = {}

@@ -54,7 +54,8 @@ class ConsumerConfig:
     auto_offset_reset: OffsetReset = "latest"
     """Where a new assignment starts, and where reading goes on when an offset is gone: earliest,
     latest, or none (start at the earliest; a gone offset is an error). After an offset behind the
-    end it goes on at the end, with a warning, whichever of the two: nothing is read twice."""
+    end it goes on at the end, with a warning, whichever of the two: nothing is read twice. A group
+    always goes on at the oldest record that is left, and refuses none: use `on_lost`."""
     fetch_min_bytes: int = 1
     """An answer may wait until so much can be read. Not for what is known to be there: retries,
     leases of mode `shared`, a replay."""
@@ -83,6 +84,11 @@ class ConsumerConfig:
             raise InvalidArgument(
                 f"auto_offset_reset is {self.auto_offset_reset!r}",
                 hint=f"give one of {', '.join(RESETS)}",
+            )
+        if self.auto_offset_reset == "none" and self.group is not None:
+            raise InvalidArgument(
+                "auto_offset_reset is 'none', but a group does not stop for records that are gone",
+                hint="leave it out and give on_lost: it hears of gaps, and may raise out of poll",
             )
         if self.deserialization_errors not in DESERIALIZATION_ERRORS:
             raise InvalidArgument(

@@ -65,6 +65,8 @@ def _reason(lane: Lane, batch: Batch, metadata: MetadataCache, now_ms: int) -> s
         return f": {trouble}"
     if metadata.leader(lane.topic, lane.partition) == NO_LEADER:
         return ": the partition has no leader"
+    if lane.awaits_connection:
+        return f": no connection to broker {lane.sent_to}"
     if batch.outstanding or (lane.awaits_answer and lane.waits_for == NO_LEADER):
         return f": no answer from broker {lane.sent_to}"
     if lane.waits_for != NO_LEADER:

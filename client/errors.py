@@ -434,7 +434,7 @@ class ClientForked(ClientError):
 
 
 class UnsupportedRuntime(ClientError):
-    """This Python runs without the GIL, or gevent or eventlet has patched its threads."""
+    """This Python runs without the GIL, is shutting down, or gevent or eventlet has patched it."""
 
 
 class DeadlineExceeded(ClientError, TimeoutError, retriable=True):

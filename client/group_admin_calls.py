@@ -110,6 +110,7 @@ class GroupAdminCalls:
                 why = row.trouble or "its leader does not answer"
                 found.health, found.hint = "waiting", row.hint or NO_END_HINT
                 found.why = f"{row.topic}-{row.partition}: {why}"
+        _count_unnoticed_losses(found)
         return GroupInfo.of(found)
 
     def alter_group(self, group_id: str, settings: Mapping[str, object]) -> Steps[None]:
@@ -304,3 +305,11 @@ def _ends_of(answer: Answer) -> tuple[int, int]:
         return -1, -1
     start, end = answer.body.results
     return start.offset, end.offset
+
+
+def _count_unnoticed_losses(found: DescribeGroupResponse) -> None:
+    """A coordinator counts them when a member comes; until then lag would just melt away."""
+    read = {topic for member in found.members for topic in member.topics}
+    for row in found.partitions:
+        if row.topic not in read and 0 <= row.committed < row.log_start:
+            row.lost += row.log_start - row.committed

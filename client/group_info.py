@@ -69,7 +69,8 @@ class GroupProgress(msgspec.Struct, frozen=True):
     parked: int
     """Records that went there, ever."""
     lost: int
-    """Records that retention took before they were settled, ever."""
+    """Records that retention took before they were settled, ever. While no member has the topic,
+    all from `committed` to `log_start` are taken for such."""
     metadata: str
     trouble: str
     """Why it does not get on; empty: it does."""
@@ -81,7 +82,7 @@ class GroupProgress(msgspec.Struct, frozen=True):
 
     @property
     def lag(self) -> int:
-        """Records between the committed offset and the end; -1: not known."""
+        """Records that are left between the committed offset and the end; -1: not known."""
         if self.high_watermark < 0:
             return -1
         return self.high_watermark - max(self.committed, self.log_start)

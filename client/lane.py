@@ -222,10 +222,17 @@ class Lane:
         self.not_before_ms = 0
 
     def trouble(self, now_ms: int) -> RinglogError | None:
-        """Why the last attempt failed, unless the one behind it is waited for by now."""
-        first = self.in_flight[0] if self.in_flight else None
+        """Why the last attempt failed, unless the one behind it has left and is late by now."""
+        first = next(iter(self.in_flight), None)
         is_past = first is not None and first.outstanding and now_ms - first.sent_ms >= PATIENCE_MS
-        return None if is_past else self.last_error
+        return None if is_past and not self.awaits_connection else self.last_error
+
+    @property
+    def awaits_connection(self) -> bool:
+        """Whether its oldest batch is in a request that has not left yet. For any thread."""
+        first = next(iter(self.in_flight), None)
+        carrier = first.carrier if first is not None and first.outstanding else None
+        return carrier is not None and not carrier.sent
 
     def replace(self, batch: Batch, parts: Sequence[Batch]) -> None:
         """Put parts that hold the same records in the place, and the sequences, of a batch."""

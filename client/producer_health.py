@@ -105,6 +105,11 @@ def _trouble(batch: Batch, lane: Lane, metadata: MetadataCache, now_ms: int) -> 
     waited_ms = now_ms - batch.sent_ms
     if waited_ms < PATIENCE_MS:
         return None
+    if lane.awaits_connection:
+        return DeadlineExceeded(
+            f"no connection to broker {lane.sent_to} for {waited_ms} ms",
+            hint="the reason is known when this attempt ends, within connect_timeout_ms",
+        )
     return DeadlineExceeded(
         f"no answer from broker {lane.sent_to} for {waited_ms} ms",
         hint="it is sent again once the connection ends, or another broker leads",

@@ -7,6 +7,7 @@ Invariants:
     RT1 Nothing runs without the GIL: what takes no lock (see `batch`) would lose records.
     RT2 Nothing runs where the IO thread would be a greenlet, or wait as one: the first call would
         hang for ever.
+    RT3 Nothing is begun while the interpreter shuts down: no thread runs then.
 """
 
 import queue
@@ -18,7 +19,8 @@ from ringlog.client.errors import UnsupportedRuntime
 
 
 def check_runtime() -> None:
-    """Raise UnsupportedRuntime where RT1 or RT2 would not hold."""
+    """Raise UnsupportedRuntime where RT1, RT2 or RT3 would not hold."""
+    refuse_at_shutdown()
     if not getattr(sys, "_is_gil_enabled", lambda: True)():
         raise UnsupportedRuntime(
             "this Python runs without the GIL, and ringlog would lose records between threads",
@@ -29,6 +31,15 @@ def check_runtime() -> None:
             f"{patched}, and ringlog needs real threads: its first call would hang",
             hint="use it in a process that is not monkey-patched: with threads, as gunicorn's "
             "-k gthread and Celery's -P threads, or with the asyncio clients",
+        )
+
+
+def refuse_at_shutdown() -> None:
+    """Raise UnsupportedRuntime where RT3 would not hold."""
+    if sys.is_finalizing():
+        raise UnsupportedRuntime(
+            "Python is shutting down, and runs no threads any more",
+            hint="a __del__ comes too late at the end of a program: use `with`, or atexit.register",
         )
 
 

@@ -56,6 +56,7 @@ from ringlog.client.errors import (
 )
 from ringlog.client.messages import Message
 from ringlog.client.requests import Answer, Request, Route
+from ringlog.client.runtime import refuse_at_shutdown
 from ringlog.client.steps import Steps
 from ringlog.client.wires import Wire, WireMaker
 from ringlog.storage.types import Buffer
@@ -267,6 +268,7 @@ class AsyncClient(Engine):
         if self._failure is not None and not self.forked:
             raise self._failure.with_traceback(None)
         self.check_loop()
+        refuse_at_shutdown()
         self._loop = asyncio.get_running_loop()
         at_loop_end.watch(self)
 

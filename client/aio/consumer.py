@@ -268,7 +268,8 @@ class AsyncConsumer(Reader):
     def __aiter__(self) -> AsyncIterator[Record]:
         """Records, for ever; ends when the consumer is closed.
 
-        What `poll` raises, this raises too, and ends; a new iteration goes on behind it.
+        What `poll` raises, this raises too, and ends; so it does when a wait for the next record
+        is cancelled. A new iteration goes on behind it.
         """
         return self._iterate() if self._config.group is None else self._iterate_in_group()
 

@@ -9,6 +9,7 @@ Invariants:
 
 import asyncio
 import contextlib
+import sys
 import threading
 import time
 from collections.abc import Callable
@@ -156,7 +157,10 @@ def aside(
 
     # No executor: the application may keep the loop's busy, and a program waits for any other.
     try:
-        threading.Thread(target=run, name="ringlog-aside", daemon=daemon).start()
+        if sys.is_finalizing():
+            run()  # Python 3.11 would wait for the thread's start for ever
+        else:
+            threading.Thread(target=run, name="ringlog-aside", daemon=daemon).start()
     except RuntimeError:
         run()
     return asyncio.wrap_future(outcome, loop=loop)

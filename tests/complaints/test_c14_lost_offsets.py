@@ -4,9 +4,9 @@ import pytest
 
 from ringlog.client import Admin, TopicPartition
 from ringlog.client.consumer_config import OffsetReset
-from ringlog.client.errors import OffsetOutOfRange
+from ringlog.client.errors import InvalidArgument, OffsetOutOfRange
 from ringlog.client.fetcher import Lost
-from tests.complaints.clients import Clients, fill, make_topic, read
+from tests.complaints.clients import Clients, fill, make_topic, read, until_so
 
 
 def test_c14_a_reader_is_told_what_it_missed_and_reads_on(broker: str, clients: Clients) -> None:
@@ -46,6 +46,8 @@ def test_c14_a_group_counts_what_it_never_got(
     told: list[Lost] = []
     with Admin(broker) as admin:
         admin.delete_records(topic, 0, 7)
+        until_so(lambda: admin.describe_group(topic).lag == 3, "the deletion is known")
+        assert admin.describe_group(topic).partitions[0].lost == 6, "before a member comes"
         settings = {"auto_offset_reset": reset, "on_lost": told.append}
         with clients.consumer(broker, topic, group_id=topic, **settings) as consumer:
             assert [one.offset for one in read(consumer, 3)] == [7, 8, 9]
@@ -66,3 +68,8 @@ def test_c14_a_commit_behind_the_end_is_refused_and_records_to_come_are_read(
     fill(broker, topic, 3)
     with clients.consumer(broker, topic, group_id=topic) as consumer:
         assert [one.offset for one in read(consumer, 3)] == [5, 6, 7]
+
+
+def test_c14_a_group_does_not_pretend_to_stop_at_a_gap(broker: str, clients: Clients) -> None:
+    with pytest.raises(InvalidArgument, match="on_lost"):
+        clients.consumer(broker, "c14", group_id="c14", auto_offset_reset="none")

@@ -148,3 +148,41 @@ def test_a_client_that_was_left_in_a_closed_loop_holds_no_collection_of_garbage_
     broker: ScriptedBroker,
 ) -> None:
     subprocess.run([sys.executable, "-c", LEFT_IN_A_LOOP, broker.address], check=True, timeout=10)
+
+
+TOO_LATE = """
+import asyncio, sys
+from ringlog.client import Admin, AsyncAdmin, BatchProducer, Consumer, RinglogError
+
+address, loop = sys.argv[1], asyncio.new_event_loop()
+used, unused, consumer = Admin(address), Admin(address), Consumer("t", bootstrap_servers=address)
+used_twin, unused_twin = AsyncAdmin(address), AsyncAdmin(address)
+used.list_topics()
+loop.run_until_complete(used_twin.list_topics())
+sys.kept = used, used_twin, loop  # so that their own finalizers come later
+
+class Reporter:
+    def __del__(self):
+        for call in (
+            lambda: BatchProducer(address).send("t", b"bye"),
+            used.list_topics,
+            unused.list_topics,
+            lambda: loop.run_until_complete(unused_twin.list_topics()),
+            lambda: consumer.poll(60),
+            lambda: loop.run_until_complete(used_twin.close()),
+            consumer.close,
+            used.close,
+        ):
+            try:
+                print(call())
+            except RinglogError as error:
+                print(type(error).__name__)
+
+reporter = Reporter()
+"""
+
+
+def test_a_finalizer_at_the_end_of_the_program_waits_for_no_thread(broker: ScriptedBroker) -> None:
+    typed = [sys.executable, "-c", TOO_LATE, broker.address]
+    said = subprocess.check_output(typed, text=True, timeout=20).split()
+    assert said == ["UnsupportedRuntime"] * 4 + ["ClientClosed"] + ["None"] * 3

@@ -85,7 +85,7 @@ def describe(
 ) -> None:
     """Show members, lag, settings and troubles of GROUP_ID.
 
-    `lag` counts the records between the committed offset and the end. Where there are any,
+    `lag` counts the records that are left from the committed offset on. Where there are any,
     `waiting` counts the settled ranges and retries behind an older record that is not settled,
     `retrying` the records that wait for another attempt, `parking` those on their way to the dead
     letters, `parked` all that ever got there, `rejected` those that were dropped because the group

@@ -331,3 +331,10 @@ def test_neither_the_batch_that_always_fits_nor_the_answers_behind_it_are_droppe
     assert isinstance(sessions.admit(A, 10), Busy)
     assert sessions.send(A, [b"busy"])
     assert not sessions.send(A, [bytes(MIB)])
+
+
+def test_room_is_short_from_exactly_half_on() -> None:
+    sessions, network = make(max_outbound_bytes=4000)
+    network.blocked = {A}
+    sessions.send(A, [bytes(2000 - REPLY_OVERHEAD_BYTES)])
+    assert sessions.in_the_way() == [A]

@@ -119,3 +119,19 @@ def test_so_is_one_that_keeps_a_partition_from_being_led() -> None:
     world.lead(-1, 1, because=DiskFull("no room"))
     world.open()
     assert judge(world).state == "stuck"
+
+
+@pytest.mark.parametrize("before", [None, "the look-up has no answer"])
+def test_a_broker_owes_no_answer_to_what_has_not_left(before: str | None) -> None:
+    world = World()
+    world.proven()
+    batch = world.open()
+    if before:
+        world.fail(world.take(), NoBrokerReachable(before))
+        world.wait(1_000)
+    assert batch.carrier is not None
+    batch.carrier.sent = False
+    world.wait(PATIENCE_MS)
+    why = before or "no connection to broker 1"
+    assert why in judge(world).why
+    assert why in too_late(world.core.lanes["t", 0], batch, world.metadata, world.now_ms).cause
