@@ -32,6 +32,7 @@ import random
 import threading
 from collections.abc import Callable, Sequence
 
+from ringlog.client import wakeful
 from ringlog.client.batch import NO_OFFSET, SLOT_OVERHEAD_BYTES, Batch, Owner, objects_bytes
 from ringlog.client.completion import Completion
 from ringlog.client.delivery import Delivery
@@ -178,7 +179,7 @@ class Accumulator:
             self._in_line.ticket = ticket
         try:
             while (delivery := self.offer(topic, partition, record, ticket)) is None:
-                if not waiter.acquire(timeout=max(0, until_ms - self._clock()) / 1000):
+                if not wakeful.acquire(waiter, (until_ms - self._clock()) / 1000):
                     break
             self.leave(ticket)
         except BaseException:

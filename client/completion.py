@@ -17,6 +17,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import Protocol
 
+from ringlog.client import wakeful
+
 log = logging.getLogger("ringlog.client")
 
 
@@ -86,7 +88,7 @@ class Completion:
                 break
             if not again:
                 self.on_wait()
-            if not waiter.acquire(timeout=-1 if timeout is None else max(0.0, timeout)):
+            if not wakeful.acquire(waiter, timeout):
                 self.waiters.pop(waiter, None)
                 return self.has_ended(told=told)
         return True

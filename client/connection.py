@@ -33,6 +33,7 @@ from functools import partial
 
 import zmq
 
+from ringlog.client import wakeful
 from ringlog.client.completion import Completion
 from ringlog.client.config import ClientConfig
 from ringlog.client.dialling import Progress, dial, unconnected
@@ -169,8 +170,9 @@ class Client(Engine):
 
     @property
     def is_running(self) -> bool:
-        """Whether this process runs its IO thread."""
-        return self._thread is not None and self._failure is None and not self.forked
+        """Whether this process runs its IO thread, and has not told it to stop."""
+        is_over = self._failure is not None or self._stopping
+        return self._thread is not None and not (is_over or self.forked)
 
     @property
     def has_thread(self) -> bool:
@@ -344,7 +346,8 @@ class Client(Engine):
 def _guarded(
     answered: queue.SimpleQueue[tuple[int, Answer]], timeout_ms: int
 ) -> tuple[int, Answer]:
-    """In two waits: a process that is stopped uses up one, and its IO thread has had no turn."""
-    with contextlib.suppress(queue.Empty):
-        return answered.get(timeout=(timeout_ms + _GUARD_MS / 2) / 1000)
-    return answered.get(timeout=_GUARD_MS / 2 / 1000)
+    """In short waits (WKF1), counted: while a process is stopped its IO thread has no turn."""
+    for _ in range(int((timeout_ms + _GUARD_MS) / 1000 / wakeful.LOOK_S)):
+        with contextlib.suppress(queue.Empty):
+            return answered.get(timeout=wakeful.LOOK_S)
+    raise queue.Empty

@@ -147,7 +147,7 @@ class Consumer(Reader):
     def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
         if is_finalizing():
             return  # modules may be emptied by now
-        if not getattr(self, "_closed", True) and self._client.is_running:
+        if hasattr(self, "_closed") and self._client.is_running:  # also if `close` was cut short
             self._is_dropped = True
             at_exit.abandoned(self, self._client.post)
 
@@ -449,6 +449,8 @@ class Consumer(Reader):
         until_ms = monotonic_ms() + int(timeout * 1000)
         if not self._is_first_to_leave():
             self._run(self._await_end(until_ms))
+            if self._closed:
+                self._client.close(0)  # Ctrl-C may have kept the first from it
             return
         try:
             self._run(self._leave_group(until_ms))

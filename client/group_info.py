@@ -57,7 +57,7 @@ class GroupProgress(msgspec.Struct, frozen=True):
     owner: str
     """Member id, or empty."""
     committed: int
-    """Everything below is settled; -1: nothing was ever committed."""
+    """Everything below is settled; -1: where the group begins is not decided yet."""
     log_start: int
     high_watermark: int
     unsettled: int

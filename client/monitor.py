@@ -13,6 +13,8 @@ Invariants:
 import _thread
 import threading
 
+from ringlog.client import wakeful
+
 
 class Monitor(_thread.RLock):  # type: ignore[misc]  # typeshed calls it final, CPython does not
     """See the module; a `client.waits.Changed`."""
@@ -34,7 +36,7 @@ class Monitor(_thread.RLock):  # type: ignore[misc]  # typeshed calls it final, 
         try:
             try:
                 self.release()
-                return waiter.acquire(timeout=-1 if timeout is None else timeout)
+                return wakeful.acquire(waiter, timeout)
             finally:
                 self._take_back()
         finally:

@@ -109,7 +109,7 @@ class BatchProducer:
     def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
         if is_finalizing():
             return  # modules may be emptied by now
-        if not getattr(self, "_closed", True) and self._client.is_running:
+        if hasattr(self, "_closed") and self._client.is_running:  # also if `close` was cut short
             at_exit.abandoned(self, self._client.post)
 
     def __repr__(self) -> str:

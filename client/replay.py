@@ -16,7 +16,14 @@ from contextlib import contextmanager
 
 from ringlog.client.config import check_number
 from ringlog.client.consumer_positions import MAX_TIMESTAMP_MS
-from ringlog.client.errors import DeadlineExceeded, InvalidArgument, OffsetOutOfRange, reworded
+from ringlog.client.errors import (
+    DeadlineExceeded,
+    DeserializationFailed,
+    InvalidArgument,
+    OffsetOutOfRange,
+    RinglogError,
+    reworded,
+)
 from ringlog.client.messages import EARLIEST, LATEST
 from ringlog.client.offsets import MAX_PARTITION
 from ringlog.client.reader import Reader
@@ -106,6 +113,15 @@ class Replay:
             if isinstance(self._start, Mapping):
                 hint = f"give `start` an offset in that range; if it had one, {hint}"
             raise reworded(error, hint=hint) from None
+        except DeserializationFailed as error:
+            start = {error.record.partition: error.record.offset + 1}
+            hint = f"a replay with start={start} goes on behind it; or set deserialization_errors"
+            raise reworded(error, hint=hint) from error.__cause__
+        except RinglogError as error:
+            if "seek" not in error.hint:
+                raise
+            hint = f"{error.hint}; for a replay that means: begin another, with that as `start`"
+            raise reworded(error, hint=hint) from error.__cause__
 
     def _check_named(self, count: int) -> None:
         for bound in (self._start, self._end):

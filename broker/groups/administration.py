@@ -159,11 +159,12 @@ def _partition(desk: Desk, group_id: str, group: Group, key: PartitionKey) -> Gr
     ledger = group.ledger(key)
     ends = desk.ends_for(ledger)
     trouble, hint = _trouble(desk, group_id, key, ledger)
+    name = _name_of(desk, group, key[0])
     return GroupPartition(
-        _name_of(desk, group, key[0]),
+        name,
         *key,
         owner=group.membership.owners.get(key, ""),
-        committed=ledger.committed,
+        committed=max(0, ledger.committed) if group.came_later(name, key) else ledger.committed,
         leader_epoch=ledger.leader_epoch,
         metadata=ledger.metadata,
         log_start=NO_OFFSET if ends is None else ends.log_start,

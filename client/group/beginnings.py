@@ -11,18 +11,27 @@ from collections.abc import Callable, Mapping
 from functools import partial
 
 from ringlog.client.errors import error_from
-from ringlog.client.fetch_slot import SlotState
+from ringlog.client.fetch_slot import Slot, SlotState
 from ringlog.client.group.holding import Holding
 from ringlog.client.group.line import Ask, Line
 from ringlog.client.group_messages import (
     CommitOffsetsRequest,
     CommitOffsetsResponse,
     CommitPartition,
+    Grant,
     LedgerView,
 )
 from ringlog.client.portions import portions
 from ringlog.client.requests import Answer
 from ringlog.storage.types import TopicPartition
+
+
+def look_for_beginning(slot: Slot, grant: Grant, reset_ms: int) -> None:
+    """What came after the group is all its own: it begins at 0, and what is gone of it is a gap."""
+    if grant.from_start:
+        slot.start_at(0)
+    else:
+        slot.look_for(reset_ms)
 
 
 class Beginnings:

@@ -21,7 +21,7 @@ from ringlog.client.ahead import Ahead
 from ringlog.client.errors import CoordinatorNotReady, RinglogError, UnknownTopic
 from ringlog.client.fetcher import Fetcher
 from ringlog.client.group.alone import Solo
-from ringlog.client.group.beginnings import Beginnings
+from ringlog.client.group.beginnings import Beginnings, look_for_beginning
 from ringlog.client.group.gates import holds_side_path, set_gate
 from ringlog.client.group.handed import Block
 from ringlog.client.group.hanging import MAX_PROCESSING_MS
@@ -384,8 +384,8 @@ class GroupCore:
             slot.start_at(holding.next_offset(holding.committed))
             self._on_begun(holding)
         else:
-            is_new = grant.from_start or grant.partition >= self.known.get(grant.topic_uuid, 0)
-            slot.look_for(EARLIEST if is_new else self._reset_ms)
+            is_new = grant.partition >= self.known.get(grant.topic_uuid, 0)
+            look_for_beginning(slot, grant, EARLIEST if is_new else self._reset_ms)
 
     def _on_ledger(self, holding: Holding, ledger: LedgerView, now_ms: int) -> None:
         """Where a partition begins is stored, by this member or another."""

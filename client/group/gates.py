@@ -35,12 +35,11 @@ def set_gate(holding: Holding, solo: Holding | None, *, stands: bool) -> bool:
         stands
         or holding.is_revoked
         or holding.is_blocked
-        or (holding.is_shared and not holding.begun)  # only its place is wanted
+        or not holding.begun  # only its place is wanted: a gap that is met would move that
         or (holding.is_at_limit(offset) if solo is None else solo is not holding)
     )
     slot.is_shut = (
         slot.paused
-        or not holding.begun
         or holding.is_sought
         or slot.position >= holding.told_end
         or holding.is_behind

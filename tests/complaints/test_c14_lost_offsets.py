@@ -2,7 +2,7 @@
 
 import pytest
 
-from ringlog.client import Admin, TopicPartition
+from ringlog.client import Admin, BatchProducer, TopicPartition
 from ringlog.client.consumer_config import OffsetReset
 from ringlog.client.errors import InvalidArgument, OffsetOutOfRange
 from ringlog.client.fetcher import Lost
@@ -73,3 +73,24 @@ def test_c14_a_commit_behind_the_end_is_refused_and_records_to_come_are_read(
 def test_c14_a_group_does_not_pretend_to_stop_at_a_gap(broker: str, clients: Clients) -> None:
     with pytest.raises(InvalidArgument, match="on_lost"):
         clients.consumer(broker, "c14", group_id="c14", auto_offset_reset="none")
+
+
+@pytest.mark.parametrize("mode", ["ordered", "shared"])
+def test_c14_so_it_is_with_a_partition_that_no_member_has_seen(
+    broker: str, clients: Clients, mode: str
+) -> None:
+    topic = make_topic(broker, f"c14-added-{clients.kind}-{mode}", records=1)
+    with clients.consumer(broker, topic, group_id=topic, group_mode=mode) as consumer:
+        consumer.ack(read(consumer, 1)[0])
+    told: list[Lost] = []
+    with Admin(broker) as admin:
+        admin.add_partitions(topic, 2)
+        with BatchProducer(broker) as producer:
+            for _ in range(10):
+                producer.send(topic, b"x", partition=1)
+        admin.delete_records(topic, 1, 7)
+        assert admin.describe_group(topic).partitions[1].lost == 7
+        with clients.consumer(broker, topic, group_id=topic, on_lost=told.append) as consumer:
+            assert [one.offset for one in read(consumer, 3)] == [7, 8, 9]
+        assert told == [Lost(TopicPartition(topic, 1), 0, 7)]
+        assert admin.describe_group(topic).partitions[1].lost == 7

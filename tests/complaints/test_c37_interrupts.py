@@ -1,11 +1,16 @@
 """Row 37: Ctrl-C ends every wait at once, and the program soon, with what it has sent delivered."""
 
+import gc
 import json
 import signal
 import subprocess
 import sys
+from unittest.mock import patch
 
-from tests.complaints.clients import PATIENCE_S, ROOT, consumer_of, make_topic, read
+import pytest
+
+from ringlog.client import BatchProducer, Consumer
+from tests.complaints.clients import PATIENCE_S, ROOT, consumer_of, make_topic, read, until_so
 from tests.cutting_proxy import CuttingProxy
 
 PROGRAM = """
@@ -76,3 +81,21 @@ def test_c37_every_wait_ends_at_once_and_nothing_hangs_afterwards(
     with consumer_of(broker, topic, auto_offset_reset="earliest") as consumer:
         values = {record.value for record in read(consumer, 6)}
     assert values == {b"0", b"first", b"second", b"leaves at once", b"waits", b"for more"}
+
+
+@pytest.mark.filterwarnings("ignore::ResourceWarning")
+@pytest.mark.parametrize("kind", ["producer", "reader", "member"])
+def test_c37_a_close_that_was_interrupted_ends_with_its_client(broker: str, kind: str) -> None:
+    topic = make_topic(broker, f"c37-close-{kind}")
+    client: BatchProducer | Consumer
+    if kind == "producer":
+        client = BatchProducer(broker)
+        client.send(topic, b"x")
+    else:
+        client = consumer_of(broker, topic, group_id=topic if kind == "member" else None)
+    io = client._client
+    with patch.object(io, "close", side_effect=KeyboardInterrupt), pytest.raises(KeyboardInterrupt):
+        client.close()
+    del client
+    gc.collect()
+    until_so(lambda: not io.has_thread, "its thread has ended")

@@ -107,6 +107,7 @@ SHELLS: dict[str, tuple[str, str]] = {
     "client/aio/dialling.py": ("asyncio socket", "dials in the loop: zmq does not say why"),
     "client/producer.py": ("*", "façade: blocks the caller up to a deadline"),
     "client/consumer.py": ("*", "façade: blocks the caller up to a deadline"),
+    "client/wakeful.py": ("threading time", "blocks the caller, and lets it hear signals"),
     "client/poller.py": ("threading", "one thread at a time takes records out"),
     "client/admin.py": ("*", "façade: blocks the caller up to a deadline"),
     "client/wires.py": ("socket threading", "sees that files and threads are free for libzmq"),

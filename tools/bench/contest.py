@@ -29,7 +29,7 @@ class Side(NamedTuple):
     name: str
     run: Callable[[], float]
     """Do it once; gives records per second."""
-    part: int = 1
+    part: float = 1
     """It moves one record for so many of the others."""
 
 

@@ -137,9 +137,10 @@ class _World(NamedTuple):
 
     def sides(self, run: Callable[[Connection, int], float], records: int) -> list[Side]:
         """One for each peer, with its part of `records`."""
+        counts = [max(1, records // peer.PART) for peer, _ in self.peers]
         return [
-            Side(peer.NAME, partial(run, connection, max(1, records // peer.PART)), peer.PART)
-            for peer, connection in self.peers
+            Side(peer.NAME, partial(run, connection, count), records / count)
+            for (peer, connection), count in zip(self.peers, counts, strict=True)
         ]
 
     def settings(self) -> dict[str, str]:

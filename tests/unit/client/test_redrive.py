@@ -439,3 +439,10 @@ def test_a_match_may_be_slow_and_one_that_is_too_slow_is_named() -> None:
     with pytest.raises(DeadlineExceeded, match=r"stood still for 40 s.*a call of match"):
         redrive(desk, match=partial(taking, 40_000))
     assert redrive(desk, match=partial(taking, 12_000)) == (4, 0, 0)
+
+
+def test_letters_go_together_up_to_a_size() -> None:
+    desk = Desk()
+    parked_values(desk, *[noise(100_000)] * 5)
+    assert redrive(desk) == (5, 0, 0)
+    assert sum(isinstance(one, ProduceRequest) for one in desk.asked) == 3

@@ -5,7 +5,14 @@ from typing import cast
 
 import pytest
 
-from ringlog.client.errors import DeadlineExceeded, InvalidArgument, OffsetOutOfRange
+from ringlog.client.errors import (
+    CorruptRecord,
+    DeadlineExceeded,
+    DeserializationFailed,
+    InvalidArgument,
+    OffsetOutOfRange,
+    RinglogError,
+)
 from ringlog.client.health import Health
 from ringlog.client.messages import LATEST
 from ringlog.client.reader import Reader
@@ -228,3 +235,18 @@ def test_patience_begins_anew_with_each_record() -> None:
     with pytest.raises(DeadlineExceeded):
         next(records)
     assert reader.polls == 1 + 4
+
+
+@pytest.mark.parametrize(
+    ("error", "advice"),
+    [
+        (DeserializationFailed("bad", record=Record("t", 1, 2, 0, None, b"", ())), "start={1: 3}"),
+        (CorruptRecord("bad", hint="seek past it"), "`start`"),
+    ],
+)
+def test_advice_to_seek_becomes_advice_on_start(error: RinglogError, advice: str) -> None:
+    replay, cause = Replay("t", None, None, patience_ms=1), ValueError()
+    with pytest.raises(type(error)) as raised, replay._pointing_at_start():
+        raise error from cause
+    assert advice in raised.value.hint
+    assert raised.value.__cause__ is cause

@@ -104,7 +104,7 @@ def test_what_is_told_of_a_topic_that_was_made_again_is_of_the_new_one() -> None
     assert list(user.held) == [(new, 0)] != [(old, 0)]
     assert committed(bench) == {}
     found = described(bench)
-    assert [(row.topic, row.committed) for row in found.partitions] == [(TOPIC, -1)]
+    assert [(row.topic, row.committed) for row in found.partitions] == [(TOPIC, 0)]
     assert found.members[0].owned[0].topic == TOPIC
     assert found.health == "ok"
 
@@ -123,12 +123,12 @@ def test_partitions_that_came_while_nobody_was_in_are_told() -> None:
 
     bench.create("other", 1)
     bench.ask(m.ApiKey.ADD_PARTITIONS, m.AddPartitionsRequest(TOPIC, 2, 10_000), m.Done)
-    assert told() == [(old, 0, 0), (old, 1, -1)]
+    assert told() == [(old, 0, 0), (old, 1, 0)]
     bench.delete(TOPIC)
     bench.advance(2_000)
     assert told() == []
     new = bench.create(TOPIC, 1)
-    assert told() == [(new, 0, -1)]
+    assert told() == [(new, 0, 0)]
 
 
 def test_partitions_that_no_member_has_begun_are_told() -> None:

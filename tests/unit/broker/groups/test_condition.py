@@ -65,6 +65,11 @@ def test_a_record_on_its_way_to_the_dead_letters_is_waited_for() -> None:
     found = condition_of("g", group, cast("Desk", desk), [])
     assert found.state == "waiting"
     assert "on its way to the dead letters" in found.why
+    ignored = Steps()
+    ignored.high_watermark = steps.high_watermark
+    ignored.settle(ALTERNATE)
+    group.ledgers = {(UUID, 1): ignored.ledger, **group.ledgers}
+    assert condition_of("g", group, cast("Desk", desk), []).state == "stuck", "it hides no other"
 
 
 def test_a_log_that_came_back_shorter_is_told_until_the_group_is_reset() -> None:
