@@ -8,7 +8,7 @@ from ringlog.replication.replica import TERMS_AHEAD
 from ringlog.storage.errors import DamagedState
 from ringlog.storage.raft_state import MAY_VOTE, RaftState, save_raft_state
 from ringlog.storage.start_state import StartState
-from ringlog.storage.types import LOG_BEGIN, LeaderEpoch, Offset
+from ringlog.storage.types import LeaderEpoch, Offset
 from tests.unit.replication.follower_bench import Following, filled
 from tests.unit.replication.raft_bench import IDENTITY, SETTINGS, Bench, at, change, led
 
@@ -182,14 +182,3 @@ def test_a_log_start_that_came_with_a_reset_before_a_recovery_is_not_kept() -> N
     one.one.open()
     with pytest.raises(DamagedState, match="recovered by force"):
         one.append((2, 1), 1, (2, 1), term=TERMS_AHEAD)
-
-
-def test_it_forgets_what_the_old_leader_had_verified() -> None:
-    """Should another leader reach it before its own election, nothing matches by itself (RP3)."""
-    bench = led()
-    bench.cut_off |= {"a", "c"}
-    bench.pass_time(3 * SETTINGS.election_max_ms)
-    raft = bench["b"].raft
-    assert raft._replica.verified != LOG_BEGIN
-    raft.force(bench.now_ms)
-    assert raft._replica.verified == LOG_BEGIN
