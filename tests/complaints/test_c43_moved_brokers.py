@@ -26,6 +26,15 @@ def kinds() -> Iterator[list[Clients]]:
         one.close()
 
 
+@pytest.fixture
+def brokers() -> Iterator[list[BrokerProcess]]:
+    """Those that a test puts here end with it, also if it fails."""
+    made: list[BrokerProcess] = []
+    yield made
+    for one in made:
+        one.kill()
+
+
 def is_well(consumer: Consumer) -> bool:
     return consumer.health().state == "ok"
 
@@ -48,11 +57,12 @@ def names(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
 
 
 def test_c01_c43_clients_find_a_broker_whose_name_leads_elsewhere(
-    tmp_path: Path, names: dict[str, str], kinds: list[Clients]
+    tmp_path: Path, names: dict[str, str], kinds: list[Clients], brokers: list[BrokerProcess]
 ) -> None:
     """All addresses they know are dead. Members get on by themselves, and say how they are."""
     port = free_port()
     broker = BrokerProcess(tmp_path, address=f"{names[NAME]}:{port}")
+    brokers.append(broker)
     broker.start()
     topic = make_topic(broker.address, "c43")
     settings = {"reconnect_backoff_max_ms": 100}
@@ -90,13 +100,17 @@ def is_turned_away(producer: BatchProducer) -> bool:
 
 
 def test_c43_no_record_goes_to_a_stranger_at_the_old_address(
-    tmp_path_factory: pytest.TempPathFactory, names: dict[str, str], kinds: list[Clients]
+    tmp_path_factory: pytest.TempPathFactory,
+    names: dict[str, str],
+    kinds: list[Clients],
+    brokers: list[BrokerProcess],
 ) -> None:
     port = free_port()
     broker, stranger = (
         BrokerProcess(tmp_path_factory.mktemp("c43"), address=f"{names[NAME]}:{port}")
         for _ in range(2)
     )
+    brokers += broker, stranger
     broker.start()
     topic = make_topic(broker.address, "c43")
     producers = [kind.producer(f"{NAME}:{port}", retry_backoff_max_ms=100) for kind in kinds]
