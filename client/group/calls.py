@@ -233,10 +233,9 @@ class GroupCalls:
         if offsets is None:
             self._ack_for_commit()
         with self._agent.changed:
-            held = group.core.holdings
             if wanted := group.core.flush(monotonic_ms()):
-                yield from group.wait_until(lambda: not unflushed(held, wanted), until_ms)
-            if left := unflushed(held, wanted):
+                yield from group.wait_until(lambda: group.core.is_flushed(wanted), until_ms)
+            if left := unflushed(group.core.holdings, wanted):
                 raise DeadlineExceeded(
                     unstored(left, group.core.line.trouble),
                     hint="they go on being sent; call commit() again to wait for them",

@@ -159,7 +159,7 @@ def unflushed(
 
 
 def unstored(left: Sequence[Holding], trouble: RinglogError | None) -> str:
-    """Says whose verdicts wait, and why; `trouble`: that of the line, which any answer ends."""
+    """Says whose verdicts wait, and why; `trouble`: that of the line, which others may end."""
     why = next((one.refusal for one in left if one.refusal), trouble)
     cause = "the coordinator has not answered" if why is None else why.cause
     return f"verdicts on {some_of([one.partition for one in left])} are not stored: {cause}"

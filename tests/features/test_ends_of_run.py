@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from ringlog.client import AsyncConsumer, Consumer, DeserializationFailed, Record
+from tests.complaints.clients import until_so
 from tests.features.group_on_loopback import (
     GROUP,
     PATIENCE_S,
@@ -54,11 +55,8 @@ class Spoiler:
 
     def strike(self, then_ms: int = 0) -> None:
         fill(self.address, 1)
-        until = time.monotonic() + PATIENCE_S
-        while self.calls < 2:
-            assert time.monotonic() < until
-            time.sleep(0.005)
-        time.sleep(then_ms / 1000)
+        until_so(lambda: self.calls >= 2, "the second record is refused")
+        time.sleep(then_ms / 1000)  # the handler's own work, which outlasts an ack timeout
 
 
 @pytest.mark.parametrize("acks", [True, False])

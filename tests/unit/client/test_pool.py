@@ -216,3 +216,10 @@ def test_a_cluster_that_has_every_address_is_followed(caplog: pytest.LogCaptureF
     assert greets_as(made, "b:1", "new")
     assert "cluster new answers at every address of cluster old" in caplog.text
     assert not greets_as(made, "a:1", "old")
+
+
+def test_who_begins_with_what_another_knows_keeps_to_its_cluster() -> None:
+    (first, _, _), (second, _, _) = pool("a:1", "b:1"), pool("a:1", "b:1")
+    assert greets_as(first, "a:1", "ours")
+    second._metadata.begin_with(first._metadata)
+    assert not greets_as(second, "b:1", "theirs")
