@@ -88,10 +88,16 @@ def as_int(value: object) -> object:
         return value
 
 
-def check_number(name: str, value: object, low: int, high: int) -> int:
-    """Return `value` when it is an integer in [low, high]. Raises InvalidArgument."""
+def check_integer(name: str, value: object) -> int:
+    """Return `value` when it is an integer, and no bool. Raises InvalidArgument."""
     if isinstance(value, bool) or not isinstance(value, int):
         raise InvalidArgument(f"{name} is {value!r}, not an integer")
+    return value
+
+
+def check_number(name: str, value: object, low: int, high: int) -> int:
+    """Return `value` when it is an integer in [low, high]. Raises InvalidArgument."""
+    value = check_integer(name, value)
     if not low <= value <= high:
         raise InvalidArgument(f"{name} is {value}, allowed is {low} to {high}")
     return value

@@ -25,7 +25,7 @@ from ringlog.client.config import check_number
 from ringlog.client.engine import Driver
 from ringlog.client.errors import InvalidArgument, UnknownPartition, reworded
 from ringlog.client.fetch_agent import FetchAgent
-from ringlog.client.fetch_slot import NO_OFFSET, Slot
+from ringlog.client.fetch_slot import NO_OFFSET, Slot, SlotState
 from ringlog.client.fetcher import Fetcher
 from ringlog.client.messages import LATEST
 from ringlog.client.offsets import await_positions, find_offsets
@@ -102,6 +102,18 @@ class Positions:
         if offset == NO_OFFSET and trouble is not None:
             raise trouble
         return offset
+
+    def _not_short_of(self, ends: Mapping[TopicPartition, int]) -> list[TopicPartition]:
+        """Those that have come to their end, or whose position is in doubt. Waits for nothing."""
+        with self._changed:
+            slots, ready = self._fetcher.slots, SlotState.READY
+            return [
+                one
+                for one, end in ends.items()
+                if (slot := slots.get(one)) is None
+                or slot.position >= end
+                or slot.state is not ready
+            ]
 
     def _do_find_each(
         self, partitions: Iterable[TopicPartition], target: int

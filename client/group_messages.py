@@ -17,7 +17,7 @@ Source: KIP-848 (one heartbeat for join, leave and reconciliation), KIP-932 (acq
 
 import zlib
 
-from ringlog.client.errors import ErrorInfo
+from ringlog.client.errors import ErrorInfo, InvalidGroup
 from ringlog.client.message import Int64, Message
 
 GROUPS_TOPIC = "__groups"
@@ -54,6 +54,26 @@ class GroupSettings(Message):
     session_timeout_ms: Int64 | None = None
     dead_letter_topic: str | None = None
     """`auto`, a topic's name, or empty: off."""
+
+
+DAY_MS = 86_400_000
+LIMITS = {
+    "max_attempts": (1, 1_000),
+    "retry_backoff_ms": (0, DAY_MS),
+    "retry_backoff_max_ms": (0, DAY_MS),
+    "ack_timeout_ms": (100, DAY_MS),
+    "max_processing_ms": (100, 7 * DAY_MS),
+    "session_timeout_ms": (1_000, 3_600_000),
+}
+"""Smallest and largest value of a setting, both inclusive."""
+
+
+def check_limits(name: str, value: int) -> int:
+    """Return `value` if that setting may have it. Raises InvalidGroup."""
+    low, high = LIMITS[name]
+    if not low <= value <= high:
+        raise InvalidGroup(f"{name} is {value}", hint=f"it may be {low} to {high}")
+    return value
 
 
 # -- Before a group's first member ---------------------------------------------------------

@@ -14,7 +14,14 @@ from itertools import pairwise
 
 import msgspec
 
-from ringlog.client.errors import DeadlineExceeded, RinglogError, UnknownMember, error_from
+from ringlog.client.errors import (
+    DeadlineExceeded,
+    GroupTaken,
+    RinglogError,
+    UnknownMember,
+    error_from,
+    reworded,
+)
 from ringlog.client.group_messages import (
     GROUPS_TOPIC,
     JOINING,
@@ -91,8 +98,12 @@ class RedriveMember:
         self._may_be_in = True  # also if this is interrupted before its answer
         try:
             yield from self._beat(0, topics=[self._box.name], settings=settings)
-        except RinglogError:
+        except RinglogError as error:
             self._may_be_in = False
+            if isinstance(error, GroupTaken):
+                about = f"another redrive holds group {self._group_id!r}"
+                hint = f"let it end; one that was killed is gone after {SESSION_MS // 1000} s"
+                raise reworded(error, about=about, hint=hint) from None
             raise
         while len(self._ledgers) < self._box.partitions:
             if self._clock() >= until_ms:

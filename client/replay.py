@@ -59,7 +59,8 @@ class Replay:
         self._patience_polls = max(1, round(patience_ms / 1000 / POLL_S))
         self._empty_polls = 0
         self._ends: dict[TopicPartition, int] = {}
-        self._open: set[TopicPartition] = set()
+        self._open: dict[TopicPartition, int] = {}
+        """Those of the ends that are not reached."""
 
     def begin(self, reader: Reader) -> Waits[None]:
         """Find the places of the bounds; `reader` has nothing assigned yet."""
@@ -74,7 +75,7 @@ class Replay:
             for partition, offset in starts.items():
                 reader.seek(*partition, offset)
         self._ends = {one: min(ends[one], tops[one]) for one in partitions}
-        self._open = set(partitions)
+        self._open = dict(self._ends)
         yield from self._pause_ended(reader)
 
     def go_on(self, reader: Reader) -> Waits[list[Record] | None]:
@@ -94,12 +95,13 @@ class Replay:
     def _pause_ended(self, reader: Reader) -> Waits[bool]:
         """Pause partitions that have come to their end; returns whether one is beyond it."""
         is_beyond = False
-        for partition in sorted(self._open):
+        # To ask for one position costs as much as some fifty records.
+        for partition in reader._not_short_of(self._open):
             with self._pointing_at_start():
                 position = yield from reader._do_position(*partition)
             if position >= self._ends[partition]:
                 reader.pause(partition)
-                self._open.remove(partition)
+                del self._open[partition]
                 is_beyond |= position > self._ends[partition]
         return is_beyond
 

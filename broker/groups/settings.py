@@ -11,7 +11,7 @@ Invariants:
 import msgspec
 
 from ringlog.client.errors import GroupSettingsDiffer, InvalidGroup
-from ringlog.client.group_messages import USUAL_ATTEMPTS, GroupSettings
+from ringlog.client.group_messages import LIMITS, USUAL_ATTEMPTS, GroupSettings, check_limits
 from ringlog.registry.errors import BadTopicName
 from ringlog.registry.model import INTERNAL_PREFIX, check_topic_name
 
@@ -24,7 +24,6 @@ CHOICES = {
 ALIASES = {"failover": "ordered"}
 OFF = ""
 AUTO = "auto"
-DAY_MS = 86_400_000
 
 
 class Settings(msgspec.Struct, frozen=True, array_like=True):
@@ -62,10 +61,8 @@ class Settings(msgspec.Struct, frozen=True, array_like=True):
         """Check every value. Raises InvalidGroup."""
         for name, known in CHOICES.items():
             _one_of(name, getattr(self, name), known)
-        for name, (low, high) in LIMITS.items():
-            value = getattr(self, name)
-            if not low <= value <= high:
-                raise InvalidGroup(f"{name} is {value}", hint=f"it may be {low} to {high}")
+        for name in LIMITS:
+            check_limits(name, getattr(self, name))
         if self.retry_backoff_max_ms < self.retry_backoff_ms:
             raise InvalidGroup(
                 f"retry_backoff_max_ms is {self.retry_backoff_max_ms}, below retry_backoff_ms, "
@@ -81,17 +78,6 @@ class Settings(msgspec.Struct, frozen=True, array_like=True):
     def wire(self) -> GroupSettings:
         """Every field named."""
         return GroupSettings(*(getattr(self, name) for name in self.__struct_fields__))
-
-
-LIMITS = {
-    "max_attempts": (1, 1_000),
-    "retry_backoff_ms": (0, DAY_MS),
-    "retry_backoff_max_ms": (0, DAY_MS),
-    "ack_timeout_ms": (100, DAY_MS),
-    "max_processing_ms": (100, 7 * DAY_MS),
-    "session_timeout_ms": (1_000, 3_600_000),
-}
-"""Smallest and largest value, both inclusive."""
 
 
 def wished(wish: GroupSettings | None) -> dict[str, object]:

@@ -1,8 +1,8 @@
 """Settings of a member of a group, checked once.
 
 Owns the arguments of `Consumer` that mean something with a group only, and of which kind each
-setting of a group is. What its value may be, the coordinator says. Must not know what is done
-with them.
+setting of a group is. Which words it takes, and what goes together, the coordinator says. Must
+not know what is done with them.
 
 Invariants:
     GF1 A `GroupConfig` that exists names a group, and policies that exist.
@@ -14,9 +14,9 @@ from typing import Literal
 
 import msgspec
 
-from ringlog.client.config import check_number, check_text
+from ringlog.client.config import check_integer, check_text
 from ringlog.client.errors import InvalidArgument
-from ringlog.client.group_messages import GroupSettings
+from ringlog.client.group_messages import GroupSettings, check_limits
 
 AckPolicy = Literal["manual", "after"]
 ACK_POLICIES = ("manual", "after")
@@ -60,6 +60,7 @@ def group_settings(named: Mapping[str, object]) -> GroupSettings:
 
     Raises:
         InvalidArgument: there is no such setting, or its value is of another kind.
+        InvalidGroup: a number that no group can have.
     """
     settings = GroupSettings()
     for name, value in named.items():
@@ -75,7 +76,7 @@ def group_settings(named: Mapping[str, object]) -> GroupSettings:
                 hint="None, without quotes, turns dead letters off",
             )
         elif name not in _TEXTS:
-            setattr(settings, name, check_number(name, value, 0, 2**53))
+            setattr(settings, name, check_limits(name, check_integer(name, value)))
         elif isinstance(value, str):
             setattr(settings, name, check_text(name, value))
         else:

@@ -11,7 +11,7 @@ import textwrap
 from collections.abc import Callable, Iterable, Iterator
 
 from ringlog import client
-from ringlog.broker.groups.settings import CHOICES, LIMITS, Settings
+from ringlog.broker.groups.settings import CHOICES, Settings
 from ringlog.client import (  # fmt: skip
     admin,
     cluster_info,
@@ -29,6 +29,7 @@ from ringlog.client import (  # fmt: skip
     topic_info,
 )
 from ringlog.client.group import group_config
+from ringlog.client.group_messages import LIMITS
 from ringlog.storage import types
 
 _HEAD = """# The Python client

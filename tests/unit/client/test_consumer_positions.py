@@ -2,6 +2,7 @@
 
 import threading
 from collections.abc import Iterator
+from unittest.mock import patch
 
 import pytest
 
@@ -120,3 +121,18 @@ def test_a_partition_may_be_named_as_one_argument() -> None:
             member.position("t")
         with pytest.raises(InvalidArgument, match="offset is None"):
             member.seek("t", 0)
+
+
+def test_a_replay_asks_for_a_position_only_at_its_ends() -> None:
+    """To ask for all behind each poll made 1,000 partitions more than ten times as slow."""
+    partitions = 20
+    with ScriptedBroker({"t": partitions}) as broker:
+        for number in range(partitions):
+            broker.fill("t", number, 1_000)
+        real = Consumer._do_position
+        with (
+            Consumer(bootstrap_servers=broker.address) as reader,
+            patch.object(Consumer, "_do_position", autospec=True, side_effect=real) as asked,
+        ):
+            assert sum(1 for _ in reader.replay("t")) == partitions * 1_000
+    assert asked.call_count <= 2 * partitions

@@ -19,7 +19,7 @@ def test_of_two_redrives_the_second_is_refused_until_the_first_is_gone() -> None
     first, second = member(desk, "a"), member(desk, "b")
     kept = desk.go(first.join({0: 0}))
     assert (kept[0].brought.committed, kept[0].careful_until) == (0, 0)
-    with pytest.raises(GroupTaken):
+    with pytest.raises(GroupTaken, match=rf"another redrive .*{GROUP}\.redrive.*30 s"):
         desk.go(second.join({0: 0}))
     assert desk.go(first.settle(0, [0], 2)) is False
     desk.go(first.leave())

@@ -75,6 +75,9 @@ class ListReader:
         yield from ()
         return self.positions[partition]
 
+    def _not_short_of(self, ends: Mapping[TopicPartition, int]) -> list[TopicPartition]:
+        return list(ends)
+
     def pause(self, partition: TopicPartition) -> None:
         self.paused.add(partition.partition)
 

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from ringlog.client import AsyncConsumer, Consumer
-from ringlog.client.errors import InvalidArgument
+from ringlog.client.errors import InvalidArgument, InvalidGroup
 from ringlog.client.group.group_config import GroupConfig, group_settings, refuse_without_group
 from ringlog.client.group_messages import GroupSettings
 
@@ -54,3 +54,9 @@ def test_a_consumer_refuses_a_setting_of_another_kind_before_anything_is_asked(
 def test_a_word_for_off_names_no_topic_for_dead_letters(word: str) -> None:
     with pytest.raises(InvalidArgument, match="without quotes"):
         group_settings({"dead_letter_topic": word})
+
+
+@pytest.mark.parametrize("value", [-1, 0, 1_001, 2**70])
+def test_a_number_out_of_range_is_told_the_range_of_its_setting(value: int) -> None:
+    with pytest.raises(InvalidGroup, match="1 to 1000"):
+        group_settings({"max_attempts": value})
