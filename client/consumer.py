@@ -279,7 +279,7 @@ class Consumer(Reader):
                 after it), or None: the earliest. A bare number is never an offset: the log warns
                 of one before 1974. Partitions left out of a mapping are read from their earliest.
             end: the same, exclusive; None, and for partitions left out: what is there when the
-                replay begins.
+                replay begins. Partitions that the topic gains meanwhile are not read.
 
         Raises:
             OffsetOutOfRange: `start` names an offset before the log start, or records were removed

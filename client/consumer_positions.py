@@ -103,6 +103,11 @@ class Positions:
             raise trouble
         return offset
 
+    def _known_positions(self) -> dict[TopicPartition, int]:
+        with self._changed:
+            slots = self._fetcher.slots.items()
+            return {one: self._position(slot) for one, slot in slots if slot.position != NO_OFFSET}
+
     def _not_short_of(self, ends: Mapping[TopicPartition, int]) -> list[TopicPartition]:
         """Those that have come to their end, or whose position is in doubt. Waits for nothing."""
         with self._changed:

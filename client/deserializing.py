@@ -46,6 +46,8 @@ class Deserializing:
     """See the module. One per consumer."""
 
     def __init__(self) -> None:
+        self.passed_over = 0
+        """Records that a deserializer raised for and that nobody got, ever."""
         self.now: tuple[str, Record, int, HandUpTo] | None = None
         """The fields of a `Call`: this is written for each record, and a tuple costs least."""
 

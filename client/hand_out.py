@@ -130,8 +130,8 @@ class HandOut:
             self._is_busy = False
 
     def _take(self, max_records: int, sink: Sink, until_ms: int, *, raises: bool) -> int:
-        count = self._unpacked_bytes = 0
-        while count < max_records and not (count and self._has_had_enough(until_ms)):
+        count = passed = self._unpacked_bytes = 0
+        while count < max_records and not (passed and self._has_had_enough(until_ms)):
             chunk = self._next_chunk()
             if chunk is None:
                 break
@@ -146,6 +146,8 @@ class HandOut:
             if not self._commit(chunk, choice, made, sink, tells=tells):
                 continue
             count += len(made.records)
+            passed += made.passed
+            self._deserializing.passed_over += len(made.spoiled)
             if made.error is not None:
                 with self._lock:
                     self._open.remove(chunk)

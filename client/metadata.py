@@ -157,7 +157,7 @@ class MetadataCache:
         if not 0 <= partition < len(view.partitions):
             return UnknownPartition(
                 f"topic {topic!r} has no partition {partition}, it has {len(view.partitions)}",
-                hint="partitions count from 0",
+                hint="partitions count from 0; a topic that was made again may have fewer",
             )
         row = view.partitions[partition]
         return error_from(row.error) if row.leader == NO_LEADER and row.error else None

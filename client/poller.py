@@ -12,6 +12,8 @@ Invariants:
         group would not hear of it soon. Not else: a turn costs as much as 300 records.
     PO5 What comes again is taken first, unless it has filled the take before: else records that
         keep failing would starve all others.
+    PO6 Records that are passed over are work like any: between two takes of them the time of the
+        call is looked at, and an event loop runs.
 """
 
 import logging
@@ -38,6 +40,8 @@ log = logging.getLogger("ringlog.client")
 
 ITERATION_RECORDS = 500
 """How many records an iteration takes out at once."""
+BREATH_MS = 5
+"""PO6: enough for the rounds of a loop that a new connection takes."""
 
 
 def never() -> bool:
@@ -212,27 +216,33 @@ class Poller:
         while True:
             self._check_open()
             yield from self.report()
-            finished = self._fetcher.finished
+            finished, passed_over = self._fetcher.finished, self.deserializing.passed_over
             count = self._in_turn(take, until_ms)
-            if count is None:
-                return
-            if count:
-                self.last_record_ms = monotonic_ms()
-                if self._fetcher.finished != finished or self._needs_turn():
-                    self._agent.wake()
+            has_passed = self.deserializing.passed_over != passed_over
+            if count or has_passed:
+                self._got_on(has_made_room=self._fetcher.finished != finished)
+            if count is None or count:
                 return
             with self._agent.changed:
                 self._check_open()
                 if self.group is not None:
                     self.group.nudge()
-                if self._has_events or any(one.has_records for one, _ in self._sources):
+                has_more = self._has_events or any(one.has_records for one, _ in self._sources)
+                if not has_more:
+                    self._raise_error()
+                elif not has_passed:
                     continue
-                self._raise_error()
                 if (now_ms := monotonic_ms()) >= until_ms or is_over():
-                    if self.group is not None:
+                    if self.group is not None and not has_more:
                         self.group.waited(now_ms - began_ms)
                     return
-                yield Until(until_ms)
+                yield Until(now_ms + BREATH_MS if has_more else until_ms)
+
+    def _got_on(self, *, has_made_room: bool) -> None:
+        """Records were taken out, or passed over (PO4)."""
+        self.last_record_ms = monotonic_ms()
+        if has_made_room or self._needs_turn():
+            self._agent.wake()
 
     def _raise_error(self) -> None:
         for fetcher, _ in self._sources:

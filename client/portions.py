@@ -10,20 +10,16 @@ Invariants:
 
 from collections.abc import Iterator, Sequence
 
-import msgspec
-
-from ringlog.client.message import Message
+from ringlog.client.message import Message, encode
 
 PORTION_BYTES = 60_000
 """With what else a request says it stays below 64 KiB, the lowest `max_message_bytes` of brokers.
 So it takes a coordinator no longer than others can wait."""
 
-_encoder = msgspec.msgpack.Encoder()
-
 
 def size_of(row: Message) -> int:
     """Bytes of a row in a request."""
-    return len(_encoder.encode(row))
+    return len(encode(row))
 
 
 def portions(rows: Sequence[Message]) -> Iterator[slice]:

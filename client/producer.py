@@ -26,7 +26,7 @@ from ringlog.client.callback_watch import LOOK_MS, held_up
 from ringlog.client.connection import Client, forked_error, monotonic_ms
 from ringlog.client.delivery import Delivery
 from ringlog.client.engine import new_rng, wall_ms
-from ringlog.client.errors import ClientClosed, ClientForked, DeadlineExceeded
+from ringlog.client.errors import ClientClosed, ClientForked, DeadlineExceeded, RinglogError
 from ringlog.client.health import Health
 from ringlog.client.intake import Intake, closed_error, still_open
 from ringlog.client.partitioners import Partitioner, PartitionerName
@@ -271,7 +271,7 @@ class BatchProducer:
 
         While another thread closes it, this waits as `flush` does. In a delivery's callback it
         returns at once, and closes in the background: within 30 s unless `timeout` says otherwise.
-        Cut short by Ctrl-C or `sys.exit`, it goes on there too: for 5 s, or 30.
+        Cut short by what a signal's handler raises, it goes on there too: for 30 s, 5 after Ctrl-C.
 
         Args:
             timeout: seconds; None: as for `flush`. The callbacks of what is given up then have up
@@ -301,7 +301,7 @@ class BatchProducer:
             # The end of the client, below, ends them.
             open_records, _ = _left(list(self._accumulator.live))
         except BaseException as error:
-            if isinstance(error, Exception) or isinstance(error.__context__, KeyboardInterrupt):
+            if isinstance(error, RinglogError) or isinstance(error.__context__, KeyboardInterrupt):
                 self._stop()
             else:  # a signal's, and not a second Ctrl-C: the records keep their time (EX5)
                 self._closed = False

@@ -7,7 +7,7 @@ Invariants:
     PA1 The core is touched by the IO thread alone; other threads only post to it.
     PA2 A batch's room is given back after its outcome is set, so that whoever waits for room and
         whoever waits for the outcome see the same.
-    PA3 However many batches fail, the log hears of each topic and kind of error once a minute.
+    PA3 Failures are counted for the log before callbacks run: one of those may never return.
     PA4 When a batch's time ends on a link that is at work, those for that broker that have used
         half of theirs end too. Else the oldest would always be next, and always end on its way.
     PA5 An answer with metadata costs nothing for topics that are at rest and that it does not
@@ -15,7 +15,6 @@ Invariants:
 """
 
 import contextlib
-import logging
 import random
 from collections.abc import Callable
 from functools import partial
@@ -25,12 +24,12 @@ from ringlog.client.batch import Batch
 from ringlog.client.callback_watch import CallbackWatch
 from ringlog.client.engine import Host
 from ringlog.client.errors import ClientClosed, DeadlineExceeded, RinglogError
+from ringlog.client.failure_log import FailureLog
 from ringlog.client.health import Health
 from ringlog.client.late_answers import outran
 from ringlog.client.messages import InitProducerIdRequest, InitProducerIdResponse
 from ringlog.client.metadata import NO_LEADER, TopicView
 from ringlog.client.outage import Outage
-from ringlog.client.pace import Pace
 from ringlog.client.producer_config import ProducerConfig
 from ringlog.client.producer_core import ProducerCore
 from ringlog.client.producer_effects import (
@@ -45,8 +44,6 @@ from ringlog.client.producer_effects import (
 from ringlog.client.producer_health import health_after, producer_health, state_of
 from ringlog.client.requests import ANY_BROKER, Answer, AtBroker, Request
 from ringlog.client.retry import Backoff
-
-log = logging.getLogger("ringlog.client")
 
 
 class ProducerAgent:
@@ -90,7 +87,7 @@ class ProducerAgent:
         self._topics = topics
         self._wall_ms = wall_ms
         self._seen_answers = 0
-        self._pace = Pace()
+        self._failures = FailureLog()
         self._now_ms = self._turn_wall_ms = 0
         """Of the last turn."""
         self._new_core = partial(
@@ -162,11 +159,15 @@ class ProducerAgent:
             core.on_deadline(now_ms)
         self._turn_wall_ms = self._wall_ms()
         core.turn(now_ms, self._turn_wall_ms)
-        for effect in core.take_effects():
+        effects = core.take_effects()
+        self._count_failed(effects)
+        tell_ms = self._failures.tell_due(now_ms)
+        for effect in effects:
             self._execute(effect, now_ms)
         if has_news:
             core.forget_deleted(also_at_rest=has_lost_topics)
-        return core.next_deadline_ms()
+        due_ms = core.next_deadline_ms()
+        return due_ms if tell_ms is None or (due_ms is not None and due_ms < tell_ms) else tell_ms
 
     def _execute(self, effect: Effect, now_ms: int) -> None:
         session = self._client.session
@@ -204,7 +205,10 @@ class ProducerAgent:
         """The IO thread ends: so does every batch."""
         self.failure = error
         self._core.abandon(error)
-        for effect in self._core.take_effects():
+        effects = self._core.take_effects()
+        self._count_failed(effects)
+        self._failures.tell_all()
+        for effect in effects:
             if isinstance(effect, Ended):
                 self._ended(effect.batch, effect.base_offset, effect.error)
 
@@ -277,8 +281,6 @@ class ProducerAgent:
         self._client.session.submit(request, now_ms)
 
     def _ended(self, batch: Batch, base_offset: int, error: RinglogError | None) -> None:
-        if error is not None:
-            self._tell(batch, error)
         whole = batch
         while whole.parent is not None:
             whole = whole.parent
@@ -292,14 +294,11 @@ class ProducerAgent:
         if whole.done:
             self._accumulator().ended(whole)
 
-    def _tell(self, batch: Batch, error: RinglogError) -> None:
-        times = self._pace.count((batch.topic, type(error)), self._now_ms)
-        if not times:
-            return
-        # Each delivery has its error: the log says only that there are some, and why.
-        others = f" (and {times - 1} more batches to this topic before)" if times > 1 else ""
-        text = "%d record(s) to %s-%d%s: %s"
-        log.warning(text, batch.count, batch.topic, batch.partition, others, error)
+    def _count_failed(self, effects: list[Effect]) -> None:
+        for effect in effects:
+            if isinstance(effect, Ended) and (error := effect.error) is not None:
+                batch = effect.batch
+                self._failures.note(batch.topic, batch.partition, batch.count, error, self._now_ms)
 
     def _update(self, name: str, view: TopicView | None) -> None:
         if view is None:

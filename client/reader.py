@@ -304,6 +304,10 @@ class Reader(ListCalls, Positions):
             return (yield from self._poll_in_group(max_records, wait_ms))
         return (yield from self._poller.poll(max_records, monotonic_ms() + wait_ms))
 
+    @property
+    def _passed_over(self) -> int:
+        return self._poller.deserializing.passed_over
+
     def _do_fill(self) -> Waits[bool]:
         """Wait for records that an iteration can go on with; False: it is closed."""
         try:

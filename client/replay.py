@@ -14,6 +14,7 @@ Invariants:
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
+from ringlog.client.arguments import existing_topic
 from ringlog.client.config import check_number
 from ringlog.client.consumer_positions import MAX_TIMESTAMP_MS
 from ringlog.client.errors import (
@@ -53,7 +54,7 @@ class Replay:
         """
         _check_bound("start", start)
         _check_bound("end", end)
-        self._topic = topic
+        self._topic = existing_topic(topic)
         self._start = start
         self._end = end
         self._patience_polls = max(1, round(patience_ms / 1000 / POLL_S))
@@ -64,8 +65,9 @@ class Replay:
 
     def begin(self, reader: Reader) -> Waits[None]:
         """Find the places of the bounds; `reader` has nothing assigned yet."""
-        yield from reader._do_subscribe(self._topic, None, None)
-        partitions = sorted(reader.assignment)
+        # No subscription: a partition that the topic gains has nothing within the bounds.
+        partitions = sorted((yield from reader._learn([self._topic])))
+        yield from reader._do_assign(partitions)
         self._check_named(len(partitions))
         tops = yield from reader._do_find_each(partitions, LATEST)
         ends = yield from self._places(reader, self._end, partitions, tops)
@@ -82,9 +84,11 @@ class Replay:
         """The next records, maybe none; None: it has ended."""
         if not self._open:
             return None
-        with self._pointing_at_start():
+        passed_over = reader._passed_over
+        with self._pointing_at_start(reader):
             records = yield from reader._do_poll(POLL_S, RECORDS)
-        self._empty_polls = 0 if records else self._empty_polls + 1
+        got_on = bool(records) or reader._passed_over != passed_over
+        self._empty_polls = 0 if got_on else self._empty_polls + 1
         if self._empty_polls > self._patience_polls:
             why = reader.health().why or "no record came"
             raise DeadlineExceeded(f"the replay does not get on: {why}", hint="try it again")
@@ -97,7 +101,7 @@ class Replay:
         is_beyond = False
         # To ask for one position costs as much as some fifty records.
         for partition in reader._not_short_of(self._open):
-            with self._pointing_at_start():
+            with self._pointing_at_start(reader):
                 position = yield from reader._do_position(*partition)
             if position >= self._ends[partition]:
                 reader.pause(partition)
@@ -106,7 +110,7 @@ class Replay:
         return is_beyond
 
     @contextmanager
-    def _pointing_at_start(self) -> Iterator[None]:
+    def _pointing_at_start(self, reader: Reader) -> Iterator[None]:
         """Neither a seek nor `auto_offset_reset` reaches the reader of a replay."""
         try:
             yield
@@ -116,14 +120,22 @@ class Replay:
                 hint = f"give `start` an offset in that range; if it had one, {hint}"
             raise reworded(error, hint=hint) from None
         except DeserializationFailed as error:
-            start = {error.record.partition: error.record.offset + 1}
+            start = self._reached(reader) | {error.record.partition: error.record.offset + 1}
             hint = f"a replay with start={start} goes on behind it; or set deserialization_errors"
             raise reworded(error, hint=hint) from error.__cause__
         except RinglogError as error:
             if "seek" not in error.hint:
                 raise
-            hint = f"{error.hint}; for a replay that means: begin another, with that as `start`"
+            hint = (
+                f"{error.hint}; for a replay that means: begin another, with that in its place "
+                f"in start={self._reached(reader)}"
+            )
             raise reworded(error, hint=hint) from error.__cause__
+
+    def _reached(self, reader: Reader) -> dict[int, int]:
+        """The `start` of a replay that goes on here: what it left out would begin anew."""
+        places = reader._known_positions().items()
+        return {one.partition: min(at, self._ends[one]) for one, at in sorted(places)}
 
     def _check_named(self, count: int) -> None:
         for bound in (self._start, self._end):

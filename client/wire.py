@@ -21,6 +21,7 @@ import msgspec
 from crc32c import crc32c
 
 from ringlog.client.errors import ErrorInfo, InvalidArgument
+from ringlog.client.message import encode
 from ringlog.storage.record_batch import KEEP_GIL
 from ringlog.storage.types import Buffer
 
@@ -77,7 +78,6 @@ class ResponseHeader(msgspec.Struct, array_like=True, frozen=True):
     checksum: int | None = None
 
 
-_encoder = msgspec.msgpack.Encoder()
 _request_decoder = msgspec.msgpack.Decoder(RequestHeader)
 _response_decoder = msgspec.msgpack.Decoder(ResponseHeader)
 
@@ -89,14 +89,14 @@ def encode_request(api_key: int, api_version: int, correlation_id: int, body: ob
         InvalidArgument: something in `body` has no encoding, such as a text that is no Unicode.
     """
     try:
-        return _encoder.encode((api_key, api_version, correlation_id, body))
+        return encode((api_key, api_version, correlation_id, body))
     except (ValueError, TypeError, OverflowError, RecursionError) as error:
         raise InvalidArgument(f"the request cannot be encoded: {error}") from error
 
 
 def encode_response(correlation_id: int, error: ErrorInfo | None, body: object) -> bytes:
     """Encode a response's first frame. `body` is None with an error."""
-    return _encoder.encode((correlation_id, error, body))
+    return encode((correlation_id, error, body))
 
 
 def seal(header: bytes, frames: Sequence[Buffer]) -> bytes:

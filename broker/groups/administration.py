@@ -75,14 +75,13 @@ def list_groups(groups: Groups, attendance_of: AttendanceOf) -> ListGroupsRespon
         if group is not None:
             attendance = attendance_of(group_id)
             state = "empty" if attendance is None else attendance.reconciler.state
-            topics = {name for each in group.membership.members.values() for name in each.topics}
             rows.append(
                 GroupRow(
                     group_id,
                     state,
                     group.settings.group_mode,
                     len(group.membership),
-                    sorted(topics | set(group.topics.values())),
+                    sorted(group.topic_names()),
                 )
             )
     return ListGroupsResponse(rows)
@@ -96,10 +95,9 @@ def describe(
     if health.state == "ok":
         health = _hanging(group, attendance) or health
     topics = desk.topics()
-    subscribed = (name for member in group.membership.members.values() for name in member.topics)
     rows = [
         _partition(desk, group_id, group, (topics[name].topic_uuid, number))
-        for name in {*group.met, *group.topics.values(), *subscribed} & topics.keys()
+        for name in {*group.met, *group.topic_names()} & topics.keys()
         for number in range(topics[name].partitions)
     ]
     rows.sort(key=lambda row: (row.topic, row.partition))
@@ -216,7 +214,7 @@ def alter(desk: Desk, request: AlterGroupRequest, group: Group) -> list[Command]
     """
     settings = altered(group.settings, request.settings)
     if settings.dead_letter_topic != group.settings.dead_letter_topic:
-        desk.check_letters(request.group_id, settings.dead_letter_topic, group.topics.values())
+        desk.check_letters(request.group_id, settings.dead_letter_topic, group.topic_names())
     if settings.group_mode != group.settings.group_mode:
         refuse_members(request.group_id, group, "change its mode")
     return [] if settings == group.settings else [GroupAltered(settings)]

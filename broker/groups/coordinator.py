@@ -31,7 +31,7 @@ from ringlog.broker.groups.group import Group
 from ringlog.broker.groups.letters import Letters
 from ringlog.broker.groups.parking import Letter
 from ringlog.broker.groups.rewinds import Rewinds
-from ringlog.broker.groups.settings import Settings, altered
+from ringlog.broker.groups.settings import AUTO, OFF, Settings, altered
 from ringlog.broker.retention_clock import RetentionClock
 from ringlog.broker.shell import Reply, Timer
 from ringlog.client.errors import BrokerError, LimitExceeded, UnknownGroup, UnknownMember
@@ -257,6 +257,8 @@ class GroupCoordinator:
             return
         else:
             settings = group.settings
+            if settings.dead_letter_topic not in {AUTO, OFF}:  # one name is for one topic
+                topics |= group.membership.subscribed(but=request.member_id)
         self.desk.check_letters(request.group_id, settings.dead_letter_topic, topics)
 
     def _group(self, group_id: str) -> Group:

@@ -58,6 +58,10 @@ class Group:
         """The ledger of a partition; one that is not there yet is empty, and not kept."""
         return self.ledgers.get(key) or Ledger(*key)
 
+    def topic_names(self) -> set[str]:
+        """Those of the ledgers, and those that members want and may have no offset in yet."""
+        return self.membership.subscribed().union(self.topics.values())
+
     def name_of(self, key: PartitionKey) -> str:
         """What people call a partition."""
         return f"{self.topics.get(key[0], key[0].hex())}-{key[1]}"

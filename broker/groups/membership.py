@@ -74,6 +74,10 @@ class Membership:
         """What lost its owner and has found no new one. A hint: not part of any image."""
         return self._free
 
+    def subscribed(self, *, but: str = "") -> set[str]:
+        """The topics that members want, `but` for the one with that id."""
+        return {name for key, one in self._members.items() if key != but for name in one.topics}
+
     def __contains__(self, member_id: str) -> bool:
         """Whether the member is in."""
         return member_id in self._members

@@ -101,7 +101,7 @@ def test_an_exit_gives_records_the_time_of_the_end_of_a_program(
     assert delivery.result(0).offset == 0
 
 
-@pytest.mark.parametrize("kind", [SystemExit, KeyboardInterrupt])
+@pytest.mark.parametrize("kind", [SystemExit, KeyboardInterrupt, TimeoutError])
 def test_a_signal_amid_the_wait_of_close_gives_nothing_up(
     broker: ScriptedBroker, monkeypatch: pytest.MonkeyPatch, kind: type[BaseException]
 ) -> None:

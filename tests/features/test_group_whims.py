@@ -317,3 +317,17 @@ def test_health_names_the_record_that_a_partition_waits_for(tmp_path: Path) -> N
         health = consumer.health()
         assert health.state == "waiting"
         assert "wait for offset 0, whose attempt 2 is due in 3" in health.why
+
+
+def test_names_may_be_of_a_subclass_of_str(tmp_path: Path) -> None:
+    class Name(str):
+        __slots__ = ()
+
+    with (
+        broker_with_topic(tmp_path, records=0) as address,
+        BatchProducer(address) as producer,
+        Consumer(Name(TOPIC), bootstrap_servers=address, group_id=Name("g")) as consumer,
+    ):
+        producer.send(Name(TOPIC), b"x").result()
+        assert consumer.ack(take(consumer, 1)[0])
+        consumer.commit()

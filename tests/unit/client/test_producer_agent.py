@@ -42,6 +42,8 @@ from ringlog.storage.record_batch import read_header
 from ringlog.storage.types import NO_TIMESTAMP
 from tests.unit.client.session_world import Sent, SessionWorld
 
+FIRST_LINE = "1 record(s) to t-0 (any more are summed up within a minute): at most nothing"
+
 
 class World(SessionWorld):
     """The agent on a session whose brokers and clock are values; no thread runs."""
@@ -118,7 +120,7 @@ def test_a_failure_is_logged_and_gives_its_room_back(caplog: pytest.LogCaptureFi
         refused = ProduceResult(-1, 0, BatchTooLarge("at most nothing").info())
         world.reply(world.produced(), ProduceResponse([refused]))
     assert isinstance(delivery.exception(timeout=0), BatchTooLarge)
-    assert "1 record(s) to t-0: at most nothing" in caplog.text
+    assert FIRST_LINE in caplog.text
     assert world.accumulator.room.used_bytes == 0
 
 
@@ -136,10 +138,11 @@ def test_however_many_batches_fail_the_log_hears_of_it_once_a_minute(
             delivery = world.send()
             world.reply(world.produced(), ProduceResponse([refused]))
             assert isinstance(delivery.exception(timeout=0), BatchTooLarge)
-    assert [line.getMessage() for line in caplog.records] == [
-        "1 record(s) to t-0: at most nothing",
-        "1 record(s) to t-0 (and 3 more batches to this topic before): at most nothing",
-    ]
+    more = "{} more record(s) to t, the last of them: at most nothing"
+    assert caplog.messages == [FIRST_LINE, more.format(3)]
+    assert world.agent.turn(world.now_ms + 59_000) == world.now_ms + 60_000
+    world.agent.on_client_ended(ClientClosed("closed"))
+    assert caplog.messages[2:] == [more.format(2)]
 
 
 def test_the_room_of_a_divided_batch_comes_back_with_its_last_part() -> None:

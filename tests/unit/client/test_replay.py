@@ -27,6 +27,7 @@ class ListReader:
 
     starts = (2, 0)
     tops = (10, 5)
+    _passed_over = 0
     beyond = 2
     """Records behind the tops, which came after the replay began."""
 
@@ -43,13 +44,16 @@ class ListReader:
     def __exit__(self, *_: object) -> None:
         self.closed = True
 
-    def _do_subscribe(self, topic: str, *_: object) -> Waits[None]:
+    def _learn(self, topics: list[str]) -> Waits[list[TopicPartition]]:
         yield from ()
-        assert topic == "t"
+        assert topics == ["t"]
+        return [TopicPartition("t", 1), TopicPartition("t", 0)]
 
-    @property
-    def assignment(self) -> set[TopicPartition]:
-        return {TopicPartition("t", 1), TopicPartition("t", 0)}
+    def _do_assign(self, _partitions: object) -> Waits[None]:
+        yield from ()
+
+    def _known_positions(self) -> dict[TopicPartition, int]:
+        return {TopicPartition("t", number): at for number, at in enumerate(self.positions)}
 
     def _do_find_each(
         self, partitions: Iterable[TopicPartition], target: int
@@ -243,13 +247,15 @@ def test_patience_begins_anew_with_each_record() -> None:
 @pytest.mark.parametrize(
     ("error", "advice"),
     [
-        (DeserializationFailed("bad", record=Record("t", 1, 2, 0, None, b"", ())), "start={1: 3}"),
-        (CorruptRecord("bad", hint="seek past it"), "`start`"),
+        (DeserializationFailed("bad", record=Record("t", 1, 2, 0, None, b"", ())), "{0: 4, 1: 3}"),
+        (CorruptRecord("bad", hint="seek past it"), "start={0: 4, 1: 0}"),
     ],
 )
 def test_advice_to_seek_becomes_advice_on_start(error: RinglogError, advice: str) -> None:
-    replay, cause = Replay("t", None, None, patience_ms=1), ValueError()
-    with pytest.raises(type(error)) as raised, replay._pointing_at_start():
+    replay, cause = Replay("t", {0: 7}, {0: 4}, patience_ms=1), ValueError()
+    reader = cast("Reader", ListReader())
+    done(replay.begin(reader))
+    with pytest.raises(type(error)) as raised, replay._pointing_at_start(reader):
         raise error from cause
     assert advice in raised.value.hint
     assert raised.value.__cause__ is cause

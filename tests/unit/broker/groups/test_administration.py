@@ -7,6 +7,7 @@ from ringlog.client import group_messages as g
 from ringlog.client import messages as m
 from ringlog.client.errors import (
     GroupNotEmpty,
+    InvalidGroup,
     InvalidRequest,
     StaleTopic,
     UnknownGroup,
@@ -168,3 +169,22 @@ def test_what_was_only_given_back_is_not_counted_as_retrying() -> None:
     user.settle(topic_uuid, [], [nack(0, 1), nack(1, 1), nack(2, 1, kind=g.GIVEN_BACK)])
     user.settle(topic_uuid, [], [nack(1, 2, kind=g.GIVEN_BACK)])  # it has failed before
     assert described(bench).partitions[0].retrying == 2
+
+
+def test_one_topic_for_the_letters_of_two_is_refused_before_they_have_offsets() -> None:
+    bench, _, _ = office()
+    bench.create("other")
+    User(bench).join(TOPIC, "other")
+    body = ga.AlterGroupRequest(GROUP, g.GroupSettings(dead_letter_topic="letters"))
+    with pytest.raises(InvalidGroup, match="several topics"):
+        bench.ask(m.ApiKey.ALTER_GROUP, body, m.Done)
+
+
+def test_one_topic_for_the_letters_of_two_is_refused_to_two_members_too() -> None:
+    bench, _, _ = office()
+    bench.create("other")
+    first = User(bench)
+    first.join(TOPIC, dead_letter_topic="letters")
+    with pytest.raises(InvalidGroup, match="several topics"):
+        User(bench, "b").join("other")
+    first.beat(topics=["other"])

@@ -1,0 +1,134 @@
+"""Long runs of records that no deserializer takes, and replays of topics that change under them."""
+
+import ast
+import asyncio
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from ringlog.client import (
+    Admin,
+    AsyncConsumer,
+    BatchProducer,
+    Consumer,
+    TopicPartition,
+    poller,
+    replay,
+)
+from ringlog.client.errors import DeserializationFailed
+from tests.features.group_on_loopback import PATIENCE_S, TOPIC, broker_with_topic
+from tests.looped import looped
+
+BAD = 50
+SKIPPING: dict[str, Any] = {"auto_offset_reset": "earliest", "deserialization_errors": "skip"}
+
+
+def send(address: str, partition: int, *values: bytes) -> None:
+    with BatchProducer(address, linger_ms=60_000) as producer:
+        for value in values:
+            producer.send(TOPIC, value, partition=partition)
+
+
+def number(value: bytes | None) -> int:
+    return int(value or b"")
+
+
+@pytest.fixture
+def spoiled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+    """A broker with one number behind many words; each record uses up the time of a take."""
+    monkeypatch.setattr(poller, "TAKE_MS", 0)
+    with broker_with_topic(tmp_path, records=0) as address:
+        send(address, 0, *[b"word"] * BAD, b"1")
+        yield address
+
+
+@pytest.mark.parametrize("group_id", [None, "g"])
+def test_a_poll_keeps_its_time_amid_records_that_are_passed_over(
+    spoiled: str, group_id: str | None
+) -> None:
+    seen: list[bytes | None] = []
+
+    def counted(value: bytes | None) -> int:
+        seen.append(value)
+        return number(value)
+
+    with Consumer(
+        TOPIC, bootstrap_servers=spoiled, group_id=group_id, value_deserializer=counted, **SKIPPING
+    ) as consumer:
+        while len(seen) < BAD:
+            before = len(seen)
+            assert not consumer.poll(0)
+            assert len(seen) <= before + 1
+        assert [one.value for one in consumer.poll(PATIENCE_S)] == [1]
+
+
+@looped
+async def test_a_loop_runs_amid_records_that_are_passed_over(spoiled: str) -> None:
+    steps: list[str] = []
+
+    def noted(value: bytes | None) -> int:
+        steps.append("record")
+        asyncio.get_running_loop().call_soon(steps.append, "loop")
+        return number(value)
+
+    async with AsyncConsumer(
+        TOPIC, bootstrap_servers=spoiled, value_deserializer=noted, **SKIPPING
+    ) as consumer:
+        assert [one.value for one in await consumer.poll(PATIENCE_S)] == [1]
+    assert steps[: 2 * BAD] == ["record", "loop"] * BAD
+
+
+def test_a_replay_that_passes_records_over_gets_on(
+    spoiled: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It has patience for 30 empty polls."""
+    with Consumer(bootstrap_servers=spoiled, value_deserializer=number, **SKIPPING) as consumer:
+        send(spoiled, 0, b"2", *[b"word"] * BAD, b"3")
+        records = consumer.replay(TOPIC)
+        assert [next(records).value for _ in range(2)] == [1, 2]
+        monkeypatch.setattr(replay, "POLL_S", 0)  # the batch is here: a poll for each record
+        assert [one.value for one in records] == [3]
+
+
+def test_who_follows_the_hints_of_a_replay_gets_each_good_record_once(tmp_path: Path) -> None:
+    with (
+        broker_with_topic(tmp_path, partitions=2, records=0) as address,
+        Consumer(bootstrap_servers=address, value_deserializer=number) as consumer,
+    ):
+        send(address, 0, b"0", b"1", b"word", b"2")
+        send(address, 1, b"3", b"word", b"4")
+        start, seen = {0: 1}, list[Any]()
+        for _ in range(2):
+            with pytest.raises(DeserializationFailed) as raised:
+                seen.extend(one.value for one in consumer.replay(TOPIC, start))
+            hint = raised.value.hint
+            start = ast.literal_eval(hint[hint.index("{") : hint.index("}") + 1])
+        seen.extend(one.value for one in consumer.replay(TOPIC, start))
+        assert sorted(seen) == [1, 2, 3, 4]
+
+
+def test_a_replay_reads_no_partition_that_came_later(tmp_path: Path) -> None:
+    with (
+        broker_with_topic(tmp_path, records=1) as address,
+        Consumer(bootstrap_servers=address) as reader,
+        Admin(address) as admin,
+    ):
+        reader._run(replay.Replay(TOPIC, None, None, patience_ms=1).begin(reader))
+        admin.add_partitions(TOPIC, 2)
+        later = TopicPartition(TOPIC, 1)
+        assert reader.end_offsets([later]) == {later: 0}  # so it has heard of it
+        assert later not in reader.assignment
+
+
+@looped
+async def test_a_cancelled_wait_ends_an_iteration_and_the_next_goes_on(tmp_path: Path) -> None:
+    with broker_with_topic(tmp_path, records=0) as address:
+        async with AsyncConsumer(TOPIC, bootstrap_servers=address, group_id="g") as consumer:
+            records = aiter(consumer)
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(anext(records), 0.05)
+            await asyncio.to_thread(send, address, 0, b"1")
+            assert await anext(records, None) is None
+            assert (await anext(aiter(consumer))).value == b"1"
