@@ -448,7 +448,7 @@ class Accumulator:
             # Slots that may stay empty take nothing from those who have a record.
             for batch in list(self._filling):
                 self._close(batch)
-        room.enter(ticket, need_bytes, is_short=is_short)
+        room.enter(ticket, need_bytes, is_short=is_short and need_bytes > room.free_bytes)
         # The IO thread is told there that it cannot wait.
         is_first = len(room.asking) == 1 or ticket.is_urgent
         if ticket in room.asking and (is_first or self._is_io_thread()):

@@ -285,13 +285,14 @@ class Consumer(Reader):
             OffsetOutOfRange: `start` names an offset before the log start, or records were removed
                 before it came to them; `on_lost` is not called. A `start` at or behind the end is
                 no error: that range is empty.
+            ClientClosed: this consumer was closed; up to 500 records may still come before that.
         """
         self._check_open()
         patience_ms = self._client.config.request_timeout_ms
         return self._replay(Replay(topic, start, end, patience_ms=patience_ms))
 
     def _replay(self, replay: Replay) -> Iterator[Record]:
-        with self._reader() as reader:
+        with self._reader() as reader, self._closing_with_it(reader):
             run = reader._run  # noqa: SLF001 another of this class
             run(replay.begin(reader))
             while (records := run(replay.go_on(reader))) is not None:
@@ -460,6 +461,8 @@ class Consumer(Reader):
     def _end(self, timeout: float) -> None:
         self._close_to_others()
         try:
+            for reader in list(self._replaying):
+                reader.close(0)
             self._client.close(timeout)
         finally:
             self._tell_end()

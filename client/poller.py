@@ -14,6 +14,9 @@ Invariants:
         keep failing would starve all others.
     PO6 Records that are passed over are work like any: between two takes of them the time of the
         call is looked at, and an event loop runs.
+    PO7 An event whose callback is cancelled, or struck by Ctrl-C, is reported again: the caller
+        cannot tell that from a wait that was, and a seek in `on_assign` would be left out. After
+        `MAX_CUTS` in a row it is given up, and the next call raises: it may never fit.
 """
 
 import logging
@@ -34,12 +37,13 @@ from ringlog.client.fetcher import BehindEnd, Fetcher, Lost
 from ringlog.client.group_info import for_group
 from ringlog.client.hand_out import HandOut
 from ringlog.client.record import Record
-from ringlog.client.waits import Until, Waits, tell
+from ringlog.client.waits import Until, Waits, is_cut, tell
 
 log = logging.getLogger("ringlog.client")
 
 ITERATION_RECORDS = 500
 """How many records an iteration takes out at once."""
+MAX_CUTS = 3
 BREATH_MS = 5
 """PO6: enough for the rounds of a loop that a new connection takes."""
 
@@ -63,8 +67,11 @@ class GroupSide(Protocol):
     def turns_soon(self, now_ms: int) -> bool:
         """Whether it takes note in good time, unasked, of what was taken out; the lock is held."""
 
-    def attend(self, ahead: Ahead) -> Waits[None]:
-        """Take one thing up, with the lock held; what is returned is gone through without it."""
+    def attend(self, ahead: Ahead, *, again: bool) -> Waits[None]:
+        """Take one thing up, with the lock held; what is returned is gone through without it.
+
+        `again`: whether it is put back if it is cut short (PO7).
+        """
 
     def nudge(self) -> None:
         """Nothing was taken out, and somebody waits: have it looked again where that may help."""
@@ -105,6 +112,7 @@ class Poller:
         self.deserializing = Deserializing()
         self.was_slow = False
         """Whether deserializers used up the time of the last take: much may have changed since."""
+        self._cuts = 0
         self._was_crowded = False
         """Whether what comes again has filled the last take (PO5)."""
         self.deserializes = key is not None or value is not None
@@ -294,22 +302,45 @@ class Poller:
     def report(self) -> Waits[None]:
         """Tell of every event there is."""
         while True:
+            self._refuse_cuts()
+            again = self._cuts + 1 < MAX_CUTS
+            put_back: Callable[[], object] = never  # a group sees to its own
             with self._agent.changed:
                 if self.group is not None and self.group.attention:
-                    telling = self.group.attend(self.ahead)
+                    telling = self.group.attend(self.ahead, again=again)
                 elif lost := self._lost:
                     event = lost.pop(0)
+                    put_back = partial(lost.insert, 0, event)
                     telling = tell(
                         partial(self._on_lost, event)
                         if isinstance(event, Lost)
                         else partial(_warn_behind_end, event)
                     )
-                elif self._agent.gained:
-                    gained, self._agent.gained = self._agent.gained, []
-                    telling = tell(partial(self.on_assign or _nobody, gained))
+                elif gained := self._agent.gained:
+                    put_back = partial(gained.extend, tuple(gained))
+                    telling = tell(partial(self.on_assign or _nobody, list(gained)))
+                    gained.clear()
                 else:
                     return
-            yield from telling
+            try:
+                yield from telling
+            except BaseException as error:
+                self._cuts = self._cuts + 1 if is_cut(error) else 0
+                if is_cut(error) and again:
+                    with self._agent.changed:
+                        put_back()
+                        self._agent.changed.notify_all()
+                raise
+            self._cuts = 0
+
+    def _refuse_cuts(self) -> None:
+        if self._cuts >= MAX_CUTS:
+            self._cuts = 0
+            raise InvalidArgument(
+                f"on_assign, on_revoke or on_lost was cancelled {MAX_CUTS} times in a row with the "
+                "call that ran it, and is given up for that event",
+                hint="leave the call more time, or use poll(timeout), which cuts none short",
+            )
 
 
 def _nobody(_partitions: object) -> None:

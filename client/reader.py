@@ -11,9 +11,11 @@ Invariants:
 """
 
 import logging
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
+from typing import Self
 
 from ringlog.client.ahead import stored_bytes
 from ringlog.client.arguments import check_timeout, several_partitions, topic_names
@@ -46,7 +48,7 @@ from ringlog.client.poller import Poller
 from ringlog.client.record import Record
 from ringlog.client.requests import ANY_BROKER, PATIENCE_MS
 from ringlog.client.steps import ask
-from ringlog.client.waits import Changed, Told, Until, Waits
+from ringlog.client.waits import Changed, Told, Until, Waits, is_cut
 from ringlog.storage.types import TopicPartition
 
 log = logging.getLogger("ringlog.client")
@@ -95,6 +97,8 @@ class Reader(ListCalls, Positions):
         """Partition counts, as a broker told them last."""
         self._topic_uuids: dict[str, bytes] = {}
         """Likewise: a topic that is made again has another."""
+        self._replaying: set[Self] = set()
+        """The readers of its replays: they are closed with it."""
         self._closed = False
         self._enter_group(rng)
         if (group := self._group) is not None and self._poller.deserializes:
@@ -253,12 +257,20 @@ class Reader(ListCalls, Positions):
             gone = before - self._fetcher.slots.keys()
             new = [one for one in self._fetcher.slots if one not in before]
             self._ahead.drop(gone)
+            untold = self._agent.gained
+            untold[:] = [one for one in untold if one not in gone]
         self._agent.wake()
-        if gone and on_revoke_before is not None:
-            yield Told(partial(on_revoke_before, sorted(gone)))
-        yield from self._await_positions(wanted, leave_errors=True)
-        if new and on_assign is not None:
-            yield Told(partial(on_assign, new))
+        try:
+            if gone and on_revoke_before is not None:
+                yield Told(partial(on_revoke_before, sorted(gone)))
+            yield from self._await_positions(wanted, leave_errors=True)
+            if new and on_assign is not None:
+                yield Told(partial(on_assign, new))
+        except BaseException as error:
+            if is_cut(error) and on_assign is not None:
+                with self._changed:
+                    untold += new  # they are assigned: the next poll tells of it (PO7)
+            raise
 
     def _learn(self, topics: Sequence[str]) -> Waits[list[TopicPartition]]:
         """All partitions of `topics`, as a broker tells them."""
@@ -360,6 +372,15 @@ class Reader(ListCalls, Positions):
         if self._closed:
             # Perhaps by a handler, which nobody waits for: the program may end behind `run`.
             yield from self._await_end(monotonic_ms() + int(CLOSE_TIMEOUT_S * 1000))
+
+    @contextmanager
+    def _closing_with_it(self, reader: Self) -> Iterator[None]:
+        self._replaying.add(reader)
+        try:
+            self._check_open()
+            yield
+        finally:
+            self._replaying.discard(reader)
 
     def _reader_config(self) -> ConsumerConfig:
         """Settings of a consumer that replays beside this one."""

@@ -10,8 +10,8 @@ Invariants:
         nobody waits for a later one. Only who `is_urgent` goes first.
     ROM2 What was granted is kept for its ticket until that leaves, whatever the reason; then the
         next ones have it.
-    ROM3 Once somebody has found too little, nobody goes on before a whole batch would fit: else
-        each answer would let a few records pass, and they would leave by themselves.
+    ROM3 Once somebody has found too little, nobody goes on before a whole batch would fit, or half
+        is free: else each answer would let a few records pass, and they would leave by themselves.
 """
 
 from collections import OrderedDict
@@ -47,7 +47,8 @@ class Room:
         """How many of both have `keeps_order`."""
         self._granted_bytes = 0
         self._size_bytes = size_bytes
-        self._batch_bytes = batch_bytes
+        self._batch_bytes = min(batch_bytes, size_bytes // 2)
+        """Never all: one record for a broker that is away would hold up those for the others."""
         self._is_short = False
         self._is_over = False
 

@@ -68,6 +68,11 @@ def tell(call: Callable[[], object]) -> Waits[None]:
     yield Told(call)
 
 
+def is_cut(error: BaseException | None) -> bool:
+    """Whether it came over a function from outside, as a cancellation and Ctrl-C do."""
+    return not isinstance(error, Exception | SystemExit | GeneratorExit | None)
+
+
 def run(client: Caller, changed: Changed, waits: Waits[T]) -> T:
     """Go through all of it; blocks."""
     try:

@@ -260,7 +260,8 @@ class AsyncConsumer(Reader):
     async def poll(self, timeout: float = 0.0, max_records: int = 500) -> list[Record]:
         """Records as soon as there is one; empty when none came within `timeout` seconds.
 
-        Raises what `Consumer.poll` does. When it is cancelled, the records come in the next one.
+        Raises what `Consumer.poll` does. When it is cancelled, the records come in the next one;
+        an `on_assign`, `on_revoke` or `on_lost` that is cancelled with it is called anew first.
         """
         await self._client.let_others_run()
         return await self._run(self._do_poll(timeout, max_records))
@@ -334,13 +335,14 @@ class AsyncConsumer(Reader):
     async def _replay(self, replay: Replay) -> AsyncIterator[Record]:
         async with self._reader() as reader:
             run, client = reader._run, reader._client  # noqa: SLF001 another of this class
-            await run(replay.begin(reader))
-            turn_s = clock_s() + TURN_S
-            while (records := await run(replay.go_on(reader))) is not None:
-                for record in records:
-                    if clock_s() >= turn_s:
-                        turn_s = await client.let_others_run()
-                    yield record
+            with self._closing_with_it(reader):
+                await run(replay.begin(reader))
+                turn_s = clock_s() + TURN_S
+                while (records := await run(replay.go_on(reader))) is not None:
+                    for record in records:
+                        if clock_s() >= turn_s:
+                            turn_s = await client.let_others_run()
+                        yield record
 
     def _reader(self) -> "AsyncConsumer":
         """A consumer like this one, with nothing assigned."""
@@ -455,6 +457,8 @@ class AsyncConsumer(Reader):
             self._close_to_others()
             try:
                 await self._client.close()
+                for reader in list(self._replaying):
+                    await reader.close(0)
             finally:
                 self._tell_end()
 

@@ -7,7 +7,8 @@ Invariants:
     GA1 The core is touched with the consumer's lock held only; no code of the application runs
         then.
     GA2 The application is told on the thread that polls, a revocation before the partition is
-        given back. What its function raises comes out of the call, and holds up nothing.
+        given back. What its function raises comes out of the call, and holds up nothing. One
+        that is cut short is called again (`client.poller`, PO7).
 """
 
 import contextlib
@@ -23,7 +24,7 @@ from ringlog.client.group.core import TICK_MS, GroupCore
 from ringlog.client.group.line import Ask
 from ringlog.client.group.notices import Notice
 from ringlog.client.requests import Answer, Request
-from ringlog.client.waits import Told, Until, Waits
+from ringlog.client.waits import Told, Until, Waits, is_cut
 
 
 class GroupAgent:
@@ -94,9 +95,9 @@ class GroupAgent:
         """See `GroupSide`."""
         self.core.stock.waited(time_ms)
 
-    def attend(self, ahead: Ahead) -> Waits[None]:
+    def attend(self, ahead: Ahead, *, again: bool = True) -> Waits[None]:
         """See `GroupSide`."""
-        return self._tell(self.core.take_notice(ahead), self.callbacks.in_force())
+        return self._tell(self.core.take_notice(ahead), self.callbacks.in_force(), again=again)
 
     def wake(self) -> None:
         """Make the IO thread take a turn, unless it has ended: that was its last."""
@@ -112,7 +113,7 @@ class GroupAgent:
             yield Until(until_ms)
         return True
 
-    def _tell(self, notice: Notice | None, callbacks: Callbacks) -> Waits[None]:
+    def _tell(self, notice: Notice | None, callbacks: Callbacks, *, again: bool) -> Waits[None]:
         if notice is None:
             return
         if notice.error is not None:
@@ -123,10 +124,20 @@ class GroupAgent:
             if notice.revoked and callbacks.on_revoke is not None:
                 revoked = sorted(one.partition for one in notice.revoked)
                 yield Told(partial(callbacks.on_revoke, revoked))
-        finally:
-            with self._agent.changed:
-                for holding in notice.revoked:
-                    holding.is_reported = True
-                self.core.held.hurried = True
-            if notice.revoked:
-                self._agent.wake()
+        except BaseException as error:
+            (self._put_back if again and is_cut(error) else self._on_told)(notice)
+            raise
+        self._on_told(notice)
+
+    def _put_back(self, notice: Notice) -> None:
+        with self._agent.changed:
+            self.core.notices.put_back(notice)
+            self.core.attention = True
+
+    def _on_told(self, notice: Notice) -> None:
+        with self._agent.changed:
+            for holding in notice.revoked:
+                holding.is_reported = True
+            self.core.held.hurried = True
+        if notice.revoked:
+            self._agent.wake()

@@ -30,7 +30,7 @@ from ringlog.client.arguments import check_record, named_partition, partition_nu
 from ringlog.client.config import check_number, check_text
 from ringlog.client.consumer_config import ConsumerConfig
 from ringlog.client.engine import Driver, forked_error, monotonic_ms
-from ringlog.client.errors import DeadlineExceeded, InvalidArgument, error_from
+from ringlog.client.errors import DeadlineExceeded, InvalidArgument, error_from, reworded
 from ringlog.client.fetch_agent import Callback, FetchAgent
 from ringlog.client.fetcher import RESETS, Fetcher
 from ringlog.client.group.agent import GroupAgent
@@ -236,6 +236,9 @@ class GroupCalls:
             if wanted := group.core.flush(monotonic_ms()):
                 yield from group.wait_until(lambda: group.core.is_flushed(wanted), until_ms)
             if left := unflushed(group.core.holdings, wanted):
+                if (failure := self._agent.failure) is not None:
+                    hint = "unless they had arrived, the group gets those records again"
+                    raise reworded(failure, about="not all verdicts are confirmed", hint=hint)
                 raise DeadlineExceeded(
                     unstored(left, group.core.line.trouble),
                     hint="they go on being sent; call commit() again to wait for them",

@@ -100,7 +100,7 @@ class GroupCore:
         self.stock = self._leases.stock
         self._preparation = Preparation(member, request_timeout_ms)
         self._solo = Solo(self.held)
-        self._notices, self._precedence = Notices(), Precedence()
+        self.notices, self._precedence = Notices(), Precedence()
         self._tick_ms = 0
         self._give_back: set[TopicPartition] = set()
         self._stopped = self._was_in = self._was_lapsed = False
@@ -117,7 +117,7 @@ class GroupCore:
         """
         self.known.update(counts)
         self._stopped = False
-        self._notices.drop_errors()
+        self.notices.drop_errors()
         self._preparation.start(topics)
 
     def stop(self) -> None:
@@ -240,14 +240,14 @@ class GroupCore:
             self.give_back(ahead.drop(self._give_back))
             self._give_back.clear()
         self.give_back(self._precedence.in_the_way(ahead))
-        notice = self._notices.take()
-        self.attention = bool(self._notices)
+        notice = self.notices.take()
+        self.attention = bool(self.notices)
         if notice is not None and notice.revoked:
             self.give_back(ahead.drop({one.partition for one in notice.revoked}))
         return notice
 
     def _notify(self, notice: Notice) -> None:
-        self._notices.add(notice)
+        self.notices.add(notice)
         self.woke = self.attention = True
 
     # -- The turn ----------------------------------------------------------------------------

@@ -222,6 +222,7 @@ class Holding(SidePath):
         """See `fetch_slot.Gate`."""
         self._held.hand(self.handed, records)
         self._stood_at = NO_OFFSET
+        self._follow_order()
         if self.retry_order == "key":
             self.lines.note(records)
         for record, why in spoiled:

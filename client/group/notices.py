@@ -38,6 +38,10 @@ class Notices:
         else:
             self._waiting.append(notice)
 
+    def put_back(self, notice: Notice) -> None:
+        """It was taken, and not told to the end."""
+        self._waiting.appendleft(notice)
+
     def drop_errors(self) -> None:
         """The application subscribes anew: why it was out is of no interest any more."""
         self._waiting = deque(one for one in self._waiting if one.error is None)

@@ -19,6 +19,8 @@ Invariants:
     SPA3 A new owner begins with the oldest unsettled record if that is due, whatever the order: who
         commits behind the last record that it got passes none that a crash has left.
     SPA4 With `key` a failure leaves what was taken out ahead alone, unless some of it has its key.
+    SPA5 Altered from `block` to `key`, a partition keeps to `block` until nothing of it is out: no
+        keys were noted. Then those of its failures are looked up, as by a new owner.
 """
 
 from bisect import bisect_left, bisect_right
@@ -56,6 +58,8 @@ class SidePath(MainPath):
         self._settings = settings
         self._lacks_keys = False
         """`retry_order` key: whether those of an earlier owner's failures are being looked up."""
+        self._was_block = False
+        """SPA5."""
         self._inherited: list[Due] = []
         """What had failed when this owner began; ascending offsets."""
         self._opens_until = 0
@@ -71,7 +75,8 @@ class SidePath(MainPath):
     @property
     def retry_order(self) -> str:
         """`continue`, `key` or `block`: it may be altered while the partition is held."""
-        return self._settings().retry_order or "continue"
+        order = self._settings().retry_order or "continue"
+        return "block" if self._was_block and order == "key" else order
 
     # -- Where records are ---------------------------------------------------------------------
 
@@ -155,9 +160,22 @@ class SidePath(MainPath):
         self._inherited, self._opens_until = retries, retries[0].end if is_due else 0
         for one in retries:
             self.come_again(one)
-            if self.retry_order == "key" and self.reading is not None:
+        self._look_up_keys(retries)
+
+    def _look_up_keys(self, retries: list[Due]) -> None:
+        if self.retry_order == "key" and self.reading is not None:
+            for one in retries:
                 self._lacks_keys = True
                 self.reading.want(Wanted(one.start, one.end, LOOK))
+
+    def _follow_order(self) -> None:
+        """SPA5."""
+        order = self._settings().retry_order
+        if not (self._was_block and order == "key"):
+            self._was_block = order == "block" and not self.is_shared
+        elif self.sent is None and self.handed.is_settled and not self._has_failure_out:
+            self._was_block = False
+            self._look_up_keys(self.retries)
 
     def come_again(self, due: Due) -> None:
         """Records failed, and are to be handed out once more, whatever was known of them before."""
@@ -171,6 +189,7 @@ class SidePath(MainPath):
 
     def due(self, now_ms: int) -> list[Due]:
         """What comes again, is due and has its turn."""
+        self._follow_order()
         self._learn()
         self._dissolve_lines()
         if self._lacks_keys:

@@ -11,6 +11,7 @@ import pytest
 from ringlog.client import Admin, BatchProducer, Consumer, Record, TopicPartition
 from ringlog.client.errors import ClientForked, GroupSettingsDiffer
 from tests.features.group_on_loopback import (
+    GROUP,
     PATIENCE_S,
     TOPIC,
     broker_with_topic,
@@ -331,3 +332,26 @@ def test_names_may_be_of_a_subclass_of_str(tmp_path: Path) -> None:
         producer.send(Name(TOPIC), b"x").result()
         assert consumer.ack(take(consumer, 1)[0])
         consumer.commit()
+
+
+@pytest.mark.parametrize("fails_first", [True, False])
+def test_from_block_to_key_other_keys_go_on_and_each_keeps_its_order(
+    tmp_path: Path, *, fails_first: bool
+) -> None:
+    with (
+        broker_with_topic(tmp_path) as address,
+        BatchProducer(address) as producer,
+        Admin(address) as admin,
+        member(address, retry_order="block", session_timeout_ms=6_000) as consumer,
+    ):
+        producer.send(TOPIC, b"", key=b"a")
+        (failing,) = take(consumer, 1)
+        if fails_first:
+            assert consumer.nack(failing, 3_600_000)
+        admin.alter_group(GROUP, retry_order="key")
+        heard = consumer._in_group("").core.member
+        group_when(address, lambda _: heard.in_force.retry_order == "key")
+        assert fails_first or consumer.nack(failing, 3_600_000)
+        for key in (b"a", b"b"):
+            producer.send(TOPIC, b"", key=key)
+        assert [one.key for one in take(consumer, 1)] == [b"b"]

@@ -3,6 +3,7 @@
 import contextlib
 import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import Mock
 
 import pytest
 
@@ -10,7 +11,7 @@ from ringlog.client.accumulator import Record, Topic
 from ringlog.client.batch import Batch
 from ringlog.client.delivery import Delivery
 from ringlog.client.errors import BufferFull, ClientClosed
-from ringlog.client.room import Ticket
+from ringlog.client.room import Room, Ticket
 from ringlog.storage.record_codec import record_size_bound
 from ringlog.storage.types import NO_TIMESTAMP
 from tests.cluster.raw_client import until
@@ -254,3 +255,19 @@ def test_batches_of_one_small_record_take_no_more_memory_than_the_buffer(is_enco
     for batch in world.opened:
         world.end(batch)
     assert world.accumulator.room.used_bytes == 0
+
+
+def test_room_that_only_empty_slots_had_taken_is_not_waited_for() -> None:
+    world = World(buffer_memory=1 << 20, batch_bytes=1 << 20, max_block_ms=0)
+    for partition in range(100):
+        world.add(bytes(10_000), partition=partition)
+
+
+def test_nobody_waits_for_all_of_the_buffer() -> None:
+    room, waiter = Room(1_000, 1_000), Mock()
+    room.used_bytes = 1_000
+    room.enter(Ticket(waiter), 10, is_short=True)
+    for used_bytes, woken in ((501, 0), (500, 1)):
+        room.used_bytes = used_bytes
+        room.grant()
+        assert waiter.release.call_count == woken

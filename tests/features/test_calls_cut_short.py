@@ -1,0 +1,120 @@
+"""Callbacks that are cancelled with their call, and calls whose consumer is closed under them."""
+
+import asyncio
+import threading
+from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from ringlog.client import Admin, AsyncConsumer, Consumer
+from ringlog.client.errors import ClientClosed, InvalidArgument
+from ringlog.client.poller import MAX_CUTS
+from tests.features.group_on_loopback import PATIENCE_S, TOPIC, broker_with_topic, member, read
+from tests.looped import looped
+
+
+class Callback:
+    """Its first calls are cancelled with their task."""
+
+    def __init__(self, cuts: int, then: Callable[[], object] = int) -> None:
+        self.calls = 0
+        self._cuts = cuts
+        self._then = then
+
+    async def __call__(self, _event: object) -> None:
+        self.calls += 1
+        if self.calls <= self._cuts and (task := asyncio.current_task()):
+            task.cancel()
+            await asyncio.sleep(PATIENCE_S)
+        self._then()
+
+
+async def is_cancelled(call: Awaitable[object]) -> bool:
+    task = asyncio.ensure_future(call)
+    await asyncio.wait([task])
+    return task.cancelled()
+
+
+@pytest.mark.parametrize("group_id", [None, "g"])
+@looped
+async def test_no_record_comes_before_a_cancelled_on_assign_has_run(
+    tmp_path: Path, group_id: str | None
+) -> None:
+    with broker_with_topic(tmp_path, records=10) as address:
+        async with AsyncConsumer(
+            bootstrap_servers=address, group_id=group_id, auto_offset_reset="earliest"
+        ) as consumer:
+            on_assign = Callback(2, partial(consumer.seek, TOPIC, 0, 8))
+            await is_cancelled(consumer.subscribe(TOPIC, on_assign))
+            while on_assign.calls < 2:
+                assert await is_cancelled(consumer.poll(PATIENCE_S))
+            assert (await consumer.poll(PATIENCE_S))[0].offset == 8
+            assert on_assign.calls == 3
+
+
+@pytest.mark.parametrize("name", ["on_lost", "on_revoke"])
+@looped
+async def test_a_callback_that_is_always_cancelled_is_given_up_aloud(
+    tmp_path: Path, name: str
+) -> None:
+    callback = Callback(MAX_CUTS)
+    with broker_with_topic(tmp_path, records=10) as address, Admin(address) as admin:
+        admin.delete_records(TOPIC, 0, 5)
+        admin.create_topic("empty")
+        async with AsyncConsumer(
+            bootstrap_servers=address,
+            group_id="g" if name == "on_revoke" else None,
+            auto_offset_reset="earliest",
+            on_lost=callback,
+        ) as consumer:
+            if name == "on_revoke":
+                await consumer.subscribe("empty")
+                await consumer.lag()
+            await consumer.subscribe(TOPIC, on_revoke=callback)
+            if name == "on_lost":
+                consumer.seek(TOPIC, 0, 0)
+            for _ in range(MAX_CUTS):
+                assert await is_cancelled(consumer.poll(PATIENCE_S))
+            with pytest.raises(InvalidArgument, match="cancelled 3 times"):
+                await consumer.poll()
+            assert (await consumer.poll(PATIENCE_S))[0].offset == 5
+            assert callback.calls == MAX_CUTS
+
+
+def test_a_replay_ends_with_its_consumer(tmp_path: Path) -> None:
+    with broker_with_topic(tmp_path, records=1_000) as address:
+        with Consumer(bootstrap_servers=address) as consumer:
+            begun, not_begun = consumer.replay(TOPIC), consumer.replay(TOPIC)
+            next(begun)
+        for records in (begun, not_begun):
+            with pytest.raises(ClientClosed):
+                list(records)
+
+
+@looped
+async def test_a_replay_ends_with_its_consumer_in_a_loop(tmp_path: Path) -> None:
+    with broker_with_topic(tmp_path, records=1_000) as address:
+        async with AsyncConsumer(bootstrap_servers=address) as consumer:
+            records = consumer.replay(TOPIC)
+            await anext(records)
+        with pytest.raises(ClientClosed):
+            _ = [one async for one in records]
+
+
+def test_a_commit_that_a_close_ends_promises_nothing_more(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with broker_with_topic(tmp_path, records=1) as address:
+        consumer = member(address)
+        read(consumer, bool)
+    waits = threading.Event()
+    monkeypatch.setattr(consumer._in_group("").core, "is_flushed", lambda _: waits.set())
+    with ThreadPoolExecutor() as pool, consumer:
+        commit = pool.submit(consumer.commit)
+        assert waits.wait(PATIENCE_S)
+        consumer.close(0)
+        with pytest.raises(ClientClosed, match="not all verdicts are confirmed"):
+            commit.result()
