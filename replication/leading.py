@@ -102,6 +102,8 @@ class Leader(Role):
         """Open the term, and tell everybody."""
         replica = self._replica
         self.follow_members(replica.view.end)
+        # Behind a repair or a recovery by force: what it took there nobody could read.
+        replica.view.cap_log_start()
         self.opening_end = replica.view.append_own(EntryKind.TERM_OPENING, replica.term, b"")
         self.replicate_all()
 

@@ -152,6 +152,10 @@ class RaftView:
 
     # -- changes
 
+    def cap_log_start(self) -> None:
+        """See `PartitionLog.cap_log_start`."""
+        self._log.cap_log_start()
+
     def append_own(self, kind: EntryKind, term: LeaderEpoch, body: bytes) -> Position:
         """Append an own entry and return the position where it ends."""
         return self._log.append_own(kind, term, body)

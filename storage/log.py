@@ -455,10 +455,15 @@ class PartitionLog:
             self.roll(active.created_ms)
         self._start_at(self.log_start)
 
-    def _start_at(self, offset: Offset) -> None:
+    def cap_log_start(self) -> None:
+        """Bring a log start that lies behind the end down to it. Nothing deleted comes back."""
+        if self.log_start > self.end.offset:
+            self._start_at(self.end.offset, drops=False)  # the end may not be committed
+
+    def _start_at(self, offset: Offset, *, drops: bool = True) -> None:
         self.changes += 1
         self.log_start = offset
-        dropped = self._segments.drop_below(offset)
+        dropped = self._segments.drop_below(offset) if drops else []
         before = self.raft_log.copy()
         if dropped:
             self.raft_log.trim(self.raft_log.lowest_at(dropped[-1].next_offset))

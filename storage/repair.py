@@ -89,7 +89,7 @@ class RepairPlan(msgspec.Struct, frozen=True):
     end: Position
     """Log end afterwards."""
     lost_first: Offset
-    """First offset that is lost (inclusive)."""
+    """First offset that is lost (inclusive); what was deleted before does not count."""
     lost_end: Offset
     """End of the offsets that are lost (exclusive)."""
     cuts: tuple[Cut, ...]
@@ -199,7 +199,7 @@ def _plan_cut(directory: Directory, verdict: PartitionVerdict, damage: list[Find
         tuple(verdict.findings),
         "",
         end,
-        offset,
+        max(offset, start.log_start),
         max(ends),
         tuple(cuts),
         Mark(end, base, position, clean=False),

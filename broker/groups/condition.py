@@ -14,7 +14,7 @@ from typing import NamedTuple
 from ringlog.broker.groups.desk import Desk
 from ringlog.broker.groups.group import Group
 from ringlog.broker.groups.ledger import Ledger
-from ringlog.client.errors import error_from
+from ringlog.client.errors import BrokerStopping, Busy, NotLeader, error_from
 from ringlog.client.group_info import NO_END_HINT, behind_end
 
 
@@ -41,7 +41,9 @@ def condition_of(group_id: str, group: Group, desk: Desk, subscribed: Iterable[s
             count = ledger.parking.record_count
             letters = "1 record" if count == 1 else f"{count} records"
             why = f"{letters} of {name} cannot be parked: {trouble.cause}"
-            return Health("stuck", why, trouble.hint)
+            if not isinstance(trouble, Busy | NotLeader | BrokerStopping):
+                return Health("stuck", why, trouble.hint)
+            waits = Health("waiting", why, "it is tried again within seconds")
         end = desk.ends.end_below(key, ledger.committed) if desk.ends_for(ledger) else None
         if end is not None:
             topic = group.topics.get(key[0], "")

@@ -84,9 +84,10 @@ def command(  # noqa: PLR0913  one parameter per option
 
     With --group it reads its part of the partitions, from where the group stopped (a new group:
     from the beginning), and acknowledges what it has written. --until-end is then reached when the
-    group has settled all that was there. What a pipe takes counts as written: for three records say
-    --max-records 3, and not `| head -3`. A reader that is slow, or stops, is waited for: no record
-    fails by that. A new group that reads dead letters gets none of its own.
+    group has settled all that was there; what comes until then is written too. What a pipe takes
+    counts as written: for three records say --max-records 3, and not `| head -3`. A reader that is
+    slow, or stops, is waited for: no record fails by that. A new group that reads dead letters gets
+    none of its own.
 
     Example: ringlog consume orders --from-beginning --until-end > orders.log
     """

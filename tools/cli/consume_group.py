@@ -12,6 +12,7 @@ Invariants:
 """
 
 import sys
+import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from itertools import groupby
@@ -66,7 +67,7 @@ def read_as_member(
             bootstrap_timeout_ms=BOOTSTRAP_TIMEOUT_MS,
             dead_letter_topic=None if is_of_letters else AS_THE_GROUP_HAS,
         ) as consumer:
-            written = 0
+            written, look_s = 0, time.monotonic() + POLL_S
 
             def waits_at() -> int | None:
                 is_waiting = until_end or consumer.health().state != "ok"
@@ -85,8 +86,10 @@ def read_as_member(
                         written += _write(consumer, records, write)
                     except OSError as error:
                         unwritten = error  # CG3: who closes amid an error has failed
-                    if not records and not why_not():
-                        return
+                    is_due = time.monotonic() >= look_s  # producers may never pause
+                    if (is_due or not records) and not why_not():
+                        break
+                    look_s = time.monotonic() + POLL_S if is_due else look_s
         if unwritten is not None:
             raise unwritten
 

@@ -257,3 +257,14 @@ def test_what_became_another_members_while_the_reader_stood_is_not_written(
         slow.copy(40)
     assert len(slow.lines) == 4 + 20
     assert not any(one.reasons for one in slow.world.coordinator.ledgers.values())
+
+
+def test_the_end_is_reached_though_no_poll_is_ever_empty(
+    world: type[World], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(consume_group, "POLL_S", 0)
+    monkeypatch.setattr(consume_group, "POLL_RECORDS", 1)
+    world.log = [Record("t", 0, offset, 7, None, b"", ()) for offset in range(200)]
+    world.elsewhere = [9] * 3
+    assert main(["consume", "t", "--group", "g", "--until-end"]) == Exit.DONE
+    assert world.acked == [0, 1, 2]

@@ -13,6 +13,7 @@ from ringlog.client import group_admin_messages as ga
 from ringlog.client import group_messages as g
 from ringlog.client import messages as m
 from ringlog.client.errors import (
+    Busy,
     DeadLetterTopicTaken,
     DiskFull,
     InvalidGroup,
@@ -438,3 +439,16 @@ def test_a_copy_for_a_group_that_is_deleted_holds_up_no_other_of_its_name(
     reject(1)
     assert described(bench).partitions[0].parked == 1
     assert records_of(bench, DLQ)[-1].value == b"1"
+
+
+def test_back_pressure_on_dead_letters_asks_nobody_to_act() -> None:
+    bench, courier, topic_uuid = office(1)
+    fill(bench, 1)
+    courier.refuse = lambda body: Busy("much") if isinstance(body, m.ProduceRequest) else None
+    user = User(bench)
+    user.join(max_attempts=1)
+    user.begin()
+    user.settle(topic_uuid, [], [nack(0, 1)])
+    bench.advance(1_000)
+    found = described(bench)
+    assert (found.health, found.why) == ("waiting", "1 record of orders-0 cannot be parked: much")
