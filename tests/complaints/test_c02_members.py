@@ -146,9 +146,13 @@ def test_c09_a_member_whose_thread_died_holds_up_nobody(broker: str) -> None:
     left_alone.close()
 
 
-def forget(references: list[Consumer]) -> None:
+def forget(references: list[Consumer], warned: pytest.WarningsRecorder) -> None:
+    def is_collected() -> bool:
+        gc.collect()  # does nothing while another thread is amid a collection
+        return len(warned) > 0
+
     references.clear()
-    gc.collect()
+    until_so(is_collected, "the consumer is collected")
 
 
 def test_c23_a_member_that_nobody_refers_to_any_more_leaves(broker: str) -> None:
@@ -157,8 +161,8 @@ def test_c23_a_member_that_nobody_refers_to_any_more_leaves(broker: str) -> None
     settings = {"group_id": topic, "session_timeout_ms": 60_000}
     references = [consumer_of(broker, topic, **settings)]
     read(references[0], 1)
-    with pytest.warns(ResourceWarning, match="was not closed"):
-        forget(references)
+    with pytest.warns(ResourceWarning, match="was not closed") as warned:
+        forget(references, warned)
     begun = time.monotonic()
     with consumer_of(broker, topic, **settings) as other:
         assert work_off(other, 1) == [(b"0", 1)]
