@@ -63,6 +63,8 @@ from ringlog.storage.types import Buffer
 
 T = TypeVar("T")
 
+LEAVING_S = 2.0
+"""Longer than anything lingers. No thread can wake a loop that the child of a fork has closed."""
 CALLS_AT_ONCE = 64
 """Of thousands at a broker each would be late, be asked again, and make the others later."""
 
@@ -240,8 +242,9 @@ class AsyncClient(Engine):
         Cancelled or not, it is closed then; it only waits for what lingers, a second at most.
         """
         self.end(closed_error())
-        if self._left is not None and self._left.get_loop() is running_loop():
-            await asyncio.shield(self._left)
+        left = self._left
+        if left is not None and not left.done() and left.get_loop() is running_loop():
+            await asyncio.wait([left], timeout=LEAVING_S)
 
     def end(self, error: RinglogError) -> None:
         """The same at once; what lingers leaves in the background."""

@@ -427,3 +427,14 @@ async def test_a_loop_that_stood_still_is_named_where_work_was_open(
                     await asyncio.sleep(0)
         await client.close()
     assert caplog.text.count("its event loop stood still") == is_told
+
+
+@looped
+async def test_close_ends_in_a_loop_that_no_thread_can_wake(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("ringlog.client.aio.client.LEAVING_S", 0.01)
+    client = client_of("127.0.0.1:1")
+    client._left = asyncio.get_running_loop().create_future()
+    await asyncio.wait_for(client.close(), 10)
+    assert not client._left.done()
