@@ -47,6 +47,9 @@ from ringlog.storage.segment import (
     CACHE_SUFFIXES,
     LOG_SUFFIX,
     SEAL_SUFFIX,
+    Place,
+    load_coverage,
+    load_seal,
     read_whole,
     segment_base,
     segment_name,
@@ -101,6 +104,9 @@ class RepairPlan(msgspec.Struct, frozen=True):
     """Of segments that are taken for this partition's as they are."""
     replicated: bool = False
     """Whether it was asked for although there are other replicas."""
+    whole_from: Offset | None = None
+    """Where the segments behind all damage begin, if the log opens as it is: deleting the records
+    below this offset takes the damage with them, and no repair is needed."""
 
     def lines(self) -> list[str]:
         """Say it in sentences."""
@@ -205,7 +211,27 @@ def _plan_cut(directory: Directory, verdict: PartitionVerdict, damage: list[Find
         Mark(end, base, position, clean=False),
         RaftState(term=last_term) if raft_state_is_lost else None,
         tuple(seal for seal in verdict.unproven if seal.base_offset < base),
+        whole_from=_whole_from(directory, start.base_offset, verdict, damage),
     )
+
+
+def _whole_from(
+    directory: Directory, base_offset: Offset, verdict: PartitionVerdict, damage: list[Finding]
+) -> Offset | None:
+    """See `RepairPlan`. A start reads no closed segment whose seal fits the next one."""
+    assert verdict.identity is not None
+    if verdict.mark is None or verdict.replicas > 1 or verdict.unproven:
+        return None
+    place = Place(directory, verdict.identity.checksum_seed, index_interval_bytes=1)
+    ends, base = {}, base_offset
+    while base < verdict.mark.segment_base:
+        name, told = segment_name(base), load_seal(place, base) or load_coverage(place, base)
+        if told is None or told.next_offset <= base or not directory.exists(name):
+            return None
+        ends[name] = base = told.next_offset
+    if any(finding.path not in ends for finding in damage):
+        return None
+    return max((ends[finding.path] for finding in damage), default=None)
 
 
 def _cuts(

@@ -30,7 +30,7 @@ from contextvars import Context
 from typing import Protocol, cast
 
 from ringlog.client import at_exit
-from ringlog.client.aio.waiting import give_up, quiet, running_loop
+from ringlog.client.aio.waiting import begun, give_up, quiet, running_loop
 from ringlog.client.errors import RinglogError
 
 log = at_exit.log
@@ -200,9 +200,9 @@ def _await_end() -> None:
     end = _ends[loop] = LoopEnd(loop)
     at_exit.producers.add(end)
     # A generator would hold the loop for ever. Nothing but `aclose` is asked of it.
-    begun = sys.get_asyncgen_hooks().firstiter
-    if begun is not None:
-        begun(cast("AsyncGenerator[None]", end))
+    on_first = sys.get_asyncgen_hooks().firstiter
+    if on_first is not None:
+        on_first(cast("AsyncGenerator[None]", end))
 
 
 def unwatch(work: AtWork, loop: asyncio.AbstractEventLoop) -> None:
@@ -258,14 +258,15 @@ def leave(client: Closing, flush: Flush | None) -> "asyncio.Task[None]":
                 await flush(at_exit.DRAIN_S)
         await _close(client, at_exit.GOODBYES_S if flush is None else 0)
 
-    task = _kept_here().leaving[client] = quiet(asyncio.create_task(flush_and_close()))
+    task = _kept_here().leaving[client] = quiet(asyncio.create_task(begun(flush_and_close)))
     return task
 
 
 def close_soon(client: Closing, timeout: float) -> None:
     """Close a client in a task of its own: what runs in this one is waited for meanwhile."""
     if client not in (leaving := _kept_here().leaving):
-        leaving[client] = quiet(asyncio.create_task(_close(client, timeout), context=Context()))
+        closing = begun(lambda: _close(client, timeout))
+        leaving[client] = quiet(asyncio.create_task(closing, context=Context()))
 
 
 def tell_of_loss(name: str, work: AtWork) -> None:

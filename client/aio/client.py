@@ -35,7 +35,7 @@ from typing import TypeVar
 
 from ringlog.client.aio import at_loop_end
 from ringlog.client.aio.dialling import dial
-from ringlog.client.aio.waiting import TURN_S, aside, clock_s, give_up, running_loop, within
+from ringlog.client.aio.waiting import TURN_S, aside, begun, clock_s, give_up, running_loop, within
 from ringlog.client.config import ClientConfig
 from ringlog.client.dialling import Dialled, Progress
 from ringlog.client.engine import (
@@ -390,8 +390,8 @@ class AsyncClient(Engine):
 
     def _dial(self, address: str, token: Progress, in_vain: Sequence[str]) -> None:
         assert self._loop is not None, "it has started"
-        attempt = dial(address, self.config.connect_timeout_ms / 1000, in_vain, token)
-        task = self._loop.create_task(attempt, name=f"dial {address}")
+        attempt = partial(dial, address, self.config.connect_timeout_ms / 1000, in_vain, token)
+        task = self._loop.create_task(begun(attempt), name=f"dial {address}")
         self._dials.add(task)
         task.add_done_callback(partial(self._on_dialled, address, token))
 

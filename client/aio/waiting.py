@@ -12,7 +12,7 @@ import contextlib
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Future
 from typing import TypeVar
 
@@ -127,6 +127,22 @@ def quiet(task: "asyncio.Task[T]") -> "asyncio.Task[T]":
     """Our own: "Task was destroyed but it is pending" would send people looking among theirs."""
     task._log_destroy_pending = False  # type: ignore[attr-defined]  # noqa: SLF001 as `gather` does
     return task
+
+
+def begun(work: Callable[[], Awaitable[T]]) -> Coroutine[object, None, T]:
+    """A coroutine for a task of our own, which does `work` from its first round on.
+
+    It has taken a first, empty step: where its loop is dropped before that round, nobody is warned
+    that something was never awaited.
+    """
+
+    async def step_and_work() -> T:
+        await asyncio.sleep(0)
+        return await work()
+
+    coroutine = step_and_work()
+    coroutine.send(None)
+    return coroutine
 
 
 def give_up(task: "asyncio.Task[T]") -> None:

@@ -1,6 +1,6 @@
 """The waits of a member that closes, which a cancellation shortens and does not skip.
 
-Owns the cancellation meanwhile, and the last two waits. Must not know the application.
+Owns the cancellation meanwhile, and the last waits. Must not know the application.
 
 A scope of anyio cancels every await in it anew. Without its last word a member would drop its
 verdicts, and be taken for crashed a session later.
@@ -27,6 +27,9 @@ log = logging.getLogger("ringlog.client")
 LAST_WORD_MS = 250
 """So long a member that leaves has for its verdicts, however short its time, and as long again to
 say goodbye, however they fare: else the group waits for it until its session ends."""
+
+BEGINNINGS_MS = 1_000
+"""So long it waits at most until its group has stored where it begins: a leader may be away."""
 
 WaitUntil = Callable[[Callable[[], bool], int], Waits[bool]]
 
@@ -70,6 +73,13 @@ def last_word(core: GroupCore, waits: LastWaits, until_ms: int) -> Waits[None]:
     yield from waits.until(lambda: not open_ones(), until_ms, grace_ms=LAST_WORD_MS)
     if left := [one for one in open_ones() if one.has_own_verdicts]:
         log.warning("records may come again: %s", unstored(left, core.line.trouble))
+    # Else a new group has no offsets: it would show no lag, and count no loss.
+    soon_ms = min(until_ms, monotonic_ms() + BEGINNINGS_MS)
+    yield from waits.until(lambda: _has_begun(core), soon_ms, grace_ms=0)
     core.member.leave()
     until_ms += LAST_WORD_MS
     yield from waits.until(lambda: core.member.is_out, until_ms, grace_ms=LAST_WORD_MS)
+
+
+def _has_begun(core: GroupCore) -> bool:
+    return all(one.begun or one.is_revoked for one in core.holdings.values())

@@ -167,3 +167,16 @@ def test_c23_a_member_that_nobody_refers_to_any_more_leaves(broker: str) -> None
     with consumer_of(broker, topic, **settings) as other:
         assert work_off(other, 1) == [(b"0", 1)]
     assert time.monotonic() - begun < 50
+
+
+@pytest.mark.parametrize("mode", ["ordered", "shared"])
+def test_a_new_group_has_its_offsets_though_its_first_member_closes_at_once(
+    broker: str, clients: Clients, mode: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ringlog.client.group.last_waits.BEGINNINGS_MS", 30_000)
+    topic = make_topic(broker, f"at-once-{clients.kind}-{mode}", records=6, partitions=3)
+    member = clients.consumer(broker, group_id=topic, group_mode=mode)
+    member.subscribe(topic)
+    member.close()
+    with Admin(broker) as admin:
+        assert admin.describe_group(topic).lag == 6

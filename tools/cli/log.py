@@ -152,10 +152,11 @@ def _repair_all(
         done = not dry_run and not plan.refusal
         if done:
             verdicts[place] = log_check.repair(root, name, plan)
-        plans.append({"path": plan.path, "done": done, "plan": plan.lines()})
+        lines = plan.lines() + ([] if done else log_check.other_way(verdict, plan))
+        plans.append({"path": plan.path, "done": done, "plan": lines})
         if not quiet:
             click.echo(f"{'repaired' if done else 'not repaired'}:")
-            for line in plan.lines():
+            for line in lines:
                 click.echo(f"  {visible(line)}")
     verdicts[0] = log_check.verify_root(root)
     return plans

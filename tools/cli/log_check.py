@@ -26,7 +26,7 @@ from ringlog.broker.partition_files import deleted_name, left_name
 from ringlog.registry.kept_registry import FILE_NAME as KEPT_NAME
 from ringlog.registry.kept_registry import FORMAT as KEPT_FORMAT
 from ringlog.registry.kept_registry import KeptRegistry
-from ringlog.registry.model import Assignment, RegistryState, TopicInfo, TopicState
+from ringlog.registry.model import INTERNAL_PREFIX, Assignment, RegistryState, TopicInfo, TopicState
 from ringlog.registry.standalone import FILE_NAME as REGISTRY_NAME
 from ringlog.registry.standalone import FORMAT as REGISTRY_FORMAT
 from ringlog.registry.standalone import LOST_HINT
@@ -333,6 +333,20 @@ def plan_of(
     directory = root.subdirectory(Path(verdict.path).name)
     marks = marks if marks is not None else _no_marks()
     return plan_repair(directory, marks, replicated=has_others)
+
+
+def other_way(verdict: PartitionVerdict, plan: RepairPlan) -> list[str]:
+    """A line on how to lose the oldest records instead of the newest; none where that cannot be."""
+    identity, edge = verdict.identity, plan.whole_from
+    if identity is None or edge is None or identity.topic.startswith(INTERNAL_PREFIX):
+        return []
+    line = (
+        f"OR keep offsets from {edge} on, and lose the {max(0, edge - verdict.log_start)} records "
+        "before them: repair nothing, start the broker, and before any consumer reads: ringlog "
+        f"topic delete-records {identity.topic} --partition {identity.partition} "
+        f"--before-offset {edge}"
+    )
+    return [line]
 
 
 def repair(root: Directory, name: str, plan: RepairPlan) -> PartitionVerdict:

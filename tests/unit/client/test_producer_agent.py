@@ -267,6 +267,16 @@ def test_a_delivery_that_failed_is_said_until_another_one_gets_through() -> None
     assert health(world) == Health("ok", world.now_ms, "", "")
 
 
+def test_a_record_that_gets_through_ends_the_outage_of_its_partition() -> None:
+    world = World()
+    world.send()
+    world.give_id()
+    outage = world.agent._core.lanes["t", 0].outage
+    outage.failed(Health("waiting", world.now_ms, "away", ""), world.now_ms)
+    world.reply(world.produced(), ProduceResponse([ProduceResult(0, 0)]))
+    assert outage.news(world.now_ms) is None
+
+
 @pytest.mark.parametrize("others_get_through", [False, True])
 def test_trouble_dates_from_its_outage_not_from_its_batch(*, others_get_through: bool) -> None:
     world = World(delivery_timeout_ms=3_000)

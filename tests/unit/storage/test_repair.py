@@ -307,3 +307,19 @@ def test_a_repair_that_costs_no_record_announces_no_loss() -> None:
     disk = stopped()
     disk.directory().subdirectory(NAME).unlink("raft-state")
     assert "LOSES" not in " ".join(repair(disk).lines())
+
+
+def test_no_power_cut_finds_own_entries_cut_and_their_copy_without_a_name() -> None:
+    disk = stopped()
+    before = disk.durable_bytes(f"{NAME}/raft-log")
+    disk.damage(f"{NAME}/{segment_name(Offset(0))}", 70, b"damage")
+    spare = disk.image(NOWHERE, KILL)
+    (cut,) = (one for one in repair(spare).cuts if one.name == "raft-log")
+    for call in range(1, spare.call_count + 1):
+        image = disk.image(NOWHERE, KILL)
+        image.crash_at(call, after=False)
+        with pytest.raises(SimulatedCrash):
+            repair(image)
+        again = image.crash(NOWHERE, LOSE_ALL)
+        if again.durable_bytes(f"{NAME}/raft-log") != before:
+            assert again.directory().subdirectory(NAME).exists(cut.copy_name)

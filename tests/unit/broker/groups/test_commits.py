@@ -17,6 +17,7 @@ from ringlog.client.errors import (
     BrokerStopping,
     Busy,
     ErrorInfo,
+    GroupNotEmpty,
     InvalidRequest,
     NoBrokerReachable,
     NotLeader,
@@ -175,6 +176,15 @@ def test_a_reset_behind_the_end_is_refused_whoever_asks_and_moves_nothing() -> N
     courier.refuse = lambda _body: None
     move(8, 5)
     assert committed(bench) == {0: 8, 1: 5}
+
+
+def test_a_reset_that_is_refused_anyway_waits_for_no_leader() -> None:
+    bench, courier, user = with_member()
+    ((topic_uuid, _), *_) = user.held
+    body = ga.ResetGroupRequest(GROUP, TOPIC, topic_uuid, [ga.ResetPartition(0, 8)], force=False)
+    courier.refuse = deaf_to(m.ListOffsetsRequest)
+    with pytest.raises(GroupNotEmpty):
+        bench.ask(m.ApiKey.RESET_GROUP, body, m.Done)
 
 
 def test_that_nobody_leads_is_told_within_the_shortest_attempt_of_who_asks_again(

@@ -11,7 +11,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 import pytest
 
 from ringlog.client import AsyncAdmin, AsyncBatchProducer, AsyncConsumer, at_exit, wires
-from ringlog.client.aio import at_loop_end
+from ringlog.client.aio import at_loop_end, waiting
 from ringlog.client.aio.delivery import AsyncDelivery
 from ringlog.client.errors import ClientClosed, InvalidArgument
 from tests.unit.client.scripted_broker import ScriptedBroker
@@ -96,6 +96,17 @@ def test_a_job_that_closes_nothing_leaves_nothing(
     assert caplog.text.count("its event loop ended with 1 records open") == 1
     assert "destroyed" not in caplog.text or not is_closed
     assert work() is None
+
+
+def test_own_work_that_got_no_round_does_nothing_and_warns_of_nothing(
+    recwarn: pytest.WarningsRecorder,
+) -> None:
+    """The collector may come to it before it comes to who would unwind it."""
+    lock = asyncio.Lock()
+    work = waiting.begun(lock.acquire)
+    del work
+    assert not lock.locked()
+    assert not recwarn
 
 
 def test_open_records_end_with_their_loop_and_no_more_are_taken(

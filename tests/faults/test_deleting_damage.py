@@ -1,0 +1,71 @@
+"""With one replica, damage in old segments can go with the oldest records, not with the newest."""
+
+import random
+
+import pytest
+
+from ringlog.storage.crash_images import CrashMode
+from ringlog.storage.durable_marks import DurableMarks
+from ringlog.storage.repair import plan_repair
+from ringlog.storage.segment import segment_name
+from ringlog.storage.simulated_files import SimulatedDisk
+from ringlog.storage.types import Offset
+from ringlog.storage.verify import verify_partition
+from ringlog.tools.cli.log_check import other_way
+from tests.unit.broker.core_bench import Bench, batch
+
+
+def filled(*, is_stopped: bool = True) -> tuple[Bench, SimulatedDisk]:
+    """Segments at offsets 0, 2, 4 and 6; the first record is deleted."""
+    bench = Bench()
+    bench.create(segment_bytes="16384")
+    for _ in range(8):
+        bench.produce(batch(b"x" * 8_000))
+    bench.delete_records(1)
+    if is_stopped:
+        bench.stop()
+    return bench, bench.disk.image(random.Random(0), CrashMode.KILL)
+
+
+def damage(disk: SimulatedDisk, *bases: int) -> None:
+    for base in bases:
+        disk.damage(f"t-0/{segment_name(Offset(base))}", 100, b"\xff\x00")
+
+
+def advice(disk: SimulatedDisk) -> list[str] | None:
+    """None: nothing is damaged."""
+    root = disk.directory()
+    directory, marks = root.subdirectory("t-0"), DurableMarks.open(root)
+    plan = plan_repair(directory, marks)
+    return None if plan is None else other_way(verify_partition(directory, marks), plan)
+
+
+@pytest.mark.parametrize("is_stopped", [True, False])
+@pytest.mark.parametrize(("bases", "edge"), [([0], 2), ([2], 4), ([0, 4], 6)])
+def test_the_deletion_that_is_named_leaves_a_whole_log(
+    bases: list[int], edge: int, *, is_stopped: bool
+) -> None:
+    bench, disk = filled(is_stopped=is_stopped)
+    damage(disk, *bases)
+    (line,) = advice(disk) or []
+    assert f"lose the {edge - 1} records" in line
+    assert line.endswith(f"delete-records t --partition 0 --before-offset {edge}")
+    bench = bench.next_life(disk)
+    assert bench.delete_records(edge) == edge
+    assert bench.produce(batch(b"new")) == [8]
+    assert [bench.fetch(offset)[0] for offset in range(edge, 9)] == list(range(edge, 9))
+    bench.stop()
+    assert advice(bench.disk) is None
+
+
+def test_none_is_named_for_the_last_segment() -> None:
+    _bench, disk = filled()
+    damage(disk, 0, 6)
+    assert advice(disk) == []
+
+
+@pytest.mark.parametrize("base", [0, 2])
+def test_nor_where_a_missing_segment_keeps_the_log_from_opening(base: int) -> None:
+    _bench, disk = filled()
+    disk.directory().subdirectory("t-0").unlink(segment_name(Offset(base)))
+    assert advice(disk) == []
