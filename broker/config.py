@@ -15,15 +15,14 @@ Invariants:
 
 import dataclasses
 from collections.abc import Mapping
-from typing import Any
 
+from ringlog.broker.config_fields import ConfigError, check_field, setting, type_of
 from ringlog.broker.endpoint import (
     Endpoint,
     ZooKeeperAddress,
     parse_endpoint,
     parse_zookeeper,
 )
-from ringlog.client.errors import RinglogError
 from ringlog.client.wire import MAX_FRAME_BYTES
 from ringlog.registry.model import MAX_WEIGHT
 
@@ -40,26 +39,6 @@ _AT_LEAST = (
     ("max_request_bytes", "max_session_bytes", "one connection could never use its share"),
     ("max_session_outbound_bytes", "max_message_bytes", "a batch could never be fetched"),
 )
-
-
-class ConfigError(RinglogError):
-    """A setting that cannot be used. The text names the setting, the value and the limit."""
-
-    code = "INVALID_SETTING"
-
-
-def setting(
-    default: Any,  # noqa: ANN401  the field's own annotation carries the type
-    text: str,
-    *,
-    limits: tuple[int, int] | None = None,
-    choices: tuple[str, ...] = (),
-    longest: int | None = None,
-    too_low: str = "",
-) -> Any:  # noqa: ANN401  as dataclasses.field, whose result takes the field's type
-    """Declare a field. `limits` and `longest` (characters) are inclusive; `too_low` says why."""
-    rules = {"limits": limits, "choices": choices, "longest": longest, "too_low": too_low}
-    return dataclasses.field(default=default, metadata={"text": text, **rules})
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True, slots=True)
@@ -155,7 +134,8 @@ class BrokerConfig:
     # Connections.
     max_connections: int = setting(
         1000,
-        "Connections kept; further ones are closed. Lowered to fit the limit on open files.",
+        "Connections kept; further ones are closed, but for 32 of group coordinators. Lowered to "
+        "fit the limit on open files.",
         limits=(MIN_CONNECTIONS, 100_000),
         too_low="the coordinator of a group needs a connection beside that of its member",
     )
@@ -221,7 +201,10 @@ class BrokerConfig:
         limits=(MIB, MAX_FRAME_BYTES),
     )
     fetch_max_wait_ms: int = setting(
-        30_000, "Longest a fetch waits, whatever it asks for.", limits=(0, 600_000)
+        30_000,
+        "Longest a fetch waits, whatever it asks for.",
+        limits=(10, 600_000),
+        too_low="idle consumers would ask without a pause",
     )
 
     # Topics.
@@ -291,7 +274,7 @@ class BrokerConfig:
     def __post_init__(self) -> None:
         """Check every field and what fields demand of one another. Raises ConfigError."""
         for field in dataclasses.fields(self):
-            _check_field(field, getattr(self, field.name))
+            check_field(field, getattr(self, field.name))
         if not self.data_dir:
             raise ConfigError("data_dir is empty", hint="name a directory; . is the current one")
         self._check_listener()
@@ -459,42 +442,4 @@ def setting_names() -> list[str]:
 
 def setting_types() -> Mapping[str, type]:
     """Type of each setting: `str`, `int` or `bool`."""
-    return {field.name: _type_of(field) for field in dataclasses.fields(BrokerConfig)}
-
-
-def _type_of(field: "dataclasses.Field[Any]") -> type:
-    return type(field.default)
-
-
-def _check_field(field: "dataclasses.Field[Any]", value: object) -> None:
-    expected = _type_of(field)
-    # bool is an int to Python; `max_topics = true` is a mistake all the same.
-    if type(value) is not expected:
-        raise ConfigError(
-            f"{field.name} = {value!r} is {_kind(type(value))}; it must be {_kind(expected)}",
-            hint=f"the default is {field.default!r}",
-        )
-    limits = field.metadata["limits"]
-    if limits is not None and isinstance(value, int) and not limits[0] <= value <= limits[1]:
-        text = f"{field.name} = {value} is outside {limits[0]} to {limits[1]}"
-        hint = f"the default is {field.default!r}"
-        if value < limits[0] and (why := field.metadata["too_low"]):
-            text, hint = f"{text}: {why}", f"raise it; {hint}"
-        raise ConfigError(text, hint=hint)
-    longest = field.metadata["longest"]
-    if longest is not None and isinstance(value, str):
-        if len(value) > longest:
-            raise ConfigError(
-                f"{field.name} has {len(value)} characters; at most {longest} are taken",
-                hint="choose a shorter one",
-            )
-        if not value.isprintable():
-            raise ConfigError(f"{field.name} = {value!r} has unprintable characters")
-    choices = field.metadata["choices"]
-    if choices and value not in choices:
-        raise ConfigError(f"{field.name} = {value!r} is none of {', '.join(choices)}")
-
-
-def _kind(kind: type) -> str:
-    names = {bool: "true or false", int: "a whole number", str: "a text"}
-    return names.get(kind, f"of type {kind.__name__}")
+    return {field.name: type_of(field) for field in dataclasses.fields(BrokerConfig)}

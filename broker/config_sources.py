@@ -14,7 +14,8 @@ import difflib
 import tomllib
 from collections.abc import Callable, Mapping
 
-from ringlog.broker.config import BrokerConfig, ConfigError, setting_names, setting_types
+from ringlog.broker.config import BrokerConfig, setting_names, setting_types
+from ringlog.broker.config_fields import ConfigError
 
 PREFIX = "RINGLOG_"
 

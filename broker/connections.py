@@ -4,7 +4,9 @@ Owns descriptors' numbers, not the descriptors: ZeroMQ holds those and has no ca
 connection, so this ends them through a copy. Must not know ZeroMQ.
 
 Invariants:
-    CN1 At most `most` connections stay open, however many are dialled.
+    CN1 At most `most` connections stay open, however many are dialled, and `spare` more that have
+        greeted as coordinators: groups of who is connected stand still without those. Who has not
+        said yet what it is holds a spare place for `GREETING_MS`, and until a newer one needs it.
     CN2 A connection that sends nothing for `silent_ms` is ended. Not by ZeroMQ's heartbeats,
         which count whole frames and would cut a slow link amid each large one; and a stranger whose
         first byte is a length, such as an HTTP client, passes for a ZMTP/1.0 peer, which has none.
@@ -26,8 +28,12 @@ import logging
 import socket
 from collections.abc import Iterable, Iterator
 
+import msgspec
+
 from ringlog.broker.log_limits import LimitedLog
+from ringlog.client.messages import ApiKey, VersionsRequest
 from ringlog.client.traffic import TCP_INFO, Counted
+from ringlog.client.wire import MalformedFrame, decode_body, decode_request
 
 _NOTHING = Counted(0, 0, 0, 0, 0)
 """Of a number that is no connection's."""
@@ -38,6 +44,15 @@ TAKER_BYTES = 16_384
 HANDSHAKE_BYTES = 256
 """More than what ZeroMQ itself says on a connection before either side says anything."""
 
+COORDINATOR_ID = "ringlog-coordinator"
+"""Client id of the client inside a broker."""
+
+COORDINATOR_PLACES = 32
+"""Twice as many as there can be coordinators at a time."""
+
+GREETING_MS = 1_000
+
+_greetings = msgspec.msgpack.Decoder(VersionsRequest)
 _log = logging.getLogger(__name__)
 
 
@@ -45,7 +60,13 @@ class Connections:
     """Connections of one listener. Used by the reactor thread only."""
 
     def __init__(
-        self, *, most: int, silent_ms: int, taker_ms: int = 0, limited_by: str = "max_connections"
+        self,
+        *,
+        most: int,
+        silent_ms: int,
+        taker_ms: int = 0,
+        spare: int = 0,
+        limited_by: str = "max_connections",
     ) -> None:
         self.most = most
         self._limited_by = limited_by
@@ -59,6 +80,11 @@ class Connections:
         self._open: dict[int, list[bytes]] = {}
         """Who was heard on each."""
         self._descriptors: dict[bytes, int] = {}
+        self._spare = spare
+        self._on_trial: dict[int, int] = {}
+        """Those in spare places that have not greeted, oldest first, and until when they may."""
+        self._coordinators: set[int] = set()
+        """Those that have."""
         self._limited = LimitedLog(_log)
 
     def __len__(self) -> int:
@@ -66,9 +92,33 @@ class Connections:
         return len(self._open)
 
     def opened(self, descriptor: int, now_ms: int) -> None:
-        """A connection was accepted; over the cap it is ended at once."""
+        """A connection was accepted; over the cap it is on trial, or ended at once (CN1)."""
         self._open.setdefault(descriptor, [])
-        if len(self._open) > self.most and self._hang_up(descriptor):
+        taken = len(self._on_trial) + len(self._coordinators)
+        if len(self._open) - taken > self.most:
+            self._on_trial[descriptor] = now_ms + GREETING_MS
+            if taken >= self._spare:
+                self._refuse(next(iter(self._on_trial)), now_ms)
+
+    def judge(self, descriptor: int, header: memoryview, now_ms: int) -> None:
+        """End a connection that is on trial, unless its first message is a coordinator's."""
+        if descriptor not in self._on_trial:
+            return
+        if _greets_as_coordinator(header):
+            del self._on_trial[descriptor]
+            self._coordinators.add(descriptor)
+        else:
+            self._refuse(descriptor, now_ms)
+
+    def end_trials(self, now_ms: int, *, at_once: bool = False) -> None:
+        """End those over the cap that have not greeted in time, or with `at_once` by now."""
+        for descriptor, until_ms in list(self._on_trial.items()):
+            if at_once or now_ms >= until_ms:
+                self._refuse(descriptor, now_ms)
+
+    def _refuse(self, descriptor: int, now_ms: int) -> None:
+        del self._on_trial[descriptor]
+        if self._hang_up(descriptor):
             self.refused += 1
             self._limited.log(
                 "refused connections",
@@ -81,6 +131,8 @@ class Connections:
 
     def closed(self, descriptor: int) -> None:
         """A connection has ended."""
+        self._on_trial.pop(descriptor, None)
+        self._coordinators.discard(descriptor)
         for peer in self._open.pop(descriptor, ()):
             del self._descriptors[peer]
 
@@ -210,6 +262,14 @@ class Connections:
                 if connection.getsockname()[1] == self.port:
                     ours = connection
             yield ours
+
+
+def _greets_as_coordinator(header: memoryview) -> bool:
+    with contextlib.suppress(MalformedFrame):
+        request = decode_request(header)
+        if request.api_key == ApiKey.VERSIONS:
+            return decode_body(request.body, _greetings).client_name == COORDINATOR_ID
+    return False
 
 
 def _reach(descriptor: int, stack: contextlib.ExitStack) -> socket.socket:

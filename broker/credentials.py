@@ -10,7 +10,7 @@ Invariants:
 
 from typing import Final, NamedTuple
 
-from ringlog.broker.config import ConfigError
+from ringlog.broker.config_fields import ConfigError
 from ringlog.storage.errors import StorageError
 from ringlog.storage.real_files import read_secret_file
 

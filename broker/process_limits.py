@@ -22,11 +22,12 @@ import threading
 from collections.abc import Callable, Collection
 
 from ringlog.broker import outlets
-from ringlog.broker.config import MIN_CONNECTIONS, BrokerConfig, ConfigError
+from ringlog.broker.config import MIN_CONNECTIONS, BrokerConfig
+from ringlog.broker.config_fields import ConfigError
 from ringlog.storage import libc
 
 RESERVED_FILES = 128
-"""Descriptors for sockets, pipes, directories, state files and connections not yet counted."""
+"""Descriptors for sockets, pipes, directories, state files and connections over the cap."""
 
 PEER_FILES = 192
 """The same for other brokers, up to 64: a connection from each, one to it and its monitor."""

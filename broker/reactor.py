@@ -34,13 +34,14 @@ import itertools
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import NamedTuple
 
 import zmq
 from zmq.utils.monitor import parse_monitor_message
 
 from ringlog.broker.completions import Completions
 from ringlog.broker.config import BrokerConfig
-from ringlog.broker.connections import Connections
+from ringlog.broker.connections import COORDINATOR_PLACES, Connections
 from ringlog.broker.endpoint import Endpoint, listen_failed
 from ringlog.broker.read_ahead import ReadAhead
 from ringlog.broker.sessions import PeerBlocked, PeerGone, Sessions, Transit
@@ -76,19 +77,14 @@ OnMessage = Callable[[bytes, bytes | memoryview, list[memoryview]], None]
 OnOversized = Callable[[bytes, bytes | memoryview, str, str], None]
 
 
-class _Skipped:
+class _Skipped(NamedTuple):
     """A message that is being read to its end without being kept."""
 
-    __slots__ = ("cause", "descriptor", "header", "hint", "peer")
-
-    def __init__(
-        self, peer: bytes, descriptor: int, header: bytes | memoryview, cause: str, hint: str
-    ) -> None:
-        self.peer = peer
-        self.descriptor = descriptor
-        self.header = header
-        self.cause = cause
-        self.hint = hint
+    peer: bytes
+    descriptor: int
+    header: bytes | memoryview
+    cause: str
+    hint: str
 
 
 class _Transits:
@@ -132,6 +128,7 @@ class Reactor:
             most=config.max_connections,
             silent_ms=(MISSED_HEARTBEATS + 1) * config.heartbeat_interval_ms,
             taker_ms=SILENT_MS,
+            spare=COORDINATOR_PLACES,
         )
         self._read_ahead = ReadAhead(
             config.max_session_bytes + config.max_message_bytes + MAX_HEADER_BYTES
@@ -323,6 +320,7 @@ class Reactor:
         if not self.connections.is_connected(peer):
             self.count_connections()  # its beginning may be told since the poll
             self.connections.heard(peer, descriptor)
+            self.connections.judge(descriptor, first.buffer, self.monotonic_ms())
         header = _kept(first) if len(first.buffer) <= MAX_HEADER_BYTES else first.buffer
         frames: list[memoryview] = []
         size_bytes, taken_bytes = 0, wire_bytes(len(first.buffer))
@@ -423,16 +421,17 @@ class Reactor:
             self.connections.turn_away(descriptor, now_ms)
         self._read_ahead.opened(descriptor, now_ms)
         if self._look_timer is None:
-            self._look_timer = self.call_at(now_ms + LOOK_MS, self._end_flooders)
+            self._look_timer = self.call_at(now_ms + LOOK_MS, self._look_at_connections)
 
-    def _end_flooders(self) -> None:
+    def _look_at_connections(self) -> None:
         now_ms = self.monotonic_ms()
         read_ahead = self._read_ahead
         for descriptor, waiting_bytes in read_ahead.look(self.connections.received_bytes, now_ms):
             self.connections.end_flooder(descriptor, waiting_bytes, read_ahead.limit_bytes, now_ms)
+        self.connections.end_trials(now_ms)
         self._look_timer = None
         if read_ahead:
-            self._look_timer = self.call_at(now_ms + LOOK_MS, self._end_flooders)
+            self._look_timer = self.call_at(now_ms + LOOK_MS, self._look_at_connections)
 
     def _end_silent_connections(self) -> None:
         now_ms = self.monotonic_ms()

@@ -12,7 +12,6 @@ from typing import TypeVar
 from ringlog.broker.flusher import Flusher
 from ringlog.broker.reactor import Reactor
 from ringlog.broker.shell import J
-from ringlog.broker.timers import HeapTimer
 from ringlog.broker.workers import Workers
 from ringlog.storage.types import TopicPartition
 
@@ -29,18 +28,14 @@ class BrokerShell:
         self._workers = workers
         self._flusher: Flusher | None = None
         self.fatal = fatal
+        # Not through a method of this: they are called for each message of each replica.
+        self.now_ms = reactor.now_ms
+        self.monotonic_ms = reactor.monotonic_ms
+        self.call_at = reactor.call_at
 
     def attach(self, flusher: Flusher) -> None:
         """Give it the flusher, which needs the marks, which are opened later."""
         self._flusher = flusher
-
-    def now_ms(self) -> int:
-        """Wall clock, milliseconds since 1970."""
-        return self._reactor.now_ms()
-
-    def monotonic_ms(self) -> int:
-        """Monotonic clock, milliseconds."""
-        return self._reactor.monotonic_ms()
 
     def flush(
         self,
@@ -63,10 +58,6 @@ class BrokerShell:
     def behind_ms(self) -> int:
         """For how long requests have been waiting to be read."""
         return self._reactor.behind_ms()
-
-    def call_at(self, monotonic_ms: int, callback: Callable[[], None]) -> HeapTimer:
-        """Call back once the monotonic clock has reached `monotonic_ms`."""
-        return self._reactor.call_at(monotonic_ms, callback)
 
     def post(self, callback: Callable[[], None]) -> None:
         """Call back soon, on the reactor thread. Any thread."""

@@ -21,7 +21,7 @@ from ringlog.client.errors import Busy, NotLeader, OffsetNotAvailable, Partition
 from ringlog.replication.configuration import ChangeRefused, Configuration, MayNotVote
 from ringlog.replication.driver import Driver
 from ringlog.replication.raft import Raft
-from ringlog.replication.raft_messages import AboutBatches, Message, Payload
+from ringlog.replication.raft_messages import AboutBatches, Held, Message, Payload, Wanted
 from ringlog.replication.replica import RoleName
 from ringlog.replication.replicator import Effect
 from ringlog.storage.partition_identity import PartitionIdentity
@@ -308,7 +308,7 @@ class ReplicaGroup:
         """A message of another replica has come. Raises BadMessage."""
         if self._left:
             return
-        if isinstance(message, AboutBatches):
+        if type(message) is Wanted or type(message) is Held:  # far quicker than an `isinstance`
             if self.on_batches is not None:
                 self.on_batches(sender, message, payload)
             return

@@ -267,6 +267,8 @@ class Server:
         """End connections over the caps if it is the reactor's own thread that waits."""
         if self._reactor.is_own_thread():
             self._reactor.count_connections()
+            # No greeting is read meanwhile.
+            self._reactor.connections.end_trials(self._reactor.monotonic_ms(), at_once=True)
             if self._peers is not None:
                 self._peers.count_connections()
 

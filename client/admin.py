@@ -26,11 +26,12 @@ from ringlog.client.group_info import DeadLetter, GroupInfo, GroupListing, Redri
 from ringlog.client.messages import DescribeBrokerResponse
 from ringlog.client.replica_messages import DigestReplicaResponse, ForceReplicaResponse
 from ringlog.client.topic_info import CreatedTopic, TopicInfo
+from ringlog.client.uncopied import Uncopied
 
 T = TypeVar("T")
 
 
-class Admin:
+class Admin(Uncopied):
     """Administration of a broker or cluster. Thread-safe; usable as a context manager."""
 
     def __init__(

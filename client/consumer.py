@@ -279,7 +279,8 @@ class Consumer(Reader):
                 after it), or None: the earliest. A bare number is never an offset: the log warns
                 of one before 1974. Partitions left out of a mapping are read from their earliest.
             end: the same, exclusive; None, and for partitions left out: what is there when the
-                replay begins. Partitions that the topic gains meanwhile are not read.
+                replay begins. Partitions that the topic gains meanwhile are not read. A time names
+                a place and is no filter: the first record that is as late ends its partition.
 
         Raises:
             OffsetOutOfRange: `start` names an offset before the log start, or records were removed
@@ -417,7 +418,10 @@ class Consumer(Reader):
         self._run(self._do_commit(offsets, metadata))
 
     def committed(self, topic: str | TopicPartition, partition: int | None = None) -> int | None:
-        """First offset that is not settled, as the group's coordinator has it; None: none yet."""
+        """First offset that is not settled, as the group's coordinator has it.
+
+        None: it has none yet, as of any partition that does not exist.
+        """
         return self._run(self._do_committed(topic, partition))
 
     # -- The end -----------------------------------------------------------------------------

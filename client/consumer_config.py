@@ -60,7 +60,8 @@ class ConsumerConfig:
     """An answer may wait until so much can be read. Not for what is known to be there: retries,
     leases of mode `shared`, a replay."""
     fetch_max_wait_ms: int = 500
-    """Longest wait of a broker for `fetch_min_bytes`."""
+    """Longest wait of a broker for `fetch_min_bytes`, 10 at least. An idle consumer asks so often;
+    a record that is enough ends the wait at once."""
     fetch_max_bytes: int = 50 * MIB
     """Most bytes of one answer, fewer on a slow link; one batch always fits."""
     max_partition_fetch_bytes: int = MIB
@@ -103,8 +104,8 @@ class ConsumerConfig:
         check_functions(
             key_deserializer=self.key_deserializer, value_deserializer=self.value_deserializer
         )
-        check_number("fetch_min_bytes", self.fetch_min_bytes, 0, 2**31 - 1)
-        check_number("fetch_max_wait_ms", self.fetch_max_wait_ms, 0, 300_000)
+        check_number("fetch_min_bytes", self.fetch_min_bytes, 1, 2**31 - 1)
+        check_number("fetch_max_wait_ms", self.fetch_max_wait_ms, 10, 300_000)
         check_number("fetch_max_bytes", self.fetch_max_bytes, 1, 2**31 - 1)
         check_number("max_partition_fetch_bytes", self.max_partition_fetch_bytes, 1, 2**31 - 1)
         check_number("buffer_memory", self.buffer_memory, 1, 2**40)
@@ -134,7 +135,7 @@ class ConsumerConfig:
         limits = self.limits._replace(
             buffer_bytes=min(self.buffer_memory, RANGES_BYTES),
             # What it is asked for is there: no wait for more would bring that sooner.
-            min_bytes=min(self.fetch_min_bytes, 1),
+            min_bytes=1,
         )
         backoff = Backoff(io_config.retry_backoff_ms, io_config.retry_backoff_max_ms)
         return Fetcher(limits, reset=OWNER, backoff=backoff, rng=rng)

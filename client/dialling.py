@@ -8,8 +8,9 @@ Invariants:
         operating system says. zmq tells none of them.
     DI2 An address that accepts connections, and at which no broker has answered, comes behind the
         others of its name: the one that was tried longest ago first.
-    DI3 Every address of a name is dialled within the time, however many before it are silent: the
+    DI3 Every address of a name is dialled within the time, however many before it say nothing: the
         next is begun beside them. The last has a third of the time at least, for a slow link.
+        The first that accepts the connection ends the attempt, whether a broker is there or not.
     DI4 Whoever loses patience can tell whether it is the look-up of a name that takes so long.
 """
 

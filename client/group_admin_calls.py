@@ -227,7 +227,7 @@ class GroupAdminCalls:
                 check_number(f"offset of partition {number}", offset, 0, 2**63 - 1)
             return dict(to)
         if isinstance(to, datetime):
-            to = round(to.timestamp() * 1000)
+            to = max(0, round(to.timestamp() * 1000))
         target = WHOLE[to] if isinstance(to, str) else check_number("to", to, 0, 2**48 - 1)
         # Where no record is that young it goes on at the end. One request names both as of one
         # moment, and the end only where a leader is sure to be one.

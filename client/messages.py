@@ -79,7 +79,7 @@ ACKS_ALL = -1
 
 
 class VersionsRequest(Message):
-    """Who asks. Names are for logs only; never an identity."""
+    """Who asks. Names are for logs and for the spare places of coordinators; no identity."""
 
     client_name: str
     client_version: str

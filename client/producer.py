@@ -32,12 +32,13 @@ from ringlog.client.intake import Intake, closed_error, still_open
 from ringlog.client.partitioners import Partitioner, PartitionerName
 from ringlog.client.producer_config import MIB, Acks, Compression, configure
 from ringlog.client.serializers import HeadersLike, Serializer
+from ringlog.client.uncopied import Uncopied
 
 CLOSE_TIMEOUT_S = 5.0
 """Longest time `close` waits for the IO thread once nothing is open, or its time is up."""
 
 
-class BatchProducer:
+class BatchProducer(Uncopied):
     """Sends records in batches. Thread-safe; usable as a context manager.
 
     An example::

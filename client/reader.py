@@ -48,6 +48,7 @@ from ringlog.client.poller import Poller
 from ringlog.client.record import Record
 from ringlog.client.requests import ANY_BROKER, PATIENCE_MS
 from ringlog.client.steps import ask
+from ringlog.client.uncopied import Uncopied
 from ringlog.client.waits import Changed, Told, Until, Waits, is_cut
 from ringlog.storage.types import TopicPartition
 
@@ -60,7 +61,7 @@ CLOSE_TIMEOUT_S = 5.0
 """Longest time that `close` waits, unless told otherwise."""
 
 
-class Reader(ListCalls, Positions):
+class Reader(ListCalls, Positions, Uncopied):
     """See the module."""
 
     _awaits = False

@@ -47,11 +47,9 @@ from msgspec import Meta
 from ringlog.storage.raft_log import EntryKind
 from ringlog.storage.record_batch import KEEP_GIL
 from ringlog.storage.start_state import StartState
-from ringlog.storage.types import Buffer, Position
+from ringlog.storage.types import MAX_NUMBER, Buffer, Position
 
 FORMAT: Final = 3
-MAX_NUMBER: Final = 2**62
-"""Largest term, offset or count (inclusive): sums of two stay within 63 bits."""
 MAX_OWN_ENTRIES: Final = 1_000
 """Own entries of one append."""
 MAX_BODY_BYTES: Final = 64 << 10
@@ -203,7 +201,7 @@ class Held(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=12):
     offset: Annotated[int, Meta(ge=0, le=MAX_NUMBER)]
 
 
-Answer = Accepted | Refused | HeartbeatAnswer
+Answer = HeartbeatAnswer | Accepted | Refused
 FromLeader = Append | Heartbeat | Reset | TimeoutNow | LifeKnown | GiveUp
 AboutBatches = Wanted | Held
 """Between the disks of two replicas: Raft hears nothing of them, and their term means nothing."""
@@ -211,7 +209,7 @@ Message = FromLeader | Answer | Vote | VoteAnswer | AboutBatches
 Payload = tuple[Buffer, ...]
 
 
-class Addressed(msgspec.Struct, array_like=True, frozen=True):
+class Addressed(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """A message with its payload, and the partition it is about."""
 
     topic_uuid: bytes
@@ -224,7 +222,7 @@ Row = tuple[bytes, int, int, Message]
 """A row to be sent: topic UUID, partition, number of payload frames, message."""
 
 
-class _Row(msgspec.Struct, array_like=True, frozen=True):
+class _Row(msgspec.Struct, array_like=True, frozen=True, gc=False):
     topic_uuid: Annotated[bytes, Meta(min_length=16, max_length=16)]
     partition: Annotated[int, Meta(ge=0, le=2**31 - 1)]
     frames: Annotated[int, Meta(ge=0, le=MAX_FRAMES)]
@@ -283,7 +281,9 @@ def decode(frames: Sequence[Buffer]) -> list[Addressed]:
         raise BadMessage(str(error)) from error
     found, at = [], 1
     for row in rows:
-        _check_positions(row.message)
+        if not row.frames:
+            found.append(Addressed(row.topic_uuid, row.partition, row.message))
+            continue
         payload = tuple(frames[at : at + row.frames])
         if len(payload) != row.frames:
             raise BadMessage(f"{len(payload)} payload frames instead of {row.frames}")
@@ -292,25 +292,6 @@ def decode(frames: Sequence[Buffer]) -> list[Addressed]:
     if at != len(frames):
         raise BadMessage(f"{len(frames) - at} frames belong to no message")
     return found
-
-
-def _check_positions(message: Message) -> None:
-    match message:
-        case Heartbeat() | LifeKnown():
-            positions: tuple[Position, ...] = (message.commit,)
-        case HeartbeatAnswer() | Accepted():
-            positions = (message.stored,)
-        case Append():
-            positions = (message.previous, message.end, message.commit)
-        case Refused():
-            positions = (message.previous, message.hint)
-        case Vote():
-            positions = (message.end,)
-        case _:
-            return
-    for position in positions:
-        if not (0 <= position.offset <= MAX_NUMBER and 0 <= position.own <= MAX_NUMBER):
-            raise BadMessage("a position is out of bounds")
 
 
 def encode_start(start: StartState) -> Payload:

@@ -294,7 +294,9 @@ class Replica:
         """Whether the timer has run out; else the deadline is put off."""
         due_ms = self._contact_ms + self._timeout_ms
         if self.now_ms < due_ms:
-            self.deadline_ms = due_ms
+            # Look again when quiet groups beat: a broker then wakes once for all its partitions.
+            beat_ms = due_ms - due_ms % self.settings.quiet_heartbeat_ms
+            self.deadline_ms = beat_ms if beat_ms > self.now_ms else due_ms
             return False
         if self._is_saved:
             return True

@@ -9,7 +9,9 @@ Invariants:
 Source: Raft log layout of ringlog (docs/ARCHITECTURE.md, "The log"); names from Kafka.
 """
 
-from typing import NamedTuple, NewType
+from typing import Annotated, NamedTuple, NewType
+
+from msgspec import Meta
 
 Offset = NewType("Offset", int)
 """Number of a record in its partition, from 0."""
@@ -32,16 +34,20 @@ Buffer = bytes | bytearray | memoryview
 
 MAX_TOPIC_NAME_LENGTH = 249
 
+MAX_NUMBER = 2**62
+"""Largest term, offset or count (inclusive): sums of two stay within 63 bits."""
+
 
 class Position(NamedTuple):
     """A place between entries of a partition's Raft log.
 
     `offset` is the next offset, `own` the number of own entries before this place since the
-    partition was made, those no longer kept included. Tuple order is log order.
+    partition was made, those no longer kept included. Tuple order is log order. Whoever
+    decodes one has its bounds checked.
     """
 
-    offset: Offset
-    own: int
+    offset: Annotated[Offset, Meta(ge=0, le=MAX_NUMBER)]
+    own: Annotated[int, Meta(ge=0, le=MAX_NUMBER)]
 
 
 LOG_BEGIN = Position(Offset(0), 0)

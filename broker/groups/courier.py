@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Protocol
 
+from ringlog.broker.connections import COORDINATOR_ID
 from ringlog.broker.shell import Shell
 from ringlog.client.config import ClientConfig
 from ringlog.client.connection import Client
@@ -116,7 +117,7 @@ class ClientCourier:
 
     def _started(self) -> Client:
         if self._client is None:
-            config = ClientConfig(tuple(self._bootstrap()), client_id="ringlog-coordinator")
+            config = ClientConfig(tuple(self._bootstrap()), client_id=COORDINATOR_ID)
             self._client = Client(config)
             if self._closed:
                 self._client.close(0)

@@ -27,11 +27,12 @@ from ringlog.client.messages import DescribeBrokerResponse
 from ringlog.client.replica_messages import DigestReplicaResponse, ForceReplicaResponse
 from ringlog.client.steps import Steps
 from ringlog.client.topic_info import CreatedTopic, TopicInfo
+from ringlog.client.uncopied import Uncopied
 
 T = TypeVar("T")
 
 
-class AsyncAdmin:
+class AsyncAdmin(Uncopied):
     """Administration of a broker or cluster. Usable as a context manager, in one event loop.
 
     Each call does what the one of the same name of `Admin` does, and raises the same.

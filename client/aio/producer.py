@@ -39,6 +39,7 @@ from ringlog.client.partitioners import Partitioner, PartitionerName
 from ringlog.client.producer_config import MIB, Acks, Compression, configure
 from ringlog.client.room import Ticket
 from ringlog.client.serializers import HeadersLike, Serializer
+from ringlog.client.uncopied import Uncopied
 
 BATCHES_A_TURN = 3
 """So many are opened before the loop has its turn, in which the full ones leave in one request. A
@@ -48,7 +49,7 @@ RECORDS_A_TURN = 4096
 """Bounds how long the others wait: a record takes some 0.3 us."""
 
 
-class AsyncBatchProducer:
+class AsyncBatchProducer(Uncopied):
     """Sends records in batches. Belongs to one event loop; usable as a context manager.
 
     An example::

@@ -49,7 +49,7 @@ def test_a_topic_made_again_is_an_error_once_and_then_read_by_a_seek(tmp_path: P
             ["t", "other"],
             bootstrap_servers=address,
             auto_offset_reset="earliest",
-            fetch_max_wait_ms=1,
+            fetch_max_wait_ms=10,
         ) as consumer:
             take(consumer, 6)
             # A fetch that waits while the topic is gone would say so.

@@ -10,7 +10,7 @@ import pytest
 import zmq
 
 from ringlog.broker import reactor
-from ringlog.broker.config import ConfigError
+from ringlog.broker.config_fields import ConfigError
 from ringlog.broker.endpoint import ListenFailed
 from ringlog.broker.server import EXIT_FAILED, EXIT_OK
 from ringlog.client.errors import BrokerStopping, ErrorCode, StorageFailed

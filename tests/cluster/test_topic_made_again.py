@@ -267,7 +267,7 @@ def test_who_missed_the_change_is_told_and_not_given_records_of_the_other(
     with (
         cluster.admin() as admin,
         BatchProducer(cluster.addresses[0]) as producer,
-        Consumer(bootstrap_servers=cluster.addresses[1], fetch_max_wait_ms=0) as consumer,
+        Consumer(bootstrap_servers=cluster.addresses[1], fetch_max_wait_ms=10) as consumer,
     ):
         old = admin.create_topic("orders", partitions=PARTITIONS, replication_factor=1).topic_uuid
         consumer.subscribe("orders")

@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from ringlog.client import BatchProducer
+from ringlog.client import Admin, BatchProducer, Consumer
+from ringlog.client.errors import NoBrokerReachable
 from tests.cluster.cli_process import CliBroker
 from tests.cluster.peer_strangers import is_hung_up, until
 from tests.faults.conftest import assert_serving
@@ -39,3 +40,20 @@ def test_w6_a_flood_takes_no_more_than_the_cap_and_not_from_who_is_there(tmp_pat
                     assert all(map(is_hung_up, flood))
         assert_serving(broker)
         until(lambda: "max_connections" in broker.log())
+
+
+def test_w6_groups_work_while_clients_hold_every_place(tmp_path: Path) -> None:
+    with (
+        CliBroker(tmp_path, RINGLOG_MAX_CONNECTIONS="3") as broker,
+        contextlib.ExitStack() as stack,
+    ):
+        stack.enter_context(Admin(broker.address)).create_topic("t")
+        stack.enter_context(BatchProducer(broker.address)).send("t", b"x").result(60)
+        member = stack.enter_context(
+            Consumer("t", bootstrap_servers=broker.address, group_id="g", group_mode="shared")
+        )
+        assert len(member.poll(30)) == 1
+        member.commit()
+        surplus = stack.enter_context(Admin(broker.address, bootstrap_timeout_ms=500))
+        with pytest.raises(NoBrokerReachable):
+            surplus.list_topics()

@@ -4,7 +4,8 @@ import re
 from pathlib import Path
 from typing import Any
 
-from ringlog.broker.config import BrokerConfig, ConfigError
+from ringlog.broker.config import BrokerConfig
+from ringlog.broker.config_fields import ConfigError
 from ringlog.broker.groups.settings import Settings
 from ringlog.client.errors import ErrorInfo, InvalidGroup, error_from
 from ringlog.client.messages import APIS, ApiKey

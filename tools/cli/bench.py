@@ -377,7 +377,7 @@ def idle(
 )
 @click.option(
     "--value-bytes",
-    type=click.IntRange(min=1),
+    type=click.IntRange(1, 1_000_000),
     default=1000,
     show_default=True,
     help="Size of each value.",

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import click
 
-from ringlog.broker.config import ConfigError
+from ringlog.broker.config_fields import ConfigError
 from ringlog.broker.config_sources import build_config
 from ringlog.broker.server import run
 

@@ -5,8 +5,11 @@ from typing import Any
 
 import pytest
 
-from ringlog.broker.config import BrokerConfig, ConfigError
+from ringlog.broker.config import BrokerConfig
+from ringlog.broker.config_fields import ConfigError
 from ringlog.broker.endpoint import Endpoint
+from ringlog.client import Consumer
+from ringlog.client.errors import InvalidArgument
 
 FIELDS = dataclasses.fields(BrokerConfig)
 NUMBERS = [field for field in FIELDS if field.metadata["limits"] is not None]
@@ -268,3 +271,13 @@ def test_credentials_leave_this_machine_only_under_tls_or_insecure() -> None:
     cluster(**far, insecure=True)
     cluster(zookeeper_auth_file="auth")
     cluster(zookeeper="zk2:2181")
+
+
+def test_a_wait_with_which_idle_consumers_would_spin_is_refused() -> None:
+    build(fetch_max_wait_ms=10)
+    with pytest.raises(ConfigError, match="without a pause"):
+        build(fetch_max_wait_ms=0)
+    with pytest.raises(InvalidArgument, match="fetch_max_wait_ms"):
+        Consumer(fetch_max_wait_ms=0)
+    with pytest.raises(InvalidArgument, match="fetch_min_bytes"):
+        Consumer(fetch_min_bytes=0)

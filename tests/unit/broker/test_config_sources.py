@@ -2,7 +2,8 @@
 
 import pytest
 
-from ringlog.broker.config import BrokerConfig, ConfigError
+from ringlog.broker.config import BrokerConfig
+from ringlog.broker.config_fields import ConfigError
 from ringlog.broker.config_sources import build_config
 
 

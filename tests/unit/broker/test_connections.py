@@ -8,7 +8,8 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from ringlog.broker.connections import HANDSHAKE_BYTES, Connections
+from ringlog.broker.connections import COORDINATOR_ID, GREETING_MS, HANDSHAKE_BYTES, Connections
+from ringlog.client.links import Link
 from ringlog.client.traffic import Counted
 from tests.unit.broker.socket_bench import is_ended
 from tests.unit.no_descriptors import no_descriptors
@@ -143,3 +144,41 @@ def test_connections_are_ended_with_no_descriptor_left_and_only_ours(listener: L
             listener.connections.turn_away(each.fileno(), 0)
     assert (is_ended(ours), is_ended(foreign), listener.counts()) == (True, False, (1, 0, 0))
     assert ours.getsockname()[1] == listener.connections.port, "the number is still its owner's"
+
+
+@pytest.fixture
+def full(listener: Listener) -> Listener:
+    """At its cap, with two spare places."""
+    listener.connections._spare = 2
+    listener.accept()
+    listener.accept()
+    return listener
+
+
+def greet(listener: Listener, client_id: str | None) -> socket.socket:
+    ours = listener.accept()
+    said = b"nonsense" if client_id is None else Link("").greeting(client_id, "1")
+    listener.connections.judge(ours.fileno(), memoryview(said), 0)
+    return ours
+
+
+def test_spare_places_are_for_coordinators_and_no_more_than_there_are(full: Listener) -> None:
+    made = [greet(full, one) for one in ("mine", None, *[COORDINATOR_ID] * 3)]
+    full.connections.end_trials(GREETING_MS)
+    assert [is_ended(one) for one in made] == [True, True, False, False, True]
+    full.connections.closed(made[2].fileno())
+    assert not is_ended(greet(full, COORDINATOR_ID))
+
+
+def test_who_says_nothing_keeps_no_coordinator_out_and_does_not_stay(full: Listener) -> None:
+    made = [full.accept(), full.accept(), greet(full, COORDINATOR_ID)]
+    full.connections.end_trials(GREETING_MS - 1)
+    assert [is_ended(one) for one in made] == [True, False, False]
+    full.connections.end_trials(GREETING_MS)
+    assert [is_ended(one) for one in made] == [True, True, False]
+
+
+def test_a_coordinator_in_a_spare_place_takes_none_of_a_client(full: Listener) -> None:
+    greet(full, COORDINATOR_ID)
+    full.connections.closed(next(iter(full.connections._open)))
+    assert not is_ended(greet(full, "mine"))

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from ringlog.broker.config import ConfigError
+from ringlog.broker.config_fields import ConfigError
 from ringlog.broker.credentials import Credentials, check_key_file, read_credentials
 
 

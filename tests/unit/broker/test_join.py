@@ -9,7 +9,8 @@ from unittest import mock
 import pytest
 
 from ringlog.broker import join
-from ringlog.broker.config import BrokerConfig, ConfigError
+from ringlog.broker.config import BrokerConfig
+from ringlog.broker.config_fields import ConfigError
 from ringlog.broker.join import (
     open_data,
     open_registry,

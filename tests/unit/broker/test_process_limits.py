@@ -6,7 +6,8 @@ import sys
 
 import pytest
 
-from ringlog.broker.config import BrokerConfig, ConfigError
+from ringlog.broker.config import BrokerConfig
+from ringlog.broker.config_fields import ConfigError
 from ringlog.broker.process_limits import (
     ARENAS,
     PEER_FILES,

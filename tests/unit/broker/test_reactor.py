@@ -128,7 +128,7 @@ def test_a_flooder_is_ended_and_nobody_is_let_in_until_its_rest_is_read(loop: Lo
 def test_connections_are_capped_and_looked_at_for_silence(loop: Loop) -> None:
     loop.reactor.limit_connections(1)
     second = loop.bench.stranger(loop.endpoint)
-    loop.bench.until(lambda: is_ended(second))
+    loop.bench.until(lambda: is_ended(second), LOOK_MS)
     with mock.patch.object(loop.connections, "end_silent") as end_silent:
         for _ in range(2):
             loop.bench.turn(loop.bench.config.heartbeat_interval_ms)

@@ -35,7 +35,7 @@ def test_what_no_consumer_can_use_is_refused_by_name(name: str, values: tuple[ob
 
 
 def test_the_ends_of_each_range_are_allowed() -> None:
-    ConsumerConfig(None, "none", 0, 0, 1, 1, 1)
+    ConsumerConfig(None, "none", 1, 10, 1, 1, 1)
     ConsumerConfig(None, "earliest", 2**31 - 1, 300_000, 2**31 - 1, 2**31 - 1, 2**40)
 
 

@@ -9,7 +9,6 @@ import pytest
 from ringlog.replication.raft_messages import (
     FORMAT,
     MAX_BODY_BYTES,
-    MAX_NUMBER,
     Accepted,
     Addressed,
     Append,
@@ -35,7 +34,7 @@ from ringlog.replication.raft_messages import (
 )
 from ringlog.storage.raft_log import EntryKind
 from ringlog.storage.start_state import StartState
-from ringlog.storage.types import Buffer, Offset, Position
+from ringlog.storage.types import MAX_NUMBER, Buffer, Offset, Position
 
 UUID = bytes(range(16))
 

@@ -54,7 +54,10 @@ def test_a_leader_that_is_heard_puts_the_election_off() -> None:
     one.now_ms = due_ms
     assert not one.election_is_due()
     assert one.deadline_ms is not None
-    assert one.deadline_ms >= due_ms + 999
+    assert one.deadline_ms % one.settings.quiet_heartbeat_ms == 0, "with those of all partitions"
+    one.now_ms = one.deadline_ms
+    assert not one.election_is_due()
+    assert one.deadline_ms == due_ms - 1 + (due_ms - 50_000), "as drawn, to the millisecond"
     one.now_ms = one.deadline_ms
     assert one.election_is_due()
 

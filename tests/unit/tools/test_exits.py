@@ -5,7 +5,7 @@ import os
 
 import pytest
 
-from ringlog.broker.config import ConfigError
+from ringlog.broker.config_fields import ConfigError
 from ringlog.client import errors as client
 from ringlog.storage import errors as storage
 from ringlog.storage.types import Offset

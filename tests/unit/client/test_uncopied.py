@@ -1,0 +1,18 @@
+"""Clients are neither copied nor pickled."""
+
+import copy
+from collections.abc import Callable
+
+import pytest
+
+from ringlog import client
+
+
+@pytest.mark.parametrize("name", ["Admin", "BatchProducer", "Consumer"])
+@pytest.mark.parametrize("prefix", ["", "Async"])
+@pytest.mark.parametrize("double", [copy.copy, copy.deepcopy])
+def test_the_refusal_names_the_client(
+    prefix: str, name: str, double: Callable[[object], object]
+) -> None:
+    with pytest.raises(TypeError, match=f"^{prefix}{name} cannot be copied"):
+        double(getattr(client, prefix + name)())
