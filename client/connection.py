@@ -51,6 +51,7 @@ from ringlog.client.io_log import enter_io_thread
 from ringlog.client.links import NO_THREAD
 from ringlog.client.messages import Message
 from ringlog.client.pool import out_of_reach
+from ringlog.client.reentry import NotAgain
 from ringlog.client.requests import Answer, Request, Route
 from ringlog.client.runtime import check_runtime, refuse_at_shutdown
 from ringlog.client.wires import Wire
@@ -87,6 +88,7 @@ class Client(Engine):
         self._ending = threading.RLock()
         """Callbacks run under it, and may call this client: it refuses them."""
         self._thread: threading.Thread | None = None
+        self._joining = NotAgain()
         _clients.add(self)
 
     # -- any thread -------------------------------------------------------------------------
@@ -209,7 +211,7 @@ class Client(Engine):
         self._stopping = True
         self._wake()
         if threading.current_thread() is not thread:
-            thread.join(timeout)
+            self._joining.call(lambda: thread.join(timeout))
 
     def on_forked(self) -> None:
         """In the child: leave everything to the parent, unless nothing was started."""

@@ -40,6 +40,7 @@ from ringlog.client.group.workers import Workers
 from ringlog.client.messages import EARLIEST, LATEST
 from ringlog.client.reader import CLOSE_TIMEOUT_S, Reader
 from ringlog.client.record import Record
+from ringlog.client.reentry import NotAgain
 from ringlog.client.replay import Replay
 from ringlog.storage.types import TopicPartition
 
@@ -132,6 +133,7 @@ class Consumer(Reader):
         on_lost: Callable[[Lost], object] | None = None,
     ) -> None:
         self._client = client
+        self._closing = NotAgain()
         self._set_up(client, config, on_lost)
         at_exit.members.add(self)
 
@@ -450,7 +452,10 @@ class Consumer(Reader):
             return
         if self._group is None or self._client.forked:
             self._end(timeout)
-            return
+        else:
+            self._closing.call(lambda: self._leave_and_end(timeout))
+
+    def _leave_and_end(self, timeout: float) -> None:
         until_ms = monotonic_ms() + int(timeout * 1000)
         if not self._is_first_to_leave():
             self._run(self._await_end(until_ms))

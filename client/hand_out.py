@@ -334,7 +334,7 @@ class HandOut:
                 error = _failed(record, cause, hint)
                 if self._fails:
                     return _Made(done, count, spoiled, error)
-                log.warning("%s", error.cause)
+                log.warning("%s; not handed out, as deserialization_errors says", error.cause)
                 spoiled.append((record, error.cause))
             else:
                 # No fault of the record, which must not be passed over or parked for it.

@@ -254,7 +254,11 @@ class BatchProducer(Uncopied):
         if not batches:
             return
         self._client.refuse_io_thread("flush()")
-        self._agent.hurry_all()
+        try:
+            self._agent.hurry_all()
+        except ClientClosed:
+            if not all(batch.told for batch in batches):  # else a close has just seen to them
+                raise
         watch = self._agent.watch
         until_ms = None if timeout is None else monotonic_ms() + int(timeout * 1000)
         for batch in batches:

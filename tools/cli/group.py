@@ -213,7 +213,10 @@ def alter(group_id: str, pairs: tuple[str, ...], bootstrap_servers: str | None) 
 @click.argument("group_id")
 @bootstrap_option
 def delete(group_id: str, bootstrap_servers: str | None) -> None:
-    """Forget GROUP_ID, which has no members, and its offsets. Topics stay."""
+    """Forget GROUP_ID, which has no members, and its offsets. Topics stay.
+
+    So do its dead letters, and the group GROUP_ID.redrive, which notes those that went back.
+    """
     with admin_of(bootstrap_servers) as admin:
         admin.delete_group(group_id)
     say(f"deleted {group_id}")

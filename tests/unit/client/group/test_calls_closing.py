@@ -10,13 +10,14 @@ from typing import Any
 
 import pytest
 
-from ringlog.client import AsyncConsumer, Consumer, TopicPartition
+from ringlog.client import AsyncConsumer, BatchProducer, Consumer, TopicPartition
 from ringlog.client.errors import DeadlineExceeded
 from ringlog.client.group.agent import GroupAgent
 from ringlog.client.record import Record
 from ringlog.client.waits import Waits
 from tests.looped import looped
 from tests.unit.client.group.calls_world import FAR_S, World
+from tests.unit.client.interruptions import interrupt_everywhere
 
 ZERO = TopicPartition("t", 0)
 
@@ -186,3 +187,24 @@ async def test_verdicts_that_are_not_taken_are_named_and_leave_time_for_the_good
     assert deadlines[-2] < deadlines[-1], "the goodbye has time of its own"
     assert not world.coordinator.members
     assert f"records may come again: {named}" in caplog.messages
+
+
+@pytest.mark.parametrize("kind", ["member", "reader", "producer"])
+def test_a_close_amid_a_close_of_its_thread_does_not_wait_for_that(world: World, kind: str) -> None:
+    """As with two SIGTERMs, which `timeout` sends: to its child, and to the process group."""
+    made: list[Consumer | BatchProducer] = []
+    address = world.broker.address
+
+    def begin() -> None:
+        if kind == "producer":
+            made[:] = [producer := BatchProducer(address)]
+            producer.send("t", b"x")
+        else:
+            group_id = "g" if kind == "member" else None
+            made[:] = [Consumer("t", bootstrap_servers=address, group_id=group_id)]
+
+    def close() -> None:
+        made[0].close(600)
+
+    assert interrupt_everywhere(close, close, begin=begin) > 20
+    assert not world.coordinator.members
