@@ -3,7 +3,7 @@
 Owns which threads are inside. Must not know what is called.
 
 Invariants:
-    RE1 The inner call does nothing: it would wait for the outer one, which waits for its return.
+    NAG1 The inner call does nothing: it would wait for the outer one, which waits for its return.
 """
 
 import threading

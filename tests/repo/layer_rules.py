@@ -83,6 +83,7 @@ SHELLS: dict[str, tuple[str, str]] = {
     "registry/zookeeper_registry.py": ("queue", "a first start waits for ZooKeeper's word"),
     "client/at_exit.py": ("*", "the end of the program, and threads that close what was left"),
     "client/runtime.py": ("queue select threading", "looks whether they have been patched"),
+    "client/reentry.py": ("threading", "tells one thread from another"),
     "client/io_log.py": ("*", "a thread that writes what IO threads have to tell"),
     "client/accumulator.py": ("threading", "any thread of the application adds records"),
     "client/monitor.py": ("_thread threading", "the IO thread fetches, the caller takes out"),
