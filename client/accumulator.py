@@ -84,7 +84,7 @@ class Topic:
 class Record:
     """One record on its way into a batch."""
 
-    __slots__ = ("headers", "key", "size_bytes", "timestamp_ms", "value", "wire_bytes")
+    __slots__ = ("chosen", "headers", "key", "size_bytes", "timestamp_ms", "value", "wire_bytes")
 
     def __init__(
         self,
@@ -102,6 +102,8 @@ class Record:
         """In a batch that is not compressed, at most."""
         self.size_bytes = wire_bytes + objects_bytes(headers, timestamp_ms)
         """What it counts for until then."""
+        self.chosen = ANY_PARTITION
+        """What the partitioner has said, if it was asked already."""
 
 
 class Accumulator:

@@ -11,6 +11,7 @@ Invariants:
         anew since: one is asked first.
     IN4 Nothing that IO keeps refers to serializers or partitioner: they may be methods of the
         producer's owner, and the two would never be dropped.
+    IN5 Serializers and partitioner are called once for a record: they may count.
 """
 
 import random
@@ -175,18 +176,19 @@ class Intake:
             moment = check_number("timestamp_ms", as_int(timestamp_ms), 0, MAX_TIMESTAMP)
         if type(topic) is not str:
             topic_name(topic)
-        place, batch = self.topics.get(topic), None
+        place, batch, chosen = self.topics.get(topic), None, ANY_PARTITION
         if place is not None and self.accumulator.refusal is None:
             # What is no partition has no open batch; `place` names it.
             if partition is not None:
                 batch = place.open.get(partition) if type(partition) is int else None
             elif key is not None:
-                batch = place.open.get(self.choose(key, place.partitions))
+                batch = place.open.get(chosen := self.choose(key, place.partitions))
             else:
                 batch = self.accumulator.sticky.get(topic)
         if batch is not None and (index := batch.put(value, key, pairs, moment)) is not None:
             return Delivery(batch, index)
         record = Record(value, key, pairs, moment, record_size_bound(value, key, pairs))
+        record.chosen = chosen
         if record.size_bytes > self._config.buffer_memory:
             self._refuse_for_memory(topic, record)
         return record
@@ -201,6 +203,8 @@ class Intake:
             chosen = number
         elif record.key is None:
             return ANY_PARTITION
+        elif 0 <= record.chosen < topic.partitions:
+            return record.chosen
         else:
             chosen = self.choose(record.key, topic.partitions)
         if not 0 <= chosen < topic.partitions:

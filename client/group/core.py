@@ -35,7 +35,7 @@ from ringlog.client.group.notices import Notice, Notices
 from ringlog.client.group.precedence import Precedence
 from ringlog.client.group.preparation import Preparation
 from ringlog.client.group.ranges import Reading, Wanted
-from ringlog.client.group.settling import Settling, rounds_to_store, unflushed
+from ringlog.client.group.settling import Settling, await_rounds, unflushed
 from ringlog.client.group_messages import Grant, GroupHeartbeatResponse, LedgerView
 from ringlog.client.messages import EARLIEST
 from ringlog.client.record import Record
@@ -196,7 +196,7 @@ class GroupCore:
         """Send what is given so far; `is_flushed` says when it is stored."""
         self._collect(now_ms)
         self.held.hurried = True
-        return rounds_to_store(self.holdings.values())
+        return await_rounds(self.holdings.values())
 
     def is_flushed(self, wanted: dict[TopicPartition, int]) -> bool:
         """Whether all of that is stored; what was lost meanwhile is not waited for."""

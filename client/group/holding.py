@@ -81,6 +81,8 @@ class Holding(SidePath):
         self.revoked_ms = 0
         self.rounds = 0
         """How many rounds of verdicts were stored, or came too late."""
+        self.awaited_rounds = 0
+        """Up to so many somebody waits for them: those are sent without a pause."""
 
     def check_commit(self, offset: int) -> None:
         """Raise FencedMember where a commit may be of the deleted topic of this name (PST2)."""

@@ -82,7 +82,8 @@ class Settling:
         kinds: dict[bool, list[tuple[Holding, SettlePartition]]] = {}
         for holding in holdings.values():
             named = alone.get(holding.partition, NO_OFFSET)
-            row = holding.request(tells=tells or holding.is_revoked, alone=named, now_ms=now_ms)
+            is_urgent = holding.is_revoked or holding.rounds < holding.awaited_rounds
+            row = holding.request(tells=tells or is_urgent, alone=named, now_ms=now_ms)
             if row is not None:
                 kinds.setdefault(holding.is_refused, []).append((holding, row))
         member = self._line.member
@@ -137,13 +138,14 @@ class Settling:
         self._on_late(holding)
 
 
-def rounds_to_store(holdings: Iterable[Holding]) -> dict[TopicPartition, int]:
-    """The `Holding.rounds` by which the verdicts so far are stored, of those that have any."""
-    return {
-        one.partition: one.rounds + (2 if one.sent is not None else 1)
-        for one in holdings
-        if one.sent is not None or one.handed.has_verdicts or one.is_moving
-    }
+def await_rounds(holdings: Iterable[Holding]) -> dict[TopicPartition, int]:
+    """Hurry those that have verdicts; gives the `Holding.rounds` by which these are stored."""
+    wanted = {}
+    for one in holdings:
+        if one.sent is not None or one.handed.has_verdicts or one.is_moving:
+            one.awaited_rounds = one.rounds + (2 if one.sent is not None else 1)
+            wanted[one.partition] = one.awaited_rounds
+    return wanted
 
 
 def unflushed(

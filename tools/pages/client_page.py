@@ -70,7 +70,7 @@ the variable `RINGLOG_BOOTSTRAP_SERVERS`, then 127.0.0.1:5555.
   the first yourself, or those sends may raise `ClientClosed`.
   A function given to `atexit` has to close the clients that it makes; a `__del__` at the end of
   the program comes too late for any call but `close`.
-  An event loop that is closed by hand loses what is open, and the log says how many records;
+  An event loop that is closed by hand, or never, loses what is open, and the log says how much;
   a member of a group ends there as in a crash.
   A process that ends by `os._exit` or a signal can do nothing: workers of a `multiprocessing.Pool`
   that is left by `with` (`close` and `join` it before), and those of Celery (close clients at its

@@ -178,6 +178,13 @@ def test_a_partitioner_of_ones_own(broker: ScriptedBroker) -> None:
         wild.send("many", b"x", key=b"k")
 
 
+def test_a_partitioner_is_asked_once_for_each_record(broker: ScriptedBroker) -> None:
+    turns = iter(range(100))
+    with BatchProducer(broker.address, partitioner=lambda _, n: next(turns) % n) as producer:
+        sent = [producer.send("many", b"x", key=b"k") for _ in range(16)]
+    assert [one.result(5).partition for one in sent] == [*range(8)] * 2
+
+
 def test_a_partitioner_that_errs_costs_its_own_record_only(broker: ScriptedBroker) -> None:
     def by_length(key: bytes, _partitions: int) -> int:
         return 1.0 if key == b"bad" else 1  # type: ignore[return-value]  # on purpose

@@ -182,3 +182,20 @@ def test_what_was_refused_travels_apart_from_the_rest() -> None:
         world.run(400)
     bodies = [one for one in client.asked if isinstance(one, SettleRequest)]
     assert {tuple(row.partition for row in one.partitions) for one in bodies} == {(0,), (1,)}
+
+
+def test_verdicts_that_are_waited_for_follow_a_request_under_way_without_a_pause() -> None:
+    world, client = joined(3)
+    first, second, third = client.take()
+    client.lost = True
+    for record in (first, second):
+        client.core.held.ack(record)
+        wanted = client.core.flush(world.now_ms)
+        client.turn()
+    client.lost = False
+    while client.turn():
+        pass
+    assert client.core.is_flushed(wanted)
+    client.core.held.ack(third)
+    client.turn()
+    assert acked_rows(client) == [[0, 1], [1, 2]], "what nobody waits for is still collected"
