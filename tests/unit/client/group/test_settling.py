@@ -187,7 +187,7 @@ def test_what_was_refused_travels_apart_from_the_rest() -> None:
 def test_verdicts_that_are_waited_for_follow_a_request_under_way_without_a_pause() -> None:
     world, client = joined(3)
     first, second, third = client.take()
-    client.lost = True
+    client.lost, wanted = True, {}
     for record in (first, second):
         client.core.held.ack(record)
         wanted = client.core.flush(world.now_ms)
