@@ -11,7 +11,7 @@ Invariants:
     EX2 A client that nobody refers to any more is closed in the background: nobody else could, and
         a member would hold its partitions for ever.
     EX3 A child of `multiprocessing` ends as other programs do: once its threads have ended, but for
-        daemons, whatever it was started with.
+        daemons, whatever it was started with, and from whichever thread.
     EX4 A close in the background for which no thread can be started costs its client nothing: it is
         tried again each `RETRY_MS`, and the end of the program makes up for it.
     EX5 Whatever cuts a producer short, its records have `DRAIN_S`, or `INTERRUPTED_S` after Ctrl-C.
@@ -31,7 +31,7 @@ import traceback
 import types
 import warnings
 import weakref
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from typing import Protocol
 
 from ringlog.client import io_log
@@ -213,16 +213,21 @@ def _close_all_of_child() -> None:
         return  # It runs the functions of `atexit` behind this: others may send, and ours is there.
 
     def close() -> None:
-        while others := _other_threads():
-            others[0].join()
         close_all()
         io_log.flush()
 
-    if _other_threads():
-        # Not here: those of a `ThreadPoolExecutor` are told to end behind this.
-        threading.Thread(target=close, name="ringlog-leave").start()
-    else:
+    def close_behind_others() -> None:
+        while others := _other_threads():
+            others[0].join()
         close()
+
+    # The fork of an executor's thread may fail at joining itself, and then waits for nobody.
+    if _other_threads() and threading.current_thread() not in _executor_threads():
+        # Not here: those of an executor are told to end behind this. No daemon, as this may be.
+        with contextlib.suppress(RuntimeError):
+            threading.Thread(target=close_behind_others, name="ringlog-leave", daemon=False).start()
+            return
+    close()
 
 
 def _is_spawned() -> bool:
@@ -240,7 +245,13 @@ def _is_spawned() -> bool:
 def _other_threads() -> list[threading.Thread]:
     """Those that the end of a program waits for."""
     ours = {threading.main_thread(), threading.current_thread()}
-    return [thread for thread in threading.enumerate() if not thread.daemon and thread not in ours]
+    others = (thread for thread in threading.enumerate() if thread not in ours)
+    return [thread for thread in others if not thread.daemon or thread in _executor_threads()]
+
+
+def _executor_threads() -> Container[threading.Thread]:
+    """Those of all `ThreadPoolExecutor`s: Python waits for them also where they are daemons."""
+    return getattr(sys.modules.get("concurrent.futures.thread"), "_threads_queues", ())
 
 
 def _begin_process() -> None:

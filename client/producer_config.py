@@ -37,9 +37,10 @@ class ProducerConfig:
     others have it; 0: taken by the leader and not flushed yet, so gone if it dies; without an
     offset, and never stored twice."""
     batch_size: int = 1024
-    """Most records in a batch."""
+    """Most records in a batch, up to 65,536."""
     batch_bytes: int = MIB
-    """Target for the records of a batch; a larger record travels alone."""
+    """Target for the records of a batch, 1 KiB to 4 MiB and at most `buffer_memory`; a larger
+    record travels alone."""
     linger_ms: int = 100
     """Longest time a batch waits for more records while others are under way."""
     compression: Compression | None = None

@@ -6,6 +6,8 @@ The programs fork while the parent's clients are busy, as servers with several w
 import atexit
 import threading
 
+import pytest
+
 from ringlog.client import Admin, BatchProducer, Consumer
 from tests.complaints.clients import make_topic, run_program
 
@@ -173,3 +175,53 @@ def test_c34_children_of_multiprocessing_end_as_other_programs_do(broker: str) -
 def test_c34_the_child_of_a_handler_does_not_try_to_close_as_a_handler(broker: str) -> None:
     ended = run_program(BEGIN + HANDLER, broker, make_topic(broker, "c34-handler"))
     assert (ended.returncode, ended.stderr) == (0, "")
+
+
+FORKED_BY_THREADS = """
+import multiprocessing, sys, threading, time
+from concurrent.futures import ThreadPoolExecutor, thread as executors
+from ringlog.client import BatchProducer
+address, topic, how = sys.argv[1:]
+kept = []
+
+def send():
+    kept.append(BatchProducer(address))
+    for _ in range(20_000):
+        kept[-1].send(topic, b"x")
+
+def send_at_the_end():
+    while not executors._shutdown:
+        time.sleep(0.01)
+    send()
+
+def child():
+    if how == "thread":
+        threading.Thread(target=send_at_the_end, daemon=False).start()
+    elif how == "executor":
+        kept.append(ThreadPoolExecutor())
+        kept[0].submit(send_at_the_end)
+    else:
+        threading.Thread(target=threading.main_thread().join, daemon=False).start()
+        send()
+
+def fork():
+    process = multiprocessing.get_context("fork").Process(target=child)
+    process.start()
+    process.join()
+
+if how == "of-executor":
+    ThreadPoolExecutor().submit(fork).result()
+else:
+    forker = threading.Thread(target=fork, daemon=True)
+    forker.start()
+    forker.join()
+"""
+
+
+@pytest.mark.parametrize("how", ["thread", "executor", "of-executor"])
+def test_c34_children_deliver_whichever_thread_has_forked_them(broker: str, how: str) -> None:
+    """A `Pool` forks all but its first workers from a daemon."""
+    topic = make_topic(broker, f"c34-{how}")
+    assert run_program(FORKED_BY_THREADS, broker, topic, how).returncode == 0
+    with Admin(broker) as admin:
+        assert admin.describe_topic(topic).partitions[0].high_watermark == 20_000
