@@ -384,6 +384,9 @@ class Holding(SidePath):
             log.warning(
                 "%s: records may come again despite their verdicts: %s", self.partition, why
             )
+        elif self.handed.has_open and not self._held.is_over:
+            text = "%s: records without a verdict come again, also if still at work here: %s"
+            log.warning(text, self.partition, why)
         if self.reading is not None:
             self.reading.stop(ranges, self.partition)
         handed, ledger = self.handed, self._granted

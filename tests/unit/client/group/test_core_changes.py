@@ -113,6 +113,7 @@ def test_the_log_warns_of_verdicts_that_go_with_their_partition(
     client.member.forget("its session ended")
     world.run()
     assert ("despite their verdicts: its session ended" in caplog.text) == has_verdict
+    assert ("still at work here: its session ended" in caplog.text) != has_verdict
 
 
 def test_what_was_fetched_while_the_beginning_was_stored_is_not_fetched_again() -> None:
