@@ -305,7 +305,7 @@ def latency(blocks: int, data_dir: Path | None, *, as_json: bool) -> None:
             ("ratio of p50 to the sum", *(f"{value:.2f}" for value in figures.ratio)),
         ],
         title=machine.at_load(
-            f"{figures.records} lone records, {blocks} blocks of {latency_bench.BLOCK}"
+            f"{figures.records} lone records, {counted(blocks, 'block')} of {latency_bench.BLOCK}"
         ),
     )
 
