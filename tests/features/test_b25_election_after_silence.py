@@ -30,7 +30,7 @@ def test_b25_a_follower_campaigns_only_when_no_heartbeat_comes(group: Bench) -> 
     assert group["b"].role == "follower"
     group.cut_off = {"a"}
     heard_ms = group.now_ms
-    for _ in range(2):  # the first deadline may be one that a heartbeat has moved
+    for _ in range(3):  # one that a heartbeat has moved, the last beat before it is due, and that
         if group["b"].role == "follower":
             group["b"].time_out()
     assert group.now_ms - heard_ms <= SETTINGS.election_max_ms
