@@ -1,0 +1,1 @@
+"""Compatibility with earlier releases: public API, data directories and the wire protocol."""

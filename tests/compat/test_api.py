@@ -1,0 +1,104 @@
+"""Everything in the API snapshot of release 0.1.0 still exists and has the same defaults."""
+
+import importlib
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import click
+import pytest
+
+import ringlog.client
+from tests.compat import snapshot
+from tests.compat.snapshot import breaking_changes, describe, describe_command
+
+RELEASE = json.loads(Path(__file__).with_name("api_0_1_0.json").read_text())
+
+
+def assert_compatible(section, current):
+    problems = breaking_changes(RELEASE[section], current)
+    assert not problems, "\n".join(problems)
+
+
+@pytest.mark.parametrize("path", [name for name in RELEASE if name.startswith("ringlog.")])
+def test_module_keeps_its_public_names(path):
+    names = [name for name in RELEASE[path] if "." not in name]
+    assert_compatible(path, snapshot.describe_module(path, names))
+
+
+def test_client_package_exports_the_same_objects():
+    for name, path in RELEASE["exports"].items():
+        assert name in ringlog.client.__all__
+        assert getattr(ringlog.client, name) is getattr(importlib.import_module(path), name)
+
+
+def test_commands_keep_their_flags_and_defaults():
+    assert_compatible("commands", describe_command())
+
+
+def test_broker_settings_keep_their_defaults():
+    assert_compatible("broker settings", snapshot.describe_broker_settings())
+
+
+@pytest.mark.cluster
+def test_topic_and_group_settings_keep_their_defaults(tmp_path):
+    current = snapshot.describe_topic_and_group_settings(tmp_path)
+    assert_compatible("topic and group settings", current)
+
+
+@pytest.mark.parametrize("module", RELEASE["python -m"])
+def test_python_dash_m_finds_the_module(module):
+    # Load it as `python -m` does, but not as `__main__`: some of these programs write files.
+    code = f"import runpy; runpy.run_module({module!r}, run_name='loaded')"
+    subprocess.run([sys.executable, "-c", code], cwd=Path(__file__).parents[2], check=True)
+
+
+@pytest.mark.parametrize(
+    ("definition", "compatible"),
+    [
+        ("def f(a, b=1, *, c=2)", True),
+        ("def f(a, b=1, d=0, *, e=0, c=2)", True),
+        ("def f(a=0, b=1, c=2)", True),
+        ("def f(a, b=1)", False),
+        ("def f(a, b=5, *, c=2)", False),
+        ("def f(a, b, *, c=2)", False),
+        ("def f(a, d=0, b=1, *, c=2)", False),
+        ("def f(a, *, b=1, c=2)", False),
+        ("def f(a, /, b=1, *, c=2)", False),
+        ("def f(a, b=1, *, c=2, d)", False),
+        ("async def f(a, b=1, *, c=2)", False),
+    ],
+)
+def test_only_additions_to_a_signature_are_compatible(definition, compatible):
+    namespace = {}
+    exec(f"{definition}: pass", namespace)
+    old = describe("f", lambda a, b=1, *, c=2: None)
+    assert (not breaking_changes(old, describe("f", namespace["f"]))) == compatible
+
+
+def test_changes_to_a_class_are_reported():
+    def error(base, **members):
+        return describe("E", type("E", (base,), members))
+
+    old = error(OSError, code="A", retry=lambda self: None)
+    assert not breaking_changes(old, error(TimeoutError, code="A", retry=lambda self: None, new=1))
+    assert breaking_changes(old, error(Exception, code="B")) == [
+        "E.retry: removed",
+        "E: bases lost OSError",
+        "E: .code changed from 'A' to 'B'",
+    ]
+
+
+def test_changes_to_a_command_are_reported():
+    def command(*params):
+        return describe_command(click.Command("c", params=list(params)), "c")
+
+    count = click.Option(["-n", "--count"], default=1)
+    assert not breaking_changes(command(count), command(count, click.Option(["--new"])))
+    changed = command(click.Option(["--count"], default=2), click.Argument(["name"]))
+    assert breaking_changes(command(count), changed) == [
+        "c -n: removed",
+        "c: <argument 1> is now required",
+        "c --count: default changed from 1 to 2",
+    ]
