@@ -1,0 +1,133 @@
+"""Release 0.1.0 and the current code work together. Needs the git history of the repository."""
+
+import itertools
+import subprocess
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from ringlog.client import BatchProducer, Consumer
+from ringlog.tools.broker_process import BrokerProcess
+from ringlog.tools.local_cluster import LocalCluster
+from tests.compat import sample_data
+
+pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.timeout(400)]
+
+ROOT = Path(__file__).resolve().parents[2]
+RELEASE_COMMIT = "42502f6"
+RUN_CLI = "from ringlog.tools.cli import main; sys.exit(main())"
+RUN_SAMPLE = f"import runpy; runpy.run_path({sample_data.__file__!r}, run_name='__main__')"
+
+
+def python(root, code):
+    """Return a command that runs `code`, and fails unless ringlog is imported from `root`."""
+    prelude = (
+        f"import sys; sys.path.insert(0, {str(root)!r}); import ringlog.client; "
+        f"assert ringlog.client.__file__.startswith({f'{root}/ringlog/'!r}), ringlog.client"
+    )
+    return [sys.executable, "-c", f"{prelude}; {code}"]
+
+
+@pytest.fixture(scope="module")
+def release(tmp_path_factory):
+    """A folder with the source of release 0.1.0."""
+    folder = tmp_path_factory.mktemp("release")
+    source = subprocess.check_output(["git", "archive", RELEASE_COMMIT], cwd=ROOT)
+    subprocess.run(["tar", "-x", "-C", folder], input=source, check=True)
+    return folder
+
+
+@pytest.mark.parametrize("old_side", ["client", "broker"])
+def test_client_and_broker_of_different_versions(old_side, release, tmp_path):
+    client_root, broker_root = (release, ROOT) if old_side == "client" else (ROOT, release)
+    broker = BrokerProcess(tmp_path, program=python(broker_root, RUN_CLI))
+    broker.start()
+    try:
+        for step in ("write", "check"):
+            subprocess.run([*python(client_root, RUN_SAMPLE), step, broker.address], check=True)
+    finally:
+        broker.stop()
+
+
+def wait_until(condition, what):
+    deadline = time.monotonic() + 90
+    while not condition():
+        assert time.monotonic() < deadline, f"timed out waiting for {what}"
+        time.sleep(0.1)
+
+
+def produce(addresses, acknowledged, stop):
+    """Send numbered records to all partitions until stopped. Any failed delivery raises."""
+    numbers = itertools.count()
+    with BatchProducer(addresses, compression="lz4") as producer:
+        while not stop.wait(0.02):
+            values = [b"%d" % next(numbers) for _ in range(30)]
+            sent = [producer.send("load", v, partition=i % 3) for i, v in enumerate(values)]
+            for value, delivery in zip(values, sent, strict=True):
+                stored = delivery.result(timeout=90)
+                acknowledged.append((stored.partition, stored.offset, value))
+
+
+def consume(addresses, consumed, stop):
+    with Consumer("load", bootstrap_servers=addresses, group_id="readers") as consumer:
+        while not stop.is_set():
+            for record in consumer.poll(timeout=0.1):
+                consumed.add((record.partition, record.offset, record.value))
+                consumer.ack(record)
+
+
+def replicas_are_in_sync(admin):
+    partitions = admin.describe_topic("load").partitions
+    return all(sorted(p.conditions) == ["following", "following", "leading"] for p in partitions)
+
+
+def test_rolling_upgrade_loses_no_acknowledged_record(release, zookeeper, tmp_path):
+    # A broker keeps its command across restarts, so each one imports ringlog through a link.
+    links = {broker_id: tmp_path / f"code-{broker_id}" for broker_id in (1, 2, 3)}
+    for link in links.values():
+        link.symlink_to(release)
+    programs = {broker_id: python(link, RUN_CLI) for broker_id, link in links.items()}
+    acknowledged, consumed = [], set()
+    stop_producer, stop_consumer = threading.Event(), threading.Event()
+
+    def wait_for_progress():
+        target = len(acknowledged) + 900
+        wait_until(lambda: len(consumed) >= target or any(t.done() for t in tasks), "records")
+        for task in tasks:
+            assert not task.done(), task.result()
+
+    with (
+        LocalCluster(tmp_path / "cluster", zookeeper.hosts, programs=programs) as cluster,
+        cluster.admin() as admin,
+        ThreadPoolExecutor() as pool,
+    ):
+        admin.create_topic("load", partitions=3, replication_factor=3)
+        tasks = [
+            pool.submit(produce, cluster.addresses, acknowledged, stop_producer),
+            pool.submit(consume, cluster.addresses, consumed, stop_consumer),
+        ]
+        try:
+            wait_for_progress()
+            for broker_id, link in links.items():
+                cluster.stop_broker(broker_id)
+                wait_for_progress()  # For broker 2, the quorum is one old and one new broker.
+                link.unlink()
+                link.symlink_to(ROOT)
+                cluster.start_broker(broker_id)
+                wait_until(lambda: replicas_are_in_sync(admin), "the replicas to catch up")
+                wait_for_progress()
+            stop_producer.set()
+            tasks[0].result()
+            wait_until(lambda: consumed >= set(acknowledged), "the group to read every record")
+        finally:
+            stop_producer.set()
+            stop_consumer.set()
+        tasks[1].result()
+        with Consumer(bootstrap_servers=cluster.addresses) as reader:
+            stored = [(each.partition, each.offset, each.value) for each in reader.replay("load")]
+        assert sorted(stored) == sorted(acknowledged)
+        assert not cluster.died()
