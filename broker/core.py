@@ -1,4 +1,4 @@
-"""Every partition and handler of one broker, put together (`broker.shell.Core`).
+"""Every partition and handler of one broker, put together (`broker.runtime.interface.Core`).
 
 Owns the handler table, the order of start and stop, who follows a change of the registry in
 which order, and the periodic work: measuring free space, applying retention, checking what nobody
@@ -12,34 +12,33 @@ Invariants:
 import logging
 from collections.abc import Callable, Mapping
 
-from ringlog.broker.auto_create import AutoCreate
-from ringlog.broker.cluster import Cluster
-from ringlog.broker.context import Context
-from ringlog.broker.disk_space import DiskSpace
-from ringlog.broker.groups.office import GroupOffice
-from ringlog.broker.handle_broker import BrokerHandlers
-from ringlog.broker.handle_cluster import ClusterHandlers
-from ringlog.broker.handle_fetch import FetchHandler
-from ringlog.broker.handle_metadata import MetadataHandlers
-from ringlog.broker.handle_offsets import DeleteRecordsHandler, ListOffsetsHandler
-from ringlog.broker.handle_plans import PlanHandlers
-from ringlog.broker.handle_produce import ProduceHandler
-from ringlog.broker.handle_recovery import replica_handlers
-from ringlog.broker.handle_replicas import TransferLeaderHandler
-from ringlog.broker.handle_topics import TopicHandlers
-from ringlog.broker.metrics import CoreMetrics
-from ringlog.broker.partition import Partition
-from ringlog.broker.partition_files import Files
-from ringlog.broker.partitions import Partitions
-from ringlog.broker.replica_care import ReplicaCare
-from ringlog.broker.replica_links import ReplicaLinks
-from ringlog.broker.retention_clock import RetentionClock
-from ringlog.broker.scrubber import Scrubber
-from ringlog.broker.shell import Handler, Timer
-from ringlog.broker.worker_turns import WorkerTurns
+from ringlog.broker.cluster.context import Context
+from ringlog.broker.cluster.member import Cluster
+from ringlog.broker.groups.service import GroupOffice
+from ringlog.broker.handlers.broker import BrokerHandlers
+from ringlog.broker.handlers.cluster import ClusterHandlers
+from ringlog.broker.handlers.fetch import FetchHandler
+from ringlog.broker.handlers.metadata import AutoCreate, MetadataHandlers
+from ringlog.broker.handlers.offsets import DeleteRecordsHandler, ListOffsetsHandler
+from ringlog.broker.handlers.plans import PlanHandlers
+from ringlog.broker.handlers.produce import ProduceHandler
+from ringlog.broker.handlers.replica_recovery import replica_handlers
+from ringlog.broker.handlers.topics import TopicHandlers
+from ringlog.broker.handlers.transfer_leader import TransferLeaderHandler
+from ringlog.broker.peers.raft_transport import ReplicaLinks
+from ringlog.broker.replicas.directories import Files
+from ringlog.broker.replicas.disk_space import DiskSpace
+from ringlog.broker.replicas.leadership import ReplicaCare
+from ringlog.broker.replicas.manager import Partitions
+from ringlog.broker.replicas.partition import Partition
+from ringlog.broker.replicas.retention_clock import RetentionClock
+from ringlog.broker.replicas.scrubber import Scrubber
+from ringlog.broker.runtime.fair_queue import WorkerTurns
+from ringlog.broker.runtime.interface import Handler, Timer
+from ringlog.broker.runtime.metrics import CoreMetrics
 from ringlog.client.errors import BrokerError, BrokerStopping, RequestTimedOut
-from ringlog.client.messages import ApiKey
-from ringlog.storage.files import Inodes
+from ringlog.client.protocol.messages import ApiKey
+from ringlog.storage.fs.interface import Inodes
 
 RETENTION_SLICE = 64
 """Partitions looked at in one tick of a retention round."""

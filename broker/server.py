@@ -16,7 +16,7 @@ Invariants:
         is stuck. A second signal ends it at once.
     SV5 Want of a descriptor ends no broker: who opens a file waits, at most until the broker ends.
         Connections over the caps are ended meanwhile, and while a start waits for its registry.
-    SV6 Under `run` no thread waits for whoever reads the output (`broker.outlets`).
+    SV6 Under `run` no thread waits for whoever reads the output (`broker.runtime.stdio`).
 """
 
 import contextlib
@@ -31,42 +31,42 @@ import threading
 from collections.abc import Callable
 
 from ringlog import __version__
-from ringlog.broker import outlets
-from ringlog.broker.config import BrokerConfig
-from ringlog.broker.context import Context
+from ringlog.broker.cluster.bootstrap import open_data, open_registry
+from ringlog.broker.cluster.context import Context
+from ringlog.broker.config.broker import BrokerConfig
+from ringlog.broker.config.endpoint import Endpoint
 from ringlog.broker.core import BrokerCore
-from ringlog.broker.dispatch import Dispatcher
-from ringlog.broker.endpoint import Endpoint
-from ringlog.broker.error_codes import is_known
-from ringlog.broker.flusher import Flusher
-from ringlog.broker.groups.courier import ClientCourier, own_address
-from ringlog.broker.handle_versions import versions_handler
-from ringlog.broker.join import open_data, open_registry
-from ringlog.broker.links import NoPeers
-from ringlog.broker.peers import Peers
-from ringlog.broker.process_limits import (
+from ringlog.broker.handlers.broker import versions_handler
+from ringlog.broker.network.dispatch import Dispatcher
+from ringlog.broker.network.internal_client import ClientCourier, own_address
+from ringlog.broker.network.io_runtime import BrokerShell
+from ringlog.broker.network.reactor import Reactor
+from ringlog.broker.peers.transport import Peers
+from ringlog.broker.runtime import stdio
+from ringlog.broker.runtime.error_codes import is_known
+from ringlog.broker.runtime.flusher import Flusher
+from ringlog.broker.runtime.interface import Core
+from ringlog.broker.runtime.links import NoPeers
+from ringlog.broker.runtime.process_limits import (
     connection_cap,
     end_process_in,
     hear_signals,
     limit_arenas,
     raise_file_limit,
 )
-from ringlog.broker.reactor import Reactor
-from ringlog.broker.ready_file import ReadyFile
-from ringlog.broker.real_shell import BrokerShell
-from ringlog.broker.shell import Core
-from ringlog.broker.timers import HeapTimer
-from ringlog.broker.workers import Workers
+from ringlog.broker.runtime.ready_file import ReadyFile
+from ringlog.broker.runtime.timers import HeapTimer
+from ringlog.broker.runtime.workers import Workers
 from ringlog.client.errors import BrokerError, BrokerStopping, StorageFailed
-from ringlog.client.messages import ApiKey
-from ringlog.client.runtime import check_runtime
+from ringlog.client.protocol.messages import ApiKey
+from ringlog.client.runtime.interpreter import check_runtime
 from ringlog.registry.errors import RegistryAway
+from ringlog.registry.interface import Registry
 from ringlog.registry.model import BrokerInfo
-from ringlog.registry.registry import Registry
-from ringlog.storage.data_directory import DataDirectory, draw_uuid
-from ringlog.storage.durable_marks import DurableMarks
 from ringlog.storage.errors import StorageError
-from ringlog.storage.real_files import RealDirectory
+from ringlog.storage.fs.local import RealDirectory
+from ringlog.storage.state.data_directory import DataDirectory, draw_uuid
+from ringlog.storage.state.durable_marks import DurableMarks
 
 SWITCH_INTERVAL_S = 0.0005
 """How long a thread may keep the interpreter from the reactor (Python's default: 5 ms)."""
@@ -198,7 +198,7 @@ class Server:
         self._reactor.post(self._begin_stop)
 
     def fatal(self, error: Exception) -> None:
-        """Stop because of `error` (`broker.shell.Shell.fatal`). Any thread."""
+        """Stop because of `error` (`broker.runtime.interface.Shell.fatal`). Any thread."""
         self.first_fatal = self.first_fatal or error
         self._arm_give_up()
         self._reactor.post(lambda: self._begin_fatal(error))
@@ -423,7 +423,7 @@ def run(config: BrokerConfig) -> int:
     SIGINT ends the process at once.
     """
     limit_arenas()
-    outlets.divert()
+    stdio.divert()
     logging.basicConfig(
         level=config.log_level.upper(),
         format="%(asctime)s %(levelname)s %(name)s: %(message)s",
@@ -464,7 +464,7 @@ def _signal_handler(server: Server) -> Callable[[int], None]:
         # Shells and the kernel both say that a terminal is gone: nobody insists by that.
         if asked and number != signal.SIGHUP:
             # Somebody insists: no clean marks, the next start recovers.
-            outlets.drain(AT_ONCE_S)
+            stdio.drain(AT_ONCE_S)
             os._exit(128 + number)
         asked = True
         server.request_stop()

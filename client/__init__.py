@@ -1,20 +1,19 @@
 """client: the wire protocol and the client library, synchronous and for asyncio.
 
 Applications import from here; a name loads its module at first use, so that
-`import ringlog.client` costs next to nothing. `docs/ARCHITECTURE.md` lists the modules.
+`import ringlog.client` costs next to nothing.
 """
 
 import importlib
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from ringlog.client.admin import Admin
+    from ringlog.client.admin.sync import Admin
     from ringlog.client.aio.admin import AsyncAdmin
     from ringlog.client.aio.consumer import AsyncConsumer
     from ringlog.client.aio.delivery import AsyncDelivery
     from ringlog.client.aio.producer import AsyncBatchProducer
-    from ringlog.client.consumer import Consumer
-    from ringlog.client.delivery import Delivery, RecordMetadata
+    from ringlog.client.consumer.sync import Consumer
     from ringlog.client.errors import (
         BatchTooLarge,
         BrokerError,
@@ -76,7 +75,8 @@ if TYPE_CHECKING:
         UnsupportedVersion,
     )
     from ringlog.client.health import Health
-    from ringlog.client.producer import BatchProducer
+    from ringlog.client.producer.delivery import Delivery, RecordMetadata
+    from ringlog.client.producer.sync import BatchProducer
     from ringlog.client.record import Record
     from ringlog.storage.types import TopicPartition
 
@@ -155,17 +155,17 @@ __all__ = [
 
 
 _HOMES = {
-    "Admin": "admin",
+    "Admin": "admin.sync",
     "AsyncAdmin": "aio.admin",
     "AsyncBatchProducer": "aio.producer",
     "AsyncConsumer": "aio.consumer",
     "AsyncDelivery": "aio.delivery",
-    "BatchProducer": "producer",
-    "Consumer": "consumer",
-    "Delivery": "delivery",
+    "BatchProducer": "producer.sync",
+    "Consumer": "consumer.sync",
+    "Delivery": "producer.delivery",
     "Health": "health",
     "Record": "record",
-    "RecordMetadata": "delivery",
+    "RecordMetadata": "producer.delivery",
 }
 """Public name -> module of this package; what is not here is an error, but for one."""
 

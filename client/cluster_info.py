@@ -10,7 +10,7 @@ from typing import Self
 
 import msgspec
 
-from ringlog.client import cluster_messages
+from ringlog.client.protocol import cluster
 
 NO_CONTROLLER = -1
 PLAN_KINDS = ("join", "decommission", "replace", "weight")
@@ -83,7 +83,7 @@ class PlanMove(msgspec.Struct, frozen=True):
     """Why it does not get on, and what helps, such as a broker to start; empty: it does."""
 
     @classmethod
-    def of(cls, found: cluster_messages.PlanMove) -> Self:
+    def of(cls, found: cluster.PlanMove) -> Self:
         """From how it travels."""
         fields = {name: getattr(found, name) for name in cls.__struct_fields__}
         return cls(**fields | {"before": tuple(found.before), "after": tuple(found.after)})
@@ -129,7 +129,7 @@ class ClusterStatus(msgspec.Struct, frozen=True):
         return has_controller and registry_is_well and not self.troubles
 
     @classmethod
-    def of(cls, found: cluster_messages.DescribeClusterResponse) -> Self:
+    def of(cls, found: cluster.DescribeClusterResponse) -> Self:
         """From how it travels."""
         fields = {name: getattr(found, name) for name in _SAME}
         return cls(
@@ -198,7 +198,7 @@ class Plan(msgspec.Struct, frozen=True):
         return there // len(self.moves)
 
     @classmethod
-    def of(cls, found: cluster_messages.PlanDescription) -> Self:
+    def of(cls, found: cluster.PlanDescription) -> Self:
         """From how it travels."""
         return cls(
             found.plan_id,

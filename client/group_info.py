@@ -11,7 +11,7 @@ from typing import Self
 
 import msgspec
 
-from ringlog.client.group_admin_messages import DescribeGroupResponse, GroupPartition, GroupRow
+from ringlog.client.protocol.group_admin import DescribeGroupResponse, GroupPartition, GroupRow
 from ringlog.client.record import Record
 from ringlog.storage.types import TopicPartition
 

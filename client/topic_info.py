@@ -12,7 +12,7 @@ from typing import Self
 import msgspec
 
 from ringlog.client.errors import RinglogError, error_from
-from ringlog.client.messages import DescribeTopicResponse
+from ringlog.client.protocol.messages import DescribeTopicResponse
 
 NO_SPACE = "its disk is below the reserve: it may fall behind"
 """Condition of a replica whose broker has announced that."""

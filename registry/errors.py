@@ -18,7 +18,7 @@
     ├── RegistryLost       the registry holds less, or older, than this broker knows
     └── RegistryRefused    a registry, id or directory that is not this broker's
 
-Owns names and texts. Must not know wire codes: `broker.dispatch` maps each leaf to one.
+Owns names and texts. Must not know wire codes: `broker.network.dispatch` maps each leaf to one.
 """
 
 

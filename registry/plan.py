@@ -1,7 +1,7 @@
 """What a plan is: moves of replicas, computed and shown before anything is done.
 
 Owns the shape, and where a plan is in its life. Must not know how a plan is made
-(`registry.planner`), kept, or carried out (`broker.mover`).
+(`registry.placement.planner`), kept, or carried out (`broker.cluster.reassignment`).
 
     | state      | apply      | cancel     | all moves have ended |
     |------------|------------|------------|----------------------|

@@ -16,14 +16,14 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from ringlog.registry.errors import NeedsCluster
+from ringlog.registry.interface import Membership
 from ringlog.registry.model import BrokerInfo, RegistryState
 from ringlog.registry.plan import Plan
-from ringlog.registry.registry import Membership
 from ringlog.registry.topic_changes import Change, TopicChanges
-from ringlog.storage.data_directory import NAMES_OF_A_NEW_DIRECTORY
 from ringlog.storage.errors import DamagedState, DiskFull, LogDirFailed, StorageError
-from ringlog.storage.files import Directory
-from ringlog.storage.state_file import TEMPORARY_SUFFIX, load_state, write_state
+from ringlog.storage.fs.interface import Directory
+from ringlog.storage.fs.state_file import TEMPORARY_SUFFIX, load_state, write_state
+from ringlog.storage.state.data_directory import NAMES_OF_A_NEW_DIRECTORY
 
 FILE_NAME: Final = "registry.json"
 FORMAT: Final = 1
@@ -35,7 +35,7 @@ LOST_HINT: Final = (
 
 
 class StandaloneRegistry(TopicChanges):
-    """`registry.registry.Registry` over one file. `view` from any thread, changes on workers."""
+    """`registry.interface.Registry` over one file. `view` from any thread, changes on workers."""
 
     def __init__(self, directory: Directory, state: RegistryState, broker: BrokerInfo) -> None:
         self._directory = directory

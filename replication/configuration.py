@@ -19,8 +19,8 @@ Source: Raft section 6; thesis sections 4.1 to 4.2; Ongaro's correction of singl
 
 import msgspec
 
-from ringlog.storage.start_state import StartState
-from ringlog.storage.voters import decode_voters, encode_voters
+from ringlog.storage.state.start_state import StartState
+from ringlog.storage.state.voters import decode_voters, encode_voters
 
 
 class ChangeRefused(Exception):

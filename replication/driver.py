@@ -31,9 +31,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Protocol, assert_never
 
-from ringlog.replication.entries import decode_log_start, encode_log_start
-from ringlog.replication.raft_messages import Message, Payload
-from ringlog.replication.replicator import (
+from ringlog.replication.effects import (
     Commit,
     Confirmed,
     Cut,
@@ -46,13 +44,15 @@ from ringlog.replication.replicator import (
     Send,
     Taken,
 )
+from ringlog.replication.entries import decode_log_start, encode_log_start
+from ringlog.replication.messages import Message, Payload
 from ringlog.storage.errors import DiskFull
-from ringlog.storage.log import PartitionLog
-from ringlog.storage.log_job import LogJob
-from ringlog.storage.log_read import ReadPlan, ReadResult
-from ringlog.storage.raft_log import EntryKind
-from ringlog.storage.raft_state import RaftState
-from ringlog.storage.record_batch import BatchHeader
+from ringlog.storage.log.partition_log import PartitionLog
+from ringlog.storage.log.read import ReadPlan, ReadResult
+from ringlog.storage.log.write_job import LogJob
+from ringlog.storage.records.batch import BatchHeader
+from ringlog.storage.state.raft_log import EntryKind
+from ringlog.storage.state.raft_state import RaftState
 from ringlog.storage.types import Buffer, LeaderEpoch, Offset, Position
 
 

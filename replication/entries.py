@@ -1,7 +1,7 @@
 """Bodies of the own entries that replication writes: their bytes and their checks.
 
 Owns what a LOG_START body says. A term opening has an empty body; those of a configuration are
-in `storage.voters`, because `start-state` repeats them. Must not know where entries are kept.
+in `storage.state.voters`, because `start-state` repeats them. Must not know where entries are kept.
 
     LOG_START, big-endian:  | format 1 | log start offset 8 |
 

@@ -19,14 +19,14 @@ from functools import partial
 from types import MappingProxyType
 from typing import Final
 
+from ringlog.replication.candidate import Candidate, campaign, on_vote
 from ringlog.replication.configuration import ChangeRefused, Configuration, MayNotVote
-from ringlog.replication.election import Candidate, campaign, on_vote
-from ringlog.replication.following import Follower
-from ringlog.replication.forcing import force
-from ringlog.replication.leading import Leader, Transfer
-from ringlog.replication.progress import Sending
-from ringlog.replication.quorum import is_majority
-from ringlog.replication.raft_messages import (
+from ringlog.replication.effects import Confirmed, Effect, Read
+from ringlog.replication.entry_cache import TailBudget
+from ringlog.replication.follower import Follower
+from ringlog.replication.leader import Leader, Transfer
+from ringlog.replication.log_view import RaftView
+from ringlog.replication.messages import (
     Append,
     Heartbeat,
     HeartbeatAnswer,
@@ -37,13 +37,13 @@ from ringlog.replication.raft_messages import (
     Vote,
     VoteAnswer,
 )
-from ringlog.replication.raft_view import RaftView
-from ringlog.replication.replica import RaftSettings, Replica, Role, RoleName
-from ringlog.replication.replicator import Confirmed, Effect, Read
-from ringlog.replication.tail_budget import TailBudget
-from ringlog.storage.log import PartitionLog
-from ringlog.storage.raft_log import EntryKind
-from ringlog.storage.raft_state import FIRST_TERM, RaftState
+from ringlog.replication.progress import Sending
+from ringlog.replication.quorum import is_majority
+from ringlog.replication.state import RaftSettings, Replica, Role, RoleName
+from ringlog.replication.unsafe_recovery import force
+from ringlog.storage.log.partition_log import PartitionLog
+from ringlog.storage.state.raft_log import EntryKind
+from ringlog.storage.state.raft_state import FIRST_TERM, RaftState
 from ringlog.storage.types import LOG_BEGIN, Buffer, LeaderEpoch, Offset, Position
 
 ROLES: Final[Mapping[RoleName, Callable[[Replica], Role]]] = MappingProxyType(
@@ -60,7 +60,7 @@ ROLES: Final[Mapping[RoleName, Callable[[Replica], Role]]] = MappingProxyType(
 
 
 class Raft:
-    """One replica of one partition (`replication.replicator.Replicator`).
+    """One replica of one partition (`replication.effects.Replicator`).
 
     Attributes:
         view: its log.
@@ -281,7 +281,7 @@ class Raft:
         return replica.take_effects()
 
     def force(self, now_ms: int) -> list[Effect]:
-        """Go on alone, whatever the others hold (`replication.forcing`). Raises ChangeRefused."""
+        """Go on alone, whatever the others hold (`unsafe_recovery`). Raises ChangeRefused."""
         force(self._at(now_ms))
         return self._replica.take_effects()
 

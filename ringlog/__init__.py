@@ -6,6 +6,9 @@ Owns the import root and the version. The six folders beside this one appear her
 """
 
 import os.path
+import sys
+
+from ringlog._moved import MovedModuleImporter
 
 __version__ = "0.1.0"
 
@@ -15,3 +18,6 @@ if not os.path.isdir(os.path.join(os.path.dirname(__file__), "storage")):  # noq
         "In the clone run: git config core.symlinks true && git checkout -- ringlog "
         "(on Windows use WSL), then install again."
     )
+
+
+sys.meta_path.append(MovedModuleImporter())

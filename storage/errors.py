@@ -22,7 +22,7 @@
     └── FileMissing           a file that must exist does not
 
 Owns names and texts. Every text names the cause; `hint` names the next step. Must not know
-wire codes: `broker.dispatch` maps each leaf to one.
+wire codes: `broker.network.dispatch` maps each leaf to one.
 """
 
 from ringlog.storage.types import Offset

@@ -1,7 +1,7 @@
 """Shared pytest configuration: Hypothesis profiles, the cluster marker, ZooKeeper, clients.
 
-`gate` keeps the property tests within their budget; `long` is the 20,000-example run of
-`tools/test --long`; `unshrunk` is `gate` for `tests.mutation`, which needs no smallest example.
+`gate` keeps the property tests within their budget; `thorough` is the 20,000-example run of
+`tools/test --thorough`; `unshrunk` is `gate` for `tests.mutation`, which needs no smallest example.
 """
 
 import contextlib
@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, Phase, settings
 
-from ringlog.tools.foreground import ASKED_TO_END, children_tied
-from ringlog.tools.loopback import keep_to_share
+from ringlog.tools.launch.ports import keep_to_share
+from ringlog.tools.launch.signals import ASKED_TO_END, children_tied
 from tests.complaints.clients import Clients
 from tests.zookeeper_process import ZooKeeperProcess, ZooKeeperRoom
 
@@ -27,7 +27,7 @@ settings.register_profile(
     derandomize=True,
     suppress_health_check=[HealthCheck.too_slow],
 )
-settings.register_profile("long", max_examples=20_000, deadline=None)
+settings.register_profile("thorough", max_examples=20_000, deadline=None)
 settings.register_profile(
     "unshrunk", settings.get_profile("gate"), phases=[Phase.explicit, Phase.generate]
 )

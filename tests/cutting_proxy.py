@@ -25,7 +25,7 @@ from contextlib import suppress
 from types import TracebackType
 from typing import Self
 
-from ringlog.tools.loopback import HOST, free_port
+from ringlog.tools.launch.ports import HOST, free_port
 
 TO_SERVER = "to server"
 TO_CLIENT = "to client"

@@ -6,8 +6,8 @@ from contextlib import contextmanager
 
 import pytest
 
-from ringlog.client.connection import Client
-from ringlog.tools.loopback import is_free
+from ringlog.client.network.io_thread import Client
+from ringlog.tools.launch.ports import is_free
 
 PATIENCE_S = 60
 

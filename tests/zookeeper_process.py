@@ -8,8 +8,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
-from ringlog.tools.loopback import HOST, free_port
-from ringlog.tools.zookeeper_server import Settings, Tls, ZooKeeperServer
+from ringlog.tools.launch.ports import HOST, free_port
+from ringlog.tools.launch.zookeeper_server import Settings, Tls, ZooKeeperServer
 
 TICK_MS = 500
 MIN_SESSION_MS = 2 * TICK_MS

@@ -1,4 +1,4 @@
-"""Prints the figures of docs/placement.md: balance, moves and time of placement and plans.
+"""Prints the figures of docs/cluster.md: balance, moves and time of placement and plans.
 
 `python -m ringlog.tools.placement_figures`. All but the times are the same on every machine.
 """
@@ -8,9 +8,9 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 
 from ringlog.registry.model import BrokerInfo, RegistryState, TopicInfo, TopicState
-from ringlog.registry.placement import place
+from ringlog.registry.placement.assign import place
+from ringlog.registry.placement.planner import make_plan
 from ringlog.registry.plan import Plan, PlanKind
-from ringlog.registry.planner import make_plan
 
 SCENES = (
     (3, 0, 100, 12),

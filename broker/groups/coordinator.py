@@ -14,35 +14,36 @@ Invariants:
 import logging
 from collections.abc import Iterator
 
-from ringlog.broker.groups.administration import (
+from ringlog.broker.groups.ack_handler import Deliveries
+from ringlog.broker.groups.admin import (
     alter,
     committed_offsets,
     describe,
     list_groups,
     refuse_members,
 )
-from ringlog.broker.groups.assignors import PartitionKey
-from ringlog.broker.groups.attendance import AGAIN_MS, Attendance
-from ringlog.broker.groups.commands import GroupDeleted, GroupMade, TopicForgotten
-from ringlog.broker.groups.commits import Commits
-from ringlog.broker.groups.deliveries import Deliveries
-from ringlog.broker.groups.desk import Desk
-from ringlog.broker.groups.group import Group
-from ringlog.broker.groups.letters import Letters
-from ringlog.broker.groups.parking import Letter
-from ringlog.broker.groups.rewinds import Rewinds
-from ringlog.broker.groups.settings import AUTO, OFF, Settings, altered
-from ringlog.broker.retention_clock import RetentionClock
-from ringlog.broker.shell import Reply, Timer
+from ringlog.broker.groups.context import Desk
+from ringlog.broker.groups.dead_letter_handler import Letters
+from ringlog.broker.groups.dead_letter_writer import Letter
+from ringlog.broker.groups.heartbeats import AGAIN_MS, Attendance
+from ringlog.broker.groups.offset_commits import Commits
+from ringlog.broker.groups.state.assignors import PartitionKey
+from ringlog.broker.groups.state.commands import GroupDeleted, GroupMade, TopicForgotten
+from ringlog.broker.groups.state.group import Group
+from ringlog.broker.groups.state.settings import AUTO, OFF, Settings, altered
+from ringlog.broker.groups.truncation import Rewinds
+from ringlog.broker.replicas.retention_clock import RetentionClock
+from ringlog.broker.runtime.interface import Reply, Timer
+from ringlog.client.admin.dead_letter_topic import REDRIVE_SUFFIX
 from ringlog.client.errors import BrokerError, LimitExceeded, UnknownGroup, UnknownMember
-from ringlog.client.group_admin_messages import (
+from ringlog.client.protocol.group_admin import (
     AlterGroupRequest,
     DeleteGroupRequest,
     DescribeGroupRequest,
     ListGroupsRequest,
     ResetGroupRequest,
 )
-from ringlog.client.group_messages import (
+from ringlog.client.protocol.groups import (
     FAILING,
     JOINING,
     LEAVING,
@@ -53,8 +54,7 @@ from ringlog.client.group_messages import (
     GroupHeartbeatResponse,
     SettleRequest,
 )
-from ringlog.client.letter_box import REDRIVE_SUFFIX
-from ringlog.client.messages import Done, Message
+from ringlog.client.protocol.messages import Done, Message
 
 _log = logging.getLogger(__name__)
 
@@ -102,7 +102,7 @@ class _Seat:
 
 
 class GroupCoordinator:
-    """See the module (`broker.groups.host.Coordinator`)."""
+    """See the module (`broker.groups.shards.Coordinator`)."""
 
     def __init__(
         self, desk: Desk, retention_clock: RetentionClock, *, offsets_retention_ms: int

@@ -1,7 +1,7 @@
 """Topics that the broker makes for consumer groups: `__groups`, and dead-letter topics.
 
 Owns their names, settings, owners, and what refuses a group. Must not know where partitions are
-placed nor how a topic comes about (`broker.handle_topics`).
+placed nor how a topic comes about (`broker.handlers.topics`).
 
 A dead-letter topic belongs to one (topic UUID, group) for ever: the setting
 `ringlog.dead_letter_of` says to which, and no user can set it.
@@ -18,21 +18,12 @@ import hashlib
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from ringlog.broker.groups.settings import OFF, check_letters_name
-from ringlog.broker.hosting import replication_factor_of, settings_of
-from ringlog.broker.partitions import unknown_topic
-from ringlog.client.errors import (
-    DeadLetterTopicTaken,
-    InvalidGroup,
-    InvalidTopicName,
-    StaleTopic,
-)
-from ringlog.client.group_messages import (
-    GROUP_PARTITIONS,
-    GROUPS_TOPIC,
-    PrepareGroupRequest,
-)
-from ringlog.client.letter_box import DEAD_LETTER_OF, DEAD_LETTER_SUFFIX, box_name
+from ringlog.broker.cluster.topic_lifecycle import replication_factor_of, settings_of
+from ringlog.broker.groups.state.settings import OFF, check_letters_name
+from ringlog.broker.replicas.manager import unknown_topic
+from ringlog.client.admin.dead_letter_topic import DEAD_LETTER_OF, DEAD_LETTER_SUFFIX, box_name
+from ringlog.client.errors import DeadLetterTopicTaken, InvalidGroup, InvalidTopicName, StaleTopic
+from ringlog.client.protocol.groups import GROUP_PARTITIONS, GROUPS_TOPIC, PrepareGroupRequest
 from ringlog.registry.errors import BadTopicName
 from ringlog.registry.model import (
     INTERNAL_PREFIX,

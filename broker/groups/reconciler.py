@@ -1,7 +1,8 @@
 """From what members own to what they should own: the volatile half of membership.
 
 Owns the target, what each member is told by it, and since when a member owes a revocation. Must
-not know how ownership changes (`broker.groups.membership`), ledgers, the log or a clock. A new
+not know how ownership changes (`broker.groups.state.membership`), ledgers, the log or a clock. A
+new
 coordinator starts with an empty one.
 
 A member is told what it owns *and* is to keep; what it is not told it gives back (`returned`),
@@ -32,15 +33,15 @@ Source: KIP-848 (reconciliation, rebalance timeout).
 
 from collections.abc import Collection
 
-from ringlog.broker.groups.assignors import ASSIGNORS, PartitionKey, Target, Topics
-from ringlog.broker.groups.commands import (
+from ringlog.broker.groups.state.assignors import ASSIGNORS, PartitionKey, Target, Topics
+from ringlog.broker.groups.state.commands import (
     MembershipCommand,
     PartitionsGranted,
     PartitionsReleased,
 )
-from ringlog.broker.groups.membership import Membership, by_topic, reported
-from ringlog.broker.groups.settings import Settings
-from ringlog.client.group_messages import Grant, Hanging
+from ringlog.broker.groups.state.membership import Membership, by_topic, reported
+from ringlog.broker.groups.state.settings import Settings
+from ringlog.client.protocol.groups import Grant, Hanging
 
 RETARGET_MS = 50
 """Targets are made at most this often: members that start together are taken together."""

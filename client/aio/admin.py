@@ -15,19 +15,19 @@ import warnings
 from collections.abc import Callable, Mapping, Sequence
 from typing import Self, TypeVar
 
-from ringlog.client.admin import make_id
-from ringlog.client.admin_calls import AdminCalls
-from ringlog.client.aio.client import AsyncClient, run
+from ringlog.client.admin.groups import ResetTarget
+from ringlog.client.admin.operations import AdminCalls
+from ringlog.client.admin.sync import make_id
+from ringlog.client.aio.io_loop import AsyncClient, run
 from ringlog.client.cluster_info import ClusterInfo, ClusterStatus, Plan
-from ringlog.client.config import ClientConfig, bootstrap_addresses
-from ringlog.client.engine import closed_error, monotonic_ms, wall_ms
-from ringlog.client.group_admin_calls import ResetTarget
 from ringlog.client.group_info import DeadLetter, GroupInfo, GroupListing, RedriveResult
-from ringlog.client.messages import DescribeBrokerResponse
-from ringlog.client.replica_messages import DigestReplicaResponse, ForceReplicaResponse
-from ringlog.client.steps import Steps
+from ringlog.client.network.engine import closed_error, monotonic_ms, wall_ms
+from ringlog.client.network.operations import Steps
+from ringlog.client.protocol.messages import DescribeBrokerResponse
+from ringlog.client.protocol.replicas import DigestReplicaResponse, ForceReplicaResponse
+from ringlog.client.runtime.config import ClientConfig, bootstrap_addresses
+from ringlog.client.runtime.no_copy import Uncopied
 from ringlog.client.topic_info import CreatedTopic, TopicInfo
-from ringlog.client.uncopied import Uncopied
 
 T = TypeVar("T")
 

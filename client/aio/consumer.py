@@ -1,6 +1,6 @@
 """`AsyncConsumer`: records of topics in an event loop, in offset order per partition.
 
-Owns the façade that awaits. What it does is `client.reader`'s, shared with `Consumer`.
+Owns the façade that awaits. What it does is `client.consumer.core`'s, shared with `Consumer`.
 
 Invariants:
     ACN1 Every await ends within its deadline, by close or an error. One that is cancelled has
@@ -14,24 +14,31 @@ Invariants:
     ACN6 The topics that it was made with are subscribed to in a task of its own: calls that are
          cancelled sooner than that takes would begin anew for ever.
     ACN7 A first call that replaces them decides what is read: other calls wait until it has.
+
+A coroutine method that knows the error amid which it was called, in whichever task it runs.
+
+Owns carrying that error there: `gather`, `shield` and `wait_for` run what they are given in a task
+of its own, which handles no error. Must not know what is made of it.
+
+Invariants:
+    AMD1 To `inspect` and to mocks the method stays a coroutine function; where no error is being
+         handled it is the plain method.
 """
 
 import asyncio
 import os
 import sys
 import types
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
-from typing import Self, TypeVar
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from functools import partial
+from typing import Self, TypeVar, cast
 
-from ringlog.client.aio import at_loop_end
-from ringlog.client.aio import waits as loop_waits
-from ringlog.client.aio.amid import knows_its_error
-from ringlog.client.aio.client import AsyncClient
+from ringlog.client.aio import operations as loop_waits
+from ringlog.client.aio import shutdown as at_loop_end
+from ringlog.client.aio.io_loop import AsyncClient
 from ringlog.client.aio.waiting import TURN_S, clock_s, give_up
-from ringlog.client.aio.workers import AsyncWorkers
-from ringlog.client.arguments import check_timeout, topic_names
-from ringlog.client.config import check_function, check_number
-from ringlog.client.consumer_config import (
+from ringlog.client.aio.worker_tasks import AsyncWorkers
+from ringlog.client.consumer.config import (
     AS_THE_GROUP_HAS,
     ConsumerConfig,
     DeserializationErrors,
@@ -39,22 +46,59 @@ from ringlog.client.consumer_config import (
     OffsetReset,
     configure,
 )
-from ringlog.client.engine import monotonic_ms, wall_ms
+from ringlog.client.consumer.core import CLOSE_TIMEOUT_S, Reader
+from ringlog.client.consumer.iterations import Loop
+from ringlog.client.consumer.replay import Replay
 from ringlog.client.errors import RinglogError, own_copy
-from ringlog.client.fetch_agent import Callback
-from ringlog.client.fetcher import Lost
-from ringlog.client.group.group_config import AckPolicy
-from ringlog.client.group.loops import Loop
+from ringlog.client.fetch.fetcher import Lost
+from ringlog.client.fetch.io_driver import Callback
+from ringlog.client.group.config import AckPolicy
 from ringlog.client.health import Health
-from ringlog.client.look_ups import FRESH_MS
-from ringlog.client.messages import EARLIEST, LATEST
-from ringlog.client.reader import CLOSE_TIMEOUT_S, Reader
+from ringlog.client.network import shutdown as at_exit
+from ringlog.client.network.engine import monotonic_ms, wall_ms
+from ringlog.client.network.operations import Waits
+from ringlog.client.producer.topic_lookup import FRESH_MS
+from ringlog.client.protocol.messages import EARLIEST, LATEST
 from ringlog.client.record import Record
-from ringlog.client.replay import Replay
-from ringlog.client.waits import Waits
+from ringlog.client.runtime.arguments import check_timeout, topic_names
+from ringlog.client.runtime.config import check_function, check_number
 from ringlog.storage.types import TopicPartition
 
 T = TypeVar("T")
+
+
+Method = TypeVar("Method", bound=Callable[..., Awaitable[None]])
+
+
+class _Amid:
+    def __init__(self, method: Callable[..., Awaitable[None]]) -> None:
+        self._method = method
+
+    def __getattribute__(self, name: str) -> object:
+        """Who finds it in its class, as `create_autospec` does, takes it for the function."""
+        method = super().__getattribute__("_method")
+        return method if name == "_method" else getattr(method, name)
+
+    def __get__(self, instance: object, owner: type) -> Callable[..., Awaitable[None]]:
+        method: Callable[..., Awaitable[None]] = self._method.__get__(instance, owner)
+        error = sys.exception()
+        return method if instance is None or error is None else partial(_run, error, method)
+
+
+async def _run(
+    error: BaseException, method: Callable[..., Awaitable[None]], *given: object, **named: object
+) -> None:
+    before = at_exit.called_amid.get()
+    at_exit.called_amid.set(error)
+    try:
+        await method(*given, **named)
+    finally:
+        at_exit.called_amid.set(before)
+
+
+def knows_its_error(method: Method) -> Method:
+    """Decorate a method, in which `at_exit.error_in_flight` is to give its caller's."""
+    return cast("Method", _Amid(method))
 
 
 def _after_fork_in_child() -> None:
@@ -63,7 +107,7 @@ def _after_fork_in_child() -> None:
             consumer.on_forked()
 
 
-# Behind that of `client.aio.client`, which marks the client as forked.
+# Behind that of `client.aio.io_loop`, which marks the client as forked.
 os.register_at_fork(after_in_child=_after_fork_in_child)
 
 

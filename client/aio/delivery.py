@@ -1,6 +1,7 @@
 """`AsyncDelivery`, the awaitable handle of one record on its way.
 
-Owns the public shape of an outcome in a loop; what it is computed from is `client.delivery`'s.
+Owns the public shape of an outcome in a loop; what it is computed from is
+`client.producer.delivery`'s.
 
 Invariants:
     AV1 Awaiting it, as often as wanted and by as many tasks, gives the one outcome; a wait that is
@@ -13,13 +14,20 @@ from functools import partial
 
 import msgspec
 
-from ringlog.client.aio.at_loop_end import call_back
+from ringlog.client.aio.shutdown import call_back
 from ringlog.client.aio.waiting import ended
-from ringlog.client.arguments import optional_timeout
-from ringlog.client.batch import Batch
-from ringlog.client.config import check_function, refuse_unrun
-from ringlog.client.delivery import RecordMetadata, call_at_end, failure, not_ended, outcome, state
 from ringlog.client.errors import RinglogError
+from ringlog.client.producer.batch import Batch
+from ringlog.client.producer.delivery import (
+    RecordMetadata,
+    call_at_end,
+    failure,
+    not_ended,
+    outcome,
+    state,
+)
+from ringlog.client.runtime.arguments import optional_timeout
+from ringlog.client.runtime.config import check_function, refuse_unrun
 
 
 class AsyncDelivery(msgspec.Struct, gc=False, eq=False):

@@ -1,7 +1,8 @@
 """`AsyncBatchProducer`: records of tasks into acknowledged batches.
 
 Owns the fast path of `send` in a loop, and waiting for room, ends and topics. What a record goes
-through is `client.intake`'s, batches on their way are `producer_core`'s, as for `BatchProducer`.
+through is `client.producer.send_path`'s, batches on their way are `producer_core`'s, as for
+`BatchProducer`.
 
 Invariants:
     ABP1 `send` gives a delivery or raises; when it raises, a cancellation too, the record was not
@@ -22,24 +23,24 @@ import weakref
 from collections.abc import Callable, Sequence
 from typing import Self
 
-from ringlog.client import at_exit
-from ringlog.client.accumulator import Record, Topic
-from ringlog.client.aio import at_loop_end
-from ringlog.client.aio.client import AsyncClient
+from ringlog.client.aio import shutdown as at_loop_end
 from ringlog.client.aio.delivery import AsyncDelivery
+from ringlog.client.aio.io_loop import AsyncClient
 from ringlog.client.aio.waiting import TURN_S, LoopWaiter, clock_s, ended, released
-from ringlog.client.arguments import existing_topic, optional_timeout
-from ringlog.client.batch import NO_BATCH
-from ringlog.client.delivery import Delivery
-from ringlog.client.engine import forked_error, monotonic_ms, new_rng, wall_ms
 from ringlog.client.errors import ClientForked, DeadlineExceeded
 from ringlog.client.health import Health
-from ringlog.client.intake import Intake, closed_error, still_open
-from ringlog.client.partitioners import Partitioner, PartitionerName
-from ringlog.client.producer_config import MIB, Acks, Compression, configure
-from ringlog.client.room import Ticket
-from ringlog.client.serializers import HeadersLike, Serializer
-from ringlog.client.uncopied import Uncopied
+from ringlog.client.network import shutdown
+from ringlog.client.network.engine import forked_error, monotonic_ms, new_rng, wall_ms
+from ringlog.client.producer.accumulator import Record, Topic
+from ringlog.client.producer.batch import NO_BATCH
+from ringlog.client.producer.buffer_pool import Ticket
+from ringlog.client.producer.config import MIB, Acks, Compression, configure
+from ringlog.client.producer.delivery import Delivery
+from ringlog.client.producer.partitioners import Partitioner, PartitionerName
+from ringlog.client.producer.send_path import Intake, closed_error, still_open
+from ringlog.client.producer.serializers import HeadersLike, Serializer
+from ringlog.client.runtime.arguments import existing_topic, optional_timeout
+from ringlog.client.runtime.no_copy import Uncopied
 
 BATCHES_A_TURN = 3
 """So many are opened before the loop has its turn, in which the full ones leave in one request. A
@@ -149,19 +150,19 @@ class AsyncBatchProducer(Uncopied):
         error: BaseException | None,
         traceback: types.TracebackType | None,
     ) -> None:
-        timeout = at_exit.timeout_of_with(error)
+        timeout = shutdown.timeout_of_with(error)
         try:
-            if not at_exit.is_cancellation(error):
+            if not shutdown.is_cancellation(error):
                 # Not in `close`, where a cancellation would give up what is open.
                 with contextlib.suppress(DeadlineExceeded, ClientForked):
                     await self.flush(timeout)
-                with at_exit.yielding_to(error, self):
+                with shutdown.yielding_to(error, self):
                     await self.close(None if timeout is None else 0)
         finally:
             if not self._closed:  # cancelled, in the block or just now
                 self._accumulator.refuse(closed_error())
                 leaving = at_loop_end.leave(self, self.flush)
-                await asyncio.wait([leaving], timeout=at_exit.CANCELLED_S)
+                await asyncio.wait([leaving], timeout=shutdown.CANCELLED_S)
 
     # -- sending ------------------------------------------------------------------------------
 
@@ -374,5 +375,5 @@ def _after_fork_in_child() -> None:
             producer.on_forked()
 
 
-# Behind that of `client.aio.client`, which marks the client as forked.
+# Behind that of `client.aio.io_loop`, which marks the client as forked.
 os.register_at_fork(after_in_child=_after_fork_in_child)

@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Future
 from typing import TypeVar
 
-from ringlog.client.completion import Completion
+from ringlog.client.runtime.future import Completion
 
 T = TypeVar("T")
 

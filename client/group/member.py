@@ -1,497 +1,498 @@
-"""Membership of one consumer in one group: join, stay, reconcile, leave.
+"""What one consumer does in its group: the core behind the façades.
 
-Owns the member's id and epoch, what the coordinator said last, and when the next heartbeat goes.
-Sans-IO: `due` gives a request, `on_answer` takes what became of it, `take_events` says what is to
-be held from now on. Must not know records, offsets or how a partition is read.
-
-    state       left when
-    OUT         `join` is called
-    JOINING     the coordinator lets it in, or refuses it for good
-    IN          `leave` is called, a heartbeat is refused for good, or the coordinator knows it
-                no more: JOINING under a new id
-    LEAVING     the goodbye is answered: OUT
+Owns the order of things between membership, holdings, verdicts and what is read: who is asked
+what, and when a partition is let through. Sans-IO: `turn` gives the requests that are due, each
+takes its own answer. Must not know threads, sockets, or how records reach the application.
+Guarded by the lock of the consumer, as the fetchers are.
 
 Invariants:
-    ME1 A partition is named as owned from its grant until `release`, and never after: whoever
-        was told by the heartbeat without it may give it to another member.
-    ME2 At most two heartbeats are under way: one that waits at the coordinator, one with news.
-    ME3 What is told under an epoch older than one seen before changes nothing.
-    ME4 A newer grant of what is held means that its ledger was changed under the member: it is held
-        anew, and what was handed out before counts no more.
-    ME5 A member whose session may have ended by its own count says so (`is_lapsed`), until the
-        coordinator confirms it.
-    ME6 No heartbeat is to wait for more than half of what is left of the session: the next one is
-        answered before it ends.
-    ME7 A setting that was altered while it was in is named with that value when it joins again.
-    ME8 Where a subscription is refused, the one that was accepted before goes on, with all that
-        is held.
-
-Source: KIP-848, for one heartbeat that carries everything.
+    GC1 A partition is read from where its ledger says; where there is none yet, the beginning is
+        stored before a record of it is handed out.
+    GC2 A revoked partition is given back when all that was handed out of it is settled and
+        stored, or after `REVOKE_PATIENCE_MS` at most; its records that nobody saw go back at once.
+    GC3 While a lot is handed out alone, nothing else is, of any partition.
+    GC4 Nothing is handed out while the session may have ended, nor after `stop`.
+    GC5 A topic that is subscribed to no more stands as if it were paused, until it is revoked.
 """
 
-import enum
-import logging
-import random
-from collections.abc import Callable, Iterable
-from typing import NamedTuple
+from collections.abc import Iterable, Sequence
 
-from msgspec import structs
+from ringlog.client.errors import CoordinatorNotReady, RinglogError, UnknownTopic
+from ringlog.client.fetch.fetcher import Fetcher
+from ringlog.client.fetch.prefetch import Ahead
+from ringlog.client.group.ack_sender import Settling, await_rounds, unflushed
+from ringlog.client.group.assigned_partition import Holding, holds_side_path, not_held, set_gate
+from ringlog.client.group.coordinator_client import Ask, Line
+from ringlog.client.group.groups_topic import Preparation
+from ringlog.client.group.in_flight import Held
+from ringlog.client.group.in_flight_blocks import Block
+from ringlog.client.group.initial_offsets import Beginnings, look_for_beginning
+from ringlog.client.group.leases import Leases
+from ringlog.client.group.membership import AllLost, Granted, Key, Member, MemberState, Revoked
+from ringlog.client.group.poison_isolation import Solo
+from ringlog.client.group.poll_timeout import Listing
+from ringlog.client.group.processing_limits import MAX_PROCESSING_MS
+from ringlog.client.group.range_reader import Reading, Wanted
+from ringlog.client.group.rebalance_listener import Notice, Notices
+from ringlog.client.group.retry_priority import Precedence
+from ringlog.client.network.requests import Answer
+from ringlog.client.protocol.groups import Grant, GroupHeartbeatResponse, LedgerView
+from ringlog.client.protocol.messages import EARLIEST
+from ringlog.client.record import Record
+from ringlog.storage.types import TopicPartition
 
-from ringlog.client.errors import FencedMember, GroupTaken, RinglogError, UnknownMember
-from ringlog.client.group_messages import (
-    FAILING,
-    JOINING,
-    LEAVING,
-    Grant,
-    GroupHeartbeatRequest,
-    GroupHeartbeatResponse,
-    GroupSettings,
-    Hanging,
-    PartitionSet,
-)
-from ringlog.client.retry import Backoff
+TICK_MS = 50
+"""How long an ack may wait for others to be sent with."""
 
-log = logging.getLogger("ringlog.client")
-
-FIRST_WAIT_MS = 1_000
-"""How long the first heartbeats wait: the coordinator says how long the later ones may."""
-
-SESSION_TIMEOUT_MS = 10_000
+ACK_TIMEOUT_MS = 30_000
 """Until the coordinator says what is in force."""
 
-ASK_AGAIN_MS = 1_000
-"""A grant that came without its ledger is asked for again after this."""
+REVOKE_PATIENCE_MS = 10_000
 
 
-_STOOD_STILL = (
-    "group %s: this member stood still for %d ms, longer than its session of %d ms: its records "
-    "come again, those that it had finished too, and count as lost with it. If a coroutine blocks "
-    "its event loop, hand that work to asyncio.to_thread; or raise session_timeout_ms"
-)
-
-
-class MemberState(enum.Enum):
-    """See the module's table."""
-
-    OUT = enum.auto()
-    JOINING = enum.auto()
-    IN = enum.auto()
-    LEAVING = enum.auto()
-
-
-class Key(NamedTuple):
-    """A partition of one life of a topic."""
-
-    topic_uuid: bytes
-    partition: int
-
-
-class Granted(NamedTuple):
-    """A partition is to be held from now on."""
-
-    grant: Grant
-
-
-class Revoked(NamedTuple):
-    """A partition is to be given back: stop handing out, then `release` it.
-
-    Followed by `Granted` of the same one it is over already (ME4).
-    """
-
-    key: Key
-
-
-class AllLost(NamedTuple):
-    """The session ended: everything that was held may be another's by now."""
-
-    why: str
-
-
-Event = Granted | Revoked | AllLost
-
-
-class _Owned(NamedTuple):
-    """A partition that is held, or being given back."""
-
-    topic: str
-    epoch: int
-    """Of the grant."""
-
-
-class Health(NamedTuple):
-    """What the coordinator says of the group."""
-
-    state: str = "ok"
-    why: str = ""
-    hint: str = ""
-
-
-class Member:
+class GroupCore:
     """See the module."""
 
-    _awake_ms: int | None = None
-    """When `due` was asked last, if it was to be asked again before the session ends."""
-    _named_in = 0
-    """Number of the last heartbeat that named the subscription."""
-    _accepted: tuple[str, ...] | None = None
-    """The last subscription that the coordinator took; None: none since it came."""
-    refusal: RinglogError | None = None
-    """Why it stays with the subscription before (ME8); who tells of that takes it."""
-    handlers = 1
-    """How many records its application works on at once."""
-    unwell_ms = 0
-    """Since when the coordinator has said that the group is not `ok`, while it does."""
-    is_deserted = False
-    """Whether it left because nobody polls any more."""
+    subscribers = 0
+    """Calls that wait for a subscription: a refusal is theirs to raise, and else a poll's."""
 
     def __init__(
         self,
-        group_id: str,
-        client_id: str,
-        settings: GroupSettings,
+        member: Member,
+        fetcher: Fetcher,
+        ranges: Fetcher,
         *,
-        new_id: Callable[[], str],
-        backoff: Backoff,
-        rng: random.Random,
+        reset_ms: int,
+        request_timeout_ms: int,
     ) -> None:
         """Outside the group.
 
         Args:
-            group_id: the group.
-            client_id: shown by `describe_group`.
-            settings: those this member names.
-            new_id: makes member ids, 32 hex digits each.
-            backoff: between failed heartbeats.
-            rng: for jitter.
+            member: the membership.
+            fetcher: reads partitions from where their ledgers say; its slots are this core's.
+            ranges: reads what comes again and what is leased; likewise.
+            reset_ms: where to begin without a ledger: EARLIEST or LATEST.
+            request_timeout_ms: for all that is not held back.
         """
-        self.group_id = group_id
-        self.state = MemberState.OUT
-        self.member_id = ""
-        self.epoch = JOINING
-        self.in_force = GroupSettings()
-        """Settings of the group, once known."""
-        self.health = Health()
-        self.trouble: RinglogError | None = None
-        """Why the last heartbeat failed; None: it did not."""
-        self.failure: RinglogError | None = None
-        """Why it left without being told to."""
-        self.hanging: Hanging | None = None
-        """Set while no handler of this member ends."""
-        self.topics: tuple[str, ...] = ()
-        self.wait_ms = FIRST_WAIT_MS
-        self._client_id = client_id
-        self._settings = settings
-        self._new_id = new_id
-        self._backoff = backoff
-        self._rng = rng
-        self._owned: dict[Key, _Owned] = {}
-        self._revoking: set[Key] = set()
-        self._events: list[Event] = []
-        self._has_news = self._names_topics = False
-        self._reported: tuple[int, set[Key]] = JOINING, set()
-        """Epoch and partitions as the coordinator was told last."""
-        self._told: tuple[int, set[Key]] = JOINING, set()
-        """The same as the coordinator told them last."""
-        self._sent: dict[int, int] = {}
-        """Heartbeats under way: number -> when they left (ms)."""
-        self._naming: dict[int, tuple[str, ...]] = {}
-        """Those of them that name a subscription."""
-        self._farewell = LEAVING
-        self._goodbye = 0
-        """Number of the heartbeat that says goodbye; 0: not sent."""
-        self._numbers = self._failed = self._not_before_ms = 0
-        self._ask_again_ms: int | None = None
-        self.confirmed_ms: int | None = None
-        """When the last heartbeat left that was answered well."""
+        self.member = member
+        self.held = Held()
+        self.holdings: dict[TopicPartition, Holding] = {}
+        self._gone: dict[TopicPartition, str] = {}
+        """Why what was held is not any more."""
+        self._topic_of: dict[bytes, str] = {}
+        self.attention = False
+        """Whether there is something to attend to."""
+        self.paused: set[TopicPartition] = set()
+        self.pauses_all = False
+        self.known: dict[bytes, int] = {}
+        """Partition counts when the topics were subscribed to, by UUID: what came later, topics
+        that were made again too, begins at its start."""
+        self.woke = False
+        """Whether a record or an event may be there for somebody who waits."""
+        self._fetcher = fetcher
+        self._ranges = ranges
+        self._reset_ms = reset_ms
+        self.line = Line(member, request_timeout_ms)
+        self._beginnings = Beginnings(self.line, self._on_ledger)
+        self._settling = Settling(self.line, self._on_settled, self._on_late, self._on_care)
+        self._leases = Leases(self.line, self.held, ranges.lost.append)
+        self.stock = self._leases.stock
+        self._preparation = Preparation(member, request_timeout_ms)
+        self._solo = Solo(self.held)
+        self.notices, self._precedence = Notices(), Precedence()
+        self._tick_ms = 0
+        self._give_back: set[TopicPartition] = set()
+        self._stopped = self._was_in = self._was_lapsed = False
+        self._failure: RinglogError | None = None
 
     # -- Commands ----------------------------------------------------------------------------
 
-    def join(self, topics: Iterable[str]) -> None:
-        """Be in the group with this subscription, instead of the one before."""
-        self.topics = tuple(topics)
-        self._has_news = self._names_topics = True
-        self.failure = None
-        self.is_deserted = False
-        if self.is_gone:
-            self._accepted = None
-            self._start_anew()
+    def join(self, topics: Sequence[str], counts: dict[bytes, int]) -> None:
+        """Subscribe, instead of what was subscribed to before.
 
-    def hangs(self, hanging: Hanging | None) -> None:
-        """Say that nothing new can be begun, or that it can again."""
-        self._has_news |= hanging != self.hanging
-        self.hanging = hanging
-
-    def fail(self) -> None:
-        """It will leave because of a record that it had, and nobody knows which."""
-        self._farewell = FAILING
-
-    def leave(self) -> None:
-        """Go, and give everything back. `release` what is settled first."""
-        if self.state is MemberState.IN:
-            self.state = MemberState.LEAVING
-            self._has_news = True
-            self._not_before_ms = 0
-        elif self.state is MemberState.JOINING:
-            # It may have been let in by a heartbeat under way.
-            self.state = MemberState.LEAVING if self._sent else MemberState.OUT
-            self._has_news = True
-
-    def desert(self, why: str, hint: str) -> None:
-        """Nobody works on what it holds: leave, lose all of it, and be out until `join`."""
-        self.is_deserted = True
-        self.health = Health("stuck", why, hint)
-        self._events.append(AllLost(why))
-        self.leave()
-
-    def release(self, keys: Iterable[Key]) -> None:
-        """Partitions are settled as far as they will be: the coordinator may give them away."""
-        for key in keys:
-            self._revoking.discard(key)
-            if self._owned.pop(key, None) is not None:
-                self._has_news = True
-
-    def forget(self, why: str) -> None:
-        """The coordinator said, by whatever answer, that it knows this member no more."""
-        if self.state is MemberState.IN:
-            self._events.append(AllLost(why))
-            self._start_anew()
-
-    def take_events(self) -> list[Event]:
-        """What happened since the last call, oldest first."""
-        events, self._events = self._events, []
-        return events
-
-    def is_lapsed(self, now_ms: int) -> bool:
-        """Whether its session may have ended without its knowing."""
-        return self._left_ms(now_ms) <= 0
-
-    @property
-    def is_subscribed(self) -> bool:
-        """Whether it is in, and the coordinator has taken the subscription that it wants."""
-        return self.state is MemberState.IN and self.topics == self._accepted
-
-    def is_taken(self, topics: tuple[str, ...]) -> bool:
-        """Whether a subscription is in force, or there is none to go on if it is refused.
-
-        A grant may show that before the answer does: two heartbeats are under way (ME2).
+        Args:
+            topics: their names.
+            counts: how many partitions each has, by UUID.
         """
-        if self._accepted is None:
-            return topics == self.topics
-        granted = {one.topic for key, one in self._owned.items() if key not in self._revoking}
-        is_granted = not granted.isdisjoint({*topics} - {*self._accepted})
-        return topics == self._accepted or (topics == self.topics and is_granted)
+        self.known.update(counts)
+        self._stopped = False
+        self.notices.drop_errors()
+        self._preparation.start(topics)
+
+    def stop(self) -> None:
+        """Hand out nothing more."""
+        self._stopped = True
+        self._open_and_shut(0, set())
 
     @property
-    def is_out(self) -> bool:
-        """Whether it is not in the group, and not on its way there."""
-        return self.state is MemberState.OUT
+    def is_shared(self) -> bool:
+        """Whether records come by leases."""
+        return self.member.in_force.group_mode == "shared"
 
     @property
-    def is_gone(self) -> bool:
-        """Whether it is out, or says goodbye."""
-        return self.state in {MemberState.OUT, MemberState.LEAVING}
+    def is_idle(self) -> bool:
+        """Whether nothing is subscribed to, and the application has been told why."""
+        is_due = self._preparation.is_under_way or self.attention or self._has_new_failure
+        return self.member.state is MemberState.OUT and not is_due
 
     @property
-    def is_left_out(self) -> bool:
-        """Whether it was told what to hold, and that is nothing."""
-        epoch, named = self._told
-        return epoch != JOINING and not named
+    def _has_new_failure(self) -> bool:
+        return self.member.failure not in (None, self._failure)
 
     @property
-    def owned(self) -> set[Key]:
-        """What the coordinator is told to be held."""
-        return set(self._owned)
+    def is_joined(self) -> bool:
+        """Whether the member is in, with the subscription it wants."""
+        return self.member.is_subscribed and not self._preparation.is_under_way
 
-    # -- Heartbeats --------------------------------------------------------------------------
+    def may_begin(self, now_ms: int) -> bool:
+        """Whether the application may begin with what was taken out for it.
 
-    def due(self, now_ms: int) -> tuple[int, GroupHeartbeatRequest] | None:
-        """The heartbeat that is due, and its number; it counts as being under way."""
-        self._look_for_stall(now_ms)
-        if self.state is MemberState.OUT or now_ms < self._not_before_ms:
-            return None
-        if self._ask_again_ms is not None and now_ms >= self._ask_again_ms:
-            self._ask_again_ms = None
-            self._has_news = True
-        tells = self._has_news and self.state is not MemberState.JOINING
-        if len(self._sent) >= (2 if tells else 1):
-            return None
-        self._numbers += 1
-        self._sent[self._numbers] = now_ms
-        if self.state is MemberState.LEAVING:
-            self._goodbye = self._numbers
-        request = self._request(0 if self._has_news else max(0, self._left_ms(now_ms)) // 2)
-        if self._names_topics:
-            self._named_in = self._numbers
-        if request.topics is not None:
-            self._naming[self._numbers] = self.topics
-        self._has_news = self._names_topics = False
-        return self._numbers, request
+        Not while there is something to attend to: some of that may have to go back.
+        """
+        return not (self.attention or self.is_still(now_ms))
 
-    def _look_for_stall(self, now_ms: int) -> None:
-        """Tell of it where the session ended because nothing ran here: no error would."""
-        timeout_ms = self.in_force.session_timeout_ms or SESSION_TIMEOUT_MS
-        if self._awake_ms is not None and now_ms - self._awake_ms > timeout_ms:
-            log.warning(_STOOD_STILL, self.group_id, now_ms - self._awake_ms, timeout_ms)
-        is_in = self.state is MemberState.IN and not self.is_lapsed(now_ms)
-        self._awake_ms = now_ms if is_in else None
+    @property
+    def is_in_sequence(self) -> bool:
+        """Whether a record may wait for any other of its partition, should that fail."""
+        return self.member.in_force.retry_order == "block" and not self.is_shared
+
+    @property
+    def max_processing_ms(self) -> int:
+        """Time for a handler of `run`, and for a list once a record of it took too long."""
+        return self.member.in_force.max_processing_ms or MAX_PROCESSING_MS
+
+    @property
+    def assignment(self) -> set[TopicPartition]:
+        """What is held, and not on its way to another."""
+        return {one.partition for one in self.holdings.values() if not one.is_revoked}
+
+    @property
+    def unwanted(self) -> set[TopicPartition]:
+        """What is held and not to be handed out: paused, or of a topic that was left (GC5)."""
+        topics = set(() if self.pauses_all else self.member.topics)
+        return {one for one in self.holdings if one.topic not in topics or one in self.paused}
+
+    def shut(self, ahead: Ahead) -> None:
+        """What is `unwanted` is handed out no more, from now on: what nobody saw goes back."""
+        unwanted = self.unwanted
+        self.give_back(ahead.drop(unwanted))
+        for partition in unwanted:
+            self.holdings[partition].stand()
+
+    def sought(self, partition: TopicPartition, dropped: Iterable[Record]) -> None:
+        """The application goes elsewhere in a partition; `dropped` was taken out for it."""
+        back = self.held.take_back(dropped)
+        self._bring_again([one for one in back if one[0].of_ranges])
+        if partition in self.holdings:
+            self.holdings[partition].sought(at for block, at in back if not block.of_ranges)
+
+    @property
+    def ack_timeout_ms(self) -> int:
+        """Time from a hand-out to its verdict."""
+        return self.member.in_force.ack_timeout_ms or ACK_TIMEOUT_MS
+
+    def flush(self, now_ms: int) -> dict[TopicPartition, int]:
+        """Send what is given so far; `is_flushed` says when it is stored."""
+        self._collect(now_ms)
+        self.held.hurried = True
+        return await_rounds(self.holdings.values())
+
+    def is_flushed(self, wanted: dict[TopicPartition, int]) -> bool:
+        """Whether all of that is stored; what was lost meanwhile is not waited for."""
+        return not unflushed(self.holdings, wanted)
+
+    def failed(self, record: Record) -> None:
+        """A record was just told to have failed: what has to wait for it is taken back."""
+        if holding := self.holdings.get(TopicPartition(record.topic, record.partition)):
+            self._note_failures(holding)
+
+    def give_back(self, records: Iterable[Record]) -> None:
+        """Records were taken out and nobody saw them: they come again, in order."""
+        self._bring_again(self.held.take_back(records))
+
+    def give_back_list(self, listing: Listing, ahead: Ahead) -> None:
+        """A `poll` was interrupted: the same with what it had taken out."""
+        if back := self.held.take_back_list(listing):
+            self._bring_again([*back, *self.held.take_back(ahead.drop(self.holdings))])
+            self.held.wants_turn = True
+
+    def _bring_again(self, back: list[tuple[Block, int]]) -> None:
+        for partition in {block.partition for block, _ in back}:
+            holding = self.holdings[partition]
+            own = [one for one in back if one[0].partition == partition]
+            if holding.slot is not None:
+                self._fetcher.turns.take_back(holding.slot, sum(not at.of_ranges for at, _ in own))
+            self._go_back(holding, holding.bring_again(own))
+
+    def _go_back(self, holding: Holding, first: int | None) -> None:
+        if first is not None and holding.slot is not None:
+            # What the group has passed may be deleted: only a fetch would tell of that loss.
+            go = self._fetcher.seek if first < holding.committed else self._fetcher.rewind
+            go(holding.slot, first)
+            self.woke = True
+
+    # -- Notices -----------------------------------------------------------------------------
+
+    def take_notice(self, ahead: Ahead) -> Notice | None:
+        """The next thing to tell; what nobody saw of partitions that stand still goes back."""
+        if self._give_back:
+            self.give_back(ahead.drop(self._give_back))
+            self._give_back.clear()
+        self.give_back(self._precedence.in_the_way(ahead))
+        notice = self.notices.take()
+        self.attention = bool(self.notices)
+        if notice is not None and notice.revoked:
+            self.give_back(ahead.drop({one.partition for one in notice.revoked}))
+        return notice
+
+    def _notify(self, notice: Notice) -> None:
+        self.notices.add(notice)
+        self.woke = self.attention = True
+
+    # -- The turn ----------------------------------------------------------------------------
+
+    def turn(self, now_ms: int) -> list[Ask]:
+        """Requests that are due; each counts as being under way."""
+        asks = [Ask(*row) for row in self._preparation.turn()]
+        self._heartbeat(asks, now_ms)
+        self._follow_member(now_ms)
+        is_due = now_ms >= self._tick_ms or self.held.hurried
+        if is_due:
+            self._tick_ms = now_ms + TICK_MS
+            self.held.hurried = False
+            self._collect(now_ms)
+            for holding in self.holdings.values():
+                if holding.handed.failures:
+                    self._note_failures(holding)
+            waits = bool(self.stock.ahead) and self._ranges.has_records and not self.is_shared
+            if self._precedence.is_due(now_ms, waits=waits, is_out=self.held.has_open_retry):
+                self.woke = self.attention = True
+        if self.member.state is not MemberState.IN:
+            return asks
+        self.woke |= self._beginnings.turn(asks, self.holdings, now_ms)
+        unwanted = self.unwanted
+        for holding in self.holdings.values():
+            self._read_again(holding, now_ms, unwanted)
+        is_open = not self.is_still(now_ms)
+        alone = self._solo.turn(self.holdings, unwanted, now_ms, is_open=is_open)
+        self._settling.turn(asks, self.holdings, alone, now_ms, tells=is_due)
+        self._release(now_ms)
+        if self.is_shared and is_open:
+            self.woke |= self._leases.turn(asks, self.holdings, now_ms, unwanted)
+        self._open_and_shut(now_ms, unwanted)
+        self.line.on_turn_ended(now_ms, has_sent_all=is_due)
+        return asks
+
+    def _collect(self, now_ms: int) -> None:
+        self.held.timing.is_isolating = self._solo.is_active or self.held.is_isolating
+        self.held.collect(now_ms, self.ack_timeout_ms, self.max_processing_ms)
 
     def next_deadline_ms(self, now_ms: int) -> int | None:
-        """When `due` has something without an answer in between."""
-        waits = [self._not_before_ms] if self.state is not MemberState.OUT else []
-        if self._ask_again_ms is not None:
-            waits.append(self._ask_again_ms)
-        if self.state is MemberState.IN:
-            waits.append(now_ms + self._left_ms(now_ms))
-        return min((when for when in waits if when > now_ms), default=None)
+        """When there is something due without an answer in between."""
+        waits = [self.member.next_deadline_ms(now_ms), self.line.not_before_ms, self.stock.due_ms]
+        waits += self._solo.slices.break_until_ms, self._solo.slices.rest_until_ms
+        for holding in self.holdings.values():
+            if holding.retries:
+                waits.append(holding.next_due_ms(now_ms))
+            if holding.look_ms is not None:
+                waits.append(holding.look_ms)
+            if not holding.handed.is_settled:
+                waits.append(self._tick_ms)
+            if holding.is_revoked:
+                waits.append(holding.revoked_ms + self._revoke_patience_ms)
+        return min((when for when in waits if when is not None and when > now_ms), default=None)
 
-    def on_answer(
-        self,
-        number: int,
-        answer: GroupHeartbeatResponse | RinglogError,
-        now_ms: int,
-    ) -> None:
-        """What became of heartbeat `number`."""
-        sent_ms, topics = self._sent.pop(number, None), self._naming.pop(number, None)
-        if sent_ms is None:
-            return  # of another life of this member
-        if isinstance(answer, RinglogError):
-            self._on_error(number, topics, answer, now_ms)
+    def _heartbeat(self, asks: list[Ask], now_ms: int) -> None:
+        due = None if self._preparation.is_under_way else self.member.due(now_ms)
+        if due is None:
             return
-        self.trouble = None
-        self._failed = self._not_before_ms = 0
-        if self.state is MemberState.LEAVING:
-            if number == self._goodbye:
-                self._go_out()
-            return
-        if topics is not None:
-            self._accepted = topics
-            if topics != self.topics:  # it may have come behind the one that was to replace it
-                self._has_news = self._names_topics = True
-        if answer.member_epoch < self.epoch:
-            return
-        self.state = MemberState.IN
-        self.epoch = answer.member_epoch
-        self.confirmed_ms = max(sent_ms, self.confirmed_ms or 0)
-        self.wait_ms = answer.heartbeat_interval_ms
-        self._take_settings(answer.settings)
-        if self.health.state == "ok":
-            self.unwell_ms = now_ms
-        self.health = Health(answer.health, answer.why, answer.hint)
-        if answer.assignment is not None:
-            self._reconcile(answer.assignment, now_ms)
-            # Told the same again: the coordinator is not sure what is held here. It may have
-            # granted, and taken back, what this member never heard of, and keeps that from others.
-            named = {Key(one.topic_uuid, one.partition) for one in answer.assignment}
-            told = self.epoch, named
-            is_repeated, self._told = told == self._told, told
-            self._has_news |= is_repeated and self._reported != (self.epoch, self.owned)
+        number, body = due
 
-    def _take_settings(self, settings: GroupSettings) -> None:
-        """ME7."""
-        if settings != self.in_force:
-            named = structs.asdict(self._settings).items()
-            altered = {name: getattr(settings, name) for name, value in named if value is not None}
-            self._settings, self.in_force = GroupSettings(**altered), settings
+        def on_answer(answer: Answer, now_ms: int) -> None:
+            error = answer.error
+            if isinstance(error, UnknownTopic):
+                # The topic of all groups is not there (any more): it is made again, and asked then.
+                self._preparation.again(now_ms)
+                error = CoordinatorNotReady(error.cause, hint=error.hint)
+            said = error or answer.body
+            assert isinstance(said, RinglogError | GroupHeartbeatResponse), "what it is asked for"
+            self.member.on_answer(number, said, now_ms)
+            self.woke = True
 
-    def _reconcile(self, assignment: list[Grant], now_ms: int) -> None:
-        named = {Key(one.topic_uuid, one.partition): one for one in assignment}
-        for key in sorted(self._owned.keys() - named.keys() - self._revoking):
-            self._revoking.add(key)
-            self._events.append(Revoked(key))
-        for key, grant in named.items():
-            held = self._owned.get(key)
-            if held is not None and (grant.ledger is None or grant.epoch <= held.epoch):
-                continue
-            if grant.ledger is None:
-                self._ask_again_ms = now_ms + ASK_AGAIN_MS
-                continue
-            if held is not None and key not in self._revoking:
-                self._events.append(Revoked(key))
-            self._revoking.discard(key)
-            self._owned[key] = _Owned(grant.topic, grant.epoch)
-            self._events.append(Granted(grant))
-            self._has_news = True
+        asks.append(self.line.ask(body, on_answer, held_ms=body.wait_ms))
 
-    def _on_error(
-        self, number: int, topics: tuple[str, ...] | None, error: RinglogError, now_ms: int
-    ) -> None:
-        self.trouble = error
-        if self.state is MemberState.LEAVING:
-            # Told or not: the session ends by itself.
-            if number == self._goodbye:
-                self._go_out()
-            return
-        if isinstance(error, UnknownMember | FencedMember):
-            self.forget(error.cause)
-            return
-        if (
-            not error.retriable
-            and self._accepted is not None
-            and topics not in {None, self._accepted}
-        ):
-            if topics == self.topics:
-                self.topics, self.refusal = self._accepted, error
-            self.trouble = None
-            self._has_news = self._names_topics = True
-            return
-        waits = isinstance(error, GroupTaken) and self.confirmed_ms is None
-        if waits or not error.retriable:
-            if self.state is MemberState.IN:
-                self._events.append(AllLost(error.cause))
-            self.failure = error
-            self.leave()  # else its partitions wait for the session's end, and an attempt counts
-            return
-        self._failed += 1
-        self._not_before_ms = now_ms + self._backoff.pause_ms(self._failed, self._rng)
-        # Whatever was to be told may not have arrived.
-        self._has_news = True
-        self._names_topics |= number == self._named_in
+    # -- What is held ------------------------------------------------------------------------
 
-    def _left_ms(self, now_ms: int) -> int:
-        """Of the session, by its own count; there is none before it was let in."""
-        if self.confirmed_ms is None:
-            return SESSION_TIMEOUT_MS
-        timeout_ms = self.in_force.session_timeout_ms or SESSION_TIMEOUT_MS
-        return self.confirmed_ms + timeout_ms - now_ms
+    def holding_of(self, partition: TopicPartition) -> Holding:
+        """That of a partition that is held.
 
-    def _request(self, most_ms: int) -> GroupHeartbeatRequest:
-        is_joining = self.state is MemberState.JOINING
-        is_leaving = self.state is MemberState.LEAVING
-        return GroupHeartbeatRequest(
-            self.group_id,
-            self.member_id,
-            self._farewell if is_leaving else self.epoch,
-            self._client_id,
-            0 if is_joining or is_leaving else min(self.wait_ms, most_ms),
-            list(self.topics) if is_joining or self._names_topics else None,
-            self._settings if is_joining else None,
-            self._partition_sets() if is_joining or self._has_news else None,
-            hanging=self.hanging,
+        Raises:
+            FencedMember: it was held, and is another's by now.
+            InvalidArgument: it never was.
+        """
+        if (holding := self.holdings.get(partition)) is None:
+            raise not_held(partition, self._gone.get(partition), self.member.group_id)
+        return holding
+
+    def _follow_member(self, now_ms: int) -> None:
+        for event in self.member.take_events():
+            match event:
+                case Granted(grant):
+                    self._on_granted(grant, now_ms)
+                case Revoked(key):
+                    self._on_revoked(key, now_ms)
+                case AllLost(why):
+                    self._on_all_lost(why)
+        is_in = self.member.state is MemberState.IN
+        if self._has_new_failure:
+            self._failure = self.member.failure
+            self._notify(Notice([], [], self._failure))
+        if self.member.refusal is not None and not self.subscribers:
+            self._notify(Notice([], [], self.member.refusal))
+            self.member.refusal = None
+        self.woke |= is_in != self._was_in or bool(self.member.failure or self.member.refusal)
+        is_lapsed = self.member.is_lapsed(now_ms)
+        if is_lapsed and not self._was_lapsed and self.holdings:
+            self._give_back.update(self.holdings)  # GC4: an iteration looks at no clock
+            self.attention = True
+        self._was_in, self._was_lapsed = is_in, is_lapsed
+
+    def _on_granted(self, grant: Grant, now_ms: int) -> None:
+        partition = TopicPartition(grant.topic, grant.partition)
+        if (before := self.holdings.get(partition)) is not None:
+            # Of the topic that was deleted before this one was made, or its offsets were reset.
+            self._drop(before, "it is granted anew")
+            if before.key.topic_uuid != grant.topic_uuid:
+                self.member.release([before.key])
+        self._gone.pop(partition, None)
+        self._topic_of[grant.topic_uuid] = grant.topic
+        holding = self.holdings[partition] = Holding(
+            grant,
+            self.held.hold(partition, grant.topic_uuid),
+            self.held,
+            lambda: self.member.in_force,
         )
+        holding.reading = Reading(holding.handed, self.held, grant.topic_uuid)
+        assert grant.ledger is not None, "granted with its ledger"
+        holding.take_ledger(grant.ledger, now_ms)
+        slot = holding.slot = self._fetcher.add(partition, grant.topic_uuid)
+        slot.is_shut = True
+        slot.gate, slot.generation_of = holding, holding.handed.past.generation_of
+        slot.epochs = holding.handed.epochs
+        if holding.begun:
+            slot.start_at(holding.next_offset(holding.committed))
+            self._on_begun(holding)
+        else:
+            is_new = grant.partition >= self.known.get(grant.topic_uuid, 0)
+            look_for_beginning(slot, grant, EARLIEST if is_new else self._reset_ms)
 
-    def _partition_sets(self) -> list[PartitionSet]:
-        self._reported = self.epoch, self.owned
-        sets: dict[bytes, PartitionSet] = {}
-        for (uuid, partition), held in sorted(self._owned.items()):
-            sets.setdefault(uuid, PartitionSet(held.topic, uuid, [])).partitions.append(partition)
-        return list(sets.values())
+    def _on_ledger(self, holding: Holding, ledger: LedgerView, now_ms: int) -> None:
+        """Where a partition begins is stored, by this member or another."""
+        if self.holdings.get(holding.partition) is not holding or holding.slot is None:
+            return
+        is_first = not holding.begun
+        holding.take_ledger(ledger, now_ms)
+        if holding.begun and is_first:
+            first = holding.next_offset(holding.committed)
+            if first != holding.slot.position and not holding.is_sought:
+                self._fetcher.rewind(holding.slot, first)
+            self._on_begun(holding)
 
-    def _start_anew(self) -> None:
-        self.state = MemberState.JOINING
-        self.member_id = self._new_id()
-        self.epoch = JOINING
-        self._owned.clear()
-        self._revoking.clear()
-        self._sent.clear()
-        self._farewell = LEAVING
-        self._goodbye = 0
-        self._ask_again_ms = None
-        self._not_before_ms = 0
-        self._has_news = self._names_topics = True
+    def _on_settled(self, holding: Holding, lot: range) -> None:
+        """Verdicts of a partition are stored, and what is to be handed out alone."""
+        self._solo.on_named(holding, lot)
+        self._fetcher.lost += holding.lost
+        holding.lost.clear()
+        self.woke = True
 
-    def _go_out(self) -> None:
-        self.state = MemberState.OUT
-        self._owned.clear()
-        self._revoking.clear()
-        self._sent.clear()
-        self._has_news = False
+    def _on_care(self, *, is_kept: bool) -> None:
+        """The coordinator has answered an application that is starved."""
+        self._solo.on_care(self.holdings.values(), is_kept=is_kept)
+        self.held.is_isolating &= is_kept
+
+    def _on_late(self, holding: Holding) -> None:
+        """Verdicts were refused: outside mode `shared` the partition is another's by now."""
+        if not self.is_shared and self.holdings.get(holding.partition) is holding:
+            self._on_revoked(holding.key, -REVOKE_PATIENCE_MS)
+
+    def _on_begun(self, holding: Holding) -> None:
+        if self.is_shared:
+            self._fetcher.remove(holding.partition)
+            holding.slot = None
+        if not holding.is_revoked:
+            self._notify(Notice([holding.partition], []))
+
+    def _on_revoked(self, key: Key, now_ms: int) -> None:
+        holding = self.holdings.get(TopicPartition(self._topic_of[key.topic_uuid], key.partition))
+        if holding is not None and holding.key == key:
+            holding.is_revoked, holding.revoked_ms = True, now_ms
+            holding.stamp += 1
+            self._notify(Notice([], [holding]))
+
+    def _on_all_lost(self, why: str) -> None:
+        lost = list(self.holdings.values())
+        for holding in lost:
+            holding.is_revoked = True
+            self._drop(holding, why)
+        self._leases.forget()
+        if lost:
+            self._notify(Notice([], lost))
+
+    def _drop(self, holding: Holding, why: str) -> None:
+        del self.holdings[holding.partition]
+        self._gone[holding.partition] = why
+        holding.end(self._ranges, why)
+        self.held.drop(holding.partition)
+        self._fetcher.remove(holding.partition)
+
+    @property
+    def _revoke_patience_ms(self) -> int:
+        """Less than the coordinator's: that takes who is overdue for lost, and blames records."""
+        session_ms = self.member.in_force.session_timeout_ms or 0
+        return min(REVOKE_PATIENCE_MS, self.max_processing_ms + session_ms // 2)
+
+    def _release(self, now_ms: int) -> None:
+        for holding in [one for one in self.holdings.values() if one.is_revoked]:
+            is_through = holding.is_reported and holding.is_settled
+            if is_through or now_ms - holding.revoked_ms >= self._revoke_patience_ms:
+                self._drop(holding, "the group gave it to another member")
+                self.member.release([holding.key])
+                self.held.hurried = True
+
+    # -- What is read ------------------------------------------------------------------------
+
+    def _read_again(self, holding: Holding, now_ms: int, unwanted: set[TopicPartition]) -> None:
+        reading = holding.reading
+        if reading is None or not (holding.retries or reading.is_used):
+            return  # one of thousands, perhaps: most of them have nothing that comes again
+        self._go_back(holding, holding.end_lines())
+        if not (self.is_shared or (self._solo.holding is holding and holding.is_careful)):
+            reading.want_in_order([Wanted(*due[:3]) for due in holding.take_due(now_ms)])
+        if self.is_shared and holding.partition in unwanted:
+            reading.give_away()
+        stands = self.is_still(now_ms) or holding.partition in unwanted
+        reading.is_held_back = holds_side_path(holding, self._solo.holding, stands=stands)
+        reading.turn(self._ranges, holding.partition, now_ms)
+        holding.pass_gone()
+
+    def is_still(self, now_ms: int) -> bool:
+        """Whether nothing at all is handed out."""
+        return self._stopped or self.member.is_lapsed(now_ms)
+
+    def _open_and_shut(self, now_ms: int, unwanted: set[TopicPartition]) -> None:
+        """Let through what may be handed out, and nothing else."""
+        is_still, solo = self.is_still(now_ms), self._solo.holding
+        for partition, holding in self.holdings.items():
+            self.woke |= set_gate(holding, solo, stands=is_still or partition in unwanted)
+        self.woke |= self._ranges.has_records or bool(self._ranges.lost)
+
+    def _note_failures(self, holding: Holding) -> None:
+        if holding.retry_order != "continue" and holding.slot is not None:
+            holding.note_failures()
+            self._bring_again(holding.take_overtaking())
+            holding.stamp += 1
+            if holding.holds_up(self.stock.ahead.waiting):
+                self._give_back.add(holding.partition)
+                self.woke = self.attention = True
+            if holding.is_blocked:
+                holding.shut()

@@ -14,9 +14,9 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from ringlog.client.connection import monotonic_ms
+from ringlog.client.network.io_thread import monotonic_ms
 from ringlog.tools.history.journal import Journal
-from ringlog.tools.history.verdict import judge_file
+from ringlog.tools.history.report import judge_file
 from ringlog.tools.soak.load import Load
 from ringlog.tools.soak.soak import Soak
 from tests.cluster.chaos_scenarios import SCENARIOS

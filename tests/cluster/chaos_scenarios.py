@@ -9,14 +9,7 @@ from functools import partial
 from ringlog.client import Admin
 from ringlog.client.cluster_info import Plan
 from ringlog.client.errors import RegistryUnavailable, RinglogError
-from tests.cluster.chaos_world import (
-    BROKERS,
-    PARTITIONS,
-    RESERVE_BYTES,
-    TOPIC,
-    ChaosWorld,
-    filler,
-)
+from tests.cluster.chaos_world import BROKERS, PARTITIONS, RESERVE_BYTES, TOPIC, ChaosWorld, filler
 from tests.cluster.registry_world import until
 from tests.cluster.troubled_broker import Troubles
 
@@ -245,7 +238,7 @@ class Scenario:
 
     trouble: Callable[[ChaosWorld], None]
     faults: str
-    """Ids of the fault catalogue in docs/reliability.md."""
+    """Ids of the fault catalogue in docs/testing.md."""
     needs_sandbox: bool = False
     brokers: int = len(BROKERS)
 

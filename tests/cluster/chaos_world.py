@@ -10,9 +10,9 @@ from pathlib import Path
 
 from ringlog.client import Admin
 from ringlog.client.errors import RinglogError
-from ringlog.tools.broker_process import PROGRAM
-from ringlog.tools.local_cluster import LocalCluster
-from ringlog.tools.loopback import HOST
+from ringlog.tools.launch.broker_process import PROGRAM
+from ringlog.tools.launch.local_cluster import LocalCluster
+from ringlog.tools.launch.ports import HOST
 from ringlog.tools.soak.soak import Part
 from tests.cluster import troubled_broker
 from tests.cluster.fault_world import (

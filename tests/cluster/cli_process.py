@@ -8,8 +8,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
-from ringlog.broker.config_sources import PREFIX
-from ringlog.tools.broker_process import PROGRAM, BrokerProcess
+from ringlog.broker.config.sources import PREFIX
+from ringlog.tools.launch.broker_process import PROGRAM, BrokerProcess
 
 ROOT = Path(__file__).resolve().parents[2]
 PATIENCE_S = 60

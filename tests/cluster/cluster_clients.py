@@ -8,10 +8,10 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from ringlog.client import Consumer
-from ringlog.client import messages as m
+from ringlog.client.protocol import messages as m
 from ringlog.client.record import Record
 from ringlog.storage.types import TopicPartition
-from ringlog.tools.local_cluster import LocalCluster
+from ringlog.tools.launch.local_cluster import LocalCluster
 from tests.cluster.core_client import CoreClient
 from tests.cluster.fault_world import LONG_SESSION, await_whole, status_of
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from ringlog.tools.local_cluster import LocalCluster
+from ringlog.tools.launch.local_cluster import LocalCluster
 from tests.cluster.cli_process import CliBroker
 from tests.cluster.replicated_cluster import ReplicatedWorld, replicated_world
 from tests.cutting_proxy import CuttingProxy

@@ -11,11 +11,11 @@ from typing import Self, TypeVar
 import msgspec
 import zmq
 
-from ringlog.client import messages as m
-from ringlog.client import wire
 from ringlog.client.errors import error_from
-from ringlog.storage.record_batch import iter_batches
-from ringlog.storage.record_codec import Record, decode_records
+from ringlog.client.protocol import framing
+from ringlog.client.protocol import messages as m
+from ringlog.storage.records.batch import iter_batches
+from ringlog.storage.records.codec import Record, decode_records
 from ringlog.storage.types import Buffer
 
 R = TypeVar("R", bound=m.Message)
@@ -52,16 +52,16 @@ class CoreClient:
     def send(self, key: m.ApiKey, body: m.Message, frames: Sequence[Buffer] = ()) -> int:
         """Send a request and return its correlation id."""
         self._correlation_id += 1
-        header = wire.encode_request(int(key), 0, self._correlation_id, body)
+        header = framing.encode_request(int(key), 0, self._correlation_id, body)
         self._socket.send_multipart([header, *frames])
         return self._correlation_id
 
-    def receive(self) -> tuple[wire.ResponseHeader, list[bytes]]:
+    def receive(self) -> tuple[framing.ResponseHeader, list[bytes]]:
         """Return the next response and its payload frames."""
         if not self._socket.poll(self.timeout_ms):
             raise TimeoutError(f"no response within {self.timeout_ms} ms")
         header, *frames = self._socket.recv_multipart()
-        return wire.decode_response(header), frames
+        return framing.decode_response(header), frames
 
     def is_silent(self, for_ms: int) -> bool:
         """Whether nothing comes for that long."""

@@ -80,7 +80,7 @@ class Crowd:
         self._process.stdin.write(line + "\n")
         self._process.stdin.flush()
 
-    def _answer(self) -> Any:  # noqa: ANN401 whatever JSON has
+    def _answer(self) -> Any:
         assert self._process.stdout is not None
         line = self._process.stdout.readline()
         assert line, "a process of members ended"

@@ -22,7 +22,7 @@ from ringlog.client.errors import (
     TopicExists,
     UnknownTopic,
 )
-from ringlog.tools.local_cluster import LocalBroker, LocalCluster
+from ringlog.tools.launch.local_cluster import LocalBroker, LocalCluster
 from tests.cluster.registry_world import until
 
 SHORT_SESSION_MS = 1500

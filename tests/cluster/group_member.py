@@ -3,12 +3,12 @@
 from collections.abc import Sequence
 from typing import TypeVar
 
-from ringlog.client import group_messages as g
-from ringlog.client.config import ClientConfig
-from ringlog.client.connection import Client
 from ringlog.client.errors import DeadlineExceeded, error_from
-from ringlog.client.messages import Message
-from ringlog.client.requests import AT_CONTROLLER, AtLeader
+from ringlog.client.network.io_thread import Client
+from ringlog.client.network.requests import AT_CONTROLLER, AtLeader
+from ringlog.client.protocol import groups as g
+from ringlog.client.protocol.messages import Message
+from ringlog.client.runtime.config import ClientConfig
 
 TIMEOUT_MS = 30_000
 

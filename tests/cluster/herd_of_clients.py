@@ -13,7 +13,7 @@ from contextlib import ExitStack, suppress
 
 from ringlog.client import BatchProducer, Consumer, TopicPartition
 from ringlog.client.errors import RinglogError
-from ringlog.client.links import LinkState
+from ringlog.client.network.connection import LinkState
 
 PACE_S = 0.02
 """Between two records of a process: each of its producers gets its turn."""

@@ -12,15 +12,15 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TypeVar
 
-from ringlog.broker.config import BrokerConfig
-from ringlog.broker.endpoint import Endpoint
-from ringlog.broker.holdings import Holding, HoldingState
-from ringlog.broker.mesh import Mesh, PeerIdentity
-from ringlog.broker.peers import Peers
-from ringlog.broker.reactor import Reactor
-from ringlog.broker.replica_links import ReplicaLinks
+from ringlog.broker.config.broker import BrokerConfig
+from ringlog.broker.config.endpoint import Endpoint
+from ringlog.broker.network.reactor import Reactor
+from ringlog.broker.peers.gossip import Mesh, PeerIdentity
+from ringlog.broker.peers.raft_transport import ReplicaLinks
+from ringlog.broker.peers.replica_states import Holding, HoldingState
+from ringlog.broker.peers.transport import Peers
 from ringlog.registry.model import BrokerInfo
-from ringlog.replication.raft_messages import (
+from ringlog.replication.messages import (
     Accepted,
     Append,
     Heartbeat,
@@ -44,7 +44,7 @@ def leading(partition: int, epoch: int = 1) -> Holding:
 
 
 class EchoReplica:
-    """Answers (`broker.replica_links.Replica`)."""
+    """Answers (`broker.peers.raft_transport.Replica`)."""
 
     def __init__(self, links: ReplicaLinks) -> None:
         self._links = links

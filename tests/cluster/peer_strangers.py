@@ -11,8 +11,8 @@ from pathlib import Path
 
 import zmq
 
-from ringlog.broker.endpoint import Endpoint
-from ringlog.broker.peer_messages import Hello, encode
+from ringlog.broker.config.endpoint import Endpoint
+from ringlog.broker.peers.messages import Hello, encode
 from tests.cluster.mesh_node import CLUSTER_ID
 
 ROOT = Path(__file__).resolve().parents[2]

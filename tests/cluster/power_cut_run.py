@@ -24,10 +24,10 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from ringlog.client import Admin
-from ringlog.client.connection import monotonic_ms
+from ringlog.client.network.io_thread import monotonic_ms
 from ringlog.tools.history.journal import Journal
-from ringlog.tools.history.verdict import Verdict, judge_file
-from ringlog.tools.local_cluster import LocalCluster
+from ringlog.tools.history.report import Verdict, judge_file
+from ringlog.tools.launch.local_cluster import LocalCluster
 from ringlog.tools.soak.load import Load
 from ringlog.tools.soak.reading import read_from
 from ringlog.tools.soak.soak import Soak

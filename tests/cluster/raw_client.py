@@ -12,12 +12,12 @@ from typing import TypeVar
 import msgspec
 import zmq
 
-from ringlog.broker.config import BrokerConfig
-from ringlog.broker.context import Context
-from ringlog.broker.endpoint import Endpoint
+from ringlog.broker.cluster.context import Context
+from ringlog.broker.config.broker import BrokerConfig
+from ringlog.broker.config.endpoint import Endpoint
 from ringlog.broker.server import Server
-from ringlog.client import wire
-from ringlog.client.messages import ApiKey, Message
+from ringlog.client.protocol import framing
+from ringlog.client.protocol.messages import ApiKey, Message
 from tests.cluster.stub_core import StubCore
 
 M = TypeVar("M", bound=Message)
@@ -45,16 +45,16 @@ class RawClient:
     ) -> int:
         """Send a valid request; gives its correlation id."""
         self._correlation += 1
-        header = wire.encode_request(int(api), version, self._correlation, body)
+        header = framing.encode_request(int(api), version, self._correlation, body)
         self.send([header, *frames])
         return self._correlation
 
-    def receive(self, patience_ms: int = PATIENCE_MS) -> tuple[wire.ResponseHeader, list[bytes]]:
+    def receive(self, patience_ms: int = PATIENCE_MS) -> tuple[framing.ResponseHeader, list[bytes]]:
         """The next response, its header decoded."""
         if not self.socket.poll(patience_ms):
             raise TimeoutError("no response")
         header, *frames = self.socket.recv_multipart()
-        return wire.decode_response(header), frames
+        return framing.decode_response(header), frames
 
     def call(self, api: ApiKey, body: Message, answer: type[M], frames: Sequence[bytes] = ()) -> M:
         """Send a valid request and decode its answer, which must be the next to come."""

@@ -11,9 +11,9 @@ from kazoo.client import KazooClient
 
 from ringlog.registry.errors import NotController, RegistryAway
 from ringlog.registry.model import Assignment, BrokerInfo, TopicInfo, TopicState
-from ringlog.registry.zookeeper_handler import ZooKeeperSettings
-from ringlog.registry.zookeeper_registry import ZooKeeperRegistry, fetch_cluster_id
-from ringlog.storage.memory_files import MemoryDirectory
+from ringlog.registry.zookeeper.kazoo_handler import ZooKeeperSettings
+from ringlog.registry.zookeeper.registry import ZooKeeperRegistry, fetch_cluster_id
+from ringlog.storage.fs.memory import MemoryDirectory
 
 SESSION_MS = 6000
 """Outlives a stall of this machine of 3 s. Who waits for the end of one asks for a short one."""

@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ringlog.client.errors import BrokerError
-from ringlog.storage.record_batch import iter_batches
-from ringlog.storage.record_codec import decode_records
-from ringlog.tools.local_cluster import LocalCluster
+from ringlog.storage.records.batch import iter_batches
+from ringlog.storage.records.codec import decode_records
+from ringlog.tools.launch.local_cluster import LocalCluster
 from tests.cluster import cluster_clients as ask
 from tests.cluster.fault_world import (
     SHORT_SESSION,

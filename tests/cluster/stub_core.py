@@ -9,10 +9,10 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from ringlog.broker.context import Context
-from ringlog.broker.shell import FlushJob, Handler, Reply, Timer
+from ringlog.broker.cluster.context import Context
+from ringlog.broker.runtime.interface import FlushJob, Handler, Reply, Timer
 from ringlog.client.errors import BrokerError
-from ringlog.client.messages import (
+from ringlog.client.protocol.messages import (
     ApiKey,
     FetchRequest,
     FetchResponse,
@@ -25,7 +25,7 @@ from ringlog.client.messages import (
     TopicMetadata,
 )
 from ringlog.storage.errors import StorageError
-from ringlog.storage.files import File
+from ringlog.storage.fs.interface import File
 from ringlog.storage.types import TopicPartition
 
 
@@ -47,7 +47,7 @@ class StubJob:
 
 
 class StubCore:
-    """`broker.shell.Core` with switches for what goes wrong."""
+    """`broker.runtime.interface.Core` with switches for what goes wrong."""
 
     def __init__(self, context: Context) -> None:
         self.context = context

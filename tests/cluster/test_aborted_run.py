@@ -13,7 +13,7 @@ from tests.repo.source_tree import ROOT
 PATIENCE_S = 30
 WAITS_WITH_A_BROKER = """
 import sys, time, pytest
-from ringlog.tools.broker_process import BrokerProcess
+from ringlog.tools.launch.broker_process import BrokerProcess
 
 @pytest.mark.cluster
 def test_waits(tmp_path):

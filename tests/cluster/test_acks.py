@@ -5,8 +5,8 @@ from contextlib import contextmanager
 
 from ringlog.client import BatchProducer, Delivery
 from ringlog.client.errors import DeadlineExceeded
-from ringlog.client.producer_config import Acks
-from ringlog.tools.local_cluster import LocalCluster
+from ringlog.client.producer.config import Acks
+from ringlog.tools.launch.local_cluster import LocalCluster
 from tests.cluster import cluster_clients as ask
 from tests.cluster.registry_world import until
 from tests.cluster.replicated_cluster import (

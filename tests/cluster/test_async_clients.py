@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from ringlog.broker.dispatch import PeerReply
+from ringlog.broker.network.dispatch import PeerReply
 from ringlog.client import (
     AsyncAdmin,
     AsyncBatchProducer,
@@ -21,7 +21,7 @@ from ringlog.client.errors import (
     TopicExists,
     UnknownTopic,
 )
-from ringlog.client.messages import Message, ProduceResponse
+from ringlog.client.protocol.messages import Message, ProduceResponse
 from ringlog.storage.types import Buffer
 from tests.cluster.cli_process import CliBroker
 from tests.cluster.test_producer_broker import records_of

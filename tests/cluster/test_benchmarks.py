@@ -5,8 +5,18 @@ from pathlib import Path
 
 import pytest
 
-from ringlog.tools.bench import consume, ingest, kinds, latency, load, peers, plot, produce, replay
-from ringlog.tools.bench.contest import Comparison
+from ringlog.tools.bench import (
+    consume,
+    ingest,
+    latency,
+    load,
+    peers,
+    plot,
+    produce,
+    record_shapes,
+    replay,
+)
+from ringlog.tools.bench.comparison import Comparison
 
 SIZES = {"records": 4096, "value_bytes": 100, "runs": 1}
 
@@ -44,8 +54,8 @@ def test_large_values_go_in_batches_that_every_side_takes(tmp_path: Path) -> Non
 
 
 def test_each_kind_of_record_is_written_and_read(tmp_path: Path) -> None:
-    found = kinds.measure(tmp_path, **SIZES)
-    assert names_of(found["produce"]) == names_of(found["consume"]) == list(kinds.KINDS)
+    found = record_shapes.measure(tmp_path, **SIZES)
+    assert names_of(found["produce"]) == names_of(found["consume"]) == list(record_shapes.KINDS)
     assert not list(tmp_path.iterdir())
 
 

@@ -11,20 +11,20 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from ringlog.broker.endpoint import parse_endpoint
-from ringlog.client import messages as m
+from ringlog.broker.config.endpoint import parse_endpoint
 from ringlog.client.errors import ErrorCode
-from ringlog.client.wire import ResponseHeader
-from ringlog.storage.record_codec import encode_batch
+from ringlog.client.protocol import messages as m
+from ringlog.client.protocol.framing import ResponseHeader
+from ringlog.storage.records.codec import encode_batch
 from tests.cluster.core_client import CoreClient
-from tests.unit.broker.test_outlets import full_pipe
+from tests.unit.broker.runtime.test_stdio import full_pipe
 
 ROOT = Path(__file__).parents[2]
 PATIENCE_S = 60
 
 PROGRAM = """
 import json, os, sys
-from ringlog.broker.config import BrokerConfig
+from ringlog.broker.config.broker import BrokerConfig
 from ringlog.broker import server
 if "HANG_STOP" in os.environ:
     from ringlog.broker.core import BrokerCore
@@ -52,7 +52,7 @@ if "TELL" in os.environ:
     server.Server._core_started = tell
 if "BREAK_SYNC" in os.environ:
     from ringlog.storage.errors import LogDirFailed
-    from ringlog.storage.real_files import RealFile
+    from ringlog.storage.fs.local import RealFile
     def sync(self, real=RealFile.sync):
         if self.name.endswith(".log") and os.path.exists(os.environ["BREAK_SYNC"]):
             raise LogDirFailed(f"{self.name}: planted EIO", hint="look at the disk")

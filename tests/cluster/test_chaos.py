@@ -1,6 +1,6 @@
 """Chaos on real processes: each scenario under load, judged by the checker of histories.
 
-Two short ones are in the gate, all for a minute in `tools/test --long cluster`; docs/reliability.md
+Two short ones are in the gate, all for a minute in `tools/test --long cluster`; docs/testing.md
 says what came of them. By hand: `python -m tests.cluster.chaos_run NAME`.
 """
 

@@ -4,7 +4,7 @@ import json
 import socket
 from pathlib import Path
 
-from ringlog.storage.real_files import RealDirectory
+from ringlog.storage.fs.local import RealDirectory
 from tests.cluster.cli_process import CliBroker, Result, ringlog
 
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from ringlog.tools.local_cluster import LocalCluster
+from ringlog.tools.launch.local_cluster import LocalCluster
 from tests.cluster import cluster_clients as ask
 from tests.cluster.cli_process import ringlog
 from tests.cluster.fault_world import end_session_of

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from ringlog.client import Admin
-from ringlog.tools.foreground import SAME_S
+from ringlog.tools.launch.signals import SAME_S
 from tests.cluster.cli_process import PATIENCE_S, ROOT, CliBroker, command, environment
 from tests.cluster.registry_world import until
 

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from ringlog.client import Admin, BatchProducer
-from ringlog.client.producer_config import MAX_IN_FLIGHT
+from ringlog.client.producer.config import MAX_IN_FLIGHT
 from tests.cluster.cli_process import CliBroker
 from tests.cluster.peer_strangers import PING, RESET, shaken_hands, until, zmtp
 

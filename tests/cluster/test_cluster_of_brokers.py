@@ -9,8 +9,8 @@ import pytest
 
 from ringlog.client import BatchProducer, Consumer, DeadlineExceeded, LeaderNotAvailable
 from ringlog.client.errors import DeliveryUnknown, RinglogError, error_from
-from ringlog.storage.record_codec import encode_batch
-from ringlog.tools.local_cluster import LocalCluster
+from ringlog.storage.records.codec import encode_batch
+from ringlog.tools.launch.local_cluster import LocalCluster
 from tests.cluster import cluster_clients as ask
 from tests.cluster.core_client import CoreClient
 from tests.cluster.fault_world import end_session_of, make_topic, start_killed

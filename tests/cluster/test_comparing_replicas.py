@@ -2,9 +2,9 @@
 
 import json
 
-from ringlog.storage.record_batch import read_header
-from ringlog.storage.record_codec import decode_records, encode_batch
-from ringlog.tools.local_cluster import LocalCluster
+from ringlog.storage.records.batch import read_header
+from ringlog.storage.records.codec import decode_records, encode_batch
+from ringlog.tools.launch.local_cluster import LocalCluster
 from tests.cluster.cli_process import Result, ringlog
 from tests.cluster.registry_world import until
 from tests.cluster.replicated_cluster import (

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from ringlog.broker.connections import Connections
+from ringlog.broker.network.connections import Connections
 
 NOW_MS = 0
 ATTEMPTS = 5

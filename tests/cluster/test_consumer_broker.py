@@ -20,7 +20,7 @@ from ringlog.client.errors import (
     UnknownPartition,
     UnknownTopic,
 )
-from ringlog.client.fetcher import Lost
+from ringlog.client.fetch.fetcher import Lost
 from tests.cluster.cli_process import CliBroker
 from tests.features.broker_on_loopback import broker_on_loopback
 

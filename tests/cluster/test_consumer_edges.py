@@ -11,8 +11,8 @@ import pytest
 
 from ringlog.client import Admin, BatchProducer, Consumer, Record, TopicPartition
 from ringlog.client.errors import CorruptRecord, RinglogError, StaleTopic, UnknownTopic
-from ringlog.storage.record_batch import HEADER_SIZE, pack_header, read_header
-from ringlog.storage.record_codec import encode_batch
+from ringlog.storage.records.batch import HEADER_SIZE, pack_header, read_header
+from ringlog.storage.records.codec import encode_batch
 from tests.cluster.cli_process import CliBroker
 from tests.cluster.core_client import CoreClient
 from tests.cluster.test_consumer_broker import PATIENCE_S, fill, serving, take

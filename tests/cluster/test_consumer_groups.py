@@ -12,8 +12,8 @@ import pytest
 from ringlog.client import BatchProducer, Consumer, Record, TopicPartition
 from ringlog.client.errors import UnknownGroup
 from ringlog.client.group_info import DeadLetter, GroupProgress
-from ringlog.client.group_messages import GROUPS_TOPIC, coordinator_partition
-from ringlog.tools.local_cluster import LocalCluster
+from ringlog.client.protocol.groups import GROUPS_TOPIC, coordinator_partition
+from ringlog.tools.launch.local_cluster import LocalCluster
 from tests.cluster.registry_world import until
 from tests.cluster.replicated_cluster import leaders, make_topic, replicated_cluster
 from tests.cluster.steady_load import SteadyLoad

@@ -9,8 +9,8 @@ import pytest
 from kazoo.client import KazooClient
 
 from ringlog.client import Admin
-from ringlog.client import messages as m
-from ringlog.tools.local_cluster import LocalCluster
+from ringlog.client.protocol import messages as m
+from ringlog.tools.launch.local_cluster import LocalCluster
 from tests.cluster.core_client import CoreClient
 from tests.cluster.fault_world import (
     LONG_SESSION,

@@ -5,7 +5,6 @@ import time
 import msgspec
 import pytest
 
-from ringlog.client import messages as m
 from ringlog.client.errors import (
     BatchTooLarge,
     CorruptBatch,
@@ -14,7 +13,8 @@ from ringlog.client.errors import (
     StaleTopic,
     UnknownTopic,
 )
-from ringlog.storage.record_codec import Record, encode_batch
+from ringlog.client.protocol import messages as m
+from ringlog.storage.records.codec import Record, encode_batch
 from ringlog.storage.types import Offset
 from tests.cluster.cli_process import CliBroker
 from tests.cluster.core_client import CoreClient, records_in

@@ -16,8 +16,8 @@ from typing import TypeVar
 
 import pytest
 
-from ringlog.tools.bench.spread import percentile
-from ringlog.tools.local_cluster import LocalCluster
+from ringlog.tools.bench.stats import percentile
+from ringlog.tools.launch.local_cluster import LocalCluster
 from tests.cluster.replicated_cluster import (
     BROKERS,
     ReplicatedWorld,

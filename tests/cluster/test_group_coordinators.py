@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 
 from ringlog.client import Admin, BatchProducer
-from ringlog.client import messages as m
 from ringlog.client.errors import InvalidTopicName
-from ringlog.client.group_messages import GROUPS_TOPIC, coordinator_partition
-from ringlog.tools.local_cluster import LocalCluster
+from ringlog.client.protocol import messages as m
+from ringlog.client.protocol.groups import GROUPS_TOPIC, coordinator_partition
+from ringlog.tools.launch.local_cluster import LocalCluster
 from tests.cluster import cluster_clients as ask
 from tests.cluster.cli_process import CliBroker
 from tests.cluster.core_client import CoreClient

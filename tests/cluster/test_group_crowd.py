@@ -12,7 +12,7 @@ from contextlib import ExitStack
 import pytest
 
 from ringlog.tools.bench.process_usage import usage_of
-from ringlog.tools.local_cluster import LocalCluster
+from ringlog.tools.launch.local_cluster import LocalCluster
 from tests.cluster import cluster_clients as ask
 from tests.cluster.crowd_of_members import Crowd
 from tests.cluster.replicated_cluster import make_topic, replicated_world

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import pytest
 
-from ringlog.tools.local_cluster import LocalCluster
+from ringlog.tools.launch.local_cluster import LocalCluster
 from tests.cluster.registry_world import until
 from tests.cluster.replicated_cluster import make_topic
 from tests.cluster.steady_load import SteadyLoad

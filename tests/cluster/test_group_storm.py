@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from ringlog.client.group_info import GroupInfo, GroupProgress
-from ringlog.tools.local_cluster import LocalCluster
+from ringlog.tools.launch.local_cluster import LocalCluster
 from tests.cluster.registry_world import until
 from tests.cluster.replicated_cluster import BROKERS, await_in_step, make_topic
 from tests.cluster.steady_load import SteadyLoad

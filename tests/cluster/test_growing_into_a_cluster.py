@@ -8,9 +8,9 @@ import pytest
 
 from ringlog.client import Admin, BatchProducer, Consumer
 from ringlog.client.topic_info import TopicInfo
-from ringlog.tools.broker_process import BrokerFailed
-from ringlog.tools.local_cluster import BrokerPlace, LocalBroker, LocalCluster
-from ringlog.tools.loopback import HOST, free_port
+from ringlog.tools.launch.broker_process import BrokerFailed
+from ringlog.tools.launch.local_cluster import BrokerPlace, LocalBroker, LocalCluster
+from ringlog.tools.launch.ports import HOST, free_port
 from tests.cluster import cluster_clients as ask
 from tests.cluster.cli_process import CliBroker, ringlog
 from tests.cluster.fault_world import LONG_SESSION, end_session_of

@@ -13,9 +13,9 @@ import msgspec
 import pytest
 import zmq
 
-from ringlog.client import wire
 from ringlog.client.errors import ErrorCode
-from ringlog.client.messages import (
+from ringlog.client.protocol import framing
+from ringlog.client.protocol.messages import (
     ApiKey,
     FetchRequest,
     MetadataRequest,
@@ -47,13 +47,13 @@ def serving(directory: Path, **settings: object) -> Iterator[Broker]:
 
 
 def valid_header() -> bytes:
-    return wire.encode_request(int(ApiKey.METADATA), 0, 1, METADATA)
+    return framing.encode_request(int(ApiKey.METADATA), 0, 1, METADATA)
 
 
 # -- Malformed bodies (W4) ---------------------------------------------------------------
 
 
-def answered(client: RawClient, count: int) -> list[wire.ResponseHeader]:
+def answered(client: RawClient, count: int) -> list[framing.ResponseHeader]:
     return [client.receive()[0] for _ in range(count)]
 
 
@@ -114,7 +114,7 @@ def test_wrong_values_in_every_field_of_the_header_are_answered(
         b"\x94\x01\x00\x01\x91\x91\xdb\xff\xff\xff\xff",  # a text that claims 4 GiB
         b"\x94\x01\x00\x01\x91\x91\xa2\xc3\x28",  # not UTF-8
         b"\xc1",  # a byte that MessagePack does not have
-        b"\x00" * (wire.MAX_HEADER_BYTES + 1),
+        b"\x00" * (framing.MAX_HEADER_BYTES + 1),
     ],
     ids=lambda header: header[:12].hex(),
 )
@@ -126,7 +126,7 @@ def test_lengths_that_lie_and_deep_nesting_are_answered(tmp_path: Path, header: 
 
 def test_an_unknown_api_and_a_future_version_are_answered(tmp_path: Path) -> None:
     with serving(tmp_path) as broker, broker.client() as client:
-        client.send([wire.encode_request(999, 0, 1, METADATA)])
+        client.send([framing.encode_request(999, 0, 1, METADATA)])
         code, cause = client.refusal()
         assert code == ErrorCode.UNSUPPORTED_VERSION
         assert "METADATA" in cause
@@ -144,7 +144,7 @@ def test_300_000_empty_frames_are_drained_and_refused_while_others_are_served(
 ) -> None:
     with serving(tmp_path) as broker, broker.client() as flood, broker.client() as honest:
         honest.call(ApiKey.VERSIONS, HELLO, VersionsResponse)
-        header = wire.encode_request(int(ApiKey.PRODUCE), 0, 77, METADATA)
+        header = framing.encode_request(int(ApiKey.PRODUCE), 0, 77, METADATA)
         flood.send([header, *[b""] * 300_000])
         honest.call(ApiKey.VERSIONS, HELLO, VersionsResponse)
         response, _ = flood.receive()
@@ -237,7 +237,9 @@ def test_those_who_fill_the_room_for_replies_and_take_nothing_lose_their_connect
     with serving(tmp_path, **settings) as broker, contextlib.ExitStack() as stack:
         sessions = broker.server._reactor.sessions
         honest = stack.enter_context(broker.client())
-        request = wire.encode_request(int(ApiKey.FETCH), 0, 1, FetchRequest(0, 1, reply_bytes, []))
+        request = framing.encode_request(
+            int(ApiKey.FETCH), 0, 1, FetchRequest(0, 1, reply_bytes, [])
+        )
         deaf = [stack.enter_context(shaken_hands(str(broker.endpoint))) for _ in range(3)]
         for connection in deaf:
             connection.sendall(zmtp(request, more=False))
@@ -294,10 +296,10 @@ def test_a_second_client_with_the_same_routing_id_gets_nobody_s_replies(tmp_path
             dealer.connect(f"tcp://{broker.endpoint}")
             sockets.append(dealer)
             if len(sockets) == 1:
-                dealer.send(wire.encode_request(int(ApiKey.VERSIONS), 0, 1, HELLO))
+                dealer.send(framing.encode_request(int(ApiKey.VERSIONS), 0, 1, HELLO))
                 assert dealer.poll(20_000)
                 dealer.recv()
-        sockets[0].send(wire.encode_request(int(ApiKey.VERSIONS), 0, 2, HELLO))
+        sockets[0].send(framing.encode_request(int(ApiKey.VERSIONS), 0, 2, HELLO))
         assert sockets[0].poll(20_000)
         assert not sockets[1].poll(0)
         context.destroy(linger=0)

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from ringlog.tools.broker_process import BrokerFailed
-from ringlog.tools.local_cluster import LocalCluster
-from ringlog.tools.loopback import is_free
+from ringlog.tools.launch.broker_process import BrokerFailed
+from ringlog.tools.launch.local_cluster import LocalCluster
+from ringlog.tools.launch.ports import is_free
 from tests.cluster.fault_world import LONG_SESSION, start_killed
 from tests.cluster.registry_world import until
 from tests.cutting_proxy import CuttingProxy

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from ringlog.tools.broker_process import BrokerFailed
+from ringlog.tools.launch.broker_process import BrokerFailed
 from tests.cluster.cli_process import CliBroker, Result, ringlog
 from tests.cluster.peer_strangers import until
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from ringlog.broker.groups.ledger import MAX_UNSETTLED
+from ringlog.broker.groups.state.ledger import MAX_UNSETTLED
 from ringlog.client import Admin, BatchProducer, Consumer, Record
 from tests.cluster.cli_process import CliBroker
 from tests.cluster.registry_world import until

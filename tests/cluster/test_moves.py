@@ -16,8 +16,8 @@ import pytest
 from ringlog.client import Admin, BatchProducer
 from ringlog.client.cluster_info import Plan
 from ringlog.client.errors import BrokerError
-from ringlog.tools.bench.spread import percentile
-from ringlog.tools.local_cluster import LocalCluster
+from ringlog.tools.bench.stats import percentile
+from ringlog.tools.launch.local_cluster import LocalCluster
 from tests.cluster.fault_world import (
     SHORT_SESSION,
     administer,
@@ -188,7 +188,7 @@ def test_a_plan_outlives_its_controller_and_one_is_cancelled(cluster: LocalClust
 def test_producers_hardly_notice_that_a_broker_is_replaced(tmp_path: Path) -> None:
     """Prints how long sends took before, during and after: one run is no proof of a time.
 
-    docs/reliability.md has the medians of several, and the bar.
+    docs/testing.md has the medians of several, and the bar.
     """
     with (
         ZooKeeperProcess(tmp_path / "zookeeper") as server,

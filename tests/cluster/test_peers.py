@@ -13,19 +13,13 @@ from pathlib import Path
 import pytest
 import zmq
 
-from ringlog.broker.config import BrokerConfig
-from ringlog.broker.endpoint import Endpoint, ListenFailed
-from ringlog.broker.holdings import Leader
-from ringlog.broker.peer_messages import (
-    MAX_MESSAGE_BYTES,
-    Announce,
-    Refusal,
-    Wish,
-    encode,
-)
-from ringlog.broker.peers import SEND_QUEUE, SKIPPED_FRAMES_PER_TURN, Peers
-from ringlog.broker.reactor import Reactor
-from ringlog.client.wire import MAX_FRAME_BYTES
+from ringlog.broker.config.broker import BrokerConfig
+from ringlog.broker.config.endpoint import Endpoint, ListenFailed
+from ringlog.broker.network.reactor import Reactor
+from ringlog.broker.peers.messages import MAX_MESSAGE_BYTES, Announce, Refusal, Wish, encode
+from ringlog.broker.peers.replica_states import Leader
+from ringlog.broker.peers.transport import SEND_QUEUE, SKIPPED_FRAMES_PER_TURN, Peers
+from ringlog.client.protocol.framing import MAX_FRAME_BYTES
 from ringlog.registry.model import BrokerInfo
 from ringlog.storage.types import Buffer
 from tests.cluster.mesh_node import LOOPBACK, TOPIC, MeshNode, leading, running

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from ringlog.broker.dispatch import PeerReply
+from ringlog.broker.network.dispatch import PeerReply
 from ringlog.client import Admin, BatchProducer, Consumer, Delivery
 from ringlog.client.errors import (
     BatchTooLarge,
@@ -17,10 +17,10 @@ from ringlog.client.errors import (
     TopicExists,
     UnknownTopic,
 )
-from ringlog.client.messages import Message, ProduceResponse
-from ringlog.storage.record_codec import Record
+from ringlog.client.protocol.messages import Message, ProduceResponse
+from ringlog.storage.records.codec import Record
 from ringlog.storage.types import Buffer
-from ringlog.tools.loopback import free_port
+from ringlog.tools.launch.ports import free_port
 from tests.cluster.cli_process import CliBroker
 from tests.cluster.core_client import CoreClient, records_in
 from tests.complaints.clients import make_topic, read
@@ -254,7 +254,7 @@ def test_no_batch_of_records_that_fit_is_refused_for_the_topics_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # As after an attempt without an answer: what is refused cannot be divided.
-    monkeypatch.setattr("ringlog.client.producer_outcomes.split_batch", lambda *_: ())
+    monkeypatch.setattr("ringlog.client.producer.sender.split_batch", lambda *_: ())
     with broker_on_loopback(tmp_path) as endpoint:
         with Admin(str(endpoint)) as admin:
             admin.create_topic("small", config={"max.message.bytes": 2_000})

@@ -6,8 +6,8 @@ import signal
 from multiprocessing.process import BaseProcess
 from pathlib import Path
 
-from ringlog.storage.record_codec import encode_batch
-from ringlog.tools.bench import raw_cluster, raw_loop
+from ringlog.storage.records.codec import encode_batch
+from ringlog.tools.bench import baseline_cluster, baseline_write
 
 SILENCE_MS = 300
 VALUES = [b"x" * 100] * 10
@@ -25,8 +25,8 @@ def pause(process: BaseProcess) -> None:
 
 
 def test_a_majority_has_each_batch_and_without_one_nothing_is_acknowledged(tmp_path: Path) -> None:
-    with raw_cluster.running(tmp_path, replicas=3) as socket:
-        raw_loop.produce(socket, VALUES, 40)
+    with baseline_cluster.running(tmp_path, replicas=3) as socket:
+        baseline_write.produce(socket, VALUES, 40)
         leader, *followers = sorted(multiprocessing.active_children(), key=lambda one: one.pid or 0)
         assert len(followers) == 2
         stored = files_of(tmp_path)
@@ -35,7 +35,7 @@ def test_a_majority_has_each_batch_and_without_one_nothing_is_acknowledged(tmp_p
         assert sum(len(one) == longest for one in stored) >= 2
         assert all(max(stored).startswith(one) for one in stored)
         pause(followers[0])
-        raw_loop.produce(socket, VALUES, 40)
+        baseline_write.produce(socket, VALUES, 40)
         pause(followers[1])
         socket.send(encode_batch(VALUES, timestamps=0))
         assert not socket.poll(SILENCE_MS)
@@ -43,7 +43,7 @@ def test_a_majority_has_each_batch_and_without_one_nothing_is_acknowledged(tmp_p
 
 
 def test_a_single_process_is_its_own_majority(tmp_path: Path) -> None:
-    with raw_cluster.running(tmp_path, replicas=1) as socket:
-        assert raw_loop.produce(socket, VALUES, 20) > 0
+    with baseline_cluster.running(tmp_path, replicas=1) as socket:
+        assert baseline_write.produce(socket, VALUES, 20) > 0
         (stored,) = files_of(tmp_path)
         assert len(stored) == 20 * len(encode_batch(VALUES, timestamps=0))

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from ringlog.client import Admin, BatchProducer
-from ringlog.tools.loopback import HOST, free_port
+from ringlog.tools.launch.ports import HOST, free_port
 from tests.cluster.registry_world import until
 from tests.zookeeper_process import ZooKeeperRoom
 
@@ -158,8 +158,7 @@ def print(value):  # what the example does with a record
 
 def test_a_loop_of_ones_own_settles_what_it_has_in_hand_at_sigterm(tmp_path: Path) -> None:
     address = free_address()
-    rules = (ROOT / "docs/group-rules.md").read_text(encoding="utf-8")
-    (code,) = [body for _, body in BLOCK.findall(rules) if is_worker(body)]
+    code = list(filter(is_worker, blocks("python")))[2]
     code = STOPPED_AMID + code.replace("127.0.0.1:5555", address)
     with broker_from("ringlog broker", tmp_path, environment(address)), Admin(address) as admin:
         admin.create_topic("parcels")

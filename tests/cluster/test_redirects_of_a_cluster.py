@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from ringlog.client import Admin, BatchProducer, Consumer, NotController, NotLeader
-from ringlog.client import messages as m
-from ringlog.storage.record_codec import encode_batch
-from ringlog.tools.local_cluster import LocalBroker, LocalCluster
-from ringlog.tools.loopback import HOST, free_port
+from ringlog.client.protocol import messages as m
+from ringlog.storage.records.codec import encode_batch
+from ringlog.tools.launch.local_cluster import LocalBroker, LocalCluster
+from ringlog.tools.launch.ports import HOST, free_port
 from tests.cluster import cluster_clients as ask
 from tests.cluster.core_client import CoreClient
 from tests.cluster.fault_world import end_session_of

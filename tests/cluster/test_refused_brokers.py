@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from ringlog.client import InvalidReplicationFactor
-from ringlog.tools.broker_process import BrokerFailed
-from ringlog.tools.local_cluster import BrokerPlace, LocalBroker, LocalCluster
-from ringlog.tools.loopback import HOST, free_port
+from ringlog.tools.launch.broker_process import BrokerFailed
+from ringlog.tools.launch.local_cluster import BrokerPlace, LocalBroker, LocalCluster
+from ringlog.tools.launch.ports import HOST, free_port
 from tests.cluster import cluster_clients as ask
 from tests.cluster.cli_process import ringlog
 from tests.cluster.fault_world import end_session_of

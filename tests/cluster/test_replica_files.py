@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from ringlog.client import BatchProducer
-from ringlog.storage.partition_identity import load_partition_identity
-from ringlog.storage.raft_state import MAY_VOTE, RaftState, load_raft_state
-from ringlog.storage.real_files import RealDirectory
-from ringlog.tools.local_cluster import LocalCluster
+from ringlog.storage.fs.local import RealDirectory
+from ringlog.storage.state.partition_identity import load_partition_identity
+from ringlog.storage.state.raft_state import MAY_VOTE, RaftState, load_raft_state
+from ringlog.tools.launch.local_cluster import LocalCluster
 from tests.cluster import cluster_clients as ask
 from tests.cluster.cli_process import ringlog
 from tests.cluster.fault_world import end_session_of

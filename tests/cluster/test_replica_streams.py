@@ -12,11 +12,11 @@ from pathlib import Path
 
 import pytest
 
-from ringlog.broker import bulk_queue
-from ringlog.broker.peer_messages import Refusal
-from ringlog.broker.replica_links import Lost
+from ringlog.broker.peers import raft_transport
+from ringlog.broker.peers.messages import Refusal
+from ringlog.broker.peers.raft_transport import Lost
 from ringlog.registry.model import BrokerInfo
-from ringlog.replication.raft_messages import (
+from ringlog.replication.messages import (
     Accepted,
     Addressed,
     Append,
@@ -195,7 +195,7 @@ def test_the_death_of_a_peer_is_told_in_time_for_a_failover(
 def test_what_waits_for_a_peer_that_hangs_is_bounded_and_gone_with_its_link(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bulk_queue, "MAX_QUEUED_BYTES", 8 * MIB)
+    monkeypatch.setattr(raft_transport, "MAX_QUEUED_BYTES", 8 * MIB)
     with beside_a_process(tmp_path) as (speaker, other):
         other.send_signal(signal.SIGSTOP)
         batch = bytes(MIB)

@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 import zmq
 
-from ringlog.broker import reactor
-from ringlog.broker.config_fields import ConfigError
-from ringlog.broker.endpoint import ListenFailed
+from ringlog.broker.config.broker import ConfigError
+from ringlog.broker.config.endpoint import ListenFailed
+from ringlog.broker.network import reactor
 from ringlog.broker.server import EXIT_FAILED, EXIT_OK
 from ringlog.client.errors import BrokerStopping, ErrorCode, StorageFailed
-from ringlog.client.messages import (
+from ringlog.client.protocol.messages import (
     ApiKey,
     DeleteTopicRequest,
     FetchRequest,
@@ -31,7 +31,7 @@ from ringlog.storage.errors import DirectoryInUse, LogDirFailed, WrongDirectory
 from tests.cluster.raw_client import Broker, RawClient, until
 from tests.cluster.stub_core import StubCore
 from tests.ipv6 import needs_ipv6
-from tests.unit.broker.test_outlets import full_pipe
+from tests.unit.broker.runtime.test_stdio import full_pipe
 
 HELLO = VersionsRequest("test", "0")
 FOR_EVER_MS = 600_000
@@ -262,7 +262,7 @@ def test_an_end_that_a_disk_holds_up_is_given_up_on(tmp_path: Path) -> None:
 
 def test_an_end_is_forced_while_a_call_into_c_keeps_the_interpreter() -> None:
     program = (
-        "import ctypes; from ringlog.broker.process_limits import end_process_in;"
+        "import ctypes; from ringlog.broker.runtime.process_limits import end_process_in;"
         "pause = ctypes.PyDLL(None).pause; end_process_in(0.2); pause()"
     )
     ended = subprocess.run(
@@ -273,8 +273,8 @@ def test_an_end_is_forced_while_a_call_into_c_keeps_the_interpreter() -> None:
 
 def test_an_end_is_forced_without_the_interpreter_and_without_a_reader() -> None:
     program = (
-        "import ctypes; from ringlog.broker import outlets, process_limits;"
-        "outlets.LAST_WORDS_S = 0; pause = ctypes.PyDLL(None).pause;"
+        "import ctypes; from ringlog.broker.runtime import stdio, process_limits;"
+        "stdio.LAST_WORDS_S = 0; pause = ctypes.PyDLL(None).pause;"
         "process_limits.end_process_in(0, pause); pause()"
     )
     with full_pipe() as (_, unread):

@@ -16,7 +16,7 @@ from ringlog.client import (
     Record,
     TopicPartition,
 )
-from ringlog.tools.broker_process import BrokerProcess
+from ringlog.tools.launch.broker_process import BrokerProcess
 from tests.cluster.cli_process import CliBroker, ringlog
 from tests.cluster.registry_world import until
 

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from ringlog.client import Admin
-from ringlog.client.connection import monotonic_ms
 from ringlog.client.errors import DeadlineExceeded
+from ringlog.client.network.io_thread import monotonic_ms
 from ringlog.tools.history.journal import Journal
-from ringlog.tools.history.verdict import judge_file
+from ringlog.tools.history.report import judge_file
 from ringlog.tools.soak.load import Load
 from ringlog.tools.soak.soak import Soak
 from tests.cluster.cli_process import CliBroker, command

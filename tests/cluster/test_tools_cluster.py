@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from ringlog.client.admin import Admin
-from ringlog.tools.cluster_command import ClusterRun
-from ringlog.tools.local_cluster import PORTS_PER_BROKER, LocalCluster
-from ringlog.tools.loopback import free_port, is_free
+from ringlog.client.admin.sync import Admin
+from ringlog.tools.launch.cluster_command import ClusterRun
+from ringlog.tools.launch.local_cluster import PORTS_PER_BROKER, LocalCluster
+from ringlog.tools.launch.ports import free_port, is_free
 from tests.cluster.registry_world import until
 from tests.zookeeper_process import ZooKeeperRoom
 

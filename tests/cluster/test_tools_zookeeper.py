@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from ringlog.tools.loopback import free_port
-from ringlog.tools.zookeeper_server import ZooKeeperServer
+from ringlog.tools.launch.ports import free_port
+from ringlog.tools.launch.zookeeper_server import ZooKeeperServer
 from tests.cluster.registry_world import until
 from tests.zookeeper_process import ZooKeeperProcess
 

@@ -21,12 +21,12 @@ from ringlog.client import (
     UnknownPartition,
     UnknownTopic,
 )
-from ringlog.client.delivery import Delivery
+from ringlog.client.producer.delivery import Delivery
 from ringlog.client.record import Record
-from ringlog.storage.partition_identity import load_partition_identity
-from ringlog.storage.real_files import RealDirectory
-from ringlog.storage.record_codec import encode_batch
-from ringlog.tools.local_cluster import LocalBroker, LocalCluster
+from ringlog.storage.fs.local import RealDirectory
+from ringlog.storage.records.codec import encode_batch
+from ringlog.storage.state.partition_identity import load_partition_identity
+from ringlog.tools.launch.local_cluster import LocalBroker, LocalCluster
 from tests.cluster import cluster_clients as ask
 from tests.cluster.core_client import CoreClient
 from tests.cluster.fault_world import end_session_of, looking, topic_node

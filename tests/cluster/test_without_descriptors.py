@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from ringlog.broker.peers import MAX_PEER_CONNECTIONS
-from ringlog.tools.local_cluster import LocalBroker, LocalCluster
+from ringlog.broker.peers.transport import MAX_PEER_CONNECTIONS
+from ringlog.tools.launch.local_cluster import LocalBroker, LocalCluster
 from tests.cluster.fault_world import PATIENCE_S, SHORT_SESSION, await_whole, make_topic, read, send
 from tests.cluster.registry_world import until
 from tests.cutting_proxy import CuttingProxy

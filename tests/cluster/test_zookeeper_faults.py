@@ -11,7 +11,7 @@ from kazoo.client import KazooClient
 
 from ringlog.client import Admin
 from ringlog.client.errors import RegistryUnavailable, TopicExists
-from ringlog.tools.local_cluster import LocalCluster
+from ringlog.tools.launch.local_cluster import LocalCluster
 from tests.cluster.cli_process import ringlog
 from tests.cluster.fault_world import (
     FAST_S,

@@ -16,15 +16,9 @@ from typing import NamedTuple
 
 import pytest
 
-from ringlog.tools.local_cluster import LocalCluster
+from ringlog.tools.launch.local_cluster import LocalCluster
 from tests.cluster.cli_process import environment
-from tests.cluster.fault_world import (
-    PARTITIONS,
-    SHORT_SESSION,
-    await_whole,
-    make_topic,
-    status_of,
-)
+from tests.cluster.fault_world import PARTITIONS, SHORT_SESSION, await_whole, make_topic, status_of
 from tests.cluster.registry_world import until
 from tests.zookeeper_process import ZooKeeperProcess
 

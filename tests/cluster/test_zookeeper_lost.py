@@ -7,7 +7,7 @@ import pytest
 from kazoo.client import KazooClient
 
 from ringlog.client.errors import RegistryLost
-from ringlog.tools.local_cluster import LocalCluster
+from ringlog.tools.launch.local_cluster import LocalCluster
 from tests.cluster.cli_process import ringlog
 from tests.cluster.fault_world import (
     FAST_S,

@@ -12,15 +12,10 @@ from typing import Any
 
 import pytest
 
-from ringlog.tools.loopback import first_ephemeral_port, free_port, is_free
-from ringlog.tools.zookeeper_server import Tls, ZooKeeperFailed, ZooKeeperServer, find_java
+from ringlog.tools.launch.ports import first_ephemeral_port, free_port, is_free
+from ringlog.tools.launch.zookeeper_server import Tls, ZooKeeperFailed, ZooKeeperServer, find_java
 from tests.cluster.registry_world import until
-from tests.zookeeper_process import (
-    MAX_SESSION_MS,
-    MIN_SESSION_MS,
-    ZooKeeperProcess,
-    ZooKeeperRoom,
-)
+from tests.zookeeper_process import MAX_SESSION_MS, MIN_SESSION_MS, ZooKeeperProcess, ZooKeeperRoom
 
 PATIENCE_S = 30
 NO_TLS: Mapping[str, object] = {}

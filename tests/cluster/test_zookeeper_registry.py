@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from ringlog.registry import znodes
 from ringlog.registry.errors import (
     NotController,
     RegistryAway,
@@ -16,15 +15,16 @@ from ringlog.registry.errors import (
     TopicExists,
     TopicMissing,
 )
-from ringlog.registry.kept_registry import FILE_NAME
+from ringlog.registry.interface import Membership
 from ringlog.registry.model import Assignment, BrokerInfo, TopicState
 from ringlog.registry.plan import Move, Plan, PlanKind
-from ringlog.registry.plan_nodes import KEPT_PLANS
-from ringlog.registry.registration import Phase
-from ringlog.registry.registry import Membership
-from ringlog.registry.znodes import Op
-from ringlog.registry.zookeeper import ZooKeeperLink
-from ringlog.registry.zookeeper_thread import RegistryThread
+from ringlog.registry.zookeeper import znodes
+from ringlog.registry.zookeeper.connection import ZooKeeperLink
+from ringlog.registry.zookeeper.local_cache import FILE_NAME
+from ringlog.registry.zookeeper.plan_nodes import KEPT_PLANS
+from ringlog.registry.zookeeper.registration import Phase
+from ringlog.registry.zookeeper.thread import RegistryThread
+from ringlog.registry.zookeeper.znodes import Op
 from tests.cluster.registry_world import (
     CLUSTER,
     SHORT_SESSION_MS,

@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from ringlog.registry.errors import ChangeUnknown, RegistryAway, RegistryRefused
-from ringlog.registry.registration import Phase
-from ringlog.registry.zookeeper_registry import ZooKeeperRegistry
+from ringlog.registry.zookeeper.registration import Phase
+from ringlog.registry.zookeeper.registry import ZooKeeperRegistry
 from tests.cluster.registry_world import (
     PATIENCE_S,
     RENEWED_SOON_MS,

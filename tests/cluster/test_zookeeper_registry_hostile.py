@@ -8,10 +8,10 @@ from kazoo.client import KazooClient
 from kazoo.exceptions import NoAuthError
 from kazoo.security import make_digest_acl
 
-from ringlog.registry import znodes
 from ringlog.registry.errors import RegistryRefused
-from ringlog.registry.kept_registry import Keeper
-from ringlog.registry.znodes import MAX_NODE_BYTES
+from ringlog.registry.zookeeper import znodes
+from ringlog.registry.zookeeper.local_cache import Keeper
+from ringlog.registry.zookeeper.znodes import MAX_NODE_BYTES
 from tests.cluster.registry_world import (
     CLUSTER,
     RENEWED_SOON_MS,

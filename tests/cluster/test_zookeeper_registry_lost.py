@@ -5,8 +5,8 @@ from collections.abc import Iterator
 import pytest
 
 from ringlog.registry.errors import RegistryLost, RegistryRefused
-from ringlog.registry.znodes import MAX_RECENT
-from ringlog.registry.zookeeper_registry import ZooKeeperRegistry
+from ringlog.registry.zookeeper.registry import ZooKeeperRegistry
+from ringlog.registry.zookeeper.znodes import MAX_RECENT
 from tests.cluster.registry_world import (
     RENEWED_SOON_MS,
     World,

@@ -11,8 +11,8 @@ import msgspec
 import pytest
 
 from ringlog.registry.errors import RegistryAway
-from ringlog.registry.zookeeper_handler import ZooKeeperSettings
-from ringlog.tools.zookeeper_server import Tls
+from ringlog.registry.zookeeper.kazoo_handler import ZooKeeperSettings
+from ringlog.tools.launch.zookeeper_server import Tls
 from tests.cluster.registry_world import World, controller_of, topic
 from tests.cluster.test_zookeeper_process import make_pair
 from tests.zookeeper_process import ZooKeeperProcess

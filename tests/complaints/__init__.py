@@ -1,1 +1,1 @@
-"""What users of other systems suffer from, shown not to happen here: docs/complaints.md."""
+"""What users of other systems suffer from, shown not to happen here: docs/testing.md."""

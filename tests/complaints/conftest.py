@@ -4,8 +4,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from ringlog.tools.broker_process import BrokerProcess
-from ringlog.tools.loopback import HOST, free_port
+from ringlog.tools.launch.broker_process import BrokerProcess
+from ringlog.tools.launch.ports import HOST, free_port
 from tests.cutting_proxy import CuttingProxy
 
 

@@ -10,14 +10,7 @@ import pytest
 
 from ringlog.client import Admin, Consumer, TopicPartition
 from ringlog.client.errors import FencedMember, UnknownMember
-from tests.complaints.clients import (
-    Clients,
-    consumer_of,
-    fill,
-    make_topic,
-    read,
-    until_so,
-)
+from tests.complaints.clients import Clients, consumer_of, fill, make_topic, read, until_so
 from tests.cutting_proxy import CuttingProxy
 
 SOON = {"session_timeout_ms": 1_000, "retry_backoff_ms": 1, "retry_backoff_max_ms": 1}
@@ -173,7 +166,7 @@ def test_c23_a_member_that_nobody_refers_to_any_more_leaves(broker: str) -> None
 def test_a_new_group_has_its_offsets_though_its_first_member_closes_at_once(
     broker: str, clients: Clients, mode: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ringlog.client.group.last_waits.BEGINNINGS_MS", 30_000)
+    monkeypatch.setattr("ringlog.client.consumer.group_operations.BEGINNINGS_MS", 30_000)
     topic = make_topic(broker, f"at-once-{clients.kind}-{mode}", records=6, partitions=3)
     member = clients.consumer(broker, group_id=topic, group_mode=mode)
     member.subscribe(topic)

@@ -7,14 +7,7 @@ import time
 import pytest
 
 from ringlog.client import Admin, Record
-from tests.complaints.clients import (
-    PATIENCE_S,
-    Clients,
-    consumer_of,
-    make_topic,
-    read,
-    until_so,
-)
+from tests.complaints.clients import PATIENCE_S, Clients, consumer_of, make_topic, read, until_so
 
 SOON = {"retry_backoff_ms": 1, "retry_backoff_max_ms": 1, "ack_timeout_ms": 300}
 

@@ -3,9 +3,9 @@
 import pytest
 
 from ringlog.client import Admin, BatchProducer, TopicPartition
-from ringlog.client.consumer_config import OffsetReset
+from ringlog.client.consumer.config import OffsetReset
 from ringlog.client.errors import InvalidArgument, OffsetOutOfRange
-from ringlog.client.fetcher import Lost
+from ringlog.client.fetch.fetcher import Lost
 from tests.complaints.clients import Clients, fill, make_topic, read, until_so
 
 

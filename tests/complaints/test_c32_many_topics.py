@@ -3,7 +3,7 @@
 import sys
 from types import FrameType
 
-from ringlog.client.messages import MetadataResponse, PartitionMetadata, TopicMetadata
+from ringlog.client.protocol.messages import MetadataResponse, PartitionMetadata, TopicMetadata
 from tests.unit.client.producer_world import World
 
 

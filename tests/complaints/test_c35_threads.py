@@ -7,14 +7,7 @@ import time
 import pytest
 
 from ringlog.client import Consumer
-from tests.complaints.clients import (
-    PATIENCE_S,
-    Clients,
-    consumer_of,
-    make_topic,
-    producer_of,
-    read,
-)
+from tests.complaints.clients import PATIENCE_S, Clients, consumer_of, make_topic, producer_of, read
 from tests.cutting_proxy import CuttingProxy
 
 

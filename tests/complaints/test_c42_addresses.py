@@ -8,8 +8,8 @@ from collections.abc import Iterator
 import pytest
 
 from ringlog.client.errors import DeadlineExceeded, NoBrokerReachable
-from ringlog.client.links import NO_ANSWER
-from ringlog.tools.loopback import HOST, free_port
+from ringlog.client.network.connection import NO_ANSWER
+from ringlog.tools.launch.ports import HOST, free_port
 from tests.complaints.clients import PATIENCE_S, Clients, get_through, make_topic, read, until_so
 from tests.cutting_proxy import CuttingProxy
 

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from ringlog.client import Admin, AsyncConsumer, BatchProducer, Consumer
-from ringlog.tools.broker_process import BrokerProcess
-from ringlog.tools.loopback import free_port
+from ringlog.tools.launch.broker_process import BrokerProcess
+from ringlog.tools.launch.ports import free_port
 from tests.complaints.clients import PATIENCE_S, Clients, make_topic, read, until_so
 from tests.cutting_proxy import CuttingProxy
 

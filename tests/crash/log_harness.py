@@ -10,22 +10,22 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from uuid import UUID
 
-from ringlog.storage.crash_images import CrashMode
-from ringlog.storage.durable_marks import DurableMarks
 from ringlog.storage.errors import DiskFull
-from ringlog.storage.log import PartitionLog
-from ringlog.storage.log_config import LogConfig
-from ringlog.storage.log_job import LogJob
-from ringlog.storage.partition_identity import PARTITION_IDENTITY_NAME, PartitionIdentity
-from ringlog.storage.producer_state import ProducerTable, TableSnapshot
-from ringlog.storage.raft_log import EntryKind, OwnEntry
-from ringlog.storage.record_batch import BatchHeader, assign, read_header
-from ringlog.storage.record_codec import decode_records, encode_batch
-from ringlog.storage.recovery import OpenedLog, create_partition, open_partition_log
-from ringlog.storage.simulated_files import SimulatedDisk
-from ringlog.storage.start_state import StartState
+from ringlog.storage.log.config import LogConfig
+from ringlog.storage.log.partition_log import PartitionLog
+from ringlog.storage.log.recovery import OpenedLog, create_partition, open_partition_log
+from ringlog.storage.log.write_job import LogJob
+from ringlog.storage.records.batch import BatchHeader, assign, read_header
+from ringlog.storage.records.codec import decode_records, encode_batch
+from ringlog.storage.state.durable_marks import DurableMarks
+from ringlog.storage.state.partition_identity import PARTITION_IDENTITY_NAME, PartitionIdentity
+from ringlog.storage.state.producer_state import ProducerTable, TableSnapshot
+from ringlog.storage.state.raft_log import EntryKind, OwnEntry
+from ringlog.storage.state.start_state import StartState
+from ringlog.storage.state.voters import decode_voters, encode_voters
 from ringlog.storage.types import LOG_BEGIN, LeaderEpoch, Offset, Position, ProducerId
-from ringlog.storage.voters import decode_voters, encode_voters
+from ringlog.tools.simulator.disk.crash_images import CrashMode
+from ringlog.tools.simulator.disk.files import SimulatedDisk
 
 IDENTITY = PartitionIdentity(topic="orders", topic_uuid=UUID(int=77), partition=3, created_ms=1_000)
 NAME = "orders-3"

@@ -12,11 +12,11 @@ from uuid import UUID
 
 import pytest
 
-from ringlog.storage.crash_images import CrashMode, SimulatedFileNode, Write
-from ringlog.storage.durable_marks import DURABLE_MARKS_NAME, DurableMarks, Mark, MarkKey
 from ringlog.storage.errors import DamagedState, LogDirFailed
-from ringlog.storage.simulated_files import Call, SimulatedCrash, SimulatedDisk
+from ringlog.storage.state.durable_marks import DURABLE_MARKS_NAME, DurableMarks, Mark, MarkKey
 from ringlog.storage.types import Offset, Position
+from ringlog.tools.simulator.disk.crash_images import CrashMode, SimulatedFileNode, Write
+from ringlog.tools.simulator.disk.files import Call, SimulatedCrash, SimulatedDisk
 
 MODES = list(CrashMode)
 Cut = Callable[[SimulatedDisk, random.Random], SimulatedDisk]

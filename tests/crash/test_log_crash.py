@@ -7,17 +7,9 @@ from typing import Any
 
 import pytest
 
-from ringlog.storage.log_job import LogJob
-from ringlog.storage.simulated_files import Call, SimulatedCrash, SimulatedDisk
-from tests.crash.log_harness import (
-    KILL,
-    LOSE_ALL,
-    POWER_CUT,
-    Harness,
-    check,
-    open_on,
-    random_step,
-)
+from ringlog.storage.log.write_job import LogJob
+from ringlog.tools.simulator.disk.files import Call, SimulatedCrash, SimulatedDisk
+from tests.crash.log_harness import KILL, LOSE_ALL, POWER_CUT, Harness, check, open_on, random_step
 
 STEPS = 200
 

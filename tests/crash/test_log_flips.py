@@ -10,18 +10,18 @@ from collections.abc import Iterator
 
 import pytest
 
-from ringlog.storage.durable_marks import DURABLE_MARKS_NAME
 from ringlog.storage.errors import DamagedLog, StorageError
-from ringlog.storage.findings import Severity
-from ringlog.storage.log import PartitionLog
-from ringlog.storage.producer_replay import PRODUCER_CACHES
-from ringlog.storage.raft_log import RAFT_LOG_NAME
-from ringlog.storage.record_batch import read_header
-from ringlog.storage.record_codec import decode_records, encode_batch
-from ringlog.storage.segment import CACHE_SUFFIXES, segment_base
-from ringlog.storage.simulated_files import Call, SimulatedDisk
+from ringlog.storage.integrity.findings import Severity
+from ringlog.storage.integrity.verify import verify_data_directory
+from ringlog.storage.log.partition_log import PartitionLog
+from ringlog.storage.log.producer_replay import PRODUCER_CACHES
+from ringlog.storage.records.batch import read_header
+from ringlog.storage.records.codec import decode_records, encode_batch
+from ringlog.storage.segments.segment import CACHE_SUFFIXES, segment_base
+from ringlog.storage.state.durable_marks import DURABLE_MARKS_NAME
+from ringlog.storage.state.raft_log import RAFT_LOG_NAME
 from ringlog.storage.types import Offset
-from ringlog.storage.verify import verify_data_directory
+from ringlog.tools.simulator.disk.files import Call, SimulatedDisk
 from tests.crash.log_harness import KILL, NAME, Harness, check, open_on, read_all
 
 NOWHERE = random.Random(0)

@@ -11,24 +11,24 @@ from uuid import UUID
 
 import pytest
 
-from ringlog.storage.durable_marks import DurableMarks
 from ringlog.storage.errors import DamagedLog
-from ringlog.storage.findings import Severity
-from ringlog.storage.log import PartitionLog
-from ringlog.storage.log_config import LogConfig
-from ringlog.storage.partition_identity import PartitionIdentity
-from ringlog.storage.producer_replay import PRODUCER_CACHES
-from ringlog.storage.producer_state import ProducerTable
-from ringlog.storage.raft_log import EntryKind
-from ringlog.storage.record_batch import HEADER_SIZE, read_header
-from ringlog.storage.record_codec import encode_batch
-from ringlog.storage.recovery import OpenedLog, create_partition, open_partition_log
-from ringlog.storage.repair import apply_repair, plan_repair
-from ringlog.storage.scrub import SegmentCheck
-from ringlog.storage.segment import CACHE_SUFFIXES, LOG_SUFFIX, segment_name
-from ringlog.storage.simulated_files import SimulatedDisk, SimulatedFile
+from ringlog.storage.integrity.findings import Severity
+from ringlog.storage.integrity.offline_repair import apply_repair, plan_repair
+from ringlog.storage.integrity.scrub import SegmentCheck
+from ringlog.storage.integrity.verify import verify_data_directory, verify_partition
+from ringlog.storage.log.config import LogConfig
+from ringlog.storage.log.partition_log import PartitionLog
+from ringlog.storage.log.producer_replay import PRODUCER_CACHES
+from ringlog.storage.log.recovery import OpenedLog, create_partition, open_partition_log
+from ringlog.storage.records.batch import HEADER_SIZE, read_header
+from ringlog.storage.records.codec import encode_batch
+from ringlog.storage.segments.segment import CACHE_SUFFIXES, LOG_SUFFIX, segment_name
+from ringlog.storage.state.durable_marks import DurableMarks
+from ringlog.storage.state.partition_identity import PartitionIdentity
+from ringlog.storage.state.producer_state import ProducerTable
+from ringlog.storage.state.raft_log import EntryKind
 from ringlog.storage.types import LeaderEpoch, Offset, Position
-from ringlog.storage.verify import verify_data_directory, verify_partition
+from ringlog.tools.simulator.disk.files import SimulatedDisk, SimulatedFile
 from tests.crash.log_harness import KILL, read_all
 
 CONFIG = LogConfig(segment_size_bytes=700, retention_ms=-1, index_interval_bytes=150)

@@ -6,11 +6,11 @@ from collections.abc import Callable
 import msgspec
 import pytest
 
-from ringlog.storage.crash_images import SECTOR_BYTES, CrashMode
 from ringlog.storage.errors import DamagedState
-from ringlog.storage.memory_files import MemoryDirectory
-from ringlog.storage.simulated_files import SimulatedCrash, SimulatedDisk
-from ringlog.storage.state_file import encode_state, load_state, write_state
+from ringlog.storage.fs.memory import MemoryDirectory
+from ringlog.storage.fs.state_file import encode_state, load_state, write_state
+from ringlog.tools.simulator.disk.crash_images import SECTOR_BYTES, CrashMode
+from ringlog.tools.simulator.disk.files import SimulatedCrash, SimulatedDisk
 
 
 class Vote(msgspec.Struct, frozen=True):

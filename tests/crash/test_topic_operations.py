@@ -4,11 +4,11 @@ import contextlib
 
 import pytest
 
-from ringlog.client import messages as m
 from ringlog.client.errors import InvalidPartitions, UnknownTopic
+from ringlog.client.protocol import messages as m
 from ringlog.registry.model import TopicState
-from ringlog.storage.crash_images import CrashMode
-from ringlog.storage.simulated_files import SimulatedCrash
+from ringlog.tools.simulator.disk.crash_images import CrashMode
+from ringlog.tools.simulator.disk.files import SimulatedCrash
 from tests.unit.broker.core_bench import Bench, batch
 
 REQUEST_ID = bytes(range(16))

@@ -6,14 +6,14 @@ from collections.abc import Iterator
 
 import msgspec
 
-from ringlog.client import messages as m
 from ringlog.client.errors import LeaderNotAvailable, NotLeader
-from ringlog.storage.durable_marks import DurableMarks
-from ringlog.storage.record_batch import iter_batches, read_header
-from ringlog.storage.record_codec import decode_records, encode_batch
-from ringlog.storage.segment import segment_name
-from ringlog.storage.simulated_files import SimulatedDisk
+from ringlog.client.protocol import messages as m
+from ringlog.storage.records.batch import iter_batches, read_header
+from ringlog.storage.records.codec import decode_records, encode_batch
+from ringlog.storage.segments.segment import segment_name
+from ringlog.storage.state.durable_marks import DurableMarks
 from ringlog.storage.types import Offset
+from ringlog.tools.simulator.disk.files import SimulatedDisk
 from tests.unit.broker.core_bench import NOW_MS, Bench, ok
 from tests.unit.broker.replicated import Replicated
 

@@ -5,14 +5,14 @@ Every event is judged as in any other run, and the end is the same calm.
 
 import random
 
-from ringlog.replication.replica import RoleName
-from ringlog.storage.crash_images import CrashMode
-from ringlog.tools.simulator.damage import flip
-from ringlog.tools.simulator.network import NetworkFaults
-from ringlog.tools.simulator.node import Node
-from ringlog.tools.simulator.plan import Plan
-from ringlog.tools.simulator.replica import Replica
-from ringlog.tools.simulator.world import Options, World
+from ringlog.replication.state import RoleName
+from ringlog.tools.simulator.cluster.corruption import flip
+from ringlog.tools.simulator.disk.crash_images import CrashMode
+from ringlog.tools.simulator.raft.network import NetworkFaults
+from ringlog.tools.simulator.raft.node import Node
+from ringlog.tools.simulator.raft.options import Plan
+from ringlog.tools.simulator.raft.replica import Replica
+from ringlog.tools.simulator.raft.world import Options, World
 
 NAMES = "abcde"
 FOREVER_MS = 1 << 40

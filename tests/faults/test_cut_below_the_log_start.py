@@ -2,15 +2,15 @@
 
 import pytest
 
-from ringlog.storage.crash_images import CrashMode
-from ringlog.storage.durable_marks import DurableMarks
-from ringlog.storage.repair import RepairPlan, apply_repair, plan_repair
-from ringlog.storage.segment import segment_name
-from ringlog.storage.simulated_files import SimulatedDisk
+from ringlog.storage.integrity.offline_repair import RepairPlan, apply_repair, plan_repair
+from ringlog.storage.segments.segment import segment_name
+from ringlog.storage.state.durable_marks import DurableMarks
 from ringlog.storage.types import Offset
+from ringlog.tools.simulator.disk.crash_images import CrashMode
+from ringlog.tools.simulator.disk.files import SimulatedDisk
 from tests.faults.brokers import Brokers, served
 from tests.unit.broker.core_bench import Bench, batch
-from tests.unit.broker.test_handle_recovery import force
+from tests.unit.broker.handlers.test_replica_recovery import force
 
 FIRST = f"t-0/{segment_name(Offset(0))}"
 

@@ -2,10 +2,10 @@
 
 import pytest
 
-from ringlog.client import messages as m
 from ringlog.client.errors import DiskFull
+from ringlog.client.protocol import messages as m
 from ringlog.storage.errors import DiskFull as StorageFull
-from ringlog.storage.simulated_files import SimulatedDisk
+from ringlog.tools.simulator.disk.files import SimulatedDisk
 from tests.faults.brokers import VALUES, Brokers, served
 from tests.unit.broker.core_bench import Bench, sized
 from tests.unit.broker.plans_bench import apply, plan

@@ -2,10 +2,10 @@
 
 import pytest
 
-from ringlog.storage.crash_images import CrashMode
 from ringlog.storage.errors import LogDirFailed
-from ringlog.storage.record_batch import HEADER_SIZE
-from ringlog.storage.simulated_files import Call
+from ringlog.storage.records.batch import HEADER_SIZE
+from ringlog.tools.simulator.disk.crash_images import CrashMode
+from ringlog.tools.simulator.disk.files import Call
 from tests.faults.brokers import served
 from tests.unit.broker.core_bench import Bench, FakeReply, batch
 

@@ -5,11 +5,11 @@ Power cuts in an order that broke others are in `test_schedules_that_broke_other
 
 import random
 
-from ringlog.storage.crash_images import CrashMode
-from ringlog.storage.files import File
-from ringlog.storage.segment import segment_name
-from ringlog.storage.simulated_files import Call, SimulatedDisk
+from ringlog.storage.fs.interface import File
+from ringlog.storage.segments.segment import segment_name
 from ringlog.storage.types import Offset
+from ringlog.tools.simulator.disk.crash_images import CrashMode
+from ringlog.tools.simulator.disk.files import Call, SimulatedDisk
 from tests.faults.brokers import VALUES, Brokers, served
 from tests.unit.broker.core_bench import Bench, batch
 

@@ -5,7 +5,7 @@ import tracemalloc
 import pytest
 
 from ringlog.client.errors import PartitionDamaged
-from ringlog.storage.segment import segment_name
+from ringlog.storage.segments.segment import segment_name
 from ringlog.storage.types import Offset
 from tests.faults.brokers import FIRST, LAST, Brokers, served
 from tests.unit.broker.core_bench import Bench, batch

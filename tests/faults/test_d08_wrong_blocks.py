@@ -4,8 +4,8 @@ from collections.abc import Callable
 
 import pytest
 
-from ringlog.storage.record_batch import read_header
-from ringlog.storage.record_codec import encode_batch
+from ringlog.storage.records.batch import read_header
+from ringlog.storage.records.codec import encode_batch
 from tests.faults.brokers import FIRST, LAST, VALUES, Brokers, served
 from tests.unit.broker.core_bench import NOW_MS
 

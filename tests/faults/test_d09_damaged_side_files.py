@@ -5,9 +5,9 @@ from collections.abc import Callable
 
 import pytest
 
-from ringlog.broker.holdings import HoldingState
+from ringlog.broker.peers.replica_states import HoldingState
 from ringlog.storage.errors import FileMissing
-from ringlog.storage.files import Directory
+from ringlog.storage.fs.interface import Directory
 from tests.faults.brokers import SEGMENT_BYTES, VALUES, Brokers
 from tests.unit.broker.core_bench import Bench, batch
 

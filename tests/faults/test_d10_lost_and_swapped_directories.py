@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from ringlog.storage.data_directory import RegistryKind, open_data_directory
 from ringlog.storage.errors import WrongDirectory
-from ringlog.storage.real_files import RealDirectory
+from ringlog.storage.fs.local import RealDirectory
+from ringlog.storage.state.data_directory import RegistryKind, open_data_directory
 from ringlog.storage.types import BrokerId
 from tests.faults.brokers import VALUES, Brokers
 

@@ -6,7 +6,7 @@ On real file systems, with too few file descriptors too: `test_real_disks`.
 import errno
 
 from ringlog.storage.errors import LogDirFailed
-from ringlog.storage.simulated_files import Call
+from ringlog.tools.simulator.disk.files import Call
 from tests.faults.brokers import VALUES, Brokers
 from tests.unit.broker.core_bench import batch
 

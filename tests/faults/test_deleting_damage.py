@@ -4,14 +4,14 @@ import random
 
 import pytest
 
-from ringlog.storage.crash_images import CrashMode
-from ringlog.storage.durable_marks import DurableMarks
-from ringlog.storage.repair import plan_repair
-from ringlog.storage.segment import segment_name
-from ringlog.storage.simulated_files import SimulatedDisk
+from ringlog.storage.integrity.offline_repair import plan_repair
+from ringlog.storage.integrity.verify import verify_partition
+from ringlog.storage.segments.segment import segment_name
+from ringlog.storage.state.durable_marks import DurableMarks
 from ringlog.storage.types import Offset
-from ringlog.storage.verify import verify_partition
 from ringlog.tools.cli.log_check import other_way
+from ringlog.tools.simulator.disk.crash_images import CrashMode
+from ringlog.tools.simulator.disk.files import SimulatedDisk
 from tests.unit.broker.core_bench import Bench, batch
 
 

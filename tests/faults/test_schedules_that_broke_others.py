@@ -6,8 +6,8 @@ nats-io/nats-server), told there with the order of events. Here they run in the 
 
 import pytest
 
-from ringlog.storage.crash_images import SimulatedFileNode
-from ringlog.tools.simulator.broken import Broken
+from ringlog.tools.simulator.disk.crash_images import SimulatedFileNode
+from ringlog.tools.simulator.raft.violation import Broken
 from tests.faults.schedules import Stage
 
 SEEDS = [*range(2), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 200))]

@@ -2,9 +2,9 @@
 
 import pytest
 
-from ringlog.client import group_messages as g
-from ringlog.client import messages as m
 from ringlog.client.errors import InvalidTimestamp
+from ringlog.client.protocol import groups as g
+from ringlog.client.protocol import messages as m
 from ringlog.storage.types import ProducerId
 from tests.faults.brokers import VALUES, Brokers
 from tests.unit.broker import core_bench

@@ -3,11 +3,11 @@
 import pytest
 import zmq
 
-from ringlog.broker.endpoint import parse_endpoint
-from ringlog.client import messages as m
-from ringlog.client import wire
+from ringlog.broker.config.endpoint import parse_endpoint
 from ringlog.client.errors import ErrorCode
-from ringlog.storage.record_codec import encode_batch
+from ringlog.client.protocol import framing
+from ringlog.client.protocol import messages as m
+from ringlog.storage.records.codec import encode_batch
 from ringlog.tools.bench.process_usage import usage_of
 from tests.cluster.cli_process import CliBroker
 from tests.cluster.core_client import CoreClient
@@ -32,7 +32,7 @@ def ask(client: "zmq.Socket[bytes]", topic: str) -> None:
     row = m.FetchPartition(topic, b"", 0, 0, 2 * REPLY_BYTES)
     body = m.FetchRequest(0, 1, 2 * REPLY_BYTES, [row])
     for number in range(REQUESTS):
-        client.send(wire.encode_request(m.ApiKey.FETCH, 0, number, body))
+        client.send(framing.encode_request(m.ApiKey.FETCH, 0, number, body))
 
 
 def test_w1_what_a_slow_client_asked_for_is_bounded_and_comes_in_order(broker: CliBroker) -> None:
@@ -51,7 +51,7 @@ def test_w1_what_a_slow_client_asked_for_is_bounded_and_comes_in_order(broker: C
         refused = 0
         while slow.poll(2_000):
             header, *frames = slow.recv_multipart()
-            response = wire.decode_response(header)
+            response = framing.decode_response(header)
             if response.error is not None:
                 assert response.error.code == ErrorCode.BUSY
                 refused += 1

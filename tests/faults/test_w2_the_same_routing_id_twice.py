@@ -2,17 +2,17 @@
 
 import pytest
 
-from ringlog.broker.endpoint import parse_endpoint
-from ringlog.client import messages as m
-from ringlog.client import wire
-from ringlog.storage.record_codec import encode_batch
+from ringlog.broker.config.endpoint import parse_endpoint
+from ringlog.client.protocol import framing
+from ringlog.client.protocol import messages as m
+from ringlog.storage.records.codec import encode_batch
 from tests.cluster.cli_process import CliBroker
 from tests.cluster.core_client import CoreClient
 from tests.cluster.peer_strangers import dealer
 
 pytestmark = pytest.mark.cluster
 
-HELLO = wire.encode_request(m.ApiKey.VERSIONS, 0, 1, m.VersionsRequest("test", "0"))
+HELLO = framing.encode_request(m.ApiKey.VERSIONS, 0, 1, m.VersionsRequest("test", "0"))
 
 
 def test_w2_answers_go_to_who_asked(broker: CliBroker) -> None:
@@ -29,7 +29,7 @@ def test_w2_answers_go_to_who_asked(broker: CliBroker) -> None:
         with dealer(endpoint, ROUTING_ID=b"same") as second:  # type: ignore[arg-type]  # of bytes
             row = m.FetchPartition("w2", b"", 0, 0, 1000)
             request = m.FetchRequest(30_000, 1, 1000, [row])
-            first.send(wire.encode_request(m.ApiKey.FETCH, 0, 2, request))
+            first.send(framing.encode_request(m.ApiKey.FETCH, 0, 2, request))
             second.send(HELLO)
             writer.produce("w2", encode_batch([b"secret"], timestamps=0))
             assert first.poll(60_000)

@@ -2,9 +2,9 @@
 
 import pytest
 
-from ringlog.broker.endpoint import parse_endpoint
-from ringlog.client import messages as m
+from ringlog.broker.config.endpoint import parse_endpoint
 from ringlog.client.errors import ErrorCode
+from ringlog.client.protocol import messages as m
 from ringlog.tools.bench.process_usage import usage_of
 from tests.cluster.cli_process import CliBroker
 from tests.cluster.raw_client import RawClient

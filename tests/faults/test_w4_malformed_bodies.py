@@ -7,9 +7,9 @@ import random
 
 import pytest
 
-from ringlog.broker.endpoint import parse_endpoint
-from ringlog.client import messages as m
-from ringlog.client import wire
+from ringlog.broker.config.endpoint import parse_endpoint
+from ringlog.client.protocol import framing
+from ringlog.client.protocol import messages as m
 from tests.cluster.cli_process import CliBroker
 from tests.cluster.raw_client import RawClient
 from tests.property.hostile_messages import Hostile
@@ -27,7 +27,7 @@ LAST = 2**40
 def damaged(key: m.ApiKey) -> list[bytes]:
     """All headers that differ from a good one of this API in one byte, or end early."""
     body = Hostile(random.Random(key), LIKELY).message(m.APIS[key].request)
-    good = wire.encode_request(key, 0, 1, body)[:200]
+    good = framing.encode_request(key, 0, 1, body)[:200]
     places = range(len(good))
     flipped = [good[:at] + bytes([good[at] ^ 0xFF]) + good[at + 1 :] for at in places]
     return [*(good[:end] for end in places), *flipped]
@@ -35,7 +35,7 @@ def damaged(key: m.ApiKey) -> list[bytes]:
 
 def test_w4_damaged_requests_are_read_to_the_last(broker: CliBroker) -> None:
     client = RawClient(parse_endpoint(broker.address, listener=False))
-    hello = wire.encode_request(m.ApiKey.VERSIONS, 0, LAST, m.VersionsRequest("test", "0"))
+    hello = framing.encode_request(m.ApiKey.VERSIONS, 0, LAST, m.VersionsRequest("test", "0"))
     for key in m.ApiKey:
         for header in damaged(key):
             client.send([header])

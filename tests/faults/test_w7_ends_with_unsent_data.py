@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from ringlog.broker.endpoint import parse_endpoint
+from ringlog.broker.config.endpoint import parse_endpoint
 from tests.cluster.cli_process import PATIENCE_S, ROOT, CliBroker
 from tests.cluster.peer_strangers import dealer
 from tests.faults.test_w1_slow_and_vanished_clients import ask, fill

@@ -1,11 +1,11 @@
-"""A whole broker of this process, for the rows of features.md that are about the server."""
+"""A whole broker of this process, for the feature tests that are about the server."""
 
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path
 
-from ringlog.broker.config import BrokerConfig
-from ringlog.broker.endpoint import Endpoint
+from ringlog.broker.config.broker import BrokerConfig
+from ringlog.broker.config.endpoint import Endpoint
 from ringlog.broker.server import EXIT_OK, Server
 
 

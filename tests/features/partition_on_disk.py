@@ -1,4 +1,4 @@
-"""One partition in a real data directory, for the rows of features.md that are about files.
+"""One partition in a real data directory, for the feature tests that are about files.
 
 Plays the part of the broker: what is appended is written and flushed before it counts.
 """
@@ -7,15 +7,15 @@ from collections.abc import Sequence
 from pathlib import Path
 from uuid import UUID
 
-from ringlog.storage.durable_marks import DurableMarks
-from ringlog.storage.log import PartitionLog
-from ringlog.storage.log_config import LogConfig
-from ringlog.storage.partition_identity import PartitionIdentity
-from ringlog.storage.raft_log import EntryKind
-from ringlog.storage.real_files import RealDirectory
-from ringlog.storage.record_batch import check_for_append, iter_batches
-from ringlog.storage.record_codec import Record, decode_records, encode_batch
-from ringlog.storage.recovery import create_partition, open_partition_log
+from ringlog.storage.fs.local import RealDirectory
+from ringlog.storage.log.config import LogConfig
+from ringlog.storage.log.partition_log import PartitionLog
+from ringlog.storage.log.recovery import create_partition, open_partition_log
+from ringlog.storage.records.batch import check_for_append, iter_batches
+from ringlog.storage.records.codec import Record, decode_records, encode_batch
+from ringlog.storage.state.durable_marks import DurableMarks
+from ringlog.storage.state.partition_identity import PartitionIdentity
+from ringlog.storage.state.raft_log import EntryKind
 from ringlog.storage.types import LeaderEpoch, Offset
 
 NOW_MS = 1_700_000_000_000

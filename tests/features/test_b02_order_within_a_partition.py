@@ -8,8 +8,8 @@ from pathlib import Path
 
 import msgspec
 
-from ringlog.client import messages as m
-from ringlog.storage.record_codec import encode_batch
+from ringlog.client.protocol import messages as m
+from ringlog.storage.records.codec import encode_batch
 from tests.cluster.core_client import CoreClient, records_in
 from tests.features.broker_on_loopback import broker_on_loopback
 

@@ -9,11 +9,11 @@ import pytest
     "module",
     [
         "ringlog.broker.server",
-        "ringlog.broker.partition",
-        "ringlog.client.producer",
-        "ringlog.client.consumer",
-        "ringlog.registry.registry",
-        "ringlog.storage.segment",
+        "ringlog.broker.replicas.partition",
+        "ringlog.client.producer.sync",
+        "ringlog.client.consumer.sync",
+        "ringlog.registry.interface",
+        "ringlog.storage.segments.segment",
         "tests.features",
     ],
 )

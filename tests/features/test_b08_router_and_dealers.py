@@ -12,10 +12,10 @@ from pathlib import Path
 import msgspec
 import zmq
 
-from ringlog.broker.config import BrokerConfig
-from ringlog.broker.endpoint import Endpoint
-from ringlog.client.messages import ApiKey
-from ringlog.storage.record_codec import decode_records, encode_batch
+from ringlog.broker.config.broker import BrokerConfig
+from ringlog.broker.config.endpoint import Endpoint
+from ringlog.client.protocol.messages import ApiKey
+from ringlog.storage.records.codec import decode_records, encode_batch
 from tests.features.broker_on_loopback import broker_on_loopback
 
 PATIENCE_MS = 20_000

@@ -9,9 +9,9 @@ import contextlib
 from pathlib import Path
 
 from ringlog import __version__
-from ringlog.broker.config import BrokerConfig
+from ringlog.broker.config.broker import BrokerConfig
 from ringlog.broker.server import EXIT_OK, Server
-from ringlog.client.messages import APIS, ApiKey, VersionsRequest, VersionsResponse
+from ringlog.client.protocol.messages import APIS, ApiKey, VersionsRequest, VersionsResponse
 from tests.cluster.raw_client import RawClient, until
 from tests.features.broker_on_loopback import broker_on_loopback
 

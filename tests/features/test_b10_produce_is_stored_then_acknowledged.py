@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from ringlog.storage.real_files import RealFile
-from ringlog.storage.record_codec import encode_batch
+from ringlog.storage.fs.local import RealFile
+from ringlog.storage.records.codec import encode_batch
 from tests.cluster.core_client import CoreClient, records_in
 from tests.features.broker_on_loopback import broker_on_loopback
 

@@ -8,7 +8,7 @@ import hashlib
 
 import pytest
 
-from ringlog.registry.ring import VNODES, Ring, broker_ring
+from ringlog.registry.placement.ring import VNODES, Ring, broker_ring
 
 LABELS = {f"partition-{p}-replica-{r}": (p, r) for p in range(3) for r in range(3)}
 

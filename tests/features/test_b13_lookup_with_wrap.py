@@ -3,7 +3,7 @@
 import bisect
 import hashlib
 
-from ringlog.registry.ring import Ring
+from ringlog.registry.placement.ring import Ring
 
 LABELS = {f"partition-{p}-replica-{r}": (p, r) for p in range(3) for r in range(3)}
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from ringlog.storage.errors import DamagedLog, OffsetOutOfRange
-from ringlog.storage.log_config import LogConfig
+from ringlog.storage.log.config import LogConfig
 from tests.features.partition_on_disk import PartitionOnDisk
 
 MAX_BYTES = 1_048_576

@@ -7,8 +7,8 @@ was pulled but not processed is pulled again. (Groups that keep the offset come 
 
 from pathlib import Path
 
-from ringlog.client import messages as m
-from ringlog.storage.record_codec import Record, encode_batch
+from ringlog.client.protocol import messages as m
+from ringlog.storage.records.codec import Record, encode_batch
 from tests.cluster.core_client import CoreClient, records_in
 from tests.features.broker_on_loopback import broker_on_loopback
 

@@ -6,8 +6,8 @@ anything, and is sent what it missed when it is back.
 
 import pytest
 
-from ringlog.replication.raft_messages import Heartbeat
-from ringlog.replication.replica import RaftSettings
+from ringlog.replication.messages import Heartbeat
+from ringlog.replication.state import RaftSettings
 from tests.unit.replication.raft_bench import Bench, at
 
 

@@ -6,8 +6,8 @@ drawn anew each time. When it comes the replica asks first whether it would be e
 
 import pytest
 
-from ringlog.replication.raft_messages import Vote
-from ringlog.replication.replica import RaftSettings
+from ringlog.replication.messages import Vote
+from ringlog.replication.state import RaftSettings
 from tests.unit.replication.raft_bench import Bench
 
 SETTINGS = RaftSettings()

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from ringlog.client import BatchProducer
-from ringlog.tools.local_cluster import LocalCluster
+from ringlog.tools.launch.local_cluster import LocalCluster
 from tests.cluster import cluster_clients as ask
 from tests.cluster.fault_world import SHORT_SESSION, await_whole, go_on_without_zookeeper
 from tests.cluster.replicated_cluster import (

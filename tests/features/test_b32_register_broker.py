@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from ringlog.registry.znodes import FORMAT
+from ringlog.registry.zookeeper.znodes import FORMAT
 from tests.cluster.registry_world import SHORT_SESSION_MS, World, crash, until
 from tests.zookeeper_process import ZooKeeperRoom
 

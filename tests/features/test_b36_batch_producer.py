@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from ringlog.broker.dispatch import PeerReply
+from ringlog.broker.network.dispatch import PeerReply
 from ringlog.client import Admin, BatchProducer
 from ringlog.client.errors import DeadlineExceeded
-from ringlog.client.messages import Message, ProduceResponse
+from ringlog.client.protocol.messages import Message, ProduceResponse
 from ringlog.storage.types import Buffer
 from tests.cluster.core_client import CoreClient, records_in
 from tests.features.broker_on_loopback import broker_on_loopback

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from ringlog.client import Admin, AsyncConsumer, Consumer
+from ringlog.client.consumer.poller import MAX_CUTS
 from ringlog.client.errors import ClientClosed, InvalidArgument
-from ringlog.client.poller import MAX_CUTS
 from tests.features.group_on_loopback import PATIENCE_S, TOPIC, broker_with_topic, member, read
 from tests.looped import looped
 

@@ -11,8 +11,8 @@ from collections.abc import Iterator
 import pytest
 
 from ringlog.client import AsyncBatchProducer, AsyncDelivery
-from ringlog.client.messages import ApiKey
-from ringlog.client.wire import RequestHeader
+from ringlog.client.protocol.framing import RequestHeader
+from ringlog.client.protocol.messages import ApiKey
 from tests.unit.client.scripted_broker import ScriptedBroker
 
 NO_ANSWER_OF_DNS = """
@@ -54,12 +54,13 @@ import asyncio, atexit, sys, threading
 sent = []
 atexit.register(lambda: print(sent))  # before that of the clients, so that it runs behind it
 
-from ringlog.client import AsyncBatchProducer, BatchProducer, at_exit
+from ringlog.client import AsyncBatchProducer, BatchProducer
+from ringlog.client.network import shutdown
 
 class InOrder(list):  # in the place of a set, whose order is chance
     add = list.append
 
-at_exit.producers, at_exit.DRAIN_S = InOrder(), 3.0
+shutdown.producers, shutdown.DRAIN_S = InOrder(), 3.0
 away, other = BatchProducer(sys.argv[1]), BatchProducer(sys.argv[2])
 looped, loop = AsyncBatchProducer(sys.argv[2]), asyncio.new_event_loop()
 threading.Thread(target=loop.run_forever, daemon=True).start()

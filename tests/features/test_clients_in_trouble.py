@@ -12,12 +12,13 @@ from pathlib import Path
 
 import pytest
 
-from ringlog.broker.groups.attendance import Attendance
-from ringlog.broker.shell import Reply
-from ringlog.client import Admin, AsyncAdmin, AsyncBatchProducer, dialling
-from ringlog.client.aio import dialling as aio_dialling
+from ringlog.broker.groups.heartbeats import Attendance
+from ringlog.broker.runtime.interface import Reply
+from ringlog.client import Admin, AsyncAdmin, AsyncBatchProducer
+from ringlog.client.aio import io_loop as aio_dialling
 from ringlog.client.errors import InternalError, NoBrokerReachable
-from ringlog.client.group_messages import GroupHeartbeatRequest
+from ringlog.client.network import dial as dialling
+from ringlog.client.protocol.groups import GroupHeartbeatRequest
 from tests.features.group_on_loopback import TOPIC, broker_with_topic, group_when, member, read
 from tests.unit.client.scripted_broker import ScriptedBroker
 
@@ -200,7 +201,7 @@ def test_a_member_whose_heartbeat_is_refused_for_good_says_goodbye(
     def refuse(_self: Attendance, _request: GroupHeartbeatRequest, _reply: Reply) -> None:
         raise InternalError("broken")
 
-    monkeypatch.setattr("ringlog.broker.groups.attendance.MAX_HEARTBEAT_MS", 50)
+    monkeypatch.setattr("ringlog.broker.groups.heartbeats.MAX_HEARTBEAT_MS", 50)
     with broker_with_topic(tmp_path, records=1) as address:
         with member(address, session_timeout_ms=60_000) as first:
             read(first, bool)

@@ -9,8 +9,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from ringlog.client import BatchProducer, io_log
-from ringlog.client.messages import ApiKey
+from ringlog.client import BatchProducer
+from ringlog.client.protocol.messages import ApiKey
+from ringlog.client.runtime import io_log
 from tests.unit.client.scripted_broker import ScriptedBroker
 
 CALLS = """

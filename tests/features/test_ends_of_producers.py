@@ -12,17 +12,11 @@ from pathlib import Path
 
 import pytest
 
-from ringlog.client import (
-    Admin,
-    AsyncBatchProducer,
-    AsyncDelivery,
-    BatchProducer,
-    Delivery,
-    at_exit,
-)
+from ringlog.client import Admin, AsyncBatchProducer, AsyncDelivery, BatchProducer, Delivery
 from ringlog.client.errors import ClientClosed, DeadlineExceeded
-from ringlog.client.messages import ApiKey
-from ringlog.client.wire import RequestHeader
+from ringlog.client.network import shutdown
+from ringlog.client.protocol.framing import RequestHeader
+from ringlog.client.protocol.messages import ApiKey
 from tests.features.group_on_loopback import TOPIC, broker_with_topic
 from tests.looped import looped
 from tests.unit.client.scripted_broker import ScriptedBroker
@@ -57,8 +51,8 @@ def test_records_that_are_given_up_replace_an_exit_but_no_ctrl_c(
     cause: type[BaseException],
     seen: type[BaseException],
 ) -> None:
-    monkeypatch.setattr("ringlog.client.at_exit.INTERRUPTED_S", 0.05)
-    monkeypatch.setattr("ringlog.client.at_exit.DRAIN_S", 0.05)
+    monkeypatch.setattr("ringlog.client.network.shutdown.INTERRUPTED_S", 0.05)
+    monkeypatch.setattr("ringlog.client.network.shutdown.DRAIN_S", 0.05)
     with broker_with_topic(tmp_path) as address:
         producer = BatchProducer(address)
         producer.send(TOPIC, b"stored").result()
@@ -70,8 +64,8 @@ def test_records_that_are_given_up_replace_an_exit_but_no_ctrl_c(
 @pytest.fixture
 def broker(monkeypatch: pytest.MonkeyPatch) -> Iterator[ScriptedBroker]:
     """It is slow: only who has the time of an orderly end gets an answer."""
-    monkeypatch.setattr(at_exit, "INTERRUPTED_S", 0)
-    monkeypatch.setattr(at_exit, "CANCELLED_S", 0)
+    monkeypatch.setattr(shutdown, "INTERRUPTED_S", 0)
+    monkeypatch.setattr(shutdown, "CANCELLED_S", 0)
     with ScriptedBroker({"t": 1}) as running:
         hold_back(running, 0.05)
         yield running
@@ -109,7 +103,7 @@ def test_a_signal_amid_the_wait_of_close_gives_nothing_up(
         patch.undo()
         raise kind
 
-    monkeypatch.setattr(at_exit, "INTERRUPTED_S", PATIENCE_S)
+    monkeypatch.setattr(shutdown, "INTERRUPTED_S", PATIENCE_S)
     gate = hold_back(broker)
     producer = BatchProducer(broker.address)
     delivery = producer.send("t", b"x")
@@ -239,13 +233,13 @@ async def test_a_timeout_returns_and_the_records_go_on(
 
 def test_so_it_is_with_a_producer_of_threads_in_a_task(broker: ScriptedBroker) -> None:
     producer, gate = BatchProducer(broker.address), hold_back(broker)
-    delivery, others = producer.send("t", b"x"), set(at_exit._leaving)
+    delivery, others = producer.send("t", b"x"), set(shutdown._leaving)
     with pytest.raises(asyncio.CancelledError), producer:
         raise asyncio.CancelledError
     assert not delivery.done()
     with pytest.raises(ClientClosed):
         producer.send("t", b"late")
-    (leaving,) = at_exit._leaving - others
+    (leaving,) = shutdown._leaving - others
     gate.set()
     assert leaving.wait(PATIENCE_S)
     assert delivery.result(0).offset == 0
@@ -254,7 +248,7 @@ def test_so_it_is_with_a_producer_of_threads_in_a_task(broker: ScriptedBroker) -
 def test_a_cancelled_block_delivers_before_its_loop_is_closed_by_hand(
     broker: ScriptedBroker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(at_exit, "CANCELLED_S", PATIENCE_S)
+    monkeypatch.setattr(shutdown, "CANCELLED_S", PATIENCE_S)
     program = Program(broker)
 
     async def main() -> None:

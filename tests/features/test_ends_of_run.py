@@ -31,7 +31,7 @@ def address(tmp_path: Path) -> Iterator[str]:
         yield found
 
 
-def async_member(address: str, **settings: Any) -> AsyncConsumer:  # noqa: ANN401 by name
+def async_member(address: str, **settings: Any) -> AsyncConsumer:
     soon: dict[str, Any] = {"retry_backoff_ms": 1, "retry_backoff_max_ms": 1}
     return AsyncConsumer(TOPIC, group_id=GROUP, bootstrap_servers=address, **soon, **settings)
 

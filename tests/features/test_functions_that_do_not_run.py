@@ -10,7 +10,7 @@ from ringlog.client import AsyncBatchProducer, AsyncConsumer, BatchProducer, Inv
 from tests.features.group_on_loopback import PATIENCE_S, TOPIC, broker_with_topic, member
 
 
-def unrun(*_arguments: object) -> Any:  # noqa: ANN401  in the place of whatever is wanted
+def unrun(*_arguments: object) -> Any:
     return asyncio.sleep(0)
 
 

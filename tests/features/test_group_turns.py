@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from ringlog.client import Admin, BatchProducer, Consumer, Record, TopicPartition, errors
-from ringlog.client.engine import monotonic_ms
-from ringlog.client.group.member import MemberState
-from ringlog.client.group.stock import PATIENCE_MS, PERIOD_MS
+from ringlog.client.group.leases import PATIENCE_MS, PERIOD_MS
+from ringlog.client.group.membership import MemberState
+from ringlog.client.network.engine import monotonic_ms
 from tests.complaints.clients import until_so
 from tests.features.group_on_loopback import (
     GROUP,
@@ -168,7 +168,7 @@ def test_a_seek_to_what_retention_has_taken_goes_on_behind_that(tmp_path: Path) 
 def test_a_deserializer_that_hangs_is_named_and_costs_its_group_one_record(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: str
 ) -> None:
-    monkeypatch.setattr("ringlog.client.group.core.REVOKE_PATIENCE_MS", 500)
+    monkeypatch.setattr("ringlog.client.group.member.REVOKE_PATIENCE_MS", 500)
     hangs, ends = threading.Event(), threading.Event()
 
     def parse(value: bytes) -> int:
@@ -205,7 +205,9 @@ def test_a_deserializer_that_hangs_is_named_and_costs_its_group_one_record(
 
 def test_without_a_group_it_is_named_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its call seems to have begun `request_timeout_ms` ago."""
-    monkeypatch.setattr("ringlog.client.hand_out.monotonic_ms", lambda: monotonic_ms() - 30_000)
+    monkeypatch.setattr(
+        "ringlog.client.consumer.record_decoder.monotonic_ms", lambda: monotonic_ms() - 30_000
+    )
 
     def ask(_key: bytes | None) -> object:
         return threads.submit(consumer.health).result(PATIENCE_S)

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from ringlog.registry.model import BrokerInfo
-from ringlog.registry.placement import place
-from ringlog.registry.ring import broker_ring
+from ringlog.registry.placement.assign import place
+from ringlog.registry.placement.ring import broker_ring
 from tests.cluster import cluster_clients as ask
 from tests.zookeeper_process import ZooKeeperRoom
 

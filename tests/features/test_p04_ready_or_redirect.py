@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from ringlog.client import BatchProducer, Consumer, NotLeader
-from ringlog.storage.record_codec import encode_batch
-from ringlog.tools.local_cluster import LocalCluster
+from ringlog.storage.records.codec import encode_batch
+from ringlog.tools.launch.local_cluster import LocalCluster
 from tests.cluster import cluster_clients as ask
 from tests.cluster.core_client import CoreClient
 from tests.zookeeper_process import ZooKeeperRoom

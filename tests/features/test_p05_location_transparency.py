@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from ringlog.client import Admin, BatchProducer
-from ringlog.tools.local_cluster import LocalBroker, LocalCluster
-from ringlog.tools.loopback import HOST, free_port
+from ringlog.tools.launch.local_cluster import LocalBroker, LocalCluster
+from ringlog.tools.launch.ports import HOST, free_port
 from tests.cluster import cluster_clients as ask
 from tests.zookeeper_process import ZooKeeperRoom
 

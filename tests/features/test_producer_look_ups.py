@@ -8,7 +8,7 @@ import pytest
 
 from ringlog.client import Admin, BatchProducer
 from ringlog.client.errors import DeadlineExceeded, RecordTooLarge, UnknownTopic
-from ringlog.tools.loopback import HOST, free_port
+from ringlog.tools.launch.ports import HOST, free_port
 from tests.complaints.clients import Clients, until_so
 from tests.cutting_proxy import CuttingProxy
 from tests.features.broker_on_loopback import broker_on_loopback
@@ -34,7 +34,7 @@ def at_last(call: Callable[[], T], passing: type[Exception] = DeadlineExceeded) 
 def test_a_producer_that_never_blocks_comes_to_take_records(
     tmp_path: Path, clients: Clients, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ringlog.client.look_ups.PATIENCE_MS", 600_000)
+    monkeypatch.setattr("ringlog.client.producer.topic_lookup.PATIENCE_MS", 600_000)
     with broker_on_loopback(tmp_path) as endpoint, CuttingProxy(str(endpoint)) as proxy:
         with Admin(str(endpoint)) as admin:
             admin.create_topic(TOPIC)
@@ -43,7 +43,7 @@ def test_a_producer_that_never_blocks_comes_to_take_records(
             with pytest.raises(DeadlineExceeded, match=r"max_block_ms = 0 \(the look-up goes on"):
                 producer.send(TOPIC, b"early")
             assert producer.health().state == "ok"
-            monkeypatch.setattr("ringlog.client.look_ups.PATIENCE_MS", 0)
+            monkeypatch.setattr("ringlog.client.producer.topic_lookup.PATIENCE_MS", 0)
             assert "no answer about topic" in producer.health().why
             proxy.restore()
             at_last(lambda: producer.health().state == "ok")

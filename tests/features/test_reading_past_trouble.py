@@ -8,15 +8,8 @@ from typing import Any
 
 import pytest
 
-from ringlog.client import (
-    Admin,
-    AsyncConsumer,
-    BatchProducer,
-    Consumer,
-    TopicPartition,
-    poller,
-    replay,
-)
+from ringlog.client import Admin, AsyncConsumer, BatchProducer, Consumer, TopicPartition
+from ringlog.client.consumer import poller, replay
 from ringlog.client.errors import DeserializationFailed
 from tests.features.group_on_loopback import PATIENCE_S, TOPIC, broker_with_topic
 from tests.looped import looped

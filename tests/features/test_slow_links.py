@@ -10,7 +10,7 @@ import pytest
 
 from ringlog.client import Admin, BatchProducer, Consumer, Delivery, DeliveryUnknown
 from ringlog.client.errors import DeadlineExceeded
-from ringlog.tools.loopback import HOST, free_port
+from ringlog.tools.launch.ports import HOST, free_port
 from tests.cutting_proxy import CuttingProxy
 from tests.features.broker_on_loopback import broker_on_loopback
 from tests.features.group_on_loopback import PATIENCE_S, TOPIC, read
@@ -18,9 +18,9 @@ from tests.features.group_on_loopback import PATIENCE_S, TOPIC, read
 
 @pytest.fixture
 def quick_heartbeats(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("ringlog.client.wires.HEARTBEAT_MS", 100)
-    monkeypatch.setattr("ringlog.client.engine.HEARTBEAT_MS", 100)
-    monkeypatch.setattr("ringlog.client.engine.SILENT_MS", 400)
+    monkeypatch.setattr("ringlog.client.network.zmq_transport.HEARTBEAT_MS", 100)
+    monkeypatch.setattr("ringlog.client.network.engine.HEARTBEAT_MS", 100)
+    monkeypatch.setattr("ringlog.client.network.engine.SILENT_MS", 400)
 
 
 @contextlib.contextmanager

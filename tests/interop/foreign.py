@@ -13,8 +13,8 @@ import msgspec
 from aiokafka.record.default_records import DefaultRecordBatchBuilder
 from aiokafka.record.memory_records import MemoryRecords as AiokafkaRecords
 
-from ringlog.storage.record_batch import check_batch, iter_batches
-from ringlog.storage.record_codec import Record, decode_records
+from ringlog.storage.records.batch import check_batch, iter_batches
+from ringlog.storage.records.codec import Record, decode_records
 from ringlog.storage.types import Offset
 
 with warnings.catch_warnings():

@@ -9,8 +9,8 @@ import random
 import pytest
 from hypothesis import given
 
-from ringlog.storage.record_batch import check_for_append, read_header
-from ringlog.storage.record_codec import Record, encode_batch, encode_records
+from ringlog.storage.records.batch import check_for_append, read_header
+from ringlog.storage.records.codec import Record, encode_batch, encode_records
 from ringlog.storage.types import NO_TIMESTAMP, Offset
 from tests.interop import foreign
 from tests.interop.foreign import CODEC_GZIP, CODEC_LZ4, CODEC_NONE, Producer

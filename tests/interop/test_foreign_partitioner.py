@@ -5,7 +5,7 @@ import warnings
 
 import pytest
 
-from ringlog.client.partitioners import murmur2, murmur2_partition
+from ringlog.client.producer.partitioners import murmur2, murmur2_partition
 
 with warnings.catch_warnings():
     # Their import warns about itself.

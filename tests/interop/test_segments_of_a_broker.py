@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from ringlog.client import BatchProducer, Consumer
-from ringlog.storage.record_codec import Record
+from ringlog.storage.records.codec import Record
 from ringlog.storage.types import Offset
 from tests.cluster.core_client import CoreClient
 from tests.features.broker_on_loopback import broker_on_loopback

@@ -22,7 +22,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from ringlog.tools.broker_process import PROGRAM
+from ringlog.tools.launch.broker_process import PROGRAM
 
 PYTEST = (
     *("-m", "pytest", "-q", "--tb=line", "-p", "no:cacheprovider", "-p", "tests.mutation.plugin"),

@@ -1,6 +1,6 @@
 """Programs around an `AsyncConsumer`, in each way that there is to write one.
 
-They use its public calls alone, and keep to docs/group-rules.md.
+They use its public calls alone, and keep to docs/groups.md.
 """
 
 import asyncio

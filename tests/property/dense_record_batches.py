@@ -11,9 +11,9 @@ import lz4.frame
 import msgspec
 
 from ringlog.storage.errors import CorruptBatch
-from ringlog.storage.record_batch import HEADER_SIZE, MAX_RECORD_COUNT, pack_header, read_header
-from ringlog.storage.record_codec import MAX_HEADER_COUNT, decode_records, encode_batch
-from ringlog.storage.varint import encode_varint
+from ringlog.storage.records.batch import HEADER_SIZE, MAX_RECORD_COUNT, pack_header, read_header
+from ringlog.storage.records.codec import MAX_HEADER_COUNT, decode_records, encode_batch
+from ringlog.storage.records.varint import encode_varint
 
 REFUSALS = (CorruptBatch,)
 

@@ -12,15 +12,19 @@ from typing import Any, NamedTuple
 import msgspec
 from crc32c import crc32c
 
-from ringlog.broker import peer_messages
-from ringlog.broker.groups.commands import Command, UnreadableCommands, decode_commands
-from ringlog.client import errors, messages, wire
-from ringlog.registry import plan_nodes, znodes
-from ringlog.replication import entries, raft_messages
-from ringlog.storage import index, producer_state, raft_log, seal, state_file, voters
+from ringlog.broker.groups.state.commands import Command, UnreadableCommands, decode_commands
+from ringlog.broker.peers import messages as peer_messages
+from ringlog.client import errors
+from ringlog.client.protocol import framing, messages
+from ringlog.registry.zookeeper import plan_nodes, znodes
+from ringlog.replication import entries
+from ringlog.replication import messages as raft_messages
 from ringlog.storage.errors import DamagedState, WrongDirectory
-from ringlog.storage.memory_files import MemoryDirectory
-from ringlog.storage.start_state import StartState
+from ringlog.storage.fs import state_file
+from ringlog.storage.fs.memory import MemoryDirectory
+from ringlog.storage.segments import index, seal
+from ringlog.storage.state import producer_state, raft_log, voters
+from ringlog.storage.state.start_state import StartState
 from ringlog.storage.types import Offset
 from tests.property.hostile_messages import Hostile, damaged
 
@@ -56,12 +60,12 @@ class Row(NamedTuple):
     refusals: tuple[type[Exception], ...] = ()
 
 
-def packed(kind: Any, head: bytes = b"") -> Callable[[Hostile, random.Random], bytes]:  # noqa: ANN401  any type
+def packed(kind: Any, head: bytes = b"") -> Callable[[Hostile, random.Random], bytes]:
     """MessagePack of a value of `kind` behind `head`."""
     return lambda hostile, _: head + msgspec.msgpack.encode(hostile.message(kind))
 
 
-def written(kind: Any, head: bytes = b"") -> Callable[[Hostile, random.Random], bytes]:  # noqa: ANN401  any type
+def written(kind: Any, head: bytes = b"") -> Callable[[Hostile, random.Random], bytes]:
     """JSON of a value of `kind`, as in the registry."""
     return lambda _, rng: head + msgspec.json.encode(Hostile(rng, IN_NODES).message(kind))
 
@@ -73,17 +77,17 @@ def response(hostile: Hostile, rng: random.Random) -> bytes:
     """A broker's answer to any request, behind the number of the API."""
     key, api = rng.choice(list(messages.APIS.items()))
     error = hostile.message(errors.ErrorInfo) if rng.random() < 0.3 else None
-    return bytes([key]) + wire.encode_response(1, error, hostile.message(api.response))
+    return bytes([key]) + framing.encode_response(1, error, hostile.message(api.response))
 
 
 def read_response(data: bytes) -> None:
     """As a client does."""
-    head = wire.decode_response(data[1:])
+    head = framing.decode_response(data[1:])
     if head.error is not None:
         str(errors.error_from(head.error))
     api = messages.APIS.get(messages.ApiKey(data[0] % len(messages.ApiKey)))
     assert api is not None
-    wire.decode_body(head.body, msgspec.msgpack.Decoder(api.response))
+    framing.decode_body(head.body, msgspec.msgpack.Decoder(api.response))
 
 
 def peer_message(hostile: Hostile, rng: random.Random) -> bytes:
@@ -147,7 +151,7 @@ def index_file(hostile: Hostile, _rng: random.Random) -> bytes:
 
 
 ROWS = {
-    "response": Row(response, read_response, (wire.MalformedFrame,)),
+    "response": Row(response, read_response, (framing.MalformedFrame,)),
     "peer message": Row(
         peer_message,
         lambda data: peer_messages.decode([data]),

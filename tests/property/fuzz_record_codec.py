@@ -13,7 +13,7 @@ import lz4.frame
 import msgspec
 
 from ringlog.storage.errors import CodecMissing, CorruptBatch
-from ringlog.storage.record_batch import (
+from ringlog.storage.records.batch import (
     HEADER_SIZE,
     BatchHeader,
     check_batch,
@@ -21,8 +21,8 @@ from ringlog.storage.record_batch import (
     pack_header,
     read_header,
 )
-from ringlog.storage.record_codec import decode_records, encode_batch
-from ringlog.storage.varint import encode_varint
+from ringlog.storage.records.codec import decode_records, encode_batch
+from ringlog.storage.records.varint import encode_varint
 
 REFUSALS = (CorruptBatch, CodecMissing)
 LIMIT_BYTES = 8 << 20

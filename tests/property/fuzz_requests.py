@@ -11,12 +11,12 @@ import random
 from collections.abc import Sequence
 from typing import Any
 
-from ringlog.broker.config import BrokerConfig
-from ringlog.broker.dispatch import Dispatcher
-from ringlog.broker.sessions import Sessions
-from ringlog.client import messages as m
-from ringlog.client import wire
-from ringlog.client.group_messages import (
+from ringlog.broker.config.broker import BrokerConfig
+from ringlog.broker.network.dispatch import Dispatcher
+from ringlog.broker.network.flow_control import Sessions
+from ringlog.client.protocol import framing
+from ringlog.client.protocol import messages as m
+from ringlog.client.protocol.groups import (
     CommitOffsetsRequest,
     CommitPartition,
     GroupHeartbeatRequest,
@@ -84,7 +84,7 @@ class World:
             self._set_up(rng)
         self._key = rng.choice(list(m.ApiKey))
         body = Hostile(rng, self._known).message(m.APIS[self._key].request)
-        header = wire.encode_request(int(self._key), 0, 1, body)
+        header = framing.encode_request(int(self._key), 0, 1, body)
         if rng.random() < 0.1:
             header = damaged(rng, header)
         frames: list[memoryview] = []
@@ -123,7 +123,7 @@ class World:
                 bench.settle()
 
     def _transmit(self, peer: bytes, frames: Sequence[Buffer]) -> None:
-        wire.decode_response(bytes(frames[0]))  # a client can read it
+        framing.decode_response(bytes(frames[0]))  # a client can read it
 
 
 @functools.cache

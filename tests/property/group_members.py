@@ -1,7 +1,7 @@
 """A group in miniature: a coordinator around the real cores, members, a network that delays.
 
 The coordinator does what its rules ask for, in their order. Members follow the contract of
-`client.group_messages`: they hold what they are told, stop and later give back what they are not.
+`client.protocol.groups`: they hold what they are told, stop and later give back what they are not.
 A request may be repeated and may come late; an answer may be lost. A member that is out does not
 know it until an answer says so.
 """
@@ -10,8 +10,9 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
-from ringlog.broker.groups.assignors import PartitionKey, TopicShape
-from ringlog.broker.groups.commands import (
+from ringlog.broker.groups.reconciler import Reconciler
+from ringlog.broker.groups.state.assignors import PartitionKey, TopicShape
+from ringlog.broker.groups.state.commands import (
     LEFT,
     REVOCATION_OVERDUE,
     SESSION_ENDED,
@@ -19,9 +20,8 @@ from ringlog.broker.groups.commands import (
     decode_commands,
     encode_commands,
 )
-from ringlog.broker.groups.membership import Membership
-from ringlog.broker.groups.reconciler import Reconciler
-from ringlog.broker.groups.settings import Settings
+from ringlog.broker.groups.state.membership import Membership
+from ringlog.broker.groups.state.settings import Settings
 from ringlog.client.errors import UnknownMember
 
 

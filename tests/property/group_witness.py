@@ -5,13 +5,13 @@ from collections.abc import Iterator
 from typing import Any
 
 from ringlog.broker.groups.coordinator import GroupCoordinator
-from ringlog.broker.groups.group import Group
-from ringlog.broker.groups.ledger import Ledger
-from ringlog.client import messages as m
-from ringlog.client.group.flat import pairs
-from ringlog.client.group_messages import coordinator_partition
+from ringlog.broker.groups.state.group import Group
+from ringlog.broker.groups.state.ledger import Ledger
+from ringlog.client.group.offset_ranges import pairs
+from ringlog.client.protocol import messages as m
+from ringlog.client.protocol.groups import coordinator_partition
 from ringlog.client.record import Record
-from ringlog.storage.record_codec import encode_batch
+from ringlog.storage.records.codec import encode_batch
 from tests.property.virtual_loop import VirtualLoop
 from tests.unit.broker.core_bench import NOW_MS
 from tests.unit.broker.groups.office_bench import GROUP, TOPIC, records_of

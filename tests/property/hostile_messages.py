@@ -38,17 +38,17 @@ class Hostile:
         self._rng = rng
         self._likely = likely
 
-    def message(self, kind: type[Any]) -> Any:  # noqa: ANN401  of any type
+    def message(self, kind: type[Any]) -> Any:
         """What travels of one value of `kind`: lists and mappings, with fields of its types."""
         return self._value(inspect.type_info(kind))
 
-    def _field(self, field: inspect.Field) -> Any:  # noqa: ANN401  of the field's type
+    def _field(self, field: inspect.Field) -> Any:
         likely = self._likely.get(field.name)
         if likely and self._rng.random() < 0.9:
             return self._rng.choice(likely)
         return self._value(field.type)
 
-    def _value(self, info: inspect.Type) -> Any:  # noqa: ANN401  of any type
+    def _value(self, info: inspect.Type) -> Any:
         rng = self._rng
         match info:
             case inspect.StructType():

@@ -4,8 +4,8 @@ from collections.abc import Callable, Iterable, Sequence
 from itertools import takewhile
 from typing import NamedTuple
 
-from ringlog.broker.groups.settings import Settings
-from ringlog.client.group_messages import REJECT, Failure
+from ringlog.broker.groups.state.settings import Settings
+from ringlog.client.protocol.groups import REJECT, Failure
 
 Wait = Callable[[int], int]
 """Time before which a record does not come again, as the ledger under test drew it."""

@@ -5,8 +5,8 @@ tests hold the real decoder against it, on good sections and on damaged ones.
 """
 
 from ringlog.storage.errors import CorruptBatch
-from ringlog.storage.record_batch import BatchHeader
-from ringlog.storage.record_codec import Record
+from ringlog.storage.records.batch import BatchHeader
+from ringlog.storage.records.codec import Record
 from ringlog.storage.types import Offset
 
 

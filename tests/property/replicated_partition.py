@@ -14,7 +14,6 @@ one that was stored, and is not settled, is refused as forgotten; `check` is for
 import random
 from dataclasses import dataclass, field
 
-from ringlog.client.batch import Batch
 from ringlog.client.errors import (
     Busy,
     DeliveryUnknown,
@@ -25,7 +24,13 @@ from ringlog.client.errors import (
     RequestTimedOut,
 )
 from ringlog.client.errors import ProducerFenced as FencedAnswer
-from ringlog.client.messages import (
+from ringlog.client.network.metadata import MetadataCache
+from ringlog.client.network.requests import ANY_BROKER, Answer, Request
+from ringlog.client.producer.batch import Batch
+from ringlog.client.producer.config import MAX_IN_FLIGHT, Acks, ProducerConfig
+from ringlog.client.producer.effects import Ended, Produce, WantMetadata, WantProducerId, Withdraw
+from ringlog.client.producer.sender import ProducerCore
+from ringlog.client.protocol.messages import (
     BrokerEndpoint,
     InitProducerIdRequest,
     MetadataResponse,
@@ -34,22 +39,11 @@ from ringlog.client.messages import (
     ProduceResult,
     TopicMetadata,
 )
-from ringlog.client.metadata import MetadataCache
-from ringlog.client.producer_config import MAX_IN_FLIGHT, Acks, ProducerConfig
-from ringlog.client.producer_core import ProducerCore
-from ringlog.client.producer_effects import (
-    Ended,
-    Produce,
-    WantMetadata,
-    WantProducerId,
-    Withdraw,
-)
-from ringlog.client.requests import ANY_BROKER, Answer, Request
-from ringlog.client.retry import Backoff
+from ringlog.client.runtime.backoff import Backoff
 from ringlog.storage.errors import ProducerFenced, SequenceError
-from ringlog.storage.producer_state import ProducerTable
-from ringlog.storage.record_batch import check_batch
-from ringlog.storage.record_codec import decode_records
+from ringlog.storage.records.batch import check_batch
+from ringlog.storage.records.codec import decode_records
+from ringlog.storage.state.producer_state import ProducerTable
 from ringlog.storage.types import Offset
 
 CAPACITY = 2

@@ -14,12 +14,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ringlog.broker.groups.ledger import Ledger
-from ringlog.broker.partition import Partition
-from ringlog.client import TopicPartition, errors, poller
-from ringlog.client import group_admin_messages as ga
-from ringlog.client import messages as m
-from ringlog.client.deserializing import TAKE_MS
+from ringlog.broker.groups.state.ledger import Ledger
+from ringlog.broker.replicas.partition import Partition
+from ringlog.client import TopicPartition, errors
+from ringlog.client.consumer import poller
+from ringlog.client.fetch.deserializing import TAKE_MS
+from ringlog.client.protocol import group_admin as ga
+from ringlog.client.protocol import messages as m
 from ringlog.storage.types import Offset
 from tests.property.applications import TOO_LATE, Application
 from tests.property.group_witness import PARTITIONS, Witness

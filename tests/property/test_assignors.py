@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ringlog.broker.groups import assignors
-from ringlog.broker.groups.assignors import (
+from ringlog.broker.groups.state import assignors
+from ringlog.broker.groups.state.assignors import (
     ASSIGNORS,
     PartitionKey,
     Subscriptions,

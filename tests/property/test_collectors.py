@@ -15,7 +15,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from ringlog.client import AsyncConsumer, Record, errors
-from ringlog.storage.record_codec import encode_batch
+from ringlog.storage.records.codec import encode_batch
 from tests.property.group_witness import PARTITIONS, Place, Witness, place_of
 from tests.property.virtual_loop import LineClient, VirtualLoop
 from tests.unit.broker.core_bench import NOW_MS

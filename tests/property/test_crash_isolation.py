@@ -13,13 +13,13 @@ from typing import NamedTuple
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ringlog.broker.groups.commands import AnyLedgerCommand, decode_commands, encode_commands
-from ringlog.broker.groups.leasing import acquire, held_alone, hold_alone
-from ringlog.broker.groups.ledger import Ledger
-from ringlog.broker.groups.losses import Held, lose
-from ringlog.broker.groups.settings import Settings
-from ringlog.broker.groups.verdicts import Judge, settle
-from ringlog.client.group_messages import NACK, Failure
+from ringlog.broker.groups.state.acks import Judge, settle
+from ringlog.broker.groups.state.commands import AnyLedgerCommand, decode_commands, encode_commands
+from ringlog.broker.groups.state.lease_policy import acquire, held_alone, hold_alone
+from ringlog.broker.groups.state.ledger import Ledger
+from ringlog.broker.groups.state.poison_isolation import Held, lose
+from ringlog.broker.groups.state.settings import Settings
+from ringlog.client.protocol.groups import NACK, Failure
 from tests.unit.broker.groups.ledger_steps import holds
 
 UUID = b"0123456789abcdef"

@@ -11,8 +11,8 @@ from collections import Counter
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ringlog.client.ahead import MAX_ASIDE, Turn
-from ringlog.client.group.crew import Crew
+from ringlog.client.consumer.scheduler import Crew
+from ringlog.client.fetch.prefetch import MAX_ASIDE, Turn
 from ringlog.client.record import Record
 from ringlog.storage.types import TopicPartition
 from tests.unit.client.group.group_world import joined

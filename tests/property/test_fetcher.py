@@ -12,19 +12,19 @@ import random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ringlog.client.fetch_requests import FetchLimits, Outgoing
-from ringlog.client.fetcher import Fetcher, Lost
-from ringlog.client.hand_out import HandOut
-from ringlog.client.messages import (
+from ringlog.client.consumer.record_decoder import HandOut
+from ringlog.client.fetch.fetcher import Fetcher, Lost
+from ringlog.client.fetch.requests import FetchLimits, Outgoing
+from ringlog.client.network.metadata import MetadataCache
+from ringlog.client.protocol.messages import (
     EARLIEST,
     BrokerEndpoint,
     MetadataResponse,
     PartitionMetadata,
     TopicMetadata,
 )
-from ringlog.client.metadata import MetadataCache
 from ringlog.client.record import Record
-from ringlog.client.retry import Backoff
+from ringlog.client.runtime.backoff import Backoff
 from ringlog.storage.types import TopicPartition
 from tests.unit.client.fetch_world import UUID, Leader, metadata_of
 

@@ -5,10 +5,10 @@ import random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ringlog.broker.groups.assignors import PartitionKey, TopicShape
-from ringlog.broker.groups.membership import FIRST_EPOCH
 from ringlog.broker.groups.reconciler import RETARGET_MS
-from ringlog.broker.groups.settings import Settings
+from ringlog.broker.groups.state.assignors import PartitionKey, TopicShape
+from ringlog.broker.groups.state.membership import FIRST_EPOCH
+from ringlog.broker.groups.state.settings import Settings
 from tests.property.group_members import Answer, Group, Member, Request
 
 NAMES = ("orders", "payments", "users")

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from ringlog.tools.history.verdict import Verdict, judge_file
+from ringlog.tools.history.report import Verdict, judge_file
 from tests.property.random_history import LIES, RandomHistory
 
 HISTORIES = 100

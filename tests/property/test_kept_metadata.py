@@ -5,8 +5,8 @@ from unittest import mock
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ringlog.broker.kept import Kept
-from ringlog.client import messages as m
+from ringlog.broker.runtime.memo import Kept
+from ringlog.client.protocol import messages as m
 from tests.property.test_topics_over_brokers import ACTIONS, NAMES, World
 from tests.unit.broker.core_bench import Bench
 

@@ -6,15 +6,14 @@ from itertools import pairwise
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from ringlog.broker.groups.commands import AnyLedgerCommand, decode_commands, encode_commands
-from ringlog.broker.groups.leasing import acquire, hold_alone
-from ringlog.broker.groups.ledger import Ledger
-from ringlog.broker.groups.losses import REASON, Held, lose
-from ringlog.broker.groups.ranges import RangeSet
-from ringlog.broker.groups.record_states import CopyNumbers
-from ringlog.broker.groups.settings import Settings
-from ringlog.broker.groups.verdicts import Judge, settle
-from ringlog.client.group_messages import NACK, REJECT, Failure
+from ringlog.broker.groups.state.acks import Judge, settle
+from ringlog.broker.groups.state.commands import AnyLedgerCommand, decode_commands, encode_commands
+from ringlog.broker.groups.state.lease_policy import acquire, hold_alone
+from ringlog.broker.groups.state.ledger import CopyNumbers, Ledger
+from ringlog.broker.groups.state.poison_isolation import REASON, Held, lose
+from ringlog.broker.groups.state.ranges import RangeSet
+from ringlog.broker.groups.state.settings import Settings
+from ringlog.client.protocol.groups import NACK, REJECT, Failure
 from tests.property.ledger_twin import Again, LedgerTwin, Lent, Out
 
 UUID = b"0123456789abcdef"

@@ -7,9 +7,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ringlog.broker import peer_outbox
-from ringlog.broker.holdings import WHOLE_TOPIC, Holding, HoldingState, RowSet
-from ringlog.broker.peer_messages import Digest, Refusal
+from ringlog.broker.peers import sequencing
+from ringlog.broker.peers.messages import Digest, Refusal
+from ringlog.broker.peers.replica_states import WHOLE_TOPIC, Holding, HoldingState, RowSet
 from ringlog.client.errors import ErrorInfo
 from tests.unit.broker.mesh_world import INTERVAL_MS, Faults, Node, World, topic
 
@@ -49,7 +49,7 @@ steps = st.one_of(
 @pytest.fixture(scope="module", autouse=True)
 def small_messages() -> Iterator[None]:
     """Rounds of several messages without hundreds of rows."""
-    with patch.object(peer_outbox, "MAX_ROWS", 3):
+    with patch.object(sequencing, "MAX_ROWS", 3):
         yield
 
 

@@ -6,11 +6,11 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from ringlog.storage.crash_images import CrashMode
 from ringlog.storage.errors import OffsetOutOfRange
-from ringlog.storage.log_config import LogConfig
-from ringlog.storage.simulated_files import SimulatedDisk
+from ringlog.storage.log.config import LogConfig
 from ringlog.storage.types import Offset
+from ringlog.tools.simulator.disk.crash_images import CrashMode
+from ringlog.tools.simulator.disk.files import SimulatedDisk
 from tests.crash.log_harness import Harness, check, check_by_time, open_on
 
 fractions = st.floats(0, 1, allow_nan=False)

@@ -8,8 +8,8 @@ from hypothesis import assume, event, given
 from hypothesis import strategies as st
 
 from ringlog.registry.model import Assignment, BrokerInfo
-from ringlog.registry.placement import place
-from ringlog.registry.shares import leader_shares, load_bounds, members_of, replica_shares
+from ringlog.registry.placement.assign import place
+from ringlog.registry.placement.shares import leader_shares, load_bounds, members_of, replica_shares
 from tests.unit.registry.placement_world import (
     best_rack_counts,
     broker,

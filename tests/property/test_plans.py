@@ -9,12 +9,12 @@ from hypothesis import assume, event, given
 from hypothesis import strategies as st
 
 from ringlog.registry.errors import PlanRefused
-from ringlog.registry.layout import Layout, without
 from ringlog.registry.model import BrokerInfo, RegistryState, TopicInfo
-from ringlog.registry.placement import place
+from ringlog.registry.placement.assign import place
+from ringlog.registry.placement.layout import Layout, without
+from ringlog.registry.placement.planner import check_fits, make_plan
+from ringlog.registry.placement.shares import Bounds, Member, load_bounds
 from ringlog.registry.plan import Plan, PlanKind
-from ringlog.registry.planner import check_fits, make_plan
-from ringlog.registry.shares import Bounds, Member, load_bounds
 from tests.property.test_placement import clusters
 from tests.unit.registry.placement_world import (
     applied,

@@ -17,7 +17,6 @@ from dataclasses import dataclass, field
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from ringlog.client.batch import Batch
 from ringlog.client.errors import (
     BatchTooLarge,
     Busy,
@@ -33,7 +32,20 @@ from ringlog.client.errors import (
     StorageFailed,
 )
 from ringlog.client.errors import ProducerFenced as FencedAnswer
-from ringlog.client.messages import (
+from ringlog.client.network.metadata import MetadataCache
+from ringlog.client.network.requests import ANY_BROKER, Answer, Request
+from ringlog.client.producer.batch import Batch
+from ringlog.client.producer.config import ProducerConfig
+from ringlog.client.producer.effects import (
+    Closed,
+    Ended,
+    Produce,
+    WantMetadata,
+    WantProducerId,
+    Withdraw,
+)
+from ringlog.client.producer.sender import ProducerCore
+from ringlog.client.protocol.messages import (
     BrokerEndpoint,
     InitProducerIdRequest,
     MetadataResponse,
@@ -42,23 +54,11 @@ from ringlog.client.messages import (
     ProduceResult,
     TopicMetadata,
 )
-from ringlog.client.metadata import MetadataCache
-from ringlog.client.producer_config import ProducerConfig
-from ringlog.client.producer_core import ProducerCore
-from ringlog.client.producer_effects import (
-    Closed,
-    Ended,
-    Produce,
-    WantMetadata,
-    WantProducerId,
-    Withdraw,
-)
-from ringlog.client.requests import ANY_BROKER, Answer, Request
-from ringlog.client.retry import Backoff
+from ringlog.client.runtime.backoff import Backoff
 from ringlog.storage.errors import ProducerFenced, SequenceError
-from ringlog.storage.producer_state import ProducerTable
-from ringlog.storage.record_batch import check_batch
-from ringlog.storage.record_codec import decode_records
+from ringlog.storage.records.batch import check_batch
+from ringlog.storage.records.codec import decode_records
+from ringlog.storage.state.producer_state import ProducerTable
 from ringlog.storage.types import Offset
 
 TOPIC = "t"

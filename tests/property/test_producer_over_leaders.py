@@ -12,7 +12,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from ringlog.client.errors import DeliveryExpired
-from ringlog.client.producer_config import Acks
+from ringlog.client.producer.config import Acks
 from tests.property.replicated_partition import Log, World, check
 
 

@@ -10,8 +10,8 @@ from hypothesis import event, given
 from hypothesis import strategies as st
 
 from ringlog.storage.errors import ProducerFenced, SequenceError
-from ringlog.storage.producer_state import MAX_SEQUENCE, ProducerTable, decode_snapshot
-from ringlog.storage.record_batch import BatchHeader
+from ringlog.storage.records.batch import BatchHeader
+from ringlog.storage.state.producer_state import MAX_SEQUENCE, ProducerTable, decode_snapshot
 from ringlog.storage.types import LeaderEpoch, Offset, Position, ProducerId
 
 MAX_PRODUCERS = 3

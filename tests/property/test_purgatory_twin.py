@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ringlog.broker.purgatory import ByteWait, ByteWaits, CommitWaits
+from ringlog.broker.replicas.purgatory import ByteWait, ByteWaits, CommitWaits
 from ringlog.storage.types import Offset, Position
 
 positions = st.builds(Position, st.integers(0, 8).map(Offset), st.integers(0, 3))

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ringlog.storage.errors import WrongDirectory
-from ringlog.storage.raft_log import EntryKind, OwnEntry, RaftLog, encode_entry, scan_entries
+from ringlog.storage.state.raft_log import EntryKind, OwnEntry, RaftLog, encode_entry, scan_entries
 from ringlog.storage.types import LOG_BEGIN, LeaderEpoch, Offset, Position
 
 

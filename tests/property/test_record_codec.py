@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ringlog.storage.errors import CodecMissing, CorruptBatch
-from ringlog.storage.record_batch import (
+from ringlog.storage.records.batch import (
     HEADER_SIZE,
     MIN_RECORD_BYTES,
     BatchHeader,
@@ -17,7 +17,7 @@ from ringlog.storage.record_batch import (
     peek_size,
     read_header,
 )
-from ringlog.storage.record_codec import (
+from ringlog.storage.records.codec import (
     Record,
     decode_records,
     encode_batch,

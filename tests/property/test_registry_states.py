@@ -4,12 +4,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ringlog.registry import znodes
-from ringlog.registry.kept_registry import Keeper, KeptRegistry
 from ringlog.registry.model import BrokerInfo, DeletedTopic, RegistryState, TopicInfo
-from ringlog.registry.resync import merged
-from ringlog.registry.znodes import Create, Delete, Journal, SetData, state_items
-from ringlog.storage.memory_files import MemoryDirectory
+from ringlog.registry.zookeeper import znodes
+from ringlog.registry.zookeeper.local_cache import Keeper, KeptRegistry
+from ringlog.registry.zookeeper.resync import merged
+from ringlog.registry.zookeeper.znodes import Create, Delete, Journal, SetData, state_items
+from ringlog.storage.fs.memory import MemoryDirectory
 from tests.property.registry_strategies import brokers, deleted_topics, states, topics
 
 

@@ -5,7 +5,7 @@ import random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ringlog.registry.ring import Ring, broker_ring, point_of
+from ringlog.registry.placement.ring import Ring, broker_ring, point_of
 
 labels = st.dictionaries(st.text(max_size=6), st.integers(0, 5), max_size=40)
 weights = st.dictionaries(st.integers(0, 200), st.integers(1, 3), min_size=2, max_size=6)

@@ -5,8 +5,8 @@ import random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ringlog.storage.crash_images import CrashMode
-from ringlog.storage.simulated_files import SimulatedDisk
+from ringlog.tools.simulator.disk.crash_images import CrashMode
+from ringlog.tools.simulator.disk.files import SimulatedDisk
 
 NAMES = ("a", "b", "c")
 

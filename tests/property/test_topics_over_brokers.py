@@ -11,8 +11,8 @@ import random
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ringlog.client import messages as m
 from ringlog.client.errors import BrokerError
+from ringlog.client.protocol import messages as m
 from ringlog.registry.model import TopicState
 from tests.unit.broker.cluster_bench import ClusterBench
 from tests.unit.broker.core_bench import Bench, FakeReply, batch

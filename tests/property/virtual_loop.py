@@ -16,14 +16,14 @@ from typing import cast
 import msgspec
 import pytest
 
-from ringlog.client import messages as m
-from ringlog.client import wire
-from ringlog.client.aio.client import AsyncClient
-from ringlog.client.config import ClientConfig
-from ringlog.client.traffic import Transit
-from ringlog.client.wires import Wire
-from ringlog.storage.crash_images import CrashMode
+from ringlog.client.aio.io_loop import AsyncClient
+from ringlog.client.network.traffic import Transit
+from ringlog.client.network.zmq_transport import Wire
+from ringlog.client.protocol import framing as wire
+from ringlog.client.protocol import messages as m
+from ringlog.client.runtime.config import ClientConfig
 from ringlog.storage.types import Buffer
+from ringlog.tools.simulator.disk.crash_images import CrashMode
 from tests.unit.broker.core_bench import Bench, FakeReply
 from tests.unit.broker.groups.office_bench import LoopCourier, Replying
 
@@ -54,8 +54,8 @@ class VirtualLoop(asyncio.BaseEventLoop):
             monotonic_ns=lambda: self.bench.clock_ms * 10**6,
             time_ns=lambda: self.bench.wall_ms * 10**6,
         )
-        patch.setattr("ringlog.client.engine.time", clock)
-        patch.setattr("ringlog.client.reader.new_rng", seeded)
+        patch.setattr("ringlog.client.network.engine.time", clock)
+        patch.setattr("ringlog.client.consumer.core.new_rng", seeded)
         patch.setattr("ringlog.client.aio.consumer.AsyncClient", partial(LineClient, self))
 
     def time(self) -> float:
@@ -91,7 +91,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
 
 class Line:
-    """One connection, as `client.wires.Wire`: messages take their time, and keep their order."""
+    """One connection, as `zmq_transport.Wire`: messages take their time, and keep their order."""
 
     def __init__(self, loop: VirtualLoop, wake: Callable[[], None]) -> None:
         self._loop, self._wake = loop, wake

@@ -21,26 +21,46 @@ MAY_IMPORT = {
     "tests": {*LAYERS, "tools", "tests"},
 }
 
+PACKAGE_ORDER = {
+    "storage": ("fs", "records", "state", "segments", "log", "integrity"),
+    "registry": ("placement", "zookeeper"),
+    "client": (
+        *("protocol", "runtime", "network", "producer", "fetch"),
+        *("group", "consumer", "admin", "aio"),
+    ),
+    "broker": (
+        *("config", "runtime", "network", "peers", "replicas"),
+        *("cluster", "groups.state", "groups", "handlers"),
+    ),
+    "tools": ("launch", "history", "simulator", "soak", "bench", "cli", "pages"),
+}
+"""The packages of each layer, lowest first. A package may import only those before it."""
+
 LIBRARY_HOMES = {
-    "kazoo": ("registry/zookeeper.py", "registry/zookeeper_handler.py", "tools/stubs/", "tests/"),
+    "kazoo": (
+        "registry/zookeeper/connection.py",
+        "registry/zookeeper/kazoo_handler.py",
+        "tools/stubs/",
+        "tests/",
+    ),
     "zmq": (
-        "client/connection.py",
-        "client/wires.py",
-        "broker/reactor.py",
-        "broker/peer_link.py",
-        "broker/peers.py",
+        "client/network/io_thread.py",
+        "client/network/zmq_transport.py",
+        "broker/network/reactor.py",
+        "broker/peers/link.py",
+        "broker/peers/transport.py",
         "tools/",
         "tests/",
     ),
     "lz4": ("storage/", "tools/stubs/", "tests/"),
-    "crc32c": ("storage/", "client/wire.py", "replication/raft_messages.py", "tests/"),
+    "crc32c": ("storage/", "client/protocol/framing.py", "replication/messages.py", "tests/"),
     "rich": ("tools/", "tests/"),
     "click": ("tools/", "tests/"),
 }
 """Path prefixes under which a library may be imported."""
 
-FILE_HOMES = ("storage/files.py", "storage/real_files.py", "storage/descriptors.py")
-STREAM_HOME = "broker/outlets.py"
+FILE_HOMES = ("storage/fs/interface.py", "storage/fs/local.py", "storage/fs/descriptors.py")
+STREAM_HOME = "broker/runtime/stdio.py"
 """Writes standard output and error, which are not the broker's files; it opens none."""
 FILE_MODULES = {"pathlib", "shutil", "tempfile", "mmap", "fcntl", "glob", "io", "fileinput"}
 FILE_CALLS = {
@@ -67,60 +87,87 @@ CHANCE = {"os.urandom", "os.getrandom", "uuid.uuid1", "uuid.uuid4"}
 CLOCKS = {"datetime.now", "datetime.utcnow", "date.today"}
 
 SHELLS: dict[str, tuple[str, str]] = {
-    "storage/real_files.py": ("*", "the file seam's real side"),
-    "storage/descriptors.py": ("*", "the real side's table of open files, shared by threads"),
-    "storage/libc.py": ("ctypes", "calls that a Python was built without"),
-    "storage/memory_files.py": ("threading", "the file seam in memory, as thread-safe"),
-    "storage/durable_marks.py": ("threading", "flush workers put marks, the reactor reads them"),
-    "storage/segment.py": ("threading", "workers that open the same file at once do it once"),
-    "storage/whole_file.py": ("threading", "workers that compare the same file at once do it once"),
+    "storage/fs/local.py": ("*", "the file seam's real side"),
+    "storage/fs/descriptors.py": ("*", "the real side's table of open files, shared by threads"),
+    "storage/fs/libc.py": ("ctypes", "calls that a Python was built without"),
+    "storage/fs/memory.py": ("threading", "the file seam in memory, as thread-safe"),
+    "storage/state/durable_marks.py": (
+        "threading",
+        "flush workers put marks, the reactor reads them",
+    ),
+    "storage/segments/segment.py": (
+        "threading",
+        "workers that open the same file at once do it once",
+    ),
+    "storage/segments/checksum.py": (
+        "threading",
+        "workers that compare the same file at once do it once",
+    ),
     "registry/standalone.py": ("threading", "workers store the file while the reactor reads"),
-    "registry/zookeeper.py": ("*", "owns the connection to ZooKeeper and its threads"),
-    "registry/zookeeper_handler.py": ("*", "the threads and sockets that kazoo is given"),
-    "registry/zookeeper_thread.py": ("*", "the one thread that talks to ZooKeeper, and its clock"),
-    "registry/zookeeper_follower.py": ("logging", "says which node it cannot read, once"),
-    "registry/zookeeper_member.py": ("logging", "says which broker's node it cannot read"),
-    "registry/zookeeper_registry.py": ("queue", "a first start waits for ZooKeeper's word"),
-    "client/at_exit.py": ("*", "the end of the program, and threads that close what was left"),
-    "client/runtime.py": ("queue select threading", "looks whether they have been patched"),
-    "client/reentry.py": ("threading", "tells one thread from another"),
-    "client/io_log.py": ("*", "a thread that writes what IO threads have to tell"),
-    "client/accumulator.py": ("threading", "any thread of the application adds records"),
-    "client/monitor.py": ("_thread threading", "the IO thread fetches, the caller takes out"),
-    "client/group/presence.py": ("threading", "looks whether the thread that polled still lives"),
-    "client/group/workers.py": ("queue threading", "the threads of `Consumer.run`"),
-    "client/completion.py": ("threading", "callers wait for an outcome"),
-    "client/connection.py": ("*", "owns the thread that waits for the sockets"),
-    "client/engine.py": ("time", "the clock of both shells that drive it"),
-    "client/dialling.py": ("select socket time", "dials within a time: zmq does not say why"),
-    "client/aio/at_loop_end.py": (
+    "registry/zookeeper/connection.py": ("*", "owns the connection to ZooKeeper and its threads"),
+    "registry/zookeeper/kazoo_handler.py": ("*", "the threads and sockets that kazoo is given"),
+    "registry/zookeeper/thread.py": ("*", "the one thread that talks to ZooKeeper, and its clock"),
+    "registry/zookeeper/topic_watcher.py": ("logging", "says which node it cannot read, once"),
+    "registry/zookeeper/membership.py": ("logging", "says which broker's node it cannot read"),
+    "registry/zookeeper/registry.py": ("queue", "a first start waits for ZooKeeper's word"),
+    "client/network/shutdown.py": (
+        "*",
+        "the end of the program, and threads that close what was left",
+    ),
+    "client/runtime/interpreter.py": (
+        "queue select threading",
+        "looks whether they have been patched",
+    ),
+    "client/runtime/io_log.py": ("*", "a thread that writes what IO threads have to tell"),
+    "client/producer/accumulator.py": ("threading", "any thread of the application adds records"),
+    "client/runtime/signal_safe.py": (
+        "_thread threading time",
+        "locks and waits that are safe in signal handlers",
+    ),
+    "client/consumer/poll_liveness.py": (
+        "threading",
+        "looks whether the thread that polled still lives",
+    ),
+    "client/consumer/worker_threads.py": ("queue threading", "the threads of `Consumer.run`"),
+    "client/runtime/future.py": ("threading", "callers wait for an outcome"),
+    "client/network/io_thread.py": ("*", "owns the thread that waits for the sockets"),
+    "client/network/engine.py": ("time", "the clock of both shells that drive it"),
+    "client/network/dial.py": ("select socket time", "dials within a time: zmq does not say why"),
+    "client/aio/shutdown.py": (
         "asyncio threading",
         "the end of a loop, and tasks that close what was left",
     ),
-    "client/aio/client.py": ("*", "waits for the sockets in an asyncio loop"),
+    "client/aio/io_loop.py": ("*", "waits for the sockets in an asyncio loop"),
     "client/aio/producer.py": ("asyncio", "façade: waits in the loop up to a deadline"),
     "client/aio/waiting.py": (
         "asyncio concurrent threading time",
         "tasks wait and take turns by the clock, and threads for what may block",
     ),
     "client/aio/consumer.py": ("asyncio", "façade: waits in the loop up to a deadline"),
-    "client/aio/workers.py": ("asyncio", "tasks that handle records, as threads do elsewhere"),
-    "client/aio/dialling.py": ("asyncio socket", "dials in the loop: zmq does not say why"),
-    "client/producer.py": ("*", "façade: blocks the caller up to a deadline"),
-    "client/consumer.py": ("*", "façade: blocks the caller up to a deadline"),
-    "client/wakeful.py": ("threading time", "blocks the caller, and lets it hear signals"),
-    "client/poller.py": ("threading", "one thread at a time takes records out"),
-    "client/admin.py": ("*", "façade: blocks the caller up to a deadline"),
-    "client/wires.py": ("socket threading", "sees that files and threads are free for libzmq"),
-    "broker/reactor.py": ("*", "the event loop"),
-    "broker/peer_link.py": ("*", "dials another broker; names resolve on a thread of their own"),
-    "broker/connections.py": ("*", "ends TCP connections that ZeroMQ cannot end"),
-    "broker/process_limits.py": ("signal socket threading", "hears signals and ends the process"),
-    "broker/outlets.py": ("select threading time", "threads that wait for who reads the output"),
+    "client/aio/worker_tasks.py": ("asyncio", "tasks that handle records, as threads do elsewhere"),
+    "client/producer/sync.py": ("*", "façade: blocks the caller up to a deadline"),
+    "client/consumer/sync.py": ("*", "façade: blocks the caller up to a deadline"),
+    "client/consumer/poller.py": ("threading", "one thread at a time takes records out"),
+    "client/admin/sync.py": ("*", "façade: blocks the caller up to a deadline"),
+    "client/network/zmq_transport.py": (
+        "socket threading",
+        "sees that files and threads are free for libzmq",
+    ),
+    "broker/network/reactor.py": ("*", "the event loop"),
+    "broker/peers/link.py": ("*", "dials another broker; names resolve on a thread of their own"),
+    "broker/network/connections.py": ("*", "ends TCP connections that ZeroMQ cannot end"),
+    "broker/runtime/process_limits.py": (
+        "signal socket threading",
+        "hears signals and ends the process",
+    ),
+    "broker/runtime/stdio.py": (
+        "select threading time",
+        "threads that wait for who reads the output",
+    ),
     "broker/server.py": ("*", "composition root and life cycle"),
-    "broker/flusher.py": ("*", "groups flushes on a thread"),
-    "broker/workers.py": ("*", "threads for what may wait for a disk"),
-    "broker/completions.py": ("threading", "where other threads hand over to the reactor"),
+    "broker/runtime/flusher.py": ("*", "groups flushes on a thread"),
+    "broker/runtime/workers.py": ("*", "threads for what may wait for a disk"),
+    "broker/runtime/completions.py": ("threading", "where other threads hand over to the reactor"),
 }
 """Modules outside the pure core: (which modules they may import or `*`, why)."""
 
@@ -129,7 +176,7 @@ FORBIDDEN_CALLS = {
     *("eval", "exec", "compile", "__import__"),
     *("yaml.load", "importlib.import_module"),
 }
-IMPORTS_BY_NAME = ("tools/cli/__init__.py", "client/__init__.py", "tests/")
+IMPORTS_BY_NAME = ("tools/cli/__init__.py", "client/__init__.py", "ringlog/_moved.py")
 """Where `importlib.import_module` may be called: with names of a table in the code."""
 
 
@@ -172,6 +219,22 @@ def layer_violations(source: Source) -> list[str]:
         if parts[0] in MAY_IMPORT and parts[0] != "tests":
             found.append(f"{source.path}:{line}: import ringlog.{name}; {name} loads a second copy")
     return found
+
+
+def package_violations(source: Source) -> list[str]:
+    """Imports of a higher package of the same layer."""
+    order = PACKAGE_ORDER.get(source.folder, ())
+
+    def rank(name: str) -> int | None:
+        prefixes = (f"ringlog.{source.folder}.{package}." for package in order)
+        return next((i for i, prefix in enumerate(prefixes) if f"{name}.".startswith(prefix)), None)
+
+    own = rank("ringlog." + source.path.replace("/", "."))
+    return [
+        f"{source.path}:{line}: {order[own]} must not import {order[other]} ({name})"
+        for line, name in _imports(source)
+        if own is not None and (other := rank(name)) is not None and other > own
+    ]
 
 
 def library_violations(source: Source) -> list[str]:
@@ -225,12 +288,14 @@ def forbidden_violations(source: Source) -> list[str]:
     ]
     by_name = source.path.startswith(IMPORTS_BY_NAME)
     calls = FORBIDDEN_CALLS - ({"importlib.import_module"} if by_name else set())
-    found += [(line, name) for line, name in _uses(source) if name in calls]
+    if source.folder != "tests":
+        found += [(line, name) for line, name in _uses(source) if name in calls]
     return [f"{source.path}:{line}: {name}: data never becomes code" for line, name in found]
 
 
 RULES = (
     layer_violations,
+    package_violations,
     library_violations,
     file_violations,
     shell_violations,

@@ -8,13 +8,13 @@ from typing import Any, get_args
 import pytest
 
 from ringlog import client
-from ringlog.broker.config import BrokerConfig
-from ringlog.broker.groups.settings import CHOICES
+from ringlog.broker.config.broker import BrokerConfig
+from ringlog.broker.groups.state.settings import CHOICES
 from ringlog.client import BatchProducer, Consumer, Delivery, Record
-from ringlog.client.consumer_config import OffsetReset
+from ringlog.client.consumer.config import OffsetReset
 from ringlog.client.errors import InvalidArgument
-from ringlog.client.partitioners import PartitionerName
-from ringlog.client.producer_config import Compression
+from ringlog.client.producer.config import Compression
+from ringlog.client.producer.partitioners import PartitionerName
 from tests.repo.source_tree import ROOT, assert_none
 from tests.repo.test_commands import ALL
 

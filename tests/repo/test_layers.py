@@ -42,46 +42,88 @@ def test_each_shell_exists() -> None:
     assert_none([path for path in layer_rules.SHELLS if path not in files()])
 
 
+def test_every_package_has_a_place_in_the_import_order():
+    packages = {tuple(name.split("/")[:2]) for name in files() if name.count("/") > 1}
+    assert_none(
+        [
+            f"{layer}/{package}"
+            for layer, package in packages - {("tools", "stubs")}
+            if layer in {*LAYERS, "tools"}
+            and package not in layer_rules.PACKAGE_ORDER.get(layer, ())
+        ]
+    )
+
+
 PLANTED = [
-    (layer_rules.layer_violations, "storage/log.py", "import ringlog.broker.reactor"),
-    (layer_rules.layer_violations, "storage/log.py", "from ringlog.client.wire import Header"),
-    (layer_rules.layer_violations, "storage/log.py", "from ringlog import client"),
-    (layer_rules.layer_violations, "client/wire.py", "from ringlog.registry import ring"),
-    (layer_rules.layer_violations, "client/wire.py", "import ringlog.replication"),
+    (layer_rules.package_violations, "client/network/pool.py", "from ringlog.client import fetch"),
+    (
+        layer_rules.package_violations,
+        "broker/groups/state/acks.py",
+        "import ringlog.broker.groups.log",
+    ),
+    (
+        layer_rules.layer_violations,
+        "storage/log/partition_log.py",
+        "import ringlog.broker.network.reactor",
+    ),
+    (
+        layer_rules.layer_violations,
+        "storage/log/partition_log.py",
+        "from ringlog.client.protocol.framing import Header",
+    ),
+    (layer_rules.layer_violations, "storage/log/partition_log.py", "from ringlog import client"),
+    (
+        layer_rules.layer_violations,
+        "client/protocol/framing.py",
+        "from ringlog.registry import ring",
+    ),
+    (layer_rules.layer_violations, "client/protocol/framing.py", "import ringlog.replication"),
     (layer_rules.layer_violations, "replication/raft.py", "from ringlog.client import wire"),
-    (layer_rules.layer_violations, "registry/ring.py", "import ringlog.broker"),
+    (layer_rules.layer_violations, "registry/placement/ring.py", "import ringlog.broker"),
     (layer_rules.layer_violations, "broker/server.py", "from ringlog.tools.cli import main"),
     (layer_rules.layer_violations, "broker/server.py", "from tests.cluster import running"),
     (layer_rules.layer_violations, "tools/cli/topic.py", "import tests"),
-    (layer_rules.layer_violations, "client/wire.py", "def f():\n    import ringlog.broker"),
+    (
+        layer_rules.layer_violations,
+        "client/protocol/framing.py",
+        "def f():\n    import ringlog.broker",
+    ),
     (layer_rules.layer_violations, "broker/server.py", "from storage.types import Offset"),
-    (layer_rules.library_violations, "registry/ring.py", "import kazoo.client"),
-    (layer_rules.library_violations, "client/producer.py", "import zmq"),
-    (layer_rules.library_violations, "client/producer.py", "from zmq import Context"),
+    (layer_rules.library_violations, "registry/placement/ring.py", "import kazoo.client"),
+    (layer_rules.library_violations, "client/producer/sync.py", "import zmq"),
+    (layer_rules.library_violations, "client/producer/sync.py", "from zmq import Context"),
     (layer_rules.library_violations, "client/batcher.py", "import lz4.frame"),
-    (layer_rules.library_violations, "broker/partition.py", "from crc32c import crc32c"),
-    (layer_rules.library_violations, "client/producer.py", "import rich"),
+    (layer_rules.library_violations, "broker/replicas/partition.py", "from crc32c import crc32c"),
+    (layer_rules.library_violations, "client/producer/sync.py", "import rich"),
     (layer_rules.library_violations, "broker/server.py", "import click"),
-    (layer_rules.file_violations, "storage/log.py", "import os\nos.fsync(3)"),
-    (layer_rules.file_violations, "storage/log.py", "from os import replace"),
-    (layer_rules.file_violations, "storage/log.py", "import os\nos.path.exists('x')"),
-    (layer_rules.file_violations, "storage/log.py", "open('x')"),
-    (layer_rules.file_violations, "broker/config.py", "from pathlib import Path"),
-    (layer_rules.file_violations, "client/config.py", "import shutil"),
-    (layer_rules.shell_violations, "broker/partition.py", "import time"),
-    (layer_rules.shell_violations, "broker/partition.py", "from time import monotonic_ns"),
-    (layer_rules.shell_violations, "client/retry.py", "import random\nrandom.randrange(3)"),
-    (layer_rules.shell_violations, "client/retry.py", "from random import randrange"),
-    (layer_rules.shell_violations, "storage/log.py", "import uuid\nuuid.uuid4()"),
-    (layer_rules.shell_violations, "storage/log.py", "import os\nos.urandom(8)"),
+    (layer_rules.file_violations, "storage/log/partition_log.py", "import os\nos.fsync(3)"),
+    (layer_rules.file_violations, "storage/log/partition_log.py", "from os import replace"),
+    (layer_rules.file_violations, "storage/log/partition_log.py", "import os\nos.path.exists('x')"),
+    (layer_rules.file_violations, "storage/log/partition_log.py", "open('x')"),
+    (layer_rules.file_violations, "broker/config/broker.py", "from pathlib import Path"),
+    (layer_rules.file_violations, "client/runtime/config.py", "import shutil"),
+    (layer_rules.shell_violations, "broker/replicas/partition.py", "import time"),
+    (layer_rules.shell_violations, "broker/replicas/partition.py", "from time import monotonic_ns"),
+    (
+        layer_rules.shell_violations,
+        "client/runtime/backoff.py",
+        "import random\nrandom.randrange(3)",
+    ),
+    (layer_rules.shell_violations, "client/runtime/backoff.py", "from random import randrange"),
+    (layer_rules.shell_violations, "storage/log/partition_log.py", "import uuid\nuuid.uuid4()"),
+    (layer_rules.shell_violations, "storage/log/partition_log.py", "import os\nos.urandom(8)"),
     (layer_rules.shell_violations, "replication/raft.py", "import threading"),
     (layer_rules.shell_violations, "replication/raft.py", "import logging"),
-    (layer_rules.shell_violations, "broker/dispatch.py", "import time"),
+    (layer_rules.shell_violations, "broker/network/dispatch.py", "import time"),
     (layer_rules.forbidden_violations, "tools/cli/topic.py", "import pickle"),
     (layer_rules.forbidden_violations, "tools/cli/topic.py", "eval('1')"),
     (layer_rules.forbidden_violations, "tests/unit/x.py", "from marshal import loads"),
-    (layer_rules.forbidden_violations, "storage/log.py", "yaml.load(text)"),
-    (layer_rules.forbidden_violations, "client/wire.py", "importlib.import_module('x')"),
+    (layer_rules.forbidden_violations, "storage/log/partition_log.py", "yaml.load(text)"),
+    (
+        layer_rules.forbidden_violations,
+        "client/protocol/framing.py",
+        "importlib.import_module('x')",
+    ),
 ]
 
 
@@ -104,11 +146,11 @@ def backoff(rng: random.Random) -> float:
     return rng.random()
 """
 ALLOWED = [
-    ("storage/files.py", "import os\nos.fsync(3)"),
-    ("broker/reactor.py", REACTOR),
-    ("client/config.py", "import os\nos.environ.get('X')"),
-    ("client/retry.py", RETRY),
-    ("client/retry.py", "from random import Random"),
+    ("storage/fs/interface.py", "import os\nos.fsync(3)"),
+    ("broker/network/reactor.py", REACTOR),
+    ("client/runtime/config.py", "import os\nos.environ.get('X')"),
+    ("client/runtime/backoff.py", RETRY),
+    ("client/runtime/backoff.py", "from random import Random"),
     ("tools/cli/topic.py", "import click, time\nfrom ringlog.client import Admin\nopen('x')"),
     ("tests/unit/broker/test_x.py", "import tests, zmq\nfrom ringlog.broker import dispatch"),
 ]

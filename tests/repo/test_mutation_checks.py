@@ -81,7 +81,7 @@ def test_near_and_quick_files_come_first_and_none_is_left_out(tmp_path: Path) ->
 def test_the_folders_are_those_of_the_unit_and_property_stages() -> None:
     stages = (ROOT / "tools/test").read_text().partition("run_unit()")[2]
     named = re.findall(r"tests/(\w+)", stages.partition("run_simulation()")[0])
-    assert set(named) == {*FOLDERS, "repo"}
+    assert set(named) == {*FOLDERS, "repo", "compat"}
 
 
 def test_a_failure_that_does_not_come_again_is_no_verdict(checks: Checks, tmp_path: Path) -> None:

@@ -48,7 +48,7 @@ def expected_in_wheel() -> set[str]:
         for name in files()
         if name.split("/")[0] in LINKS and name.endswith(".py") and "/stubs/" not in name
     }
-    return modules | {"ringlog/__init__.py", "ringlog/__main__.py", "ringlog/py.typed"}
+    return modules | {name for name in files() if name.startswith("ringlog/")}
 
 
 def test_the_links_are_relative_and_in_git() -> None:

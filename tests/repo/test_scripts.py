@@ -182,7 +182,7 @@ def test_help_names_every_option_and_installs_nothing(script: str, tmp_path: Pat
     done = Machine(tmp_path, root=False).run(script, "--help")
     assert done.returncode == 0
     options = {
-        "tools/test": ["--long", "--keep-going"],
+        "tools/test": ["--long", "--keep-going", "--thorough", "quick", "peers"],
         "tools/quickstart": ["--keep", "FILE"],
         "tools/cluster": ["--brokers", "--base-port", "--data-dir", "--zookeeper"],
     }
@@ -193,7 +193,13 @@ def test_help_names_every_option_and_installs_nothing(script: str, tmp_path: Pat
 
 @pytest.mark.parametrize(
     ("script", "argument"),
-    [("tools/test", "--lon"), ("tools/quickstart", "--kep"), ("tools/quickstart", "no-such-file")],
+    [
+        ("tools/test", "--lon"),
+        ("tools/test", "-k"),
+        ("tools/test", "tests/missing"),
+        ("tools/quickstart", "--kep"),
+        ("tools/quickstart", "no-such-file"),
+    ],
 )
 def test_an_argument_that_means_nothing_is_refused(
     script: str, argument: str, tmp_path: Path

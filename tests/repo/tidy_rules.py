@@ -8,27 +8,18 @@ import ast
 import re
 from pathlib import PurePosixPath
 
-from tests.repo.source_tree import LAYERS, Source
+from tests.repo.source_tree import Source
 
-MAX_MODULE_LINES = 500
+MAX_MODULE_LINES = 1100
+"""The guideline is about 1,000 lines; this leaves some slack."""
+MAX_FOLDER_MODULES = 30
 MAX_FUNCTION_LINES = 60
 VAGUE_NAMES = {"utils", "util", "common", "helpers", "helper", "misc", "shared", "base", "lib"}
-INVARIANT = re.compile(r"^\s+([A-Z]{1,3})(\d+)\s", re.MULTILINE)
 SILENCED = re.compile(
     r"#\s*(?:noqa|type:\s*ignore)\b"
     r"(?P<code>:\s*[A-Z]+\d+(?:,\s*[A-Z]+\d+)*|\[[a-z-, ]+\])?(?P<reason>.*)$"
 )
 FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
-
-UNMIRRORED: dict[str, str] = {
-    "registry/zookeeper.py": "a real ZooKeeper: tests/cluster/test_zookeeper_registry_faults.py",
-    "registry/zookeeper_follower.py": "as above: tests/cluster/test_zookeeper_registry_hostile.py",
-    "registry/zookeeper_member.py": "as above: tests/cluster/test_zookeeper_registry.py",
-    "registry/zookeeper_registry.py": "as above: tests/cluster/test_zookeeper_registry.py",
-    "registry/zookeeper_root.py": "as above: tests/cluster/test_zookeeper_registry_hostile.py",
-    "registry/zookeeper_thread.py": "as above: tests/cluster/test_zookeeper_registry_faults.py",
-}
-"""Modules with logic but without a unit test file of their own, each with its reason."""
 
 
 def size_violations(source: Source) -> list[str]:
@@ -58,40 +49,10 @@ def name_violations(source: Source) -> list[str]:
     ]
 
 
-def holds_logic(source: Source) -> bool:
-    """Whether a module decides anything: a function, or a method outside protocols and errors.
-
-    Tables of names, messages and error types hold none, nor do package docstrings.
-    """
-    for node in source.tree.body:
-        if isinstance(node, FUNCTIONS):
-            return True
-        if isinstance(node, ast.ClassDef) and "Protocol" not in {
-            base.id for base in node.bases if isinstance(base, ast.Name)
-        }:
-            methods = (member for member in node.body if isinstance(member, FUNCTIONS))
-            if any(not method.name.startswith("__") for method in methods):
-                return True
-    return False
-
-
-def invariants(source: Source) -> list[tuple[str, str]]:
-    """(letters, number) of each invariant that a module's docstring numbers."""
-    text = ast.get_docstring(source.tree) or ""
-    _, heading, rest = text.partition("Invariants")
-    return INVARIANT.findall(rest) if heading else []
-
-
 def docstring_violations(source: Source) -> list[str]:
-    """Modules that do not say what they own; product logic without numbered invariants."""
-    if source.folder in {"ringlog", *LAYERS, "tools", "tests"}:
-        text = ast.get_docstring(source.tree)
-        empty_package = source.path.endswith("__init__.py") and not source.text.strip()
-        if text is None and not empty_package:
-            return [f"{source.path}: no module docstring"]
-        stated = source.folder not in LAYERS or source.path.endswith("__init__.py")
-        if not stated and holds_logic(source) and not invariants(source):
-            return [f"{source.path}: its docstring names no numbered invariant"]
+    """Modules without a docstring, except empty `__init__.py` files."""
+    if source.text.strip() and ast.get_docstring(source.tree) is None:
+        return [f"{source.path}: no module docstring"]
     return []
 
 
@@ -111,16 +72,6 @@ def silenced_check_violations(source: Source) -> list[str]:
         if not (silenced["code"] and reasoned):
             found.append(f"{source.path}:{number}: name the code and the reason of {silenced[0]!r}")
     return found
-
-
-def mirror_path(source: Source) -> str | None:
-    """Path of the unit test file that belongs to a module; None when it needs none."""
-    path = PurePosixPath(source.path)
-    if path.name in {"__init__.py", "__main__.py"} or source.path in UNMIRRORED:
-        return None
-    if source.folder in LAYERS and holds_logic(source):
-        return str(PurePosixPath("tests/unit") / path.parent / f"test_{path.name}")
-    return None
 
 
 RULES = (

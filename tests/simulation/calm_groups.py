@@ -8,19 +8,19 @@ from collections import Counter
 from collections.abc import Callable
 from unittest import mock
 
-from ringlog.client.consumer_config import ConsumerConfig
-from ringlog.client.group.group_config import GroupConfig
-from ringlog.client.group_messages import GroupSettings
-from ringlog.client.messages import MetadataRequest
+from ringlog.client.consumer.config import ConsumerConfig
+from ringlog.client.group.config import GroupConfig
+from ringlog.client.network.requests import ANY_BROKER, Request
+from ringlog.client.protocol.groups import GroupSettings
+from ringlog.client.protocol.messages import MetadataRequest
 from ringlog.client.record import Record
-from ringlog.client.requests import ANY_BROKER, Request
-from ringlog.tools.simulator.broker_process import BrokerProcess
-from ringlog.tools.simulator.client_process import ClientProcess
-from ringlog.tools.simulator.cluster_world import ClusterWorld
-from ringlog.tools.simulator.group_fleet import GROUP_ID
-from ringlog.tools.simulator.group_judge import GroupJudge
-from ringlog.tools.simulator.group_member import Fate, GroupMember, Habits
-from ringlog.tools.simulator.options import Options, Topic
+from ringlog.tools.simulator.cluster.broker_process import BrokerProcess
+from ringlog.tools.simulator.cluster.client_process import ClientProcess
+from ringlog.tools.simulator.cluster.group_invariants import GroupJudge
+from ringlog.tools.simulator.cluster.group_member import Fate, GroupMember, Habits
+from ringlog.tools.simulator.cluster.group_workload import GROUP_ID
+from ringlog.tools.simulator.cluster.options import Options, Topic
+from ringlog.tools.simulator.cluster.world import ClusterWorld
 
 TOPIC = "t"
 PATIENCE_US = 600_000_000

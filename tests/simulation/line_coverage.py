@@ -16,7 +16,11 @@ from typing import Any
 
 ROOT = Path(__file__).resolve().parents[2]
 MEASURED = sorted(
-    [*(ROOT / "replication").glob("*.py"), ROOT / "broker/partition.py", ROOT / "storage/log.py"]
+    [
+        *(ROOT / "replication").glob("*.py"),
+        ROOT / "broker/replicas/partition.py",
+        ROOT / "storage/log/partition_log.py",
+    ]
 )
 
 seen: dict[str, set[int]] = defaultdict(set)
@@ -46,7 +50,7 @@ def main(first: int, count: int) -> None:
     wanted = {str(path): path for path in MEASURED}
     names: dict[str, set[int] | None] = {}
 
-    def trace(frame: FrameType, event: str, _argument: Any) -> Any:  # noqa: ANN401  as sys wants
+    def trace(frame: FrameType, event: str, _argument: Any) -> Any:
         name = frame.f_code.co_filename
         if name not in names:
             path = real(name)
@@ -55,7 +59,7 @@ def main(first: int, count: int) -> None:
         if lines is None:
             return None
 
-        def line(inner: FrameType, kind: str, _more: Any) -> Any:  # noqa: ANN401  as above
+        def line(inner: FrameType, kind: str, _more: Any) -> Any:
             if kind == "line":
                 lines.add(inner.f_lineno)
             return line
@@ -63,7 +67,7 @@ def main(first: int, count: int) -> None:
         lines.add(frame.f_lineno)
         return line
 
-    from ringlog.tools.simulator.world import run
+    from ringlog.tools.simulator.raft.world import run
 
     sys.settrace(trace)
     for seed in range(first, first + count):

@@ -67,8 +67,8 @@ def install(mutant: Mutant) -> None:
 def main(number: int, first: int, count: int) -> None:
     resource.setrlimit(resource.RLIMIT_AS, (MEMORY_BYTES, MEMORY_BYTES))
     install(MUTANTS[number])
-    from ringlog.tools.simulator.broken import Broken
-    from ringlog.tools.simulator.world import run
+    from ringlog.tools.simulator.raft.violation import Broken
+    from ringlog.tools.simulator.raft.world import run
 
     for seed in range(first, first + count):
         try:

@@ -23,17 +23,17 @@ class Mutant(NamedTuple):
     """Whether it is caught within `FEW_SEEDS`."""
 
 
-ELECTION = "replication/election.py"
-FOLLOWING = "replication/following.py"
-LEADING = "replication/leading.py"
+ELECTION = "replication/candidate.py"
+FOLLOWING = "replication/follower.py"
+LEADING = "replication/leader.py"
 RAFT = "replication/raft.py"
-REPLICA = "replication/replica.py"
+REPLICA = "replication/state.py"
 DRIVER = "replication/driver.py"
 PROGRESS = "replication/progress.py"
-LOG = "storage/log.py"
-JOB = "storage/log_job.py"
-RECOVERY = "storage/recovery.py"
-PARTITION = "broker/partition.py"
+LOG = "storage/log/partition_log.py"
+JOB = "storage/log/write_job.py"
+RECOVERY = "storage/log/recovery.py"
+PARTITION = "broker/replicas/partition.py"
 
 MUTANTS = (
     # -- elections
@@ -224,7 +224,7 @@ MUTANTS = (
     ),
     Mutant(
         "previous is compared without its own entries",
-        "replication/raft_view.py",
+        "replication/log_view.py",
         "        return raft_log.holds(position, self._log.end) and "
         "raft_log.term_before(position) == term\n",
         "        return position <= self._log.end and "
@@ -358,7 +358,7 @@ MUTANTS = (
     ),
     Mutant(
         "recovery does not write again what may be a lie of the page cache",
-        "storage/segment_recovery.py",
+        "storage/log/segment_recovery.py",
         "            report.rewritten_bytes += _write_again(disk, segment, begin)\n",
         "            report.rewritten_bytes += begin\n",
         is_quick=False,

@@ -11,12 +11,12 @@ from functools import partial
 import pytest
 
 from ringlog.client.errors import BrokerError
-from ringlog.tools.simulator.broken import Broken
-from ringlog.tools.simulator.faults import may_vote
-from ringlog.tools.simulator.plan import Fault, draw
-from ringlog.tools.simulator.replica import Replica
-from ringlog.tools.simulator.schedule import stream
-from ringlog.tools.simulator.world import Group, Options, World
+from ringlog.tools.simulator.raft.faults import may_vote
+from ringlog.tools.simulator.raft.options import Fault, draw
+from ringlog.tools.simulator.raft.replica import Replica
+from ringlog.tools.simulator.raft.scheduler import stream
+from ringlog.tools.simulator.raft.violation import Broken
+from ringlog.tools.simulator.raft.world import Group, Options, World
 
 SEEDS = 60
 

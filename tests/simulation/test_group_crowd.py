@@ -10,7 +10,7 @@ import time
 
 import pytest
 
-from ringlog.tools.simulator.cluster_world import silence
+from ringlog.tools.simulator.cluster.world import silence
 from tests.simulation.calm_groups import CalmWorld
 
 MEMBERS = 1_000

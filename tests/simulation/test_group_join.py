@@ -5,12 +5,12 @@ On real brokers `tests/cluster/test_group_rebalance.py` measures the same, and t
 
 import itertools
 
-from ringlog.client.messages import ACKS_ALL, ProducePartition, ProduceRequest
-from ringlog.client.requests import AtLeader, Request
-from ringlog.storage.record_codec import encode_batch
-from ringlog.tools.simulator.client_process import ClientProcess
-from ringlog.tools.simulator.cluster_world import silence
-from ringlog.tools.simulator.events import Kind
+from ringlog.client.network.requests import AtLeader, Request
+from ringlog.client.protocol.messages import ACKS_ALL, ProducePartition, ProduceRequest
+from ringlog.storage.records.codec import encode_batch
+from ringlog.tools.simulator.cluster.client_process import ClientProcess
+from ringlog.tools.simulator.cluster.scheduler import Kind
+from ringlog.tools.simulator.cluster.world import silence
 from tests.simulation.calm_groups import TOPIC, CalmWorld
 
 PARTITIONS = 12

@@ -6,11 +6,11 @@ by themselves. `tests/cluster/test_group_coordinators.py` kills coordinators ins
 
 import pytest
 
-from ringlog.client.group_messages import coordinator_partition
-from ringlog.tools.simulator.broker_process import BrokerProcess
-from ringlog.tools.simulator.cluster_world import silence
-from ringlog.tools.simulator.group_fleet import GROUP_ID
-from ringlog.tools.simulator.looking import coordinators_of
+from ringlog.client.protocol.groups import coordinator_partition
+from ringlog.tools.simulator.cluster.broker_process import BrokerProcess
+from ringlog.tools.simulator.cluster.group_workload import GROUP_ID
+from ringlog.tools.simulator.cluster.introspection import coordinators_of
+from ringlog.tools.simulator.cluster.world import silence
 from tests.simulation.calm_groups import CalmWorld
 from tests.simulation.test_group_join import PARTITIONS, load, longest_gap_ms
 

@@ -7,17 +7,17 @@ from unittest import mock
 import msgspec
 import pytest
 
-from ringlog.broker.partition import Partition
-from ringlog.broker.shell_disk import ShellDisk
+from ringlog.broker.replicas.disk_io import ShellDisk
+from ringlog.broker.replicas.partition import Partition
 from ringlog.replication.driver import Driver
-from ringlog.storage.log import PartitionLog
-from ringlog.storage.producer_state import ProducerTable
-from ringlog.storage.raft_state import RaftState
+from ringlog.storage.log.partition_log import PartitionLog
+from ringlog.storage.state.producer_state import ProducerTable
+from ringlog.storage.state.raft_state import RaftState
 from ringlog.storage.types import Position
-from ringlog.tools.simulator.cluster_world import ClusterWorld
-from ringlog.tools.simulator.golden import Broken
-from ringlog.tools.simulator.options import Topic, draw_options
-from ringlog.tools.simulator.runs import Result, run_seed, shrink
+from ringlog.tools.simulator.cluster.invariants import Broken
+from ringlog.tools.simulator.cluster.options import Topic, draw_options
+from ringlog.tools.simulator.cluster.runs import Result, run_seed, shrink
+from ringlog.tools.simulator.cluster.world import ClusterWorld
 
 STEPS = 3_000
 BUDGET = 40
@@ -31,7 +31,7 @@ def _forget_votes(
     self._shell.run(lambda: None, lambda _result, error: on_done(error))
 
 
-def _answer_at_once(self: Partition, end: Position, wait: Any) -> None:  # noqa: ANN401  a Wait
+def _answer_at_once(self: Partition, end: Position, wait: Any) -> None:
     del self, end
     wait.ended(None)
 

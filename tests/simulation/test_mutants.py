@@ -1,7 +1,7 @@
 """The test of the test: every deliberate bug is found by the raft world.
 
 The gate tries those that are known to be found soon; the long test tries all of them, and writes
-the table that `docs/reliability.md` shows to `RINGLOG_MUTANT_TABLE`, if that is set.
+the table that `docs/testing.md` shows to `RINGLOG_MUTANT_TABLE`, if that is set.
 """
 
 import os

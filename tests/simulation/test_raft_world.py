@@ -9,13 +9,13 @@ from collections import Counter
 
 import pytest
 
-from ringlog.broker.partition import Partition
+from ringlog.broker.replicas.partition import Partition
 from ringlog.replication.driver import Driver
 from ringlog.replication.raft import Raft
-from ringlog.storage.log import PartitionLog
-from ringlog.tools.simulator.broken import Broken
-from ringlog.tools.simulator.plan import WEIGHTS, Fault
-from ringlog.tools.simulator.world import Options, Report, World, run
+from ringlog.storage.log.partition_log import PartitionLog
+from ringlog.tools.simulator.raft.options import WEIGHTS, Fault
+from ringlog.tools.simulator.raft.violation import Broken
+from ringlog.tools.simulator.raft.world import Options, Report, World, run
 
 SEEDS = 250
 LONG_SEEDS = range(1_000, 4_000)

@@ -10,8 +10,8 @@ import sys
 
 import pytest
 
-from ringlog.tools.simulator.options import TROUBLES, draw_options
-from ringlog.tools.simulator.runs import Result, run_seed
+from ringlog.tools.simulator.cluster.options import TROUBLES, draw_options
+from ringlog.tools.simulator.cluster.runs import Result, run_seed
 
 STEPS = 4_000
 BLOCK = 4
@@ -70,7 +70,7 @@ def test_a_run_depends_on_no_hash(hash_seed: str) -> None:
     """The last two have groups that read two topics."""
     seeds = (0, 920_014, 920_026)
     program = (
-        "from ringlog.tools.simulator.runs import run_seed; "
+        "from ringlog.tools.simulator.cluster.runs import run_seed; "
         f"print([run_seed(seed, 1000).crc for seed in {seeds}], end='')"
     )
     environment = {**os.environ, "PYTHONHASHSEED": hash_seed}

@@ -4,11 +4,10 @@ import re
 from pathlib import Path
 from typing import Any
 
-from ringlog.broker.config import BrokerConfig
-from ringlog.broker.config_fields import ConfigError
-from ringlog.broker.groups.settings import Settings
+from ringlog.broker.config.broker import BrokerConfig, ConfigError
+from ringlog.broker.groups.state.settings import Settings
 from ringlog.client.errors import ErrorInfo, InvalidGroup, error_from
-from ringlog.client.messages import APIS, ApiKey
+from ringlog.client.protocol.messages import APIS, ApiKey
 
 DOCS = Path(__file__).parents[2] / "docs"
 

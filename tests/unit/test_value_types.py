@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import msgspec
 
-from ringlog.client.message import Message
+from ringlog.client.protocol.struct import Message
 
 CHANGED_IN_PLACE = {
     "AsyncDelivery", "CoreMetrics", "Delivery", "Drops", "FoundSegments", "Member",

@@ -7,9 +7,9 @@ compares.
 from pathlib import Path
 
 from ringlog.tools.bench import produce
-from ringlog.tools.bench.contest import Comparison
+from ringlog.tools.bench.comparison import Comparison
 from ringlog.tools.bench.plot import Chart, Line
-from ringlog.tools.bench.room import check_room
+from ringlog.tools.bench.workdir import check_room
 
 SIZES = (1, 4, 16, 64, 256, 1024, 4096, 16_384)
 """Records per batch, as far as they fit."""

@@ -8,11 +8,11 @@ acknowledged; both sides write to the same file system.
 from pathlib import Path
 
 from ringlog.client import BatchProducer
-from ringlog.tools.bench import raw_cluster
+from ringlog.tools.bench import baseline_cluster
 from ringlog.tools.bench.cluster_processes import make_led_topic, running_cluster
-from ringlog.tools.bench.contest import Comparison, Side, compare
+from ringlog.tools.bench.comparison import Comparison, Side, compare
 from ringlog.tools.bench.produce import TOPIC, fitting, raw_rate, send_all
-from ringlog.tools.bench.room import folder_with_room
+from ringlog.tools.bench.workdir import folder_with_room
 
 
 def measure(
@@ -33,7 +33,7 @@ def measure(
     with (
         folder_with_room(folder, data_bytes) as place,
         running_cluster(place) as cluster,
-        raw_cluster.running(place, replicas=replication_factor) as socket,
+        baseline_cluster.running(place, replicas=replication_factor) as socket,
     ):
         make_led_topic(cluster, TOPIC, partitions=1, replication_factor=replication_factor)
         with BatchProducer(cluster.addresses, batch_size=batch_records) as producer:

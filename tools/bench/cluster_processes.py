@@ -15,10 +15,10 @@ from pathlib import Path
 
 from ringlog.client import Admin
 from ringlog.tools.bench.watch import watched
-from ringlog.tools.broker_process import BrokerProcess
-from ringlog.tools.local_cluster import LocalCluster
-from ringlog.tools.loopback import free_port
-from ringlog.tools.zookeeper_server import ZooKeeperServer
+from ringlog.tools.launch.broker_process import BrokerProcess
+from ringlog.tools.launch.local_cluster import LocalCluster
+from ringlog.tools.launch.ports import free_port
+from ringlog.tools.launch.zookeeper_server import ZooKeeperServer
 
 BROKERS = 3
 READY_TIMEOUT_S = 60.0

@@ -12,11 +12,11 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from ringlog.client import Admin, AsyncConsumer, BatchProducer, Consumer
-from ringlog.tools.bench import raw_read
+from ringlog.tools.bench import baseline_read
 from ringlog.tools.bench.cluster_processes import running_broker
-from ringlog.tools.bench.contest import Comparison, Side, compare
+from ringlog.tools.bench.comparison import Comparison, Side, compare
 from ringlog.tools.bench.produce import FLUSH_TIMEOUT_S, TOPIC, check_stored, fitting
-from ringlog.tools.bench.room import folder_with_room
+from ringlog.tools.bench.workdir import folder_with_room
 
 POLL_S = 60.0
 KEYED_TOPIC = "bench-keyed"
@@ -42,7 +42,7 @@ def measure(
         with (
             Consumer(TOPIC, bootstrap_servers=address) as consumer,
             reading_async(address) as read_async,
-            raw_read.running(segments(place)) as socket,
+            baseline_read.running(segments(place)) as socket,
         ):
             return compare(
                 f"one partition, batches of {batch_records:,}; groups acknowledge each record",
@@ -52,7 +52,7 @@ def measure(
                     Side("shared group", group(TOPIC, "shared")),
                     Side("Consumer", lambda: read_all(consumer, records)),
                     Side("AsyncConsumer", lambda: read_async(records)),
-                    Side("raw loop", lambda: rate_of(lambda: raw_read.fetch(socket))),
+                    Side("raw loop", lambda: rate_of(lambda: baseline_read.fetch(socket))),
                 ],
                 runs=runs,
                 records=records,

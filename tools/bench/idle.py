@@ -14,7 +14,7 @@ import msgspec
 from ringlog.tools.bench.cluster_processes import make_led_topic, running_cluster
 from ringlog.tools.bench.process_usage import Usage, usage_of
 from ringlog.tools.bench.produce import TOPIC
-from ringlog.tools.bench.room import folder_with_room
+from ringlog.tools.bench.workdir import folder_with_room
 
 _log = logging.getLogger(__name__)
 

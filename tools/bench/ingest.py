@@ -15,21 +15,21 @@ import zmq
 
 from ringlog import __version__
 from ringlog.client import Admin
-from ringlog.client.links import GREETING_ID, Link
-from ringlog.client.messages import (
+from ringlog.client.network.connection import GREETING_ID, Link
+from ringlog.client.protocol.framing import decode_body, decode_response, encode_request
+from ringlog.client.protocol.messages import (
     APIS,
     ApiKey,
     ProducePartition,
     ProduceRequest,
     ProduceResponse,
 )
-from ringlog.client.wire import decode_body, decode_response, encode_request
-from ringlog.storage.record_codec import encode_batch
-from ringlog.tools.bench import raw_loop
+from ringlog.storage.records.codec import encode_batch
+from ringlog.tools.bench import baseline_write
 from ringlog.tools.bench.cluster_processes import running_broker
-from ringlog.tools.bench.contest import Comparison, Side, compare
+from ringlog.tools.bench.comparison import Comparison, Side, compare
 from ringlog.tools.bench.produce import TOPIC
-from ringlog.tools.bench.room import folder_with_room
+from ringlog.tools.bench.workdir import folder_with_room
 
 TIMEOUT_MS = 60_000
 ACKS_ALL = -1
@@ -47,7 +47,7 @@ def measure(
     with (
         folder_with_room(folder, 2 * (runs + 1) * batches * len(batch)) as place,
         running_broker(place) as address,
-        raw_loop.running(place, flush=flush) as socket,
+        baseline_write.running(place, flush=flush) as socket,
     ):
         with Admin(address) as admin:
             admin.create_topic(TOPIC, config={} if flush else {"flush.policy": "os"})
@@ -59,7 +59,9 @@ def measure(
                 + ("flushed before they are acknowledged" if flush else "not flushed"),
                 [
                     Side("broker", lambda: records / send_all(feeder, body, batch, batches)),
-                    Side("raw loop", lambda: records / raw_loop.produce(socket, batch, batches)),
+                    Side(
+                        "raw loop", lambda: records / baseline_write.produce(socket, batch, batches)
+                    ),
                 ],
                 runs=runs,
                 records=records,
@@ -67,21 +69,23 @@ def measure(
             )
 
 
-def send_all(socket: raw_loop.Socket, body: ProduceRequest, batch: bytes, batches: int) -> float:
+def send_all(
+    socket: baseline_write.Socket, body: ProduceRequest, batch: bytes, batches: int
+) -> float:
     """Send `batch` so many times, each acknowledged; gives seconds."""
     version = APIS[ApiKey.PRODUCE].max_version
     start = time.perf_counter()
     for number in range(batches):
-        if number >= raw_loop.IN_FLIGHT:
+        if number >= baseline_write.IN_FLIGHT:
             _check_answer(socket)
         header = encode_request(ApiKey.PRODUCE, version, GREETING_ID + 1 + number, body)
         socket.send_multipart((header, batch), copy=False)
-    for _ in range(min(batches, raw_loop.IN_FLIGHT)):
+    for _ in range(min(batches, baseline_write.IN_FLIGHT)):
         _check_answer(socket)
     return time.perf_counter() - start
 
 
-def _check_answer(socket: raw_loop.Socket) -> None:
+def _check_answer(socket: baseline_write.Socket) -> None:
     response = decode_response(socket.recv())
     assert response.error is None, response.error
     (result,) = decode_body(response.body, _results).results
@@ -89,9 +93,9 @@ def _check_answer(socket: raw_loop.Socket) -> None:
 
 
 @contextmanager
-def connected(address: str) -> Iterator[raw_loop.Socket]:
+def connected(address: str) -> Iterator[baseline_write.Socket]:
     """Connect to a broker and greet it."""
-    socket: raw_loop.Socket = zmq.Context.instance().socket(zmq.DEALER)
+    socket: baseline_write.Socket = zmq.Context.instance().socket(zmq.DEALER)
     try:
         socket.setsockopt(zmq.RCVTIMEO, TIMEOUT_MS)
         socket.setsockopt(zmq.SNDTIMEO, TIMEOUT_MS)

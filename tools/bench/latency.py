@@ -12,10 +12,10 @@ from pathlib import Path
 import msgspec
 
 from ringlog.client import Admin, BatchProducer
-from ringlog.tools.bench import raw_loop
+from ringlog.tools.bench import baseline_write
 from ringlog.tools.bench.cluster_processes import running_broker
-from ringlog.tools.bench.room import folder_with_room
-from ringlog.tools.bench.spread import Spread, percentile, ratios, spread
+from ringlog.tools.bench.stats import Spread, percentile, ratios, spread
+from ringlog.tools.bench.workdir import folder_with_room
 
 TOPIC = "bench"
 RESULT_TIMEOUT_S = 30
@@ -42,14 +42,14 @@ def measure(folder: Path | None, *, blocks: int) -> LatencyFigures:
     with (
         folder_with_room(folder) as place,
         running_broker(place) as address,
-        raw_loop.running(place, flush=False) as socket,
+        baseline_write.running(place, flush=False) as socket,
     ):
         with Admin(address) as admin:
             admin.create_topic(TOPIC)
         with BatchProducer(address) as producer:
             for block in range(blocks + 1):
                 lone = _lone_sends(producer, value)
-                trips = [raw_loop.produce(socket, [value], 1) for _ in range(BLOCK)]
+                trips = [baseline_write.produce(socket, [value], 1) for _ in range(BLOCK)]
                 flushes = _flushes(place / "flush", value)
                 if block:
                     rows.append(

@@ -17,13 +17,13 @@ import msgspec
 
 from ringlog.client import Admin, BatchProducer, Delivery
 from ringlog.client.errors import RinglogError
-from ringlog.storage.record_codec import encode_batch
-from ringlog.tools.bench import raw_loop
+from ringlog.storage.records.codec import encode_batch
+from ringlog.tools.bench import baseline_write
 from ringlog.tools.bench.cluster_processes import running_broker
 from ringlog.tools.bench.plot import Chart, Line
 from ringlog.tools.bench.produce import FLUSH_TIMEOUT_S, TOPIC, check_stored
-from ringlog.tools.bench.room import folder_with_room
-from ringlog.tools.bench.spread import Spread, percentile, spread
+from ringlog.tools.bench.stats import Spread, percentile, spread
+from ringlog.tools.bench.workdir import folder_with_room
 
 _log = logging.getLogger(__name__)
 
@@ -62,7 +62,7 @@ def measure(folder: Path | None, *, value_bytes: int, seconds: int, runs: int) -
     with (
         folder_with_room(folder, data_bytes) as place,
         running_broker(place) as address,
-        raw_loop.running(place) as socket,
+        baseline_write.running(place) as socket,
         BatchProducer(address) as producer,
     ):
         with Admin(address) as admin:
@@ -149,7 +149,7 @@ def send_at(producer: BatchProducer, value: bytes, rate: int, length_s: float) -
     return Sent(reached, latencies_s)
 
 
-def raw_at(socket: raw_loop.Socket, value: bytes, rate: int, length_s: float) -> Sent:
+def raw_at(socket: baseline_write.Socket, value: bytes, rate: int, length_s: float) -> Sent:
     """The same through the raw loop; answers are taken while the next records fall due."""
     latencies_s: list[float] = []
     waiting: list[float] = []

@@ -15,13 +15,13 @@ from typing import NamedTuple, Protocol
 import msgspec
 
 from ringlog.client import Admin, BatchProducer
-from ringlog.tools.bench import nats_peer, plot, raw_loop, raw_read, redis_peer
+from ringlog.tools.bench import baseline_read, baseline_write, nats_peer, plot, redis_peer
 from ringlog.tools.bench.cluster_processes import running_broker
+from ringlog.tools.bench.comparison import Comparison, Side, compare
 from ringlog.tools.bench.consume import fill, rate_of, read_in_group, segments
-from ringlog.tools.bench.contest import Comparison, Side, compare
 from ringlog.tools.bench.produce import TOPIC, fitting, raw_rate, send_all
 from ringlog.tools.bench.programs import find
-from ringlog.tools.bench.room import folder_with_room
+from ringlog.tools.bench.workdir import folder_with_room
 
 BATCH_RECORDS = 1024
 
@@ -88,7 +88,7 @@ def _measure_in(folder: Path | None, batch: list[bytes], batches: int, runs: int
     value, records = batch[0], batches * len(batch)
     with (
         _running(folder, 2 * (runs + 1) * records * len(value)) as world,
-        raw_loop.running(world.folder) as socket,
+        baseline_write.running(world.folder) as socket,
         Admin(world.address) as admin,
         BatchProducer(world.address, batch_size=len(batch)) as producer,
     ):
@@ -113,13 +113,13 @@ def _measure_out(folder: Path | None, batch: list[bytes], batches: int, runs: in
         fill(world.address, TOPIC, len(value), records, len(batch))
         for side in world.sides(lambda peer, count: peer.produce(value, count), records):
             side.run()
-        with raw_read.running(segments(world.folder)) as socket:
+        with baseline_read.running(segments(world.folder)) as socket:
             return compare(
                 "out of one partition or stream by a group that acknowledges each record",
                 [
                     Side("ringlog", lambda: read_in_group(world.address, TOPIC, records)),
                     *world.sides(lambda peer, count: peer.consume(count), records),
-                    Side("raw loop", lambda: rate_of(lambda: raw_read.fetch(socket))),
+                    Side("raw loop", lambda: rate_of(lambda: baseline_read.fetch(socket))),
                 ],
                 runs=runs,
                 records=records,

@@ -12,14 +12,14 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from ringlog.client import Admin, AsyncBatchProducer, AsyncDelivery, BatchProducer, Delivery
-from ringlog.client.batch import SLOT_OVERHEAD_BYTES
-from ringlog.client.delivery import RecordMetadata
 from ringlog.client.errors import RinglogError
-from ringlog.client.producer_config import ProducerConfig
-from ringlog.tools.bench import raw_loop
+from ringlog.client.producer.batch import SLOT_OVERHEAD_BYTES
+from ringlog.client.producer.config import ProducerConfig
+from ringlog.client.producer.delivery import RecordMetadata
+from ringlog.tools.bench import baseline_write
 from ringlog.tools.bench.cluster_processes import running_broker
-from ringlog.tools.bench.contest import Comparison, Side, compare
-from ringlog.tools.bench.room import folder_with_room
+from ringlog.tools.bench.comparison import Comparison, Side, compare
+from ringlog.tools.bench.workdir import folder_with_room
 
 TOPIC = "bench"
 FLUSH_TIMEOUT_S = 120
@@ -41,7 +41,7 @@ def measure(
     with (
         folder_with_room(folder, written_bytes(count, value_bytes, runs)) as place,
         running_broker(place) as address,
-        raw_loop.running(place) as socket,
+        baseline_write.running(place) as socket,
         BatchProducer(address, batch_size=batch_records) as producer,
         sending_async(address, batch_records) as send_async,
     ):
@@ -100,9 +100,9 @@ def check_stored(first: RecordMetadata, last: RecordMetadata, records: int) -> N
         )
 
 
-def raw_rate(socket: raw_loop.Socket, values: list[bytes], batches: int) -> float:
+def raw_rate(socket: baseline_write.Socket, values: list[bytes], batches: int) -> float:
     """The same through a raw loop."""
-    return batches * len(values) / raw_loop.produce(socket, values, batches)
+    return batches * len(values) / baseline_write.produce(socket, values, batches)
 
 
 @contextmanager

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING
 
 from ringlog.tools.bench.programs import find
 from ringlog.tools.bench.watch import watched
-from ringlog.tools.foreground import tie
-from ringlog.tools.loopback import HOST, free_port
+from ringlog.tools.launch.ports import HOST, free_port
+from ringlog.tools.launch.signals import tie
 
 if TYPE_CHECKING:
     from redis import Redis

@@ -10,12 +10,12 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from ringlog.client import Consumer
-from ringlog.tools.bench import raw_read
+from ringlog.tools.bench import baseline_read
 from ringlog.tools.bench.cluster_processes import running_broker
+from ringlog.tools.bench.comparison import Comparison, Side, compare
 from ringlog.tools.bench.consume import fill, rate_of, segments
-from ringlog.tools.bench.contest import Comparison, Side, compare
 from ringlog.tools.bench.produce import TOPIC, fitting
-from ringlog.tools.bench.room import folder_with_room
+from ringlog.tools.bench.workdir import folder_with_room
 
 
 def measure(
@@ -42,7 +42,7 @@ def measure(
                 f"one partition, batches of {batch_records:,}, the page cache emptied of it",
                 [
                     Side("Consumer.replay", cold(lambda: count(consumer))),
-                    Side("read and decode", cold(lambda: raw_read.read(files))),
+                    Side("read and decode", cold(lambda: baseline_read.read(files))),
                 ],
                 runs=runs,
                 records=records,

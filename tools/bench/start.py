@@ -21,9 +21,9 @@ from ringlog.tools.bench.cluster_processes import needed
 from ringlog.tools.bench.process_usage import open_files_of, usage_of
 from ringlog.tools.bench.produce import TOPIC, check_stored
 from ringlog.tools.bench.replay import forget
-from ringlog.tools.bench.room import folder_with_room
-from ringlog.tools.bench.spread import Spread, spread
-from ringlog.tools.broker_process import BrokerProcess
+from ringlog.tools.bench.stats import Spread, spread
+from ringlog.tools.bench.workdir import folder_with_room
+from ringlog.tools.launch.broker_process import BrokerProcess
 
 _log = logging.getLogger(__name__)
 

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from ringlog.tools.failed_process import ProcessFailed
+from ringlog.tools.launch.errors import ProcessFailed
 
 SOON_S = 0.5
 """Time for what comes with an end: an error of its sockets, a signal that was sent to all."""

@@ -23,8 +23,8 @@ from ringlog import __version__
 from ringlog.client.errors import InvalidArgument
 from ringlog.tools.cli.exits import Exit, exit_of, one_line
 from ringlog.tools.cli.output import show_warnings, visible
-from ringlog.tools.failed_process import ProcessFailed
-from ringlog.tools.foreground import ASKED_TO_END, exit_code, interrupted_by
+from ringlog.tools.launch.errors import ProcessFailed
+from ringlog.tools.launch.signals import ASKED_TO_END, exit_code, interrupted_by
 
 COMMANDS = {
     "broker": "broker",

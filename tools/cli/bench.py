@@ -17,24 +17,24 @@ from ringlog.tools.bench import cluster as cluster_bench
 from ringlog.tools.bench import consume as consume_bench
 from ringlog.tools.bench import idle as idle_bench
 from ringlog.tools.bench import ingest as ingest_bench
-from ringlog.tools.bench import kinds as kinds_bench
 from ringlog.tools.bench import latency as latency_bench
 from ringlog.tools.bench import load as load_bench
 from ringlog.tools.bench import machine, plot
 from ringlog.tools.bench import peers as peers_bench
 from ringlog.tools.bench import produce as produce_bench
+from ringlog.tools.bench import record_shapes as kinds_bench
 from ringlog.tools.bench import replay as replay_bench
 from ringlog.tools.bench import start as start_bench
 from ringlog.tools.bench.cluster_processes import BROKERS
-from ringlog.tools.bench.contest import Comparison
+from ringlog.tools.bench.comparison import Comparison
 from ringlog.tools.bench.plot import Chart
-from ringlog.tools.bench.spread import Spread
+from ringlog.tools.bench.stats import Spread
 from ringlog.tools.bench.watch import given_up_by
 from ringlog.tools.cli.exits import exit_of, one_line
 from ringlog.tools.cli.options import json_option
 from ringlog.tools.cli.output import counted, print_json, print_table, say, show_steps
-from ringlog.tools.failed_process import ProcessFailed
-from ringlog.tools.foreground import children_tied, end_at_once, is_interrupted
+from ringlog.tools.launch.errors import ProcessFailed
+from ringlog.tools.launch.signals import children_tied, end_at_once, is_interrupted
 
 F = TypeVar("F", bound=Callable[..., Any])
 

@@ -1,6 +1,6 @@
 """`ringlog broker`: run one broker in this process.
 
-Owns the flags. Must not know what a setting means: `broker.config` does.
+Owns the flags. Must not know what a setting means: `broker.config.broker` does.
 """
 
 import os
@@ -8,8 +8,8 @@ from pathlib import Path
 
 import click
 
-from ringlog.broker.config_fields import ConfigError
-from ringlog.broker.config_sources import build_config
+from ringlog.broker.config.broker import ConfigError
+from ringlog.broker.config.sources import build_config
 from ringlog.broker.server import run
 
 HELP = """Run a broker until SIGTERM or Ctrl-C: alone, or in a cluster beside ZooKeeper.

@@ -1,7 +1,7 @@
 """`ringlog cluster`: how the cluster is, its brokers, and its registry put right.
 
 Owns the commands' arguments and what they print; those of plans are in `tools.cli.plan`. Must not
-know the wire: `client.admin` does.
+know the wire: `client.admin.sync` does.
 """
 
 import click

@@ -30,7 +30,7 @@ PAUSES = 20
 
 
 class Digest(Protocol):
-    """As `client.replica_messages.DigestReplicaResponse`."""
+    """As `client.protocol.replicas.DigestReplicaResponse`."""
 
     log_start: int
     high_watermark: int

@@ -16,7 +16,7 @@ from collections.abc import Callable
 import click
 
 from ringlog.client import Admin, Consumer, Record, TopicPartition
-from ringlog.client.consumer_config import OffsetReset
+from ringlog.client.consumer.config import OffsetReset
 from ringlog.client.errors import (
     BrokerError,
     CorruptRecord,

@@ -19,11 +19,11 @@ from itertools import groupby
 from operator import attrgetter
 
 from ringlog.client import Admin, Consumer, Record
-from ringlog.client.consumer_config import AS_THE_GROUP_HAS
+from ringlog.client.admin.dead_letter_topic import DEAD_LETTER_OF
+from ringlog.client.consumer.config import AS_THE_GROUP_HAS
+from ringlog.client.consumer.group_operations import MAX_DELAY_MS
 from ringlog.client.errors import InvalidArgument, InvalidGroup, UnknownGroup
-from ringlog.client.group.calls import MAX_DELAY_MS
 from ringlog.client.group_info import GroupProgress
-from ringlog.client.letter_box import DEAD_LETTER_OF
 from ringlog.client.topic_info import TopicInfo
 from ringlog.tools.cli.leaders import topic_with_leaders, why_no_end
 from ringlog.tools.cli.options import BOOTSTRAP_TIMEOUT_MS

@@ -1,6 +1,6 @@
 """`ringlog dlq`: dead letters, shown, brought back and removed.
 
-Owns the commands' arguments and what they print. Must not know the wire: `client.admin` does.
+Owns the commands' arguments and what they print. Must not know the wire: `client.admin.sync` does.
 """
 
 import re
@@ -10,8 +10,8 @@ from contextlib import ExitStack
 import click
 
 from ringlog.client import Admin, RinglogError
+from ringlog.client.admin.dead_letter_topic import DEAD_LETTER_OF
 from ringlog.client.group_info import DeadLetter
-from ringlog.client.letter_box import DEAD_LETTER_OF
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.json_records import json_record
 from ringlog.tools.cli.options import FiniteRange, admin_of, bootstrap_option, json_option

@@ -12,8 +12,8 @@ import click
 from ringlog import __version__
 from ringlog.client import Admin
 from ringlog.client.cluster_info import BrokerInfo
-from ringlog.client.config import bootstrap_addresses
 from ringlog.client.errors import NoBrokerReachable, RinglogError
+from ringlog.client.runtime.config import bootstrap_addresses
 from ringlog.tools.cli.doctor_checks import (
     Asked,
     Check,

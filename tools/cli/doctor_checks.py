@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from ringlog.client.cluster_info import BrokerInfo, BrokerStatus, ClusterStatus
-from ringlog.client.messages import DescribeBrokerResponse
+from ringlog.client.protocol.messages import DescribeBrokerResponse
 
 MAX_SKEW_MS = 1_000
 """Difference of clocks beyond what the round trip explains, from which on it is named."""

@@ -31,7 +31,7 @@ from ringlog.storage.errors import (
     StorageError,
 )
 from ringlog.tools.cli.output import visible
-from ringlog.tools.failed_process import ProcessFailed
+from ringlog.tools.launch.errors import ProcessFailed
 
 
 class Exit(enum.IntEnum):

@@ -1,6 +1,6 @@
 """`ringlog group`: consumer groups, shown, moved, changed and deleted.
 
-Owns the commands' arguments and what they print. Must not know the wire: `client.admin` does.
+Owns the commands' arguments and what they print. Must not know the wire: `client.admin.sync` does.
 """
 
 import sys
@@ -17,11 +17,11 @@ from rich.table import Table
 from rich.text import Text
 
 from ringlog.client import Admin, UnknownGroup
-from ringlog.client.arguments import is_too_early
-from ringlog.client.engine import wall_ms
-from ringlog.client.group.group_config import WORDS_FOR_OFF, group_settings
-from ringlog.client.group_admin_calls import ResetTarget
+from ringlog.client.admin.groups import ResetTarget
+from ringlog.client.group.config import WORDS_FOR_OFF, group_settings
 from ringlog.client.group_info import GroupInfo, GroupProgress
+from ringlog.client.network.engine import wall_ms
+from ringlog.client.runtime.arguments import is_too_early
 from ringlog.tools.cli.options import (
     FiniteRange,
     admin_of,

@@ -11,8 +11,8 @@ from pathlib import Path
 import click
 
 from ringlog.storage.errors import CorruptBatch, StorageError
-from ringlog.storage.files import Directory
-from ringlog.storage.findings import Finding, PartitionVerdict, Severity
+from ringlog.storage.fs.interface import Directory
+from ringlog.storage.integrity.findings import Finding, PartitionVerdict, Severity
 from ringlog.tools.cli import log_check, segment_dump
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import json_option

@@ -2,7 +2,7 @@
 
 Owns the claim on the directory, what is checked beside the partitions, which partitions a repair
 touches, and the next step for those that it does not. Must not know how damage is found or mended:
-`storage.verify` and `storage.repair` do.
+`storage.integrity.verify` and `storage.integrity.offline_repair` do.
 
 Invariants:
     LC1 Nothing is read before the lock is held, so no broker writes meanwhile.
@@ -10,7 +10,7 @@ Invariants:
     LC3 What is reported after a repair was read anew.
     LC4 A partition has other replicas if its own files say so, or what is kept of the registry.
     LC5 The next step for a replica is what its broker does with it, and says itself
-        (`broker.damaged_logs`): a log is fetched anew, lost votes keep it out.
+        (`broker.replicas.damage`): a log is fetched anew, lost votes keep it out.
 """
 
 import os
@@ -21,22 +21,15 @@ from typing import NamedTuple, TypeVar
 
 import msgspec
 
-from ringlog.broker.damaged_logs import LOST_REPLICA_HINT
-from ringlog.broker.partition_files import deleted_name, left_name
-from ringlog.registry.kept_registry import FILE_NAME as KEPT_NAME
-from ringlog.registry.kept_registry import FORMAT as KEPT_FORMAT
-from ringlog.registry.kept_registry import KeptRegistry
+from ringlog.broker.replicas.damage import LOST_REPLICA_HINT
+from ringlog.broker.replicas.directories import deleted_name, left_name
 from ringlog.registry.model import INTERNAL_PREFIX, Assignment, RegistryState, TopicInfo, TopicState
 from ringlog.registry.standalone import FILE_NAME as REGISTRY_NAME
 from ringlog.registry.standalone import FORMAT as REGISTRY_FORMAT
 from ringlog.registry.standalone import LOST_HINT
-from ringlog.storage.data_directory import (
-    IDENTITY_FORMAT,
-    IDENTITY_NAME,
-    DirectoryIdentity,
-    RegistryKind,
-)
-from ringlog.storage.durable_marks import DURABLE_MARKS_NAME, DurableMarks
+from ringlog.registry.zookeeper.local_cache import FILE_NAME as KEPT_NAME
+from ringlog.registry.zookeeper.local_cache import FORMAT as KEPT_FORMAT
+from ringlog.registry.zookeeper.local_cache import KeptRegistry
 from ringlog.storage.errors import (
     AccessRefused,
     DamagedState,
@@ -45,21 +38,34 @@ from ringlog.storage.errors import (
     StorageError,
     WrongDirectory,
 )
-from ringlog.storage.files import Directory
-from ringlog.storage.findings import PartitionVerdict, Severity
-from ringlog.storage.memory_files import MemoryDirectory
-from ringlog.storage.partition_identity import (
+from ringlog.storage.fs.interface import Directory
+from ringlog.storage.fs.local import RealDirectory
+from ringlog.storage.fs.memory import MemoryDirectory
+from ringlog.storage.fs.state_file import load_state
+from ringlog.storage.integrity.findings import PartitionVerdict, Severity
+from ringlog.storage.integrity.offline_repair import (
+    REPLICATED,
+    RepairPlan,
+    apply_repair,
+    plan_repair,
+    refuse,
+)
+from ringlog.storage.integrity.verify import verify_partition
+from ringlog.storage.state.data_directory import (
+    IDENTITY_FORMAT,
+    IDENTITY_NAME,
+    DirectoryIdentity,
+    RegistryKind,
+)
+from ringlog.storage.state.durable_marks import DURABLE_MARKS_NAME, DurableMarks
+from ringlog.storage.state.partition_identity import (
     PARTITION_IDENTITY_NAME,
     PartitionIdentity,
     load_partition_identity,
 )
-from ringlog.storage.raft_state import RAFT_STATE_NAME
-from ringlog.storage.real_files import RealDirectory
-from ringlog.storage.repair import REPLICATED, RepairPlan, apply_repair, plan_repair, refuse
-from ringlog.storage.start_state import START_STATE_NAME
-from ringlog.storage.state_file import load_state
+from ringlog.storage.state.raft_state import RAFT_STATE_NAME
+from ringlog.storage.state.start_state import START_STATE_NAME
 from ringlog.storage.types import TopicPartition
-from ringlog.storage.verify import verify_partition
 
 T = TypeVar("T", bound=msgspec.Struct)
 

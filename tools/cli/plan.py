@@ -1,6 +1,6 @@
 """`ringlog cluster plan`, `apply` and `cancel`: what would move, what moves, and how far it is.
 
-Owns the commands' arguments and what they print. Must not know the wire: `client.admin` does.
+Owns the commands' arguments and what they print. Must not know the wire: `client.admin.sync` does.
 """
 
 import time
@@ -14,15 +14,7 @@ from ringlog.client.cluster_info import Plan, PlanMove
 from ringlog.client.errors import RinglogError
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import admin_of, bootstrap_option, json_option
-from ringlog.tools.cli.output import (
-    bar,
-    counted,
-    print_json,
-    print_table,
-    say,
-    time_text,
-    visible,
-)
+from ringlog.tools.cli.output import bar, counted, print_json, print_table, say, time_text, visible
 
 SHOWN_MOVES = 20
 """Moves of a plan in a table; `--json` has all."""

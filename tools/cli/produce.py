@@ -25,20 +25,15 @@ from typing import BinaryIO, Literal
 import click
 
 from ringlog.client import BatchProducer, Delivery
-from ringlog.client.errors import (
-    DeadlineExceeded,
-    DeliveryUnknown,
-    InvalidArgument,
-    RinglogError,
-)
-from ringlog.client.partitioners import PartitionerName
-from ringlog.client.producer_config import Acks
+from ringlog.client.errors import DeadlineExceeded, DeliveryUnknown, InvalidArgument, RinglogError
+from ringlog.client.producer.config import Acks
+from ringlog.client.producer.partitioners import PartitionerName
 from ringlog.tools.cli.exits import Exit, exit_of, one_line
 from ringlog.tools.cli.lines import records_of
 from ringlog.tools.cli.options import BOOTSTRAP_TIMEOUT_MS, bootstrap_option, bytes_from
 from ringlog.tools.cli.output import bar, counted, say, without_warnings
 from ringlog.tools.cli.waiting import waits_told
-from ringlog.tools.foreground import last_word
+from ringlog.tools.launch.signals import last_word
 
 WINDOW = 200_000
 """Deliveries looked after at once."""

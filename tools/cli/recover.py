@@ -19,7 +19,7 @@ import msgspec
 
 from ringlog.client import Admin
 from ringlog.client.errors import BrokerError, DeadlineExceeded, NoBrokerReachable, RinglogError
-from ringlog.client.replica_messages import DigestReplicaResponse
+from ringlog.client.protocol.replicas import DigestReplicaResponse
 from ringlog.client.topic_info import FETCHED_ANEW, NO_SPACE, PartitionInfo
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import BOOTSTRAP_TIMEOUT_MS, bootstrap_option

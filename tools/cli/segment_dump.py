@@ -8,7 +8,7 @@ Invariants:
     SD2 Memory is bounded by one batch; a length is compared with the file before it is read.
     SD3 What the bytes say reaches the output escaped or as JSON, one line each.
     SD4 A closed segment ends where it was sealed, if it is whole up to there: as for a broker, and
-        for `storage.verify_segments` (VS3).
+        for `storage.integrity.verify_segments` (VS3).
 """
 
 import json
@@ -17,16 +17,16 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import NamedTuple
 
-from ringlog.storage.batch_scan import SCAN_READ_BYTES
-from ringlog.storage.compression import CODEC_NAMES
 from ringlog.storage.errors import CorruptBatch, FileMissing, StorageError
-from ringlog.storage.index import told_by_index
-from ringlog.storage.record_batch import HEADER_SIZE, BatchHeader, check_batch, read_header
-from ringlog.storage.record_codec import Record, decode_records
-from ringlog.storage.seal import told_by_seal
-from ringlog.storage.segment import INDEX_SUFFIX, SEAL_SUFFIX, segment_base, segment_name
+from ringlog.storage.records.batch import HEADER_SIZE, BatchHeader, check_batch, read_header
+from ringlog.storage.records.codec import Record, decode_records
+from ringlog.storage.records.compression import CODEC_NAMES
+from ringlog.storage.segments.checksum import crc_of_pieces
+from ringlog.storage.segments.index import told_by_index
+from ringlog.storage.segments.scan import SCAN_READ_BYTES
+from ringlog.storage.segments.seal import told_by_seal
+from ringlog.storage.segments.segment import INDEX_SUFFIX, SEAL_SUFFIX, segment_base, segment_name
 from ringlog.storage.types import NO_PRODUCER_ID, NO_TIMESTAMP
-from ringlog.storage.whole_file import crc_of_pieces
 from ringlog.tools.cli.json_records import json_record
 from ringlog.tools.cli.output import json_line, visible_bytes
 

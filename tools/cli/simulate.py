@@ -10,8 +10,8 @@ import click
 
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.output import counted
-from ringlog.tools.simulator.options import TROUBLES
-from ringlog.tools.simulator.runs import Result, run_seed, shrink
+from ringlog.tools.simulator.cluster.options import TROUBLES
+from ringlog.tools.simulator.cluster.runs import Result, run_seed, shrink
 
 
 @click.command(name="simulate")

@@ -12,7 +12,7 @@ import msgspec
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import FiniteRange, bootstrap_option, json_option
 from ringlog.tools.cli.output import print_json, print_table, say, visible
-from ringlog.tools.history.verdict import Verdict, judge_file
+from ringlog.tools.history.report import Verdict, judge_file
 from ringlog.tools.soak.hooks import Hooks
 from ringlog.tools.soak.load import Load
 from ringlog.tools.soak.run import Plan, Report, run

@@ -1,6 +1,6 @@
 """`ringlog topic`: make, show, change and delete topics.
 
-Owns the commands' arguments and what they print. Must not know the wire: `client.admin` does.
+Owns the commands' arguments and what they print. Must not know the wire: `client.admin.sync` does.
 """
 
 from collections.abc import Iterator
@@ -8,14 +8,9 @@ from collections.abc import Iterator
 import click
 import msgspec
 
-from ringlog.client.letter_box import DEAD_LETTER_SUFFIX
+from ringlog.client.admin.dead_letter_topic import DEAD_LETTER_SUFFIX
 from ringlog.client.topic_info import PartitionInfo, TopicInfo
-from ringlog.tools.cli.options import (
-    admin_of,
-    bootstrap_option,
-    json_option,
-    settings_from,
-)
+from ringlog.tools.cli.options import admin_of, bootstrap_option, json_option, settings_from
 from ringlog.tools.cli.output import counted, print_json, print_table, say, visible
 
 

@@ -11,25 +11,18 @@ import textwrap
 from collections.abc import Callable, Iterable, Iterator
 
 from ringlog import client
-from ringlog.broker.groups.settings import CHOICES, Settings
-from ringlog.client import (  # fmt: skip
-    admin,
-    cluster_info,
-    config,
-    consumer,
-    consumer_config,
-    delivery,
-    errors,
-    fetcher,
-    group_info,
-    health,
-    producer,
-    producer_config,
-    record,
-    topic_info,
-)
-from ringlog.client.group import group_config
-from ringlog.client.group_messages import LIMITS
+from ringlog.broker.groups.state.settings import CHOICES, Settings
+from ringlog.client import cluster_info, errors, group_info, health, record, topic_info
+from ringlog.client.admin import sync as admin
+from ringlog.client.consumer import config as consumer_config
+from ringlog.client.consumer import sync as consumer
+from ringlog.client.fetch import fetcher
+from ringlog.client.group import config as group_config
+from ringlog.client.producer import config as producer_config
+from ringlog.client.producer import delivery
+from ringlog.client.producer import sync as producer
+from ringlog.client.protocol.groups import LIMITS
+from ringlog.client.runtime import config
 from ringlog.storage import types
 
 _HEAD = """# The Python client

@@ -6,15 +6,8 @@ Owns the layout of the page. Must not know sockets: types and tables are those o
 import ast
 import inspect
 
-from ringlog.client import (
-    cluster_messages,
-    errors,
-    group_admin_messages,
-    group_messages,
-    messages,
-    replica_messages,
-    wire,
-)
+from ringlog.client import errors
+from ringlog.client.protocol import cluster, framing, group_admin, groups, messages, replicas
 
 _HEAD = f"""# Wire protocol
 
@@ -29,8 +22,9 @@ and payload frames:
     response header = msgpack [correlation id, error or nil, body, checksum]
     error           = msgpack [code, cause, hint]
 
-The header of a request has at most {wire.MAX_HEADER_BYTES:,} bytes, each frame of a response
-{wire.MAX_FRAME_BYTES:,}; at most {wire.MAX_PAYLOAD_FRAMES:,} payload frames follow it. Bodies are
+The header of a request has at most {framing.MAX_HEADER_BYTES:,} bytes, each frame of a response
+{framing.MAX_FRAME_BYTES:,}; at most {framing.MAX_PAYLOAD_FRAMES:,} payload frames follow it. Bodies
+are
 msgpack arrays: the fields below in their order. A newer version only adds fields at the end, with
 defaults; a reader ignores what it does not know. Numbers are signed and have 64 bits. Payload
 frames carry record batches (Kafka's v2 format) untouched.
@@ -38,7 +32,7 @@ frames carry record batches (Kafka's v2 format) untouched.
 The checksum is a CRC-32C of the header before it and of all payload frames, written as a uint32
 (`ce`, which counts, and the four bytes). A client may leave it out, and gets answers without. A
 request with another checksum than it says is not carried out, and answered with correlation id
-{wire.UNKNOWN_CORRELATION}, since any bit of it may be wrong: the client sends all that is open
+{framing.UNKNOWN_CORRELATION}, since any bit of it may be wrong: the client sends all that is open
 again on a new connection. So it does when an answer is damaged.
 """
 
@@ -64,10 +58,10 @@ def _classes() -> dict[str, ast.ClassDef]:
         node.name: node
         for module in (
             messages,
-            cluster_messages,
-            replica_messages,
-            group_messages,
-            group_admin_messages,
+            cluster,
+            replicas,
+            groups,
+            group_admin,
         )
         for node in ast.parse(inspect.getsource(module)).body
         if isinstance(node, ast.ClassDef)

@@ -9,8 +9,8 @@ import sys
 import time
 from collections import Counter
 
-from ringlog.tools.simulator.broken import Broken
-from ringlog.tools.simulator.world import run
+from ringlog.tools.simulator.raft.violation import Broken
+from ringlog.tools.simulator.raft.world import run
 
 TELL_EVERY = 20
 

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 
 from ringlog.client import Consumer
 from ringlog.client.errors import RinglogError
-from ringlog.client.fetcher import Lost
+from ringlog.client.fetch.fetcher import Lost
 from ringlog.client.record import Record
 from ringlog.storage.types import TopicPartition
 from ringlog.tools.history.journal import Sent, sent_as

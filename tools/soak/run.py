@@ -5,7 +5,7 @@ Owns what is made and what is removed again. Must not know how it is printed.
 Invariants:
     SU1 What the run made (topic, group, history) is removed when nothing is wrong, else kept.
     SU2 The first Ctrl-C, whenever it comes, ends the load and leaves the rest to be done; the
-        second ends all (`tools.foreground`).
+        second ends all (`tools.launch.signals`).
 """
 
 import signal
@@ -20,9 +20,9 @@ import msgspec
 
 from ringlog.client import Admin
 from ringlog.client.errors import RinglogError, TopicExists
-from ringlog.tools.foreground import ASKED_TO_END, interrupted_by
 from ringlog.tools.history.journal import Journal
-from ringlog.tools.history.verdict import Verdict, judge_file
+from ringlog.tools.history.report import Verdict, judge_file
+from ringlog.tools.launch.signals import ASKED_TO_END, interrupted_by
 from ringlog.tools.soak.hooks import Hooks, Troubler
 from ringlog.tools.soak.load import Load
 from ringlog.tools.soak.soak import Part, Soak

@@ -15,12 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TypeVar
 
-from ringlog.client.errors import (
-    DeadlineExceeded,
-    InvalidArgument,
-    RinglogError,
-    UnknownTopic,
-)
+from ringlog.client.errors import DeadlineExceeded, InvalidArgument, RinglogError, UnknownTopic
 from ringlog.tools.history.journal import Journal
 from ringlog.tools.soak.load import Client, Load
 from ringlog.tools.soak.producer import VerifiableProducer

@@ -10,12 +10,12 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
-from ringlog.broker.links import PeerEvents
+from ringlog.broker.runtime.links import PeerEvents
 from ringlog.registry.model import BrokerInfo, TopicInfo
-from ringlog.storage.crash_images import CrashMode
-from ringlog.storage.simulated_files import SimulatedDisk
 from ringlog.storage.types import Buffer
-from ringlog.tools.simulator.model_registry import ModelRegistry, SharedRegistry
+from ringlog.tools.simulator.cluster.model_registry import ModelRegistry, SharedRegistry
+from ringlog.tools.simulator.disk.crash_images import CrashMode
+from ringlog.tools.simulator.disk.files import SimulatedDisk
 from tests.unit.broker.core_bench import Bench
 
 
@@ -73,7 +73,7 @@ class ClusterBench:
         *,
         rng: random.Random | None = None,
         racks: Mapping[int, str] | None = None,
-        **settings: Any,  # noqa: ANN401  of BrokerConfig
+        **settings: Any,
     ) -> None:
         self.racks = racks or {}
         self.shared = SharedRegistry()

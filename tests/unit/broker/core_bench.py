@@ -11,27 +11,27 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from ringlog.broker.config import BrokerConfig
-from ringlog.broker.context import Context
+from ringlog.broker.cluster.context import Context
+from ringlog.broker.config.broker import BrokerConfig
 from ringlog.broker.core import BrokerCore
-from ringlog.broker.error_codes import broker_error, is_known
-from ringlog.broker.groups.courier import Courier, NoCourier
-from ringlog.broker.links import Links, NoPeers
-from ringlog.broker.partition import Partition
-from ringlog.broker.shell import FlushJob, J
-from ringlog.broker.timers import HeapTimer, TimerHeap
-from ringlog.client import messages as m
+from ringlog.broker.network.internal_client import Courier, NoCourier
+from ringlog.broker.replicas.partition import Partition
+from ringlog.broker.runtime.error_codes import broker_error, is_known
+from ringlog.broker.runtime.interface import FlushJob, J
+from ringlog.broker.runtime.links import Links, NoPeers
+from ringlog.broker.runtime.timers import HeapTimer, TimerHeap
 from ringlog.client.errors import BrokerError, error_from
+from ringlog.client.protocol import messages as m
+from ringlog.registry.interface import Registry
 from ringlog.registry.model import BrokerInfo
-from ringlog.registry.registry import Registry
 from ringlog.registry.standalone import StandaloneRegistry
-from ringlog.storage.crash_images import CrashMode
-from ringlog.storage.durable_marks import DurableMarks
-from ringlog.storage.files import Directory
-from ringlog.storage.record_batch import iter_batches
-from ringlog.storage.record_codec import encode_batch
-from ringlog.storage.simulated_files import SimulatedDisk
+from ringlog.storage.fs.interface import Directory
+from ringlog.storage.records.batch import iter_batches
+from ringlog.storage.records.codec import encode_batch
+from ringlog.storage.state.durable_marks import DurableMarks
 from ringlog.storage.types import BrokerId, Buffer, TopicPartition
+from ringlog.tools.simulator.disk.crash_images import CrashMode
+from ringlog.tools.simulator.disk.files import SimulatedDisk
 
 T = TypeVar("T")
 R = TypeVar("R", bound=m.Message)
@@ -86,7 +86,7 @@ class Bench:
         links: Links | None = None,
         courier: Courier | None = None,
         directory_id: str = "",
-        **settings: Any,  # noqa: ANN401  of BrokerConfig
+        **settings: Any,
     ) -> None:
         self.disk = disk or SimulatedDisk()
         self.settings = settings
@@ -325,7 +325,7 @@ class Bench:
         body = m.ProduceRequest(acks, timeout_ms, targets)
         return self.send(m.ApiKey.PRODUCE, body, batches)
 
-    def produce(self, *batches: bytes, **named: Any) -> list[int]:  # noqa: ANN401  passed on
+    def produce(self, *batches: bytes, **named: Any) -> list[int]:
         """Produce to one partition; base offsets, or the first error."""
         reply = self.send_produce(*batches, **named)
         self.settle()
@@ -347,7 +347,7 @@ class Bench:
         body = m.FetchRequest(max_wait_ms, min_bytes, max_bytes, [target])
         return self.send(m.ApiKey.FETCH, body)
 
-    def fetch(self, offset: int = 0, **named: Any) -> list[int]:  # noqa: ANN401  passed on
+    def fetch(self, offset: int = 0, **named: Any) -> list[int]:
         """Fetch one partition; base offsets of the batches, or the error."""
         reply = self.send_fetch(offset, **named)
         self.settle()
@@ -384,12 +384,12 @@ def fetched(reply: FakeReply) -> list[int]:
     return [header.base_offset for _, header in iter_batches(reply.frames[result.frame])]
 
 
-def batch(*values: bytes, at_ms: int = NOW_MS, **named: Any) -> bytes:  # noqa: ANN401  passed on
+def batch(*values: bytes, at_ms: int = NOW_MS, **named: Any) -> bytes:
     """A record batch as a producer sends it."""
     return encode_batch(values or (b"v",), timestamps=at_ms, **named)
 
 
-def sized(size_bytes: int, **named: Any) -> bytes:  # noqa: ANN401  passed on
+def sized(size_bytes: int, **named: Any) -> bytes:
     """A batch of one record of about that size."""
     return batch(bytes(size_bytes), **named)
 

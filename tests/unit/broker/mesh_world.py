@@ -7,10 +7,10 @@ up, and delivers what was sent on one that is gone.
 import random
 from collections.abc import Callable, Sequence
 
-from ringlog.broker.holdings import Holding, Key
-from ringlog.broker.mesh import REPLICA_MARK, Mesh, PeerIdentity
-from ringlog.broker.peer_messages import Message, decode
-from ringlog.broker.timers import HeapTimer, TimerHeap
+from ringlog.broker.peers.gossip import REPLICA_MARK, Mesh, PeerIdentity
+from ringlog.broker.peers.messages import Message, decode
+from ringlog.broker.peers.replica_states import Holding, Key
+from ringlog.broker.runtime.timers import HeapTimer, TimerHeap
 from ringlog.registry.model import BrokerInfo
 from ringlog.storage.types import Buffer
 
@@ -36,7 +36,7 @@ class Faults:
 
 
 class Heard:
-    """What replicas would hear (`broker.links.ReplicaEvents`), written down."""
+    """What replicas would hear (`broker.runtime.links.ReplicaEvents`), written down."""
 
     def __init__(self) -> None:
         self.links: list[tuple[str, int]] = []
@@ -153,7 +153,7 @@ class Node:
 
 
 class World:
-    """Nodes, their network, and the clock (`broker.mesh.Clock`)."""
+    """Nodes, their network, and the clock (`broker.peers.gossip.Clock`)."""
 
     def __init__(self, size: int = 3, seed: int = 0) -> None:
         self.rng = random.Random(seed)
@@ -163,7 +163,7 @@ class World:
         self._boots = 0
         self._connections = 0
         self.believed: set[bytes] = set()
-        """Connections on which a message was taken: `broker.peers` ends all others in time."""
+        """Connections on which a message was taken: `peers.transport` ends all others in time."""
         self.history: dict[int, list[dict[Key, Holding]]] = {}
         """Everything that was ever true of a broker."""
         self.after_message: Callable[[Node], None] = lambda _node: None

@@ -1,7 +1,7 @@
 """Plans carried out by a cluster of cores: asked for, and what is there before and after."""
 
-from ringlog.client import cluster_messages as c
-from ringlog.client import messages as m
+from ringlog.client.protocol import cluster as c
+from ringlog.client.protocol import messages as m
 from ringlog.registry.model import Assignment
 from tests.unit.broker.core_bench import FakeReply
 from tests.unit.broker.replicated import Replicated

@@ -3,10 +3,10 @@
 from collections import deque
 from collections.abc import Callable, Sequence
 
-from ringlog.broker.replica_links import ReplicaLinks
-from ringlog.broker.timers import HeapTimer, TimerHeap
+from ringlog.broker.peers.raft_transport import ReplicaLinks
+from ringlog.broker.runtime.timers import HeapTimer, TimerHeap
 from ringlog.registry.model import BrokerInfo
-from ringlog.replication.raft_messages import BadMessage, Message, Payload
+from ringlog.replication.messages import BadMessage, Message, Payload
 from ringlog.storage.types import Buffer
 
 Heard = tuple[str, Message, tuple[bytes, ...]]
@@ -14,7 +14,7 @@ Heard = tuple[str, Message, tuple[bytes, ...]]
 
 
 class Clock:
-    """Virtual time (`broker.links.Clock`)."""
+    """Virtual time (`broker.runtime.links.Clock`)."""
 
     def __init__(self) -> None:
         self.now_ms = 1000
@@ -36,7 +36,7 @@ class Clock:
 
 
 class RecordingReplica:
-    """Writes down what it hears (`broker.replica_links.Replica`)."""
+    """Writes down what it hears (`broker.peers.raft_transport.Replica`)."""
 
     def __init__(self) -> None:
         self.heard: list[Heard] = []
@@ -56,7 +56,7 @@ class RecordingReplica:
 
 
 class Wire:
-    """`broker.links.PeerLinks` that keeps what is sent, per broker."""
+    """`broker.runtime.links.PeerLinks` that keeps what is sent, per broker."""
 
     def __init__(self) -> None:
         self.control: dict[int, deque[list[Buffer]]] = {}

@@ -4,13 +4,13 @@ import random
 from collections.abc import Callable
 from typing import Any
 
-from ringlog.broker.holdings import Holding, HoldingState
-from ringlog.broker.partition import Partition
-from ringlog.client import messages as m
+from ringlog.broker.peers.replica_states import Holding, HoldingState
+from ringlog.broker.replicas.partition import Partition
 from ringlog.client.errors import BrokerError
-from ringlog.client.replica_messages import RefetchReplicaRequest
+from ringlog.client.protocol import messages as m
+from ringlog.client.protocol.replicas import RefetchReplicaRequest
 from ringlog.registry.model import Assignment, TopicInfo, TopicState
-from ringlog.storage.crash_images import CrashMode
+from ringlog.tools.simulator.disk.crash_images import CrashMode
 from tests.unit.broker.cluster_bench import ClusterBench
 from tests.unit.broker.core_bench import Bench, batch
 
@@ -40,7 +40,7 @@ class Replicated(ClusterBench):
         count: int = 3,
         *,
         spare: int = 0,
-        **settings: Any,  # noqa: ANN401  of BrokerConfig
+        **settings: Any,
     ) -> None:
         super().__init__(count + spare, **{"leader_balance_interval_ms": 600_000, **settings})
         replicas = tuple(range(1, count + 1))
@@ -86,7 +86,7 @@ class Replicated(ClusterBench):
             self.advance(100)
         raise AssertionError("waited in vain")
 
-    def produce(self, *values: bytes, **named: Any) -> list[int]:  # noqa: ANN401  passed on
+    def produce(self, *values: bytes, **named: Any) -> list[int]:
         """One batch for each value to the leader, acknowledged."""
         reply = self.brokers[self.leader].send_produce(*(batch(v) for v in values), **named)
         self.until(lambda: reply.done)

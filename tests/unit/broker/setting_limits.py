@@ -2,8 +2,8 @@
 
 import dataclasses
 
-from ringlog.broker.config import BrokerConfig
-from ringlog.broker.topic_settings import SETTINGS
+from ringlog.broker.config.broker import BrokerConfig
+from ringlog.broker.config.topic import SETTINGS
 
 
 def most_of(name: str) -> int:

@@ -10,9 +10,9 @@ from unittest import mock
 
 import zmq
 
-from ringlog.broker.config import BrokerConfig
-from ringlog.broker.endpoint import Endpoint
-from ringlog.broker.reactor import Reactor
+from ringlog.broker.config.broker import BrokerConfig
+from ringlog.broker.config.endpoint import Endpoint
+from ringlog.broker.network.reactor import Reactor
 
 ANY_PORT = Endpoint("127.0.0.1", 0)
 PATIENCE_S = 20

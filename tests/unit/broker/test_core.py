@@ -8,9 +8,8 @@ import msgspec
 import pytest
 
 from ringlog.broker.core import RETENTION_SLICE
-from ringlog.broker.dispatch import WRITING_APIS
-from ringlog.broker.groups.courier import NoCourier
-from ringlog.client import messages as m
+from ringlog.broker.network.dispatch import WRITING_APIS
+from ringlog.broker.network.internal_client import NoCourier
 from ringlog.client.errors import (
     BrokerStopping,
     DiskFull,
@@ -18,12 +17,13 @@ from ringlog.client.errors import (
     RequestTimedOut,
     StorageFailed,
 )
-from ringlog.client.group_admin_messages import ListGroupsRequest, ListGroupsResponse
-from ringlog.client.group_messages import GROUPS_TOPIC, PrepareGroupResponse
-from ringlog.client.messages import APIS, ApiKey
-from ringlog.storage.crash_images import CrashMode
-from ringlog.storage.files import Inodes
-from ringlog.storage.simulated_files import Call, SimulatedDirectory
+from ringlog.client.protocol import messages as m
+from ringlog.client.protocol.group_admin import ListGroupsRequest, ListGroupsResponse
+from ringlog.client.protocol.groups import GROUPS_TOPIC, PrepareGroupResponse
+from ringlog.client.protocol.messages import APIS, ApiKey
+from ringlog.storage.fs.interface import Inodes
+from ringlog.tools.simulator.disk.crash_images import CrashMode
+from ringlog.tools.simulator.disk.files import Call, SimulatedDirectory
 from tests.unit.broker.cluster_bench import ClusterBench
 from tests.unit.broker.core_bench import Bench, batch, sized
 from tests.unit.broker.groups.group_bench import PREPARE, prepared

@@ -5,10 +5,10 @@ from unittest import mock
 import pytest
 
 from ringlog.client.errors import DiskFull
-from ringlog.storage import retention
-from ringlog.storage.crash_images import CrashMode
-from ringlog.storage.log import PartitionLog
+from ringlog.storage.log import retention
+from ringlog.storage.log.partition_log import PartitionLog
 from ringlog.storage.types import Offset
+from ringlog.tools.simulator.disk.crash_images import CrashMode
 from tests.unit.broker.core_bench import NOW_MS, Bench, batch, sized
 from tests.unit.broker.replicated import Replicated, Waiter
 

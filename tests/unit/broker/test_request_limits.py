@@ -1,7 +1,8 @@
 """Numbers in requests: the largest that is taken, and those beyond it, to a whole broker core.
 
 Each refusal names the limit or what is wrong; larger numbers than 63 bits do not get this far
-(`client.message`). Sizes of batches and frames have their tests beside the codec and the reactor.
+(`client.protocol.struct`). Sizes of batches and frames have their tests beside the codec and the
+reactor.
 """
 
 from collections.abc import Callable
@@ -9,10 +10,10 @@ from typing import NamedTuple
 
 import pytest
 
-from ringlog.client import messages as m
 from ringlog.client.errors import BrokerError, ErrorInfo, error_from
-from ringlog.client.group_admin_messages import ResetGroupRequest, ResetPartition
-from ringlog.client.group_messages import (
+from ringlog.client.protocol import messages as m
+from ringlog.client.protocol.group_admin import ResetGroupRequest, ResetPartition
+from ringlog.client.protocol.groups import (
     MAX_METADATA_BYTES,
     CommitOffsetsRequest,
     CommitOffsetsResponse,

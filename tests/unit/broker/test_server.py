@@ -14,9 +14,9 @@ from unittest import mock
 import pytest
 
 from ringlog.broker import server as server_module
-from ringlog.broker.config import BrokerConfig
+from ringlog.broker.config.broker import BrokerConfig
+from ringlog.broker.runtime.interface import Core
 from ringlog.broker.server import Server
-from ringlog.broker.shell import Core
 from ringlog.client.errors import BrokerStopping, StorageFailed
 from ringlog.registry.errors import RegistryAway
 from ringlog.storage.errors import LogDirFailed, StorageError
@@ -237,8 +237,8 @@ def process(monkeypatch: pytest.MonkeyPatch) -> mock.Mock:
     for name in (
         "os._exit", "gc.freeze", "sys.setswitchinterval", "logging.basicConfig", "threading.Timer",
         "ringlog.broker.server.limit_arenas", "faulthandler.dump_traceback_later", "signal.alarm",
-        "ringlog.broker.server.hear_signals", "ringlog.broker.outlets.divert",
-        "ringlog.broker.outlets.drain", "signal.getsignal",
+        "ringlog.broker.server.hear_signals", "ringlog.broker.runtime.stdio.divert",
+        "ringlog.broker.runtime.stdio.drain", "signal.getsignal",
     ):  # fmt: skip
         monkeypatch.setattr(name, getattr(stand_in, name.rpartition(".")[2]))
     return stand_in

@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from ringlog.client import messages as m
 from ringlog.client.errors import (
     BrokerError,
     DiskFull,
@@ -16,14 +15,15 @@ from ringlog.client.errors import (
     PartitionDamaged,
     UnknownTopic,
 )
+from ringlog.client.protocol import messages as m
 from ringlog.registry.model import RegistryState, TopicState
 from ringlog.registry.standalone import FORMAT
-from ringlog.storage.crash_images import CrashMode
 from ringlog.storage.errors import StorageError
-from ringlog.storage.offset_ceiling import LEAST_AHEAD
-from ringlog.storage.real_files import RealDirectory
-from ringlog.storage.simulated_files import Call
-from ringlog.storage.state_file import write_state
+from ringlog.storage.fs.local import RealDirectory
+from ringlog.storage.fs.state_file import write_state
+from ringlog.storage.state.offset_ceiling import LEAST_AHEAD
+from ringlog.tools.simulator.disk.crash_images import CrashMode
+from ringlog.tools.simulator.disk.files import Call
 from tests.unit.broker.core_bench import Bench, batch, sized
 
 
@@ -235,7 +235,7 @@ def test_memory_and_weak_topics_say_so_at_start(caplog: pytest.LogCaptureFixture
 
 
 def test_the_life_of_a_topic_is_logged(caplog: pytest.LogCaptureFixture) -> None:
-    for name in ("controller", "hosting", "departures"):
+    for name in ("cluster.controller", "cluster.topic_lifecycle"):
         caplog.set_level(logging.INFO, f"ringlog.broker.{name}")
     bench = Bench()
     bench.create(partitions=2)

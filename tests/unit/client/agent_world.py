@@ -2,15 +2,15 @@
 
 from typing import TypeVar, cast
 
-from ringlog.client.config import ClientConfig
-from ringlog.client.connection import Client
 from ringlog.client.errors import ClientClosed, RinglogError
-from ringlog.client.fetch_agent import FetchAgent
-from ringlog.client.fetch_requests import Outgoing
-from ringlog.client.messages import MetadataRequest, MetadataResponse
-from ringlog.client.metadata import MetadataCache
-from ringlog.client.requests import Answer, AtBroker, Request
-from ringlog.client.waits import Waits, run
+from ringlog.client.fetch.io_driver import FetchAgent
+from ringlog.client.fetch.requests import Outgoing
+from ringlog.client.network.io_thread import Client
+from ringlog.client.network.metadata import MetadataCache
+from ringlog.client.network.operations import Waits, run
+from ringlog.client.network.requests import Answer, AtBroker, Request
+from ringlog.client.protocol.messages import MetadataRequest, MetadataResponse
+from ringlog.client.runtime.config import ClientConfig
 from ringlog.storage.types import TopicPartition
 from tests.unit.client.fetch_world import FetchWorld
 

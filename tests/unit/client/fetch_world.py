@@ -4,7 +4,8 @@ import contextlib
 import random
 from collections.abc import Sequence
 
-from ringlog.client.consumer_config import Deserializer
+from ringlog.client.consumer.config import Deserializer
+from ringlog.client.consumer.record_decoder import HandOut
 from ringlog.client.errors import (
     BrokerError,
     Busy,
@@ -15,11 +16,12 @@ from ringlog.client.errors import (
     PartitionDamaged,
     RinglogError,
 )
-from ringlog.client.fetch_requests import FetchLimits, Outgoing
-from ringlog.client.fetch_slot import Slot
-from ringlog.client.fetcher import Fetcher
-from ringlog.client.hand_out import HandOut
-from ringlog.client.messages import (
+from ringlog.client.fetch.fetcher import Fetcher
+from ringlog.client.fetch.partition_state import Slot
+from ringlog.client.fetch.requests import FetchLimits, Outgoing
+from ringlog.client.network.metadata import MetadataCache
+from ringlog.client.network.requests import Answer
+from ringlog.client.protocol.messages import (
     EARLIEST,
     LATEST,
     FetchPartition,
@@ -33,11 +35,9 @@ from ringlog.client.messages import (
     PartitionMetadata,
     TopicMetadata,
 )
-from ringlog.client.metadata import MetadataCache
 from ringlog.client.record import Record
-from ringlog.client.requests import Answer
-from ringlog.client.retry import Backoff
-from ringlog.storage.record_codec import encode_batch
+from ringlog.client.runtime.backoff import Backoff
+from ringlog.storage.records.codec import encode_batch
 from ringlog.storage.types import TopicPartition
 
 UUID = b"u" * 16

@@ -2,13 +2,21 @@
 
 import random
 
-from ringlog.client.batch import Batch
-from ringlog.client.errors import (
-    BrokerError,
-    NoBrokerReachable,
-    RinglogError,
+from ringlog.client.errors import BrokerError, NoBrokerReachable, RinglogError
+from ringlog.client.network.metadata import MetadataCache
+from ringlog.client.network.requests import ANY_BROKER, Answer, Request
+from ringlog.client.producer.batch import Batch
+from ringlog.client.producer.config import ProducerConfig
+from ringlog.client.producer.effects import (
+    Closed,
+    Ended,
+    Produce,
+    WantMetadata,
+    WantProducerId,
+    Withdraw,
 )
-from ringlog.client.messages import (
+from ringlog.client.producer.sender import ProducerCore
+from ringlog.client.protocol.messages import (
     BrokerEndpoint,
     InitProducerIdRequest,
     MetadataResponse,
@@ -17,20 +25,8 @@ from ringlog.client.messages import (
     ProduceResult,
     TopicMetadata,
 )
-from ringlog.client.metadata import MetadataCache
-from ringlog.client.producer_config import ProducerConfig
-from ringlog.client.producer_core import ProducerCore
-from ringlog.client.producer_effects import (
-    Closed,
-    Ended,
-    Produce,
-    WantMetadata,
-    WantProducerId,
-    Withdraw,
-)
-from ringlog.client.requests import ANY_BROKER, Answer, Request
-from ringlog.client.retry import Backoff
-from ringlog.storage.record_batch import BatchHeader, check_batch
+from ringlog.client.runtime.backoff import Backoff
+from ringlog.storage.records.batch import BatchHeader, check_batch
 
 LOST = NoBrokerReachable("the connection was closed")
 
@@ -161,7 +157,7 @@ class World:
         return batch.error
 
 
-def info(error: RinglogError):  # type: ignore[no-untyped-def]  # noqa: ANN201 of any broker error
+def info(error: RinglogError):
     assert isinstance(error, BrokerError)
     return error.info()
 

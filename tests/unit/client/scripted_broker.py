@@ -9,9 +9,10 @@ from collections.abc import Callable
 import msgspec
 import zmq
 
-from ringlog.client import wire
 from ringlog.client.errors import BrokerError, ErrorInfo, OffsetOutOfRange
-from ringlog.client.messages import (
+from ringlog.client.protocol import framing
+from ringlog.client.protocol.framing import RequestHeader
+from ringlog.client.protocol.messages import (
     APIS,
     EARLIEST,
     LATEST,
@@ -38,9 +39,8 @@ from ringlog.client.messages import (
     TopicMetadata,
     VersionsResponse,
 )
-from ringlog.client.wire import RequestHeader
-from ringlog.storage.record_batch import check_batch
-from ringlog.storage.record_codec import Record, decode_records, encode_records
+from ringlog.storage.records.batch import check_batch
+from ringlog.storage.records.codec import Record, decode_records, encode_records
 from ringlog.storage.types import Offset
 
 Script = Callable[[RequestHeader, int], object]
@@ -109,7 +109,7 @@ class ScriptedBroker:
         try:
             while self._stop_in not in dict(self._poller.poll()):
                 peer, header, *frames = self._router.recv_multipart()
-                self._serve(peer, wire.decode_request(header), frames)
+                self._serve(peer, framing.decode_request(header), frames)
         finally:
             self._router.close(linger=0)
             self._stop_in.close(linger=0)
@@ -156,7 +156,7 @@ class ScriptedBroker:
             answer, payload = answer
         if isinstance(answer, BrokerError):
             error, answer = answer.info(), None
-        reply = wire.encode_response(request.correlation_id, error, answer)
+        reply = framing.encode_response(request.correlation_id, error, answer)
         self._router.send_multipart([peer, reply, *payload])
 
     def _normal(self, api: ApiKey, request: RequestHeader, frames: list[bytes]) -> object:

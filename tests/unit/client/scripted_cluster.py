@@ -2,7 +2,8 @@
 
 from functools import partial
 
-from ringlog.client.messages import (
+from ringlog.client.protocol.framing import RequestHeader
+from ringlog.client.protocol.messages import (
     ApiKey,
     BrokerEndpoint,
     DescribeTopicResponse,
@@ -11,7 +12,6 @@ from ringlog.client.messages import (
     PartitionMetadata,
     TopicMetadata,
 )
-from ringlog.client.wire import RequestHeader
 from tests.unit.client.scripted_broker import ScriptedBroker
 
 UUID = b"u" * 16

@@ -4,10 +4,13 @@ import random
 
 import msgspec
 
-from ringlog.client import wire
-from ringlog.client.config import ClientConfig
 from ringlog.client.errors import BrokerError, ErrorInfo
-from ringlog.client.messages import (
+from ringlog.client.network.network_client import Session
+from ringlog.client.network.pool import Answered, Close, Open, Send
+from ringlog.client.network.requests import ANY_BROKER, PATIENCE_MS, Answer, Request, Route
+from ringlog.client.network.traffic import Transit
+from ringlog.client.protocol import framing
+from ringlog.client.protocol.messages import (
     APIS,
     ApiKey,
     ApiVersions,
@@ -19,10 +22,7 @@ from ringlog.client.messages import (
     TopicMetadata,
     VersionsResponse,
 )
-from ringlog.client.pool import Answered, Close, Open, Send
-from ringlog.client.requests import ANY_BROKER, PATIENCE_MS, Answer, Request, Route
-from ringlog.client.session import Session
-from ringlog.client.traffic import Transit
+from ringlog.client.runtime.config import ClientConfig
 from ringlog.storage.types import Buffer
 
 
@@ -31,7 +31,7 @@ class Sent:
 
     def __init__(self, address: str, frames: list[Buffer]) -> None:
         self.address = address
-        header = wire.decode_request(memoryview(frames[0]))
+        header = framing.decode_request(memoryview(frames[0]))
         self.api = ApiKey(header.api_key)
         self.correlation_id = header.correlation_id
         self.body = msgspec.msgpack.decode(header.body, type=APIS[self.api].request)
@@ -150,7 +150,7 @@ class SessionWorld:
             error = body.info()
         else:
             content = body
-        header = wire.encode_response(sent.correlation_id, error, content)
+        header = framing.encode_response(sent.correlation_id, error, content)
         self.session.on_message(sent.address, [header, *frames], self.now_ms)
         self.act()
 

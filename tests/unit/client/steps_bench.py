@@ -4,12 +4,12 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import TypeVar
 
 from ringlog.broker.groups.reconciler import RETARGET_MS
-from ringlog.client.admin_calls import AdminCalls
-from ringlog.client.engine import Question
+from ringlog.client.admin.operations import AdminCalls
 from ringlog.client.errors import DeadlineExceeded
-from ringlog.client.messages import Message
-from ringlog.client.requests import API_OF, Answer
-from ringlog.client.steps import Steps, run
+from ringlog.client.network.engine import Question
+from ringlog.client.network.operations import Steps, run_steps
+from ringlog.client.network.requests import API_OF, Answer
+from ringlog.client.protocol.messages import Message
 from ringlog.storage.types import Buffer
 from tests.unit.broker.groups.office_bench import User, fill, nack, office
 
@@ -36,12 +36,12 @@ class Desk:
 
     def go(self, call: Steps[T]) -> T:
         """Go through a call."""
-        return run(self, call)
+        return run_steps(self, call)
 
     def call_all(
         self, questions: Sequence[Question], *, timeout_ms: int, retry: bool = True
     ) -> list[Answer]:
-        """See `client.steps.Caller`."""
+        """See `client.network.operations.Caller`."""
         del timeout_ms, retry
         return [self._answer(question) for question in questions]
 

@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from ringlog.client.cluster_info import ClusterStatus, Plan
-from ringlog.client.cluster_messages import (
+from ringlog.client.protocol.cluster import (
     BrokerStatus,
     DescribeClusterResponse,
     PlanDescription,

@@ -10,18 +10,18 @@ from collections.abc import Coroutine, Iterator
 import pytest
 
 from ringlog.client import AsyncBatchProducer, AsyncConsumer, AsyncDelivery
-from ringlog.client.aio.client import AsyncClient
-from ringlog.client.config import ClientConfig
+from ringlog.client.aio.io_loop import AsyncClient
 from ringlog.client.errors import ClientClosed, DeliveryUnknown, OutOfOrderSequence
-from ringlog.client.messages import (
+from ringlog.client.network.requests import ANY_BROKER
+from ringlog.client.protocol.messages import (
     ApiKey,
     InitProducerIdRequest,
     ProduceRequest,
     ProduceResponse,
     ProduceResult,
 )
-from ringlog.client.requests import ANY_BROKER
-from ringlog.storage.record_batch import check_batch
+from ringlog.client.runtime.config import ClientConfig
+from ringlog.storage.records.batch import check_batch
 from tests.unit.client.scripted_broker import ScriptedBroker
 from tests.unit.client.test_ctrl_c_anywhere import is_cut
 

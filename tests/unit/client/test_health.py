@@ -1,8 +1,9 @@
 """The worst partition decides."""
 
 from ringlog.client.errors import Busy, ClientClosed, PartitionDamaged, RinglogError
-from ringlog.client.fetch_slot import Slot
-from ringlog.client.health import Health, health_of
+from ringlog.client.fetch.health import health_of
+from ringlog.client.fetch.partition_state import Slot
+from ringlog.client.health import Health
 from ringlog.storage.types import TopicPartition
 
 

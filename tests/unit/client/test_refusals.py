@@ -6,11 +6,11 @@ from collections.abc import Callable
 import pytest
 
 from ringlog.client import BatchProducer
-from ringlog.client.aio.client import AsyncClient
-from ringlog.client.config import ClientConfig
-from ringlog.client.connection import Client
-from ringlog.client.engine import closed_error
+from ringlog.client.aio.io_loop import AsyncClient
 from ringlog.client.errors import ClientClosed
+from ringlog.client.network.engine import closed_error
+from ringlog.client.network.io_thread import Client
+from ringlog.client.runtime.config import ClientConfig
 from tests.unit.client.scripted_broker import ScriptedBroker
 
 CONFIG = ClientConfig(("127.0.0.1:1",))

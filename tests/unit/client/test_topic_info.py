@@ -3,7 +3,7 @@
 import copy
 
 from ringlog.client.errors import UnknownTopic
-from ringlog.client.messages import DescribeTopicResponse, PartitionDescription
+from ringlog.client.protocol.messages import DescribeTopicResponse, PartitionDescription
 from ringlog.client.topic_info import TopicInfo
 
 

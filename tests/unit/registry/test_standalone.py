@@ -10,9 +10,9 @@ import pytest
 from ringlog.registry.errors import TopicExists
 from ringlog.registry.model import Assignment, BrokerInfo, RegistryState, TopicInfo, TopicState
 from ringlog.registry.standalone import FILE_NAME, StandaloneRegistry
-from ringlog.storage.crash_images import CrashMode
 from ringlog.storage.errors import DamagedState, DiskFull, LogDirFailed
-from ringlog.storage.simulated_files import Call, SimulatedCrash, SimulatedDisk
+from ringlog.tools.simulator.disk.crash_images import CrashMode
+from ringlog.tools.simulator.disk.files import Call, SimulatedCrash, SimulatedDisk
 
 BROKER = BrokerInfo(7, "127.0.0.1:5555")
 UUID = b"u" * 16

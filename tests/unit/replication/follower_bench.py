@@ -1,14 +1,8 @@
 """One follower, `b`, and whoever speaks to it as a leader."""
 
-from ringlog.replication.raft_messages import (
-    Accepted,
-    Append,
-    Message,
-    OwnRow,
-    Payload,
-)
-from ringlog.storage.raft_log import EntryKind
-from ringlog.storage.record_codec import encode_batch
+from ringlog.replication.messages import Accepted, Append, Message, OwnRow, Payload
+from ringlog.storage.records.codec import encode_batch
+from ringlog.storage.state.raft_log import EntryKind
 from tests.unit.replication.raft_bench import Bench, Replica, Sent, at
 
 ONE, TWO = encode_batch([b"v"]), encode_batch([b"v", b"w"])

@@ -10,22 +10,22 @@ from dataclasses import dataclass
 from uuid import UUID
 
 from ringlog.replication.driver import Driver
+from ringlog.replication.entry_cache import TailBudget
+from ringlog.replication.messages import Message, Payload
 from ringlog.replication.raft import Raft
-from ringlog.replication.raft_messages import Message, Payload
-from ringlog.replication.replica import RaftSettings
-from ringlog.replication.tail_budget import TailBudget
-from ringlog.storage.durable_marks import DurableMarks
+from ringlog.replication.state import RaftSettings
 from ringlog.storage.errors import DamagedLog
-from ringlog.storage.log_config import LogConfig
-from ringlog.storage.log_job import LogJob
-from ringlog.storage.log_read import ReadPlan, ReadResult
-from ringlog.storage.memory_files import MemoryDirectory
-from ringlog.storage.partition_identity import PartitionIdentity
-from ringlog.storage.raft_log import EntryKind
-from ringlog.storage.raft_state import RaftState, load_raft_state, save_raft_state
-from ringlog.storage.record_batch import read_header
-from ringlog.storage.record_codec import encode_batch
-from ringlog.storage.recovery import create_partition, open_partition_log
+from ringlog.storage.fs.memory import MemoryDirectory
+from ringlog.storage.log.config import LogConfig
+from ringlog.storage.log.read import ReadPlan, ReadResult
+from ringlog.storage.log.recovery import create_partition, open_partition_log
+from ringlog.storage.log.write_job import LogJob
+from ringlog.storage.records.batch import read_header
+from ringlog.storage.records.codec import encode_batch
+from ringlog.storage.state.durable_marks import DurableMarks
+from ringlog.storage.state.partition_identity import PartitionIdentity
+from ringlog.storage.state.raft_log import EntryKind
+from ringlog.storage.state.raft_state import RaftState, load_raft_state, save_raft_state
 from ringlog.storage.types import LeaderEpoch, Offset, Position
 
 IDENTITY = PartitionIdentity(topic="t", topic_uuid=UUID(int=1), partition=0, created_ms=0)

@@ -27,11 +27,11 @@ import re
 from collections.abc import Callable
 
 from ringlog.replication.configuration import ChangeRefused
-from ringlog.storage.durable_marks import DurableMarks
-from ringlog.storage.quarantine import quarantine_partition
-from ringlog.storage.raft_log import EntryKind
-from ringlog.storage.record_batch import read_header
-from ringlog.storage.record_codec import encode_batch
+from ringlog.storage.integrity.quarantine import quarantine_partition
+from ringlog.storage.records.batch import read_header
+from ringlog.storage.records.codec import encode_batch
+from ringlog.storage.state.durable_marks import DurableMarks
+from ringlog.storage.state.raft_log import EntryKind
 from ringlog.storage.types import LeaderEpoch, Offset
 from tests.unit.replication.raft_bench import IDENTITY, SETTINGS, Bench, Replica, at
 

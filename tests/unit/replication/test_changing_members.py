@@ -3,7 +3,7 @@
 import pytest
 
 from ringlog.replication.configuration import ChangeRefused, Configuration
-from ringlog.replication.leading import Leader
+from ringlog.replication.leader import Leader
 from tests.unit.replication.raft_bench import SETTINGS, at, change, led
 
 

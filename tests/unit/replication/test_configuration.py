@@ -5,7 +5,7 @@ from collections.abc import Callable
 import pytest
 
 from ringlog.replication.configuration import ChangeRefused, Configuration, History
-from ringlog.storage.start_state import StartState
+from ringlog.storage.state.start_state import StartState
 
 THREE = Configuration(("a", "b", "c"))
 

@@ -1,6 +1,6 @@
 """A leader that finds out whether it still leads (Raft section 8, thesis 6.4; pitfall 15)."""
 
-from ringlog.replication.raft_messages import Heartbeat, HeartbeatAnswer
+from ringlog.replication.messages import Heartbeat, HeartbeatAnswer
 from tests.unit.replication.raft_bench import SETTINGS, Bench, Replica, Sent, at
 
 

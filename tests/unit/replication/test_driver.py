@@ -7,23 +7,23 @@ from uuid import UUID
 import pytest
 
 from ringlog.replication.driver import Driver
+from ringlog.replication.effects import Cut, Read, SaveState, Send
+from ringlog.replication.messages import Message, Payload, VoteAnswer
 from ringlog.replication.raft import Raft
-from ringlog.replication.raft_messages import Message, Payload, VoteAnswer
-from ringlog.replication.replicator import Cut, Read, SaveState, Send
-from ringlog.storage.durable_marks import DurableMarks
 from ringlog.storage.errors import DamagedLog, DiskFull, LogDirFailed
-from ringlog.storage.log import PartitionLog
-from ringlog.storage.log_config import LogConfig
-from ringlog.storage.log_job import LogJob
-from ringlog.storage.log_read import ReadPlan, ReadResult
-from ringlog.storage.memory_files import MemoryDirectory
-from ringlog.storage.partition_identity import PartitionIdentity
-from ringlog.storage.raft_state import RaftState, load_raft_state, save_raft_state
-from ringlog.storage.record_batch import read_header
-from ringlog.storage.record_codec import encode_batch
-from ringlog.storage.recovery import create_partition, open_partition_log
-from ringlog.storage.segment import segment_name
-from ringlog.storage.start_state import StartState
+from ringlog.storage.fs.memory import MemoryDirectory
+from ringlog.storage.log.config import LogConfig
+from ringlog.storage.log.partition_log import PartitionLog
+from ringlog.storage.log.read import ReadPlan, ReadResult
+from ringlog.storage.log.recovery import create_partition, open_partition_log
+from ringlog.storage.log.write_job import LogJob
+from ringlog.storage.records.batch import read_header
+from ringlog.storage.records.codec import encode_batch
+from ringlog.storage.segments.segment import segment_name
+from ringlog.storage.state.durable_marks import DurableMarks
+from ringlog.storage.state.partition_identity import PartitionIdentity
+from ringlog.storage.state.raft_state import RaftState, load_raft_state, save_raft_state
+from ringlog.storage.state.start_state import StartState
 from ringlog.storage.types import LeaderEpoch, Offset, Position
 from tests.unit.replication import raft_bench
 from tests.unit.replication.raft_bench import Bench

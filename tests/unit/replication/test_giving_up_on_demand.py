@@ -1,12 +1,12 @@
 """A leader that has the log of another replica dropped: only while nobody needs it.
 
-Rules: docs/raft-log.md, "A log that is given up", 5.
+Rules: docs/replication.md, "A log that is given up", 5.
 """
 
 import pytest
 
 from ringlog.replication.configuration import ChangeRefused
-from ringlog.replication.raft_messages import Accepted, GiveUp
+from ringlog.replication.messages import Accepted, GiveUp
 from ringlog.storage.errors import DamagedState
 from tests.unit.replication.raft_bench import Bench, Sent, at, change
 from tests.unit.replication.test_lost_logs import beat, filled, lose, may_vote

@@ -3,7 +3,7 @@
 import pytest
 
 from ringlog.replication.configuration import ChangeRefused
-from ringlog.replication.raft_messages import Heartbeat, TimeoutNow
+from ringlog.replication.messages import Heartbeat, TimeoutNow
 from tests.unit.replication.raft_bench import SETTINGS, Bench, Replica, at, change, led
 
 

@@ -1,13 +1,13 @@
 """Replicas that gave their log up: when they vote again, and what a leader asks of them until then.
 
-Rules: docs/raft-log.md, "A log that is given up".
+Rules: docs/replication.md, "A log that is given up".
 """
 
 import pytest
 
 from ringlog.replication.configuration import ChangeRefused, MayNotVote
-from ringlog.replication.leading import Leader
-from ringlog.replication.raft_messages import (
+from ringlog.replication.leader import Leader
+from ringlog.replication.messages import (
     Accepted,
     Append,
     Heartbeat,
@@ -17,9 +17,9 @@ from ringlog.replication.raft_messages import (
     Refused,
     TimeoutNow,
 )
-from ringlog.storage.durable_marks import DurableMarks
-from ringlog.storage.quarantine import quarantine_partition
-from ringlog.storage.raft_state import MAY_VOTE
+from ringlog.storage.integrity.quarantine import quarantine_partition
+from ringlog.storage.state.durable_marks import DurableMarks
+from ringlog.storage.state.raft_state import MAY_VOTE
 from ringlog.storage.types import Offset
 from tests.unit.replication.raft_bench import IDENTITY, SETTINGS, Bench, Sent, at, change, led
 

@@ -1,6 +1,6 @@
 """Rules of terms that hold in every role, and restarts."""
 
-from ringlog.replication.raft_messages import (
+from ringlog.replication.messages import (
     Accepted,
     Append,
     Heartbeat,
@@ -11,7 +11,7 @@ from ringlog.replication.raft_messages import (
     TimeoutNow,
     VoteAnswer,
 )
-from ringlog.storage.raft_log import EntryKind
+from ringlog.storage.state.raft_log import EntryKind
 from ringlog.storage.types import LeaderEpoch
 from tests.unit.replication.raft_bench import SETTINGS, Bench, Sent, at
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from ringlog.replication.raft_messages import Append, Heartbeat, Refused
-from ringlog.replication.replica import TERMS_AHEAD
+from ringlog.replication.messages import Append, Heartbeat, Refused
+from ringlog.replication.state import TERMS_AHEAD
 from ringlog.storage.errors import DamagedState
 from tests.unit.replication.follower_bench import ONE, Following, Place, filled, opening
 from tests.unit.replication.raft_bench import at

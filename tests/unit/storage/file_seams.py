@@ -3,10 +3,10 @@
 from collections.abc import Callable
 from pathlib import Path
 
-from ringlog.storage.files import Directory
-from ringlog.storage.memory_files import MemoryDirectory
-from ringlog.storage.real_files import RealDirectory
-from ringlog.storage.simulated_files import SimulatedDisk
+from ringlog.storage.fs.interface import Directory
+from ringlog.storage.fs.local import RealDirectory
+from ringlog.storage.fs.memory import MemoryDirectory
+from ringlog.tools.simulator.disk.files import SimulatedDisk
 
 SEAMS: dict[str, Callable[[Path], Directory]] = {
     "real": lambda path: RealDirectory(path / "data", handle_limit=3),

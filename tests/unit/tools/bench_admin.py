@@ -4,10 +4,10 @@ from typing import ClassVar, Self
 
 import msgspec
 
-from ringlog.client import messages as m
 from ringlog.client.cluster_info import ClusterStatus, TopicTrouble
 from ringlog.client.errors import DeadlineExceeded
-from ringlog.client.replica_messages import (
+from ringlog.client.protocol import messages as m
+from ringlog.client.protocol.replicas import (
     DigestReplicaRequest,
     DigestReplicaResponse,
     ForceReplicaRequest,
@@ -16,7 +16,7 @@ from ringlog.client.replica_messages import (
 from ringlog.client.topic_info import TopicInfo
 from tests.unit.broker.core_bench import Bench
 from tests.unit.broker.replicated import Replicated
-from tests.unit.tools.test_cluster_command import HEALTHY
+from tests.unit.tools.launch.test_cluster_command import HEALTHY
 
 
 class BenchAdmin:

@@ -5,14 +5,14 @@ from pathlib import Path
 
 import msgspec
 
-from ringlog.registry.kept_registry import FORMAT as KEPT_FORMAT
-from ringlog.registry.kept_registry import KeptRegistry
 from ringlog.registry.model import Assignment, RegistryState, TopicInfo, TopicState
 from ringlog.registry.standalone import FILE_NAME, FORMAT
-from ringlog.storage.data_directory import open_data_directory
-from ringlog.storage.log_config import LogConfig
-from ringlog.storage.real_files import RealDirectory
-from ringlog.storage.state_file import read_state, write_state
+from ringlog.registry.zookeeper.local_cache import FORMAT as KEPT_FORMAT
+from ringlog.registry.zookeeper.local_cache import KeptRegistry
+from ringlog.storage.fs.local import RealDirectory
+from ringlog.storage.fs.state_file import read_state, write_state
+from ringlog.storage.log.config import LogConfig
+from ringlog.storage.state.data_directory import open_data_directory
 from ringlog.storage.types import BrokerId
 from tests.features.partition_on_disk import PartitionOnDisk
 

@@ -6,18 +6,18 @@ from types import ModuleType
 
 import pytest
 
-from ringlog.tools.bench import raw_cluster, raw_loop, raw_read
+from ringlog.tools.bench import baseline_cluster, baseline_read, baseline_write
 
 MOST_LINES = 80
 ALLOWED = {
-    "ringlog.storage.record_batch",
-    "ringlog.storage.record_codec",
+    "ringlog.storage.records.batch",
+    "ringlog.storage.records.codec",
     "ringlog.storage.types",
-    "ringlog.tools.bench.yardstick",
+    "ringlog.tools.bench.baseline_process",
 }
 
 
-@pytest.mark.parametrize("module", [raw_loop, raw_cluster, raw_read])
+@pytest.mark.parametrize("module", [baseline_write, baseline_cluster, baseline_read])
 def test_a_raw_loop_is_one_small_file_beside_the_codec(module: ModuleType) -> None:
     source = inspect.getsource(module)
     assert len(source.splitlines()) <= MOST_LINES

@@ -9,7 +9,7 @@ from pathlib import Path
 import crc32c
 import pytest
 
-from ringlog.storage.record_codec import Record, decode_records, encode_batch
+from ringlog.storage.records.codec import Record, decode_records, encode_batch
 from ringlog.storage.types import NO_TIMESTAMP
 
 SCRIPT = Path(__file__).parents[3] / "tools/read_segment"

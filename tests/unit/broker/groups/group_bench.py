@@ -7,14 +7,14 @@ coordinator that writes a command for each heartbeat and answers once that is co
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from ringlog.broker.groups.commands import Command, MemberJoined, MemberLeft
-from ringlog.broker.groups.group_log import DEFAULT_LIMITS, GroupLog, Limits
-from ringlog.broker.groups.host import GroupHost
-from ringlog.broker.shell import Reply
-from ringlog.client import group_admin_messages as ga
-from ringlog.client import group_messages as g
+from ringlog.broker.groups.log import DEFAULT_LIMITS, GroupLog, Limits
+from ringlog.broker.groups.shards import GroupHost
+from ringlog.broker.groups.state.commands import Command, MemberJoined, MemberLeft
+from ringlog.broker.runtime.interface import Reply
 from ringlog.client.errors import BrokerError
-from ringlog.client.messages import ApiKey
+from ringlog.client.protocol import group_admin as ga
+from ringlog.client.protocol import groups as g
+from ringlog.client.protocol.messages import ApiKey
 from tests.unit.broker.core_bench import Bench, FakeReply
 
 PREPARE = g.PrepareGroupRequest("g", [], "auto", 10_000)
@@ -22,7 +22,7 @@ SETTINGS = g.GroupSettings()
 
 
 class Tally:
-    """All groups: the commands of each (`broker.groups.group_replay.GroupState`)."""
+    """All groups: the commands of each (`broker.groups.loader.GroupState`)."""
 
     def __init__(self) -> None:
         self.groups: dict[str, list[MemberJoined]] = {}
@@ -56,7 +56,7 @@ def names(commands: Sequence[MemberJoined]) -> list[str]:
 
 
 class Clerk:
-    """Writes down who knocks (`broker.groups.host.Coordinator`)."""
+    """Writes down who knocks (`broker.groups.shards.Coordinator`)."""
 
     def __init__(self, number: int, log: GroupLog, state: Tally) -> None:
         self.number = number
@@ -81,7 +81,7 @@ class Clerk:
         else:
             reply.send(g.GroupHeartbeatResponse(1, 3000, SETTINGS))
 
-    def _unused(self, request: Any, reply: Reply) -> None:  # noqa: ANN401  any request
+    def _unused(self, request: Any, reply: Reply) -> None:
         raise AssertionError(f"{request} was not to come, nor {reply}")
 
     settle = acquire = commit_offsets = fetch_committed = describe = _unused

@@ -3,13 +3,13 @@
 import random
 from collections.abc import Sequence
 
-from ringlog.broker.groups.commands import AnyLedgerCommand, Leased
-from ringlog.broker.groups.leasing import acquire, hold_alone
-from ringlog.broker.groups.ledger import Ledger
-from ringlog.broker.groups.losses import Held, lose
-from ringlog.broker.groups.settings import Settings
-from ringlog.broker.groups.verdicts import Judge, Settlement, settle
-from ringlog.client.group_messages import NACK, Failure
+from ringlog.broker.groups.state.acks import Judge, Settlement, settle
+from ringlog.broker.groups.state.commands import AnyLedgerCommand, Leased
+from ringlog.broker.groups.state.lease_policy import acquire, hold_alone
+from ringlog.broker.groups.state.ledger import Ledger
+from ringlog.broker.groups.state.poison_isolation import Held, lose
+from ringlog.broker.groups.state.settings import Settings
+from ringlog.client.protocol.groups import NACK, Failure
 
 UUID = b"0123456789abcdef"
 

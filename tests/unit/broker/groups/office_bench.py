@@ -4,16 +4,16 @@ import random
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from ringlog.broker.groups.courier import OnAnswer
-from ringlog.client import group_admin_messages as ga
-from ringlog.client import group_messages as g
-from ringlog.client import messages as m
+from ringlog.broker.network.internal_client import OnAnswer
 from ringlog.client.errors import BrokerError, RinglogError
-from ringlog.client.replica_messages import WatchEndsResponse
-from ringlog.client.requests import API_OF, Answer, Route
-from ringlog.storage.crash_images import CrashMode
-from ringlog.storage.record_codec import Record, decode_records, encode_batch
+from ringlog.client.network.requests import API_OF, Answer, Route
+from ringlog.client.protocol import group_admin as ga
+from ringlog.client.protocol import groups as g
+from ringlog.client.protocol import messages as m
+from ringlog.client.protocol.replicas import WatchEndsResponse
+from ringlog.storage.records.codec import Record, decode_records, encode_batch
 from ringlog.storage.types import Buffer
+from ringlog.tools.simulator.disk.crash_images import CrashMode
 from tests.unit.broker.core_bench import Bench, FakeReply
 
 GROUP = "billing"
@@ -37,7 +37,7 @@ class Replying(FakeReply):
 
 
 class LoopCourier:
-    """Asks the broker it is in (`broker.groups.courier.Courier`)."""
+    """Asks the broker it is in (`broker.network.internal_client.Courier`)."""
 
     def __init__(self) -> None:
         self.bench: Bench | None = None
@@ -88,7 +88,7 @@ class LoopCourier:
         self.closed = True
 
 
-def office(partitions: int = 2, **settings: Any) -> tuple[Bench, LoopCourier, bytes]:  # noqa: ANN401  of any kind
+def office(partitions: int = 2, **settings: Any) -> tuple[Bench, LoopCourier, bytes]:
     """A broker with a topic and `__groups`; its courier and the topic's UUID."""
     courier = LoopCourier()
     bench = Bench(courier=courier, **settings)
@@ -166,12 +166,12 @@ class User:
         self.epoch = 0
         self.held: dict[tuple[bytes, int], g.Grant] = {}
 
-    def join(self, *topics: str, **settings: Any) -> g.GroupHeartbeatResponse:  # noqa: ANN401  of any kind
+    def join(self, *topics: str, **settings: Any) -> g.GroupHeartbeatResponse:
         """Join, and hear until there is an assignment."""
         wanted = g.GroupSettings(**settings)
         return self.beat(epoch=g.JOINING, topics=list(topics or (TOPIC,)), settings=wanted)
 
-    def beat(self, epoch: int | None = None, **named: Any) -> g.GroupHeartbeatResponse:  # noqa: ANN401  of any kind
+    def beat(self, epoch: int | None = None, **named: Any) -> g.GroupHeartbeatResponse:
         """A heartbeat that does not wait."""
         reply = self.send_beat(0, epoch=epoch, **named)
         self.bench.settle()
@@ -182,7 +182,7 @@ class User:
         wait_ms: int,
         *,
         epoch: int | None = None,
-        **named: Any,  # noqa: ANN401  of any kind
+        **named: Any,
     ) -> FakeReply:
         """A heartbeat; nothing is run yet."""
         said = self.epoch if epoch is None else epoch

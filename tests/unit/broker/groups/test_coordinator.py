@@ -3,12 +3,9 @@
 import pytest
 
 from ringlog.broker.groups.coordinator import EXPIRY_EVERY_MS
-from ringlog.client import group_messages as g
-from ringlog.client.errors import (
-    BrokerStopping,
-    UnknownGroup,
-)
-from ringlog.registry.registry import Membership
+from ringlog.client.errors import BrokerStopping, UnknownGroup
+from ringlog.client.protocol import groups as g
+from ringlog.registry.interface import Membership
 from tests.unit.broker.groups.office_bench import (
     TOPIC,
     User,

@@ -2,11 +2,7 @@
 
 import pytest
 
-from ringlog.broker.groups.group_log import ROOM_LOOK_MS, GroupLog
-from ringlog.client import cluster_messages as c
-from ringlog.client import group_admin_messages as ga
-from ringlog.client import group_messages as g
-from ringlog.client import messages as m
+from ringlog.broker.groups.log import ROOM_LOOK_MS, GroupLog
 from ringlog.client.errors import (
     BrokerError,
     Busy,
@@ -15,7 +11,11 @@ from ringlog.client.errors import (
     RequestTimedOut,
     UnknownGroup,
 )
-from ringlog.client.requests import MIN_ATTEMPT_MS
+from ringlog.client.network.requests import MIN_ATTEMPT_MS
+from ringlog.client.protocol import cluster as c
+from ringlog.client.protocol import group_admin as ga
+from ringlog.client.protocol import groups as g
+from ringlog.client.protocol import messages as m
 from tests.unit.broker.cluster_bench import ClusterBench
 from tests.unit.broker.core_bench import Bench, FakeReply
 from tests.unit.broker.groups.group_bench import PREPARE

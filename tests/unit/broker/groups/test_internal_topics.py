@@ -14,8 +14,6 @@ from ringlog.broker.groups.internal_topics import (
     owner_of,
     refuse_internal,
 )
-from ringlog.client import group_messages as g
-from ringlog.client import messages as m
 from ringlog.client.errors import (
     BrokerError,
     DeadLetterTopicTaken,
@@ -30,7 +28,9 @@ from ringlog.client.errors import (
     StaleTopic,
     UnknownTopic,
 )
-from ringlog.client.group_messages import GROUP_PARTITIONS, GROUPS_TOPIC
+from ringlog.client.protocol import groups as g
+from ringlog.client.protocol import messages as m
+from ringlog.client.protocol.groups import GROUP_PARTITIONS, GROUPS_TOPIC
 from ringlog.registry.model import TopicInfo, TopicState
 from tests.unit.broker.cluster_bench import ClusterBench
 from tests.unit.broker.core_bench import Bench, FakeReply, batch

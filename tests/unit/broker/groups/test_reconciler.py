@@ -2,17 +2,17 @@
 
 from collections.abc import Iterable
 
-from ringlog.broker.groups.assignors import PartitionKey, TopicShape
-from ringlog.broker.groups.commands import (
+from ringlog.broker.groups.reconciler import RETARGET_MS, Reconciler
+from ringlog.broker.groups.state.assignors import PartitionKey, TopicShape
+from ringlog.broker.groups.state.commands import (
     SESSION_ENDED,
     MembershipCommand,
     PartitionsGranted,
     PartitionsReleased,
 )
-from ringlog.broker.groups.membership import Membership, by_topic
-from ringlog.broker.groups.reconciler import RETARGET_MS, Reconciler
-from ringlog.broker.groups.settings import Settings
-from ringlog.client.group_messages import Grant, Hanging, PartitionSet
+from ringlog.broker.groups.state.membership import Membership, by_topic
+from ringlog.broker.groups.state.settings import Settings
+from ringlog.client.protocol.groups import Grant, Hanging, PartitionSet
 
 ORDERS, USERS, NEW = b"o" * 16, b"u" * 16, b"n" * 16
 

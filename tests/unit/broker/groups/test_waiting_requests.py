@@ -2,8 +2,8 @@
 
 import pytest
 
-from ringlog.client import group_messages as g
 from ringlog.client.errors import BrokerStopping, InvalidRequest, StorageFailed, UnknownMember
+from ringlog.client.protocol import groups as g
 from tests.unit.broker.groups.office_bench import User, fill, nack, office
 
 

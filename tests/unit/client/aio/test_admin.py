@@ -5,10 +5,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from ringlog.client.admin_calls import AdminCalls
+from ringlog.client.admin.operations import AdminCalls
 from ringlog.client.aio.admin import AsyncAdmin
 from ringlog.client.errors import ClientClosed, InvalidArgument, TopicExists, UnknownTopic
-from ringlog.client.messages import (
+from ringlog.client.protocol.framing import RequestHeader
+from ringlog.client.protocol.messages import (
     ApiKey,
     CreateTopicRequest,
     DeleteRecordsResponse,
@@ -16,7 +17,6 @@ from ringlog.client.messages import (
     DescribeTopicResponse,
     PartitionDescription,
 )
-from ringlog.client.wire import RequestHeader
 from tests.looped import looped
 from tests.unit.client.scripted_broker import ScriptedBroker
 from tests.unit.client.scripted_cluster import ScriptedCluster

@@ -10,10 +10,12 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 
 import pytest
 
-from ringlog.client import AsyncAdmin, AsyncBatchProducer, AsyncConsumer, at_exit, wires
-from ringlog.client.aio import at_loop_end, waiting
+from ringlog.client import AsyncAdmin, AsyncBatchProducer, AsyncConsumer
+from ringlog.client.aio import shutdown as at_loop_end
+from ringlog.client.aio import waiting
 from ringlog.client.aio.delivery import AsyncDelivery
 from ringlog.client.errors import ClientClosed, InvalidArgument
+from ringlog.client.network import shutdown, zmq_transport
 from tests.unit.client.scripted_broker import ScriptedBroker
 
 Client = AsyncAdmin | AsyncBatchProducer | AsyncConsumer
@@ -23,10 +25,10 @@ Start = Callable[[str], Awaitable[Client]]
 @pytest.fixture
 def broker() -> Iterator[ScriptedBroker]:
     """And no context is left behind it."""
-    before = set(wires._open_contexts)
+    before = set(zmq_transport._open_contexts)
     with ScriptedBroker({"t": 1}) as running:
         yield running
-    assert wires._open_contexts <= before
+    assert zmq_transport._open_contexts <= before
 
 
 async def admin(address: str) -> AsyncAdmin:
@@ -174,7 +176,7 @@ def test_a_generator_has_its_last_word_unless_it_waits_for_the_end(
 ) -> None:
     kept: list[object] = []
     if hangs:
-        monkeypatch.setattr(at_exit, "GOODBYES_S", 0)
+        monkeypatch.setattr(shutdown, "GOODBYES_S", 0)
 
     async def generator() -> AsyncGenerator[None]:
         async with await producer(broker.address) as client:

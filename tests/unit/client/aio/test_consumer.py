@@ -20,9 +20,9 @@ from ringlog.client.errors import (
     UnknownPartition,
     UnknownTopic,
 )
-from ringlog.client.fetcher import Lost
-from ringlog.client.messages import ApiKey
-from ringlog.client.waits import Waits
+from ringlog.client.fetch.fetcher import Lost
+from ringlog.client.network.operations import Waits
+from ringlog.client.protocol.messages import ApiKey
 from tests.looped import looped
 from tests.unit.client.scripted_broker import ScriptedBroker
 

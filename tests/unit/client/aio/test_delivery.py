@@ -6,10 +6,10 @@ from contextvars import ContextVar
 import pytest
 
 from ringlog.client.aio.delivery import AsyncDelivery
-from ringlog.client.batch import Batch
-from ringlog.client.callback_watch import CallbackWatch
-from ringlog.client.delivery import RecordMetadata
 from ringlog.client.errors import DeadlineExceeded, DeliveryUnknown
+from ringlog.client.producer.batch import Batch
+from ringlog.client.producer.callback_watch import CallbackWatch
+from ringlog.client.producer.delivery import RecordMetadata
 from tests.looped import looped
 
 

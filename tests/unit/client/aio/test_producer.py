@@ -26,8 +26,8 @@ from ringlog.client.errors import (
     UnknownPartition,
     UnknownTopic,
 )
-from ringlog.client.messages import ApiKey
-from ringlog.client.wire import RequestHeader
+from ringlog.client.protocol.framing import RequestHeader
+from ringlog.client.protocol.messages import ApiKey
 from tests.looped import looped
 from tests.unit.client.scripted_broker import ScriptedBroker
 

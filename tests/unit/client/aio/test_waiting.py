@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 
 from ringlog.client.aio.waiting import Crowd, aside, ended
-from ringlog.client.completion import Completion
+from ringlog.client.runtime.future import Completion
 from tests.looped import looped
 
 

@@ -3,9 +3,9 @@
 import msgspec
 
 from ringlog.client import Consumer
-from ringlog.client.group_messages import GroupHeartbeatRequest
-from ringlog.client.messages import APIS, ApiKey
-from ringlog.client.wire import RequestHeader
+from ringlog.client.protocol.framing import RequestHeader
+from ringlog.client.protocol.groups import GroupHeartbeatRequest
+from ringlog.client.protocol.messages import APIS, ApiKey
 from tests.unit.client.group.scripted_coordinator import Coordinator
 from tests.unit.client.scripted_broker import ScriptedBroker
 

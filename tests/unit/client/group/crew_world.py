@@ -3,15 +3,15 @@
 from types import SimpleNamespace
 from typing import cast
 
-from ringlog.client.ahead import Ahead
-from ringlog.client.group.core import GroupCore
-from ringlog.client.group.crew import Bell, Crew
-from ringlog.client.group.hanging import Limits
-from ringlog.client.group.stock import Stock
-from ringlog.client.group_messages import GroupSettings
-from ringlog.client.monitor import Monitor
+from ringlog.client.consumer.scheduler import Bell, Crew
+from ringlog.client.fetch.prefetch import Ahead
+from ringlog.client.group.leases import Stock
+from ringlog.client.group.member import GroupCore
+from ringlog.client.group.processing_limits import Limits
+from ringlog.client.network.operations import Changed
+from ringlog.client.protocol.groups import GroupSettings
 from ringlog.client.record import Record
-from ringlog.client.waits import Changed
+from ringlog.client.runtime.signal_safe import Monitor
 
 MAX_PROCESSING_MS = 77_000
 

@@ -4,16 +4,18 @@ import contextlib
 import itertools
 import random
 
+from ringlog.client.consumer.record_decoder import HandOut
 from ringlog.client.errors import RinglogError, UnknownTopic
-from ringlog.client.fetch_requests import Outgoing
-from ringlog.client.fetcher import OWNER, Fetcher
-from ringlog.client.group.core import GroupCore
-from ringlog.client.group.line import Ask
-from ringlog.client.group.member import Member
-from ringlog.client.group.notices import Notice
-from ringlog.client.group_messages import AcquireRequest, GroupHeartbeatRequest, GroupSettings
-from ringlog.client.hand_out import HandOut
-from ringlog.client.messages import (
+from ringlog.client.fetch.fetcher import OWNER, Fetcher
+from ringlog.client.fetch.requests import Outgoing
+from ringlog.client.group.coordinator_client import Ask
+from ringlog.client.group.member import GroupCore
+from ringlog.client.group.membership import Member
+from ringlog.client.group.rebalance_listener import Notice
+from ringlog.client.network.metadata import MetadataCache
+from ringlog.client.network.requests import Answer
+from ringlog.client.protocol.groups import AcquireRequest, GroupHeartbeatRequest, GroupSettings
+from ringlog.client.protocol.messages import (
     EARLIEST,
     FetchResponse,
     Message,
@@ -21,10 +23,8 @@ from ringlog.client.messages import (
     MetadataResponse,
     TopicMetadata,
 )
-from ringlog.client.metadata import MetadataCache
 from ringlog.client.record import Record
-from ringlog.client.requests import Answer
-from ringlog.client.retry import Backoff
+from ringlog.client.runtime.backoff import Backoff
 from ringlog.storage.types import TopicPartition
 from tests.unit.client.fetch_world import LIMITS, Leader, metadata_of
 from tests.unit.client.group.scripted_coordinator import UUID, Coordinator

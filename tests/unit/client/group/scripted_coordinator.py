@@ -6,13 +6,13 @@ What it decides, the real one decides elsewhere; members only have to get on wit
 from collections import Counter
 
 from ringlog.client.errors import BrokerError, Busy, FencedMember, UnknownMember
-from ringlog.client.group.flat import holds
-from ringlog.client.group_admin_messages import (
+from ringlog.client.group.offset_ranges import holds
+from ringlog.client.protocol.group_admin import (
     DescribeGroupRequest,
     DescribeGroupResponse,
     MemberDescription,
 )
-from ringlog.client.group_messages import (
+from ringlog.client.protocol.groups import (
     FAILING,
     GIVEN_BACK,
     JOINING,
@@ -43,7 +43,7 @@ from ringlog.client.group_messages import (
     SettleResponse,
     SettleResult,
 )
-from ringlog.client.messages import Message
+from ringlog.client.protocol.messages import Message
 
 UUID = b"u" * 16
 BACKOFF_MS = 500

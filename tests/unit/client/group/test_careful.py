@@ -2,8 +2,8 @@
 
 import pytest
 
-from ringlog.client.group.slices import BREAK_MS
-from ringlog.client.group_messages import AcquireRequest
+from ringlog.client.group.poison_isolation import BREAK_MS
+from ringlog.client.protocol.groups import AcquireRequest
 from ringlog.client.record import Record
 from tests.unit.client.group.group_world import ZERO, Client, GroupWorld
 

@@ -1,11 +1,11 @@
 """When a member of a shared group asks for more."""
 
 from ringlog.client.errors import Busy
+from ringlog.client.group.coordinator_client import PAUSE_MS, Ask
 from ringlog.client.group.leases import ACQUIRE_RECORDS, Leases
-from ringlog.client.group.line import PAUSE_MS, Ask
-from ringlog.client.group_messages import Acquired, AcquireRequest, AcquireResponse, Hanging
-from ringlog.client.portions import PORTION_BYTES
-from ringlog.client.requests import Answer
+from ringlog.client.network.requests import Answer
+from ringlog.client.protocol.chunking import PORTION_BYTES
+from ringlog.client.protocol.groups import Acquired, AcquireRequest, AcquireResponse, Hanging
 from tests.unit.client.group.group_world import ZERO, Client, joined
 from tests.unit.client.group.scripted_coordinator import UUID
 

@@ -1,348 +1,441 @@
-"""One member against answers that are values."""
-
-import itertools
-import random
+"""What one consumer does in its group, against a coordinator of plain values."""
 
 import pytest
 
 from ringlog.client.errors import (
     Busy,
     CoordinatorNotReady,
-    GroupSettingsDiffer,
-    GroupTaken,
-    RinglogError,
-    UnknownMember,
+    FencedMember,
+    InvalidArgument,
+    InvalidGroup,
+    UnknownTopic,
 )
-from ringlog.client.group.member import (
-    AllLost,
-    Granted,
-    Key,
-    Member,
-    MemberState,
-    Revoked,
-)
-from ringlog.client.group_messages import (
-    JOINING,
-    LEAVING,
-    Grant,
+from ringlog.client.group.member import REVOKE_PATIENCE_MS
+from ringlog.client.group.membership import MemberState
+from ringlog.client.protocol.groups import (
+    REJECT,
+    CommitOffsetsRequest,
     GroupHeartbeatRequest,
-    GroupHeartbeatResponse,
-    GroupSettings,
-    LedgerView,
-    PartitionSet,
+    SettleRequest,
 )
-from ringlog.client.retry import Backoff
+from ringlog.client.protocol.messages import LATEST
+from ringlog.storage.types import TopicPartition
+from tests.unit.client.group.group_world import ZERO, Client, GroupWorld, joined
+from tests.unit.client.group.scripted_coordinator import UUID
 
-UUID = b"u" * 16
-LEDGER = LedgerView(0, -1, [], [], [], 0)
-
-
-class World:
-    """A member, and the heartbeats it sends."""
-
-    def __init__(self) -> None:
-        ids = itertools.count(1)
-        self.settings = GroupSettings(max_attempts=9)
-        self.member = Member(
-            "g",
-            "me",
-            self.settings,
-            new_id=lambda: f"id{next(ids)}",
-            backoff=Backoff(),
-            rng=random.Random(3),
-        )
-        self.now_ms = 100
-
-    def due(self) -> GroupHeartbeatRequest | None:
-        due = self.member.due(self.now_ms)
-        if due is None:
-            return None
-        self.number, body = due
-        return body
-
-    def reply(
-        self, epoch: int, *held: int, fresh: tuple[int, ...] = (), number: int | None = None
-    ) -> None:
-        """An assignment of partitions `held`, those in `fresh` with a ledger."""
-        grants = [Grant("t", UUID, one, epoch, LEDGER if one in fresh else None) for one in held]
-        self.say(GroupHeartbeatResponse(epoch, 3_000, GroupSettings(), grants), number)
-
-    def nothing_new(self, epoch: int, number: int | None = None) -> None:
-        self.say(GroupHeartbeatResponse(epoch, 3_000, GroupSettings()), number)
-
-    def say(self, answer: GroupHeartbeatResponse | RinglogError, number: int | None = None) -> None:
-        number = self.number if number is None else number
-        self.member.on_answer(number, answer, self.now_ms)
+ONE = TopicPartition("t", 1)
 
 
-def owned(*partitions: int) -> list[PartitionSet]:
-    return [PartitionSet("t", UUID, list(partitions))] if partitions else []
+def settles(client: Client) -> list[SettleRequest]:
+    return [one for one in client.asked if isinstance(one, SettleRequest)]
 
 
-def joined(*partitions: int) -> World:
-    """A member that holds those and has told so; a heartbeat waits at the coordinator."""
-    world = World()
-    world.member.join(["t"])
-    world.due()
-    world.reply(1, *partitions, fresh=partitions)
-    if partitions:
-        world.due()
-        world.nothing_new(1)
-    parked = world.due()
-    assert parked is not None
-    assert parked.wait_ms == 3_000
-    world.member.take_events()
-    return world
+# -- from the beginning to settled ---------------------------------------------------------
 
 
-def test_joining_names_everything_and_waits_for_nothing() -> None:
-    world = World()
-    assert world.due() is None
-    world.member.join(["t", "u"])
-    body = world.due()
-    assert body == GroupHeartbeatRequest(
-        "g", "id1", JOINING, "me", 0, ["t", "u"], world.settings, []
-    )
-    assert world.due() is None
-    world.reply(1, 0, 2, fresh=(0, 2))
-    assert world.member.state is MemberState.IN
-    events = world.member.take_events()
-    assert [one.grant.partition for one in events if isinstance(one, Granted)] == [0, 2]
-    body = world.due()
-    assert body == GroupHeartbeatRequest("g", "id1", 1, "me", 0, None, None, owned(0, 2))
-    world.nothing_new(1)
-    body = world.due()
-    assert body == GroupHeartbeatRequest("g", "id1", 1, "me", 3_000)
+def test_a_member_begins_reads_acks_and_everything_is_settled() -> None:
+    world, client = joined(10)
+    assert client.core.is_joined
+    assert client.core.assignment == {ZERO}
+    records = client.take()
+    assert [one.offset for one in records] == list(range(10))
+    client.ack(*records)
+    world.run(100)
+    ledger = world.coordinator.ledger()
+    assert (ledger.committed, ledger.handed_end) == (10, 10)
+    assert set(ledger.acks.values()) == {1}
+    begins = [one for one in client.asked if isinstance(one, CommitOffsetsRequest)]
+    assert [one.only_first for one in begins] == [True]
 
 
-def test_a_revoked_partition_is_owned_until_it_is_released() -> None:
-    world = joined(0, 1)
-    world.reply(2, 1)
-    assert world.member.take_events() == [Revoked(Key(UUID, 0))]
-    assert world.member.owned == {Key(UUID, 0), Key(UUID, 1)}
-    parked = world.due()
-    assert parked is not None
-    assert parked.owned is None
-    number = world.number
-    world.member.release([Key(UUID, 0)])
-    news = world.due()
-    assert news is not None
-    assert (news.owned, news.wait_ms, news.member_epoch) == (owned(1), 0, 2)
-    # Two are under way: a third has to wait.
-    world.member.release([Key(UUID, 1)])
-    assert world.due() is None
-    world.nothing_new(2, number)
-    news = world.due()
-    assert news is not None
-    assert news.owned == []
+def test_nothing_is_handed_out_before_the_coordinator_was_told_how_far_it_may_go() -> None:
+    world = GroupWorld()
+    world.append(10)
+    client = world.client()
+    client.join()
+    before = len(settles(client))
+    assert before
+    assert world.coordinator.ledger().handed_end == 10
+    client.lost = True
+    world.append(5)
+    # Sent is enough; that it arrived is not waited for.
+    assert settles(client)[-1].partitions[0].handed_end == 15
+    assert len(client.take()) == 15
 
 
-def test_an_answer_of_an_older_epoch_changes_nothing() -> None:
-    world = joined(0)
-    parked = world.number
-    world.member.join(["t", "u"])
-    world.due()
-    world.reply(5, 0)
-    world.reply(4, number=parked)
-    assert world.member.take_events() == []
-    assert world.member.epoch == 5
+def test_acks_are_sent_together_within_the_tick() -> None:
+    world, client = joined(100)
+    records = client.take()
+    before = len(settles(client))
+    for record in records:
+        client.core.held.ack(record)
+    world.run(50)
+    rows = [one.partitions[0].acked for one in settles(client)[before:]]
+    assert rows == [[0, 100]]
 
 
-def test_a_newer_grant_of_what_is_held_is_held_anew_once() -> None:
-    world = joined(0, 1)
-    world.reply(2, 0, 1, fresh=(0,))
-    revoked, granted = world.member.take_events()
-    assert (revoked, isinstance(granted, Granted)) == (Revoked(Key(UUID, 0)), True)
-    news = world.due()
-    assert news is not None
-    assert (news.member_epoch, news.owned) == (2, owned(0, 1))
-    world.reply(2, 0, 1, fresh=(0,))
-    assert world.member.take_events() == [], "told again until its epoch was named"
+def test_a_group_without_a_ledger_begins_where_the_reset_says() -> None:
+    world = GroupWorld()
+    world.append(10)
+    client = world.client(reset_ms=LATEST)
+    client.join()
+    assert client.offsets() == []
+    world.append(3)
+    assert client.offsets() == [10, 11, 12]
+    assert world.coordinator.ledger().committed == 10
 
 
-def test_what_is_being_given_back_and_granted_anew_is_held() -> None:
-    world = joined(0)
-    world.reply(2)
-    assert world.member.take_events() == [Revoked(Key(UUID, 0))]
-    world.due()
-    world.reply(3, 0, fresh=(0,))
-    (granted,) = world.member.take_events()
-    assert isinstance(granted, Granted)
-    world.due()
-    world.reply(4)
-    assert world.member.take_events() == [Revoked(Key(UUID, 0))]
+def test_a_partition_that_a_topic_gained_begins_at_its_start() -> None:
+    world = GroupWorld(2)
+    world.append(5, 1)
+    client = world.client(reset_ms=LATEST)
+    client.core.join(["t"], {UUID: 1})
+    world.run()
+    assert client.offsets() == [0, 1, 2, 3, 4]
 
 
-def test_a_grant_without_its_ledger_is_asked_for_again() -> None:
-    world = joined()
-    world.reply(2, 3)
-    assert world.member.take_events() == []
-    world.due()
-    assert world.due() is None
-    world.now_ms += 1_000
-    again = world.due()
-    assert again is not None
-    assert again.owned == []
-    world.reply(2, 3, fresh=(3,))
-    assert len(world.member.take_events()) == 1
+def test_a_topic_that_was_made_again_since_begins_at_its_start() -> None:
+    world = GroupWorld()
+    world.append(5)
+    client = world.client(reset_ms=LATEST)
+    client.core.join(["t"], {b"old" * 4: 1})
+    world.run()
+    assert client.offsets() == [0, 1, 2, 3, 4]
 
 
-@pytest.mark.parametrize("how", ["heartbeat", "settle"])
-def test_who_is_unknown_joins_anew_under_a_new_id(how: str) -> None:
-    world = joined(0)
-    if how == "settle":
-        world.member.forget("gone")
-    else:
-        world.say(UnknownMember("gone"))
-    assert world.member.take_events() == [AllLost("gone")]
-    body = world.due()
-    assert body is not None
-    assert (body.member_id, body.member_epoch, body.topics, body.owned) == ("id2", 0, ["t"], [])
-    old, world.number = world.number, world.number + 100
-    states = []
-    world.nothing_new(9)
-    states.append(world.member.state)
-    world.nothing_new(1, old)
-    states.append(world.member.state)
-    assert states == [MemberState.JOINING, MemberState.IN]
+def test_a_ledger_says_where_to_go_on_and_what_to_leave_out() -> None:
+    world = GroupWorld()
+    world.append(20)
+    ledger = world.coordinator.ledger()
+    ledger.committed = 3
+    ledger.settled = {4, 5, 9}
+    ledger.retries = {7: 3}
+    client = world.client()
+    client.join()
+    records = client.take()
+    assert sorted(one.offset for one in records) == [3, 6, 7, 8, *range(10, 20)]
+    assert {one.offset: one.attempt for one in records if one.attempt > 1} == {7: 3}
+    client.ack(*records)
+    world.run(100)
+    assert ledger.committed == 20
 
 
-def test_a_failed_heartbeat_is_repeated_after_a_pause_with_all_it_may_not_have_told() -> None:
-    world = joined(0)
-    world.say(CoordinatorNotReady("reading"))
-    assert world.due() is None
-    assert world.member.trouble is not None
-    again_ms = world.member.next_deadline_ms(world.now_ms)
-    assert again_ms is not None
-    assert again_ms > world.now_ms
-    world.now_ms = again_ms
-    body = world.due()
-    assert body is not None
-    assert body.owned == owned(0)
-    world.nothing_new(1)
-    assert world.member.trouble is None
+# -- failures --------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("error", [GroupTaken("in use"), GroupSettingsDiffer("4 and 9")])
-def test_who_is_not_let_in_is_told_why(error: RinglogError) -> None:
-    world = World()
-    world.member.join(["t"])
-    world.due()
-    world.say(error)
-    failures = [world.member.failure]
-    assert world.member.is_out
-    assert world.due() is None
-    world.member.join(["t"])
-    failures.append(world.member.failure)
-    assert failures == [error, None]
-    assert world.due() is not None
+def test_a_failed_record_comes_again_by_its_time_and_the_others_are_not_held_up() -> None:
+    world, client = joined(5)
+    records = client.take()
+    client.fail(records[1], reason="no luck")
+    client.ack(*[one for one in records if one.offset != 1])
+    world.append(2)
+    assert client.offsets() == [5, 6]
+    assert client.later(400) == []
+    assert client.later(200) == [(1, 2)]
+    assert world.coordinator.ledger().reasons == ["no luck"]
 
 
-def test_a_busy_coordinator_is_waited_for() -> None:
-    world = World()
-    world.member.join(["t"])
-    world.due()
-    world.say(Busy("full"))
-    assert world.member.state is MemberState.JOINING
-    assert world.member.failure is None
+def test_each_failure_counts_once_though_its_answer_is_lost() -> None:
+    world, client = joined(1)
+    (record,) = client.take()
+    world.coordinator.settle_errors = [Busy("full")] * 3
+    client.fail(record, delay_ms=0)
+    assert client.later(1_000) == [(0, 2)]
+    assert world.coordinator.ledger().retries == {0: 2}
 
 
-def test_leaving_says_goodbye_once_and_ends_whatever_comes_of_it() -> None:
-    for answer in (None, Busy("full")):
-        world = joined(0)
-        parked = world.number
-        world.member.leave()
-        body = world.due()
-        assert body is not None
-        assert (body.member_epoch, body.owned) == (LEAVING, owned(0))
-        if answer is None:
-            world.nothing_new(0)
-        else:
-            world.say(answer)
-        # The one that waits at the coordinator is not waited for.
-        assert world.member.is_out
-        world.nothing_new(1, parked)
-        assert world.member.is_out
-        assert world.due() is None
+def test_what_is_rejected_does_not_come_again() -> None:
+    world, client = joined(2)
+    records = client.take()
+    client.fail(records[0], REJECT)
+    client.ack(records[1])
+    assert client.later(5_000) == []
+    assert world.coordinator.ledger().parked == [0]
+    assert world.coordinator.ledger().committed == 2
 
 
-def test_leaving_before_it_is_in() -> None:
-    world = World()
-    world.member.join(["t"])
-    world.member.leave()
-    assert world.member.is_out
-    world.member.join(["t"])
-    world.due()
-    world.member.leave()
-    world.reply(1)
-    body = world.due()
-    assert body is not None
-    assert body.member_epoch == LEAVING
+def test_a_record_without_a_verdict_fails_after_its_time_from_hand_out() -> None:
+    world, client = joined(3, ack_timeout_ms=2_000)
+    world.run(10_000)
+    records = client.take()
+    world.run(1_900)
+    client.ack(records[0])
+    world.run(2_000)
+    assert world.coordinator.ledger().retries == {1: 2, 2: 2}
+    assert not client.core.held.ack(records[1])
 
 
-def test_a_session_lapses_by_the_time_its_last_heartbeat_left() -> None:
-    world = joined(0)
-    sent_ms = world.now_ms
-    world.now_ms += 3_000
-    world.nothing_new(1)
-    assert not world.member.is_lapsed(sent_ms + 9_999)
-    assert world.member.is_lapsed(sent_ms + 10_000)
-    world.due()
-    world.nothing_new(1)
-    assert not world.member.is_lapsed(sent_ms + 10_000)
+def test_a_record_that_was_given_more_time_keeps_it() -> None:
+    world, client = joined(2, ack_timeout_ms=1_000)
+    records = client.take()
+    assert client.core.held.extend(records[1], world.now_ms, 5_000)
+    world.run(2_000)
+    assert world.coordinator.ledger().retries == {0: 2}
+    client.ack(records[1])
+    world.run(5_000)
+    assert world.coordinator.ledger().settled == {1}
 
 
-def test_a_member_that_stood_still_for_longer_than_its_session_says_so(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
-    """As with a coroutine that blocks the loop; not while its coordinator is away."""
-    world = joined(0)
-    for _ in range(3):
-        world.now_ms += 9_999
-        world.due()
-    assert not caplog.records
-    for _ in range(2):
-        world.nothing_new(1)
-        world.due()
-    world.now_ms += 12_000
-    world.due()
-    assert "stood still for 12000 ms" in caplog.text
+def test_with_block_nothing_follows_before_what_failed_is_through() -> None:
+    world, client = joined(10, retry_order="block")
+    records = client.take(3)
+    client.fill()
+    client.fail(records[2])
+    client.ack(records[0], records[1])
+    assert client.later(400) == []
+    assert not client.ahead
+    world.run(200)
+    (again,) = client.take()
+    assert (again.offset, again.attempt) == (2, 2)
+    assert client.offsets() == []
+    client.ack(again)
+    world.run(100)
+    assert client.offsets() == [3, 4, 5, 6, 7, 8, 9]
 
 
-def test_a_lapsed_member_asks_at_once_whether_it_is_still_in() -> None:
-    world = joined(0)
-    world.say(Busy("full"))
-    world.now_ms += 20_000
-    body = world.due()
-    assert body is not None
-    assert body.wait_ms == 0
-    world.nothing_new(1)
-    body = world.due()
-    assert body is not None
-    assert body.wait_ms == 3_000
+def test_a_full_partition_waits_until_the_oldest_is_settled() -> None:
+    world, client = joined(10)
+    world.coordinator.full.add(("t", 0))
+    records = client.take(5)
+    client.ack(*records[1:])
+    world.run(100)
+    assert client.offsets() == []
+    world.coordinator.full.clear()
+    client.ack(records[0])
+    world.run(100)
+    assert client.offsets() == [5, 6, 7, 8, 9]
 
 
-def test_who_is_told_the_same_again_says_what_it_holds() -> None:
-    """It was granted, and lost, what it never heard of: nobody else gets that before it is told."""
-    world = joined(0)
-    world.reply(3, 0)
-    parked = world.due()
-    assert parked is not None
-    assert parked.owned is None
-    world.reply(3, 0)
-    told = world.due()
-    assert told is not None
-    assert (told.member_epoch, told.owned) == (3, owned(0))
-    world.reply(3, 0)
-    again = world.due()
-    assert again is not None
-    assert again.owned is None, "once for each epoch"
+# -- membership ------------------------------------------------------------------------------
 
 
-def test_a_heartbeat_waits_for_half_of_what_is_left_of_the_session_at_most() -> None:
-    world = joined(0)
-    world.now_ms += 8_000
-    world.nothing_new(1)
-    body = world.due()
-    assert body is not None
-    assert body.wait_ms == 1_000
+def test_a_partition_goes_to_another_when_all_that_was_handed_out_of_it_is_stored() -> None:
+    world, first = joined(10, 2)
+    records = first.take()
+    second = world.client()
+    second.join()
+    assert first.core.assignment == {ZERO}
+    assert second.core.assignment == set()
+    first.attend()
+    world.run(1_000)
+    assert second.core.assignment == set()
+    first.ack(*records)
+    world.run(100)
+    assert second.core.assignment == {ONE}
+    assert [one.partition for one in first.notices[-1].revoked] == [ONE]
+    assert second.offsets() == []
+    world.append(2, 1)
+    assert second.offsets() == [10, 11]
+    owners = [one for seen in world.coordinator.owners_seen for one in seen.values()]
+    assert {len(one) for one in owners} == {1}
+
+
+def test_what_was_taken_ahead_of_a_revoked_partition_comes_at_its_new_owner() -> None:
+    world, first = joined(10, 2)
+    first.fill()
+    second = world.client()
+    second.join()
+    first.attend()
+    assert {one.partition for one in first.ahead.take(100)} == {0}
+    world.run(100)
+    assert sorted(second.offsets()) == list(range(10))
+    assert world.coordinator.ledger(1).retries == {}
+
+
+def test_the_patience_with_a_revocation_ends_before_the_coordinators() -> None:
+    world, first = joined(10, 2, max_processing_ms=2_000, session_timeout_ms=6_000)
+    first.take()
+    second = world.client()
+    second.join()
+    world.run(4_900)
+    assert second.core.assignment == set()
+    world.run(200)
+    assert second.core.assignment == {ONE}
+
+
+def test_who_does_not_settle_gives_a_partition_back_after_a_while() -> None:
+    world, first = joined(10, 2)
+    records = first.take()
+    second = world.client()
+    second.join()
+    world.run(REVOKE_PATIENCE_MS + 100)
+    assert second.core.assignment == {ONE}
+    late = next(one for one in records if one.partition == 1)
+    assert not first.core.held.ack(late)
+    with pytest.raises(FencedMember, match="t-1 is this member's no more: the group gave it"):
+        first.core.holding_of(ONE)
+    with pytest.raises(InvalidArgument, match="t-7 is not assigned to this member"):
+        first.core.holding_of(TopicPartition("t", 7))
+    assert first.core.holding_of(ZERO).key == (UUID, 0)
+
+
+def test_members_that_lose_nothing_are_not_disturbed() -> None:
+    world, first = joined(3, 2)
+    world.coordinator.pinned = {("t", 0): first.member.member_id, ("t", 1): first.member.member_id}
+    first.attend()
+    second = world.client()
+    second.join()
+    world.run(10_000)
+    assert first.attend() == []
+    assert len(first.take()) == 6
+
+
+def test_a_member_that_is_forgotten_joins_anew_and_goes_on_from_its_ledger() -> None:
+    world, client = joined(5)
+    records = client.take()
+    client.ack(records[0])
+    world.run(100)
+    was = client.member.member_id
+    world.coordinator.members.clear()
+    world.run(4_000)
+    assert client.member.member_id != was
+    assert client.core.is_joined
+    assert [one.partition for one in client.attend()[0].revoked] == [ZERO]
+    assert not client.core.held.ack(records[1])
+    assert client.offsets() == [1, 2, 3, 4]
+
+
+def test_a_fenced_verdict_gives_the_partition_back_and_asks_for_it_anew() -> None:
+    world, client = joined(5)
+    records = client.take()
+    world.coordinator.settle_errors = [FencedMember("another has it")]
+    client.ack(records[0])
+    world.run(200)
+    assert client.core.assignment == {ZERO}
+    assert client.offsets() == [0, 1, 2, 3, 4]
+
+
+def test_nothing_is_handed_out_while_the_session_may_have_ended() -> None:
+    world, client = joined(10)
+    client.take(2)
+    client.lost = True
+    world.run(11_000)
+    assert client.offsets() == []
+    client.lost = False
+    world.run(100)
+    assert client.offsets() == list(range(2, 10))
+
+
+def test_a_missing_topic_of_groups_is_made_by_the_controller() -> None:
+    world = GroupWorld()
+    world.append(3)
+    client = world.client()
+    world.coordinator.missing = True
+    client.join()
+    assert [one.topics for one in world.coordinator.prepared] == [[]]
+    assert client.core.is_joined
+    world.coordinator.refusal = UnknownTopic("__groups is gone")
+    world.coordinator.missing = True
+    world.run(3_500)
+    world.coordinator.refusal = None
+    world.run(3_500)
+    assert len(world.coordinator.prepared) >= 2
+    assert client.core.is_joined
+
+
+def test_a_refusal_for_good_is_told_once_and_ends_the_membership() -> None:
+    world, client = joined(3)
+    world.coordinator.refusal = InvalidGroup("no such thing")
+    world.run(4_000)
+    told = [one.error for one in client.attend() if one.error is not None]
+    assert [type(one) for one in told] == [InvalidGroup]
+    assert client.member.state is MemberState.OUT
+    assert client.core.assignment == set()
+
+
+def test_who_subscribes_anew_is_not_told_why_it_was_out_before() -> None:
+    world, client = joined(3)
+    world.coordinator.refusal = InvalidGroup("no such thing")
+    world.run(4_000)
+    world.coordinator.refusal = None
+    client.join()
+    assert client.core.is_joined
+    assert [one.error for one in client.attend() if one.error is not None] == []
+
+
+def test_a_coordinator_that_reads_its_state_is_waited_for() -> None:
+    world, client = joined(3)
+    world.coordinator.refusal = CoordinatorNotReady("reading")
+    world.run(4_000)
+    world.coordinator.refusal = None
+    world.run(2_000)
+    assert client.attend()[:1] == [] or client.notices[0].assigned
+    assert len(client.take()) == 3
+
+
+def test_flushing_ends_when_all_that_was_given_is_stored() -> None:
+    world, client = joined(5)
+    for record in client.take():
+        client.core.held.ack(record)
+    wanted = client.core.flush(world.now_ms)
+    assert wanted
+    assert not client.core.is_flushed(wanted)
+    world.run()
+    assert client.core.is_flushed(wanted)
+    assert world.coordinator.ledger().committed == 5
+    assert client.core.flush(world.now_ms) == {}
+
+
+def test_leaving_gives_back_without_an_attempt() -> None:
+    world, client = joined(5)
+    client.take()
+    client.core.stop()
+    client.member.leave()
+    world.run()
+    assert client.member.is_out
+    assert world.coordinator.members == {}
+    assert world.coordinator.ledger().retries == {}
+
+
+def test_what_is_paused_or_sought_away_from_comes_again_in_order() -> None:
+    world, client = joined(10)
+    first = client.take(2)
+    client.fill()
+    client.core.paused.add(ZERO)
+    client.core.give_back(client.ahead.drop({ZERO}))
+    client.core.shut(client.ahead)
+    assert client.offsets() == []
+    client.core.paused.clear()
+    world.run()
+    assert client.offsets(3) == [2, 3, 4]
+    client.core.sought(ZERO, client.ahead.drop({ZERO}))
+    client.fetcher.rewind(client.fetcher.slots[ZERO], 1)
+    world.run()
+    again = client.take(3)
+    assert [one.offset for one in again] == [1, 2, 3]
+    client.ack(first[0], *again)
+    world.run(100)
+    assert world.coordinator.ledger().committed == 4
+
+
+# -- shared ----------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("failing", [0, 7])
+def test_members_share_a_partition_and_each_record_comes_once(failing: int) -> None:
+    world = GroupWorld(group_mode="shared")
+    world.append(1_200)
+    clients = [world.client(), world.client()]
+    for client in clients:
+        client.join()
+    seen: list[tuple[int, int]] = []
+    for _ in range(20):
+        for client in clients:
+            for record in client.take(100):
+                seen.append((record.offset, record.attempt))
+                if record.offset == failing and record.attempt == 1:
+                    client.fail(record, delay_ms=0)
+                else:
+                    client.core.held.ack(record)
+        world.run(100)
+    assert sorted(seen) == sorted([*((offset, 1) for offset in range(1_200)), (failing, 2)])
+    assert world.coordinator.ledger().committed == 1_200
+
+
+def test_heartbeats_of_an_idle_member_are_few() -> None:
+    world, client = joined(0)
+    before = len(client.asked)
+    world.run(30_000)
+    beats = [one for one in client.asked[before:] if isinstance(one, GroupHeartbeatRequest)]
+    assert 8 <= len(beats) <= 11
+    assert client.core.is_joined

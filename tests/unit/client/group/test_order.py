@@ -5,8 +5,8 @@ from collections.abc import Sequence
 import pytest
 from msgspec import structs
 
-from ringlog.client.fetcher import Lost
-from ringlog.client.group.slices import BREAK_MS
+from ringlog.client.fetch.fetcher import Lost
+from ringlog.client.group.poison_isolation import BREAK_MS
 from ringlog.client.record import Record
 from tests.unit.client.group.calls_world import FAR_S, World
 from tests.unit.client.group.group_world import ZERO, Client, GroupWorld, joined

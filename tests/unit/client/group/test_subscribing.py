@@ -5,9 +5,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from ringlog.client.errors import BrokerError, DeadLetterTopicTaken, NoBrokerReachable
-from ringlog.client.group_messages import LEAVING, GroupHeartbeatRequest
-from ringlog.client.messages import Message
-from ringlog.client.requests import Answer
+from ringlog.client.network.requests import Answer
+from ringlog.client.protocol.groups import LEAVING, GroupHeartbeatRequest
+from ringlog.client.protocol.messages import Message
 from tests.unit.client.group.calls_world import FAR_S, World
 from tests.unit.client.group.group_world import ZERO, joined
 from tests.unit.client.group.scripted_coordinator import Coordinator

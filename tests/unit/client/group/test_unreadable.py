@@ -5,7 +5,7 @@ from contextlib import suppress
 import pytest
 
 from ringlog.client.errors import PartitionDamaged
-from ringlog.client.group.group_health import side_slots
+from ringlog.client.group.health import side_slots
 from tests.unit.client.group.group_world import ZERO, Client, GroupWorld
 
 

@@ -1,0 +1,1 @@
+"""The control plane: membership, the controller, topic lifecycle and reassignment."""

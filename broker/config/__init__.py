@@ -1,0 +1,5 @@
+"""Broker and topic settings."""
+
+from ringlog._moved import forward_attributes
+
+__getattr__ = forward_attributes(__name__)

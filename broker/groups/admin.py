@@ -1,0 +1,264 @@
+"""What administrators ask of a group: lists, descriptions, settings, resets.
+
+Owns what is shown and what is refused. Must not know replies; functions of the state alone.
+
+Invariants:
+    GA1 What needs an idle group is refused while it has members, and names the way out.
+    GA2 A reset never moves offsets of a topic that was deleted, or made anew since; nor are those
+        of the old one told as the new one's.
+    GA3 A description has every partition that there is by now of each topic that the group has read
+        or subscribes to, begun or not: else its lag would leave out records that wait.
+    GA4 A group is described as `stuck`, with members or without, where a partition is damaged as a
+        whole, or at its committed offset. Lost records behind or ahead of that are not in its way.
+"""
+
+from collections.abc import Callable, Sequence
+
+from ringlog.broker.groups.context import Desk
+from ringlog.broker.groups.health import Health
+from ringlog.broker.groups.heartbeats import Attendance
+from ringlog.broker.groups.state.assignors import PartitionKey
+from ringlog.broker.groups.state.commands import Command, GroupAltered
+from ringlog.broker.groups.state.group import Group, Groups
+from ringlog.broker.groups.state.ledger import Ledger
+from ringlog.broker.groups.state.membership import Member
+from ringlog.broker.groups.state.settings import altered
+from ringlog.client.errors import GroupNotEmpty, InvalidRequest, StaleTopic, UnknownPartition
+from ringlog.client.group_info import NO_END_HINT, for_group
+from ringlog.client.protocol.group_admin import (
+    AlterGroupRequest,
+    DescribeGroupResponse,
+    GroupPartition,
+    GroupRow,
+    ListGroupsResponse,
+    MemberDescription,
+    ResetGroupRequest,
+)
+from ringlog.client.protocol.groups import (
+    NO_OFFSET,
+    CommittedPartition,
+    FetchCommittedRequest,
+    FetchCommittedResponse,
+    PartitionSet,
+)
+
+AttendanceOf = Callable[[str], Attendance | None]
+
+
+def committed_offsets(
+    desk: Desk, group: Group | None, request: FetchCommittedRequest
+) -> FetchCommittedResponse:
+    """Committed offsets, of the topics named or all."""
+    if group is None:
+        return FetchCommittedResponse([])
+    topics = desk.topics()
+    found = []
+    for key, ledger in sorted(group.ledgers.items()):
+        name = group.topics.get(key[0], "")
+        if name in topics and topics[name].topic_uuid != key[0]:
+            continue
+        if ledger.has_begun and (request.topics is None or name in request.topics):
+            settled = tuple(ledger.settled.flat()) if request.with_settled else ()
+            found.append(
+                CommittedPartition(
+                    name, *key, ledger.committed, ledger.leader_epoch, ledger.metadata, settled
+                )
+            )
+    return FetchCommittedResponse(found)
+
+
+def list_groups(groups: Groups, attendance_of: AttendanceOf) -> ListGroupsResponse:
+    """One row for each group."""
+    rows = []
+    for group_id in groups:
+        group = groups.get(group_id)
+        if group is not None:
+            attendance = attendance_of(group_id)
+            state = "empty" if attendance is None else attendance.reconciler.state
+            rows.append(
+                GroupRow(
+                    group_id,
+                    state,
+                    group.settings.group_mode,
+                    len(group.membership),
+                    sorted(group.topic_names()),
+                )
+            )
+    return ListGroupsResponse(rows)
+
+
+def describe(
+    desk: Desk, group_id: str, group: Group, attendance: Attendance
+) -> DescribeGroupResponse:
+    """Everything about a group."""
+    health = attendance.health()
+    if health.state == "ok":
+        health = _hanging(group, attendance) or health
+    topics = desk.topics()
+    rows = [
+        _partition(desk, group_id, group, (topics[name].topic_uuid, number))
+        for name in {*group.met, *group.topic_names()} & topics.keys()
+        for number in range(topics[name].partitions)
+    ]
+    rows.sort(key=lambda row: (row.topic, row.partition))
+    if health.state != "stuck":
+        health = _damage(desk, rows) or health
+    return DescribeGroupResponse(
+        group_id,
+        attendance.reconciler.state,
+        group.settings.wire(),
+        [
+            _member(desk, group, member_id, member, attendance.idle_ms(member_id))
+            for member_id, member in sorted(group.membership.members.items())
+        ],
+        rows,
+        desk.broker_id,
+        health.state,
+        health.why,
+        for_group(health.hint, group_id),
+    )
+
+
+def _damage(desk: Desk, rows: Sequence[GroupPartition]) -> Health | None:
+    """GA4. The member that meets it hears of it from the leader."""
+    found = (desk.ends.damage_at((row.topic_uuid, row.partition), row.committed) for row in rows)
+    return next((Health("stuck", one.cause, one.hint) for one in found if one is not None), None)
+
+
+def _hanging(group: Group, attendance: Attendance) -> Health | None:
+    """What members say whose handlers do not end; the others are not bothered with it."""
+    members = group.membership.members
+    hanging = sorted(attendance.reconciler.hanging.items())
+    if not hanging:
+        return None
+    member_id, first = hanging[0]
+    others = f" (and {len(hanging) - 1} more)" if len(hanging) > 1 else ""
+    why = f"member {members[member_id].client_id} {member_id}{others}: {first.why}"
+    state = "stuck" if len(hanging) == len(members) else "waiting"
+    return Health(state, why, first.hint)
+
+
+def _member(
+    desk: Desk, group: Group, member_id: str, member: Member, idle_ms: int
+) -> MemberDescription:
+    owned: dict[bytes, list[int]] = {}
+    for topic_uuid, number in sorted(member.owned):
+        owned.setdefault(topic_uuid, []).append(number)
+    sets = [
+        PartitionSet(_name_of(desk, group, topic_uuid), topic_uuid, numbers)
+        for topic_uuid, numbers in owned.items()
+    ]
+    return MemberDescription(
+        member_id, member.client_id, member.epoch, list(member.topics), sets, idle_ms
+    )
+
+
+def _partition(desk: Desk, group_id: str, group: Group, key: PartitionKey) -> GroupPartition:
+    ledger = group.ledger(key)
+    ends = desk.ends_for(ledger)
+    trouble, hint = _trouble(desk, group_id, key, ledger)
+    name = _name_of(desk, group, key[0])
+    return GroupPartition(
+        name,
+        *key,
+        owner=group.membership.owners.get(key, ""),
+        committed=max(0, ledger.committed) if group.came_later(name, key) else ledger.committed,
+        leader_epoch=ledger.leader_epoch,
+        metadata=ledger.metadata,
+        log_start=NO_OFFSET if ends is None else ends.log_start,
+        high_watermark=NO_OFFSET if ends is None else ends.high_watermark,
+        unsettled=ledger.unsettled_ranges,
+        retrying=sum(end - start for start, end, one in ledger.retries if one.attempt > 1),
+        parking=ledger.parking.record_count,
+        parked=ledger.parked,
+        lost=ledger.lost,
+        trouble=trouble,
+        hint=for_group(hint, group_id),
+        rejected=ledger.rejected,
+        rewound=ledger.rewound,
+    )
+
+
+def _name_of(desk: Desk, group: Group, topic_uuid: bytes) -> str:
+    name = group.topics.get(topic_uuid)
+    if name is not None:
+        return name
+    shapes = desk.topics().items()
+    return next((name for name, shape in shapes if shape.topic_uuid == topic_uuid), "")
+
+
+def _trouble(desk: Desk, group_id: str, key: PartitionKey, ledger: Ledger) -> tuple[str, str]:
+    """(why the partition does not get on, what to do)."""
+    failure = desk.parker.trouble(group_id, *key)
+    if failure is not None:
+        return f"records cannot be parked: {failure.cause}", failure.hint
+    damage = desk.ends.damage_at(key, ledger.committed)
+    if damage is not None:
+        return damage.cause, damage.hint
+    if ledger.is_full():
+        return (
+            f"{ledger.unsettled_ranges} unsettled ranges wait behind offset {ledger.committed}",
+            f"settle the record at offset {ledger.committed}",
+        )
+    unknown = desk.ends.lasting_trouble(key) if desk.ends.known(key) else desk.ends.trouble(key)
+    if unknown is not None:
+        return f"it is not known how far its log goes: {unknown.cause}", unknown.hint or NO_END_HINT
+    return "", ""
+
+
+def alter(desk: Desk, request: AlterGroupRequest, group: Group) -> list[Command]:
+    """Change settings; the mode only while nobody is in.
+
+    Raises:
+        InvalidGroup, DeadLetterTopicTaken, GroupNotEmpty.
+    """
+    settings = altered(group.settings, request.settings)
+    if settings.dead_letter_topic != group.settings.dead_letter_topic:
+        desk.check_letters(request.group_id, settings.dead_letter_topic, group.topic_names())
+    if settings.group_mode != group.settings.group_mode:
+        refuse_members(request.group_id, group, "change its mode")
+    return [] if settings == group.settings else [GroupAltered(settings)]
+
+
+def reset(
+    desk: Desk, request: ResetGroupRequest, group: Group, epoch_of: Callable[[PartitionKey], int]
+) -> tuple[list[Command], Sequence[PartitionKey]]:
+    """Commands that move offsets of a topic, and the partitions.
+
+    `epoch_of`: the leader epoch of the log that an offset is meant in.
+
+    Raises:
+        GroupNotEmpty: without `force`; StaleTopic, UnknownPartition, InvalidRequest.
+    """
+    if not request.force:
+        refuse_members(request.group_id, group, "be reset without force (--force)")
+    shape = desk.topics().get(request.topic)
+    if shape is None or shape.topic_uuid != request.topic_uuid:
+        raise StaleTopic(
+            f"topic {request.topic!r} was deleted, or made anew", hint="look it up again"
+        )
+    commands = group.meet(request.topic, shape)
+    keys: dict[PartitionKey, None] = {}
+    for row in request.partitions:
+        if not 0 <= row.partition < shape.partitions:
+            raise UnknownPartition(
+                f"topic {request.topic!r} has no partition {row.partition}",
+                hint=f"it has {shape.partitions}",
+            )
+        key = (request.topic_uuid, row.partition)
+        if key in keys:
+            raise InvalidRequest(f"partition {row.partition} is named twice")
+        keys[key] = None
+        commands += group.ledger(key).commit(row.offset, -1, "", log_epoch=epoch_of(key))
+    return commands, list(keys)
+
+
+def refuse_members(group_id: str, group: Group, what: str) -> None:
+    """Raise GroupNotEmpty where the group has members."""
+    count = len(group.membership)
+    if count:
+        members = "1 member" if count == 1 else f"{count} members"
+        raise GroupNotEmpty(
+            f"group {group_id!r} has {members} and cannot {what}",
+            hint="stop them first; ringlog group describe shows who they are",
+        )

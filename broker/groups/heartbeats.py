@@ -1,0 +1,574 @@
+"""Members of one group while this broker coordinates it: joins, heartbeats, sessions, goodbyes.
+
+Owns who waits for an answer and when somebody is put out. Must not know verdicts. Volatile: a new
+coordinator gives every member a whole session and tells it anew what it holds.
+
+Invariants:
+    AT1 Of each member at most one heartbeat waits; a newer one, a change for it, or its deadline
+        answers it.
+    AT2 A member is put out only when nothing was heard of it for a session, or when it kept what
+        it was to give back for longer than a record may take.
+    AT3 A broker that stood still puts nobody out for its own silence. One that is behind with its
+        requests waits for the heartbeat that may be among them, for one more session at most.
+    AT4 Whoever is granted a partition is told its ledger with it, until it has named the epoch of
+        the grant; in mode `shared`, where no epoch grows, until it says that it holds all of it.
+
+Sessions: until when each member of a group must be heard of again.
+
+Owns the deadlines. Must not know what ends with a session, nor a clock. Volatile: a new
+coordinator gives every member a full session.
+
+Invariants:
+    GT1 A session ends `timeout_ms` after the last `touch`, not before.
+    GT2 The heap holds a time at or before each member's deadline, so `next_deadline_ms` is never
+        too late; stale times are passed over, and a touch costs no heap work unless the deadline
+        comes nearer.
+"""
+
+import heapq
+from collections.abc import Callable, Sequence
+
+import msgspec
+
+from ringlog.broker.groups.context import Desk
+from ringlog.broker.groups.health import Health, condition_of
+from ringlog.broker.groups.log_ends import OnEnds
+from ringlog.broker.groups.reconciler import Reconciler
+from ringlog.broker.groups.state.acks import Judge
+from ringlog.broker.groups.state.assignors import PartitionKey, Topics
+from ringlog.broker.groups.state.commands import (
+    FAILED,
+    LEFT,
+    REVOCATION_OVERDUE,
+    SESSION_ENDED,
+    Command,
+    GroupEmptied,
+    LetGo,
+    ParkingStarted,
+    PartitionsReleased,
+)
+from ringlog.broker.groups.state.group import Group
+from ringlog.broker.groups.state.membership import by_topic, keys_of, reported
+from ringlog.broker.groups.state.poison_isolation import Held, lose
+from ringlog.broker.groups.state.settings import Settings, refuse_other
+from ringlog.broker.runtime.interface import Reply, Timer
+from ringlog.client.errors import BrokerError, InvalidRequest, LimitExceeded, UnknownMember
+from ringlog.client.protocol.groups import (
+    FAILING,
+    LEAVING,
+    Extent,
+    Grant,
+    GroupHeartbeatRequest,
+    GroupHeartbeatResponse,
+)
+
+
+class _Session(msgspec.Struct, gc=False):
+    heard_ms: int
+    deadline_ms: int
+    listed_ms: int
+    """The time under which the heap has it."""
+
+
+class Sessions:
+    """Deadlines of the members of one group."""
+
+    __slots__ = ("_heap", "_sessions")
+
+    def __init__(self) -> None:
+        self._sessions: dict[str, _Session] = {}
+        self._heap: list[tuple[int, str]] = []
+
+    def __len__(self) -> int:
+        """Number of sessions."""
+        return len(self._sessions)
+
+    def touch(self, member_id: str, now_ms: int, timeout_ms: int) -> None:
+        """The member was heard of (or is new): its session ends `timeout_ms` from now."""
+        deadline_ms = now_ms + timeout_ms
+        session = self._sessions.get(member_id)
+        if session is None:
+            self._sessions[member_id] = _Session(now_ms, deadline_ms, deadline_ms)
+            heapq.heappush(self._heap, (deadline_ms, member_id))
+            return
+        session.heard_ms = now_ms
+        session.deadline_ms = deadline_ms
+        if deadline_ms < session.listed_ms:
+            session.listed_ms = deadline_ms
+            heapq.heappush(self._heap, (deadline_ms, member_id))
+
+    def forget(self, member_id: str) -> None:
+        """The member is out."""
+        self._sessions.pop(member_id, None)
+
+    def idle_ms(self, member_id: str, now_ms: int) -> int:
+        """Time since the member was heard of."""
+        return now_ms - self._sessions[member_id].heard_ms
+
+    def expired(self, now_ms: int) -> list[str]:
+        """Members whose session is over, the earliest first. They stay until `forget`."""
+        found: dict[str, int] = {}
+        while self._heap and self._heap[0][0] <= now_ms:
+            listed_ms, member_id = heapq.heappop(self._heap)
+            session = self._sessions.get(member_id)
+            if session is None or session.listed_ms != listed_ms:
+                continue
+            if session.deadline_ms <= now_ms:
+                found[member_id] = session.deadline_ms
+            else:
+                session.listed_ms = session.deadline_ms
+                heapq.heappush(self._heap, (session.deadline_ms, member_id))
+        for member_id, deadline_ms in found.items():
+            heapq.heappush(self._heap, (deadline_ms, member_id))
+            self._sessions[member_id].listed_ms = deadline_ms
+        return sorted(found, key=lambda member_id: (found[member_id], member_id))
+
+    def next_deadline_ms(self) -> int | None:
+        """When to ask for `expired` again; None: there are no sessions."""
+        while self._heap:
+            listed_ms, member_id = self._heap[0]
+            session = self._sessions.get(member_id)
+            if session is not None and session.listed_ms == listed_ms:
+                return listed_ms
+            heapq.heappop(self._heap)
+        return None
+
+
+MAX_MEMBERS = 10_000
+MAX_HEARTBEAT_MS = 5_000
+HEARTBEATS_PER_SESSION = 3
+LATE_MS = 500
+"""A timer that comes later than this shows that the broker stood still."""
+
+UNKNOWN_HAND = 500
+"""Records that a member may have in hand as far as a new coordinator knows: one poll's."""
+
+HEALTH_AGE_MS = 1_000
+AGAIN_MS = 100
+"""What could not be appended, or judged yet, is tried again after this."""
+
+
+class _Waiting(msgspec.Struct):
+    """A heartbeat that waits."""
+
+    reply: Reply
+    epoch: int
+    timer: Timer
+
+
+class Attendance:
+    """See the module."""
+
+    def __init__(
+        self,
+        desk: Desk,
+        group_id: str,
+        group: Group,
+        on_ends: OnEnds,
+        park: Callable[[PartitionKey], None],
+    ) -> None:
+        """Begin with the members that there are.
+
+        `on_ends` hears of partitions they read; `park` is called where records wait for copies.
+        """
+        self.group_id = group_id
+        self.group = group
+        self.reconciler = Reconciler(group.membership)
+        self.handed: dict[tuple[str, PartitionKey], int] = {}
+        """How far members have handed out records, as they say: by (member, partition)."""
+        self._desk = desk
+        self._sessions = Sessions()
+        self._waiting: dict[str, _Waiting] = {}
+        self._on_ends = on_ends
+        self._park = park
+        self._watched: set[PartitionKey] = set()
+        self._watched_topics: Topics = {}
+        self._health: tuple[int, Health] | None = None
+        """(when it was looked at, what was found)."""
+        self._telling: Timer | None = None
+        self._is_changed = False
+        self._timer: Timer | None = None
+        self._timer_ms = 0
+        self._judged_ms = 0
+        """When sessions were looked at last: one that was over by then has been spared."""
+        now_ms = desk.shell.monotonic_ms()
+        for member_id in group.membership.members:
+            self._touch(member_id, now_ms)
+        if group.membership.members:
+            self._note_change(now_ms)
+
+    # -- requests --------------------------------------------------------------------------
+
+    def join(self, request: GroupHeartbeatRequest, reply: Reply) -> None:
+        """Let a member in and tell it its epoch; what it is to hold comes with the next answer."""
+        group, now_ms = self.group, self._desk.shell.monotonic_ms()
+        member_id = request.member_id
+        if not request.topics:
+            raise InvalidRequest("a member that joins names the topics that it subscribes to")
+        refuse_other(self.group_id, group.settings, request.settings)
+        if len(group.membership) >= MAX_MEMBERS and member_id not in group.membership:
+            raise LimitExceeded(
+                f"group {self.group_id!r} has {MAX_MEMBERS} members, which is the most",
+                hint="use fewer, larger consumers",
+            )
+        is_exclusive = group.settings.group_mode == "exclusive"
+        commands = group.membership.join(
+            member_id, request.client_id, request.topics, exclusive=is_exclusive
+        )
+        self._desk.change(self.group_id, commands)
+        self._touch(member_id, now_ms)
+        if commands:
+            self._note_change(now_ms)
+        self._note_extents(member_id, request.extents)
+        self.step()
+        self._answer_or_wait(request, reply, wait_ms=0)
+
+    def heartbeat(self, request: GroupHeartbeatRequest, reply: Reply) -> None:
+        """Take what a member says, and answer when there is something to say to it."""
+        group, now_ms = self.group, self._desk.shell.monotonic_ms()
+        member_id, epoch = request.member_id, request.member_epoch
+        group.membership.check(member_id, epoch)
+        self._touch(member_id, now_ms)
+        self._note_extents(member_id, request.extents)
+        if request.topics is not None:
+            commands = group.membership.subscribe(member_id, request.topics)
+            self._desk.change(self.group_id, commands)
+            if commands:
+                self._note_change(now_ms)
+        if self.reconciler.note_hanging(member_id, request.hanging):
+            self._note_change(now_ms)
+        owned = None if request.owned is None else reported(request.owned)
+        if owned is not None:
+            self._take_back(member_id, epoch, owned)
+        self.reconciler.note_heard(member_id, epoch, owned)
+        self.step()
+        self._answer_or_wait(request, reply, wait_ms=request.wait_ms)
+
+    def leave(self, request: GroupHeartbeatRequest, reply: Reply) -> None:
+        """Let a member go; one that is out already is answered the same."""
+        member_id = request.member_id
+        if member_id in self.group.membership and request.member_epoch == FAILING:
+            self._lose(member_id, FAILED)
+            self.step()
+        elif member_id in self.group.membership:
+            self.dismiss(member_id)
+        self._desk.answer(reply, GroupHeartbeatResponse(LEAVING, 0, self.group.settings.wire(), []))
+
+    def dismiss(self, member_id: str) -> None:
+        """Put out a member that is in, and is not to blame: no attempt counts."""
+        ledgers = self.group.ledgers.values()
+        self._put_out(member_id, [one for each in ledgers for one in each.let_go(member_id)], LEFT)
+        self.step()
+
+    def check(self, member_id: str, epoch: int) -> None:
+        """See that a member that gives verdicts is in; it has been heard of then.
+
+        Raises:
+            UnknownMember, FencedMember.
+        """
+        self.group.membership.check(member_id, epoch)
+        self._touch(member_id, self._desk.shell.monotonic_ms())
+
+    def idle_ms(self, member_id: str) -> int:
+        """Time since a member was heard of."""
+        return self._sessions.idle_ms(member_id, self._desk.shell.monotonic_ms())
+
+    # -- what follows from events ----------------------------------------------------------
+
+    def step(self) -> None:
+        """Bring ownership nearer to the target and tell whom it concerns. After every event."""
+        desk, reconciler = self._desk, self.reconciler
+        now_ms = desk.shell.monotonic_ms()
+        reconciler.on_deadline(desk.topics(), self.group.settings, now_ms)
+        desk.change(self.group_id, reconciler.reconcile())
+        for member_id in sorted(reconciler.take_news()):
+            self._answer_waiting(member_id)
+        if self._is_changed:
+            self._is_changed = False
+            self._watch()
+        self._set_timer()
+
+    def on_topics_changed(self) -> None:
+        """Topics were made, deleted or have grown."""
+        if self.group.membership.members:
+            self._note_change(self._desk.shell.monotonic_ms())
+            self._set_timer()
+
+    def on_altered(self) -> None:
+        """Settings were changed."""
+        self._note_change(self._desk.shell.monotonic_ms())
+        self.step()
+
+    def step_later(self) -> None:
+        """Take a first step, on a turn of its own."""
+        self._timer_ms = self._desk.shell.monotonic_ms()
+        self._timer = self._desk.shell.call_at(self._timer_ms, self._due)
+
+    def change_ledgers(self, commands: Sequence[Command], keys: Sequence[PartitionKey]) -> None:
+        """Carry out commands on partitions whose owners are to be told the ledgers anew.
+
+        They lose them in the same entry: what they say of the old ledgers counts no more. The next
+        step grants them again. Raises BrokerError: nothing has changed.
+        """
+        owners = self.group.membership.owners
+        released = [
+            PartitionsReleased(owners[key], by_topic([key])) for key in keys if key in owners
+        ]
+        self._desk.change(self.group_id, [*commands, *released])
+        if released:
+            self.step()
+
+    def drop(self, error: BrokerError) -> None:
+        """Answer everybody who waits with `error`; no timer calls any more."""
+        for timer in (self._timer, self._telling):
+            if timer is not None:
+                timer.cancel()
+        left, self._waiting = self._waiting, {}
+        for waiting in left.values():
+            waiting.timer.cancel()
+            waiting.reply.fail(error)
+        self._desk.ends.forget(self._watched, self._on_ends)
+        self._watched = set()
+
+    def _due(self) -> None:
+        """A timer: sessions and revocations that are over, targets that are due."""
+        self._timer = None
+        now_ms = self._judged_ms = self._desk.shell.monotonic_ms()
+        late_ms = now_ms - self._timer_ms
+        if late_ms > LATE_MS:
+            # This broker stood still: heartbeats of that time still wait to be read.
+            for member_id in self.group.membership.members:
+                self._touch(member_id, now_ms)
+        try:
+            for member_id in self._sessions.expired(self._heard_until_ms(now_ms)):
+                self._lose(member_id, SESSION_ENDED)
+            for member_id in self.reconciler.overdue(now_ms):
+                self._lose(member_id, REVOCATION_OVERDUE)
+            self.step()
+        except BrokerError:
+            # Not appended: too much waits for its commit, or this broker leads no more.
+            self._set_timer(at_least_ms=now_ms + AGAIN_MS)
+
+    def _heard_until_ms(self, now_ms: int) -> int:
+        """The time by which sessions are judged (AT3)."""
+        return now_ms - min(self._desk.shell.behind_ms(), self.group.settings.session_timeout_ms)
+
+    def _lose(self, member_id: str, reason: int) -> None:
+        group = self.group
+        judge = Judge(group.settings, self._desk.log.now_ms(), self._desk.rng)
+        held = [
+            Held(ledger, None if self._is_shared else self._handed_end(member_id, key))
+            for key, ledger in group.ledgers.items()
+            if ledger.has_begun and self._may_hold(member_id, key)
+        ]
+        commands = lose(held, member_id, judge)
+        self._put_out(member_id, commands, reason)
+        for row in commands:
+            if isinstance(row, ParkingStarted):
+                self._park((row.topic_uuid, row.partition))
+
+    def _may_hold(self, member_id: str, key: PartitionKey) -> bool:
+        return self._is_shared or self.group.membership.owners.get(key) == member_id
+
+    def _handed_end(self, member_id: str, key: PartitionKey) -> int:
+        ledger = self.group.ledger(key)
+        ends = self._desk.ends_for(ledger)
+        if ends is None:
+            return 0  # nobody reads what no leader tells of
+        # One that has not said yet: what it had beyond this is found by one more loss.
+        unknown = ledger.careful_until or ledger.committed + UNKNOWN_HAND
+        handed = self.handed.get((member_id, key), unknown)
+        return min(handed, ends.high_watermark)
+
+    def _put_out(self, member_id: str, first: Sequence[Command], reason: int) -> None:
+        membership = self.group.membership
+        commands: list[Command] = [*first, *membership.leave(member_id, reason)]
+        if len(membership) == 1:
+            commands.append(GroupEmptied(self._desk.log.now_ms()))
+        self._desk.change(self.group_id, commands)
+        for row in first:
+            if self._is_shared and isinstance(row, LetGo):
+                self._tell_ends((row.topic_uuid, row.partition))  # others may wait for records
+        self._sessions.forget(member_id)
+        self.reconciler.forget(member_id)
+        self.handed = {key: end for key, end in self.handed.items() if key[0] != member_id}
+        self._note_change(self._desk.shell.monotonic_ms())
+        waiting = self._waiting.pop(member_id, None)
+        if waiting is not None:
+            waiting.timer.cancel()
+            waiting.reply.fail(
+                UnknownMember(f"member {member_id} left the group", hint="join again")
+            )
+
+    def _take_back(self, member_id: str, epoch: int, owned: set[PartitionKey]) -> None:
+        group = self.group
+        released = group.membership.returned(member_id, epoch, owned)
+        keys = [
+            key
+            for row in released
+            if isinstance(row, PartitionsReleased)
+            for key in keys_of(row.topics)
+        ]
+        if self._is_shared:
+            # Leases of what it wants stay: it may not have heard of the partition yet.
+            topics, names = self._desk.topics(), group.membership.members[member_id].topics
+            wanted = {topics[name].topic_uuid for name in names if name in topics}
+            keys = [key for key in group.ledgers if key not in owned and key[0] not in wanted]
+        let_go = [command for key in keys for command in group.ledger(key).let_go(member_id)]
+        self._desk.change(self.group_id, [*let_go, *released])
+
+    # -- answers ---------------------------------------------------------------------------
+
+    def _answer_or_wait(
+        self, request: GroupHeartbeatRequest, reply: Reply, *, wait_ms: int
+    ) -> None:
+        member_id = request.member_id
+        self._answer_waiting(member_id)
+        if member_id not in self.group.membership:
+            # It was put out by what this very request led to.
+            reply.fail(UnknownMember(f"member {member_id} is out", hint="join again"))
+            return
+        wait_ms = min(max(wait_ms, 0), MAX_HEARTBEAT_MS)
+        if wait_ms == 0 or self.reconciler.is_news(member_id):
+            self._desk.answer(reply, self._body(member_id, request.member_epoch))
+            return
+        due_ms = self._desk.shell.monotonic_ms() + wait_ms
+        timer = self._desk.shell.call_at(due_ms, lambda: self._answer_waiting(member_id))
+        self._waiting[member_id] = _Waiting(reply, request.member_epoch, timer)
+
+    def _answer_waiting(self, member_id: str) -> None:
+        waiting = self._waiting.pop(member_id, None)
+        if waiting is not None:
+            waiting.timer.cancel()
+            self._desk.answer(waiting.reply, self._body(member_id, waiting.epoch))
+
+    def _body(self, member_id: str, epoch: int) -> GroupHeartbeatResponse:
+        group, reconciler = self.group, self.reconciler
+        assignment: list[Grant] | None = None
+        if reconciler.is_news(member_id) or not reconciler.is_confirmed(member_id):
+            assignment = reconciler.assignment(member_id)
+        if assignment is not None:
+            now_ms = self._desk.log.now_ms()
+            for grant in assignment:
+                key = (grant.topic_uuid, grant.partition)
+                if grant.epoch > epoch or self._is_shared:
+                    grant.ledger = group.ledger(key).view(now_ms)
+                    grant.from_start = group.came_later(grant.topic, key)
+                self._look_at_ends(key)
+            reconciler.note_told(member_id)
+        return GroupHeartbeatResponse(
+            group.membership.members[member_id].epoch,
+            interval_ms(group.settings),
+            group.settings.wire(),
+            assignment,
+            *self.health(),
+        )
+
+    def is_told(self, key: PartitionKey) -> bool:
+        """Whether the partition has an owner that knows it, and knows where it begins."""
+        owner = self.group.membership.owners.get(key)
+        return owner is not None and not self.reconciler.is_news(owner)
+
+    def _look_at_ends(self, key: PartitionKey) -> None:
+        """What retention took while nobody had the partition is counted when somebody has it."""
+        ends = self._desk.ends.known(key)
+        if ends is not None and self.group.ledger(key).gone(ends.log_start):
+            self._tell_ends(key)
+
+    def _tell_ends(self, key: PartitionKey) -> None:
+        """Have ends looked at that have not changed, on a turn of its own."""
+        self._desk.shell.call_at(self._desk.shell.monotonic_ms(), lambda: self._on_ends(key))
+
+    def health(self) -> Health:
+        """How the group gets on, looked at once a second at most."""
+        now_ms = self._desk.shell.monotonic_ms()
+        if self._health is None or now_ms - self._health[0] >= HEALTH_AGE_MS:
+            condition = condition_of(self.group_id, self.group, self._desk, self._subscribed())
+            self._health = (now_ms, condition)
+        return self._health[1]
+
+    def tell_health(self) -> None:
+        """Something stands still: members hear of it with the next look, not the next heartbeat."""
+        if self._telling is None:
+            now_ms = self._desk.shell.monotonic_ms()
+            due_ms = now_ms if self._health is None else self._health[0] + HEALTH_AGE_MS
+            self._telling = self._desk.shell.call_at(max(now_ms, due_ms), self._tell_all)
+
+    def _tell_all(self) -> None:
+        self._telling = None
+        for member_id in list(self._waiting):
+            self._answer_waiting(member_id)
+
+    # -- details ---------------------------------------------------------------------------
+
+    @property
+    def _is_shared(self) -> bool:
+        return self.group.settings.group_mode == "shared"
+
+    def _note_change(self, now_ms: int) -> None:
+        self.reconciler.note_change(now_ms)
+        self._is_changed = True
+
+    def _touch(self, member_id: str, now_ms: int) -> None:
+        self._sessions.touch(member_id, now_ms, self.group.settings.session_timeout_ms)
+
+    def _note_extents(self, member_id: str, extents: Sequence[Extent] | None) -> None:
+        for extent in extents or ():
+            self.note_handed(member_id, (extent.topic_uuid, extent.partition), extent.end)
+
+    def note_handed(self, member_id: str, key: PartitionKey, end: int) -> None:
+        """A member says how far it may have handed out records of a partition."""
+        if key in self.group.membership.members[member_id].owned:
+            self.handed[member_id, key] = end
+
+    def _watch(self) -> None:
+        """Follow the ends of what members read, or may still give verdicts on."""
+        topics, group = self._desk.topics(), self.group
+        names = self._subscribed()
+        held = {key[0] for key in group.membership.owners}
+        held.update(key[0] for key, ledger in group.ledgers.items() if len(ledger.leases))
+        if left := held - {topics[name].topic_uuid for name in names if name in topics}:
+            names.update(name for name, shape in topics.items() if shape.topic_uuid in left)
+        read = {name: topics[name] for name in sorted(names) if name in topics}
+        if read == self._watched_topics:
+            return
+        wanted = {
+            (shape.topic_uuid, number): name
+            for name, shape in read.items()
+            for number in range(shape.partitions)
+        }
+        self._desk.ends.forget(self._watched - wanted.keys(), self._on_ends)
+        for key, name in wanted.items():
+            if key not in self._watched:
+                self._desk.ends.watch(name, *key, self._on_ends)
+                # Another group may have followed it to an epoch that this one has not heard of.
+                ledger, epoch = group.ledgers.get(key), self._desk.ends.epoch(key)
+                if ledger is not None and epoch not in {None, ledger.log_epoch}:
+                    self._tell_ends(key)
+        self._watched, self._watched_topics = set(wanted), read
+
+    def _subscribed(self) -> set[str]:
+        """Topics that members want."""
+        return {name for member in self.group.membership.members.values() for name in member.topics}
+
+    def _set_timer(self, at_least_ms: int = 0) -> None:
+        ends_ms = self._sessions.next_deadline_ms()
+        if ends_ms is not None and ends_ms <= self._judged_ms:
+            ends_ms = self._judged_ms + AGAIN_MS
+        times = [self.reconciler.next_deadline_ms(), ends_ms]
+        due_ms = min((time for time in times if time is not None), default=None)
+        if due_ms is not None:
+            due_ms = max(due_ms, at_least_ms)
+        if self._timer is not None:
+            if due_ms == self._timer_ms:
+                return
+            self._timer.cancel()
+            self._timer = None
+        if due_ms is not None:
+            self._timer_ms = due_ms
+            self._timer = self._desk.shell.call_at(due_ms, self._due)
+
+
+def interval_ms(settings: Settings) -> int:
+    """How long a heartbeat may wait, and so how often one comes at least."""
+    return min(settings.session_timeout_ms // HEARTBEATS_PER_SESSION, MAX_HEARTBEAT_MS)

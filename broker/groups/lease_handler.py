@@ -1,0 +1,435 @@
+"""Leases of one group in mode `shared`, and who waits for them.
+
+Owns the requests that wait, and the gaps that are not told yet. Must not know verdicts, of which
+partitions a lease is (`broker.groups.lease_handler`), nor of which records
+(`broker.groups.state.lease_policy`).
+
+Invariants:
+    LN1 Who waits for records is answered when there are some, at its deadline, or when it is put
+        out; at most one request of a member waits.
+    LN2 Nobody reads up to a gap: the next member that asks for records of that topic is told of
+        it, at most once.
+    LN3 Where one that waits gets nothing, the partitions are not searched again for others that
+        wait for the same: most workers of a pool are idle, and each event would cost them all.
+
+Of which partitions the next lease of a member is, in mode `shared`.
+
+Owns who is at which partition, and which has waited longest. Must not know ledgers or requests.
+Nothing of it is kept: another coordinator begins anywhere.
+
+A member downloads whole batches, and has room for those of a few partitions. So it stays with few,
+and goes on where its last lease ended (decision 76).
+
+Invariants:
+    ROT1 A member stays at one partition for each handler, `MAX_WIDTH` at most, for `TURN_MS` times
+         that number; handlers need several, for the records of one key wait for each other.
+         That time begins with its next request: before, it works off what it had from elsewhere.
+    ROT2 Then it goes to the one that has waited longest, to that of another member last. But
+         first to one that it has left to others for two rounds: they may be slow.
+    ROT3 Retries that are due, and then partitions with `FEW` records or what half a lease empties,
+         wait for no turn. They get that half before the others, so that they starve nobody either.
+    ROT4 A member that newly does without a partition gets one lease of all others: if a broker is
+         silent, it finds out about all its partitions at once.
+    ROT5 No lease is smaller for any of this.
+"""
+
+from collections.abc import Callable, Collection, Container, Mapping
+from dataclasses import dataclass, field
+from itertools import pairwise
+from typing import Literal
+
+import msgspec
+
+from ringlog.broker.groups.context import Desk
+from ringlog.broker.groups.heartbeats import Attendance
+from ringlog.broker.groups.state.assignors import PartitionKey
+from ringlog.broker.groups.state.group import Group
+from ringlog.broker.groups.state.lease_policy import (
+    acquire,
+    first_careful,
+    held_alone,
+    to_give,
+    untold,
+)
+from ringlog.broker.groups.state.ledger import Ledger
+from ringlog.broker.groups.state.poison_isolation import Lots
+from ringlog.broker.groups.state.ranges import RangeSet
+from ringlog.broker.runtime.interface import Reply, Timer
+from ringlog.client.errors import BrokerError, InvalidRequest
+from ringlog.client.protocol.groups import NO_OFFSET, Acquired, AcquireRequest, AcquireResponse, Gap
+
+TURN_MS = 1_000
+MAX_WIDTH = 8
+"""Two answers of each fit into what a member buffers for leases."""
+
+FEW = 10
+
+Waiting = Mapping[PartitionKey, tuple[int, int]]
+"""Partitions that have records to give: how many are due retries, and how many fresh."""
+
+Give = Callable[[PartitionKey, int], int]
+"""Leases up to so many records of a partition; returns how much of the lease that has used."""
+
+
+@dataclass
+class _Seat:
+    """What is remembered of one member."""
+
+    until_ms: dict[PartitionKey, int] = field(default_factory=dict)
+    """Where it is, and when that turn ends."""
+    new: set[PartitionKey] = field(default_factory=set)
+    """Those of them that it came to with its last lease."""
+    left_ms: dict[PartitionKey, int] = field(default_factory=dict)
+    """Where it has seen others, and when, and has not been since."""
+    paused: frozenset[PartitionKey] = frozenset()
+    leases: int = 0
+
+
+class Rota:
+    """See the module. Times are of the monotonic clock."""
+
+    def __init__(self) -> None:
+        self._seats: dict[str, _Seat] = {}
+        self._served: dict[PartitionKey, int] = {}
+        """The higher, the later it was left with records to give."""
+        self._serial = 0
+
+    def keep(self, members: Collection[str]) -> None:
+        """Forget the others, once they would be too many."""
+        if len(self._seats) > len(members):
+            self._seats = {name: seat for name, seat in self._seats.items() if name in members}
+
+    def deal(
+        self, request: AcquireRequest, waiting: Waiting, most: int, now_ms: int, give: Give
+    ) -> None:
+        """Have up to `most` records given; among equals in the order of `waiting`."""
+        seat = self._seats.setdefault(request.member_id, _Seat())
+        before, seat.paused = seat.paused, frozenset(request.paused)
+        if not waiting:
+            return
+        if seat.paused - before:
+            spread(list(waiting), most, give)
+            return
+        # A member that is at work asks a little after its turn has ended, and may stay then.
+        taken = {
+            key
+            for other in self._seats.values()
+            for key, until_ms in other.until_ms.items()
+            if other is not seat and now_ms < until_ms + TURN_MS
+        }
+        seat.leases += 1
+        half = (most + seat.leases % 2) // 2  # of leases of one record, every other
+        if len(waiting) > 1:  # else nobody is passed, and the lease would only come in two pieces
+            most -= _give_pressing(waiting, taken, half, give)
+        width = min(max(request.handlers, 1), MAX_WIDTH)
+        turns = seat.until_ms | dict.fromkeys(seat.new, now_ms + width * TURN_MS)
+        own = seat.until_ms = {
+            key: at_ms for key, at_ms in turns.items() if now_ms < at_ms and key in waiting
+        }
+        before_own = set(own)
+        line = self._line(seat, waiting, taken, now_ms)
+        line[:width] = sorted(line[:width], key=self._rank)
+
+        def give_turn(key: PartitionKey, count: int) -> int:
+            used = give(key, count)
+            if used < count:
+                own.pop(key, None)  # it keeps its place in the line: it holds up nobody
+            else:
+                own.setdefault(key, now_ms + width * TURN_MS)
+                seat.left_ms.pop(key, None)
+                self._served[key] = self._serial = self._serial + 1
+            return used
+
+        spread(line, most, give_turn, width)
+        seat.new = own.keys() - before_own
+
+    def _line(
+        self, seat: _Seat, waiting: Waiting, taken: Container[PartitionKey], now_ms: int
+    ) -> list[PartitionKey]:
+        """Where a member is, and then where it goes (ROT2)."""
+        own, before = seat.until_ms, seat.left_ms
+        left = seat.left_ms = {
+            key: before.get(key, now_ms)
+            for key in waiting
+            if key not in own and (key in taken or key in before)
+        }
+        long_ago_ms = now_ms - 2 * len(waiting) * TURN_MS
+
+        def place(key: PartitionKey) -> tuple[int, int]:
+            if key in own:
+                return 0, 0
+            if left.get(key, now_ms) <= long_ago_ms:
+                return 1, left[key]
+            return (3 if key in taken else 2), self._rank(key)
+
+        return sorted(waiting, key=place)
+
+    def _rank(self, key: PartitionKey) -> int:
+        return self._served.get(key, 0)
+
+
+def spread(keys: list[PartitionKey], most: int, give: Give, width: int = 0) -> None:
+    """Equal parts of the first `width` that have records (0: of all), then what there is (ROT5)."""
+    share = -(-most // max(1, width or len(keys)))
+    for portion in (share, most):
+        for key in keys:
+            if most <= 0:
+                return
+            most -= give(key, min(portion, most))
+
+
+def _give_pressing(waiting: Waiting, taken: Container[PartitionKey], most: int, give: Give) -> int:
+    """ROT3; returns how much of the lease that has used."""
+    left = most
+    for key, (due, _) in waiting.items():
+        if due and left > 0:
+            left -= give(key, min(due, left))
+    for key, (_, fresh) in waiting.items():
+        if left > 0 and 0 < fresh <= (FEW if key in taken else max(left, FEW)):
+            left -= give(key, min(fresh, left))
+    return most - left
+
+
+MAX_ACQUIRE_MS = 30_000
+MAX_ACQUIRED = 10_000
+
+_Holds = Literal["leases", "lot"]
+
+
+class _Hungry(msgspec.Struct):
+    """A member of mode `shared` that waits for records."""
+
+    request: AcquireRequest
+    reply: Reply
+    timer: Timer
+
+
+class Lending:
+    """See the module."""
+
+    def __init__(self, desk: Desk, attendance: Attendance, lots: Lots) -> None:
+        self._desk = desk
+        self._group_id, self._group = attendance.group_id, attendance.group
+        self._lots, self._rota = lots, Rota()
+        self._hungry: dict[str, _Hungry] = {}
+        self._gaps: dict[tuple[str, int], RangeSet] = {}
+        """Not told yet, by topic and partition."""
+        self._timer: Timer | None = None
+        self._due_ms = 0
+        """When that feeds those that wait."""
+
+    def acquire(self, request: AcquireRequest, reply: Reply) -> None:
+        """Lease records to a member; wait while there are none."""
+        self._stop_waiting(request.member_id)
+        member_id, shell = request.member_id, self._desk.shell
+        ranges = self._untold(request) or self._lease(request, self._holders().get(member_id))
+        body = self._offer(member_id, ranges)
+        wait_ms = min(max(request.wait_ms, 0), MAX_ACQUIRE_MS)
+        if body.ranges or body.gaps or wait_ms == 0:
+            self._answer(member_id, reply, body)
+            return
+        timer = shell.call_at(shell.monotonic_ms() + wait_ms, lambda: self._stop_waiting(member_id))
+        self._hungry[member_id] = _Hungry(request, reply, timer)
+        self._await_retries()
+
+    def feed(self) -> None:
+        """Give those that wait what there is by now."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        if not self._hungry:
+            return
+        members, holders = self._group.membership.members, self._holders()
+        in_vain: set[object] = set()
+        for member_id, hungry in list(self._hungry.items()):
+            if member_id not in members:
+                self._stop_waiting(member_id)
+                continue
+            holds = holders.get(member_id)
+            wish = members[member_id].topics, hungry.request.paused, holds
+            if wish not in in_vain and not self._serve(hungry, holds):
+                in_vain.add(wish)  # LN3
+        self._await_retries()
+
+    def feed_soon(self) -> None:
+        """The same, once for all that is happening now."""
+        self._feed_within(0)
+
+    def tell_gap(self, key: PartitionKey, start: int, end: int) -> None:
+        """Records [start, end) were deleted, and nobody had them (LN2)."""
+        self._gaps.setdefault((self._group.topics[key[0]], key[1]), RangeSet()).add(start, end)
+
+    def drop(self, error: BrokerError) -> None:
+        """Answer everybody who waits with `error`; no timer calls any more."""
+        if self._timer is not None:
+            self._timer.cancel()
+        waiting, self._hungry = self._hungry, {}
+        for each in waiting.values():
+            each.timer.cancel()
+            each.reply.fail(error)
+
+    def _serve(self, hungry: _Hungry, holds: _Holds | None) -> bool:
+        """Answer one that waits; False: there is nothing for it."""
+        member_id = hungry.request.member_id
+        try:
+            body = self._offer(member_id, self._lease(hungry.request, holds))
+        except BrokerError as error:
+            self._hungry.pop(member_id).timer.cancel()
+            hungry.reply.fail(error)
+            return True
+        if not (body.ranges or body.gaps):
+            return False
+        self._hungry.pop(member_id).timer.cancel()
+        self._answer(member_id, hungry.reply, body)
+        return True
+
+    def _offer(self, member_id: str, ranges: list[Acquired]) -> AcquireResponse:
+        """Those, and the gaps that concern a member: they count as told."""
+        topics = self._group.membership.members[member_id].topics
+        places = [place for place in self._gaps if place[0] in topics]
+        gaps = tuple(Gap(*place, *gap) for place in places for gap in self._gaps.pop(place))
+        return AcquireResponse(ranges, gaps)
+
+    def _answer(self, member_id: str, reply: Reply, body: AcquireResponse) -> None:
+        body.is_isolating = bool(isolating(self._group, member_id))
+        self._desk.answer(reply, body)
+
+    def _holders(self) -> dict[str, _Holds]:
+        """Members that hold records."""
+        found: dict[str, _Holds] = {}
+        for ledger in self._group.ledgers.values():
+            for _, _, lease in ledger.leases:
+                if lease.is_alone:
+                    found[lease.member_id] = "lot"
+                else:
+                    found.setdefault(lease.member_id, "leases")
+        return found
+
+    def _lease(self, request: AcquireRequest, holds: _Holds | None) -> list[Acquired]:
+        """Lease what there is; of which partitions, `broker.groups.lease_handler` says."""
+        if holds == "lot":
+            return []
+        member_id, group, is_idle = request.member_id, self._group, holds is None
+        most, now_ms = min(request.max_records, MAX_ACQUIRED), self._desk.shell.monotonic_ms()
+        found: list[Acquired] = []
+
+        def give(key: PartitionKey, count: int) -> int:
+            lot = self._lots.size(key, now_ms, request.handlers)
+            leased = acquire(
+                group.ledger(key),
+                member_id,
+                count,
+                is_idle=is_idle and not found,
+                high_watermark=self._end(key),
+                settings=group.settings,
+                now_ms=self._desk.log.now_ms(),
+                most_alone=min(lot, max(count, request.handlers)),
+            )
+            self._desk.change(self._group_id, leased)
+            name = group.topics.get(key[0], "")
+            found.extend(Acquired(name, *key, row.start, row.end, row.attempt) for row in leased)
+            if not any(row.is_alone for row in leased):
+                return sum(row.end - row.start for row in leased)
+            self._lots.given(key, now_ms, member_id)
+            self.feed_soon()  # the others may go on
+            return most  # nothing beside a lot
+
+        keys, wall_ms = self._open_to(request, is_idle=is_idle), self._desk.log.now_ms()
+        if is_idle and keys and self._has_lot(keys[0]):
+            spread(keys, most, give)
+            return found
+        counts = ((key, to_give(group.ledger(key), self._end(key), wall_ms, most)) for key in keys)
+        self._rota.keep(group.membership.members)
+        self._rota.deal(request, {key: n for key, n in counts if any(n)}, most, now_ms, give)
+        return found
+
+    def _end(self, key: PartitionKey) -> int:
+        """High watermark; NO_OFFSET: not known."""
+        ends = self._desk.ends_for(self._group.ledger(key))
+        return NO_OFFSET if ends is None else ends.high_watermark
+
+    def _open_to(self, request: AcquireRequest, *, is_idle: bool) -> list[PartitionKey]:
+        """Partitions of which a member may get records now: lots come first."""
+        paused = set(request.paused)
+        keys = [key for key in self._keys_of(request.member_id) if key not in paused]
+        careful = [key for key in keys if self._has_lot(key)]
+        if is_idle or not careful:
+            return careful or keys
+        # Until a lot is out: else no member might ever be idle, and nobody would take one.
+        leases = (lease for key in careful for *_, lease in self._group.ledger(key).leases)
+        return keys if any(lease.is_alone for lease in leases) else []
+
+    def _has_lot(self, key: PartitionKey) -> bool:
+        """Whether a partition has something to be given out alone now."""
+        ledger = self._group.ledger(key)
+        now_ms = self._desk.log.now_ms()
+        return ledger.has_begun and first_careful(ledger, self._end(key), now_ms) is not None
+
+    def _untold(self, request: AcquireRequest) -> list[Acquired]:
+        """Leases whose answer did not arrive: nothing changes, they are told again."""
+        if request.held is None:
+            return []
+        held: dict[PartitionKey, RangeSet] = {}
+        for row in request.held:
+            if len(row.ranges) % 2 or any(low >= high for low, high in pairwise(row.ranges)):
+                raise InvalidRequest("ranges in hand are not sorted, or touch, or are empty")
+            held[row.topic_uuid, row.partition] = RangeSet(row.ranges)
+        return [
+            Acquired(self._group.topics.get(key[0], ""), *key, row.start, row.end, row.attempt)
+            for key, ledger in self._group.ledgers.items()
+            for row in untold(ledger, request.member_id, held.get(key, RangeSet()))
+        ]
+
+    def _keys_of(self, member_id: str) -> list[PartitionKey]:
+        """Partitions that a member may have records of; each time another one is the first."""
+        topics = self._desk.topics()
+        shapes = [
+            topics[name]
+            for name in self._group.membership.members[member_id].topics
+            if name in topics
+        ]
+        keys = [
+            (shape.topic_uuid, number) for shape in shapes for number in range(shape.partitions)
+        ]
+        turn = self._desk.rng.randrange(len(keys)) if keys else 0
+        return keys[turn:] + keys[:turn]
+
+    def _stop_waiting(self, member_id: str) -> None:
+        hungry = self._hungry.pop(member_id, None)
+        if hungry is not None:
+            hungry.timer.cancel()
+            self._answer(member_id, hungry.reply, AcquireResponse([]))
+
+    def _await_retries(self) -> None:
+        """Look again when the next retry is due."""
+        now_ms = self._desk.log.now_ms()
+        times = (ledger.due.next_ms(now_ms) for ledger in self._group.ledgers.values())
+        due_ms = min((time for time in times if time is not None), default=None)
+        if due_ms is not None:
+            self._feed_within(due_ms - now_ms)
+
+    def _feed_within(self, wait_ms: int) -> None:
+        shell = self._desk.shell
+        due_ms = shell.monotonic_ms() + wait_ms
+        if not self._hungry or (self._timer is not None and self._due_ms <= due_ms):
+            return
+        if self._timer is not None:
+            self._timer.cancel()
+        self._due_ms, self._timer = due_ms, shell.call_at(due_ms, self.feed)
+
+
+def isolating(group: Group, member_id: str) -> list[Ledger]:
+    """Ledgers that may keep records from a member until it has settled what it has; any mode."""
+    member = group.membership.members.get(member_id)
+    if member is None:
+        return []
+    is_shared = group.settings.group_mode == "shared"
+
+    def is_read(key: PartitionKey) -> bool:
+        return group.topics[key[0]] in member.topics if is_shared else key in member.owned
+
+    return [
+        ledger
+        for key, ledger in group.ledgers.items()
+        if (ledger.careful_until and is_read(key)) or held_alone(ledger, member_id)
+    ]

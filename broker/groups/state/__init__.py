@@ -1,0 +1,1 @@
+"""Replicated state of consumer groups. This package does no I/O."""

@@ -1,0 +1,158 @@
+"""WatchEnds: where the logs of partitions begin and end, told when it changes.
+
+Owns the life of one request. Must not know who asks: coordinators of consumer groups do.
+
+Invariants:
+    HE1 What is told of a partition is of this broker's own time as its leader.
+    HE2 A wait ends at its deadline, at a change of a high watermark or a log start, or because a
+        partition went away.
+    HE3 A wait takes the place of a waiting fetch, and is refused where that would be.
+    HE4 Ends of another epoch than the one that is known are told at once, equal ones too, and with
+        the places where epochs begin: they may be of other records.
+    HE5 Records that are lost are told with every answer, and hasten none: who asks cannot say that
+        it knows of them, and would ask without end.
+"""
+
+from typing import NamedTuple
+
+from ringlog.broker.replicas.manager import Partitions, Sleeper
+from ringlog.broker.replicas.partition import Partition
+from ringlog.broker.replicas.purgatory import ByteWait
+from ringlog.broker.runtime.error_codes import broker_error, too_many_wait
+from ringlog.broker.runtime.interface import Reply, Shell, Timer
+from ringlog.client.errors import BrokerError, InvalidRequest
+from ringlog.client.protocol.replicas import (
+    LostRange,
+    PartitionEnds,
+    WatchedPartition,
+    WatchEndsRequest,
+    WatchEndsResponse,
+)
+from ringlog.storage.errors import DamagedLog, StorageError
+
+MAX_WATCHED = 100_000
+MAX_WAIT_MS = 30_000
+MAX_EPOCHS = 128
+"""Epochs that are told: a loss before them is taken for one where the first of them begins."""
+
+
+class EndsHandler:
+    """`handle` is the handler. One per broker."""
+
+    def __init__(self, shell: Shell, partitions: Partitions, *, max_waiting: int) -> None:
+        self.shell = shell
+        self.partitions = partitions
+        self.max_waiting = max_waiting
+
+    def handle(
+        self, request: WatchEndsRequest, frames: list[memoryview], reply: Reply, now_ms: int
+    ) -> None:
+        """Tell what differs; wait while nothing does."""
+        del frames, now_ms
+        if len(request.partitions) > MAX_WATCHED:
+            raise InvalidRequest(
+                f"{len(request.partitions)} partitions at once", hint=f"at most {MAX_WATCHED}"
+            )
+        if len({(row.topic, row.topic_uuid, row.partition) for row in request.partitions}) < len(
+            request.partitions
+        ):
+            raise InvalidRequest("a partition is named twice", hint="name each once")
+        wait_ms = min(max(request.wait_ms, 0), MAX_WAIT_MS)
+        _Watch(self, request, reply, self.shell.monotonic_ms() + wait_ms).look()
+
+
+class _Found(NamedTuple):
+    changed: list[PartitionEnds]
+    watched: list[Partition]
+    only_lost: list[PartitionEnds]
+
+
+class _Watch:
+    """One request under way (`broker.replicas.manager.Sleeper`)."""
+
+    __slots__ = ("_deadline_ms", "_entry", "_handler", "_reply", "_request", "_timer")
+
+    def __init__(
+        self, handler: EndsHandler, request: WatchEndsRequest, reply: Reply, deadline_ms: int
+    ) -> None:
+        self._handler = handler
+        self._request = request
+        self._reply = reply
+        self._deadline_ms = deadline_ms
+        self._entry: ByteWait[Partition, Sleeper] | None = None
+        self._timer: Timer | None = None
+
+    def look(self) -> None:
+        """Answer, or wait."""
+        found = self._look()
+        shell, readers = self._handler.shell, self._handler.partitions.readers
+        if found.changed or not found.watched or shell.monotonic_ms() >= self._deadline_ms:
+            self._reply.send(WatchEndsResponse(found.changed + found.only_lost))
+        elif len(readers) >= self._handler.max_waiting:
+            self._reply.fail(too_many_wait(self._handler.max_waiting))
+        else:
+            self._entry = readers.add(found.watched, 1, self)
+            if self._timer is None:
+                self._timer = shell.call_at(self._deadline_ms, self._expired)
+            return
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _look(self) -> _Found:
+        changed: list[PartitionEnds] = []
+        watched: list[Partition] = []
+        only_lost: list[PartitionEnds] = []
+        for index, target in enumerate(self._request.partitions):
+            try:
+                partition = self._handler.partitions.find(
+                    target.topic, target.topic_uuid, target.partition
+                )
+                partition.readable_from(partition.log.log_start)
+            except (BrokerError, StorageError) as error:
+                problem = broker_error(error).info()
+                changed.append(PartitionEnds(index, -1, -1, problem))
+                continue
+            watched.append(partition)
+            lost = tuple(
+                LostRange(damage.first_offset, damage.end_offset, answer.info())
+                for damage, answer in self._handler.partitions.damaged_logs.refusals(partition)
+                if isinstance(damage, DamagedLog)
+            )
+            if _differs(partition, target):
+                changed.append(_ends_of(index, partition, target, lost))
+            elif lost:
+                only_lost.append(_ends_of(index, partition, target, lost))
+        return _Found(changed, watched, only_lost)
+
+    def wake(self) -> None:
+        """An end moved, or a partition has gone."""
+        self._entry = None
+        self.look()
+
+    def _expired(self) -> None:
+        if self._entry is not None:
+            self._handler.partitions.readers.remove(self._entry)
+            self._entry = None
+            self.look()
+
+
+def _differs(partition: Partition, target: WatchedPartition) -> bool:
+    return (
+        partition.high_watermark != target.high_watermark
+        or partition.log.log_start != target.log_start
+        or _is_new_epoch(partition, target)
+    )
+
+
+def _is_new_epoch(partition: Partition, target: WatchedPartition) -> bool:
+    return target.leader_epoch not in {None, partition.leader_epoch}
+
+
+def _ends_of(
+    index: int, partition: Partition, target: WatchedPartition, lost: tuple[LostRange, ...]
+) -> PartitionEnds:
+    log, end = partition.log, partition.high_watermark
+    starts = log.raft_log.epoch_starts()[-MAX_EPOCHS:] if _is_new_epoch(partition, target) else ()
+    return PartitionEnds(
+        index, log.log_start, end, None, partition.leader_epoch, tuple(starts), lost
+    )

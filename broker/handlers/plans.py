@@ -1,0 +1,240 @@
+"""Plans: made, listed, carried out, cancelled, when asked.
+
+Owns MakePlan, ListPlans, ApplyPlan and CancelPlan, and how a request waits for a worker. Must not
+know how a plan is computed (`registry.placement.planner`), kept, or carried out
+(`broker.cluster.reassignment`).
+
+Invariants:
+    HP1 Making a plan changes nothing but the list of plans.
+    HP2 One plan is begun or ended at a time: two that are asked for together would both start.
+    HP3 Only the controller changes a plan; any broker of a cluster lists them.
+    HP4 What others have moved is no progress of a plan that never ran: it makes it stale.
+"""
+
+from collections.abc import Callable, Mapping
+
+from ringlog.broker.cluster.context import Context
+from ringlog.broker.cluster.member import Cluster
+from ringlog.broker.cluster.reassignment import check_room, next_moves
+from ringlog.broker.cluster.reassignment_status import Progress
+from ringlog.broker.config.broker import MIN_COPY_BYTES_PER_SECOND
+from ringlog.broker.peers.replica_states import Key
+from ringlog.broker.runtime.error_codes import broker_error
+from ringlog.broker.runtime.interface import Reply, Shell, Timer
+from ringlog.client.errors import Busy, InvalidRequest, RequestTimedOut
+from ringlog.client.protocol.cluster import (
+    ApplyPlanRequest,
+    CancelPlanRequest,
+    ListPlansRequest,
+    ListPlansResponse,
+    MakePlanRequest,
+    PlanDescription,
+    PlanMove,
+)
+from ringlog.client.protocol.messages import Message
+from ringlog.registry.errors import PlanStale
+from ringlog.registry.model import RegistryState
+from ringlog.registry.placement.planner import check_fits, make_plan
+from ringlog.registry.plan import Move, MoveState, Plan, PlanKind, PlanState, by_state, state_of
+
+MAX_TIMEOUT_MS = 600_000
+STALE = "stale"
+
+
+class PlanHandlers:
+    """One method per request. One per broker, on the reactor thread."""
+
+    def __init__(self, context: Context, cluster: Cluster) -> None:
+        self._context = context
+        self._registry = context.registry
+        self._cluster = cluster
+        self._is_changing = False
+
+    def make(
+        self, request: MakePlanRequest, frames: list[memoryview], reply: Reply, now_ms: int
+    ) -> None:
+        """MakePlan: computed from the stored assignments, kept, and shown."""
+        del frames
+        self._check_controller()
+        try:
+            kind = PlanKind(request.kind)
+        except ValueError:
+            kinds = ", ".join(PlanKind)
+            raise InvalidRequest(
+                f"there is no plan of kind {request.kind!r}", hint=f"use one of {kinds}"
+            ) from None
+        registry, rng = self._registry, self._context.rng
+
+        def work() -> PlanDescription:
+            plan = make_plan(
+                kind,
+                request.broker_id,
+                request.by_broker_id,
+                request.weight,
+                registry.view(),
+                registry.membership().brokers,
+                plan_id=f"{rng.getrandbits(64):016x}",
+                now_ms=now_ms,
+            )
+            check_room(plan, self._cluster.room)
+            registry.store_plan(plan)
+            return self._described(plan, {})
+
+        answer_by_worker(self._context.shell, work, reply, request.timeout_ms, "plan")
+
+    def list_all(
+        self, request: ListPlansRequest, frames: list[memoryview], reply: Reply, now_ms: int
+    ) -> None:
+        """ListPlans: the newest first."""
+        del frames, now_ms
+        under_way = self._under_way()
+
+        def work() -> ListPlansResponse:
+            plans = self._registry.plans()
+            return ListPlansResponse([self._described(plan, under_way) for plan in plans])
+
+        answer_by_worker(self._context.shell, work, reply, request.timeout_ms, "list of plans")
+
+    def apply(
+        self, request: ApplyPlanRequest, frames: list[memoryview], reply: Reply, now_ms: int
+    ) -> None:
+        """ApplyPlan: answered once it is kept that the plan runs."""
+        del frames, now_ms
+        speed = request.max_bytes_per_second
+        if speed and speed < MIN_COPY_BYTES_PER_SECOND:
+            raise InvalidRequest(
+                f"max_bytes_per_second is {speed}",
+                hint=f"give {MIN_COPY_BYTES_PER_SECOND} or more; 0 takes the setting of the broker",
+            )
+        speed = speed or self._context.config.replica_copy_bytes_per_second
+        mover, under_way = self._cluster.mover, self._under_way()
+        self._change(
+            lambda: mover.apply(request.plan_id, speed, under_way), reply, request.timeout_ms
+        )
+
+    def cancel(
+        self, request: CancelPlanRequest, frames: list[memoryview], reply: Reply, now_ms: int
+    ) -> None:
+        """CancelPlan: answered once it is kept that the plan is to end."""
+        del frames, now_ms
+        mover = self._cluster.mover
+        self._change(lambda: mover.cancel(request.plan_id), reply, request.timeout_ms)
+
+    # -- inside ----------------------------------------------------------------------------
+
+    def _check_controller(self) -> None:
+        refusal = self._cluster.routing.administration()
+        if refusal is not None:
+            raise refusal
+
+    def _under_way(self) -> Mapping[Key, Progress]:
+        return self._cluster.moves.look(self._registry.view(), self._registry.membership())
+
+    def _change(self, change: Callable[[], Plan], reply: Reply, timeout_ms: int) -> None:
+        self._check_controller()
+        if self._is_changing:
+            raise Busy("another plan is just being begun or ended", hint="try again in a moment")
+        self._is_changing = True
+        under_way = self._under_way()
+
+        def ended() -> None:
+            self._is_changing = False
+            self._cluster.mover.reread()
+
+        def work() -> PlanDescription:
+            try:
+                return self._described(change(), under_way)
+            finally:
+                self._context.shell.post(ended)
+
+        answer_by_worker(self._context.shell, work, reply, timeout_ms, "change of the plan")
+
+    def _described(self, plan: Plan, under_way: Mapping[Key, Progress]) -> PlanDescription:
+        view = self._registry.view()
+        return PlanDescription(
+            plan_id=plan.plan_id,
+            kind=str(plan.kind),
+            broker_id=plan.broker_id,
+            by_broker_id=plan.by_broker_id,
+            weight=plan.weight,
+            registry_version=plan.registry_version,
+            created_ms=plan.created_ms,
+            replicas=plan.replicas,
+            moves=[
+                plan_move(
+                    row,
+                    state_of(row, view) if plan.has_run else MoveState.WAITING,
+                    under_way,
+                    plan.plan_id,
+                )
+                for row in plan.moves
+            ],
+            state=_state(plan, view),
+            max_bytes_per_second=plan.max_bytes_per_second,
+            waits_because=self._waits_because(plan, view),
+        )
+
+    def _waits_because(self, plan: Plan, view: RegistryState) -> str:
+        if plan.state is not PlanState.RUNNING:
+            return ""
+        at_once = self._context.config.moves_at_once
+        return next_moves(by_state(plan.moves, view), view, self._cluster.room, at_once)[1]
+
+
+def plan_move(
+    row: Move, state: MoveState, under_way: Mapping[Key, Progress], plan_id: str = "PLAN"
+) -> PlanMove:
+    """A move as it is told, with what is known of it while it is under way."""
+    percent, obstacle = (100 if state is MoveState.DONE else 0), None
+    if state is MoveState.MOVING:
+        percent, obstacle = under_way.get((row.topic_uuid, row.partition), (0, None))
+    return PlanMove(
+        row.topic,
+        row.partition,
+        list(row.before),
+        list(row.after),
+        row.generation,
+        str(state),
+        percent,
+        "" if obstacle is None else str(obstacle.of_plan(plan_id)),
+    )
+
+
+def _state(plan: Plan, view: RegistryState) -> str:
+    """As it is kept, or that it can no longer be carried out."""
+    if plan.state is PlanState.MADE:
+        try:
+            check_fits(plan, view)
+        except PlanStale:
+            return STALE
+    return str(plan.state)
+
+
+def answer_by_worker(
+    shell: Shell, work: Callable[[], Message], reply: Reply, timeout_ms: int, what: str
+) -> None:
+    """Answer with what `work` gives on a worker, or that its deadline has passed."""
+    timer: Timer
+
+    def done(body: Message | None, error: Exception | None) -> None:
+        timer.cancel()
+        if reply.done:
+            return
+        if body is not None:
+            reply.send(body)
+        else:
+            assert error is not None, "a worker gives a result or an error"
+            reply.fail(broker_error(error))
+
+    def expired() -> None:
+        if not reply.done:
+            reply.fail(
+                RequestTimedOut(
+                    f"the {what} did not end in time; the outcome is unknown",
+                    hint="look with ringlog cluster status, then ask again",
+                )
+            )
+
+    due_ms = shell.monotonic_ms() + max(0, min(timeout_ms, MAX_TIMEOUT_MS))
+    timer = shell.call_at(due_ms, expired)
+    shell.run(work, done)

@@ -1,0 +1,436 @@
+"""Create, delete, alter and grow topics, those of consumer groups too.
+
+Owns what a request may ask for: names, counts, settings, caps, and where partitions are placed.
+Must not know directories: the steps are those of `broker.cluster.controller`.
+
+Invariants:
+    U1  What is refused here changed nothing. Names and counts are the registry's to refuse.
+    U2  An answer that comes behind its deadline says that the outcome is unknown; the operation
+        goes on, and the same request id succeeds once.
+    U3  A broker that cannot administer the cluster says at once who does, or why nobody can.
+    U4  Too few brokers for the replicas wanted is believed only of a registry asked just then: a
+        broker that has just started may not be known here yet.
+"""
+
+import random
+from collections.abc import Callable, Mapping, Sequence
+
+from ringlog.broker.cluster.context import Context
+from ringlog.broker.cluster.controller import Controller, Ended
+from ringlog.broker.cluster.replication_factor import (
+    DEFAULT_REPLICATION_FACTOR,
+    LEFT_OUT,
+    check_alone,
+    check_there,
+    choose,
+    usual_factor,
+    warnings_of,
+)
+from ringlog.broker.cluster.routing import Routing
+from ringlog.broker.cluster.topic_lifecycle import replication_factor_of
+from ringlog.broker.config.broker import BrokerConfig
+from ringlog.broker.config.topic import check_alteration, parse_settings, refuse_unknown
+from ringlog.broker.groups.internal_topics import Wanted, refuse_internal, wanted
+from ringlog.broker.replicas.manager import Partitions, unknown_topic
+from ringlog.broker.runtime.error_codes import broker_error
+from ringlog.broker.runtime.interface import Reply, Timer
+from ringlog.client.errors import (
+    BrokerError,
+    InvalidConfig,
+    InvalidPartitions,
+    InvalidRequest,
+    LimitExceeded,
+    RequestTimedOut,
+    StaleTopic,
+)
+from ringlog.client.protocol.groups import PrepareGroupRequest, PrepareGroupResponse
+from ringlog.client.protocol.messages import (
+    AddPartitionsRequest,
+    AlterTopicRequest,
+    CreateTopicRequest,
+    CreateTopicResponse,
+    DeleteTopicRequest,
+    Done,
+    Message,
+)
+from ringlog.registry.errors import RegistryError
+from ringlog.registry.model import Assignment, TopicInfo, TopicState
+from ringlog.registry.placement.assign import place, with_directories
+
+MAX_TIMEOUT_MS = 600_000
+REQUEST_ID_BYTES = 16
+
+
+class TopicHandlers:
+    """One method per request. One per broker."""
+
+    def __init__(
+        self, context: Context, partitions: Partitions, controller: Controller, routing: Routing
+    ) -> None:
+        self._context = context
+        self._config: BrokerConfig = context.config
+        self._rng: random.Random = context.rng
+        self._partitions = partitions
+        self._controller = controller
+        self._routing = routing
+        self._answers: set[_Answer] = set()
+
+    def abandon(self, error: BrokerError) -> None:
+        """Answer everything under way with `error` at once."""
+        for answer in list(self._answers):
+            answer.fail(error)
+
+    # -- create ----------------------------------------------------------------------------
+
+    def create(
+        self, request: CreateTopicRequest, frames: list[memoryview], reply: Reply, now_ms: int
+    ) -> None:
+        """CreateTopic: answered once the topic is online."""
+        del frames
+        self._refuse_elsewhere()
+        refuse_unknown(request.config)
+        if len(request.request_id) not in {0, REQUEST_ID_BYTES}:
+            raise InvalidRequest(
+                f"request_id has {len(request.request_id)} bytes", hint="use 16 random bytes"
+            )
+        ended = self._answer(reply, request.timeout_ms, "create").ended(_created)
+
+        def create() -> None:
+            info = self.new_topic(
+                request.name,
+                request.partitions,
+                request.replication_factor,
+                request.config,
+                request.request_id,
+                now_ms,
+            )
+            self._controller.create(info, ended)
+
+        self._knowing(request.replication_factor, create, ended)
+
+    def auto_create(self, name: str, ended: Ended, now_ms: int) -> None:
+        """Create a topic that somebody asked for by name, with the defaults of this broker."""
+
+        def create() -> None:
+            self._refuse_elsewhere()
+            factor = self._given_factor(LEFT_OUT)
+            info = self.new_topic(name, self._config.default_partitions, factor, {}, b"", now_ms)
+            self._controller.create(info, ended)
+
+        self._knowing(LEFT_OUT, create, ended)
+
+    def new_topic(
+        self,
+        name: str,
+        partitions: int,
+        replication_factor: int,
+        config: dict[str, str],
+        request_id: bytes,
+        now_ms: int,
+    ) -> TopicInfo:
+        """The topic that a request asks for, placed. Raises what refuses it."""
+        refuse_internal(name)
+        present = self._context.registry.view().topics.get(name)
+        if present is not None and request_id and present.request_id == request_id:
+            # It is there: what could be refused now was taken then.
+            assignments = present.partitions
+        else:
+            factor = self._factor(replication_factor, config)
+            self._check_batch_size(config)
+            self._check_caps(partitions * factor, new_topic=True)
+            self._partitions.check_space_for(max(0, partitions))
+            assignments = self._placed(name, partitions, factor)
+        return self._info(name, config, assignments, request_id, now_ms)
+
+    def _info(
+        self,
+        name: str,
+        config: Mapping[str, str],
+        assignments: tuple[Assignment, ...],
+        request_id: bytes,
+        now_ms: int,
+    ) -> TopicInfo:
+        return TopicInfo(
+            name=name,
+            topic_uuid=self._rng.getrandbits(128).to_bytes(16, "big"),
+            state=TopicState.CREATING,
+            config=dict(config),
+            partitions=assignments,
+            created_ms=now_ms,
+            request_id=request_id,
+        )
+
+    def _factor(self, asked: int, config: Mapping[str, str]) -> int:
+        """Replicas of a new topic with these settings. Raises what refuses either."""
+        registry = self._context.registry
+        there = {broker.broker_id for broker in registry.membership().brokers}
+        if len(there) == 1 and not self._config.zookeeper:
+            check_alone(asked, self._context.broker_id)
+        is_weak = parse_settings(config, replication_factor=1).is_weak
+        away = registry.view().holders() - there
+        factor = choose(asked, len(there), is_weak=is_weak, away=away)
+        parse_settings(config, replication_factor=factor)
+        return factor
+
+    def _given_factor(self, factor: int) -> int:
+        """Replicas where whoever is answered has no choice. Raises what refuses them."""
+        registry = self._context.registry
+        there = {broker.broker_id for broker in registry.membership().brokers}
+        away = registry.view().holders() - there
+        if factor == LEFT_OUT:
+            factor = usual_factor(len(there) + len(away))
+        check_there(factor, len(there), away)
+        return factor
+
+    def _placed(
+        self, name: str, count: int, factor: int, existing: Sequence[Assignment] = ()
+    ) -> tuple[Assignment, ...]:
+        """Assignments of `count` partitions behind the existing ones."""
+        if count < 1:
+            return ()  # the registry refuses it, by its name
+        brokers = self._context.registry.membership().brokers
+        rows = place(name, count, factor, brokers, existing)
+        return with_directories(rows, brokers)
+
+    def _check_batch_size(self, config: Mapping[str, str | None]) -> None:
+        asked = config.get("max.message.bytes")
+        largest = self._config.max_message_bytes
+        if asked is not None and int(asked) > largest:
+            raise InvalidConfig(
+                f"max.message.bytes={asked} does not fit a frame: max_message_bytes of the broker "
+                f"is {largest}",
+                hint="raise max_message_bytes of the broker first",
+            )
+
+    def _check_caps(self, new_replicas: int, *, new_topic: bool) -> None:
+        config, registry = self._config, self._context.registry
+        topics = registry.view().topics
+        if new_topic and len(topics) >= config.max_topics:
+            raise LimitExceeded(
+                f"there are {len(topics)} topics, max_topics is {config.max_topics}",
+                hint="delete topics or raise max_topics",
+            )
+        brokers = max(1, len(registry.membership().brokers))
+        total = new_replicas + sum(
+            len(topic.partitions) * replication_factor_of(topic) for topic in topics.values()
+        )
+        if total > config.max_partitions * brokers:
+            raise LimitExceeded(
+                f"there would be {total} partitions, each replica counted, on {brokers} broker"
+                f"{'s' if brokers > 1 else ''}, and max_partitions is {config.max_partitions} "
+                f"for each",
+                hint="delete topics or raise max_partitions; or use fewer, where you choose them",
+            )
+
+    # -- delete, alter, grow ---------------------------------------------------------------
+
+    def delete(
+        self, request: DeleteTopicRequest, frames: list[memoryview], reply: Reply, now_ms: int
+    ) -> None:
+        """DeleteTopic: answered once nothing of it can be read or written."""
+        del frames, now_ms
+        self._refuse_elsewhere()
+        refuse_internal(request.name)
+        answer = self._answer(reply, request.timeout_ms, "delete")
+        self._controller.delete(
+            request.name, request.topic_uuid, answer.ended(lambda _topic: Done())
+        )
+
+    def alter(
+        self, request: AlterTopicRequest, frames: list[memoryview], reply: Reply, now_ms: int
+    ) -> None:
+        """AlterTopic: answered once the settings are durable and in force."""
+        del frames, now_ms
+        self._refuse_elsewhere()
+        refuse_internal(request.name)
+        topic = self._online(request.name)
+        most = max(len(row.holders) for row in topic.partitions)  # during a move as well
+        check_alteration(topic.config, request.config, replication_factor=most)
+        self._check_batch_size(request.config)
+        answer = self._answer(reply, request.timeout_ms, "alteration")
+        self._controller.alter(request.name, request.config, answer.ended(lambda _topic: Done()))
+
+    def add_partitions(
+        self, request: AddPartitionsRequest, frames: list[memoryview], reply: Reply, now_ms: int
+    ) -> None:
+        """AddPartitions: answered once the new ones are online."""
+        del frames, now_ms
+        self._refuse_elsewhere()
+        refuse_internal(request.name)
+        topic = self._online(request.name)
+        count = len(topic.partitions)
+        grows = any(assignment.creating for assignment in topic.partitions)
+        if request.total < count or (request.total == count and not grows):
+            raise InvalidPartitions(
+                f"topic {request.name!r} has {count} partitions{', some being made' * grows}, "
+                f"{request.total} is not more",
+                hint="partitions can be added, never taken away",
+            )
+        more = request.total - count  # 0: it goes on with what was begun
+        factor = replication_factor_of(topic)
+        ended = self._answer(reply, request.timeout_ms, "growth").ended(lambda _topic: Done())
+
+        def grow() -> None:
+            if more:
+                self._given_factor(factor)
+            self._check_caps(more * factor, new_topic=False)
+            self._partitions.check_space_for(more)
+            added = self._placed(topic.name, more, factor, topic.partitions)
+            self._controller.add_partitions(request.name, added, count, ended)
+
+        self._knowing(factor, grow, ended)
+
+    # -- groups ----------------------------------------------------------------------------
+
+    def prepare_group(
+        self, request: PrepareGroupRequest, frames: list[memoryview], reply: Reply, now_ms: int
+    ) -> None:
+        """PrepareGroup: answered once all topics that the group needs are served."""
+        del frames
+        self._refuse_elsewhere()
+        topics = self._context.registry.view().topics
+        needs, names = wanted(request, topics, max_batch_bytes=self._config.max_message_bytes)
+        answer = self._answer(reply, request.timeout_ms, "preparation")
+        ended = answer.ended(lambda _topic: PrepareGroupResponse(names))
+        left = len(needs)
+
+        def one_made(topic: TopicInfo | None, error: Exception | None) -> None:
+            nonlocal left
+            left -= 1
+            if error is not None or left == 0:
+                ended(topic, error)
+
+        for need in needs:
+            self._make(need, one_made, now_ms)
+
+    def _make(self, need: Wanted, ended: Ended, now_ms: int) -> None:
+        """See that a topic is there, and has as many partitions as are wanted."""
+
+        def make() -> None:
+            present = self._context.registry.view().topics.get(need.name)
+            first = len(present.partitions) if present is not None else 0
+            more = max(0, need.partitions - first)
+            factor = self._given_factor(need.replication_factor) if more else 0
+            if more:
+                parse_settings(need.config, replication_factor=factor)
+            if more and need.owner:
+                self._check_caps(more * factor, new_topic=present is None)
+                self._partitions.check_space_for(more)
+            if present is None:
+                rows = self._placed(need.name, more, factor)
+                info = self._info(need.name, need.config, rows, need.request_id, now_ms)
+                self._controller.create(info, ended)
+            elif more and present.state is TopicState.ONLINE:
+                rows = self._placed(need.name, more, factor, present.partitions)
+                self._controller.add_partitions(need.name, rows, first, ended)
+            else:
+                # The request id says that it is the same one: the answer comes once it is served.
+                same = self._info(
+                    need.name, need.config, present.partitions, need.request_id, now_ms
+                )
+                self._controller.create(same, ended)
+
+        self._knowing(need.replication_factor, make, ended)
+
+    # -- shared ----------------------------------------------------------------------------
+
+    def _knowing(self, replicas: int, step: Callable[[], None], ended: Ended) -> None:
+        """Take a step once enough brokers are known for `replicas`, or were asked for (U4).
+
+        What the step raises goes to `ended`.
+        """
+        context = self._context
+        known = len(context.registry.membership().brokers)
+        stands_alone = known == 1 and not self._config.zookeeper
+
+        def known_now(_none: None, error: Exception | None) -> None:
+            try:
+                if error is not None:
+                    raise error
+                step()
+            except (BrokerError, RegistryError) as refusal:
+                ended(None, refusal)
+
+        wanted = replicas if replicas > 0 else DEFAULT_REPLICATION_FACTOR
+        if known >= wanted or stands_alone:
+            known_now(None, None)
+        else:
+            context.shell.run(context.registry.look_at_brokers, known_now)
+
+    def _present(self, name: str) -> TopicInfo:
+        topic = self._context.registry.view().topics.get(name)
+        if topic is None:
+            raise unknown_topic(name)
+        return topic
+
+    def _online(self, name: str) -> TopicInfo:
+        topic = self._present(name)
+        if topic.state is not TopicState.ONLINE:
+            raise StaleTopic(f"topic {name!r} is {topic.state}", hint="try again when it is online")
+        return topic
+
+    def _refuse_elsewhere(self) -> None:
+        error = self._routing.administration()
+        if error is not None:
+            raise error
+
+    def _answer(self, reply: Reply, timeout_ms: int, what: str) -> "_Answer":
+        if timeout_ms < 0:
+            raise InvalidRequest(f"timeout_ms is {timeout_ms}", hint="use 0 or more")
+        answer = _Answer(reply, what, self._answers)
+        shell = self._context.shell
+        deadline_ms = shell.monotonic_ms() + min(timeout_ms, MAX_TIMEOUT_MS)
+        answer.timer = shell.call_at(deadline_ms, answer.expired)
+        return answer
+
+
+class _Answer:
+    """The answer to one operation: its result, or that its deadline has passed (U2)."""
+
+    __slots__ = ("_open", "_reply", "_what", "timer")
+
+    def __init__(self, reply: Reply, what: str, open_answers: "set[_Answer]") -> None:
+        """Be one of `open_answers` until it is given."""
+        self._reply = reply
+        self._what = what
+        self._open = open_answers
+        self._open.add(self)
+        self.timer: Timer | None = None
+
+    def ended(self, body: Callable[[TopicInfo], Message]) -> Ended:
+        """Return what the operation calls; `body` makes the answer from the topic."""
+
+        def end(topic: TopicInfo | None, error: Exception | None) -> None:
+            if self not in self._open:
+                return
+            if topic is None:
+                assert error is not None, "an operation gives a topic or an error"
+                self.fail(broker_error(error))
+            else:
+                self._close()
+                self._reply.send(body(topic))
+
+        return end
+
+    def expired(self) -> None:
+        """The deadline has come; the operation goes on."""
+        self.fail(
+            RequestTimedOut(
+                f"the {self._what} of the topic did not end in time; the outcome is unknown",
+                hint="send the request again, a create with the same request_id",
+            )
+        )
+
+    def fail(self, error: BrokerError) -> None:
+        """Answer with an error."""
+        self._close()
+        self._reply.fail(error)
+
+    def _close(self) -> None:
+        self._open.discard(self)
+        if self.timer is not None:
+            self.timer.cancel()
+
+
+def _created(topic: TopicInfo) -> CreateTopicResponse:
+    return CreateTopicResponse(topic.topic_uuid, replication_factor_of(topic), warnings_of(topic))

@@ -1,0 +1,1 @@
+"""The client listener: event loop, connections and request dispatch."""

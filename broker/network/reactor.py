@@ -1,0 +1,497 @@
+"""The only event loop of a broker, and clients' way into it.
+
+Owns the ROUTER socket of clients, the poll and the clock's reading for timers. Others may have
+their own sockets watched in the same poll (`watch`).
+Must not know what a message means: it goes to `on_message`.
+
+One turn: wait for the sockets, the eventfd or the next deadline; run completions; receive up to
+`MESSAGES_PER_TURN` messages; call who watches; run due timers; try waiting replies again.
+
+Invariants:
+    RX1 The socket is touched by the thread of `run` only (after `bind`).
+    RX2 Nothing in a turn waits but the poll.
+    RX3 A message with more than `MAX_PAYLOAD_FRAMES` payload frames, or more payload bytes than
+        a batch or a session may have, is read to its end without being kept, a bounded number of
+        frames per turn, and answered. ZeroMQ hangs up on a frame too large for batch and header.
+    RX4 A callback that raises is our bug in the middle of a state change: it goes to
+        `on_broken`, which ends the broker.
+    RX5 The receive queue has no bound of ZeroMQ's (ZMQ_RCVHWM 0): libzmq 4.3.5 aborts the process
+        when a connection whose queue is full ends, and a ping is due on it or behind what it has
+        read. What waits of a connection is looked at every `LOOK_MS`, and beyond
+        what a client may have unanswered, one frame more and its header, it is ended
+        (`broker.network.read_ahead`). While those that ended left more than `max_request_bytes`
+        behind,
+        new ones are turned away.
+    RX6 No request is begun after `CLIENTS_MS_PER_TURN` of a turn went to clients: however many
+        costly ones wait, Raft's heartbeats are sent and heard in between (decision 0061).
+    RX7 No thread of ZeroMQ waits for a monitor to be read (`open_monitor`).
+
+Source: zmq_socket(7) on ROUTER_MANDATORY; zmq_setsockopt(3); libzmq issues 4364 and 4767 for RX5.
+Measured: without MANDATORY a ROUTER drops in silence towards a slow peer; unbinding ends
+established connections too.
+"""
+
+import itertools
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+import zmq
+from zmq.utils.monitor import parse_monitor_message
+
+from ringlog.broker.config.broker import BrokerConfig
+from ringlog.broker.config.endpoint import Endpoint, listen_failed
+from ringlog.broker.network.connections import COORDINATOR_PLACES, Connections
+from ringlog.broker.network.flow_control import PeerBlocked, PeerGone, Sessions, Transit
+from ringlog.broker.network.read_ahead import ReadAhead
+from ringlog.broker.runtime.completions import Completions
+from ringlog.broker.runtime.timers import HeapTimer, TimerHeap
+from ringlog.client.network.traffic import wire_bytes
+from ringlog.client.network.zmq_transport import AT_ONCE, AT_ONCE_AND_MORE, SILENT_MS, is_readable
+from ringlog.client.protocol.framing import MAX_HEADER_BYTES, MAX_PAYLOAD_FRAMES
+from ringlog.storage.types import Buffer
+
+MESSAGES_PER_TURN = 256
+BYTES_PER_TURN = 16 << 20
+CLIENTS_MS_PER_TURN = 100
+LOOK_MS = 50
+SKIPPED_FRAMES_PER_TURN = 10_000
+SWEEP_INTERVAL_MS = 5
+ZERO_COPY_BYTES = 64 << 10
+"""From this size on a frame is neither copied in nor out."""
+
+MISSED_HEARTBEATS = 3
+
+IO_THREADS = 2
+CLIENT_IO = 1
+PEER_IO = 2
+"""ZMQ_AFFINITY: clients and brokers have a thread each, so that a flood of requests does not
+delay the brokers' heartbeats."""
+
+LINGER_MS = 500
+"""How long the end of the process waits for replies already handed to ZeroMQ."""
+
+_monitor_numbers = itertools.count()
+
+OnMessage = Callable[[bytes, bytes | memoryview, list[memoryview]], None]
+OnOversized = Callable[[bytes, bytes | memoryview, str, str], None]
+
+
+class _Skipped(NamedTuple):
+    """A message that is being read to its end without being kept."""
+
+    peer: bytes
+    descriptor: int
+    header: bytes | memoryview
+    cause: str
+    hint: str
+
+
+class _Transits:
+    """Several frames on their way out: done when each is."""
+
+    __slots__ = ("_trackers",)
+
+    def __init__(self, trackers: list[zmq.MessageTracker]) -> None:
+        self._trackers = trackers
+
+    @property
+    def done(self) -> bool:
+        """Whether ZeroMQ has given every frame back."""
+        return all(tracker.done for tracker in self._trackers)
+
+
+class Reactor:
+    """Poll, timers, completions. `post` may be called from any thread."""
+
+    def __init__(self, config: BrokerConfig) -> None:
+        self._config = config
+        self._context = zmq.Context(io_threads=IO_THREADS)
+        self._socket: zmq.Socket[bytes] = self._context.socket(zmq.ROUTER)
+        self._descriptor = self._socket.getsockopt(zmq.FD)
+        self._watched: dict[object, Callable[[], None]] = {}
+        # Not failed accepts: ZeroMQ tries again without a pause, 100,000 times a second.
+        self._monitor = open_monitor(self._socket, zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED)
+        self._listening_thread: threading.Thread | None = None
+        self._completions = Completions()
+        self._timers = TimerHeap()
+        self._skipping: _Skipped | None = None
+        self._sweep_timer: HeapTimer | None = None
+        self._running = True
+        self._behind_since_ms: int | None = None
+        self._receiving = False
+        self._on_message: OnMessage | None = None
+        self._on_oversized: OnOversized | None = None
+        self.on_broken: Callable[[Exception], None] = _raise
+        self.sessions = Sessions(config, self._transmit)
+        self.connections = Connections(
+            most=config.max_connections,
+            silent_ms=(MISSED_HEARTBEATS + 1) * config.heartbeat_interval_ms,
+            taker_ms=SILENT_MS,
+            spare=COORDINATOR_PLACES,
+        )
+        self._read_ahead = ReadAhead(
+            config.max_session_bytes + config.max_message_bytes + MAX_HEADER_BYTES
+        )
+        self._look_timer: HeapTimer | None = None
+        self._poller = zmq.Poller()
+        self._poller.register(self._completions.fileno(), zmq.POLLIN)
+        self._poller.register(self._monitor, zmq.POLLIN)
+
+    # -- Clock, timers, completions ------------------------------------------------------
+
+    @staticmethod
+    def monotonic_ms() -> int:
+        """Monotonic clock, milliseconds."""
+        return time.monotonic_ns() // 1_000_000
+
+    @staticmethod
+    def now_ms() -> int:
+        """Wall clock, milliseconds since 1970."""
+        return time.time_ns() // 1_000_000
+
+    def behind_ms(self) -> int:
+        """For how long turns have ended with requests left to read; 0: the last one left none."""
+        return 0 if self._behind_since_ms is None else self.monotonic_ms() - self._behind_since_ms
+
+    def call_at(self, monotonic_ms: int, callback: Callable[[], None]) -> HeapTimer:
+        """Call back once the monotonic clock has reached `monotonic_ms`."""
+        return self._timers.call_at(monotonic_ms, callback)
+
+    def post(self, call: Callable[[], None]) -> None:
+        """Run `call` on the reactor thread. Any thread."""
+        self._completions.post(call)
+
+    # -- Life ----------------------------------------------------------------------------
+
+    def bind(self, endpoint: Endpoint) -> Endpoint:
+        """Listen; requests are read only after `receive_from`. Gives the address bound.
+
+        Raises:
+            ListenFailed: the port is taken, the address is not this machine's, no permission.
+        """
+        self._set_options(endpoint)
+        try:
+            self._socket.bind(f"tcp://{Endpoint(endpoint.address, endpoint.port)}")
+        except zmq.ZMQError as error:
+            raise listen_failed(endpoint, error.errno, error.strerror) from error
+        bound = self._socket.getsockopt(zmq.LAST_ENDPOINT)
+        assert isinstance(bound, bytes)
+        port = int(bound.rstrip(b"\0").rpartition(b":")[2])
+        self.connections.port = port
+        self._listening_thread = threading.current_thread()
+        self._end_silent_connections()
+        return Endpoint(endpoint.host, port)
+
+    def limit_connections(self, most: int) -> None:
+        """Keep at most that many connections (before `bind`)."""
+        self.connections.most = most
+
+    def is_own_thread(self) -> bool:
+        """Whether this is the thread that has called `bind`, and turns."""
+        return threading.current_thread() is self._listening_thread
+
+    def receive_from(self, on_message: OnMessage, on_oversized: OnOversized) -> None:
+        """Begin to read requests."""
+        self._on_message = on_message
+        self._on_oversized = on_oversized
+        if not self._receiving:
+            self._receiving = True
+            self._poller.register(self._socket, zmq.POLLIN)
+
+    def stop_receiving(self) -> None:
+        """Leave further requests unread. Idempotent."""
+        if self._receiving:
+            self._receiving = False
+            self._poller.unregister(self._socket)
+
+    def make_socket(self, kind: int) -> "zmq.Socket[bytes]":
+        """A socket of the brokers' IO thread. Its owner closes it before `close`."""
+        made: zmq.Socket[bytes] = self._context.socket(kind)
+        made.setsockopt(zmq.AFFINITY, PEER_IO)
+        return made
+
+    def watch(self, socket: "zmq.Socket[bytes]", callback: Callable[[], None]) -> None:
+        """Call back in each turn in which `socket` can be read. Reactor thread, or before `run`."""
+        assert socket not in self._watched
+        self._watched[socket] = callback
+        self._poller.register(socket, zmq.POLLIN)
+
+    def unwatch(self, socket: "zmq.Socket[bytes]") -> None:
+        """No longer call back, not even in this turn. Idempotent."""
+        if self._watched.pop(socket, None) is not None:
+            self._poller.unregister(socket)
+
+    def run(self) -> None:
+        """Turn until `end`."""
+        while self._running:
+            try:
+                self._turn()
+            # A callback of ours broke in the middle of something; see RX4.
+            except Exception as error:  # noqa: BLE001
+                self.on_broken(error)
+
+    def close(self) -> None:
+        """Close socket and context. Replies already handed over get `LINGER_MS`. Idempotent."""
+        if self._socket.closed:
+            return
+        self._socket.disable_monitor()
+        self._monitor.close(linger=0)
+        self._socket.close(linger=LINGER_MS)
+        self._context.term()
+        self._completions.close()
+
+    def end(self) -> None:
+        """End `run` after the present turn. Reactor thread."""
+        self._running = False
+
+    # -- One turn ------------------------------------------------------------------------
+
+    def _turn(self) -> None:
+        ready = self._wait()
+        if self._completions.fileno() in ready:
+            self._completions.drain()
+        if self._monitor in ready:
+            self.count_connections()
+        began_ms = self.monotonic_ms()
+        if self._socket not in ready or self._receive_some(began_ms + CLIENTS_MS_PER_TURN):
+            self._behind_since_ms = None
+        elif self._behind_since_ms is None:
+            self._behind_since_ms = began_ms
+        if self._watched:
+            self._call_watchers(ready)
+        self._timers.run_due(self.monotonic_ms())
+        if self.sessions.unsettled and self._sweep_timer is None:
+            self._sweep_timer = self.call_at(self.monotonic_ms() + SWEEP_INTERVAL_MS, self._sweep)
+
+    def _wait(self) -> dict[object, int]:
+        """Poll the sockets; while replies wait, for room for them, too.
+
+        A ROUTER never says which peer can take more, but its descriptor is signalled when one can.
+        """
+        if self.sessions.hopeful:
+            is_readable(self._socket)  # takes in what was signalled
+            self.sessions.retry()
+        self._poller.register(self._descriptor, zmq.POLLIN if self.sessions.hopeful else 0)
+        return dict(self._poller.poll(self._timeout_ms()))
+
+    def _call_watchers(self, ready: Mapping[object, int]) -> None:
+        for socket in ready:
+            callback = self._watched.get(socket)
+            if callback is not None:
+                callback()
+
+    def _timeout_ms(self) -> int:
+        # Never far away, so that it fits poll's C int: silent connections are looked for often.
+        deadline_ms = self._timers.next_deadline_ms()
+        if deadline_ms is None:
+            return -1
+        return max(0, deadline_ms - self.monotonic_ms())
+
+    def _sweep(self) -> None:
+        self._sweep_timer = None
+        self.sessions.sweep()
+
+    # -- Receiving -----------------------------------------------------------------------
+
+    def _receive_some(self, end_ms: int) -> bool:
+        """Read the share of one turn; whether that was all."""
+        enough_bytes = self._read_ahead.taken_bytes + BYTES_PER_TURN
+        for _ in range(MESSAGES_PER_TURN):
+            if self._skipping is not None and not self._skip():
+                break
+            if not self._receiving or not self._receive():
+                return self._skipping is None
+            if self._read_ahead.taken_bytes >= enough_bytes or self.monotonic_ms() >= end_ms:
+                break
+        return False
+
+    def _receive(self) -> bool:
+        """Read one message and hand it on. False: there is none."""
+        # Asking costs 1 us; the exception of a recv in vain 12 us, once each turn.
+        if not is_readable(self._socket):
+            self._read_ahead.took_all()
+            return False
+        peer = self._socket.recv(zmq.NOBLOCK)
+        # A ROUTER puts the peer before at least one frame, and all frames of a message arrive
+        # together: none of these calls waits.
+        first = self._socket.recv(copy=False)
+        descriptor = descriptor_of(first)
+        if not self.connections.is_connected(peer):
+            self.count_connections()  # its beginning may be told since the poll
+            self.connections.heard(peer, descriptor)
+            self.connections.judge(descriptor, first.buffer, self.monotonic_ms())
+        header = _kept(first) if len(first.buffer) <= MAX_HEADER_BYTES else first.buffer
+        frames: list[memoryview] = []
+        size_bytes, taken_bytes = 0, wire_bytes(len(first.buffer))
+        more = first.more
+        while more:
+            frame = self._socket.recv(copy=False)
+            more = frame.more
+            size_bytes += len(frame.buffer)
+            taken_bytes += wire_bytes(len(frame.buffer))
+            if refusal := self._refusal(len(frames) + 1, size_bytes, len(frame.buffer)):
+                self._read_ahead.took(peer, descriptor, taken_bytes, len(frames) + 2)
+                self._skipping = _Skipped(peer, descriptor, header, *refusal)
+                return self._skip() if more else self._end_skipping()
+            frames.append(
+                frame.buffer if len(frame.buffer) >= ZERO_COPY_BYTES else memoryview(_kept(frame))
+            )
+        if self._read_ahead.took(peer, descriptor, taken_bytes, len(frames) + 1):
+            self._deliver(peer, header, frames)
+        return True
+
+    def _deliver(self, peer: bytes, header: bytes | memoryview, frames: list[memoryview]) -> None:
+        assert self._on_message is not None
+        self._on_message(peer, header, frames)
+
+    def _refusal(self, frames: int, size_bytes: int, last_bytes: int) -> tuple[str, str] | None:
+        """(cause, hint) for a message with so many payload frames and bytes; None: it passes."""
+        if frames > MAX_PAYLOAD_FRAMES:
+            cause = f"the message has more than {MAX_PAYLOAD_FRAMES} payload frames"
+            return cause, "send fewer batches at once"
+        if last_bytes > (limit := self._config.max_message_bytes):
+            return f"a batch has more than {limit} bytes", "raise max_message_bytes on the broker"
+        if size_bytes > (limit := self._config.max_session_bytes):
+            cause = f"the message has more than {limit} payload bytes (read {size_bytes})"
+            return cause, "send fewer batches at once, or raise max_session_bytes on the broker"
+        return None
+
+    def _skip(self) -> bool:
+        """Read on without keeping. False: the message goes on in the next turn."""
+        assert self._skipping is not None
+        taken_bytes = taken = 0
+        more = True
+        while more and taken < SKIPPED_FRAMES_PER_TURN:
+            frame = self._socket.recv(copy=False)
+            more = frame.more
+            taken_bytes += wire_bytes(len(frame.buffer))
+            taken += 1
+        skipped = self._skipping
+        self._read_ahead.took(skipped.peer, skipped.descriptor, taken_bytes, taken)
+        return not more and self._end_skipping()
+
+    def _end_skipping(self) -> bool:
+        skipped, self._skipping = self._skipping, None
+        assert skipped is not None
+        assert self._on_oversized is not None
+        self._on_oversized(skipped.peer, skipped.header, skipped.cause, skipped.hint)
+        return True
+
+    # -- Sending -------------------------------------------------------------------------
+
+    def _transmit(self, peer: bytes, frames: Sequence[Buffer]) -> Transit | None:
+        """Hand one reply to ZeroMQ (`sessions.Transmit`)."""
+        try:
+            self._socket.send(peer, AT_ONCE_AND_MORE)
+        except zmq.Again:
+            raise PeerBlocked from None
+        except zmq.ZMQError as error:
+            if error.errno == zmq.EHOSTUNREACH:
+                raise PeerGone from None
+            raise
+        # The peer has taken the first frame; the rest cannot be refused any more.
+        trackers: list[zmq.MessageTracker] = []
+        last, is_large = len(frames) - 1, sum(map(len, frames)) >= ZERO_COPY_BYTES
+        for place, frame in enumerate(frames):
+            flags = AT_ONCE if place == last else AT_ONCE_AND_MORE
+            # Of many small frames the last one tells when all have left.
+            if len(frame) >= ZERO_COPY_BYTES or (is_large and place == last):
+                lent = zmq.Frame(frame, copy=False, track=True)
+                trackers.append(self._socket.send(lent, flags, copy=False, track=True))
+            else:
+                self._socket.send(frame, flags)
+        return _Transits(trackers) if trackers else None
+
+    # -- Connections ---------------------------------------------------------------------
+
+    def count_connections(self) -> None:
+        """Take in which have begun and ended, and end those over the cap. Reactor thread."""
+        for kind, descriptor in monitor_events(self._monitor):
+            if kind == zmq.EVENT_ACCEPTED:
+                self._accepted(descriptor)
+            else:
+                self.connections.closed(descriptor)
+                self._read_ahead.closed(descriptor)
+
+    def _accepted(self, descriptor: int) -> None:
+        now_ms = self.monotonic_ms()
+        self.connections.opened(descriptor, now_ms)
+        if self._read_ahead.left_bytes > self._config.max_request_bytes:
+            self.connections.turn_away(descriptor, now_ms)
+        self._read_ahead.opened(descriptor, now_ms)
+        if self._look_timer is None:
+            self._look_timer = self.call_at(now_ms + LOOK_MS, self._look_at_connections)
+
+    def _look_at_connections(self) -> None:
+        now_ms = self.monotonic_ms()
+        read_ahead = self._read_ahead
+        for descriptor, waiting_bytes in read_ahead.look(self.connections.received_bytes, now_ms):
+            self.connections.end_flooder(descriptor, waiting_bytes, read_ahead.limit_bytes, now_ms)
+        self.connections.end_trials(now_ms)
+        self._look_timer = None
+        if read_ahead:
+            self._look_timer = self.call_at(now_ms + LOOK_MS, self._look_at_connections)
+
+    def _end_silent_connections(self) -> None:
+        now_ms = self.monotonic_ms()
+        self.connections.end_silent(now_ms)
+        self.connections.end_deaf(self.sessions.in_the_way(), now_ms)
+        self.call_at(now_ms + self._config.heartbeat_interval_ms, self._end_silent_connections)
+
+    def _set_options(self, endpoint: Endpoint) -> None:
+        config = self._config
+        for option, value in (
+            (zmq.AFFINITY, CLIENT_IO),
+            (zmq.ROUTER_MANDATORY, 1),
+            (zmq.RCVHWM, 0),  # RX5
+            (zmq.SNDHWM, config.send_queue),
+            (zmq.MAXMSGSIZE, max(config.max_message_bytes, MAX_HEADER_BYTES)),
+            (zmq.HANDSHAKE_IVL, config.handshake_timeout_ms),
+            (zmq.HEARTBEAT_IVL, config.heartbeat_interval_ms),
+            (zmq.HEARTBEAT_TIMEOUT, 0),  # none: `connections` ends silent ones (CN2)
+            (zmq.LINGER, LINGER_MS),
+            (zmq.BACKLOG, 128),
+            (zmq.IPV6, int(":" in endpoint.host)),
+        ):
+            self._socket.setsockopt(option, value)
+
+
+def _kept(frame: zmq.Frame) -> bytes:
+    """A small frame's bytes, copied out so that ZeroMQ's buffer is not held."""
+    return bytes(frame.buffer)
+
+
+def descriptor_of(frame: zmq.Frame) -> int:
+    """Number of the connection a frame came on; -1: ZMTP 1.0 and 2.0 do not tell."""
+    try:
+        descriptor = frame.get(zmq.SRCFD)
+    except zmq.ZMQError:
+        return -1
+    assert isinstance(descriptor, int)
+    return descriptor
+
+
+def _raise(error: Exception) -> None:
+    raise error
+
+
+def open_monitor(watched: "zmq.Socket[bytes]", events: int) -> "zmq.Socket[bytes]":
+    """A monitor without a bound: at a full one the IO thread waits, and `disable_monitor` too."""
+    address = f"inproc://monitor-{next(_monitor_numbers)}"
+    watched.monitor(address, events)
+    monitor: zmq.Socket[bytes] = watched.context.socket(zmq.PAIR)
+    monitor.setsockopt(zmq.RCVHWM, 0)
+    monitor.connect(address)
+    return monitor
+
+
+def monitor_events(monitor: "zmq.Socket[bytes]") -> Iterator[tuple[int, int]]:
+    """(event, value) of what a socket's monitor has reported and nobody has read."""
+    while not monitor.closed:
+        try:
+            event = parse_monitor_message(monitor.recv_multipart(zmq.NOBLOCK))
+        except zmq.Again:
+            return
+        yield event["event"], event["value"]

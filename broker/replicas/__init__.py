@@ -1,0 +1,1 @@
+"""The partition replicas that this broker hosts."""

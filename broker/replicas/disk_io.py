@@ -1,0 +1,72 @@
+"""What the driver of one partition asks of the disk, done by the threads of the shell.
+
+Owns nothing but the hand-over. Must not know what a job writes, nor when one is due.
+
+Invariants:
+    SD1 Each call is answered once, by the shell, and never inside the call itself.
+"""
+
+from collections.abc import Callable
+from functools import partial
+
+from ringlog.broker.runtime.interface import Shell
+from ringlog.storage.fs.interface import Directory
+from ringlog.storage.log.read import ReadPlan, ReadResult
+from ringlog.storage.log.write_job import LogJob
+from ringlog.storage.state.partition_identity import PartitionIdentity
+from ringlog.storage.state.raft_state import RaftState, save_raft_state
+
+
+def _let(_size_bytes: int, then: Callable[[], None]) -> None:
+    then()
+
+
+class ShellDisk:
+    """`replication.driver.Disk` of one partition, by the shell's threads."""
+
+    __slots__ = ("_directory", "_key", "_let", "_seed", "_shell")
+
+    def __init__(
+        self,
+        shell: Shell,
+        identity: PartitionIdentity,
+        directory: Directory,
+        let: Callable[[int, Callable[[], None]], None] = _let,
+    ) -> None:
+        """`let` calls back when so many bytes for a new replica may leave."""
+        self._shell = shell
+        self._key = identity.topic_partition
+        self._seed = identity.checksum_seed
+        self._directory = directory
+        self._let = let
+
+    def store(
+        self, job: LogJob, on_done: Callable[[LogJob, Exception | None], None], *, sync: bool
+    ) -> None:
+        """Write the job, and with `sync` flush and mark it."""
+        self._shell.flush(self._key, job, on_done, sync=sync)
+
+    def save_state(self, state: RaftState, on_done: Callable[[Exception | None], None]) -> None:
+        """Make `raft-state` durable."""
+        directory, seed = self._directory, self._seed
+        self._shell.run(
+            lambda: save_raft_state(directory, state, seed=seed),
+            lambda _result, error: on_done(error),
+        )
+
+    def read(
+        self,
+        plan: ReadPlan,
+        on_done: Callable[[ReadResult | None, Exception | None], None],
+        *,
+        is_filling: bool,
+    ) -> None:
+        """Read from the disk, for a follower that lags, or with `is_filling` for a new one."""
+
+        def read(result: ReadResult | None, error: Exception | None) -> None:
+            if is_filling and result is not None:
+                self._let(len(result.data), partial(on_done, result, error))
+            else:
+                on_done(result, error)
+
+        self._shell.run(lambda: plan.run(cached_only=False), read)

@@ -1,0 +1,1 @@
+"""Threads, timers and process setup of the broker."""

@@ -1,0 +1,497 @@
+"""The calls of `Admin` and `AsyncAdmin`: what each asks of whom, and what the answers mean.
+
+Owns the checks of arguments, and what a retry after a lost answer means for each call. Must not
+know who waits, nor how: a call is a generator of `client.network.operations`.
+
+Invariants:
+    A1  Every call ends within `request_timeout_ms` with a result or a named error; one that makes
+        or deletes partitions has `PARTITION_MS` more for each.
+    A2  A retry never does a thing twice, and never fails because the first attempt succeeded.
+    A3  When a call that changes something ends without an answer, the error says that it may
+        have been carried out.
+
+A topic in full, over all brokers that hold a part of it.
+
+Owns which broker is asked for which partition's numbers. Must not know sockets.
+
+Invariants:
+    TS1 A leader that does not answer costs its own partitions their numbers, and nothing else:
+        their rows say why.
+    TS2 Leaders are asked side by side, and all of it ends within the time given.
+"""
+
+from collections import defaultdict
+from collections.abc import Callable, Mapping
+from typing import Any, TypeAlias
+
+from ringlog.client.admin.dead_letters import DeadLetterCalls
+from ringlog.client.cluster_info import PLAN_KINDS, BrokerInfo, ClusterInfo, ClusterStatus, Plan
+from ringlog.client.errors import (
+    BrokerError,
+    DeadlineExceeded,
+    DiskFull,
+    InvalidArgument,
+    InvalidPartitions,
+    InvalidRequest,
+    LeaderNotAvailable,
+    NoBrokerReachable,
+    NotLeader,
+    OutcomeUnknown,
+    PartitionDamaged,
+    UnknownTopic,
+    error_from,
+)
+from ringlog.client.network.metadata_refresh import ELECTION_MS
+from ringlog.client.network.operations import Ask, Steps, ask
+from ringlog.client.network.requests import (
+    ANY_BROKER,
+    AT_CONTROLLER,
+    ATTEMPTS_IN_TIME,
+    Answer,
+    AtAddress,
+    AtBroker,
+    AtLeader,
+    Route,
+)
+from ringlog.client.protocol.cluster import (
+    ApplyPlanRequest,
+    CancelPlanRequest,
+    DescribeClusterRequest,
+    DescribeClusterResponse,
+    ListPlansRequest,
+    ListPlansResponse,
+    MakePlanRequest,
+    PlanDescription,
+    RepublishRequest,
+)
+from ringlog.client.protocol.messages import (
+    AddPartitionsRequest,
+    AlterTopicRequest,
+    CreateTopicRequest,
+    CreateTopicResponse,
+    DeleteRecordsRequest,
+    DeleteRecordsResponse,
+    DeleteTopicRequest,
+    DescribeBrokerRequest,
+    DescribeBrokerResponse,
+    DescribeTopicRequest,
+    DescribeTopicResponse,
+    Done,
+    Message,
+    MetadataRequest,
+    MetadataResponse,
+    PartitionDescription,
+    TopicMetadata,
+    TransferLeaderRequest,
+)
+from ringlog.client.protocol.replicas import (
+    DigestReplicaRequest,
+    DigestReplicaResponse,
+    ForceReplicaRequest,
+    ForceReplicaResponse,
+    RefetchReplicaRequest,
+)
+from ringlog.client.runtime.arguments import check_mapping, topic_name
+from ringlog.client.runtime.config import check_number, check_text, parse_address
+from ringlog.client.topic_info import CreatedTopic, TopicInfo
+
+NOT_HERE = -1
+"""`log_start` of a partition that the broker that answers does not lead."""
+
+ROUNDS = 2
+"""Leaders are asked, and those that a leader names instead."""
+
+
+def survey_topic(
+    name: str, timeout_ms: int, clock: Callable[[], int]
+) -> Steps[DescribeTopicResponse]:
+    """Ask any broker for the topic, and each leader for the numbers of its partitions.
+
+    Args:
+        name: of the topic.
+        timeout_ms: for all of it.
+        clock: monotonic milliseconds.
+
+    Raises:
+        RinglogError: nobody knows the topic, or nobody answers.
+    """
+    until_ms = clock() + timeout_ms
+    body = DescribeTopicRequest(name)
+    answer = yield from ask(ANY_BROKER, body, timeout_ms=timeout_ms)
+    found = answer.expect(DescribeTopicResponse)
+    for _ in range(ROUNDS):
+        wanted = _elsewhere(found.partitions)
+        left_ms = until_ms - clock()
+        if not wanted or left_ms <= 0:
+            break
+        answers = yield Ask(
+            [(AtBroker(leader), body) for leader in wanted],
+            min(left_ms, max(1, timeout_ms // ATTEMPTS_IN_TIME)),
+            retry=False,
+        )
+        for (leader, places), answer in zip(wanted.items(), answers, strict=True):
+            _take_over(found, leader, places, answer)
+    moved = NotLeader("its leader moved while it was asked", hint="ask again").info()
+    for places in _elsewhere(found.partitions).values():
+        for place in places:
+            found.partitions[place].error = moved
+    return found
+
+
+def _elsewhere(rows: list[PartitionDescription]) -> dict[int, list[int]]:
+    """Leader -> places of the rows whose numbers it alone knows."""
+    wanted: dict[int, list[int]] = defaultdict(list)
+    for place, row in enumerate(rows):
+        if row.log_start == NOT_HERE and row.leader >= 0 and row.error is None:
+            wanted[row.leader].append(place)
+    return wanted
+
+
+def _take_over(
+    found: DescribeTopicResponse, leader: int, places: list[int], answer: Answer
+) -> None:
+    body = answer.body
+    theirs: dict[int, PartitionDescription] = {}
+    if isinstance(body, DescribeTopicResponse) and body.topic_uuid == found.topic_uuid:
+        theirs = {row.partition: row for row in body.partitions}
+    for place in places:
+        row = found.partitions[place]
+        if row.partition in theirs:
+            found.partitions[place] = theirs[row.partition]
+        else:
+            row.error = _no_numbers(leader, answer).info()
+
+
+def _no_numbers(leader: int, answer: Answer) -> BrokerError:
+    error = answer.error
+    if isinstance(error, BrokerError):
+        return error
+    if error is None:
+        return NotLeader(f"broker {leader} knows another topic of this name", hint="ask again")
+    return LeaderNotAvailable(
+        f"broker {leader}, its leader, does not answer: {error.cause}", hint=error.hint
+    )
+
+
+CLUSTER_DEFAULT = -1
+HIGH_WATERMARK = -1
+"""`before_offset` of `delete_records`: everything that is committed now."""
+
+PARTITION_MS = 50
+"""How much longer a call may take for each partition that it makes or deletes."""
+
+_MAX_INT32 = 2**31 - 1
+_MAX_INT64 = 2**63 - 1
+_Change: TypeAlias = (
+    CreateTopicRequest
+    | AlterTopicRequest
+    | DeleteTopicRequest
+    | AddPartitionsRequest
+    | DeleteRecordsRequest
+    | RepublishRequest
+    | TransferLeaderRequest
+    | RefetchReplicaRequest
+    | ForceReplicaRequest
+)
+
+
+class AdminCalls(DeadLetterCalls):
+    """See the module."""
+
+    def __init__(
+        self,
+        timeout_ms: int,
+        clock: Callable[[], int],
+        make_id: Callable[[], bytes],
+        wall_ms: Callable[[], int],
+    ) -> None:
+        """Keep what every call needs.
+
+        Args:
+            timeout_ms: whole time of a call, retries included.
+            clock: monotonic milliseconds.
+            make_id: 16 random bytes, by which a broker knows a request that is repeated.
+            wall_ms: milliseconds since 1970: the time of records that are sent back.
+        """
+        self._timeout_ms = timeout_ms
+        self._clock = clock
+        self._make_id = make_id
+        self._wall_ms = wall_ms
+
+    # -- topics -----------------------------------------------------------------------------
+
+    def create_topic(
+        self,
+        name: str,
+        partitions: int = 1,
+        replication_factor: int | None = None,
+        config: Mapping[str, object] | None = None,
+    ) -> Steps[CreatedTopic]:
+        """See `Admin.create_topic`."""
+        check_number("partitions", partitions, 1, _MAX_INT32)
+        if replication_factor is None:
+            replication_factor = CLUSTER_DEFAULT
+        else:
+            check_number("replication_factor", replication_factor, 1, 32_767)
+        body = CreateTopicRequest(
+            topic_name(name),
+            partitions,
+            replication_factor,
+            {key: _setting(key, value) for key, value in _settings(config or {}).items()},
+            self._make_id(),
+            self._timeout_for(partitions),
+        )
+        created = (yield from self._change(AT_CONTROLLER, body)).expect(CreateTopicResponse)
+        return CreatedTopic(
+            name,
+            created.topic_uuid,
+            partitions,
+            created.replication_factor,
+            created.warnings,
+        )
+
+    def list_topics(self) -> Steps[list[str]]:
+        """See `Admin.list_topics`."""
+        found = (yield from self._ask(ANY_BROKER, MetadataRequest(None))).expect(MetadataResponse)
+        return sorted(topic.name for topic in found.topics)
+
+    def describe_topic(self, name: str) -> Steps[TopicInfo]:
+        """See `Admin.describe_topic`."""
+        found = yield from survey_topic(topic_name(name), self._timeout_ms, self._clock)
+        return TopicInfo.of(found)
+
+    def alter_topic(self, name: str, config: Mapping[str, object]) -> Steps[None]:
+        """See `Admin.alter_topic`."""
+        changes = {
+            check_text("setting name", key): None if value is None else _setting(key, value)
+            for key, value in _settings(config).items()
+        }
+        body = AlterTopicRequest(topic_name(name), changes, self._timeout_ms)
+        (yield from self._change(AT_CONTROLLER, body)).expect(Done)
+
+    def delete_topic(self, name: str) -> Steps[None]:
+        """See `Admin.delete_topic`."""
+        topic = yield from self._look_up(name)
+        if topic.error is not None and not topic.topic_uuid:
+            raise error_from(topic.error)
+        # One that is still being made, perhaps in vain, can be deleted too.
+        body = DeleteTopicRequest(name, topic.topic_uuid, self._timeout_for(len(topic.partitions)))
+        answer = yield from self._change(AT_CONTROLLER, body)
+        if isinstance(answer.error, UnknownTopic) and answer.lost:
+            # It was there above, and an attempt went unanswered: that one deleted it.
+            return
+        answer.expect(Done)
+
+    def add_partitions(self, name: str, total: int) -> Steps[None]:
+        """See `Admin.add_partitions`."""
+        check_number("total", total, 1, _MAX_INT32)
+        body = AddPartitionsRequest(topic_name(name), total, self._timeout_for(total))
+        answer = yield from self._change(AT_CONTROLLER, body)
+        grown = isinstance(answer.error, InvalidPartitions) and answer.lost
+        # The controller alone surely knows of it by now.
+        if not grown or len((yield from self._metadata(name, AT_CONTROLLER)).partitions) != total:
+            answer.expect(Done)
+
+    def delete_records(self, topic: str, partition: int, before_offset: int) -> Steps[int]:
+        """See `Admin.delete_records`."""
+        check_number("partition", partition, 0, _MAX_INT32)
+        check_number("before_offset", before_offset, HIGH_WATERMARK, 2**63 - 1)
+        uuid = (yield from self._metadata(topic)).topic_uuid
+        body = DeleteRecordsRequest(topic, uuid, partition, before_offset, self._timeout_ms)
+        answer = yield from self._change(AtLeader(topic, partition), body)
+        return answer.expect(DeleteRecordsResponse).log_start
+
+    def transfer_leader(self, topic: str, partition: int, broker_id: int) -> Steps[None]:
+        """See `Admin.transfer_leader`."""
+        check_number("partition", partition, 0, _MAX_INT32)
+        check_number("broker_id", broker_id, 0, _MAX_INT32)
+        found = yield from self._metadata(topic)
+        rows, timeout_ms = found.partitions, self._timeout_ms
+        leaderless = rows[partition].error if partition < len(rows) else None
+        if leaderless is not None:  # one is elected by then, or the majority is away
+            timeout_ms = min(timeout_ms, ELECTION_MS)
+        body = TransferLeaderRequest(topic, found.topic_uuid, partition, broker_id, timeout_ms)
+        answer = yield from self._change(AtLeader(topic, partition), body)
+        if leaderless is not None and isinstance(answer.error, DeadlineExceeded):
+            raise error_from(leaderless)
+        if isinstance(answer.error, InvalidRequest | PartitionDamaged) and answer.lost:
+            raise OutcomeUnknown(
+                f"{answer.error.cause}; it was asked to before, and may yet lead",
+                hint=answer.error.hint,
+            )
+        answer.expect(Done)
+
+    def digest_replica(
+        self,
+        topic: str,
+        partition: int,
+        broker_id: int,
+        offset: int = -1,
+        end_offset: int = _MAX_INT64,
+        max_bytes: int = 1 << 20,
+    ) -> Steps[DigestReplicaResponse]:
+        """See `Admin.digest_replica`."""
+        body = DigestReplicaRequest(
+            topic_name(topic),
+            b"",
+            check_number("partition", partition, 0, _MAX_INT32),
+            check_number("offset", offset, -1, _MAX_INT64),
+            check_number("end_offset", end_offset, 0, _MAX_INT64),
+            check_number("max_bytes", max_bytes, 1, _MAX_INT64),
+        )
+        route = AtBroker(check_number("broker_id", broker_id, 0, _MAX_INT32))
+        return (yield from self._ask(route, body)).expect(DigestReplicaResponse)
+
+    def refetch_replica(self, topic: str, partition: int, broker_id: int) -> Steps[None]:
+        """See `Admin.refetch_replica`."""
+        check_number("partition", partition, 0, _MAX_INT32)
+        yield from self._named(check_number("broker_id", broker_id, 0, _MAX_INT32))
+        found = yield from self._metadata(topic)
+        if partition < len(found.partitions) and (error := found.partitions[partition].error):
+            raise error_from(error)  # nobody leads it, and nothing is fetched from nobody
+        body = RefetchReplicaRequest(
+            topic, found.topic_uuid, partition, broker_id, self._timeout_ms
+        )
+        (yield from self._change(AtLeader(topic, partition), body)).expect(Done)
+
+    def force_replica(
+        self, topic: str, partition: int, broker_id: int, seen: DigestReplicaResponse, reason: str
+    ) -> Steps[ForceReplicaResponse]:
+        """See `Admin.force_replica`."""
+        body = ForceReplicaRequest(
+            topic_name(topic),
+            b"",
+            check_number("partition", partition, 0, _MAX_INT32),
+            seen.last_epoch,
+            seen.log_end,
+            check_text("reason", reason),
+            self._timeout_ms,
+        )
+        route = AtBroker(check_number("broker_id", broker_id, 0, _MAX_INT32))
+        return (yield from self._change(route, body, retry=False)).expect(ForceReplicaResponse)
+
+    # -- brokers ----------------------------------------------------------------------------
+
+    def describe_cluster(self) -> Steps[ClusterInfo]:
+        """See `Admin.describe_cluster`."""
+        found = (yield from self._ask(ANY_BROKER, MetadataRequest([]))).expect(MetadataResponse)
+        brokers = (BrokerInfo(row.broker_id, row.endpoint, row.rack) for row in found.brokers)
+        return ClusterInfo(found.cluster_id, found.controller_id, tuple(brokers))
+
+    def cluster_status(self) -> Steps[ClusterStatus]:
+        """See `Admin.cluster_status`."""
+        found = (yield from self._ask(ANY_BROKER, DescribeClusterRequest())).expect(
+            DescribeClusterResponse
+        )
+        return ClusterStatus.of(found)
+
+    def make_plan(
+        self, kind: str, broker_id: int, by: int | None = None, weight: int | None = None
+    ) -> Steps[Plan]:
+        """See `Admin.make_plan`."""
+        if kind not in PLAN_KINDS:
+            raise InvalidArgument(f"kind is {kind!r}", hint=f"one of {', '.join(PLAN_KINDS)}")
+        for name, value, wanted in (("by", by, "replace"), ("weight", weight, "weight")):
+            if (value is None) == (kind == wanted):
+                given = "needs" if value is None else "takes no"
+                raise InvalidArgument(f"a plan to {kind} {given} {name}")
+        body = MakePlanRequest(
+            kind,
+            check_number("broker_id", broker_id, 0, _MAX_INT32),
+            -1 if by is None else check_number("by", by, 0, _MAX_INT32),
+            0 if weight is None else check_number("weight", weight, 1, _MAX_INT32),
+            self._timeout_ms,
+        )
+        return Plan.of((yield from self._ask(AT_CONTROLLER, body)).expect(PlanDescription))
+
+    def list_plans(self) -> Steps[list[Plan]]:
+        """See `Admin.list_plans`."""
+        body = ListPlansRequest(self._timeout_ms)
+        found = (yield from self._ask(ANY_BROKER, body)).expect(ListPlansResponse)
+        return [Plan.of(plan) for plan in found.plans]
+
+    def apply_plan(self, plan_id: str, max_bytes_per_second: int | None = None) -> Steps[Plan]:
+        """See `Admin.apply_plan`."""
+        speed = 0
+        if max_bytes_per_second is not None:
+            speed = check_number("max_bytes_per_second", max_bytes_per_second, 1, _MAX_INT64)
+        body = ApplyPlanRequest(plan_id, speed, self._timeout_ms)
+        return Plan.of((yield from self._ask(AT_CONTROLLER, body)).expect(PlanDescription))
+
+    def cancel_plan(self, plan_id: str) -> Steps[Plan]:
+        """See `Admin.cancel_plan`."""
+        body = CancelPlanRequest(plan_id, self._timeout_ms)
+        return Plan.of((yield from self._ask(AT_CONTROLLER, body)).expect(PlanDescription))
+
+    def republish(self, broker: str | int) -> Steps[None]:
+        """See `Admin.republish`."""
+        body = RepublishRequest(self._timeout_ms)
+        if isinstance(broker, str):
+            answer = yield from self._change(AtAddress(parse_address(broker)), body, retry=False)
+        else:
+            route = yield from self._named(check_number("broker", broker, 0, _MAX_INT32))
+            answer = yield from self._change(route, body)
+        answer.expect(Done)
+
+    def describe_broker(self, broker: str | int) -> Steps[DescribeBrokerResponse]:
+        """See `Admin.describe_broker`."""
+        if isinstance(broker, str):
+            route: Route = AtAddress(parse_address(broker))
+            answer = yield from self._ask(route, DescribeBrokerRequest(), retry=False)
+        else:
+            route = yield from self._named(check_number("broker", broker, 0, _MAX_INT32))
+            answer = yield from self._ask(route, DescribeBrokerRequest())
+        return answer.expect(DescribeBrokerResponse)
+
+    # -- steps ------------------------------------------------------------------------------
+
+    def _timeout_for(self, partitions: int) -> int:
+        """Time for a call that makes or deletes so many partitions, each of them durable."""
+        return self._timeout_ms + partitions * PARTITION_MS
+
+    def _named(self, broker_id: int) -> Steps[AtBroker]:
+        """The way to a broker that somebody has typed: one that is not there is not waited for."""
+        there = sorted(row.broker_id for row in (yield from self.describe_cluster()).brokers)
+        if broker_id not in there:
+            raise InvalidRequest(
+                f"broker {broker_id} is not there; brokers {', '.join(map(str, there))} are",
+                hint="name one of them, or start it if it does not run",
+            )
+        return AtBroker(broker_id)
+
+    def _ask(self, route: Route, body: Message, *, retry: bool = True) -> Steps[Answer]:
+        return ask(route, body, timeout_ms=self._timeout_ms, retry=retry)
+
+    def _change(self, route: Route, body: _Change, *, retry: bool = True) -> Steps[Answer]:
+        answer = yield from ask(route, body, timeout_ms=body.timeout_ms, retry=retry)
+        error = answer.error
+        # A refusal for want of space tells of the last attempt alone.
+        if isinstance(error, DeadlineExceeded | NoBrokerReachable | DiskFull) and answer.lost:
+            raise OutcomeUnknown(
+                f"{error.cause}; it may have been carried out",
+                hint="look before you repeat it",
+            )
+        return answer
+
+    def _metadata(self, name: str, route: Route = ANY_BROKER) -> Steps[TopicMetadata]:
+        topic = yield from self._look_up(name, route)
+        if topic.error is not None:
+            raise error_from(topic.error)
+        return topic
+
+    def _look_up(self, name: str, route: Route = ANY_BROKER) -> Steps[TopicMetadata]:
+        answer = yield from self._ask(route, MetadataRequest([topic_name(name)]))
+        return answer.expect(MetadataResponse).topics[0]
+
+
+def _settings(config: object) -> Mapping[Any, object]:
+    return check_mapping("config", config, example='{"retention.ms": 86_400_000}')
+
+
+def _setting(key: str, value: object) -> str:
+    check_text("setting name", key)
+    if isinstance(value, bool):
+        return "true" if value else "false"
+    if isinstance(value, str | int | float):
+        return check_text(key, str(value))
+    raise InvalidArgument(f"{key} is {value!r}", hint="give a text, a number or a boolean")

@@ -1,0 +1,182 @@
+"""The fetcher on the client's IO thread.
+
+Owns the lock around the fetcher and the finders beside it, the growth of subscribed topics, and
+waking whoever waits. Must not know what is handed out.
+
+Invariants:
+    FA1 The fetcher is touched with `changed` held only; no code of the application runs then.
+    FA2 A partition that a subscribed topic gained later starts at its earliest offset, so that
+        nothing that was written before it was noticed is passed over.
+"""
+
+from collections import defaultdict
+from collections.abc import Callable
+
+from msgspec import structs
+
+from ringlog.client.errors import RinglogError
+from ringlog.client.fetch.fetcher import Fetcher
+from ringlog.client.fetch.requests import Outgoing
+from ringlog.client.network.engine import Host
+from ringlog.client.network.flow_control import Gauge
+from ringlog.client.network.operations import Changed
+from ringlog.client.network.requests import ATTEMPTS_IN_TIME, Answer, AtBroker, Request
+from ringlog.client.protocol.messages import (
+    EARLIEST,
+    FetchRequest,
+    ListOffsetsRequest,
+    MetadataRequest,
+)
+from ringlog.client.runtime.signal_safe import Monitor
+from ringlog.storage.types import TopicPartition
+
+
+class FetchAgent:
+    """See the module; an `Agent` of `client.network.io_thread`."""
+
+    def __init__(
+        self,
+        client: Host,
+        fetcher: Fetcher,
+        *,
+        max_wait_ms: int,
+        changed: Changed | None = None,
+    ) -> None:
+        """Drive `fetcher`; `changed`: what guards it, a condition of its own unless given."""
+        self.changed: Changed = changed or Monitor()
+        self.fetcher = fetcher
+        self.finders: list[Fetcher] = []
+        """Look-ups under way (`client.fetch.offsets`)."""
+        self.failure: RinglogError | None = None
+        """Why the IO thread ended."""
+        self.subscribed: tuple[str, ...] = ()
+        self.gained: list[TopicPartition] = []
+        """Partitions assigned by growth, not yet reported."""
+        self._client = client
+        # A look is soon tried again: somebody waits for it.
+        self._look_timeout_ms = client.config.request_timeout_ms // ATTEMPTS_IN_TIME
+        self._fetch_timeout_ms = max_wait_ms + client.config.request_timeout_ms
+        self._metadata_seen = -1
+        self._flows: dict[int, Gauge] = defaultdict(Gauge)
+        self._brought: dict[int, int] = defaultdict(int)
+        """Bytes of records so far, by broker id."""
+
+    def turn(self, now_ms: int) -> int | None:
+        """Send what is due (`Agent.turn`)."""
+        session = self._client.session
+        if session.has_answers:
+            return None  # a turn walks all partitions, and the next follows at once
+        with self.changed:
+            if session.metadata_answers != self._metadata_seen:
+                self._metadata_seen = session.metadata_answers
+                self._grow()
+                for fetcher in (self.fetcher, *self.finders):
+                    fetcher.on_metadata()
+            fetchers = [self.fetcher, *self.finders]
+            due = [
+                self._request(fetcher, outgoing, now_ms)
+                for fetcher in fetchers
+                for outgoing in fetcher.turn(now_ms, session.metadata)
+            ]
+            stale = set().union(*(fetcher.stale_topics for fetcher in fetchers))
+            for fetcher in fetchers:
+                fetcher.stale_topics.clear()
+            deadlines = [fetcher.next_deadline_ms(now_ms) for fetcher in fetchers]
+            if any(fetcher.has_error for fetcher in fetchers):
+                self.changed.notify_all()
+        if due:
+            self._measure_trips(now_ms)
+        for request in due:
+            session.submit(request, now_ms)
+        if stale:
+            session.refresh(sorted(stale), now_ms)
+        return min((when for when in deadlines if when is not None), default=None)
+
+    def wake(self) -> None:
+        """Make the IO thread take a turn. Raises ClientClosed, ClientForked."""
+        self._client.post(_nothing)
+
+    def on_forked(self) -> None:
+        """In the child of a fork: the lock may be held by nobody that lives."""
+        self.changed = Monitor()
+
+    def on_client_ended(self, error: RinglogError) -> None:
+        """Wake everybody who waits (`Agent.on_client_ended`)."""
+        with self.changed:
+            self.failure = error
+            self.changed.notify_all()
+
+    def _request(self, fetcher: Fetcher, outgoing: Outgoing, asked_ms: int) -> Request:
+        body, flow = outgoing.body, self._flows[outgoing.broker_id]
+        if isinstance(body, FetchRequest):
+            most_bytes = min(body.max_bytes, max(body.min_bytes, flow.most_bytes))
+            body = structs.replace(body, max_bytes=most_bytes)
+
+        def on_done(answer: Answer, now_ms: int) -> None:
+            if isinstance(body, FetchRequest):
+                size_bytes = sum(map(len, answer.frames))
+                self._brought[outgoing.broker_id] += size_bytes
+                flow.on_answer(size_bytes, asked_ms, now_ms, held_ms=body.max_wait_ms)
+            with self.changed:
+                fetcher.on_answer(outgoing, answer, now_ms)
+                self.changed.notify_all()
+
+        def on_look(is_arriving: bool) -> None:  # noqa: FBT001 all that a callback is told
+            with self.changed:
+                outgoing.note_arriving(is_arriving=is_arriving)
+
+        is_look = isinstance(body, ListOffsetsRequest)
+        request = Request(
+            AtBroker(outgoing.broker_id),
+            body,
+            timeout_ms=self._look_timeout_ms if is_look else self._fetch_timeout_ms,
+            on_done=on_done,
+            retry=False,
+        )
+        request.on_look = on_look
+        return request
+
+    def _measure_trips(self, now_ms: int) -> None:
+        for broker_id, flow in self._flows.items():
+            if flow.wants_trip:
+                flow.wants_trip = False
+                self._client.session.submit(self._trip(broker_id, now_ms), now_ms)
+
+    def _trip(self, broker_id: int, asked_ms: int) -> Request:
+        """A question that goes ahead of the fetches, and tells how far a broker is (FW5)."""
+        brought_bytes = self._brought[broker_id]
+
+        def on_done(answer: Answer, now_ms: int) -> None:
+            # Else it has stood behind records.
+            if answer.error is None and self._brought[broker_id] == brought_bytes:
+                self._flows[broker_id].on_trip(asked_ms, now_ms)
+
+        return Request(
+            AtBroker(broker_id),
+            MetadataRequest([]),
+            timeout_ms=self._look_timeout_ms,
+            on_done=on_done,
+            retry=False,
+        )
+
+    def _grow(self) -> None:
+        metadata = self._client.session.metadata
+        for topic in self.subscribed:
+            view = metadata.topic(topic)
+            if view is None:
+                continue
+            have = self.fetcher.slots
+            wanted = [TopicPartition(topic, number) for number in range(len(view.partitions))]
+            new = [partition for partition in wanted if partition not in have]
+            if new and any(partition in have for partition in wanted):
+                for partition in new:  # not by `assign`: what is halted stays so
+                    self.fetcher.add(partition, b"").look_for(EARLIEST)
+                self.gained += new
+
+
+def _nothing(_now_ms: int) -> None:
+    """Makes the IO thread take a turn."""
+
+
+Callback = Callable[[list[TopicPartition]], object]
+"""Gets the partitions that came or went."""

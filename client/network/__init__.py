@@ -1,0 +1,1 @@
+"""Connections to brokers, metadata and request routing."""

@@ -1,0 +1,580 @@
+"""Requests to answers over connections that come and go: routing, deadlines, retries, metadata.
+
+Owns every decision of a client that is not about records; what is alike wherever a request goes is
+left to `client.network.network_client`. The synchronous and the asynchronous client drive the same
+object. Must
+not know sockets, threads or the clock.
+
+    submit, refresh, on_opened, on_closed, on_message, on_deadline      -> take_effects()
+
+The driver executes the effects in order: `Open` (resolve and connect, then `on_opened` or
+`on_closed`), `Send`, `Close` (no event follows), `Answered` (call `request.on_done`).
+
+Invariants:
+    N1  Every request is answered exactly once, at the latest when its deadline has passed,
+        which only a slow link at work puts off (`late_answers`).
+    N2  An answer that says "not sent" is true of every attempt; a request that left and got no
+        answer says "lost".
+    N3  A request with `retry=False` leaves at most once.
+    N4  Failed attempts pause with jittered exponential backoff, per link and per request. A
+        pause ends early, or is left out, when metadata or a redirect names another place to go,
+        but at most `redirects.MAX_HOPS` times in a row.
+    N5  Metadata is asked for by one request at a time, at the pace of `refresher`. It is asked
+        for whenever the place a request was to go to failed, refused or is silent.
+    N6  What a silent broker owes an answer to, and may be repeated, goes to another place as soon
+        as one is known: a broker that hangs costs its clients an election, not their patience.
+
+The requests of a session that are not answered: their attempts, the pauses between, their end.
+
+Owns what each of them waits for. Must not know where a request goes, or what a reply means.
+
+Invariants:
+    ATT1 A request is answered once. From then on it waits for nothing, and is sent no more.
+    ATT2 An attempt that failed is followed by a pause, or, with `retry=False`, by the answer.
+    ATT3 No two attempts have the same correlation id.
+    ATT4 A heartbeat that got no answer is not held back again: its member's session runs out.
+"""
+
+import random
+from collections.abc import Callable, Iterable
+
+from msgspec import structs
+
+from ringlog.client.errors import (
+    BrokerError,
+    DiskFull,
+    GroupTaken,
+    InvalidArgument,
+    NoBrokerReachable,
+    NotController,
+    RegistryUnavailable,
+    RinglogError,
+    UnsupportedVersion,
+    error_from,
+)
+from ringlog.client.network.connection import Link, LinkState, read_reply
+from ringlog.client.network.metadata import NO_CONTROLLER, NO_LEADER, MetadataCache
+from ringlog.client.network.metadata_refresh import Refresher
+from ringlog.client.network.pool import Answered, Close, Effect, LinkPool, Send, unreachable
+from ringlog.client.network.redirects import MAX_HOPS, learn, place_of
+from ringlog.client.network.request_timeouts import LateAnswers, Look, no_answer, no_transit
+from ringlog.client.network.requests import (
+    ANY_BROKER,
+    UNKNOWN_OUTCOME,
+    Answer,
+    AnyBroker,
+    AtAddress,
+    AtBroker,
+    AtController,
+    AtLeader,
+    Request,
+)
+from ringlog.client.protocol.framing import MalformedFrame
+from ringlog.client.protocol.groups import GroupHeartbeatRequest
+from ringlog.client.protocol.messages import Message, MetadataRequest, MetadataResponse
+from ringlog.client.runtime.backoff import Backoff
+from ringlog.client.runtime.config import ClientConfig
+from ringlog.client.runtime.timers import TimedCall, Timers
+from ringlog.storage.types import Buffer
+
+OnRequest = Callable[[Request, int], None]
+"""(request, now_ms)."""
+
+
+class Attempts:
+    """See the module. Driven by the session that owns it."""
+
+    def __init__(
+        self,
+        timers: Timers,
+        pool: LinkPool,
+        transit: Look,
+        *,
+        backoff: Backoff,
+        rng: random.Random,
+        client_version: str,
+        on_due: OnRequest,
+        on_late: OnRequest,
+    ) -> None:
+        """`on_due`: a pause is over; `on_late`: an answer is late, and still waited for."""
+        self._timers = timers
+        self._pool = pool
+        self._backoff = backoff
+        self._rng = rng
+        self._version = client_version
+        self._on_due = on_due
+        self._open: dict[Request, None] = {}
+        """Every request that is not answered, wherever it stands."""
+        self.unrouted: dict[Request, None] = {}
+        """Those that wait for a place to go; the session puts them here."""
+        self.pausing: dict[Request, TimedCall] = {}
+        self._last_id = 0
+        self._late = LateAnswers(
+            timers,
+            pool,
+            transit,
+            on_late=on_late,
+            on_ended=self._on_ended,
+            on_expired=self.give_up,
+        )
+
+    def begin(self, request: Request, now_ms: int) -> None:
+        """Its time runs from now."""
+        self._open[request] = None
+        self._late.begin(request, now_ms)
+
+    def send(self, link: Link, request: Request, now_ms: int) -> None:
+        """Make one attempt, on a link that is ready."""
+        if request.done:
+            return
+        self._last_id += 1
+        request.correlation_id, request.address = self._last_id, link.address
+        if request.lost and isinstance(request.body, GroupHeartbeatRequest):
+            request.body = structs.replace(request.body, wait_ms=0)  # ATT4
+        try:
+            frames = link.encode(request, self._version)
+        except (UnsupportedVersion, InvalidArgument) as error:
+            self.give_up(request, error)
+            return
+        request.attempts += 1
+        request.sent = True
+        self._pool.effects.append(Send(link.address, frames))
+        link.in_flight[request.correlation_id] = request
+        if request.retry:
+            self._late.expect(link, request, now_ms)
+        elif request.on_look is not None:
+            self._late.watch(request, request.on_look, now_ms)
+
+    def failed(
+        self, request: Request, error: RinglogError, now_ms: int, *, after_ms: int = 0
+    ) -> None:
+        """An attempt has failed; the next one is not due before `after_ms`."""
+        request.last_error = error
+        if request.done:
+            return
+        if not request.retry:
+            self.give_up(request, error)
+            return
+        pause_ms = self._backoff.pause_ms(max(1, request.attempts), self._rng)
+        again_ms = max(now_ms + pause_ms, after_ms)
+        self.pausing[request] = self._timers.at(again_ms, lambda now: self._resume(request, now))
+
+    def end_wait(self, request: Request) -> None:
+        """It waits no longer, for a place or in a pause."""
+        self.unrouted.pop(request, None)
+        if (pause := self.pausing.pop(request, None)) is not None:
+            pause.cancel()
+
+    def withdraw(self, request: Request, error: RinglogError) -> None:
+        """Take it off its link, and answer it with `error`."""
+        self._late.leave_link(request)
+        self.give_up(request, error)
+
+    def give_up(self, request: Request, error: RinglogError) -> None:
+        """Answer it with `error`, and with what is known of its attempts."""
+        answer = Answer(error=error, sent=request.sent, lost=request.lost, address=request.address)
+        self.finish(request, answer)
+
+    def give_up_all(self, error: RinglogError) -> None:
+        """The same with every one."""
+        for request in list(self._open):
+            self.give_up(request, error)
+
+    def finish(self, request: Request, answer: Answer) -> None:
+        """Answer it, unless it has its answer."""
+        self._open.pop(request, None)
+        self.end_wait(request)
+        if not request.done:
+            request.done = True
+            request.frames = ()
+            request.cancel_timers()
+            self._pool.effects.append(Answered(request, answer))
+
+    def _on_ended(self, request: Request, now_ms: int) -> None:
+        self.failed(request, no_answer(request.address), now_ms)
+
+    def _resume(self, request: Request, now_ms: int) -> None:
+        request.hops = 0
+        self._on_due(request, now_ms)
+
+
+_FOR_A_PERSON = (DiskFull, RegistryUnavailable, GroupTaken)
+"""Would pass, but is left to a person, who wants to know now; producers retry themselves."""
+
+
+class Session:
+    """See the module. One thread at a time."""
+
+    def __init__(
+        self,
+        config: ClientConfig,
+        rng: random.Random,
+        *,
+        client_version: str,
+        transit: Look = no_transit,
+        known: MetadataCache | None = None,
+    ) -> None:
+        self.config = config
+        self.metadata = known or MetadataCache()
+        self.metadata_answers = 0
+        """How many metadata answers were applied: a change means look again."""
+        backoff = Backoff(config.retry_backoff_ms, config.retry_backoff_max_ms)
+        self._timers = Timers()
+        self.call_at = self._timers.at
+        self._pool = LinkPool(
+            config,
+            rng,
+            self._timers,
+            self.metadata,
+            client_version=client_version,
+            on_dropped=self._on_dropped,
+            on_slow=self._on_slow,
+        )
+        self.on_dialling = self._pool.on_dialling
+        self._refresher = Refresher(backoff, rng, self._timers, self._ask_for_metadata)
+        self._attempts = Attempts(
+            self._timers,
+            self._pool,
+            transit,
+            backoff=backoff,
+            rng=rng,
+            client_version=client_version,
+            on_due=self._route,
+            on_late=self._look_again,
+        )
+        self._unrouted = self._attempts.unrouted
+        self._age_timer: TimedCall | None = None
+        self._closed: RinglogError | None = None
+
+    # -- what users ask ---------------------------------------------------------------------
+
+    def submit(self, request: Request, now_ms: int) -> None:
+        """Start a request. Its answer comes as an `Answered` effect, maybe at once."""
+        if self._closed is not None:
+            self._attempts.finish(request, Answer(error=self._closed, sent=False))
+            return
+        self._attempts.begin(request, now_ms)
+        self._route(request, now_ms)
+
+    def refresh(self, topics: Iterable[str], now_ms: int) -> None:
+        """Ask for metadata of `topics` soon; several wishes become one request."""
+        if self._closed is None:
+            self._refresher.want(topics, now_ms)
+
+    def withdraw(self, request: Request) -> None:
+        """Answer a request now as one whose broker can be reached no more."""
+        error = NoBrokerReachable("it leads no longer, and does not answer")
+        self._attempts.withdraw(request, error)
+
+    def close(self, error: RinglogError) -> None:
+        """Answer everything with `error`, drop every connection, refuse what comes."""
+        self._closed = error
+        for link in self._pool.links:
+            for request in link.in_flight.values():
+                request.lost = True
+            if link.state is not LinkState.IDLE:
+                self._pool.effects.append(Close(link.address))
+        self._attempts.give_up_all(error)
+
+    def take_effects(self) -> list[Effect]:
+        """What the driver has to do now, in order; empties the list."""
+        effects, self._pool.effects = self._pool.effects, []
+        return effects
+
+    @property
+    def has_answers(self) -> bool:
+        """Whether `take_effects` has an answer: agents get another turn as soon as that is told."""
+        return any(isinstance(effect, Answered) for effect in self._pool.effects)
+
+    @property
+    def max_message_bytes(self) -> int | None:
+        """Smallest payload limit of the brokers that are connected, in bytes; None without any."""
+        return self._pool.max_message_bytes
+
+    @property
+    def out_of_reach(self) -> NoBrokerReachable | None:
+        """Why no broker is connected; None: one is, or no attempt has failed. For any thread."""
+        return self._pool.out_of_reach
+
+    def is_ready(self, address: str) -> bool:
+        """Whether a broker has greeted on the connection to `address`."""
+        return self._pool.link(address).state is LinkState.READY
+
+    # -- events -----------------------------------------------------------------------------
+
+    def on_opened(self, address: str) -> None:
+        """A connection stands (or is about to)."""
+        self._pool.on_opened(address)
+
+    def on_closed(self, address: str, reason: str, now_ms: int) -> None:
+        """A connection could not be made, or went away. `reason` is a clause."""
+        link = self._pool.known(address)
+        if link is not None and self._closed is None:
+            self._pool.drop(link, reason, now_ms, close=False)
+
+    def on_message(self, address: str, frames: list[Buffer], now_ms: int) -> None:
+        """A message came."""
+        link = self._pool.known(address)
+        if link is None or link.state is LinkState.IDLE or not frames:
+            return
+        link.is_silent = False
+        try:
+            reply = read_reply(frames, link.in_flight)
+        except MalformedFrame as error:
+            self._pool.on_malformed(link, error, now_ms)
+            return
+        if reply is None:
+            return
+        if link.state is LinkState.GREETING:
+            if self._pool.on_greeting(link, reply.body, reply.error, now_ms):
+                self._on_ready(link, now_ms)
+        elif (request := link.in_flight.pop(reply.correlation_id, None)) is not None:
+            link.answered_id = max(link.answered_id, reply.correlation_id)
+            self._on_reply(request, reply.body, reply.error, frames[1:], now_ms)
+
+    def next_deadline_ms(self) -> int | None:
+        """When `on_deadline` wants to be called."""
+        return self._timers.next_ms()
+
+    def on_deadline(self, now_ms: int) -> None:
+        """Do what is due."""
+        self._timers.run(now_ms)
+
+    def _on_ready(self, link: Link, now_ms: int) -> None:
+        waiting = list(link.queue)
+        link.queue.clear()
+        for request in waiting:
+            self._attempts.send(link, request, now_ms)
+        self._retry_unrouted(now_ms)
+
+    def _on_dropped(self, link: Link, waiting: list[Request], now_ms: int) -> None:
+        error = unreachable([link])
+        if link.has_just_been_lost:
+            self._refresher.on_lost(now_ms)
+        for request in waiting:
+            self._attempts.failed(request, error, now_ms, after_ms=link.retry_at_ms)
+            self._look_again(request, now_ms)
+        if self._wants_any():
+            self._try_candidate(now_ms)
+
+    def _on_slow(self, link: Link, now_ms: int) -> None:
+        for request in link.queue:
+            self._look_again(request, now_ms)
+
+    # -- routing ----------------------------------------------------------------------------
+
+    def _route(self, request: Request, now_ms: int) -> None:
+        if request.done:
+            return
+        self._attempts.end_wait(request)
+        match request.route:
+            case AtAddress(address):
+                self._route_to(self._pool.link(address), request, now_ms)
+            case AtBroker(broker_id):
+                self._route_to_broker(broker_id, (), request, now_ms)
+            case AtLeader(topic, partition):
+                self._route_to_leader(topic, partition, request, now_ms)
+            case AtController():
+                self._route_to_controller(request, now_ms)
+            case AnyBroker():
+                self._route_anywhere(request, now_ms)
+
+    def _route_anywhere(self, request: Request, now_ms: int) -> None:
+        ready = self._pool.any_ready(but=request.address)
+        if ready is not None:
+            if ready.is_silent or ready.address == request.address:
+                self._try_candidate(now_ms)  # for the next attempt: there is no better one yet
+            self._attempts.send(ready, request, now_ms)
+            return
+        self._unrouted[request] = None
+        if not self._pool.greeted and request.first_ms is None:
+            request.first_ms = now_ms
+            self._timers.at(
+                now_ms + self.config.bootstrap_timeout_ms,
+                lambda _: self._bootstrap_over(request),
+            )
+        self._try_candidate(now_ms)
+
+    def _route_to_leader(self, topic: str, partition: int, request: Request, now_ms: int) -> None:
+        leader = self.metadata.leader(topic, partition)
+        if leader == NO_LEADER:
+            refusal = self.metadata.refusal(topic, partition, request.look)
+            if refusal is not None:
+                self._attempts.give_up(request, refusal)
+                return
+            request.last_error = self.metadata.trouble(topic, partition) or request.last_error
+            self._await_metadata(request, (topic,), now_ms)
+        else:
+            self._route_to_broker(leader, (topic,), request, now_ms)
+
+    def _route_to_controller(self, request: Request, now_ms: int) -> None:
+        controller = self.metadata.controller_id
+        if controller != NO_CONTROLLER:
+            self._route_to_broker(controller, (), request, now_ms)
+            return
+        if self.metadata_answers:
+            request.last_error = NotController(
+                "the cluster has no controller just now",
+                hint="one is chosen in a moment; if not, look at `ringlog cluster status`",
+            )
+            # Any broker says why there is none, or who it is by now.
+            ready = self._pool.any_ready(but=request.address)
+            if ready is not None:
+                self._attempts.send(ready, request, now_ms)
+                return
+        self._await_metadata(request, (), now_ms)
+
+    def _route_to_broker(
+        self, broker_id: int, topics: tuple[str, ...], request: Request, now_ms: int
+    ) -> None:
+        # A connection that greeted with this id will do, whatever address it was made by: the
+        # advertised one may be out of reach from here.
+        request.tried = (broker_id, self.metadata.endpoint(broker_id))
+        ready = self._pool.ready_broker(broker_id)
+        if ready is not None:
+            self._attempts.send(ready, request, now_ms)
+            return
+        endpoint = request.tried[1]
+        if endpoint is not None:
+            self._route_to(self._pool.link(endpoint), request, now_ms)
+            return
+        if self.metadata_answers:
+            request.last_error = NoBrokerReachable(
+                f"broker {broker_id} is not among the brokers of the cluster",
+                hint="look at `ringlog cluster status`, and start it if it does not run",
+            )
+            if not request.retry:
+                self._attempts.give_up(request, request.last_error)
+                self.refresh((), now_ms)  # whoever asks next knows if it has come
+                return
+        self._await_metadata(request, topics, now_ms)
+
+    def _route_to(self, link: Link, request: Request, now_ms: int) -> None:
+        if link.state is LinkState.READY:
+            self._attempts.send(link, request, now_ms)
+        elif link.state is not LinkState.IDLE:
+            link.queue.append(request)
+        elif now_ms >= link.retry_at_ms:
+            link.queue.append(request)
+            self._pool.open(link, now_ms)
+        else:
+            self._attempts.failed(request, unreachable([link]), now_ms, after_ms=link.retry_at_ms)
+            self._look_again(request, now_ms)
+
+    def _wants_any(self) -> bool:
+        return any(isinstance(request.route, AnyBroker) for request in self._unrouted)
+
+    def _try_candidate(self, now_ms: int) -> None:
+        error = self._pool.try_candidate(now_ms, self._wants_any)
+        if error is not None:
+            for request in list(self._unrouted):
+                self._attempts.give_up(request, error)
+
+    def _bootstrap_over(self, request: Request) -> None:
+        if request in self._unrouted and not self._pool.greeted:
+            self._attempts.give_up(request, unreachable(self._pool.candidates()))
+
+    def _retry_unrouted(self, now_ms: int) -> None:
+        for request in list(self._unrouted):
+            self._route(request, now_ms)
+
+    # -- metadata ---------------------------------------------------------------------------
+
+    def _await_metadata(self, request: Request, topics: tuple[str, ...], now_ms: int) -> None:
+        self._unrouted[request] = None
+        self.refresh(topics, now_ms)
+
+    def _look_again(self, request: Request, now_ms: int) -> None:
+        """The place a request was to go to failed or refused: maybe it is another one now."""
+        if request.retry and not request.done:
+            match request.route:
+                case AtLeader(topic, _):
+                    self.refresh((topic,), now_ms)
+                case AtController() | AtBroker():
+                    self.refresh((), now_ms)
+                case _:
+                    pass
+
+    def _ask_for_metadata(self, topics: list[str], now_ms: int) -> None:
+        request = Request(
+            ANY_BROKER,
+            MetadataRequest(topics),
+            timeout_ms=self.config.request_timeout_ms,
+            on_done=self._on_refreshed,
+        )
+        self.submit(request, now_ms)
+
+    def _on_refreshed(self, answer: Answer, now_ms: int) -> None:
+        if isinstance(answer.error, NoBrokerReachable | UnsupportedVersion):
+            for request in list(self._unrouted):
+                self._attempts.give_up(request, answer.error)
+        self._retry_unrouted(now_ms)
+        self._refresher.on_ended(now_ms)
+
+    def _apply_metadata(self, body: MetadataResponse, now_ms: int) -> None:
+        self._refresher.on_learned(is_new=self.metadata.apply(body))
+        self.metadata_answers += 1
+        errors = {row.name: error_from(row.error) for row in body.topics if row.error is not None}
+        for request in list(self._unrouted):
+            if isinstance(request.route, AtLeader):
+                error = errors.get(request.route.topic)
+                if error is not None and not error.retriable:
+                    self._attempts.give_up(request, error)
+        if self._age_timer is None:
+            max_age_ms = self.config.metadata_max_age_ms
+            self._age_timer = self._timers.at(now_ms + max_age_ms, self._refresh_aged)
+        self._retry_unrouted(now_ms)
+        for one in self._attempts.pausing:
+            if isinstance(one.last_error, NoBrokerReachable):
+                # It waits for another to take over, not for its own pause.
+                self._look_again(one, now_ms)
+        waiting = [one for one in self._attempts.pausing if self._has_moved(one)]
+        for request in waiting + self._pool.take_waiting(self._has_moved):
+            request.hops += 1
+            self._route(request, now_ms)
+
+    def _has_moved(self, request: Request) -> bool:
+        """Whether a request that waits would now go to another place than before."""
+        if request.hops >= MAX_HOPS:
+            return False
+        place = place_of(self.metadata, request.route)
+        return place[1] is not None and place != request.tried
+
+    def _refresh_aged(self, now_ms: int) -> None:
+        self._age_timer = None
+        self.refresh(self.metadata.names, now_ms)
+
+    # -- replies ----------------------------------------------------------------------------
+
+    def _on_reply(
+        self,
+        request: Request,
+        body: Message | None,
+        error: BrokerError | None,
+        frames: list[Buffer],
+        now_ms: int,
+    ) -> None:
+        error = error or request.refusal_in(body)
+        request.lost |= isinstance(error, UNKNOWN_OUTCOME)
+        if error is None:
+            answer = Answer(body, frames, lost=request.lost, address=request.address)
+            self._attempts.finish(request, answer)
+            if isinstance(body, MetadataResponse):
+                self._apply_metadata(body, now_ms)
+        elif not request.retry or not error.retriable or isinstance(error, _FOR_A_PERSON):
+            self._attempts.give_up(request, error)
+            if isinstance(error, RegistryUnavailable) and isinstance(request.route, AtController):
+                self.refresh((), now_ms)  # the others may have another controller by now
+        elif request.hops < MAX_HOPS and self._is_redirected(request, error):
+            request.hops += 1
+            request.last_error = error
+            self._route(request, now_ms)
+        else:
+            if error.refresh_metadata:
+                self._look_again(request, now_ms)
+            self._attempts.failed(request, error, now_ms)
+
+    def _is_redirected(self, request: Request, error: BrokerError) -> bool:
+        link = self._pool.known(request.address)
+        refused_by = -1 if link is None else link.broker_id
+        return learn(self.metadata, request.route, error, refused_by=refused_by)

@@ -1,0 +1,273 @@
+"""A record before it has its place: made bytes, measured, given a partition.
+
+Owns what `BatchProducer` and its asyncio twin do alike between the arguments of `send` and the
+accumulator, and how agent and accumulator belong together. Must not know who waits, nor how.
+
+Invariants:
+    IN1 What is refused was not taken: nothing here changes before the record has passed.
+    IN2 Once the accumulator refuses, no slot is taken here: in the child of a fork batches are
+        still open, and nobody sends them.
+    IN3 No record is refused for a guess, or for what a broker said that may have been started
+        anew since: one is asked first.
+    IN4 Nothing that IO keeps refers to serializers or partitioner: they may be methods of the
+        producer's owner, and the two would never be dropped.
+    IN5 Serializers and partitioner are called once for a record: they may count.
+"""
+
+import random
+from collections.abc import Callable
+from typing import NoReturn
+
+from ringlog.client.errors import (
+    ClientClosed,
+    DeadlineExceeded,
+    DiskFull,
+    InvalidArgument,
+    NoBrokerReachable,
+    RecordTooLarge,
+    UnknownPartition,
+    error_from,
+)
+from ringlog.client.health import Health, dated
+from ringlog.client.network.engine import Driver, monotonic_ms
+from ringlog.client.network.requests import Answer
+from ringlog.client.producer.accumulator import ANY_PARTITION, Accumulator, Record, Topic
+from ringlog.client.producer.config import ProducerConfig
+from ringlog.client.producer.delivery import Delivery
+from ringlog.client.producer.io_driver import ProducerAgent
+from ringlog.client.producer.partitioners import Partitioner, PartitionerName
+from ringlog.client.producer.partitioners import partitioner as chosen_partitioner
+from ringlog.client.producer.serializers import HeadersLike, Serializer, to_bytes, to_headers
+from ringlog.client.producer.topic_lookup import LookUps
+from ringlog.client.protocol.messages import MetadataResponse
+from ringlog.client.runtime.arguments import topic_name
+from ringlog.client.runtime.config import as_int, check_functions, check_number
+from ringlog.storage.records.batch import HEADER_SIZE
+from ringlog.storage.records.codec import (
+    MAX_HEADER_COUNT,
+    MAX_TIMESTAMP,
+    record_size,
+    record_size_bound,
+)
+from ringlog.storage.types import NO_TIMESTAMP
+
+
+class _Never:
+    """No value has this type: with serializers everything goes through `take`."""
+
+
+class Outlook:
+    """What a producer has heard of topics, and how it fares: all of an intake that IO needs."""
+
+    def __init__(
+        self,
+        client: Driver,
+        agent: ProducerAgent,
+        topics: dict[str, Topic],
+        max_block_ms: int,
+        wall_ms: Callable[[], int],
+    ) -> None:
+        self.agent = agent
+        self.looks = LookUps(client, max_block_ms, self.learned)
+        self._topics = topics
+        self._begun_ms = monotonic_ms()
+        self._wall_ms = wall_ms
+
+    def learned(self, name: str, answer: Answer) -> Topic:
+        """The topic that a broker tells of. Raises what it says instead."""
+        if isinstance(answer.error, NoBrokerReachable | DeadlineExceeded):
+            self.agent.unanswered(answer.error, monotonic_ms())
+        found = answer.expect(MetadataResponse).topics[0]
+        if found.error is not None:
+            error = error_from(found.error)
+            if isinstance(error, DiskFull):
+                self.agent.unanswered(error, monotonic_ms())
+            raise error
+        with_leader = [row.partition for row in found.partitions if row.leader >= 0]
+        count = len(found.partitions)
+        self.agent.changed.add(name)  # a later answer may have been taken in already
+        topic = self._topics.setdefault(name, Topic(name, count, with_leader))
+        if topic.partitions < count:
+            topic.update(count, with_leader)
+        return topic
+
+    def begin_anew(self) -> None:
+        """The client has a new session, and has forgotten all requests."""
+        self.agent.begin_anew()
+        self.looks.begin_anew()
+
+    def health(self) -> Health:
+        """What `BatchProducer.health` gives."""
+        now_ms, accumulator = monotonic_ms(), self.agent.accumulator
+        assert accumulator is not None, "the intake has made it"
+        failure = accumulator.refusal or self.agent.failure
+        if failure is not None:
+            since_ms = self.agent.well_ms or self._begun_ms
+            found = Health("stuck", since_ms, failure.cause, failure.hint)
+        else:
+            found = self.agent.health(list(accumulator.live), now_ms, self._begun_ms)
+            if found.state == "ok":
+                found = self.looks.health() or found
+        return dated(found, now_ms, self._wall_ms())
+
+
+class Intake:
+    """See the module. One per producer."""
+
+    def __init__(
+        self,
+        client: Driver,
+        config: ProducerConfig,
+        *,
+        rng: random.Random,
+        wall_ms: Callable[[], int],
+        partitioner: PartitionerName | Partitioner,
+        key_serializer: Serializer | None,
+        value_serializer: Serializer | None,
+    ) -> None:
+        """Make agent and accumulator; whoever owns `client` attaches the agent."""
+        check_functions(key_serializer=key_serializer, value_serializer=value_serializer)
+        self.choose = chosen_partitioner(partitioner)
+        self.topics: dict[str, Topic] = {}
+        self.agent = ProducerAgent(client, config, self.topics, rng, wall_ms)
+        self.outlook = Outlook(client, self.agent, self.topics, config.max_block_ms, wall_ms)
+        self.accumulator = self.agent.accumulator = Accumulator(
+            owner=self.agent,
+            on_opened=self.agent.opened,
+            on_short=self.agent.short,
+            is_io_thread=lambda: client.is_io_thread,
+            health=self.outlook.health,
+            clock=monotonic_ms,
+            rng=rng,
+            config=config,
+        )
+        # A serializer sees every value, a key serializer also missing keys: no fast path then.
+        plain = value_serializer is None and key_serializer is None
+        self.plain_type: type = bytes if plain else _Never
+        """A value of this type takes the fast path of `send` into a slot that is large enough."""
+        self.max_block_ms = config.max_block_ms
+        """How long `send` waits for room, and for a look-up."""
+        self.looks = self.outlook.looks
+        self._config = config
+        self._key_serializer = key_serializer
+        self._value_serializer = value_serializer
+
+    def take(
+        self,
+        topic: str,
+        value: object,
+        key: object,
+        headers: HeadersLike | None,
+        partition: int | None,
+        timestamp_ms: int | None,
+    ) -> Delivery | Record:
+        """Serialize a record, and put it into a slot that waits. Raises what `send` raises.
+
+        Returns:
+            Its delivery; or, where there is no such slot, the record for `Accumulator.add`.
+        """
+        if type(value) is not bytes or self._value_serializer is not None:
+            value = to_bytes("value", value, self._value_serializer)
+        if (key is not None and type(key) is not bytes) or self._key_serializer is not None:
+            key = to_bytes("key", key, self._key_serializer)
+        pairs = () if headers is None else to_headers(headers)
+        moment = NO_TIMESTAMP
+        if timestamp_ms is not None:
+            moment = check_number("timestamp_ms", as_int(timestamp_ms), 0, MAX_TIMESTAMP)
+        if type(topic) is not str:
+            topic_name(topic)
+        place, batch, chosen = self.topics.get(topic), None, ANY_PARTITION
+        if place is not None and self.accumulator.refusal is None:
+            # What is no partition has no open batch; `place` names it.
+            if partition is not None:
+                batch = place.open.get(partition) if type(partition) is int else None
+            elif key is not None:
+                batch = place.open.get(chosen := self.choose(key, place.partitions))
+            else:
+                batch = self.accumulator.sticky.get(topic)
+        if batch is not None and (index := batch.put(value, key, pairs, moment)) is not None:
+            return Delivery(batch, index)
+        record = Record(value, key, pairs, moment, record_size_bound(value, key, pairs))
+        record.chosen = chosen
+        if record.size_bytes > self._config.buffer_memory:
+            self._refuse_for_memory(topic, record)
+        return record
+
+    def place(self, topic: Topic, record: Record, partition: int | None) -> int:
+        """The partition a record goes to, ANY_PARTITION without key and partition."""
+        self._check_limit(topic.name, record)
+        if partition is not None:
+            number = as_int(partition)
+            if isinstance(number, bool) or not isinstance(number, int):
+                raise InvalidArgument(f"partition is {partition!r}, not an integer")
+            chosen = number
+        elif record.key is None:
+            return ANY_PARTITION
+        elif 0 <= record.chosen < topic.partitions:
+            return record.chosen
+        else:
+            chosen = self.choose(record.key, topic.partitions)
+        if not 0 <= chosen < topic.partitions:
+            raise UnknownPartition(
+                f"topic {topic.name!r} has no partition {chosen}, it has {topic.partitions}",
+                hint="partitions count from 0",
+            )
+        return chosen
+
+    def known(self, name: str, record: Record, partition: int | None) -> Topic | None:
+        """A topic; None when a broker is to be asked, also for its partitions or limit by now."""
+        agent = self.agent
+        if not agent.is_connected and _size_above(agent.max_message_bytes, record):
+            return None
+        topic = self.topics.get(name)
+        number = as_int(partition)
+        if topic is not None and isinstance(number, int) and number >= topic.partitions:
+            return None
+        return topic
+
+    def _refuse_for_memory(self, topic: str, record: Record) -> NoReturn:
+        if self.agent.is_connected:
+            self._check_limit(topic, record)  # more memory would not help then
+        raise RecordTooLarge(
+            f"the record takes {record.size_bytes} bytes in memory, buffer_memory is "
+            f"{self._config.buffer_memory}",
+            hint="raise buffer_memory",
+        )
+
+    def _check_limit(self, topic: str, record: Record) -> None:
+        if len(record.headers) > MAX_HEADER_COUNT:
+            raise RecordTooLarge(
+                f"the record has {len(record.headers)} headers, a batch holds {MAX_HEADER_COUNT}",
+                hint="put them into the value",
+            )
+        limit_bytes = self.agent.max_message_bytes
+        if limit_bytes > 0 and (size_bytes := _size_above(limit_bytes, record)):
+            raise RecordTooLarge(
+                f"the record takes {size_bytes} bytes uncompressed, brokers take at most "
+                f"{limit_bytes - HEADER_SIZE}, and topic {topic!r} perhaps less",
+                hint="raise max.message.bytes of the topic and max_message_bytes of the brokers, "
+                "or store the value elsewhere and send a reference",
+            )
+
+
+def _size_above(limit_bytes: int, record: Record) -> int:
+    """Its true size if a batch of it alone exceeds the limit, else 0."""
+    room_bytes = limit_bytes - HEADER_SIZE
+    if record.wire_bytes <= room_bytes:
+        return 0
+    size_bytes = record_size(record.value, record.key, record.headers)
+    return size_bytes if size_bytes > room_bytes else 0
+
+
+def closed_error() -> ClientClosed:
+    """What is said to whoever uses a producer that was closed."""
+    return ClientClosed("the producer is closed", hint="make a new one")
+
+
+def still_open(open_records: int, timeout: float | None) -> DeadlineExceeded:
+    """What `flush` says when time is up."""
+    after = f" after {timeout} s" if timeout else ""  # 0: whoever asks has waited before
+    return DeadlineExceeded(
+        f"{open_records} deliveries are still open{after}",
+        hint="they go on; call flush again, or look at each delivery",
+    )

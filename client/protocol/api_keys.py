@@ -1,0 +1,48 @@
+"""The numbers of the APIs.
+
+Owns which number a request has on the wire. Must not know bodies: `client.protocol.messages` has
+the table
+that joins the two.
+"""
+
+import enum
+
+
+class ApiKey(enum.IntEnum):
+    """What a request asks for. Numbers are never reused."""
+
+    VERSIONS = 0
+    METADATA = 1
+    CREATE_TOPIC = 2
+    DELETE_TOPIC = 3
+    DESCRIBE_TOPIC = 4
+    ALTER_TOPIC = 5
+    ADD_PARTITIONS = 6
+    INIT_PRODUCER_ID = 7
+    PRODUCE = 8
+    FETCH = 9
+    LIST_OFFSETS = 10
+    DELETE_RECORDS = 11
+    DESCRIBE_BROKER = 12
+    DESCRIBE_CLUSTER = 13
+    MAKE_PLAN = 14
+    LIST_PLANS = 15
+    REPUBLISH = 16
+    TRANSFER_LEADER = 17
+    PREPARE_GROUP = 18
+    GROUP_HEARTBEAT = 19
+    SETTLE = 20
+    ACQUIRE = 21
+    COMMIT_OFFSETS = 22
+    FETCH_COMMITTED = 23
+    LIST_GROUPS = 24
+    DESCRIBE_GROUP = 25
+    ALTER_GROUP = 26
+    RESET_GROUP = 27
+    DELETE_GROUP = 28
+    WATCH_ENDS = 29
+    APPLY_PLAN = 30
+    CANCEL_PLAN = 31
+    DIGEST_REPLICA = 32
+    REFETCH_REPLICA = 33
+    FORCE_REPLICA = 34

@@ -1,0 +1,1 @@
+"""Primitives that all clients share: configuration, timers, backoff and futures."""

@@ -1,0 +1,1 @@
+"""Assignment of replicas to brokers."""

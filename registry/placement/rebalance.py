@@ -1,0 +1,271 @@
+"""Moving replicas to one broker until it holds its share.
+
+Owns the choice for plans that join a broker or give it more weight. Must not know the registry:
+it changes a `Layout`.
+
+Invariants:
+    AT1 Replicas move to the one broker only: every other holds, and leads, what it did or less.
+    AT2 No more than its share by weight, and never beyond a topic's bounds.
+    AT3 In no partition do more replicas share a rack than before.
+    AT4 From the broker that holds most for its weight, in the topic first, then overall.
+    AT5 It becomes the preferred leader only of partitions that it gets a replica of here.
+
+Moving replicas off one broker to the others.
+
+Owns the choice for plans that decommission a broker or give it less weight. Must not know the
+registry: it changes a `Layout`.
+
+Invariants:
+    RE1 Only replicas of the one broker move, each to a registered broker that has none of its
+        partition, in a rack that has as few of the partition as any with a free broker.
+    RE2 A topic's bounds are passed only when no distribution of these replicas keeps them; those
+        of leaders when none of the partitions' brokers then can lead within them.
+    RE3 To the broker that holds least for its weight, in the topic first, then overall.
+    RE4 A leadership goes to whoever of the partition leads least for its weight, in the same way.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from fractions import Fraction
+from math import ceil, floor
+
+from ringlog.registry.placement.layout import Layout, Members, TopicLayout, fullness, without
+from ringlog.registry.placement.ring import point_of
+from ringlog.registry.placement.spread import Followers, Leaders
+
+
+def attract(layout: Layout, members: Members, broker_id: int, limit: int) -> None:
+    """Move at most `limit` replicas to `broker_id`, one of `members`, which have final weights."""
+    gains = [_Gain(layout, members, topic, broker_id) for topic in layout.topics]
+    share = sum((gain.share for gain in gains), start=Fraction())
+    left = min(limit, floor(share) - layout.load.get(broker_id, 0))
+    for gain in gains:
+        while left > 0 and gain.held < floor(gain.share) and gain.take():
+            left -= 1
+    gains.sort(key=lambda gain: (gain.held - gain.share, gain.point))
+    _one_each(gains, left, _Gain.take)
+    leading = sum((gain.leader_share for gain in gains), start=Fraction())
+    left = floor(leading) - layout.leaders.get(broker_id, 0)
+    for gain in gains:
+        while left > 0 and gain.led < floor(gain.leader_share) and gain.lead():
+            left -= 1
+    gains.sort(key=lambda gain: (gain.led - gain.leader_share, gain.point))
+    _one_each(gains, left, _Gain.lead)
+
+
+class _Gain:
+    """What the broker gets of one topic."""
+
+    __slots__ = ("_bounds", "_broker", "_layout", "_members", "_stacks", "_taken", "leader_share",
+                 "point", "share", "topic")  # fmt: skip
+
+    def __init__(
+        self, layout: Layout, members: Members, topic: TopicLayout, broker_id: int
+    ) -> None:
+        self.topic = topic
+        self.share = min(topic.share(members, broker_id), topic.plain_share(members, broker_id))
+        self.leader_share = topic.leader_share(members, broker_id)
+        self.point = point_of(topic.topic.name)
+        self._bounds = topic.bounds(members)
+        self._layout = layout
+        self._members = members
+        self._broker = broker_id
+        self._stacks: tuple[dict[int, list[int]], dict[int, list[int]]] | None = None
+        self._taken: dict[int, list[int]] = {}
+
+    @property
+    def held(self) -> int:
+        """Replicas of the topic that the broker holds by now."""
+        return self.topic.load.get(self._broker, 0)
+
+    @property
+    def led(self) -> int:
+        """Partitions of the topic whose preferred leader it is by now."""
+        return self.topic.leaders.get(self._broker, 0)
+
+    def take(self) -> bool:
+        """Move one replica, of a follower if there is one, to the broker; False: none may move."""
+        if self.held >= self._bounds.replicas[self._broker]:
+            return False
+        if self._stacks is None:
+            self._stacks = self._movable()
+        followers, leaders = self._stacks
+        may_lead = self.led < self._bounds.leaders[self._broker]
+        for stacks in (followers, leaders) if may_lead else (followers,):
+            self._prune(stacks)
+            found = self._fullest(stacks, self.topic.load, self._layout.load)
+            if found is not None:
+                donor, number = found
+                row = self.topic.rows[number]
+                after = [self._broker if other == donor else other for other in row]
+                self._layout.set_row(self.topic, number, after)
+                if after[0] != self._broker:
+                    self._taken.setdefault(after[0], []).append(number)
+                return True
+        return False
+
+    def lead(self) -> bool:
+        """Make the broker preferred leader of one more partition that it just got (AT5)."""
+        if self.led >= self._bounds.leaders[self._broker]:
+            return False
+        found = self._fullest(self._taken, self.topic.leaders, self._layout.leaders)
+        if found is None:
+            return False
+        _, number = found
+        others = [other for other in self.topic.rows[number] if other != self._broker]
+        self._layout.set_row(self.topic, number, [self._broker, *others])
+        return True
+
+    def _movable(self) -> tuple[dict[int, list[int]], dict[int, list[int]]]:
+        """Rows that may move, by donor: as follower, as leader. Those that spread racks come last.
+
+        They are popped from the end.
+        """
+        found: tuple[dict[int, list[tuple[int, int]]], ...] = ({}, {})
+        count = self._layout.in_rack_of
+        for number, row in enumerate(self.topic.rows):
+            if self._broker in row:
+                continue
+            for place, donor in enumerate(row):
+                gain = count(row, donor, without=donor) - count(row, self._broker, without=donor)
+                if gain >= 0:
+                    stack = found[place == 0].setdefault(donor, [])
+                    stack.append((gain, -number))
+        followers, leaders = (
+            {donor: [-number for _, number in sorted(stack)] for donor, stack in stacks.items()}
+            for stacks in found
+        )
+        return followers, leaders
+
+    def _prune(self, stacks: dict[int, list[int]]) -> None:
+        """Drop rows that got their replica from another donor."""
+        for donor, stack in list(stacks.items()):
+            while stack and self._broker in self.topic.rows[stack[-1]]:
+                stack.pop()
+            if not stack:
+                del stacks[donor]
+
+    def _fullest(
+        self, stacks: Mapping[int, list[int]], near: Mapping[int, int], far: Mapping[int, int]
+    ) -> tuple[int, int] | None:
+        """Whoever has most for its weight (AT4), and the row on top of its stack, taken off."""
+        keys = fullness(self._members, near, far)
+        brokers = (broker for broker, stack in stacks.items() if stack)
+        fullest = max(brokers, key=keys.__getitem__, default=None)
+        return None if fullest is None else (fullest, stacks[fullest].pop())
+
+
+def _one_each(gains: Sequence[_Gain], left: int, step: Callable[[_Gain], bool]) -> None:
+    """Give one to each topic in turn, until nothing is left or no topic takes any."""
+    progress = True
+    while left > 0 and progress:
+        progress = False
+        for gain in gains:
+            if left > 0 and step(gain):
+                left -= 1
+                progress = True
+
+
+Rows = list[tuple[TopicLayout, list[int]]]
+"""Topics, each with the numbers of some of its rows."""
+
+
+def release_all(layout: Layout, members: Members, broker_id: int) -> None:
+    """Move everything off `broker_id`, which is none of `members`, the brokers that remain."""
+    for topic in layout.topics:
+        numbers = [number for number, row in enumerate(topic.rows) if broker_id in row]
+        _hand_over(layout, members, topic, numbers, broker_id)
+
+
+def release_some(layout: Layout, members: Members, broker_id: int, limit: int) -> None:
+    """Move at most `limit` replicas off `broker_id`, down to its share among `members`."""
+    offers = [_Offer(layout, members, topic, broker_id) for topic in layout.topics]
+    left = min(limit, layout.load.get(broker_id, 0) - ceil(sum(offer.share for offer in offers)))
+    for offer in offers:
+        while left > 0 and offer.kept > ceil(offer.share) and offer.give():
+            left -= 1
+    offers.sort(key=lambda offer: (offer.share - offer.kept, offer.point))
+    while left > 0:
+        before = left
+        for offer in offers:
+            left -= left > 0 and offer.kept > floor(offer.share) and offer.give()
+        if left == before:
+            break
+    for offer in offers:
+        _hand_over(layout, members, offer.topic, sorted(offer.given), broker_id)
+
+
+class _Offer:
+    """What the broker gives of one topic."""
+
+    __slots__ = ("_followed", "_led", "_to_lead", "given", "held", "point", "share", "topic")
+
+    def __init__(
+        self, layout: Layout, members: Members, topic: TopicLayout, broker_id: int
+    ) -> None:
+        self.topic = topic
+        self.point = point_of(topic.topic.name)
+        self.held = topic.load.get(broker_id, 0)
+        self.share = topic.share(members, broker_id)
+        self.given: list[int] = []
+        movable = [
+            number
+            for number, row in enumerate(topic.rows)
+            if broker_id in row and _can_go(layout, row, broker_id)
+        ]
+        self._led = [number for number in movable if topic.rows[number][0] == broker_id]
+        self._followed = [number for number in movable if topic.rows[number][0] != broker_id]
+        excess = topic.leaders.get(broker_id, 0) - topic.leader_share(members, broker_id)
+        self._to_lead = max(0, floor(excess))
+
+    @property
+    def kept(self) -> int:
+        """Replicas that the broker keeps by now."""
+        return self.held - len(self.given)
+
+    def give(self) -> bool:
+        """Offer one more replica, where it leads too often one that leads; False: none can go."""
+        first = self._led if self._to_lead > 0 else self._followed
+        stack = first or self._led or self._followed
+        if not stack:
+            return False
+        self._to_lead -= stack is self._led
+        self.given.append(stack.pop())
+        return True
+
+
+def _can_go(layout: Layout, row: Sequence[int], broker_id: int) -> bool:
+    """Whether a registered broker could take the replica and spread the row as well or better."""
+    held = layout.in_rack_of(row, broker_id, without=broker_id)
+    return any(
+        layout.in_rack_of(row, other.broker_id, without=broker_id) <= held
+        for other in layout.registered
+        if other.broker_id not in row
+    )
+
+
+def _hand_over(
+    layout: Layout, members: Members, topic: TopicLayout, numbers: Sequence[int], broker_id: int
+) -> None:
+    """Find new brokers, then new leaders, for rows of one topic that hold `broker_id`."""
+    takers = without(layout.registered, broker_id)
+    bounds = topic.bounds(members)
+    rows = [[other for other in topic.rows[number] if other != broker_id] for number in numbers]
+    followers = Followers(takers, rows, topic.load, bounds.replicas)
+    for index in range(len(rows)):
+        order = fullness(takers, followers.load, layout.load)
+        followers.add(index, sorted(order, key=order.__getitem__))
+    leaders = Leaders(
+        rows, topic.leaders, {taker.broker_id: bounds.leaders[taker.broker_id] for taker in takers}
+    )
+    for index, number in enumerate(numbers):
+        if topic.rows[number][0] == broker_id:
+            order = fullness(takers, leaders.load, layout.leaders)
+            able = (other for other in rows[index] if other in order)
+            leaders.choose(index, sorted(able, key=order.__getitem__))
+    for index, number in enumerate(numbers):
+        *others, new = rows[index]
+        row = [new if other == broker_id else other for other in topic.rows[number]]
+        if index in leaders.chosen:
+            leader = leaders.chosen[index]
+            row = [leader, *(other for other in (*others, new) if other != leader)]
+        layout.set_row(topic, number, row)

@@ -1,0 +1,500 @@
+"""What stands in ZooKeeper: paths, and the content of each node as bytes.
+
+Owns the layout below `/ringlog` and the JSON of every node. Must not know kazoo, sessions or
+what a change means: `registry.zookeeper.resync` judges, `registry.zookeeper.registry` acts.
+
+    /ringlog
+      cluster_id          {format, cluster_id}
+      feature_level       {format, level}
+      controller_epoch    {format, epoch, broker_id}; its znode version fences controllers
+      controller          ephemeral: {format, broker_id, epoch, boot_id}
+      brokers/ids/<id>    ephemeral: {format, endpoint, ...}
+      topics              the journal: {format, version, stamp, recent}
+      topics/<name>       {format, topic_uuid, state, partitions, ...}
+      deleted/<uuid>      {format, topic, pending}
+      plans/<plan id>     {format, kind, moves, ...}
+
+Invariants:
+    Z1  Content is untrusted. A node that is too large, no JSON, of another shape or not what its
+        name says raises BadZnode, which names it; nothing else escapes a decoder.
+    Z2  Each node begins with a format version. A newer one than this software knows is refused.
+    Z3  No node is written that is larger than MAX_NODE_BYTES: ZooKeeper refuses 1 MiB.
+        Nor one that no broker would read: what is written has passed the checks of the reader.
+    Z4  A journal's entries follow each other without a gap, and the last is its version.
+    Z5  A partition names the data directory of every replica or of none; a topic lists each
+        directory once, so that 10,000 partitions with three replicas fit.
+
+| format | what is new |
+|--------|-------------|
+| 1      | |
+| 2      | `directories` of a topic, and of a partition as numbers in that list; both optional |
+| 3      | `moving` of a partition; `state` and `max_bytes_per_second` of a plan; all optional |
+
+Source: ZooKeeper Programmer's Guide (1 MB per node, ephemeral nodes, version checks).
+"""
+
+from collections.abc import Iterable
+from typing import Annotated, Final, TypeVar
+
+import msgspec
+from msgspec import Meta
+
+from ringlog.registry.errors import BadTopicName, RegistryRefused
+from ringlog.registry.model import (
+    Assignment,
+    BrokerInfo,
+    DeletedTopic,
+    Moving,
+    RegistryState,
+    TopicInfo,
+    TopicState,
+    check_topic_name,
+)
+
+FORMAT: Final = 3
+MAX_NODE_BYTES: Final = 900 * 1024
+MAX_RECENT: Final = 64
+"""Entries that a journal keeps: how far a broker may be behind and read only what changed."""
+
+ROOT: Final = "/ringlog"
+CLUSTER_ID: Final = f"{ROOT}/cluster_id"
+FEATURE_LEVEL: Final = f"{ROOT}/feature_level"
+CONTROLLER_EPOCH: Final = f"{ROOT}/controller_epoch"
+CONTROLLER: Final = f"{ROOT}/controller"
+BROKERS: Final = f"{ROOT}/brokers"
+BROKER_IDS: Final = f"{BROKERS}/ids"
+TOPICS: Final = f"{ROOT}/topics"
+DELETED: Final = f"{ROOT}/deleted"
+PLANS: Final = f"{ROOT}/plans"
+
+FIXED_NODES: Final = (
+    *(ROOT, CLUSTER_ID, FEATURE_LEVEL, CONTROLLER_EPOCH),
+    *(BROKERS, BROKER_IDS, TOPICS, DELETED, PLANS),
+)
+"""Nodes that each registry has, parents first."""
+
+T = TypeVar("T", bound=msgspec.Struct)
+
+BrokerId = Annotated[int, Meta(ge=0, le=2**31 - 1)]
+Count = Annotated[int, Meta(ge=0, le=2**62)]
+ShortText = Annotated[str, Meta(max_length=1024)]
+UuidHex = Annotated[str, Meta(pattern="^[0-9a-f]{32}$")]
+Stamp = Annotated[str, Meta(pattern="^([0-9a-f]{16})?$")]
+Replicas = Annotated[tuple[BrokerId, ...], Meta(max_length=1024)]
+DirectoryId = Annotated[str, Meta(min_length=1, max_length=64)]
+
+
+class BadZnode(Exception):
+    """The content of a node cannot be used. `path` names it, without the chroot."""
+
+    def __init__(self, path: str, why: str) -> None:
+        super().__init__(f"znode {path} cannot be used: {why}")
+        self.path = path
+
+
+class ControllerNode(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Who administers the cluster."""
+
+    format: int
+    broker_id: BrokerId
+    epoch: Count
+    boot_id: ShortText
+
+
+class EpochNode(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The last controller's epoch. `broker_id` is -1 before the first."""
+
+    format: int
+    epoch: Count
+    broker_id: Annotated[int, Meta(ge=-1, le=2**31 - 1)]
+
+
+class JournalEntry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """One change: the version it led to, its random stamp, and the nodes it touched."""
+
+    version: Count
+    stamp: Stamp
+    paths: tuple[ShortText, ...]
+    """Below the root: `topics/<name>`, `deleted/<uuid>`."""
+
+
+class Journal(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The newest changes, the newest last. Version 0 has no stamp and no entry."""
+
+    version: Count = 0
+    stamp: Stamp = ""
+    recent: tuple[JournalEntry, ...] = ()
+    format: int = FORMAT
+
+    def extended(self, stamp: str, paths: Iterable[str]) -> "Journal":
+        """This journal after one more change."""
+        entry = JournalEntry(self.version + 1, stamp, tuple(paths))
+        return Journal(entry.version, stamp, (*self.recent, entry)[-MAX_RECENT:])
+
+    def stamp_of(self, version: int) -> str | None:
+        """The stamp of a version, None when the journal does not reach back to it."""
+        if version == self.version:
+            return self.stamp
+        return next((entry.stamp for entry in self.recent if entry.version == version), None)
+
+
+class Check(msgspec.Struct, frozen=True):
+    """Of a transaction: the node has this version."""
+
+    path: str
+    version: int
+
+
+class Create(msgspec.Struct, frozen=True):
+    """Of a transaction: the node is not there, and is made."""
+
+    path: str
+    data: bytes
+    ephemeral: bool = False
+
+
+class SetData(msgspec.Struct, frozen=True):
+    """Of a transaction: the node is there, has this version (-1: any), and gets this content."""
+
+    path: str
+    data: bytes
+    version: int = -1
+
+
+class Delete(msgspec.Struct, frozen=True):
+    """Of a transaction: the node is there, has this version (-1: any), and is removed."""
+
+    path: str
+    version: int = -1
+
+
+Op = Check | Create | SetData | Delete
+
+
+class _Format(msgspec.Struct):
+    format: int
+
+
+class _ClusterId(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    format: int
+    cluster_id: Annotated[str, Meta(min_length=1, max_length=64)]
+
+
+class _FeatureLevel(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    format: int
+    level: Count
+
+
+class _Broker(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    format: int
+    endpoint: ShortText
+    rack: ShortText
+    peer_endpoint: ShortText
+    boot_id: ShortText
+    directory_id: ShortText
+    weight: Annotated[int, Meta(ge=1, le=1_000_000)]
+    software_version: ShortText
+
+
+class _Moving(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    target: Replicas
+    max_bytes_per_second: Count
+    is_cancelled: bool
+
+
+class _Partition(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    replicas: Replicas
+    generation: Count
+    creating: bool
+    directories: Annotated[tuple[Count, ...], Meta(max_length=1024)] = ()
+    """Numbers in the `directories` of the topic (Z5)."""
+
+
+class _Topic(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    format: int
+    topic_uuid: UuidHex
+    state: TopicState
+    config: Annotated[dict[ShortText, ShortText], Meta(max_length=1024)]
+    partitions: Annotated[tuple[_Partition, ...], Meta(min_length=1, max_length=100_000)]
+    created_ms: Annotated[int, Meta(ge=-(2**62), le=2**62)]
+    request_id: Annotated[str, Meta(pattern="^([0-9a-f]{2}){0,256}$")]
+    version: Count
+    directories: Annotated[tuple[DirectoryId, ...], Meta(max_length=100_000)] = ()
+    moving: Annotated[dict[BrokerId, _Moving], Meta(max_length=100_000)] = {}  # by partition
+
+
+class _Deleted(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    format: int
+    name: ShortText
+    topic: _Topic
+    pending: Annotated[tuple[BrokerId, ...], Meta(min_length=1, max_length=10_000)]
+
+
+def topic_path(name: str) -> str:
+    """The node of a topic."""
+    return f"{TOPICS}/{name}"
+
+
+def deleted_path(uuid_hex: str) -> str:
+    """The node of a topic that is gone but for some directories."""
+    return f"{DELETED}/{uuid_hex}"
+
+
+def broker_path(broker_id: int) -> str:
+    """The node of a broker."""
+    return f"{BROKER_IDS}/{broker_id}"
+
+
+def encode(path: str, node: msgspec.Struct) -> bytes:
+    """The bytes of a node. Raises RegistryRefused when nobody would take or read them (Z3)."""
+    try:
+        data = msgspec.json.encode(node)
+        if len(data) <= MAX_NODE_BYTES:
+            msgspec.json.decode(data, type=type(node))
+            return data
+    except (msgspec.MsgspecError, UnicodeEncodeError) as error:
+        raise RegistryRefused(
+            f"znode {path} would have content that no broker reads: {error}",
+            hint="use shorter names, addresses and settings",
+        ) from error
+    raise RegistryRefused(
+        f"znode {path} would have {len(data)} bytes; ZooKeeper takes {MAX_NODE_BYTES}",
+        hint="use fewer partitions or replicas in one topic, or make a plan in parts",
+    )
+
+
+def decode(path: str, data: bytes, node: type[T]) -> T:
+    """The content of a node as a struct that has `format`. Raises BadZnode."""
+    if len(data) > MAX_NODE_BYTES:
+        raise BadZnode(path, f"it has {len(data)} bytes, at most {MAX_NODE_BYTES} are read")
+    try:
+        written = msgspec.json.decode(data, type=_Format).format
+        if written > FORMAT:
+            raise BadZnode(
+                path, f"a newer ringlog wrote it (format {written}, this one reads up to {FORMAT})"
+            )
+        return msgspec.json.decode(data, type=node)
+    except (msgspec.MsgspecError, RecursionError) as error:
+        raise BadZnode(path, str(error)) from error
+
+
+def encode_cluster_id(cluster_id: str) -> bytes:
+    """`cluster_id`."""
+    return encode(CLUSTER_ID, _ClusterId(FORMAT, cluster_id))
+
+
+def decode_cluster_id(data: bytes) -> str:
+    """`cluster_id`. Raises BadZnode."""
+    return decode(CLUSTER_ID, data, _ClusterId).cluster_id
+
+
+def encode_feature_level(level: int) -> bytes:
+    """`feature_level`."""
+    return encode(FEATURE_LEVEL, _FeatureLevel(FORMAT, level))
+
+
+def decode_feature_level(data: bytes) -> int:
+    """`feature_level`. Raises BadZnode."""
+    return decode(FEATURE_LEVEL, data, _FeatureLevel).level
+
+
+def encode_broker(broker: BrokerInfo) -> bytes:
+    """`brokers/ids/<id>`."""
+    fields = msgspec.structs.asdict(broker)
+    path = broker_path(fields.pop("broker_id"))
+    return encode(path, _Broker(FORMAT, **fields))
+
+
+def decode_broker(broker_id: int, data: bytes) -> BrokerInfo:
+    """`brokers/ids/<id>`. Raises BadZnode."""
+    fields = msgspec.structs.asdict(decode(broker_path(broker_id), data, _Broker))
+    del fields["format"]
+    return BrokerInfo(broker_id, **fields)
+
+
+def encode_topic(topic: TopicInfo) -> bytes:
+    """`topics/<name>`."""
+    return encode(topic_path(topic.name), _topic_node(topic))
+
+
+def decode_topic(name: str, data: bytes) -> TopicInfo:
+    """`topics/<name>`. Raises BadZnode."""
+    path = topic_path(name)
+    return _topic_info(path, name, decode(path, data, _Topic))
+
+
+def encode_deleted(row: DeletedTopic) -> bytes:
+    """`deleted/<uuid>`."""
+    path = deleted_path(row.topic.topic_uuid.hex())
+    return encode(path, _Deleted(FORMAT, row.topic.name, _topic_node(row.topic), row.pending))
+
+
+def decode_deleted(uuid_hex: str, data: bytes) -> DeletedTopic:
+    """`deleted/<uuid>`. Raises BadZnode."""
+    path = deleted_path(uuid_hex)
+    node = decode(path, data, _Deleted)
+    if node.topic.topic_uuid != uuid_hex:
+        raise BadZnode(path, f"it is about topic UUID {node.topic.topic_uuid}")
+    return DeletedTopic(_topic_info(path, node.name, node.topic), node.pending)
+
+
+def decode_journal(data: bytes) -> Journal:
+    """The data of `topics` (Z4). Raises BadZnode."""
+    journal = decode(TOPICS, data, Journal)
+    versions = [entry.version for entry in journal.recent]
+    if len(versions) > MAX_RECENT:
+        raise BadZnode(TOPICS, f"its journal has {len(versions)} entries, at most {MAX_RECENT}")
+    expected = list(range(journal.version - len(versions) + 1, journal.version + 1))
+    if versions != expected or (versions and versions[0] < 1):
+        raise BadZnode(TOPICS, "the versions of its journal have a gap")
+    last_stamp = journal.recent[-1].stamp if journal.recent else journal.stamp
+    if last_stamp != journal.stamp or (journal.version > 0) != bool(journal.stamp):
+        raise BadZnode(TOPICS, "the last entry of its journal is not its stamp")
+    for entry in journal.recent:
+        for path in entry.paths:
+            _check_relative(path)
+    return journal
+
+
+def decode_item(relative: str, data: bytes) -> TopicInfo | DeletedTopic:
+    """A node that a journal names. Raises BadZnode."""
+    folder, _, name = relative.partition("/")
+    return decode_topic(name, data) if folder == "topics" else decode_deleted(name, data)
+
+
+def is_item(relative: str) -> bool:
+    """Whether a path below the root may be a topic's or a deleted topic's."""
+    try:
+        _check_relative(relative)
+    except BadZnode:
+        return False
+    return True
+
+
+def state_items(state: RegistryState) -> dict[str, TopicInfo | DeletedTopic]:
+    """A state as its nodes, by path below the root."""
+    items: dict[str, TopicInfo | DeletedTopic] = {}
+    items.update((f"topics/{name}", topic) for name, topic in state.topics.items())
+    items.update((f"deleted/{key}", row) for key, row in state.deleted.items())
+    return items
+
+
+def encode_item(item: TopicInfo | DeletedTopic) -> bytes:
+    """A topic's or a deleted topic's node."""
+    return encode_topic(item) if isinstance(item, TopicInfo) else encode_deleted(item)
+
+
+def changes(old: RegistryState, new: RegistryState) -> tuple[list[str], list[Op]]:
+    """The nodes that differ, by path below the root, and the operations that make them so."""
+    before, after = state_items(old), state_items(new)
+    paths: list[str] = []
+    operations: list[Op] = []
+    for relative in sorted(before.keys() | after.keys()):
+        item = after.get(relative)
+        if before.get(relative) is item or before.get(relative) == item:
+            continue
+        paths.append(relative)
+        path = f"{ROOT}/{relative}"
+        if item is None:
+            operations.append(Delete(path))
+        elif relative in before:
+            operations.append(SetData(path, encode_item(item)))
+        else:
+            operations.append(Create(path, encode_item(item)))
+    return paths, operations
+
+
+def root_operations(cluster_id: str, feature_level: int, journal: Journal) -> list[Op]:
+    """What makes an empty registry, as one transaction."""
+    content = {
+        CLUSTER_ID: encode_cluster_id(cluster_id),
+        FEATURE_LEVEL: encode_feature_level(feature_level),
+        CONTROLLER_EPOCH: encode(CONTROLLER_EPOCH, EpochNode(FORMAT, 0, -1)),
+        TOPICS: encode(TOPICS, journal),
+    }
+    return [Create(path, content.get(path, b"")) for path in FIXED_NODES]
+
+
+def _check_relative(relative: str) -> None:
+    folder, _, name = relative.partition("/")
+    if folder == "deleted":
+        if len(name) == 32 and set(name) <= set("0123456789abcdef"):
+            return
+    elif folder == "topics":
+        try:
+            check_topic_name(name)
+        except BadTopicName as error:
+            raise BadZnode(f"{ROOT}/{relative}", str(error)) from error
+        return
+    raise BadZnode(f"{ROOT}/{relative}", "it is neither a topic's nor a deleted topic's")
+
+
+def _topic_node(topic: TopicInfo) -> _Topic:
+    named = dict.fromkeys(name for row in topic.partitions for name in row.directories)
+    numbers = {name: number for number, name in enumerate(named)}
+    moving = enumerate(row.moving for row in topic.partitions)
+    return _Topic(
+        FORMAT,
+        topic.topic_uuid.hex(),
+        topic.state,
+        topic.config,
+        tuple(
+            _Partition(
+                row.replicas,
+                row.generation,
+                row.creating,
+                tuple(numbers[name] for name in row.directories),
+            )
+            for row in topic.partitions
+        ),
+        topic.created_ms,
+        topic.request_id.hex(),
+        topic.version,
+        tuple(numbers),
+        {n: _Moving(*msgspec.structs.astuple(m)) for n, m in moving if m is not None},
+    )
+
+
+def _topic_info(path: str, name: str, node: _Topic) -> TopicInfo:
+    try:
+        check_topic_name(name)
+    except BadTopicName as error:
+        raise BadZnode(path, str(error)) from error
+    if len(set(node.directories)) != len(node.directories):
+        raise BadZnode(path, "it lists a data directory twice")
+    moving = {n: Moving(*msgspec.structs.astuple(row)) for n, row in node.moving.items()}
+    for brokers in [r.replicas for r in node.partitions] + [m.target for m in moving.values()]:
+        if not brokers or len(set(brokers)) != len(brokers):
+            raise BadZnode(path, f"replicas {list(brokers)} are none, or name a broker twice")
+    for row in node.partitions:
+        _check_directories(path, row, len(node.directories))
+    return TopicInfo(
+        name,
+        bytes.fromhex(node.topic_uuid),
+        node.state,
+        node.config,
+        tuple(
+            Assignment(
+                row.replicas,
+                row.generation,
+                row.creating,
+                tuple(node.directories[number] for number in row.directories),
+                moving.get(number),
+            )
+            for number, row in enumerate(node.partitions)
+        ),
+        node.created_ms,
+        bytes.fromhex(node.request_id),
+        node.version,
+    )
+
+
+def _check_directories(path: str, row: _Partition, listed: int) -> None:
+    """Refuse a partition that does not name one listed directory for each replica (Z5)."""
+    numbers = row.directories
+    if not numbers:
+        return
+    if len(numbers) != len(row.replicas) or len(set(numbers)) != len(numbers):
+        raise BadZnode(path, f"directories {list(numbers)} are not one for each replica")
+    if max(numbers) >= listed:
+        raise BadZnode(path, f"directories {list(numbers)} name one of {listed} that is not listed")

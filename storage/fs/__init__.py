@@ -1,0 +1,1 @@
+"""File access: one interface, with implementations for local disks and for memory."""

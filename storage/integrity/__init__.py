@@ -1,0 +1,1 @@
+"""Verification and repair of stored logs."""

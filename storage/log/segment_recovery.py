@@ -1,0 +1,430 @@
+"""The segments of a log as recovery finds them, and their repair on disk.
+
+Owns which segments are trusted and which are read, the end of the chain of batches, and the
+writing again of what lies above the mark. Must not know own entries beyond what epoch they
+give an offset, nor decide what is damage.
+
+Invariants (V1 to V5 are those of `storage.log.recovery`):
+    E1  A segment below the one the mark lies in is trusted if its seal, or else its index, fits the
+        segment behind it: it was flushed before they were written. Damage of it, also of its size,
+        shows when it is read or verified; so does that both are lost.
+    E2  Every other segment is read whole; the first bad batch ends the log. A segment that the
+        cache beside it knows as another log's is damage, not read. So is one that has not the CRC
+        which the mark tells, up to there.
+    E3  Where other replicas have what is lost, no closed segment keeps a log from opening: one that
+        neither seal nor index tell of is one of known offsets. So whatever closed segments have
+        lost costs no vote, and nothing that is whole is given up.
+
+Source: ringlog's raft-log rules, "Recovery".
+"""
+
+import msgspec
+
+from ringlog.storage.errors import DamagedLog, FileMissing
+from ringlog.storage.fs.interface import COPY_SUFFIX
+from ringlog.storage.log.partition_disk import PartitionDisk
+from ringlog.storage.log.producer_replay import producers_at
+from ringlog.storage.segments.index import SparseIndex
+from ringlog.storage.segments.ownership import refuse_other_log
+from ringlog.storage.segments.scan import SCAN_READ_BYTES, BrokenChain, scan_batches
+from ringlog.storage.segments.seal import Seal
+from ringlog.storage.segments.segment import (
+    Segment,
+    load_coverage,
+    load_seal,
+    other_bytes,
+    read_cache,
+    read_index,
+    refusal,
+    save_index,
+    save_seal,
+    segment_name,
+    unreadable,
+)
+from ringlog.storage.state.durable_marks import Mark
+from ringlog.storage.state.producer_state import (
+    SNAPSHOT_NAME,
+    ProducerTable,
+    TableSnapshot,
+    decode_snapshot,
+)
+from ringlog.storage.state.raft_log import RaftLog
+from ringlog.storage.types import Offset, Position
+
+
+class RecoveryReport(msgspec.Struct):
+    """What opening a log did, and what other replicas have to bring back."""
+
+    clean: bool
+    """Whether it had been closed in order."""
+    end: Position
+    """Log end after opening."""
+    mark: Position
+    """Flushed position that the durable mark told."""
+    cut_bytes: int = 0
+    """Bytes of segments that were cut, all above the mark."""
+    cut_own_entries: int = 0
+    """Own entries beyond the last good batch that were cut."""
+    cut_reason: str = ""
+    """What is wrong with the first batch that was cut."""
+    rewritten_bytes: int = 0
+    """Bytes above the mark that were written again."""
+    rebuilt: list[str] = msgspec.field(default_factory=list)
+    """Caches that were made again."""
+    others_have: bool = False
+    """Whether what closed segments have lost is to be had from other replicas (E3)."""
+    lost: list[DamagedLog] = msgspec.field(default_factory=list)
+    """What is to be had from them."""
+
+    def note_lost(self, error: DamagedLog) -> None:
+        """Go on without what a closed segment has lost. Raises `error` where nobody else has it."""
+        if not self.others_have:
+            raise error
+        self.lost.append(error)
+
+    @property
+    def is_cut(self) -> bool:
+        """Whether anything was cut."""
+        return bool(self.cut_bytes or self.cut_own_entries)
+
+    def cut_note(self) -> str:
+        """Say what was cut, in a sentence."""
+        return (
+            f"cut {self.cut_bytes} bytes and {self.cut_own_entries} own entries behind what is "
+            f"marked as flushed: {self.cut_reason or 'no batch belongs to them'}; the log ends "
+            f"at offset {self.end.offset}"
+        )
+
+    def notes(self) -> list[str]:
+        """Say it in sentences; none for a clean start that found everything in place."""
+        notes = []
+        if not self.clean:
+            notes.append(
+                f"not closed in order; flushed up to offset {self.mark.offset}, recovered to "
+                f"offset {self.end.offset}"
+            )
+        if self.is_cut:
+            notes.append(self.cut_note())
+        if self.rewritten_bytes:
+            notes.append(f"wrote {self.rewritten_bytes} unflushed bytes again")
+        if self.rebuilt:
+            notes.append(f"made again: {', '.join(self.rebuilt)}")
+        return notes
+
+
+class FoundSegments(msgspec.Struct):
+    """The segments that make up the log; the last one is active."""
+
+    segments: list[Segment]
+    producers: ProducerTable | None
+    """None: lost batches have to come back first."""
+    producers_at_roll: TableSnapshot | None = None
+    """Those at the begin of the last segment; None: it was not read, or they are not known."""
+    fault: str = ""
+    """What ended the chain; empty when it is whole."""
+    file_sizes: dict[Offset, int] = msgspec.field(default_factory=dict)
+    """Sizes of all `.log` files found, by base offset."""
+
+    @property
+    def end_offset(self) -> Offset:
+        """First offset behind them."""
+        return self.segments[-1].next_offset
+
+
+def open_clean_segments(
+    disk: PartitionDisk, mark: Mark, raft_log: RaftLog, report: RecoveryReport, *, now_ms: int
+) -> FoundSegments | None:
+    """Take the segments of a log that was closed in order, or return None on any doubt.
+
+    Caches that are missing are made again; only for that a segment is read.
+    """
+    start = disk.start
+    assert start is not None
+    bases = [base for base in disk.segment_bases() if base >= start.base_offset]
+    if not bases or bases[0] != start.base_offset or bases[-1] != mark.segment_base:
+        return None
+    segments = []
+    for i, base in enumerate(bases[:-1]):
+        segment = _trusted(disk, base, bases[i + 1], report, now_ms)
+        if segment is None:
+            return None
+        segments.append(segment)
+    if _file_size(disk, mark.segment_base) != mark.position_bytes:
+        return None
+    try:
+        active = _clean_active(disk, mark, raft_log, report, now_ms=now_ms)
+    except BrokenChain:
+        return None
+    segments.append(active)
+    if active.next_offset != mark.position.offset:
+        return None
+    table = _clean_producers(disk, mark, raft_log, segments, report)
+    return FoundSegments(segments, table)
+
+
+def _trusted(
+    disk: PartitionDisk, base: Offset, next_base: Offset, report: RecoveryReport, now_ms: int
+) -> Segment | None:
+    """Return a closed segment unless its seal contradicts the one behind it (E1)."""
+    seal, told = load_seal(disk.place, base), None
+    if seal is None:
+        told = load_coverage(disk.place, base)
+        if told is None or told.next_offset != next_base:
+            return _unproven(disk, base, next_base, _file_size(disk, base), report, now_ms)
+        seal = Seal(base, told.size_bytes, next_base, told.max_timestamp, now_ms, told.segment_crc)
+    if seal.next_offset != next_base:
+        return None
+    segment = Segment.from_seal(seal)
+    if told is not None:
+        save_seal(disk.place, segment)
+        report.rebuilt.append(segment_name(base, ".seal"))
+    return segment
+
+
+def _unproven(
+    disk: PartitionDisk,
+    base: Offset,
+    end: Offset,
+    size_bytes: int,
+    report: RecoveryReport,
+    now_ms: int,
+) -> Segment:
+    """Return a closed segment of which no cache tells; with one replica its readers are told."""
+    segment = Segment.unproven(base, end, size_bytes, now_ms)
+    if report.others_have and segment.proof is not None:
+        report.note_lost(refusal(disk.place, base, segment.proof))
+    return segment
+
+
+def _file_size(disk: PartitionDisk, base: Offset) -> int:
+    file = disk.place.directory.open(segment_name(base))
+    try:
+        return file.size_bytes()
+    finally:
+        file.close()
+
+
+def _clean_active(
+    disk: PartitionDisk, mark: Mark, raft_log: RaftLog, report: RecoveryReport, *, now_ms: int
+) -> Segment:
+    base, size_bytes = mark.segment_base, mark.position_bytes
+    loaded = read_index(disk.place, base)
+    if loaded is not None:
+        index, covered = loaded
+        if (covered.size_bytes, covered.next_offset) == (size_bytes, mark.position.offset):
+            return Segment.from_coverage(covered, index)
+    segment = _unread(disk, base, now_ms)
+    if size_bytes:
+        refuse_other_log(disk.place, segment, size_bytes)
+        _scan_into(disk, segment, size_bytes, raft_log, None, mark)
+        report.rebuilt.append(segment_name(base, ".index"))
+    return segment
+
+
+def _clean_producers(
+    disk: PartitionDisk,
+    mark: Mark,
+    raft_log: RaftLog,
+    segments: list[Segment],
+    report: RecoveryReport,
+) -> ProducerTable | None:
+    data = read_cache(disk.place.directory, SNAPSHOT_NAME)
+    saved = None if data is None else decode_snapshot(data, seed=disk.place.seed)
+    if saved is not None and saved[0] == mark.position:
+        table = ProducerTable()
+        table.restore(saved[1])
+        return table
+    if mark.position.offset > segments[0].base_offset:
+        report.rebuilt.append(SNAPSHOT_NAME)
+    return _producers_at(mark.position.offset, disk, segments, raft_log, report)
+
+
+def _producers_at(
+    offset: Offset,
+    disk: PartitionDisk,
+    segments: list[Segment],
+    raft_log: RaftLog,
+    report: RecoveryReport,
+) -> ProducerTable | None:
+    """Table at `offset`; None: what has to be replayed for it is lost, and others have it."""
+    start = disk.start
+    assert start is not None
+    table = ProducerTable()
+    try:
+        table.restore(producers_at(offset, disk.place, start, segments, raft_log.epoch_at))
+    except DamagedLog as error:
+        report.note_lost(error)
+        return None
+    return table
+
+
+def _unread(disk: PartitionDisk, base: Offset, now_ms: int) -> Segment:
+    index = SparseIndex(base, disk.place.index_interval_bytes)
+    segment = Segment(base, created_ms=now_ms, index=index)
+    segment.begin_crc(disk.place)
+    return segment
+
+
+def _scan_into(
+    disk: PartitionDisk,
+    segment: Segment,
+    file_size: int,
+    raft_log: RaftLog,
+    producers: ProducerTable | None,
+    mark: Mark,
+) -> None:
+    """Read the batches of an empty `segment` into it.
+
+    Raises:
+        BrokenChain: at the first bad one.
+        DamagedLog: up to the mark they are not those that were flushed.
+    """
+    is_marked = segment.base_offset == mark.segment_base and mark.segment_crc is not None
+    marked_bytes = mark.position_bytes if is_marked else 0
+    batches = scan_batches(
+        segment.file(disk.place),
+        begin=0,
+        end=file_size,
+        first_offset=segment.base_offset,
+        epoch_at=raft_log.epoch_at,
+    )
+    for header, position, data in batches:
+        segment.note(header, header.base_offset)
+        segment.note_written([data], position)
+        if position < marked_bytes <= segment.size_bytes and (
+            (segment.size_bytes, segment.written_crc) != (marked_bytes, mark.segment_crc)
+        ):
+            raise other_bytes(disk.place, segment.base_offset, mark.position.offset)
+        if producers is not None:
+            producers.note(header, header.base_offset)
+
+
+def scan_segments(
+    disk: PartitionDisk, mark: Mark, raft_log: RaftLog, report: RecoveryReport, *, now_ms: int
+) -> FoundSegments:
+    """Find the chain of good batches from the base on. Changes nothing on disk.
+
+    Raises:
+        DamagedLog: a trusted segment that has to be replayed for producers is damaged, or one
+            that has to be read is another log's.
+    """
+    start = disk.start
+    assert start is not None
+    sizes = {base: _file_size(disk, base) for base in disk.segment_bases()}
+    segments = _closed_segments(disk, mark, sizes, report, now_ms)
+    first_scanned = _end(segments, start.base_offset)
+    table = _producers_at(first_scanned, disk, segments, raft_log, report)
+    found = FoundSegments(segments, table, file_sizes=sizes)
+    for base in [base for base in sizes if base >= first_scanned]:
+        if base != _end(segments, start.base_offset):
+            found.fault = f"no segment begins at offset {_end(segments, start.base_offset)}"
+            break
+        segment = _unread(disk, base, now_ms)
+        refuse_other_log(disk.place, segment, sizes[base])
+        segments.append(segment)
+        found.producers_at_roll = None if table is None else table.snapshot()
+        try:
+            _scan_into(disk, segment, sizes[base], raft_log, table, mark)
+        except BrokenChain as error:
+            found.fault = str(error)
+            break
+    if not segments or segments[-1].is_sealed:
+        segments.append(_unread(disk, _end(segments, start.base_offset), now_ms))
+    for segment in segments[:-1]:
+        if not segment.is_sealed:
+            seal = load_seal(disk.place, segment.base_offset)
+            segment.rolled_ms = now_ms if seal is None else seal.rolled_ms
+    report.cut_reason = found.fault
+    return found
+
+
+def _closed_segments(
+    disk: PartitionDisk,
+    mark: Mark,
+    sizes: dict[Offset, int],
+    report: RecoveryReport,
+    now_ms: int,
+) -> list[Segment]:
+    """Those below the one the mark lies in: all (E3), or up to the first that is not trusted."""
+    assert disk.start is not None
+    place, base = disk.place, disk.start.base_offset
+    segments: list[Segment] = []
+    edges = {*sizes, mark.segment_base}
+    if report.others_have:
+        edges.update(disk.cache_bases())
+    while base < mark.segment_base:
+        limit = min(edge for edge in edges if edge > base)
+        segment = _trusted(disk, base, limit, report, now_ms) if base in sizes else None
+        if segment is None:
+            if not report.others_have:
+                break
+            seal = load_seal(place, base)
+            if seal is not None and base < seal.next_offset <= limit:
+                segment = Segment.from_seal(seal)
+            else:
+                segment = _unproven(disk, base, limit, sizes.get(base, 0), report, now_ms)
+        if report.others_have and sizes.get(base) != (segment.size_bytes or None):
+            text = "the segment is missing" if base not in sizes else "the segment is not as it was"
+            report.note_lost(unreadable(place, segment, FileMissing(text)))
+        segments.append(segment)
+        base = segment.next_offset
+    return segments
+
+
+def _end(segments: list[Segment], base_offset: Offset) -> Offset:
+    return segments[-1].next_offset if segments else base_offset
+
+
+def settle_segments(
+    disk: PartitionDisk, mark: Mark, found: FoundSegments, report: RecoveryReport
+) -> None:
+    """Cut what is not part of the log, then write again what lies above the mark (V2, V3)."""
+    directory = disk.place.directory
+    active = found.segments[-1]
+    kept = {segment.base_offset for segment in found.segments}
+    surplus = sorted({*disk.segment_bases(), *disk.cache_bases()} - kept)
+    start = disk.start
+    assert start is not None
+    report.cut_bytes = sum(
+        found.file_sizes.get(base, 0) for base in surplus if base > start.base_offset
+    )
+    disk.remove_producers()
+    for name in directory.names():
+        if name.endswith(COPY_SUFFIX):
+            directory.unlink(name)
+    disk.remove_segments(surplus)
+    disk.remove_caches(active.base_offset)
+    if active.base_offset not in found.file_sizes:
+        active.create_file(disk.place)
+    cut_bytes = found.file_sizes.get(active.base_offset, 0) - active.size_bytes
+    if cut_bytes:
+        active.file(disk.place).truncate(active.size_bytes)
+        report.cut_bytes += cut_bytes
+    active.file(disk.place).sync()
+    directory.sync()
+    for segment in found.segments:
+        if segment.base_offset >= mark.segment_base:
+            begin = mark.position_bytes if segment.base_offset == mark.segment_base else 0
+            report.rewritten_bytes += _write_again(disk, segment, begin)
+        if segment.is_sealed and segment.index_if_loaded() is not None:
+            save_seal(disk.place, segment)
+            save_index(disk.place, segment)
+            report.rebuilt.append(segment_name(segment.base_offset, ".seal"))
+
+
+def _write_again(disk: PartitionDisk, segment: Segment, begin: int) -> int:
+    """Write bytes `begin` to the end of `segment` over themselves and flush; return how many.
+
+    After a failed flush the page cache shows bytes that the disk does not have and that no
+    flush would write, unless they are written anew. The same goes for a file that was cut: the
+    disk may hold what was behind its end, which would be there again after a power cut.
+    """
+    file, position = segment.file(disk.place), begin
+    file.truncate(segment.size_bytes)
+    while position < segment.size_bytes:
+        data = file.pread(min(SCAN_READ_BYTES, segment.size_bytes - position), position)
+        assert data, "the segment has just been read"
+        file.pwrite([data], position)
+        position += len(data)
+    file.sync()
+    return max(0, position - begin)

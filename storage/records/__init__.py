@@ -1,0 +1,1 @@
+"""The record batch format: encoding, decoding and compression."""

@@ -1,0 +1,368 @@
+"""The records section of a batch to records.
+
+Owns the decoder's paths, as `record_parts` owns the encoder's, and the choice among them. Must not
+know compression, or what `make` makes of a record's fields.
+
+    path             takes records that have
+    `_alike`         the base timestamp, and all one shape (`storage.records.decoder`)
+    `_plain`         the base timestamp, no key, no headers
+    `_read_any`      anything; it alone says what is wrong
+
+Invariants:
+    DP1 All paths give the same records for the same bytes.
+    DP2 A length is compared with the bytes left before it is used; a record ends exactly where
+        its length says, the last one exactly where the records end.
+
+The path for all records makes no call per record but `make`: it reads varints of one and two bytes
+in place. The plain path guesses where the values lie, and then asks the encoder: if it makes the
+same bytes of them, they were plain and nothing was damaged.
+
+Source: the record layout of `storage.records.codec`.
+
+Records of one shape, read column by column.
+
+Records whose keys, values and headers are as long as each other's lie in a grid: each is a row, and
+but for contents and offset every byte is that of the row above. Owns that arithmetic. Must not know
+batches, or how any other record is read.
+
+Invariants:
+    RGD1 Columns are given only if every byte that is no content is the one that the encoder writes
+        there. So a wrong guess of the shape, or damage, gives None and never other records.
+    RGD2 No Python code runs per record.
+
+Source: the record layout of `storage.records.codec`.
+"""
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import lru_cache
+from itertools import chain, islice, repeat
+from struct import Struct
+from typing import NamedTuple, TypeVar
+
+from msgspec import structs
+
+from ringlog.storage.errors import CorruptBatch, TooLarge
+from ringlog.storage.records.batch import LOG_APPEND_TIME_FLAG, BatchHeader
+from ringlog.storage.records.encoder import HEADS, ONE_BYTE, PLAIN_HEADS, SHORT, Header, short_parts
+from ringlog.storage.records.varint import (
+    MAX_VARINT32_BYTES,
+    MAX_VARINT64_BYTES,
+    VARINTS,
+    encode_varint,
+    read_raw_varint,
+)
+
+R = TypeVar("R")
+
+
+FEWEST_ROWS = 32
+"""Fewer records are read sooner one by one."""
+_MOST_CELLS = 32_768
+_MOST_FRAME_BYTES = 256
+"""These two bound what is kept of a grid for the next batch: some 1 MB and 2 MB."""
+_NULL = -1
+
+
+class Columns(NamedTuple):
+    """Of all records of a batch. Each can be gone through once, and may have no end."""
+
+    keys: Iterable[bytes | None]
+    values: Iterable[bytes | None]
+    headers: Iterable[tuple[Header, ...]]
+
+
+class _Grid(NamedTuple):
+    contents: Struct
+    """Cuts out whatever is not null, row by row."""
+    frame: list[tuple[slice, bytes]]
+    """Each other byte of a row: where it lies in all rows, and what has to be there."""
+
+
+def row_bytes(data: bytes, count: int) -> int:
+    """Size of the first record, if `count` like it would fill `data`; else 0."""
+    if not FEWEST_ROWS <= count <= len(VARINTS):
+        return 0
+    # From some record on the offset takes a byte more.
+    size, rest = divmod(len(data) - max(0, count - ONE_BYTE), count)
+    return 0 if rest else size
+
+
+def cut(
+    data: bytes, count: int, key: bytes | None, value: bytes | None, headers: Sequence[Header]
+) -> Columns | None:
+    """The columns of `count` records in the shape of this one; None: `data` is something else."""
+    names = tuple(name for name, _ in headers)
+    fields = (key, value, *(content for _, content in headers))
+    sizes = tuple(_NULL if field is None else len(field) for field in fields)
+    frame_bytes = sum(len(name.encode()) + 2 for name in names)
+    if count * len(sizes) > _MOST_CELLS or frame_bytes > _MOST_FRAME_BYTES:
+        return None
+    grid = _grid(names, sizes, count)
+    if len(data) != grid.contents.size or any(data[at] != wanted for at, wanted in grid.frame):
+        return None
+    keys, values, *contents = _columns(grid.contents.unpack(data), sizes)
+    pairs = [zip(repeat(name), column) for name, column in zip(names, contents, strict=True)]
+    return Columns(keys, values, zip(*pairs, strict=False) if pairs else repeat(()))
+
+
+def _columns(cells: tuple[bytes, ...], sizes: Sequence[int]) -> Iterator[Iterable[bytes | None]]:
+    width = len(sizes) - sizes.count(_NULL)
+    places = iter(range(width))
+    for size in sizes:
+        yield repeat(None) if size == _NULL else cells[next(places) :: width]
+
+
+@lru_cache(maxsize=8)
+def _grid(names: tuple[str, ...], sizes: tuple[int, ...], count: int) -> _Grid:
+    """`sizes`: of key, value, and the header of each name."""
+    body = _body(names, sizes)
+    body_bytes = sum(piece if isinstance(piece, int) else len(piece) for piece in body)
+    layout, frame, start = "", [], 0
+    for offsets in filter(None, (VARINTS[: min(count, ONE_BYTE)], VARINTS[ONE_BYTE:count])):
+        rows, width, joined = len(offsets), len(offsets[0]), b"".join(offsets)
+        # Length, attributes, time delta.
+        head = encode_varint(2 + width + body_bytes) + b"\x00\x00"
+        wanted = {at: bytes((byte,)) * rows for at, byte in enumerate(head)}
+        wanted |= {len(head) + at: joined[at::width] for at in range(width)}
+        step = len(wanted)
+        row = f"{step}x"
+        for piece in body:
+            if isinstance(piece, int):
+                row, step = f"{row}{piece}s", step + piece
+            else:
+                wanted |= {at: bytes((byte,)) * rows for at, byte in enumerate(piece, step)}
+                row, step = f"{row}{len(piece)}x", step + len(piece)
+        end = start + rows * step
+        frame += [(slice(start + at, end, step), column) for at, column in wanted.items()]
+        layout, start = layout + row * rows, end
+    return _Grid(Struct(layout), frame)
+
+
+def _body(names: Sequence[str], sizes: Sequence[int]) -> list[bytes | int]:
+    """A record behind its offset: bytes that all have in common, and sizes of contents."""
+
+    def field(size: int) -> list[bytes | int]:
+        return [encode_varint(size)] if size == _NULL else [encode_varint(size), size]
+
+    body = [*field(sizes[0]), *field(sizes[1]), encode_varint(len(names))]
+    for name, size in zip(map(str.encode, names), sizes[2:], strict=True):
+        body += (encode_varint(len(name)) + name, *field(size))
+    return body
+
+
+_INT64_END = 2**63
+_TABLE_SIZE = len(VARINTS)
+_NO_HEADERS = b"\x00"
+
+
+def read_records(
+    data: bytes,
+    header: BatchHeader,
+    make: Callable[..., R],
+    *,
+    from_offset: int,
+    max_headers: int,
+) -> list[R]:
+    """Read the records of an open section; see `record_codec.decode_as`.
+
+    Raises:
+        CorruptBatch: a record fails a check.
+        TooLarge: over `max_headers` headers.
+        IndexError: `data` ends inside a record.
+    """
+    count, base = header.record_count, header.base_offset
+    columns = None
+    is_at_once = header.has_append_time or header.max_timestamp == header.base_timestamp
+    if is_at_once and header.last_offset_delta >= count - 1:
+        columns = _alike(data, header, max_headers) or _plain(data, count)
+    if columns is None:
+        return _read_any(data, header, make, from_offset, max_headers)
+    records = list(map(make, range(base, base + count), repeat(_base_time(header)), *columns))
+    del records[: max(0, from_offset - base)]
+    return records
+
+
+def _base_time(header: BatchHeader) -> int:
+    return header.max_timestamp if header.has_append_time else header.base_timestamp
+
+
+def _alike(data: bytes, header: BatchHeader, max_headers: int) -> Columns | None:
+    """The columns of records that all have the shape of the first; None: not so, or damaged."""
+    count = header.record_count
+    size = row_bytes(data, count)
+    if not size:
+        return None
+    alone = structs.replace(header, record_count=1)
+    try:
+        (first,) = _read_any(
+            data[:size], alone, lambda *fields: fields, header.base_offset, max_headers // count
+        )
+    except (CorruptBatch, TooLarge, IndexError):
+        return None
+    return cut(data, count, *first[2:])
+
+
+def _plain(data: bytes, count: int) -> Columns | None:
+    """The columns of records that are all plain; None: they are not, or are damaged."""
+    may_be_plain = (
+        count <= _TABLE_SIZE
+        and len(data) < count * SHORT
+        and data.startswith(PLAIN_HEADS[0], 1 if data[0] < 128 else 2)
+    )
+    values = _cut_by_lengths(data, count) if may_be_plain else []
+    parts = short_parts(values) if values else None
+    if parts is None or b"".join(parts) != data:
+        return None
+    return Columns(repeat(None), values, repeat(()))
+
+
+def _cut_by_lengths(data: bytes, count: int) -> list[bytes]:
+    """The values as the lengths of the records tell; empty where they tell nonsense."""
+    values: list[bytes] = []
+    position = 0
+    try:
+        for head_bytes in islice(chain(repeat(4, ONE_BYTE), repeat(5)), count):
+            raw = data[position]
+            if raw > 127:
+                position += 1
+                raw = raw & 127 | data[position] << 7
+            start = position + 1 + head_bytes
+            position += 1 + (raw >> 1)
+            # Before the value its length, behind it the number of headers.
+            start += 1 if position - start < ONE_BYTE + 2 else 2
+            values.append(data[start : position - 1])
+    except IndexError:
+        return []
+    return values
+
+
+# The one long function of the codec: a call per field would cost more than all of its work.
+def _read_any(  # noqa: C901, PLR0912, PLR0915
+    data: bytes, header: BatchHeader, make: Callable[..., R], from_offset: int, headers_left: int
+) -> list[R]:
+    records: list[R] = []
+    base_time, base_offset = _base_time(header), header.base_offset
+    headers: tuple[Header, ...] = ()
+    headers_bytes = _NO_HEADERS
+    delta, position = -1, 0
+    for _ in range(header.record_count):
+        raw = data[position]
+        position += 1
+        if raw > 127 and data[position] < 128:
+            raw = raw & 127 | data[position] << 7
+            position += 1
+        elif raw > 127:
+            raw, position = read_raw_varint(data, position - 1, MAX_VARINT32_BYTES)
+        end = position + (raw >> 1)
+        if raw & 1 or end > len(data):
+            raise CorruptBatch("a record passes the end of the records section")
+        if delta < _TABLE_SIZE - 1 and data.startswith(HEADS[delta + 1], position):
+            delta, timestamp = delta + 1, base_time
+            position += 3 if delta < ONE_BYTE else 4
+        else:
+            timestamp, delta, position = _read_head(data, position, delta, header)
+        raw = data[position]
+        stop = position + 1 + (raw >> 1)
+        if raw == 1:
+            key, position = None, position + 1
+        elif raw & 0x81 or stop > end:
+            key, position = _read_field(data, position, end)
+        else:
+            key, position = data[position + 1 : stop], stop
+        if base_offset + delta < from_offset:
+            position = end
+            continue
+        raw = data[position]
+        position += 1
+        if raw > 127 and data[position] < 128:
+            raw = raw & 127 | data[position] << 7
+            position += 1
+        elif raw > 127:
+            raw, position = read_raw_varint(data, position - 1, MAX_VARINT32_BYTES)
+        stop = position + (raw >> 1)
+        if stop > end or (raw & 1 and raw > 1):
+            raise CorruptBatch("a value has a bad length")
+        value = None if raw == 1 else data[position:stop]
+        position = end
+        if data[stop:end] != headers_bytes:  # else they are those of the record before
+            headers = _read_headers(data, stop, end, headers_left)
+            headers_left -= len(headers)
+            headers_bytes = data[stop:end]
+        records.append(make(base_offset + delta, timestamp, key, value, headers))
+    if delta > header.last_offset_delta:
+        raise CorruptBatch("an offset passes the last one of the header")
+    if position != len(data):
+        raise CorruptBatch(f"{len(data) - position} bytes follow the last record")
+    return records
+
+
+def _read_head(
+    data: bytes, position: int, previous: int, header: BatchHeader
+) -> tuple[int, int, int]:
+    """Read attributes, time and offset of a record: timestamp, offset delta, position behind."""
+    if data[position]:
+        raise CorruptBatch(f"record attributes {data[position]:#04x} are not known")
+    raw = data[position + 1]
+    position += 2
+    if raw > 127 and data[position] < 128:
+        raw = raw & 127 | data[position] << 7
+        position += 1
+    elif raw > 127:
+        raw, position = read_raw_varint(data, position - 1, MAX_VARINT64_BYTES)
+    timestamp = header.base_timestamp + ((raw >> 1) ^ -(raw & 1))
+    if header.attributes & LOG_APPEND_TIME_FLAG:
+        timestamp = header.max_timestamp
+    if not -_INT64_END <= timestamp < _INT64_END:
+        raise CorruptBatch("a timestamp passes 64 bits")
+    raw = data[position]
+    position += 1
+    if raw > 127 and data[position] < 128:
+        raw = raw & 127 | data[position] << 7
+        position += 1
+    elif raw > 127:
+        raw, position = read_raw_varint(data, position - 1, MAX_VARINT32_BYTES)
+    delta = raw >> 1
+    if raw & 1 or delta <= previous:
+        raise CorruptBatch(f"offset delta {(raw >> 1) ^ -(raw & 1)} follows {previous}")
+    return timestamp, delta, position
+
+
+def _read_field(data: bytes, position: int, end: int) -> tuple[bytes | None, int]:
+    """Read a key or value with its length; it must end at `end` or before."""
+    raw = data[position]
+    position += 1
+    if raw > 127:
+        raw, position = read_raw_varint(data, position - 1, MAX_VARINT32_BYTES)
+    if raw == 1:
+        return None, position
+    stop = position + (raw >> 1)
+    if raw & 1 or stop > end:
+        raise CorruptBatch("a key or value has a bad length")
+    return data[position:stop], stop
+
+
+def _read_headers(data: bytes, position: int, end: int, most: int) -> tuple[Header, ...]:
+    """Read the headers of one record, at most `most`; they must end at `end`."""
+    raw = data[position]
+    position += 1
+    if raw > 127:
+        raw, position = read_raw_varint(data, position - 1, MAX_VARINT32_BYTES)
+    count = raw >> 1
+    if raw & 1 or 2 * count > end - position:
+        raise CorruptBatch("a record has a bad number of headers")
+    if count > most:
+        raise TooLarge("too many headers in one batch", hint="skip the batch")
+    headers: list[Header] = []
+    for _ in range(count):
+        raw_name, position = _read_field(data, position, end)
+        if raw_name is None:
+            raise CorruptBatch("a header has no name")
+        try:
+            name = raw_name.decode()
+        except UnicodeDecodeError as error:
+            raise CorruptBatch(f"a header name is not UTF-8: {error}") from error
+        content, position = _read_field(data, position, end)
+        headers.append((name, content))
+    if position != end:
+        raise CorruptBatch("a record does not end where its length says")
+    return tuple(headers)

@@ -1,0 +1,1 @@
+"""Segment files with their indexes and checksums."""

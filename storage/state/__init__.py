@@ -1,0 +1,1 @@
+"""Durable metadata of partitions and of the data directory."""

@@ -1,0 +1,134 @@
+"""The first steps of a broker: its data directory, its registry, alone or refused."""
+
+import contextlib
+import random
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from ringlog.broker.cluster import bootstrap
+from ringlog.broker.cluster.bootstrap import (
+    open_data,
+    open_registry,
+    tells_what_it_binds,
+    zookeeper_settings,
+)
+from ringlog.broker.config.broker import BrokerConfig, ConfigError
+from ringlog.registry.errors import RegistryAway
+from ringlog.registry.model import BrokerInfo
+from ringlog.registry.standalone import StandaloneRegistry
+from ringlog.storage.errors import WrongDirectory
+from ringlog.storage.fs.local import RealDirectory
+from ringlog.storage.state.data_directory import RegistryKind
+
+RNG = random.Random(1)
+CLUSTER_ID = "0f8fad5b-d9cb-469f-a165-70867728950e"
+NOBODY_LISTENS = "127.0.0.1:1"
+
+
+def config(**settings: Any) -> BrokerConfig:
+    broker_id = 4 if "zookeeper" in settings else 0
+    return BrokerConfig(broker_id=broker_id, zookeeper_start_timeout_ms=200, **settings)
+
+
+def never() -> bool:
+    return False
+
+
+def test_alone_the_registry_is_a_file_of_the_directory(tmp_path: Path) -> None:
+    directory = RealDirectory(str(tmp_path / "data"))
+    data = open_data(config(), directory, RNG, never)
+    registry = open_registry(config(), data, BrokerInfo(0, "h:1"), RNG, never)
+    assert isinstance(registry, StandaloneRegistry)
+    assert data.identity.registry is RegistryKind.STANDALONE
+    assert (tmp_path / "data" / "registry.json").exists()
+    data.close()
+
+
+def test_a_new_directory_is_not_made_while_its_cluster_cannot_be_asked(tmp_path: Path) -> None:
+    directory = RealDirectory(str(tmp_path / "data"))
+    with pytest.raises(RegistryAway, match=NOBODY_LISTENS):
+        open_data(config(zookeeper=NOBODY_LISTENS), directory, RNG, never)
+    assert not (tmp_path / "data").exists()
+
+
+def test_a_stop_ends_the_wait_for_zookeeper(tmp_path: Path) -> None:
+    directory = RealDirectory(str(tmp_path / "data"))
+    patient = BrokerConfig(
+        broker_id=4, zookeeper=NOBODY_LISTENS, zookeeper_start_timeout_ms=600_000
+    )
+    with pytest.raises(RegistryAway):
+        open_data(patient, directory, RNG, lambda: True)
+
+
+def test_a_directory_that_stood_alone_is_not_taken_by_mistake(tmp_path: Path) -> None:
+    directory = RealDirectory(str(tmp_path / "data"))
+    open_data(config(), directory, RNG, never).close()
+    with pytest.raises(WrongDirectory) as caught:
+        open_data(config(zookeeper=NOBODY_LISTENS), directory, RNG, never)
+    assert "--adopt" in caught.value.hint
+
+
+def test_settings_reach_zookeeper_and_secrets_come_from_files(tmp_path: Path) -> None:
+    secret = tmp_path / "auth"
+    secret.write_text("ringlog:hush")
+    secret.chmod(0o600)
+    made = zookeeper_settings(
+        config(zookeeper="127.0.0.1:2181/main", zookeeper_auth_file=str(secret))
+    )
+    assert made.hosts == "127.0.0.1:2181/main"
+    assert made.credentials == ("ringlog", "hush")
+    assert "hush" not in repr(made)
+    secret.chmod(0o644)
+    with pytest.raises(ConfigError, match="zookeeper_auth_file"):
+        zookeeper_settings(config(zookeeper=NOBODY_LISTENS, zookeeper_auth_file=str(secret)))
+
+
+@pytest.mark.parametrize(
+    ("settings", "is_so"),
+    [
+        ({}, True),
+        ({"listen": "127.0.0.1:0", "peer_listen": "127.0.0.1:0"}, True),
+        ({"advertise": "127.0.0.1:7001"}, True),
+        ({"advertise": "127.0.0.1:7009"}, False),
+        ({"advertise": "broker.example:7001"}, False),
+        ({"peer_advertise": "broker.example:7002"}, False),
+    ],
+)
+def test_whether_others_are_told_what_is_bound(settings: dict[str, str], is_so: bool) -> None:
+    places = {"listen": "127.0.0.1:7001", "peer_listen": "127.0.0.1:7002"}
+    made = config(zookeeper=NOBODY_LISTENS, **{**places, **settings})
+    assert tells_what_it_binds(made) is is_so
+
+
+@pytest.fixture
+def cluster(monkeypatch: pytest.MonkeyPatch) -> mock.Mock:
+    """Stands for all that asks ZooKeeper."""
+    stand_in = mock.Mock()
+    stand_in.fetch_cluster_id.return_value = CLUSTER_ID
+    for name in ("fetch_cluster_id", "ZooKeeperRegistry", "adopt", "forget_attempt"):
+        monkeypatch.setattr(bootstrap, name, getattr(stand_in, name))
+    return stand_in
+
+
+def test_only_a_new_directory_asks_whose_it_is(tmp_path: Path, cluster: mock.Mock) -> None:
+    settings = config(zookeeper=NOBODY_LISTENS)
+    for _ in range(2):
+        with contextlib.closing(open_data(settings, RealDirectory(tmp_path), RNG, never)) as data:
+            open_registry(settings, data, BrokerInfo(4, "h:1"), RNG, never)
+            assert data.identity.cluster_id == CLUSTER_ID
+    assert (cluster.fetch_cluster_id.call_count, cluster.adopt.call_count) == (1, 0)
+
+
+def test_an_adoption_that_fails_leaves_no_session(tmp_path: Path, cluster: mock.Mock) -> None:
+    open_data(config(), RealDirectory(tmp_path), RNG, never).close()
+    settings = config(zookeeper=NOBODY_LISTENS, adopt=True)
+    cluster.adopt.side_effect = RegistryAway("gone")
+    data = open_data(settings, RealDirectory(tmp_path), RNG, never)
+    with contextlib.closing(data), pytest.raises(RegistryAway):
+        open_registry(settings, data, BrokerInfo(4, "h:1"), RNG, never)
+    cluster.forget_attempt.assert_called_once_with(data)
+    assert cluster.adopt.call_args.kwargs == {"cluster_id": CLUSTER_ID, "broker_id": 4}
+    cluster.ZooKeeperRegistry.open().close.assert_called_once()

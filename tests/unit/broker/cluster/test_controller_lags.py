@@ -1,0 +1,164 @@
+"""The controller while answers are lost, brokers lag, and requests come together."""
+
+import pytest
+
+from ringlog.client.errors import BrokerError, InvalidPartitions, RequestTimedOut
+from ringlog.client.protocol import messages as m
+from ringlog.client.protocol.groups import PrepareGroupRequest
+from tests.unit.broker.cluster.test_controller import (
+    create,
+    delete,
+    metadata,
+    send_create,
+    send_delete,
+    state_of,
+)
+from tests.unit.broker.cluster_bench import ClusterBench
+
+
+def test_settings_are_in_force_here_too_when_the_answer_comes() -> None:
+    cluster = ClusterBench(1)
+    create(cluster, partitions=1)
+    body = m.AlterTopicRequest("t", {"retention.ms": "5000"}, 60_000)
+    reply = cluster.controller.send(m.ApiKey.ALTER_TOPIC, body)
+    while not reply.done:
+        assert cluster.step()
+    hosted = cluster.controller.core.partitions.topics["t"]
+    assert hosted.settings.values["retention.ms"] == "5000"
+
+
+def test_the_answer_to_an_alteration_waits_for_a_broker_that_lags() -> None:
+    cluster = ClusterBench(3)
+    create(cluster)
+    cluster.registries[3].is_lazy = True
+    body = m.AlterTopicRequest("t", {"retention.ms": "5000"}, 60_000)
+    reply = cluster.controller.send(m.ApiKey.ALTER_TOPIC, body)
+    cluster.settle()
+    assert reply.body is None
+    cluster.registries[3].catch_up()
+    cluster.settle()
+    reply.result(m.Done)
+
+
+@pytest.mark.parametrize("lost", [0, 1])
+def test_a_create_whose_steps_lost_their_answers_ends_well(lost: int) -> None:
+    cluster = ClusterBench(2)
+    cluster.registries[1].troubles = ["none"] * lost + ["unknown"]
+    reply = send_create(cluster.controller)
+    cluster.settle()
+    if lost == 0:  # of the request itself: whoever asked has to ask again
+        with pytest.raises(RequestTimedOut):
+            reply.result(m.CreateTopicResponse)
+        reply = send_create(cluster.controller)
+        cluster.settle()
+    assert reply.result(m.CreateTopicResponse).topic_uuid == cluster.topic().topic_uuid
+    assert state_of(cluster) == "online"
+
+
+def test_a_delete_whose_last_answer_was_lost_ends_well() -> None:
+    cluster = ClusterBench(2)
+    create(cluster)
+    cluster.registries[1].troubles = ["none", "unknown"]
+    delete(cluster)
+    assert cluster.shared.state.topics == {}
+
+
+def test_a_step_that_found_the_registry_away_is_tried_again() -> None:
+    cluster = ClusterBench(2)
+    cluster.registries[1].troubles = ["none", "away"]
+    reply = send_create(cluster.controller)
+    cluster.settle()
+    assert state_of(cluster) == "creating"
+    cluster.advance(1100)
+    reply.result(m.CreateTopicResponse)
+
+
+def test_a_topic_that_is_not_made_in_time_is_told_as_what_it_is_and_can_be_deleted() -> None:
+    cluster = ClusterBench(3)
+    cluster.brokers[3].hold_calls = True
+    creation = send_create(cluster.controller)
+    cluster.settle()
+    found = metadata(cluster.controller)
+    assert found.topic_uuid == cluster.topic().topic_uuid
+    assert found.error is not None
+    assert found.error.cause == "topic 't' is still being made"
+    assert "topic delete t" in found.error.hint
+    deletion = send_delete(cluster.controller)
+    cluster.settle()
+    assert state_of(cluster) == "deleting"
+    found = metadata(cluster.controller)
+    assert found.error is not None
+    # Who follows it later may meet another topic of that name.
+    assert "topic delete" not in found.error.hint
+    cluster.brokers[3].hold_calls = False
+    cluster.settle()
+    deletion.result(m.Done)
+    assert cluster.shared.state.topics == {}
+    with pytest.raises(BrokerError):
+        creation.result(m.CreateTopicResponse)
+
+
+def test_a_broker_that_lost_its_session_alone_is_waited_for() -> None:
+    cluster = ClusterBench(3)
+    create(cluster)
+    cluster.expire(3)
+    cluster.advance(1000)
+    cluster.brokers[3].hold_calls = True
+    reply = send_delete(cluster.controller)
+    cluster.settle()
+    assert not reply.done
+    cluster.brokers[3].hold_calls = False
+    cluster.settle()
+    reply.result(m.Done)
+    assert cluster.shared.state.deleted == {}
+
+
+def test_growths_asked_for_at_the_same_time_do_not_add_up() -> None:
+    cluster = ClusterBench(3)
+    create(cluster, partitions=2)
+    replies = [
+        cluster.controller.send(m.ApiKey.ADD_PARTITIONS, m.AddPartitionsRequest("t", total, 60_000))
+        for total in [5, 5, 7, 5, 7, 7]
+    ]
+    cluster.settle()
+    ends = {5 if reply.error is None else type(reply.error) for reply in replies}
+    assert ends == {5, InvalidPartitions}
+    assert len(cluster.topic().partitions) == 5  # of the first that came
+
+
+def test_a_growth_asked_for_again_while_it_is_under_way_is_the_same_one() -> None:
+    cluster = ClusterBench(3)
+    create(cluster, partitions=2)
+    cluster.brokers[3].hold_flushes = True
+    body = m.AddPartitionsRequest("t", 8, 60_000)
+    first = cluster.controller.send(m.ApiKey.ADD_PARTITIONS, body)
+    cluster.settle()
+    assert len(cluster.topic().partitions) == 8
+    again = cluster.controller.send(m.ApiKey.ADD_PARTITIONS, body)
+    more = cluster.controller.send(m.ApiKey.ADD_PARTITIONS, m.AddPartitionsRequest("t", 9, 60_000))
+    cluster.settle()
+    cluster.brokers[3].hold_flushes = False
+    cluster.settle()
+    for reply in (first, again, more):
+        reply.result(m.Done)
+    assert len(cluster.topic().partitions) == 9
+
+
+@pytest.mark.parametrize("name", ["t", "__groups"])
+def test_who_asks_for_use_is_refused_for_the_moment_while_a_topic_is_being_made(name: str) -> None:
+    cluster = ClusterBench(3)
+    cluster.brokers[3].hold_calls = True
+    if name == "t":
+        send_create(cluster.controller)
+    else:
+        cluster.controller.send(m.ApiKey.PREPARE_GROUP, PrepareGroupRequest("g", [], "", 60_000))
+    cluster.settle()
+    body = m.MetadataRequest(["other", name], for_use=True)
+    error = cluster.controller.send(m.ApiKey.METADATA, body).error
+    assert error is not None
+    assert error.retriable
+    assert ("topic delete" in error.hint) == (name == "t"), "nobody can delete the broker's own"
+    cluster.brokers[3].hold_calls = False
+    cluster.settle()
+    found = cluster.controller.ask(m.ApiKey.METADATA, body, m.MetadataResponse).topics
+    assert [one.error is None for one in found] == [False, True]

@@ -1,0 +1,370 @@
+"""Topics with several replicas over several brokers: made everywhere, or nowhere.
+
+Nothing here looks at who serves what: that is the business of the partitions themselves.
+"""
+
+import errno
+import logging
+from collections import Counter
+from math import ceil
+
+import pytest
+
+from ringlog.broker.peers.replica_states import Holding, HoldingState
+from ringlog.client.errors import (
+    DiskFull,
+    InvalidConfig,
+    InvalidReplicationFactor,
+    LeaderNotAvailable,
+    LimitExceeded,
+    RegistryUnavailable,
+    RequestTimedOut,
+)
+from ringlog.client.protocol import cluster as c
+from ringlog.client.protocol import messages as m
+from ringlog.registry.model import TopicState
+from ringlog.tools.simulator.disk.files import Call
+from tests.unit.broker.cluster.test_controller import (
+    REQUEST_ID,
+    create,
+    delete,
+    directories,
+    send_create,
+    state_of,
+)
+from tests.unit.broker.cluster_bench import ClusterBench
+
+LEFT_OUT = -1
+
+
+def grow(cluster: ClusterBench, total: int) -> m.Done:
+    body = m.AddPartitionsRequest("t", total, 60_000)
+    reply = cluster.controller.send(m.ApiKey.ADD_PARTITIONS, body)
+    cluster.settle()
+    return reply.result(m.Done)
+
+
+def made(
+    cluster: ClusterBench, factor: int, partitions: int = 6, name: str = "t"
+) -> m.CreateTopicResponse:
+    reply = send_create(cluster.controller, name, partitions, b"", factor)
+    cluster.settle()
+    cluster.advance(3000)
+    return reply.result(m.CreateTopicResponse)
+
+
+def _settings_body(factor: int, **config: str) -> m.CreateTopicRequest:
+    settings = {key.replace("_", "."): value for key, value in config.items()}
+    return m.CreateTopicRequest("t", 2, factor, settings, b"", 60_000)
+
+
+def _with_a_newcomer() -> ClusterBench:
+    """Three brokers are registered, and the controller has heard of two of them."""
+    cluster = ClusterBench(3)
+    cluster.kill(3)
+    cluster.settle()
+    cluster.registries[1].is_lazy = True
+    cluster.start(3)
+    cluster.settle()
+    assert len(cluster.registries[1].membership().brokers) == 2
+    return cluster
+
+
+@pytest.mark.parametrize("asked", [3, LEFT_OUT])
+def test_a_broker_that_has_just_registered_counts(asked: int) -> None:
+    assert made(_with_a_newcomer(), asked).replication_factor == 3
+
+
+def test_a_topic_grows_onto_a_broker_that_has_just_come_back() -> None:
+    cluster = ClusterBench(3)
+    made(cluster, 3, partitions=1)
+    cluster.kill(3)
+    cluster.settle()
+    cluster.registries[1].is_lazy = True
+    cluster.start(3)
+    assert grow(cluster, 2) == m.Done()
+
+
+def test_who_is_there_cannot_be_asked_and_nothing_is_refused_for_good() -> None:
+    cluster = _with_a_newcomer()
+    cluster.registries[1].away = True
+    with pytest.raises(RegistryUnavailable):
+        made(cluster, 3)
+
+
+@pytest.mark.parametrize(("brokers", "factor"), [(1, 1), (2, 2), (3, 3), (5, 3)])
+def test_left_out_there_are_three_replicas_or_one_on_each_broker(brokers: int, factor: int) -> None:
+    cluster = ClusterBench(brokers)
+    assert made(cluster, LEFT_OUT).replication_factor == factor
+    assert all(len(row.replicas) == factor for row in cluster.topic().partitions)
+    assert cluster.controller.describe().replication_factor == factor
+
+
+def test_only_brokers_that_are_registered_count() -> None:
+    cluster = ClusterBench(3)
+    cluster.kill(3)
+    cluster.settle()
+    with pytest.raises(InvalidReplicationFactor, match="factor 3 was asked for; 2 brokers are"):
+        made(cluster, 3)
+    assert cluster.shared.state.topics == {}
+    assert made(cluster, LEFT_OUT).replication_factor == 2, "it holds nothing: it may be gone"
+
+
+def test_a_broker_that_is_away_and_holds_something_is_not_left_out_silently() -> None:
+    cluster = ClusterBench(3)
+    made(cluster, 3)
+    cluster.kill(3)
+    cluster.settle()
+    with pytest.raises(InvalidReplicationFactor, match="2 of 3 known brokers are there"):
+        made(cluster, LEFT_OUT, name="u")
+    assert set(cluster.shared.state.topics) == {"t"}
+    assert made(cluster, 2, name="u").replication_factor == 2
+    cluster.start(3)
+    cluster.settle()
+    assert made(cluster, LEFT_OUT, name="v").replication_factor == 3
+
+
+def test_each_replica_is_named_with_the_directory_its_broker_has() -> None:
+    cluster = ClusterBench(4)
+    made(cluster, 3)
+    grow(cluster, 9)
+    for row in cluster.topic().partitions:
+        assert row.directories == tuple(f"directory-uuid-{number}" for number in row.replicas)
+    for number, bench in cluster.brokers.items():
+        rows = enumerate(cluster.topic().partitions)
+        assert directories(bench) == {f"t-{n}" for n, row in rows if number in row.replicas}
+
+
+def test_two_brokers_of_one_directory_hold_no_partition_together() -> None:
+    cluster = ClusterBench(2)
+    for number, info in cluster.shared.brokers.items():
+        twin = info.__class__(number, info.endpoint, directory_id="the same")
+        cluster.shared.register(twin)
+    for registry in cluster.registries.values():
+        registry.catch_up()
+    cluster.settle()
+    with pytest.raises(InvalidReplicationFactor, match="data directory of its own"):
+        made(cluster, 2)
+    assert cluster.shared.state.topics == {}
+
+
+def test_racks_are_spread_over_and_leaders_are_balanced() -> None:
+    racks = {1: "a", 2: "a", 3: "b", 4: "b", 5: "c", 6: "c"}
+    cluster = ClusterBench(6, racks=racks)
+    made(cluster, 3, partitions=8)
+    grow(cluster, 24)
+    rows = cluster.topic().partitions
+    assert len(rows) == 24
+    for row in rows:
+        assert {racks[broker] for broker in row.replicas} == {"a", "b", "c"}
+    leaders = Counter(row.replicas[0] for row in rows)
+    replicas = Counter(broker for row in rows for broker in row.replicas)
+    assert set(leaders) == set(racks)
+    assert max(leaders.values()) <= ceil(1.25 * 24 / 6)
+    assert max(replicas.values()) <= ceil(1.25 * 72 / 6)
+
+
+def test_a_topic_is_online_only_after_every_replica_is_made() -> None:
+    cluster = ClusterBench(3)
+    cluster.brokers[3].hold_calls = True
+    reply = send_create(cluster.controller, "t", 1, b"", 3)
+    cluster.settle()
+    assert state_of(cluster) == "creating"
+    assert not reply.done
+    cluster.brokers[3].hold_calls = False
+    cluster.settle()
+    assert state_of(cluster) == "online"
+
+
+def test_a_replica_that_follows_already_is_made() -> None:
+    cluster = ClusterBench(3)
+    cluster.brokers[3].hold_calls = True
+    send_create(cluster.controller, "t", 1, b"", 3)
+    cluster.settle()
+    assert state_of(cluster) == "creating"
+    mesh = cluster.brokers[3].core.cluster.mesh
+    mesh.hold(Holding(cluster.topic().topic_uuid, 0, HoldingState.FOLLOWING))
+    cluster.settle()
+    assert state_of(cluster) == "online"
+
+
+def test_one_replica_that_fails_takes_the_topic_back_everywhere() -> None:
+    cluster = ClusterBench(3)
+    cluster.brokers[2].disk.fail(Call.CREATE, name="partition.json", code=errno.ENOSPC)
+    with pytest.raises(DiskFull):
+        made(cluster, 3)
+    assert cluster.shared.state.topics == {}
+    assert all(directories(bench) == set() for bench in cluster.brokers.values())
+    made(cluster, 3)
+
+
+def test_a_replica_that_died_before_it_was_made_takes_the_topic_back() -> None:
+    cluster = ClusterBench(3)
+    cluster.brokers[3].hold_calls = True
+    reply = send_create(cluster.controller, "t", 2, REQUEST_ID, 3)
+    cluster.settle()
+    cluster.kill(3, expired=False)
+    cluster.settle()
+    assert cluster.topic().state is TopicState.CREATING  # it is registered, it may come back
+    cluster.expire(3)
+    cluster.settle()
+    with pytest.raises(LeaderNotAvailable, match="was placed on broker 3, which is not there"):
+        reply.result(m.CreateTopicResponse)
+    assert cluster.shared.state.topics == {}
+    with pytest.raises(InvalidReplicationFactor, match="2 brokers are registered"):
+        made(cluster, 3)
+    cluster.start(3)
+    cluster.advance(1000)
+    assert directories(cluster.brokers[3]) == set()
+    assert made(cluster, 3).replication_factor == 3
+
+
+def test_a_broker_that_was_away_for_a_moment_finishes_its_replicas() -> None:
+    cluster = ClusterBench(3)
+    cluster.brokers[3].hold_calls = True
+    reply = send_create(cluster.controller, "t", 2, REQUEST_ID, 3)
+    cluster.settle()
+    cluster.kill(3, expired=False)
+    cluster.settle()
+    cluster.start(3)
+    cluster.advance(4000)
+    assert state_of(cluster) == "online"
+    reply.result(m.CreateTopicResponse)
+
+
+def test_a_growth_waits_for_a_replica_whose_broker_died_and_ends_when_it_is_back() -> None:
+    cluster = ClusterBench(4)
+    made(cluster, 3, partitions=2)
+    cluster.brokers[4].hold_calls = True
+    body = m.AddPartitionsRequest("t", 9, 60_000)
+    reply = cluster.controller.send(m.ApiKey.ADD_PARTITIONS, body)
+    cluster.settle()
+    cluster.kill(4)
+    cluster.settle()
+    with pytest.raises(RequestTimedOut, match="was placed on broker 4"):
+        reply.result(m.Done)
+    cluster.start(4)
+    cluster.advance(4000)
+    assert len(cluster.topic().partitions) == 9
+    assert not any(row.creating for row in cluster.topic().partitions)
+
+
+def test_partitions_are_added_with_as_many_replicas_or_not_at_all() -> None:
+    cluster = ClusterBench(3)
+    made(cluster, 3, partitions=2)
+    grow(cluster, 4)
+    assert {len(row.replicas) for row in cluster.topic().partitions} == {3}
+    cluster.kill(3)
+    cluster.settle()
+    with pytest.raises(InvalidReplicationFactor, match="3 replicas need 3 brokers, and 2 are"):
+        grow(cluster, 5)
+    assert len(cluster.topic().partitions) == 4
+
+
+def test_a_create_asked_for_again_is_not_held_against_who_is_there_now() -> None:
+    cluster = ClusterBench(3)
+    first = send_create(cluster.controller, "t", 1, REQUEST_ID, 3)
+    cluster.settle()
+    cluster.advance(3000)
+    cluster.kill(3)
+    cluster.settle()
+    again = send_create(cluster.controller, "t", 1, REQUEST_ID, 3)
+    cluster.settle()
+    cluster.advance(3000)
+    uuid = first.result(m.CreateTopicResponse).topic_uuid
+    assert again.result(m.CreateTopicResponse).topic_uuid == uuid
+
+
+@pytest.mark.parametrize("config", [{"flush_policy": "os"}, {"storage": "memory"}])
+def test_weak_settings_go_with_one_replica(config: dict[str, str]) -> None:
+    cluster = ClusterBench(3)
+    for factor in (2, 3):
+        reply = cluster.controller.send(m.ApiKey.CREATE_TOPIC, _settings_body(factor, **config))
+        with pytest.raises(InvalidConfig, match=f"needs replication factor 1, .* has {factor}"):
+            reply.result(m.CreateTopicResponse)
+    reply = cluster.controller.send(m.ApiKey.CREATE_TOPIC, _settings_body(LEFT_OUT, **config))
+    cluster.settle()
+    answer = reply.result(m.CreateTopicResponse)
+    assert answer.replication_factor == 1
+    assert len(answer.warnings) == 1
+
+
+def test_a_policy_is_not_weakened_under_several_replicas() -> None:
+    cluster = ClusterBench(3)
+    made(cluster, 3)
+    body = m.AlterTopicRequest("t", {"flush.policy": "interval"}, 1000)
+    reply = cluster.controller.send(m.ApiKey.ALTER_TOPIC, body)
+    with pytest.raises(InvalidConfig, match="needs replication factor 1, the topic has 3"):
+        reply.result(m.Done)
+
+
+def test_two_replicas_are_warned_of_wherever_one_looks(caplog: pytest.LogCaptureFixture) -> None:
+    cluster = ClusterBench(2)
+    with caplog.at_level(logging.WARNING):
+        answer = made(cluster, LEFT_OUT)
+    (told,) = answer.warnings
+    assert "replication factor 2" in told
+    assert [row.getMessage() for row in caplog.records] == [told]
+    assert cluster.controller.describe().warnings == (told,)
+    body = c.DescribeClusterRequest()
+    status = cluster.brokers[2].ask(m.ApiKey.DESCRIBE_CLUSTER, body, c.DescribeClusterResponse)
+    assert status.warnings == [told]
+
+
+def test_a_missing_broker_is_told_with_the_partitions_that_lack_it() -> None:
+    cluster = ClusterBench(3)
+    made(cluster, 3, partitions=4)
+    cluster.kill(3)
+    cluster.settle()
+    body = c.DescribeClusterRequest()
+    status = cluster.controller.ask(m.ApiKey.DESCRIBE_CLUSTER, body, c.DescribeClusterResponse)
+    told = "broker 3 is not there: 4 partitions have a replica less than they should"
+    assert status.warnings == [told]
+    for row in cluster.controller.describe().partitions:
+        assert row.conditions[row.replicas.index(3)] == "not there"
+
+
+def test_numbers_of_a_log_are_told_by_the_one_replica_that_leads_it() -> None:
+    cluster = ClusterBench(3)
+    made(cluster, 3, partitions=4)
+    views = {number: bench.describe().partitions for number, bench in cluster.brokers.items()}
+    for number in range(4):
+        (leader,) = {rows[number].leader for rows in views.values()}
+        for broker, rows in views.items():
+            assert (rows[number].log_start == 0) == (broker == leader)
+            assert rows[number].conditions[rows[number].replicas.index(leader)] == "leading"
+            assert rows[number].conditions.count("leading") == 1
+
+
+def test_every_replica_counts_against_the_cap() -> None:
+    cluster = ClusterBench(3, max_partitions=5)
+    with pytest.raises(LimitExceeded, match="18 partitions, each replica counted, on 3 brokers"):
+        made(cluster, 3, partitions=6)
+    made(cluster, 3, partitions=5)
+    with pytest.raises(LimitExceeded, match="18 partitions"):
+        grow(cluster, 6)
+
+
+def test_a_topic_is_deleted_at_every_replica_and_without_a_dead_one() -> None:
+    cluster = ClusterBench(3)
+    made(cluster, 3)
+    cluster.kill(3)
+    cluster.settle()
+    delete(cluster)
+    assert all(directories(bench) == set() for bench in cluster.brokers.values())
+    cluster.start(3)
+    cluster.advance(1000)
+    assert directories(cluster.brokers[3]) == set()
+    assert cluster.shared.state.deleted == {}
+
+
+def test_a_plan_names_brokers_and_leaves_the_directories_alone() -> None:
+    cluster = ClusterBench(4)
+    create(cluster, partitions=4, factor=3)
+    before = cluster.topic()
+    body = c.MakePlanRequest("decommission", 4, -1, 0, 1000)
+    plan = cluster.controller.ask(m.ApiKey.MAKE_PLAN, body, c.PlanDescription)
+    assert {move.partition for move in plan.moves} == {
+        number for number, row in enumerate(before.partitions) if 4 in row.replicas
+    }
+    assert cluster.topic() == before

@@ -1,0 +1,89 @@
+"""Following the registry: once for many changes, and links that outlive sessions."""
+
+from ringlog.client.protocol import messages as m
+from ringlog.storage.errors import LogDirFailed
+from tests.unit.broker.cluster.test_controller import create
+from tests.unit.broker.cluster_bench import ClusterBench
+
+
+def test_many_changes_are_followed_once() -> None:
+    cluster = ClusterBench(2)
+    bench = cluster.brokers[2]
+    for _ in range(5):
+        cluster.registries[2].catch_up()
+    assert len(bench.calls) == 1
+
+
+def test_a_broker_whose_session_expired_is_talked_to_while_it_holds_something() -> None:
+    cluster = ClusterBench(3)
+    create(cluster, partitions=6)
+    cluster.expire(3)  # it lives on
+    cluster.advance(1000)
+    mesh = cluster.brokers[1].core.cluster.mesh
+    assert mesh.is_connected(3)
+    assert 3 in cluster.links[1].dialled
+
+
+def test_a_broker_that_left_with_nothing_is_forgotten() -> None:
+    cluster = ClusterBench(3)
+    cluster.kill(3)
+    cluster.settle()
+    assert 3 not in cluster.links[1].dialled
+
+
+def test_the_version_is_told_after_the_directories_were_looked_at() -> None:
+    cluster = ClusterBench(2)
+    mesh = cluster.brokers[1].core.cluster.mesh
+    before = mesh.version_seen(2)
+    cluster.registries[2].is_lazy = True
+    body = m.CreateTopicRequest("t", 2, 1, {}, b"", 60_000)
+    cluster.controller.send(m.ApiKey.CREATE_TOPIC, body)
+    cluster.settle()
+    assert mesh.version_seen(2) == before
+    cluster.registries[2].catch_up()
+    cluster.settle()
+    assert mesh.version_seen(2) > before
+    assert mesh.rows_of(cluster.topic().topic_uuid)
+
+
+def test_a_registry_that_cannot_be_kept_on_disk_stops_the_broker() -> None:
+    cluster = ClusterBench(2)
+    registry = cluster.registries[2]
+    registry.broken = LogDirFailed("no more")
+    registry.catch_up()
+    cluster.settle()
+    assert cluster.brokers[2].failure is registry.broken
+
+
+def test_after_a_stop_nothing_is_followed() -> None:
+    cluster = ClusterBench(2)
+    stopped: list[bool] = []
+    bench = cluster.brokers[2]
+    bench.core.stop(lambda: stopped.append(True))
+    cluster.settle()
+    assert stopped == [True]
+    create_directories = set(bench.disk.directory().names())
+    cluster.registries[2].catch_up()
+    cluster.settle()
+    assert set(bench.disk.directory().names()) == create_directories
+
+
+def test_a_leader_that_lost_its_session_alone_is_told_with_its_address() -> None:
+    cluster = ClusterBench(3)
+    create(cluster, partitions=6)
+    lost = next(broker for broker in (2, 3) if broker in _leaders(cluster))
+    cluster.expire(lost)  # it lives on
+    cluster.advance(1000)
+    asked = cluster.brokers[1]
+    found = asked.ask(m.ApiKey.METADATA, m.MetadataRequest(["t"]), m.MetadataResponse)
+    addresses = {broker.broker_id: broker.endpoint for broker in found.brokers}
+    assert lost in {row.leader for row in found.topics[0].partitions}
+    assert addresses[lost]
+    cluster.kill(lost)
+    cluster.advance(1000)
+    found = asked.ask(m.ApiKey.METADATA, m.MetadataRequest(["t"]), m.MetadataResponse)
+    assert lost not in {broker.broker_id for broker in found.brokers}
+
+
+def _leaders(cluster: ClusterBench) -> set[int]:
+    return {cluster.owner(partition=number) for number in range(6)}

@@ -1,0 +1,187 @@
+"""Moves that cannot go on say why, and what helps: in the list of plans, and to the next plan."""
+
+import pytest
+
+from ringlog.broker.replicas.reconfiguration import STILL_MS
+from ringlog.client.errors import InvalidRequest
+from ringlog.client.protocol import cluster as c
+from ringlog.client.protocol import messages as m
+from tests.faults.brokers import FIRST, Brokers
+from tests.unit.broker.handlers.test_cluster import describe
+from tests.unit.broker.plans_bench import apply, cancel, four, plan, send_apply, state
+from tests.unit.broker.replicated import Replicated
+
+
+def obstacles(cluster: Replicated, besides: int = 0) -> set[str]:
+    """What each broker `besides` one says of the one move that is under way."""
+    body = c.ListPlansRequest(1000)
+    found = set()
+    for bench in (bench for number, bench in cluster.brokers.items() if number != besides):
+        plans = bench.ask(m.ApiKey.LIST_PLANS, body, c.ListPlansResponse).plans
+        (move,) = (one for row in plans for one in row.moves if one.state == "moving")
+        found.add(move.obstacle)
+    return found
+
+
+def test_a_move_that_comes_no_nearer_to_its_end_is_told_of_until_it_does() -> None:
+    cluster = four()
+    cluster.bench(4).hold_flushes = True
+    made = plan(cluster, "replace", 3, by=4)
+    apply(cluster, made)
+    cluster.advance(STILL_MS - 5_000)
+    assert obstacles(cluster) == {""}
+    cluster.produce(b"c")
+    cluster.advance(10_000)
+    (why,) = obstacles(cluster)
+    assert why.startswith("it has come no nearer to its end for a minute: producers write faster")
+    assert f"ringlog cluster apply {made} --max-bytes-per-second N gives it more speed" in why
+    cluster.bench(4).hold_flushes = False
+    cluster.until(lambda: cluster.topic().partitions[0].replicas == (1, 2, 4))
+    cluster.advance(2 * STILL_MS)
+    cluster.bench(3).hold_flushes = True
+    apply(cluster, plan(cluster, "replace", 4, by=3))
+    cluster.advance(5_000)
+    assert obstacles(cluster) == {""}, "another move has its own minute"
+
+
+def test_a_leader_that_cannot_read_what_it_copies_is_named_with_what_it_lost() -> None:
+    """Neither producers nor the speed are at fault; and with what is lost the obstacle goes."""
+    brokers = Brokers(spare=1)
+    for number in (1, 2, 3):
+        brokers.bench(number).disk.damage(FIRST, 5_000, b"damage")
+    plan_id = plan(brokers, "replace", 3, by=4)
+    apply(brokers, plan_id)
+    brokers.advance(STILL_MS + 10_000)
+    (why,) = obstacles(brokers)
+    assert why.startswith("broker 1, which leads it, cannot read what it has to copy: records of")
+    assert "no replica can read offset 0" in why
+    way_out = "ringlog topic delete-records t --partition 0 --before-offset 2; "
+    assert f"no replica can be filled past them before {way_out}" in why
+    for number in (1, 4):
+        (warning,) = describe(brokers.bench(number)).warnings
+        assert warning.startswith("broker 1 leads partition t-0 and cannot read all of it: records")
+        assert way_out in warning
+    brokers.delete_records(2)
+    brokers.until(lambda: state(brokers, plan_id) == "done", STILL_MS)
+    assert describe(brokers.bench(1)).warnings == []
+
+
+def test_with_the_registry_away_every_broker_tells_what_moves() -> None:
+    cluster = four()
+    cluster.bench(4).hold_flushes = True
+    apply(cluster, plan(cluster, "replace", 3, by=4))
+    cluster.advance(2_000)
+    for registry in cluster.registries.values():
+        registry.away = True
+        registry.catch_up()
+    cluster.advance(2_000)
+    row = cluster.topic().partitions[0]
+    for bench in cluster.brokers.values():
+        found = bench.ask(
+            m.ApiKey.DESCRIBE_CLUSTER, c.DescribeClusterRequest(), c.DescribeClusterResponse
+        )
+        assert not found.registry_connected
+        assert found.moves == [c.PlanMove("t", 0, [1, 2, 3], [1, 2, 4], row.generation, "moving")]
+
+
+def refusal(cluster: Replicated, plan_id: str) -> InvalidRequest:
+    """Why a plan is not begun."""
+    reply = send_apply(cluster, plan_id)
+    cluster.settle()
+    with pytest.raises(InvalidRequest) as caught:
+        reply.result(c.PlanDescription)
+    return caught.value
+
+
+def test_a_partition_that_nobody_leads_names_who_has_to_start_or_the_recovery() -> None:
+    cluster = Replicated(2, spare=2)
+    cluster.produce(b"a")
+    gone = cluster.leader
+    cluster.kill(gone)
+    cluster.advance(10_000)
+    stuck, other = plan(cluster, "decommission", gone), plan(cluster, "replace", 3 - gone, by=4)
+    apply(cluster, stuck)
+    cluster.advance(5_000)
+    way_out = (
+        f"start broker {gone}; if what was there is lost for good, ringlog cluster recover t goes "
+        "on from what is left"
+    )
+    assert cancel(cluster, stuck) == "cancelling"
+    cluster.advance(5_000)
+    refused = refusal(cluster, other)
+    assert f"plan {stuck} is cancelling" in refused.cause
+    assert "its move of t-0 does not get on: nobody leads partition t-0" in refused.cause
+    assert refused.hint == way_out
+    cluster.start(gone)
+    cluster.until(lambda: state(cluster, stuck) == "cancelled")
+
+
+def test_the_only_replica_is_started_or_its_topic_deleted() -> None:
+    cluster = Replicated(1, spare=1)
+    cluster.kill(1)
+    cluster.advance(10_000)
+    apply(cluster, plan(cluster, "decommission", 1))
+    cluster.advance(5_000)
+    (why,) = obstacles(cluster)
+    assert "cluster recover t goes on from what is left; if nothing is, ringlog topic delete" in why
+    assert why.endswith("ringlog topic delete t ends the move")
+
+
+@pytest.mark.parametrize("is_dead", [True, False])
+def test_whom_the_leader_cannot_reach_is_named_by_all_who_hear_it(*, is_dead: bool) -> None:
+    cluster = four()
+    first, second = plan(cluster, "replace", 3, by=4), plan(cluster, "replace", 2, by=4)
+    cluster.bench(4).hold_flushes = True
+    apply(cluster, first)
+    cluster.advance(2_000)
+    assert obstacles(cluster) == {""}
+    if is_dead:
+        cluster.kill(4)
+    else:
+        cluster.part(cluster.leader, 4)
+    cluster.advance(5_000)
+    leader = f"broker {cluster.leader}, which leads it, cannot reach broker 4"
+    refused = refusal(cluster, second)
+    assert leader in refused.cause
+    assert refused.hint.endswith(f"cancel {first}")
+    (why,) = obstacles(cluster, besides=4)
+    assert why == f"{leader}; start broker 4, or end the plan: ringlog cluster cancel {first}"
+    assert cancel(cluster, first) == "cancelling"
+    (why,) = obstacles(cluster, besides=4)
+    assert why == f"{leader}; start broker 4", "to cancel it once more changes nothing"
+    cluster.until(lambda: state(cluster, first) == "cancelled")
+
+
+def test_one_of_two_that_stays_is_needed_too() -> None:
+    cluster = Replicated(2, spare=1)
+    cluster.produce(b"a")
+    leader = cluster.leader
+    cluster.kill(3 - leader)
+    cluster.advance(5_000)
+    apply(cluster, plan(cluster, "replace", leader, by=3))
+    cluster.advance(5_000)
+    (why,) = obstacles(cluster)
+    assert f"cannot reach broker {3 - leader};" in why
+
+
+def test_a_new_replica_without_space_is_told_of_with_what_helps() -> None:
+    cluster = four()
+    first = plan(cluster, "replace", 3, by=4)
+    cluster.bench(4).hold_flushes = True
+    apply(cluster, first)
+    cluster.bench(4).core._space.reserve_bytes = 1 << 60
+    cluster.advance(5_000)
+    (why,) = obstacles(cluster)
+    assert why.startswith("the new replica on broker 4 is not filled: broker 4 has no space")
+    assert "free some space there" in why
+
+
+def test_a_new_replica_that_cannot_be_made_says_why() -> None:
+    cluster = four()
+    first = plan(cluster, "replace", 3, by=4)
+    cluster.bench(4).disk.capacity_bytes = 3_000
+    apply(cluster, first)
+    cluster.advance(5_000)
+    (why,) = obstacles(cluster)
+    assert why.startswith("the new replica on broker 4 is not filled: writing")
+    assert "no space is left; free space" in why

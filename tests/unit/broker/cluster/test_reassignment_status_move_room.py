@@ -1,0 +1,64 @@
+"""Room for replicas: who gets too much, and which moves may begin."""
+
+from collections.abc import Mapping
+
+from ringlog.broker.cluster.reassignment_status import MoveRoom, Shortage
+from ringlog.broker.peers.replica_states import Holding, Holdings, HoldingState
+from ringlog.broker.replicas.disk_space import NEW_PARTITION_BYTES
+from ringlog.registry.plan import Move, MoveState
+
+TOPIC = b"t" * 16
+SIZE_BYTES = 1 << 20
+NEEDED_BYTES = SIZE_BYTES + NEW_PARTITION_BYTES
+
+
+class Space:
+    def __init__(self, room: Mapping[int, int]) -> None:
+        self._room = room
+
+    def room_bytes(self, broker_id: int) -> int | None:
+        return self._room.get(broker_id)
+
+
+def room_of(room: Mapping[int, int], partitions: int = 9) -> MoveRoom:
+    """Partitions of 1 MiB each, led by broker 1."""
+    rows = Holdings()
+    for number in range(partitions):
+        rows.put(1, Holding(TOPIC, number, HoldingState.LEADING, 5, size_bytes=SIZE_BYTES))
+        rows.put(2, Holding(TOPIC, number, HoldingState.FOLLOWING))
+    return MoveRoom(rows, Space(room))
+
+
+def move(number: int, after: tuple[int, ...]) -> Move:
+    return Move("t", TOPIC, number, (1, 2), after, 0)
+
+
+def moves(moving: list[Move], waiting: list[Move]) -> dict[MoveState, list[Move]]:
+    return {MoveState.MOVING: moving, MoveState.WAITING: waiting}
+
+
+def test_all_that_one_broker_gets_is_summed_and_what_it_has_is_not() -> None:
+    plan = [move(0, (1, 3)), move(1, (3, 2)), move(2, (2, 1)), move(3, (1, 4))]
+    assert room_of({1: 0, 2: 0, 3: 2 * NEEDED_BYTES, 4: NEEDED_BYTES}).shortage(plan) is None
+    found = room_of({3: 2 * NEEDED_BYTES - 1, 4: NEEDED_BYTES}).shortage(plan)
+    assert found == Shortage(3, 2 * NEEDED_BYTES, 2 * NEEDED_BYTES - 1)
+
+
+def test_an_empty_partition_takes_some_room_and_who_says_nothing_has_some() -> None:
+    plan = [move(77, (1, 3))]
+    assert room_of({3: 0}).shortage(plan) == Shortage(3, NEW_PARTITION_BYTES, 0)
+    assert room_of({}).shortage(plan) is None
+
+
+def test_moves_begin_in_their_order_as_long_as_there_is_room_beside_those_under_way() -> None:
+    waiting = [move(1, (1, 3)), move(2, (1, 3)), move(3, (1, 4))]
+    room = room_of({3: 2 * NEEDED_BYTES})
+    assert room.next_moves(moves([], waiting), 2) == (waiting[:2], None)
+    begun, shortage = room.next_moves(moves([move(0, (1, 3))], waiting), 5)
+    assert begun == waiting[:1]
+    assert shortage == Shortage(3, 3 * NEEDED_BYTES, 2 * NEEDED_BYTES)
+
+
+def test_a_move_that_waits_for_its_turn_has_no_shortage() -> None:
+    room = room_of({3: 0})
+    assert room.next_moves(moves([move(0, (1, 3))], [move(1, (1, 3))]), 1) == ([], None)

@@ -1,0 +1,116 @@
+"""How many replicas a topic gets, over every number asked for and every number of brokers."""
+
+import pytest
+
+from ringlog.broker.cluster import replication_factor
+from ringlog.broker.cluster.replication_factor import (
+    LEFT_OUT,
+    check,
+    check_alone,
+    choose,
+    fragility,
+    warnings_of,
+)
+from ringlog.client.errors import InvalidReplicationFactor
+from ringlog.registry.model import Assignment, TopicInfo, TopicState
+
+
+@pytest.fixture(autouse=True)
+def many(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(replication_factor, "MAX_REPLICATION_FACTOR", 8)
+
+
+def topic(*replicas: int, **config: str) -> TopicInfo:
+    settings = {key.replace("_", "."): value for key, value in config.items()}
+    rows = (Assignment(replicas),) * 2
+    return TopicInfo("t", bytes(16), TopicState.ONLINE, settings, rows, 0)
+
+
+@pytest.mark.parametrize(("brokers", "factor"), [(0, 1), (1, 1), (2, 2), (3, 3), (4, 3), (100, 3)])
+def test_left_out_it_is_three_or_all_brokers_where_fewer(brokers: int, factor: int) -> None:
+    assert choose(LEFT_OUT, brokers, is_weak=False) == factor
+    assert choose(LEFT_OUT, brokers, is_weak=True) == 1
+
+
+@pytest.mark.parametrize(
+    ("brokers", "away", "factor"),
+    [(3, {7}, 3), (3, {7, 8}, 3), (5, {7}, 3), (2, set(), 2), (1, set(), 1), (0, set(), 1)],
+)
+def test_left_out_brokers_that_are_away_change_nothing_where_enough_are_there(
+    brokers: int, away: set[int], factor: int
+) -> None:
+    assert choose(LEFT_OUT, brokers, is_weak=False, away=away) == factor
+
+
+@pytest.mark.parametrize(
+    ("brokers", "away", "cause"),
+    [
+        (1, {3, 2}, "3 replicas are usual, and 1 of 3 known brokers is there (away: 2, 3)"),
+        (2, {3}, "3 replicas are usual, and 2 of 3 known brokers are there (away: 3)"),
+        (2, {3, 4}, "3 replicas are usual, and 2 of 4 known brokers are there (away: 3, 4)"),
+        (1, {2}, "2 replicas are usual, and 1 of 2 known brokers is there (away: 2)"),
+        (1, set(range(2, 20)), "(away: 2, 3, 4, 5, 6, 7, 8, 9, 10, 11 and 8 more)"),
+    ],
+)
+def test_left_out_while_too_few_are_there_it_is_refused_with_the_way_out(
+    brokers: int, away: set[int], cause: str
+) -> None:
+    with pytest.raises(InvalidReplicationFactor) as caught:
+        choose(LEFT_OUT, brokers, is_weak=False, away=away)
+    assert cause in caught.value.cause
+    assert "start them, or ask for fewer" in caught.value.hint
+    assert f"(--replication-factor {brokers})" in caught.value.hint
+    assert choose(brokers, brokers, is_weak=False, away=away) == brokers
+    assert choose(LEFT_OUT, brokers, is_weak=True, away=away) == 1
+
+
+@pytest.mark.parametrize("is_weak", [True, False])
+@pytest.mark.parametrize("asked", [1, 2, 3, 4, 5])
+def test_what_is_asked_for_is_what_it_is(asked: int, is_weak: bool) -> None:
+    assert choose(asked, 5, is_weak=is_weak) == asked
+
+
+@pytest.mark.parametrize(
+    ("asked", "brokers", "text", "hint"),
+    [
+        (3, 2, "factor 3 was asked for; 2 brokers are registered", "start 1 more"),
+        (3, 2, "each replica needs a broker of its own", ", or ask for 1 to 2"),
+        (2, 1, "factor 2 was asked for; 1 broker is registered", "or ask for 1 to 1"),
+        (5, 2, "factor 5 was asked for", "start 3 more"),
+        (5, 2, "factor 5 was asked for", "one that is just starting takes a moment"),
+        (0, 3, "a topic has at least 1 replica", "ask for 1 to 3"),
+        (-2, 9, "factor -2 was asked for", "ask for 1 to 8"),
+        (9, 20, "has at most 8 replicas", "ask for 1 to 8"),
+        (9, 2, "has at most 8 replicas", "ask for 1 to 2"),
+    ],
+)
+def test_a_refusal_names_what_was_asked_for_what_can_be_and_the_next_step(
+    asked: int, brokers: int, text: str, hint: str
+) -> None:
+    for refuse in (lambda: check(asked, brokers), lambda: choose(asked, brokers, is_weak=True)):
+        with pytest.raises(InvalidReplicationFactor) as caught:
+            refuse()
+        assert text in caught.value.cause
+        assert hint in caught.value.hint
+
+
+def test_alone_there_is_one() -> None:
+    for asked in (LEFT_OUT, 1):
+        check_alone(asked, 7)
+    for asked in (0, 2, 3, -2):
+        with pytest.raises(InvalidReplicationFactor, match="broker 7 stands alone"):
+            check_alone(asked, 7)
+
+
+def test_two_replicas_are_warned_of_and_no_other_number() -> None:
+    for replicas in ((1,), (1, 2, 3), (1, 2, 3, 4)):
+        assert fragility(topic(*replicas)) == ""
+        assert warnings_of(topic(*replicas)) == ()
+    (text,) = warnings_of(topic(1, 2))
+    assert text == fragility(topic(1, 2))
+    assert text.startswith("topic t: replication factor 2; with one of the two brokers lost")
+
+
+def test_a_weak_policy_is_warned_of_beside() -> None:
+    (text,) = warnings_of(topic(1, flush_policy="os"))
+    assert "flush.policy=os" in text

@@ -1,0 +1,379 @@
+"""Where a partition is served, judged over what the registry and the brokers say."""
+
+from typing import NamedTuple
+
+import msgspec
+import pytest
+
+from ringlog.broker.cluster.routing import Leader, Routing
+from ringlog.broker.peers.replica_states import Holding, HoldingState
+from ringlog.client.errors import (
+    Busy,
+    ErrorInfo,
+    LeaderNotAvailable,
+    NotController,
+    NotLeader,
+    PartitionDamaged,
+    RegistryLost,
+    RegistryUnavailable,
+    StaleTopic,
+    UnknownPartition,
+    UnknownTopic,
+)
+from ringlog.registry.interface import Membership
+from ringlog.registry.model import Assignment, BrokerInfo, RegistryState, TopicInfo, TopicState
+from ringlog.tools.simulator.cluster.model_registry import ModelRegistry, SharedRegistry
+
+ME = 1
+UUID = bytes(16)
+
+
+class Fixed(ModelRegistry):
+    """A registry that says what the test wants."""
+
+    members = Membership(
+        tuple(BrokerInfo(n, f"b{n}:5", directory_id=f"d{n}") for n in (1, 2, 3)),
+        controller_id=2,
+        controller_epoch=4,
+    )
+
+    def membership(self) -> Membership:
+        return self.members
+
+
+class Announcements:
+    """Rows as a mesh would show them."""
+
+    def __init__(self) -> None:
+        self.rows: dict[int, dict[int, Holding]] = {}
+        self.rows_version = 0
+        self.connected = {2, 3}
+
+    def say(
+        self, broker: int, state: HoldingState, epoch: int = -1, error: ErrorInfo | None = None
+    ) -> None:
+        self.rows.setdefault(0, {})[broker] = Holding(UUID, 0, state, epoch, error)
+        self.rows_version += 1
+
+    def is_connected(self, broker_id: int) -> bool:
+        return broker_id in self.connected
+
+    def rows_of(self, topic_uuid: bytes) -> dict[int, dict[int, Holding]]:
+        return self.rows if topic_uuid == UUID else {}
+
+
+class Replica(NamedTuple):
+    """The own replica, as far as routing asks."""
+
+    known_leader: tuple[str | None, int]
+
+
+class World:
+    def __init__(self, *owners: int, state: TopicState = TopicState.ONLINE) -> None:
+        shared = SharedRegistry()
+        replicas = owners or (2,)
+        row = Assignment(replicas, directories=tuple(f"d{n}" for n in replicas))
+        self.topic = TopicInfo("t", UUID, state, {}, (row,), 0)
+        shared.state = RegistryState(1, {"t": self.topic})
+        self.registry = Fixed(shared, ME)
+        self.mesh = Announcements()
+        self.routing = Routing(self.registry, self.mesh, ME)
+
+    @property
+    def leader(self) -> Leader:
+        return self.routing.leaders(self.topic)[0]
+
+    def know(self, directory: str | None, epoch: int) -> None:
+        replicas = {0: Replica((directory, epoch))}
+        self.routing.replicas_of = lambda topic_uuid: replicas if topic_uuid == UUID else {}
+
+    def lose(self, broker: int, *, registered: bool = False) -> None:
+        self.mesh.connected.discard(broker)
+        if not registered:
+            rows = tuple(b for b in self.registry.members.brokers if b.broker_id != broker)
+            self.registry.members = msgspec.structs.replace(self.registry.members, brokers=rows)
+
+    def away(self, *, is_lost: bool = False) -> None:
+        self.registry.members = msgspec.structs.replace(
+            self.registry.members, connected=False, is_lost=is_lost, trouble="gone", hint="wait"
+        )
+
+
+def test_the_highest_epoch_leads() -> None:
+    world = World(2, 3)
+    world.mesh.say(2, HoldingState.LEADING, 4)
+    world.mesh.say(3, HoldingState.LEADING, 5)
+    assert world.routing.leaders(world.topic)[0][:2] == (3, 5)
+
+
+def test_an_announcement_of_somebody_dead_is_not_believed() -> None:
+    world = World(2, 3)
+    world.mesh.say(2, HoldingState.LEADING, 4)
+    world.mesh.say(3, HoldingState.LEADING, 5)
+    world.lose(3)
+    assert world.routing.leaders(world.topic)[0][:2] == (2, 4)
+
+
+@pytest.mark.parametrize(("registry_away", "leader"), [(False, 2), (True, -1)])
+def test_a_lost_link_alone_is_no_death_while_the_registry_answers(
+    registry_away: bool,
+    leader: int,
+) -> None:
+    world = World(2)
+    world.mesh.say(2, HoldingState.LEADING, 4)
+    world.lose(2, registered=True)
+    if registry_away:
+        world.away()
+    assert world.routing.leaders(world.topic)[0].broker_id == leader
+
+
+def test_the_only_replica_leads_before_its_word_has_come() -> None:
+    world = World(2)
+    assert world.routing.leaders(world.topic)[0] == (2, -1, None)
+    world.mesh.say(2, HoldingState.READY)  # made, and online since
+    assert world.routing.leaders(world.topic)[0].broker_id == 2
+    world.mesh.say(2, HoldingState.FOLLOWING)  # open, and about to lead
+    assert world.routing.leaders(world.topic)[0].broker_id == 2
+    world.mesh.say(2, HoldingState.DOWN)
+    assert world.routing.leaders(world.topic)[0].broker_id == -1
+    world.mesh.say(2, HoldingState.DOWN, -1, ErrorInfo(20, "bytes are lost"))
+    assert world.routing.leaders(world.topic)[0].broker_id == -1
+    world = World(2)
+    world.lose(2)
+    assert world.routing.leaders(world.topic)[0].broker_id == -1
+    world = World(2, 3)  # of two either may lead
+    assert world.routing.leaders(world.topic)[0].broker_id == -1
+
+
+def test_without_a_leader_the_epoch_last_known_stays_and_the_holder_is_named() -> None:
+    world = World(2)
+    world.mesh.say(2, HoldingState.LEADING, 4)
+    world.lose(2)
+    row = world.routing.leaders(world.topic)[0]
+    assert row[:2] == (-1, 4)
+    assert isinstance(row.error, LeaderNotAvailable)
+    assert "broker 2 (not there)" in row.error.cause
+
+
+def test_a_broker_that_says_why_it_does_not_serve_is_quoted() -> None:
+    world = World(2)
+    world.mesh.say(2, HoldingState.DOWN, -1, ErrorInfo(20, "bytes are lost", "repair"))
+    error = world.routing.leaders(world.topic)[0].error
+    assert isinstance(error, PartitionDamaged)
+    assert error.cause == "bytes are lost"
+
+
+def test_with_several_replicas_each_ones_condition_is_told() -> None:
+    world = World(ME, 2, 3)
+    world.mesh.say(ME, HoldingState.FOLLOWING)
+    world.mesh.say(2, HoldingState.LEADING, 4)
+    world.lose(2)
+    error = world.leader.error
+    assert isinstance(error, LeaderNotAvailable)
+    assert error.retriable
+    assert "t-0; it is held by broker 1 (waiting), broker 2 (not there), broker 3 (starting)" in (
+        error.cause
+    )
+    assert "majority" in error.hint
+    assert world.leader.leader_epoch == 4
+
+
+def test_conditions_are_told_in_the_order_of_the_replicas() -> None:
+    world = World(3, ME, 2)
+    world.mesh.say(ME, HoldingState.FOLLOWING)
+    world.mesh.say(2, HoldingState.DOWN, -1, ErrorInfo(20, "bytes are lost"))
+    world.mesh.say(3, HoldingState.LEADING, 4)
+    told = ("leading", "following", "does not serve: bytes are lost")
+    assert world.routing.conditions(world.topic, 0, 3) == told
+    world.mesh.say(2, HoldingState.READY)
+    # Of two that say that they lead, one has not heard better.
+    told = ("following", "leading", "starting")
+    assert world.routing.conditions(world.topic, 0, ME) == told
+    world.lose(3, registered=True)
+    world.lose(2)
+    told = ("no link", "waiting", "not there")
+    assert world.routing.conditions(world.topic, 0, -1) == told
+    told = ("no link", "following", "not there")
+    assert world.routing.conditions(world.topic, 0, 3) == told, "nor is it said to lead"
+
+
+def test_a_broker_that_was_never_heard_is_named_with_its_address() -> None:
+    world = World(ME, 2)
+    world.lose(2, registered=True)
+    told = ("starting", "not heard of; registered at b2:5")
+    assert world.routing.conditions(world.topic, 0, -1) == told
+
+
+def test_a_data_directory_that_came_later_is_said_not_to_vote() -> None:
+    world = World(ME, 2, 3)
+    for broker in (ME, 3):
+        world.mesh.say(broker, HoldingState.FOLLOWING)
+    world.mesh.say(2, HoldingState.LEADING, 4)
+    listed = tuple(
+        msgspec.structs.replace(row, directory_id="new") if row.broker_id == 3 else row
+        for row in world.registry.members.brokers
+    )
+    world.registry.members = msgspec.structs.replace(world.registry.members, brokers=listed)
+    told = ("following", "leading", "learner, does not vote")
+    assert world.routing.conditions(world.topic, 0, 2) == told
+    assert [world.routing.has_vote(world.topic, 0, n) for n in (ME, 2, 3)] == [True, True, False]
+    world.lose(2)
+    error = world.leader.error
+    assert error is not None
+    assert "broker 2 (not there), broker 3 (learner, does not vote)" in error.cause
+    world.mesh.say(3, HoldingState.READY)
+    assert world.routing.conditions(world.topic, 0, 2)[2] == "starting"
+
+
+def test_of_an_only_replica_and_an_older_assignment_votes_are_taken_for_granted() -> None:
+    for owners, directories in (((2,), ("other",)), ((2, 3), ())):
+        world = World(*owners)
+        row = Assignment(owners, directories=directories)
+        topic = msgspec.structs.replace(world.topic, partitions=(row,))
+        assert world.routing.has_vote(topic, 0, 2)
+
+
+def test_the_error_of_one_replica_is_not_that_of_the_partition() -> None:
+    world = World(2, 3)
+    world.mesh.say(2, HoldingState.DOWN, -1, ErrorInfo(20, "bytes are lost", "repair"))
+    error = world.leader.error
+    assert isinstance(error, LeaderNotAvailable)
+    assert "broker 2 (does not serve: bytes are lost), broker 3 (starting)" in error.cause
+    world.mesh.say(3, HoldingState.DOWN, -1, ErrorInfo(20, "more are lost", "repair"))
+    assert isinstance(world.leader.error, PartitionDamaged)
+    world.mesh.say(3, HoldingState.LEADING, 5)
+    assert world.leader == (3, 5, None)
+
+
+@pytest.mark.parametrize("directory", ["d3", "d2"])
+def test_what_the_own_replica_knows_counts_when_it_is_newer(directory: str) -> None:
+    world = World(ME, 2, 3)
+    world.know(directory, 5)
+    assert world.leader == (int(directory[1]), 5, None)  # before any word has come
+    world.mesh.say(2, HoldingState.LEADING, 4)
+    assert world.leader == (int(directory[1]), 5, None)
+    world.mesh.say(2, HoldingState.LEADING, 6)
+    assert world.leader == (2, 6, None)
+
+
+def test_a_newer_epoch_without_a_leader_makes_the_old_leader_none() -> None:
+    world = World(ME, 2, 3)
+    world.mesh.say(2, HoldingState.LEADING, 4)
+    world.know(None, 5)
+    assert world.leader[:2] == (-1, 5)
+    assert isinstance(world.leader.error, LeaderNotAvailable)
+    world.know(None, 4)
+    assert world.leader == (2, 4, None)
+
+
+@pytest.mark.parametrize("directory", ["d2", "of nobody"])
+def test_a_known_leader_that_is_not_there_is_not_named(directory: str) -> None:
+    world = World(ME, 2, 3)
+    world.know(directory, 5)
+    world.lose(2)
+    assert world.leader[:2] == (-1, 5)
+
+
+def test_a_known_leader_is_found_by_its_directory_wherever_it_is_listed() -> None:
+    world = World(ME, 2)
+    world.know("d2", 5)
+    elsewhere = BrokerInfo(3, "b3:5", directory_id="d2")  # moved to another broker's number
+    world.registry.members = msgspec.structs.replace(world.registry.members, brokers=(elsewhere,))
+    assert world.leader.broker_id == 3
+    world.registry.members = msgspec.structs.replace(world.registry.members, brokers=())
+    assert world.leader.broker_id == 2  # reached, not registered: as the assignment says
+    world.routing.acquaintances = {3: elsewhere}
+    assert world.leader.broker_id == 3
+
+
+def test_another_broker_in_the_place_of_one_is_noticed() -> None:
+    world = World(ME, 2, 3)
+    world.know("d9", 5)
+    second, third = (BrokerInfo(number, f"b{number}:5", directory_id="d9") for number in (2, 3))
+    found = []
+    for broker in (second, third):
+        world.registry.members = msgspec.structs.replace(world.registry.members, brokers=(broker,))
+        found.append(world.leader.broker_id)
+    world.registry.members = msgspec.structs.replace(world.registry.members, brokers=())
+    for broker in (second, third):
+        world.routing.acquaintances = {broker.broker_id: broker}
+        found.append(world.leader.broker_id)
+    assert found == [2, 3, 2, 3]
+
+
+def test_a_request_is_sent_to_the_leader() -> None:
+    world = World(2)
+    world.mesh.say(2, HoldingState.LEADING, 4)
+    error = world.routing.elsewhere("t", UUID, 0)
+    assert isinstance(error, NotLeader)
+    assert (error.broker_id, error.endpoint, error.leader_epoch) == (2, "b2:5", 4)
+
+
+def test_what_is_led_here_and_not_open_yet_is_busy() -> None:
+    world = World(ME)
+    world.mesh.say(ME, HoldingState.LEADING, 1)
+    assert isinstance(world.routing.elsewhere("t", UUID, 0), Busy)
+
+
+@pytest.mark.parametrize(
+    ("name", "uuid", "partition", "kind"),
+    [
+        ("other", b"", 0, UnknownTopic),
+        ("t", b"x" * 16, 0, StaleTopic),
+        ("t", UUID, 1, UnknownPartition),
+        ("t", b"", -1, UnknownPartition),
+        ("t", b"", 0, NotLeader),
+    ],
+)
+def test_what_is_wrong_with_a_request_is_said(
+    name: str, uuid: bytes, partition: int, kind: type[Exception]
+) -> None:
+    assert type(World(2).routing.elsewhere(name, uuid, partition)) is kind
+
+
+@pytest.mark.parametrize(
+    ("state", "kind"),
+    [(TopicState.CREATING, LeaderNotAvailable), (TopicState.DELETING, UnknownTopic)],
+)
+def test_a_topic_that_is_not_online_is_yet_to_come_or_unknown(
+    state: TopicState, kind: type[Exception]
+) -> None:
+    assert type(World(2, state=state).routing.elsewhere("t", UUID, 0)) is kind
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_a_topic_is_not_denied_while_the_registry_is_away(
+    is_lost: bool,
+) -> None:
+    world = World(2)
+    world.away(is_lost=is_lost)
+    error = world.routing.elsewhere("made since", b"", 0)
+    assert isinstance(error, RegistryUnavailable)
+    assert error.retriable
+    assert isinstance(world.routing.elsewhere("t", b"", 0), NotLeader)  # it knows this one
+
+
+def test_administration_is_the_controllers() -> None:
+    world = World()
+    error = world.routing.administration()
+    assert isinstance(error, NotController)
+    assert (error.broker_id, error.endpoint) == (2, "b2:5")
+    world.registry.members = msgspec.structs.replace(world.registry.members, controller_id=ME)
+    assert world.routing.administration() is None
+    world.registry.members = msgspec.structs.replace(world.registry.members, controller_id=-1)
+    nobody = world.routing.administration()
+    assert isinstance(nobody, NotController)
+    assert nobody.broker_id == -1
+
+
+@pytest.mark.parametrize(("is_lost", "kind"), [(False, RegistryUnavailable), (True, RegistryLost)])
+def test_without_a_registry_nobody_administers(
+    is_lost: bool,
+    kind: type[Exception],
+) -> None:
+    world = World()
+    world.away(is_lost=is_lost)
+    error = world.routing.administration()
+    assert type(error) is kind
+    assert error is not None
+    assert (error.cause, error.hint) == ("gone", "wait")

@@ -1,0 +1,410 @@
+"""One broker's share of the topics: opened, served, put aside, as the registry says."""
+
+import errno
+import logging
+import random
+
+import msgspec
+import pytest
+
+from ringlog.broker.cluster.topic_lifecycle import Hosting
+from ringlog.broker.peers.replica_states import WHOLE_TOPIC, Holding, HoldingState
+from ringlog.client.errors import DiskFull, LeaderNotAvailable, UnknownTopic
+from ringlog.client.protocol import messages as m
+from ringlog.registry.model import Assignment, DeletedTopic, RegistryState, TopicInfo, TopicState
+from ringlog.storage.state.partition_identity import PARTITION_IDENTITY_NAME
+from ringlog.tools.simulator.disk.crash_images import CrashMode
+from ringlog.tools.simulator.disk.files import Call
+from tests.unit.broker.core_bench import Bench, batch
+
+ME = 7
+UUID = bytes(range(16))
+
+
+class Announced:
+    """What the broker says it holds."""
+
+    def __init__(self) -> None:
+        self.rows: dict[tuple[bytes, int], Holding] = {}
+
+    def hold(self, row: Holding) -> None:
+        self.rows[row.key] = row
+
+    def release(self, topic_uuid: bytes, partition: int) -> None:
+        self.rows.pop((topic_uuid, partition), None)
+
+    def states(self, topic_uuid: bytes = UUID) -> dict[int, HoldingState]:
+        return {key[1]: row.state for key, row in self.rows.items() if key[0] == topic_uuid}
+
+
+class Host:
+    """Hosting over the disk and shell of a bench whose own core holds nothing."""
+
+    def __init__(self, bench: Bench | None = None) -> None:
+        self.bench = bench or Bench()
+        self.announced = Announced()
+        self.hosting = Hosting(
+            self.bench,
+            self.bench.core.partitions,
+            self.announced,
+            broker_id=ME,
+            voter=f"directory-uuid-{ME}",
+        )
+        self.ended: list[Exception | None] = []
+
+    def start(self, *topics: TopicInfo) -> None:
+        self.hosting.start(state(*topics), self.ended.append)
+        self.bench.settle()
+
+    def follow(self, *topics: TopicInfo, deleted: tuple[TopicInfo, ...] = ()) -> None:
+        gone = {t.topic_uuid.hex(): DeletedTopic(t, (ME,)) for t in deleted}
+        view = msgspec.structs.replace(state(*topics), deleted=gone)
+        self.hosting.follow(view)
+        self.bench.settle()
+
+    @property
+    def directories(self) -> set[str]:
+        names = self.bench.disk.directory().names()
+        return {name for name in names if name.startswith("t-")}
+
+
+def state(*topics: TopicInfo) -> RegistryState:
+    return RegistryState(max((t.version for t in topics), default=0), {t.name: t for t in topics})
+
+
+_versions = iter(range(1, 10**6))
+
+
+def topic(
+    life: TopicState, *owners: int, uuid: bytes = UUID, growing: int = 0, **config: str
+) -> TopicInfo:
+    """Topic `t` with one partition for each of `owners`; the last `growing` are being made."""
+    rows = [Assignment((owner,)) for owner in owners]
+    for number in range(len(rows) - growing, len(rows)):
+        rows[number] = Assignment(rows[number].replicas, creating=True)
+    settings = {key.replace("_", "."): value for key, value in config.items()}
+    return TopicInfo("t", uuid, life, settings, tuple(rows), 1, version=next(_versions))
+
+
+CREATING, ONLINE, DELETING = TopicState
+
+
+def test_only_own_partitions_are_made_and_served_once_online() -> None:
+    host = Host()
+    host.start(topic(CREATING, ME, 8, ME))
+    assert host.directories == {"t-0", "t-2"}
+    assert host.announced.states() == {0: HoldingState.READY, 2: HoldingState.READY}
+    with pytest.raises(UnknownTopic):
+        host.bench.produce(batch())
+    host.follow(topic(ONLINE, ME, 8, ME))
+    assert host.announced.states() == {0: HoldingState.LEADING, 2: HoldingState.LEADING}
+    assert host.bench.produce(batch(), partition=2) == [0]
+    assert host.announced.rows[UUID, 2].leader_epoch == 1
+
+
+def test_a_topic_of_others_leaves_no_trace() -> None:
+    host = Host()
+    host.start(topic(ONLINE, 8, 9))
+    assert host.directories == set()
+    assert host.announced.rows == {}
+    host.follow(topic(DELETING, 8, 9))
+    assert host.announced.rows == {}
+
+
+def test_a_directory_missing_of_an_online_topic_is_damage_never_made_anew() -> None:
+    host = Host()
+    host.start(topic(ONLINE, ME))
+    assert host.ended == [None]
+    assert host.directories == set()
+    assert host.announced.states() == {0: HoldingState.DOWN}
+    assert host.announced.rows[UUID, 0].error is not None
+
+
+def test_a_partition_that_cannot_be_made_is_announced_and_let_go_of() -> None:
+    host = Host()
+    host.bench.disk.fail(Call.CREATE, name="t-1", code=errno.ENOSPC)
+    host.start(topic(CREATING, ME, ME))
+    assert host.announced.states() == {0: HoldingState.READY, 1: HoldingState.FAILED}
+    host.follow(topic(DELETING, ME, ME))
+    assert host.announced.states() == {WHOLE_TOPIC: HoldingState.GONE}
+    assert host.directories == set()
+
+
+def test_growth_that_failed_is_tried_again_by_itself() -> None:
+    host = Host()
+    host.start(topic(CREATING, ME))
+    host.bench.disk.fail(Call.CREATE, name="t-1", code=errno.ENOSPC)
+    host.follow(topic(ONLINE, ME, ME, growing=1))
+    assert host.announced.states() == {0: HoldingState.LEADING, 1: HoldingState.FAILED}
+    host.bench.advance(6000)
+    assert host.announced.states() == {0: HoldingState.LEADING, 1: HoldingState.READY}
+    assert host.bench.core.partitions.topics["t"].slots.keys() == {0}  # not served yet
+    host.follow(topic(ONLINE, ME, ME))
+    assert host.bench.produce(batch(), partition=1) == [0]
+
+
+def test_deleting_puts_aside_and_says_so_until_the_registry_has_forgotten() -> None:
+    host = Host()
+    host.start(topic(CREATING, ME))
+    host.follow(topic(ONLINE, ME))
+    host.follow(topic(DELETING, ME))
+    assert host.announced.states() == {WHOLE_TOPIC: HoldingState.GONE}
+    assert host.directories == set()
+    with pytest.raises(UnknownTopic):
+        host.bench.produce(batch())
+    host.follow()
+    assert host.announced.rows == {}
+
+
+def test_missing_from_the_registry_is_no_reason_to_remove_anything(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    host = Host()
+    host.start(topic(CREATING, ME))
+    host.follow(topic(ONLINE, ME))
+    host.bench.produce(batch(b"kept"))
+    host.follow()
+    assert host.bench.core.partitions.topics["t"].slots[0].partition is not None
+    assert host.directories == {"t-0"}
+    assert host.announced.states() == {0: HoldingState.LEADING}
+    assert "the registry does not list it" in caplog.text
+    caplog.clear()
+    host.follow(topic(ONLINE, 8, uuid=b"o" * 16))
+    assert caplog.text == ""  # once is enough
+
+
+def test_a_topic_deleted_while_away_is_put_aside_before_its_name_is_used_again() -> None:
+    first = Host()
+    first.start(topic(CREATING, ME))
+    first.follow(topic(ONLINE, ME))
+    first.bench.produce(batch(b"old"))
+    disk = first.bench.disk.crash(random.Random(0), CrashMode.KILL)
+    host = Host(Bench(disk))
+    new = b"n" * 16
+    old_gone = topic(DELETING, ME)
+    made = topic(CREATING, ME, uuid=new)
+    view = msgspec.structs.replace(state(made), deleted={UUID.hex(): DeletedTopic(old_gone, (ME,))})
+    host.hosting.start(view, host.ended.append)
+    host.bench.settle()
+    assert host.announced.states() == {WHOLE_TOPIC: HoldingState.GONE}
+    assert host.announced.states(new) == {0: HoldingState.READY}
+    host.follow(topic(ONLINE, ME, uuid=new))
+    assert host.announced.states() == {}  # confirmed, and forgotten
+    assert host.bench.fetch() == []
+
+
+def test_a_name_is_used_again_only_after_the_disk_is_done_with_the_old_topic() -> None:
+    host = Host()
+    host.start(topic(CREATING, ME))
+    host.follow(topic(ONLINE, ME))
+    host.bench.hold_flushes = True
+    host.bench.send_produce(batch(b"on its way"))
+    new = b"n" * 16
+    host.follow(topic(CREATING, ME, uuid=new), deleted=(topic(DELETING, ME),))
+    assert host.announced.states(new) == {}
+    assert host.directories == {"t-0"}
+    host.bench.hold_flushes = False
+    host.bench.settle()
+    assert host.announced.states() == {WHOLE_TOPIC: HoldingState.GONE}
+    assert host.announced.states(new) == {0: HoldingState.READY}
+
+
+def test_two_deleted_topics_of_one_name_are_put_aside_one_after_the_other() -> None:
+    host = Host()
+    host.start(topic(CREATING, ME))
+    host.follow(topic(ONLINE, ME))
+    host.bench.hold_flushes = True
+    host.bench.send_produce(batch(b"on its way"))
+    # The second was made and deleted before this broker could look: a directory half made could
+    # be either's.
+    new = b"n" * 16
+    host.follow(deleted=(topic(DELETING, ME), topic(DELETING, ME, uuid=new)))
+    assert host.announced.states(new) == {}
+    host.bench.hold_flushes = False
+    host.bench.settle()
+    assert host.announced.states() == {WHOLE_TOPIC: HoldingState.GONE}
+    assert host.announced.states(new) == {WHOLE_TOPIC: HoldingState.GONE}
+    assert host.directories == set()
+
+
+def test_nothing_is_announced_of_a_partition_that_is_still_being_made() -> None:
+    host = Host()
+    host.start()
+    host.bench.hold_flushes = True
+    host.follow(topic(CREATING, ME))
+    host.follow(topic(CREATING, ME, retention_ms="5000"))
+    assert host.announced.rows == {}
+    host.bench.hold_flushes = False
+    host.bench.settle()
+    assert host.announced.states() == {0: HoldingState.READY}
+
+
+def test_a_full_disk_keeps_the_topic_and_is_tried_again() -> None:
+    host = Host()
+    host.start(topic(CREATING, ME))
+    host.follow(topic(ONLINE, ME))
+    host.bench.disk.fail(Call.RENAME, name="t-0", code=errno.ENOSPC)
+    host.follow(topic(DELETING, ME))
+    assert host.announced.states()[WHOLE_TOPIC] is HoldingState.FAILED
+    host.bench.advance(6000)
+    assert host.announced.states() == {WHOLE_TOPIC: HoldingState.GONE}
+
+
+def test_damage_met_while_serving_is_announced() -> None:
+    host = Host()
+    host.start(topic(CREATING, ME))
+    host.follow(topic(ONLINE, ME))
+    partition = host.bench.partition()
+    host.bench.core.partitions.damage(partition, OSError("a bad page"))
+    assert host.announced.states() == {0: HoldingState.DOWN}
+
+
+def test_settings_are_put_in_force_and_noted(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO, "ringlog.broker.cluster.topic_lifecycle")
+    host = Host()
+    host.start(topic(CREATING, ME))
+    host.follow(topic(ONLINE, ME))
+    host.follow(topic(ONLINE, ME, retention_ms="5000"))
+    assert "topic t altered: retention.ms=5000" in caplog.text
+    assert host.bench.partition().settings.values["retention.ms"] == "5000"
+
+
+def test_a_stop_lets_the_step_under_way_end_and_begins_no_other() -> None:
+    host = Host()
+    host.start()
+    host.bench.hold_flushes = True
+    host.hosting.follow(state(topic(CREATING, ME)))
+    host.bench.settle()
+    idle: list[bool] = []
+    host.hosting.when_idle(lambda: idle.append(True))
+    host.hosting.follow(state(topic(DELETING, ME)))
+    assert not idle
+    host.bench.hold_flushes = False
+    host.bench.settle()
+    assert idle == [True]
+    assert host.directories == {"t-0"}
+
+
+def test_a_stop_amid_a_large_topic_makes_no_more_and_the_next_start_goes_on() -> None:
+    partitions, begun = 50, 20
+    bench = Bench()
+    body = m.CreateTopicRequest("t", partitions, -1, {}, b"", 10_000)
+    bench.send(m.ApiKey.CREATE_TOPIC, body)
+    while len(made(bench)) < begun:
+        bench.step()
+    bench.stop()
+    assert len(made(bench)) == begun
+    again = bench.next_life(bench.disk.crash(random.Random(0), CrashMode.SURVIVE_ALL))
+    assert [row.error for row in again.describe().partitions] == [None] * partitions
+
+
+def test_a_stop_amid_a_start_makes_and_opens_no_more() -> None:
+    partitions, some = 50, 20
+    bench = Bench()
+    body = m.CreateTopicRequest("t", partitions, -1, {}, b"", 10_000)
+    bench.send(m.ApiKey.CREATE_TOPIC, body)
+    while not made(bench):
+        bench.step()
+    bench = Bench(bench.disk.crash(random.Random(0), CrashMode.SURVIVE_ALL), life=2, start=False)
+    bench.begin()
+    while len(made(bench)) < some:
+        bench.step()
+    bench.stop()
+    assert not bench.started
+    assert len(made(bench)) == some
+    again = bench.next_life(bench.disk.crash(random.Random(0), CrashMode.SURVIVE_ALL))
+    assert [row.error for row in again.describe().partitions] == [None] * partitions
+
+
+def test_what_a_start_has_opened_when_it_is_stopped_is_closed_with_a_clean_mark() -> None:
+    partitions = 9
+    bench = Bench()
+    bench.create("t", partitions)
+    bench.stop()
+    disk = bench.disk.crash(random.Random(0), CrashMode.SURVIVE_ALL)
+    bench = Bench(disk, life=2, start=False)
+    bench.begin()
+    while len(unclean(bench, partitions)) < 4:
+        bench.step()
+    bench.stop()
+    assert unclean(bench, partitions) == []
+
+
+def unclean(bench: Bench, partitions: int) -> list[int]:
+    """Partitions of `t` without a clean mark."""
+    shares = bench.core.cluster._hosting._shares.values()
+    identities = [share.identity(number) for share in shares for number in range(partitions)]
+    marks = [bench.marks.get(one.mark_key) for one in identities]
+    return [number for number, mark in enumerate(marks) if mark is not None and not mark.clean]
+
+
+def made(bench: Bench) -> list[str]:
+    """Partitions of `t` that are whole on disk."""
+    root = bench.disk.directory()
+    return [
+        name
+        for name in root.names()
+        if name.startswith("t-") and root.subdirectory(name).exists(PARTITION_IDENTITY_NAME)
+    ]
+
+
+def test_errors_that_reach_users_are_those_of_the_disk() -> None:
+    host = Host()
+    host.bench.disk.fail(Call.CREATE, name="t-0", code=errno.ENOSPC)
+    host.start(topic(CREATING, ME))
+    error = host.announced.rows[UUID, 0].error
+    assert error is not None
+    assert error.code == DiskFull.error_code != LeaderNotAvailable.error_code
+
+
+BAD = [("retention.ms", "abc"), ("segment.bytes", "1"), ("from.a.newer.version", "1")]
+
+
+def with_setting(row: TopicInfo, setting: tuple[str, str]) -> TopicInfo:
+    return msgspec.structs.replace(row, config=dict([setting]))
+
+
+@pytest.mark.parametrize("setting", BAD)
+def test_settings_that_cannot_be_read_cost_their_topic_alone(setting: tuple[str, str]) -> None:
+    host = Host()
+    host.start(with_setting(topic(ONLINE, ME), setting))
+    assert host.ended == [None]
+    assert host.bench.failure is None
+    assert host.announced.states() == {0: HoldingState.DOWN}
+    host.follow(with_setting(topic(DELETING, ME), setting))
+    assert host.announced.states() == {WHOLE_TOPIC: HoldingState.GONE}
+
+
+def test_a_topic_whose_settings_cannot_be_read_is_not_made() -> None:
+    host = Host()
+    host.start(topic(CREATING, ME, retention_ms="abc"))
+    assert host.announced.states() == {0: HoldingState.FAILED}
+    assert host.directories == set()
+
+
+def test_settings_that_cannot_be_read_leave_those_in_force(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    host = Host()
+    host.start(topic(CREATING, ME, retention_ms="5000"))
+    host.follow(topic(ONLINE, ME, retention_ms="5000"))
+    host.follow(topic(ONLINE, ME, retention_ms="abc"))
+    assert host.bench.produce(batch()) == [0]
+    assert host.bench.partition().settings.values["retention.ms"] == "5000"
+    assert "settings of no use here" in caplog.text
+    host.follow(topic(ONLINE, ME, retention_ms="7000"))
+    assert host.bench.partition().settings.values["retention.ms"] == "7000"
+
+
+def test_settings_that_are_mended_open_the_topic() -> None:
+    first = Host()
+    first.start(topic(CREATING, ME))
+    first.follow(topic(ONLINE, ME))
+    first.bench.produce(batch(b"kept"))
+    host = Host(Bench(first.bench.disk.crash(random.Random(0), CrashMode.KILL)))
+    host.start(topic(ONLINE, ME, retention_ms="abc"))
+    assert host.announced.states() == {0: HoldingState.DOWN}
+    host.follow(topic(ONLINE, ME, retention_ms="7000"))
+    assert host.announced.states() == {0: HoldingState.LEADING}
+    assert host.bench.fetch() == [0]
+    assert host.bench.partition().settings.values["retention.ms"] == "7000"

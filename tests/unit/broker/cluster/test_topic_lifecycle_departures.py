@@ -1,0 +1,71 @@
+"""A partition that others hold now goes from here, but for what it promised."""
+
+import logging
+from functools import partial
+from unittest import mock
+
+import pytest
+
+from ringlog.storage.errors import DiskFull
+from tests.unit.broker.cluster.test_controller import delete
+from tests.unit.broker.plans_bench import apply, four, held_by, is_done, plan
+from tests.unit.broker.replicated import Replicated
+
+
+@pytest.fixture
+def cluster() -> Replicated:
+    return four()
+
+
+def test_a_partition_that_left_comes_back(cluster: Replicated) -> None:
+    for old, new in ((2, 4), (4, 2), (2, 4)):
+        plan_id = plan(cluster, "replace", old, by=new)
+        apply(cluster, plan_id)
+        cluster.until(partial(is_done, cluster, plan_id))
+        cluster.advance(1_000)
+        assert held_by(cluster) == sorted((1, 3, new))
+    assert cluster.part_of(4).high_watermark == 2
+
+
+def test_files_that_could_not_leave_go_with_their_topic(cluster: Replicated) -> None:
+    """They would be in the way of the next topic of that name."""
+    cluster.bench(2).disk.directory().subdirectory("t-0").unlink("raft-state")
+    plan_id = plan(cluster, "replace", 2, by=4)
+    apply(cluster, plan_id)
+    cluster.until(partial(is_done, cluster, plan_id))
+    cluster.advance(1_000)
+    assert held_by(cluster) == [1, 2, 3, 4]
+    delete(cluster)
+    assert held_by(cluster) == []
+
+
+def test_files_that_found_no_room_to_leave_go_once_there_is_some(cluster: Replicated) -> None:
+    files = cluster.bench(2).core.partitions.files
+    plan_id = plan(cluster, "replace", 2, by=4)
+    with mock.patch.object(files, "leave", side_effect=DiskFull("no room")) as leave:
+        apply(cluster, plan_id)
+        cluster.until(lambda: leave.called)
+        cluster.advance(1_000)
+    assert held_by(cluster) == [1, 2, 3, 4]
+    cluster.advance(10_000)
+    assert held_by(cluster) == [1, 3, 4]
+
+
+def test_files_that_cannot_leave_are_named(
+    cluster: Replicated, caplog: pytest.LogCaptureFixture
+) -> None:
+    cluster.bench(2).disk.directory().subdirectory("t-0").unlink("raft-state")
+    apply(cluster, plan(cluster, "replace", 2, by=4))
+    cluster.until(lambda: "t-0 is held by others now; its files stay" in caplog.text)
+    assert "raft-state" in caplog.text
+
+
+def test_the_log_tells_which_partitions_have_left(
+    cluster: Replicated, caplog: pytest.LogCaptureFixture
+) -> None:
+    plan_id = plan(cluster, "replace", 2, by=4)
+    with caplog.at_level(logging.INFO, "ringlog.broker"):
+        apply(cluster, plan_id)
+        cluster.until(partial(is_done, cluster, plan_id))
+        cluster.advance(1_000)
+    assert caplog.messages.count("topic t: others hold its partitions 0 now") == 1

@@ -1,0 +1,312 @@
+"""What verdicts lead to: attempts, backoff, the dead letters, and the cap."""
+
+import random
+
+import pytest
+
+from ringlog.broker.groups.state.acks import Judge, backoff_ms, not_held, settle, verdicts_end
+from ringlog.broker.groups.state.commands import Leased, ParkingStarted, Retried, Settled
+from ringlog.broker.groups.state.ledger import Ledger
+from ringlog.broker.groups.state.settings import Settings
+from ringlog.client.errors import InvalidRequest
+from ringlog.client.group.failure_reasons import MAX_REASON_CHARACTERS
+from ringlog.client.protocol.groups import ACK_TIMEOUT, GIVEN_BACK, NACK, REJECT, Failure
+from tests.unit.broker.groups.ledger_steps import UUID, Middle, Steps, failure, nack
+
+OFF = Settings(dead_letter_topic="")
+
+
+@pytest.mark.parametrize("kind", [NACK, ACK_TIMEOUT])
+def test_the_fourth_failure_parks(kind: int) -> None:
+    steps = Steps()
+    waits = []
+    for attempt in (1, 2, 3):
+        steps.settle([], failure(5, None, kind, attempt=attempt))
+        ((_, _, following, not_before_ms),) = steps.retries
+        waits.append(not_before_ms - steps.now_ms)
+        assert following == attempt + 1
+    assert waits == [500, 1_000, 2_000]
+    (command,) = steps.settle([], failure(5, None, kind, attempt=4)).commands
+    assert command == ParkingStarted(UUID, 0, [5, 6], 4, "why", "m", steps.now_ms)
+    assert steps.retries == []
+
+
+def test_a_rejected_record_is_parked_at_once() -> None:
+    steps = Steps()
+    (command,) = steps.settle([], failure(5, 7, REJECT)).commands
+    assert command == ParkingStarted(UUID, 0, [5, 7], 1, "why", "m", steps.now_ms)
+
+
+def test_without_dead_letters_a_record_comes_again_for_ever_and_a_rejected_one_is_done() -> None:
+    steps = Steps(OFF)
+    for attempt in range(1, 30):
+        steps.settle([], nack(5, attempt=attempt))
+    assert steps.retries == [(5, 6, 30, steps.now_ms + 27_000)]  # amid 80 and 100 % of the cap
+    steps.settle([], failure(7, 9, REJECT))
+    assert (steps.ledger.settled.flat(), steps.ledger.rejected) == ([7, 9], 2)
+    steps.settle([], failure(7, 9, REJECT))
+    assert steps.ledger.rejected == 2
+
+
+def test_what_nobody_got_to_comes_again_as_the_same_delivery() -> None:
+    steps = Steps()
+    for _ in range(6):
+        steps.settle([], failure(5, 9, GIVEN_BACK))
+        assert steps.retries == [(5, 9, 1, steps.now_ms)]
+    steps.settle([], nack(5))
+    steps.settle([], failure(5, None, GIVEN_BACK, attempt=2))
+    assert steps.retries == [(5, 6, 2, steps.now_ms), (6, 9, 1, steps.now_ms)]
+
+
+def test_a_delay_that_is_named_wins_over_the_backoff() -> None:
+    steps = Steps()
+    steps.settle([], nack(5, delay_ms=0), nack(6, delay_ms=90_000))
+    assert [retry[3] - steps.now_ms for retry in steps.retries] == [0, 90_000]
+
+
+def test_backoff_has_a_cap_and_jitter_of_a_fifth() -> None:
+    rng = random.Random(3)
+    judge = Judge(Settings(), 0, rng)
+    for attempt, middle in ((1, 500), (3, 2_000), (7, 30_000), (2**31, 30_000)):
+        waits = [backoff_ms(attempt, judge) for _ in range(400)]
+        assert middle * 0.8 <= min(waits) < middle * 0.85
+        most = min(middle * 1.2, 30_000)
+        assert most * 0.96 < max(waits) <= most
+        assert waits.count(max(waits)) < 20, "they do not gather at the cap"
+    near = Judge(Settings(retry_backoff_ms=29_000), 0, rng)
+    assert max(backoff_ms(1, near) for _ in range(400)) <= 30_000
+
+
+def test_one_draw_for_a_range() -> None:
+    class Once(random.Random):
+        drawn = 0
+
+        def uniform(self, a: float, b: float) -> float:
+            self.drawn += 1
+            return 1
+
+    steps = Steps()
+    steps.settle([12, 13])
+    rng = Once()
+    failed = [nack(10, 20), nack(30)]
+    settle(
+        steps.ledger,
+        [],
+        failed,
+        member_id="m",
+        high_watermark=100,
+        judge=Judge(Settings(), 0, rng),
+    )
+    assert rng.drawn == 2
+
+
+def test_a_verdict_that_comes_twice_counts_once() -> None:
+    steps = Steps()
+    failed = [nack(0, 5, delay_ms=0), failure(7, None, REJECT)]
+    assert len(steps.settle([9, 12], *failed).commands) == 3
+    steps.now_ms += 60_000
+    assert steps.settle([9, 12], *failed).commands == []
+
+
+def test_a_late_ack_settles_and_a_late_failure_does_not_count() -> None:
+    steps = Steps()
+    steps.settle([], failure(5, None, ACK_TIMEOUT))
+    assert steps.settle([], nack(5, attempt=1)).commands == []
+    steps.settle([5, 6])
+    assert (steps.retries, steps.ledger.settled.flat()) == ([], [5, 6])
+
+
+def test_a_failure_over_records_with_different_attempts_counts_where_it_is_the_latest() -> None:
+    steps = Steps()
+    steps.settle([], nack(4, 6, delay_ms=0))
+    steps.settle([], nack(2, 9, delay_ms=10))
+    now = steps.now_ms
+    assert steps.retries == [(2, 4, 2, now + 10), (4, 6, 2, now), (6, 9, 2, now + 10)]
+    (command,) = steps.settle([], nack(2, 9, attempt=2, delay_ms=20)).commands
+    assert command == Retried(UUID, 0, [2, 9], 3, now + 20, "why")
+    assert steps.retries == [(2, 9, 3, now + 20)]
+
+
+def test_an_ack_wins_over_a_failure_in_the_same_request() -> None:
+    steps = Steps()
+    steps.settle([5, 7], nack(4, 9, delay_ms=0))
+    assert [retry[:2] for retry in steps.retries] == [(4, 5), (7, 9)]
+    assert steps.ledger.settled.flat() == [5, 7]
+
+
+def test_verdicts_end_at_the_high_watermark() -> None:
+    steps = Steps()
+    steps.high_watermark = 10
+    (settled, _) = steps.settle([8, 2**62], nack(4, 6), nack(10, 2**62)).commands
+    assert settled == Settled(UUID, 0, [8, 10])
+    assert steps.retries[0][:2] == (4, 6)
+    assert verdicts_end([8, 2**62], [nack(10, 11)]) == 2**62
+    assert verdicts_end([], [nack(4, 6), nack(10, 2**63)]) == 2**63
+    assert verdicts_end([], []) == 0
+
+
+def test_settled_ranges_within_an_ack_do_not_cut_it_up() -> None:
+    steps = Steps()
+    steps.settle([2, 3, 5, 6])
+    (command,) = steps.settle([1, 9]).commands
+    assert command == Settled(UUID, 0, [1, 9])
+
+
+def test_an_ack_around_a_parking_record_counts_once_and_leaves_it() -> None:
+    steps = Steps()
+    steps.settle([], failure(4, None, REJECT))
+    (command,) = steps.settle([2, 9]).commands
+    assert command == Settled(UUID, 0, [2, 4, 5, 9])
+    assert steps.settle([2, 9]).commands == []
+
+
+def test_a_reason_is_kept_in_part() -> None:
+    steps = Steps()
+    steps.settle([], Failure(0, 1, NACK, -1, "x" * 1_000, 1))
+    waiting = steps.ledger.retries.get(0)
+    assert waiting is not None
+    assert waiting.reason == "x" * MAX_REASON_CHARACTERS
+
+
+@pytest.mark.parametrize(
+    ("acked", "failed"),
+    [
+        ([5], []),
+        ([5, 5], []),
+        ([5, 7, 6, 8], []),
+        ([5, 7, 7, 8], []),
+        ([], [nack(5, 5)]),
+        ([], [nack(5, 8), nack(7, 9)]),
+        ([], [nack(5, attempt=0)]),
+        ([], [nack(5, attempt=2**31)]),
+        ([], [nack(5, delay_ms=-2)]),
+        ([], [nack(5, delay_ms=2**31)]),
+    ],
+)
+def test_what_is_no_verdict_is_refused(acked: list[int], failed: list[Failure]) -> None:
+    steps = Steps()
+    image = steps.ledger.image()
+    with pytest.raises(InvalidRequest):
+        steps.settle(acked, *failed)
+    assert steps.ledger.image() == image
+
+
+def test_failures_may_come_in_any_order() -> None:
+    steps = Steps()
+    steps.settle([], nack(7, delay_ms=0), nack(5, delay_ms=0))
+    assert [retry[:2] for retry in steps.retries] == [(5, 6), (7, 8)]
+
+
+def test_a_verdict_before_the_beginning_is_refused() -> None:
+    with pytest.raises(InvalidRequest, match="has not begun"):
+        settle(
+            Ledger(UUID, 0),
+            [0, 1],
+            [],
+            member_id="m",
+            high_watermark=9,
+            judge=Judge(Settings(), 0, Middle()),
+        )
+
+
+# -- The cap -------------------------------------------------------------------------------
+
+
+def full() -> Steps:
+    """A ledger at twice its cap of 4: records 2, 4 ... 16 are settled."""
+    steps = Steps(max_unsettled=4)
+    assert not steps.settle([bound for at in range(2, 18, 2) for bound in (at, at + 1)]).is_refused
+    assert steps.ledger.unsettled_ranges == 8
+    return steps
+
+
+def test_at_the_limit_another_range_is_refused() -> None:
+    for failed in ([], [nack(20)], [failure(20, None, REJECT)]):
+        steps = full()
+        outcome = steps.settle([] if failed else [30, 31], *failed)
+        assert (outcome.commands, outcome.is_refused) == ([], True)
+
+
+def test_at_the_limit_whatever_joins_or_moves_the_committed_offset_is_taken() -> None:
+    steps = full()
+    outcome = steps.settle([0, 1, 3, 4, 20, 21])
+    assert outcome.commands == [Settled(UUID, 0, [0, 1, 3, 4])]
+    assert outcome.is_refused
+    assert not steps.settle([1, 2]).is_refused
+    assert steps.ledger.committed == 5
+
+
+def test_at_the_limit_the_oldest_record_may_fail() -> None:
+    steps = full()
+    outcome = steps.settle([0, 1], nack(1), nack(20))
+    assert outcome.is_refused
+    assert [retry[:2] for retry in steps.retries] == [(1, 2)]
+    assert steps.ledger.committed == 1
+
+
+def test_refused_verdicts_pass_in_the_end() -> None:
+    steps = Steps(max_unsettled=3)
+    rng = random.Random(1)
+    offsets = rng.sample(range(200), 200)
+    rounds = 0
+    while offsets:
+        rounds += 1
+        assert rounds < 250
+        chosen = sorted(offsets[:20])
+        outcome = steps.settle([], *(nack(at, delay_ms=0) for at in chosen[:1]))
+        outcome = steps.settle(_flat(chosen))
+        assert steps.ledger.unsettled_ranges <= 7
+        if outcome.is_refused:
+            rng.shuffle(offsets)
+            offsets.sort(key=lambda at: rng.random() + at / 200)
+        offsets = [at for at in offsets if not steps.ledger.is_settled(at, at + 1)]
+    assert steps.ledger.committed == 200
+
+
+def _flat(offsets: list[int]) -> list[int]:
+    flat: list[int] = []
+    for at in offsets:
+        if flat and flat[-1] == at:
+            flat[-1] = at + 1
+        else:
+            flat += (at, at + 1)
+    return flat
+
+
+# -- Who holds what, in mode `shared` -----------------------------------------------------
+
+
+def test_a_verdict_needs_a_lease_of_all_it_changes() -> None:
+    steps = Steps()
+    steps.acquire(5, "m")
+    steps.acquire(5, "n")
+    assert not_held(steps.ledger, "m", [0, 5], []) is None
+    assert not_held(steps.ledger, "m", [3, 7], []) == (5, 7)
+    assert not_held(steps.ledger, "n", [3, 7], []) == (3, 7)
+    assert not_held(steps.ledger, "m", [], [nack(4, 6)]) == (5, 6)
+    assert not_held(steps.ledger, "m", [20, 21], []) == (20, 21)
+    steps.run(steps.ledger.let_go("n"))
+    steps.ledger.apply(Leased(UUID, 0, 8, 9, "m", 1, is_alone=False))
+    assert not_held(steps.ledger, "m", [0, 9], []) == (5, 9)
+
+
+def test_ranges_without_an_end_are_refused_before_leases_are_looked_at() -> None:
+    with pytest.raises(InvalidRequest):
+        not_held(Steps().ledger, "m", [3], [])
+
+
+def test_a_repeated_verdict_needs_no_lease() -> None:
+    steps = Steps()
+    steps.acquire(9)
+    acked, failed = [0, 2], [nack(4), failure(6, None, REJECT)]
+    steps.settle(acked, *failed)
+    assert not_held(steps.ledger, "m", acked, failed) is None
+    assert not_held(steps.ledger, "m", [4, 5], []) == (4, 5)
+
+
+def test_leases_of_several_deliveries_side_by_side_are_held() -> None:
+    steps = Steps()
+    steps.settle([], nack(1, delay_ms=0))
+    steps.acquire(4)
+    assert len(steps.leases) == 3
+    assert not_held(steps.ledger, "m", [0, 4], []) is None

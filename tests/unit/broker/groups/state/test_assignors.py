@@ -1,0 +1,94 @@
+"""Targets by example; against brute force in tests/property/test_assignors.py."""
+
+import pytest
+
+from ringlog.broker.groups.state import assignors
+from ringlog.broker.groups.state.assignors import (
+    PartitionKey,
+    Target,
+    TopicShape,
+    roundrobin,
+    sticky,
+)
+
+ORDERS, USERS = b"o" * 16, b"u" * 16
+TOPICS = {"orders": TopicShape(ORDERS, 4), "users": TopicShape(USERS, 4)}
+BOTH = ("orders", "users")
+
+
+def of(target: Target, member_id: str) -> set[PartitionKey]:
+    return {key for key, owner in target.items() if owner == member_id}
+
+
+def test_a_first_target_spreads_every_topic() -> None:
+    target = sticky({"a": BOTH, "b": BOTH}, TOPICS, {})
+    for member_id in "ab":
+        assert sorted(uuid for uuid, _n in of(target, member_id)) == [ORDERS] * 2 + [USERS] * 2
+
+
+def test_a_newcomer_gets_its_share_of_every_topic_and_the_others_keep_the_rest() -> None:
+    before = sticky({"a": BOTH}, TOPICS, {})
+    after = sticky({"a": BOTH, "b": BOTH}, TOPICS, before)
+    assert sorted(uuid for uuid, _n in of(after, "b")) == [ORDERS] * 2 + [USERS] * 2
+    third = sticky({"a": BOTH, "b": BOTH, "c": BOTH}, TOPICS, after)
+    assert of(third, "a") <= of(after, "a")
+    assert of(third, "b") <= of(after, "b")
+    assert len(of(third, "c")) == 2
+
+
+def test_who_leaves_is_replaced_without_moving_anything_else() -> None:
+    members = dict.fromkeys("abcd", BOTH)
+    before = sticky(members, TOPICS, {})
+    del members["b"]
+    after = sticky(members, TOPICS, before)
+    assert all(after[key] == owner for key, owner in before.items() if owner != "b")
+    assert max(len(of(after, member_id)) for member_id in members) == 3
+
+
+def test_a_chain_of_moves_levels_members_that_share_no_topic() -> None:
+    topics = {"x": TopicShape(b"x" * 16, 3), "y": TopicShape(b"y" * 16, 1)}
+    subscriptions = {"a": ("x",), "b": ("x", "y"), "c": ("y",)}
+    current = {**{(b"x" * 16, n): "a" for n in range(3)}, (b"y" * 16, 0): "b"}
+    target = sticky(subscriptions, topics, current)
+    assert [len(of(target, member_id)) for member_id in "abc"] == [2, 1, 1]
+    assert of(target, "c") == {(b"y" * 16, 0)}
+
+
+def test_who_must_give_up_gives_what_its_class_must_give_up(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(assignors, "MAX_EXACT_WORK", 0)
+    topics = {"x": TopicShape(b"x" * 16, 3), "y": TopicShape(b"y" * 16, 1)}
+    current = {(b"x" * 16, 1): "a", (b"x" * 16, 2): "a", (b"y" * 16, 0): "a"}
+    target = sticky({"a": ("x", "y"), "b": ("y",), "c": ("x", "y")}, topics, current)
+    assert [key for key, owner in current.items() if target[key] != owner] == [(b"y" * 16, 0)]
+
+
+def test_few_members_are_taken_one_by_one_where_their_class_would_move_more() -> None:
+    topics = {"x": TopicShape(b"x" * 16, 1), "y": TopicShape(b"y" * 16, 2)}
+    subscriptions = {"a": ("x", "y"), "b": ("x", "y"), "c": ("x",), "d": ("y",)}
+    current = {(b"x" * 16, 0): "b", (b"y" * 16, 0): "a", (b"y" * 16, 1): "a"}
+    target = sticky(subscriptions, topics, current)
+    assert sum(target[key] != owner for key, owner in current.items()) == 1
+
+
+def test_round_robin_goes_on_with_the_next_member_at_the_next_topic() -> None:
+    topics = {"orders": TopicShape(ORDERS, 3), "users": TopicShape(USERS, 3)}
+    target = roundrobin({"b": BOTH, "a": BOTH}, topics, {})
+    assert of(target, "a") == {(ORDERS, 0), (ORDERS, 2), (USERS, 1)}
+    assert of(target, "b") == {(ORDERS, 1), (USERS, 0), (USERS, 2)}
+
+
+def test_round_robin_passes_over_who_does_not_subscribe() -> None:
+    target = roundrobin({"a": ("orders",), "b": BOTH}, TOPICS, {})
+    assert {uuid for uuid, _n in of(target, "a")} == {ORDERS}
+    assert len(of(target, "b")) == 6
+
+
+def test_topics_that_nobody_wants_or_that_are_not_there_are_left_out() -> None:
+    for assignor in (sticky, roundrobin):
+        target = assignor({"a": ("orders", "gone")}, TOPICS, {(USERS, 0): "a"})
+        assert target.keys() == {(ORDERS, n) for n in range(4)}
+        assert assignor({}, TOPICS, {}) == {}
+        assert assignor({"a": ("gone",)}, TOPICS, {}) == {}
+        assert assignor({"a": ()}, TOPICS, {}) == {}

@@ -1,0 +1,65 @@
+"""Counts for classes of members."""
+
+import random
+
+import pytest
+
+from ringlog.broker.groups.state import assignors
+from ringlog.broker.groups.state.assignors import Share, exactly, nearly
+
+
+@pytest.mark.parametrize("level", [exactly, nearly])
+def test_free_partitions_go_by_the_number_of_members(level: assignors.Leveller) -> None:
+    shares = [Share(3, ("x",), {}), Share(1, ("x",), {})]
+    assert level(shares, {"x": 8}) == [{"x": 6}, {"x": 2}]
+
+
+@pytest.mark.parametrize("level", [exactly, nearly])
+def test_a_level_state_stays(level: assignors.Leveller) -> None:
+    shares = [Share(1, ("x", "y"), {"x": 1, "y": 2}), Share(1, ("x", "y"), {"x": 2, "y": 2})]
+    assert level(shares, {"x": 3, "y": 4}) == [{"x": 1, "y": 2}, {"x": 2, "y": 2}]
+
+
+CHAIN = [Share(1, ("x",), {"x": 2}), Share(1, ("x", "y"), {"y": 1}), Share(1, ("y",), {})]
+"""No single step levels these loads of 2, 1 and 0."""
+
+
+@pytest.mark.parametrize("level", [exactly, nearly])
+def test_a_chain_reaches_who_shares_no_topic(level: assignors.Leveller) -> None:
+    assert level(CHAIN, {"x": 2, "y": 1}) == [{"x": 1}, {"x": 1, "y": 0}, {"y": 1}]
+
+
+def test_without_chains_that_is_as_near_as_it_comes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(assignors, "MAX_CHAINS", 0)
+    counts = nearly(CHAIN, {"x": 2, "y": 1})
+    assert [sum(row.values()) for row in counts] == [2, 1, 0]
+
+
+def test_of_equally_level_counts_the_exact_ones_move_least() -> None:
+    shares = [Share(1, ("x", "y"), {"x": 2}), Share(1, ("x", "y"), {"y": 2}), Share(1, ("x",), {})]
+    counts = exactly(shares, {"x": 3, "y": 2})
+    assert counts == [{"x": 2, "y": 0}, {"x": 0, "y": 2}, {"x": 1}]
+
+
+def test_large_moves_need_no_chains() -> None:
+    shares = [Share(1, ("x",), {"x": 100}), Share(1, ("x",), {})]
+    assert nearly(shares, {"x": 100}) == [{"x": 50}, {"x": 50}]
+
+
+@pytest.mark.parametrize("rounds", [0, 1])
+def test_one_topic_is_levelled_without_chains(monkeypatch: pytest.MonkeyPatch, rounds: int) -> None:
+    """What is free by its handing out alone, what is held in one round."""
+    monkeypatch.setattr(assignors, "MAX_CHAINS", 0)
+    monkeypatch.setattr(assignors, "MAX_ROUNDS", rounds)
+    rng = random.Random(1)
+    for _ in range(100):
+        sizes = [rng.randint(1, 4) for _ in range(5)]
+        held = [rng.randint(0, 30 if rounds else size) for size in sizes]
+        shares = [Share(size, ("x",), {"x": n}) for size, n in zip(sizes, held, strict=True)]
+        counts = nearly(shares, {"x": sum(held) + 20})
+        loads = [
+            (row["x"] + member) // size
+            for row, size in zip(counts, sizes, strict=True)
+            for member in range(size)
+        ]
+        assert max(loads) - min(loads) <= 1, shares

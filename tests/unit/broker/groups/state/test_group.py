@@ -1,0 +1,101 @@
+"""Groups as a state machine: what commands make, and images that make the same."""
+
+from ringlog.broker.groups.state.commands import (
+    LEFT,
+    Begun,
+    Command,
+    GroupAltered,
+    GroupDeleted,
+    GroupEmptied,
+    GroupMade,
+    MemberJoined,
+    MemberLeft,
+    Partitions,
+    PartitionsGranted,
+    Retried,
+    Settled,
+    TopicMet,
+    TopicNamed,
+)
+from ringlog.broker.groups.state.group import Groups
+from ringlog.broker.groups.state.settings import Settings
+
+UUID = b"u" * 16
+LIFE: list[Command] = [
+    GroupMade(Settings(max_attempts=2)),
+    MemberJoined("a", "client", ("t",)),
+    MemberJoined("b", "client", ("t",)),
+    PartitionsGranted("a", 2, (Partitions(UUID, (0, 1)),)),
+    PartitionsGranted("a", 3, (Partitions(UUID, (2,)),)),
+    PartitionsGranted("b", 4, ()),
+    TopicNamed(UUID, "t"),
+    Begun(UUID, 0, 5, 1),
+    Settled(UUID, 0, [7, 9, 11, 12]),
+    Retried(UUID, 0, [9, 10], 2, 99, "no"),
+    GroupAltered(Settings(max_attempts=3)),
+    TopicMet("t", UUID, 3),
+]
+
+
+def made(commands: list[Command], group_id: str = "g") -> Groups:
+    groups = Groups()
+    for command in commands:
+        groups.apply(group_id, command)
+    return groups
+
+
+def image(groups: Groups) -> list[tuple[str, Command]]:
+    return [(name, command) for name, part in groups.images() for command in part]
+
+
+def test_an_image_makes_an_equal_state() -> None:
+    groups = made(LIFE)
+    again = Groups()
+    for group_id, command in image(groups):
+        again.apply(group_id, command)
+    assert image(again) == image(groups)
+    group = again.get("g")
+    assert group is not None
+    assert group.settings.max_attempts == 3
+    assert group.membership.members["a"].owned == {(UUID, 0): 2, (UUID, 1): 2, (UUID, 2): 3}
+    assert group.membership.members["b"].epoch == 4
+    assert group.came_later("t", (UUID, 3))
+    assert group.ledgers[UUID, 0].committed == 5
+
+
+def test_a_large_image_comes_in_parts() -> None:
+    ranges = [offset for start in range(0, 300_000, 3) for offset in (start + 10, start + 11)]
+    groups = made([*LIFE[:8], Settled(UUID, 0, ranges)])
+    parts = list(groups.images())
+    assert len(parts) > 3
+    again = Groups()
+    for group_id, part in parts:
+        for command in part:
+            again.apply(group_id, command)
+    assert image(again) == image(groups)
+
+
+def test_a_group_is_empty_since_its_last_member_left() -> None:
+    groups = made([*LIFE, MemberLeft("a", LEFT), MemberLeft("b", LEFT), GroupEmptied(77)])
+    group = groups.get("g")
+    assert group is not None
+    assert group.empty_since_ms == 77
+    groups.apply("g", MemberJoined("c", "client", ("t",)))
+    assert group.empty_since_ms is None
+
+
+def test_nothing_is_made_of_commands_for_a_group_that_is_not_there() -> None:
+    groups = made(LIFE[1:])
+    assert len(groups) == 0
+    groups = made([*LIFE, GroupDeleted(), GroupDeleted(), *LIFE[1:]])
+    assert list(groups) == []
+
+
+def test_a_ledger_that_is_asked_for_is_not_kept() -> None:
+    groups = made(LIFE)
+    group = groups.get("g")
+    assert group is not None
+    assert not group.ledger((UUID, 9)).has_begun
+    assert (UUID, 9) not in group.ledgers
+    groups.clear()
+    assert groups.get("g") is None

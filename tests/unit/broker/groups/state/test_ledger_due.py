@@ -1,0 +1,98 @@
+"""Which retries are due, found without a look at all of them."""
+
+from collections.abc import Iterator
+
+import pytest
+
+from ringlog.broker.groups.state.ledger import DueRetries, Waiting
+from ringlog.broker.groups.state.ranges import Spans
+from tests.unit.broker.groups.ledger_steps import Steps, nack
+
+
+class WalkedSpans(Spans[Waiting]):
+    """Counts how often all of it was looked at."""
+
+    walks = 0
+
+    def __iter__(self) -> Iterator[tuple[int, int, Waiting]]:
+        self.walks += 1
+        return super().__iter__()
+
+
+def test_retries_are_walked_once_however_often_somebody_asks() -> None:
+    retries = WalkedSpans()
+    due = DueRetries(retries, lambda start, end: iter([(start, end)]))
+    for number in range(100):
+        retries.put(number, number + 1, Waiting(2, 1_000 + number, "why"))
+    for now_ms in range(1_000, 1_050):
+        assert [start for start, _ in due.by(now_ms)] == list(range(now_ms - 999))
+        assert due.next_ms(now_ms) == now_ms + 1
+    assert retries.walks == 1
+
+
+def test_what_is_due_already_wakes_nobody_again() -> None:
+    """A member that may not have it yet would be looked after every millisecond."""
+    steps = Steps()
+    steps.settle([], nack(0, delay_ms=0), nack(1, delay_ms=700))
+    due = steps.ledger.due
+    assert due.next_ms(steps.now_ms) == steps.now_ms + 700
+    assert list(due.by(steps.now_ms)) == [(0, 1)]
+    assert due.next_ms(steps.now_ms + 700) is None
+
+
+def test_what_is_held_is_not_due_until_it_is_given_back() -> None:
+    steps = Steps()
+    steps.settle([], nack(0, 3, delay_ms=0))
+    due = steps.ledger.due
+    steps.acquire(2)
+    assert list(due.by(steps.now_ms)) == [(2, 3)]
+    steps.run(steps.ledger.let_go("m"))
+    assert list(due.by(steps.now_ms)) == [(0, 3)]
+    steps.settle([1, 2])
+    assert list(due.by(steps.now_ms)) == [(0, 1), (2, 3)]
+    steps.settle([], nack(0, attempt=2, delay_ms=50))
+    assert list(due.by(steps.now_ms)) == [(2, 3)]
+
+
+def test_where_nobody_asks_any_more_nothing_piles_up() -> None:
+    steps = Steps()
+    due = steps.ledger.due
+    assert due.next_ms(steps.now_ms) is None
+    for offset in range(1, 200):
+        steps.settle([], nack(offset, delay_ms=60_000))
+        steps.settle([offset, offset + 1])
+    assert due.next_ms(steps.now_ms) is None, "it is told of what was settled long ago"
+
+
+def test_what_changed_while_it_waited_is_seen_when_its_time_comes() -> None:
+    steps = Steps()
+    due = steps.ledger.due
+    steps.settle([], nack(0, 3, delay_ms=100))
+    assert due.next_ms(steps.now_ms) == steps.now_ms + 100
+    steps.settle([], nack(0, attempt=2, delay_ms=700))
+    steps.hold(1)
+    steps.now_ms += 100
+    assert list(due.by(steps.now_ms)) == [(2, 3)]
+    steps.run(steps.ledger.let_go("m"))
+    steps.now_ms += 600
+    assert list(due.by(steps.now_ms)) == [(0, 1), (1, 3)]
+    steps.settle([], nack(5, delay_ms=100))
+    steps.run(steps.ledger.commit(0, 1, ""))
+    assert due.next_ms(steps.now_ms) is None
+
+
+def test_what_retention_took_is_looked_at_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
+    steps = Steps()
+    steps.settle([], nack(0, delay_ms=0), nack(2, delay_ms=0), nack(4, delay_ms=0))
+    due = steps.ledger.due
+    assert list(due.by(steps.now_ms)) == [(0, 1), (2, 3), (4, 5)]
+    steps.run(steps.ledger.gone(4))
+    looked: list[int] = []
+
+    def within(_: Spans[Waiting], start: int, end: int) -> Iterator[tuple[int, int, Waiting]]:
+        looked.append(start)
+        return iter([(start, end, Waiting(2, 0, ""))])
+
+    monkeypatch.setattr(Spans, "within", within)
+    assert list(due.by(steps.now_ms)) == [(4, 5)]
+    assert looked == [4]

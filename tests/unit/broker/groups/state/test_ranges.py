@@ -1,0 +1,87 @@
+"""Ranges against sets of integers, and their shape."""
+
+import random
+
+import pytest
+
+from ringlog.broker.groups.state.ranges import RangeSet
+
+SIZE = 14
+
+
+def of(ranges: RangeSet) -> set[int]:
+    return {at for start, end in ranges for at in range(start, end)}
+
+
+def assert_shape(ranges: RangeSet) -> None:
+    flat = ranges.flat()
+    assert flat == sorted(set(flat))
+    assert len(flat) == 2 * len(ranges)
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_adding_and_subtracting_is_that_of_sets(seed: int) -> None:
+    rng = random.Random(seed)
+    ranges, twin = RangeSet(), set[int]()
+    for _ in range(60):
+        start = rng.randrange(SIZE)
+        end = rng.randint(start + 1, SIZE)
+        growth = ranges.growth(start, end)
+        before = len(ranges)
+        if rng.random() < 0.5:
+            ranges.add(start, end)
+            twin |= set(range(start, end))
+            assert len(ranges) - before == growth
+        else:
+            ranges.subtract(start, end)
+            twin -= set(range(start, end))
+        assert of(ranges) == twin
+        assert ranges.record_count == len(twin)
+        assert_shape(ranges)
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_questions_are_answered_as_by_a_set(seed: int) -> None:
+    rng = random.Random(seed)
+    twin = {at for at in range(SIZE) if rng.random() < 0.5}
+    ranges = RangeSet()
+    for at in rng.sample(sorted(twin), len(twin)):
+        ranges.add(at, at + 1)
+    starts = [at for at in sorted(twin) if at - 1 not in twin]
+    for start in range(SIZE):
+        assert (start in ranges) == (start in twin)
+        assert ranges.first_gap(start) == next(at for at in range(start, 99) if at not in twin)
+        assert ranges.next_start(start) == next((at for at in starts if at > start), None)
+        for end in range(start + 1, SIZE):
+            inside = set(range(start, end))
+            assert ranges.covers(start, end) == (inside <= twin)
+            gaps = list(ranges.gaps(start, end))
+            assert {at for low, high in gaps for at in range(low, high)} == inside - twin
+            assert all(low < high for low, high in gaps)
+
+
+def test_ranges_that_touch_are_one() -> None:
+    ranges = RangeSet([5, 7])
+    ranges.add(7, 9)
+    ranges.add(3, 5)
+    assert ranges.flat() == [3, 9]
+
+
+def test_nothing_lies_below_what_is_dropped() -> None:
+    ranges = RangeSet([1, 3, 5, 9])
+    ranges.drop_below(0)
+    assert ranges.flat() == [1, 3, 5, 9]
+    ranges.drop_below(6)
+    assert ranges.flat() == [6, 9]
+    ranges.clear()
+    assert not ranges
+    ranges.drop_below(9)
+    assert not ranges
+
+
+def test_equal_sets_are_equal() -> None:
+    grown = RangeSet([1, 2])
+    grown.add(2, 4)
+    assert grown == RangeSet([1, 4])
+    assert grown != RangeSet([1, 5])
+    assert repr(grown) == "RangeSet([1, 4])"

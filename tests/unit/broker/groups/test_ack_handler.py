@@ -1,0 +1,228 @@
+"""Verdicts and leases, as members give and get them."""
+
+import pytest
+
+from ringlog.broker.groups.log_ends import EndsBook
+from ringlog.client.errors import FencedMember, InvalidRequest, PartitionDamaged, error_from
+from ringlog.client.protocol import groups as g
+from ringlog.client.protocol import messages as m
+from tests.unit.broker.groups.office_bench import (
+    GROUP,
+    TOPIC,
+    User,
+    committed,
+    described,
+    fill,
+    office,
+    shared_pair,
+)
+
+
+def test_acks_move_the_committed_offset_and_gaps_hold_it() -> None:
+    bench, _, topic_uuid = office()
+    fill(bench, 20)
+    user = User(bench)
+    user.join()
+    user.begin()
+    assert user.settle(topic_uuid, [0, 3]).committed == 3
+    assert user.settle(topic_uuid, [4, 9]).committed == 3
+    assert user.settle(topic_uuid, [3, 4]).committed == 9
+    fetched = bench.ask(
+        m.ApiKey.FETCH_COMMITTED, g.FetchCommittedRequest(GROUP, [TOPIC]), g.FetchCommittedResponse
+    )
+    assert [(row.partition, row.offset) for row in fetched.partitions] == [(0, 9), (1, 0)]
+
+
+def test_what_is_claimed_beyond_the_end_waits_for_the_leader_and_is_never_dropped() -> None:
+    bench, _, topic_uuid = office()
+    fill(bench, 5)
+    user = User(bench)
+    user.join()
+    user.begin()
+    early = user.send_settle(topic_uuid, [0, 8])
+    bench.settle()
+    assert not early.done
+    fill(bench, 3)
+    bench.advance(100)
+    assert early.result(g.SettleResponse).results[0].committed == 8
+    # A leader has died, and the next one has not told of its end for long: the member is to know
+    # that its verdict does not stand, or the record is settled by nobody, ever.
+    late = user.send_settle(topic_uuid, [8, 11])
+    bench.advance(3_100)
+    (result,) = late.result(g.SettleResponse).results
+    assert result.committed == 8
+    assert result.error is not None
+    assert error_from(result.error).retriable
+    fill(bench, 3)
+    bench.advance(100)
+    assert user.settle(topic_uuid, [8, 11]).committed == 11
+
+
+def test_verdicts_of_who_does_not_own_the_partition_are_refused_by_name() -> None:
+    bench, _, topic_uuid = office(1)
+    fill(bench, 5)
+    first, second = User(bench, "a"), User(bench, "b")
+    first.join()
+    first.begin()
+    second.join()
+    result = second.settle(topic_uuid, [0, 1])
+    assert result.error is not None
+    assert isinstance(error_from(result.error), FencedMember)
+    assert first.settle(topic_uuid, [0, 1]).committed == 1
+
+
+def test_a_goodbye_gives_leases_back_without_an_attempt() -> None:
+    bench, _, _ = office(1)
+    fill(bench, 10)
+    first, second = shared_pair(bench)
+    first.acquire(4)
+    bench.settle()
+    first.beat(epoch=g.LEAVING)
+    got = second.acquire(10)
+    bench.settle()
+    found = got.result(g.AcquireResponse).ranges
+    assert [(row.start, row.end, row.attempt) for row in found] == [(0, 10, 1)]
+
+
+def test_a_record_that_was_named_alone_is_blamed_and_not_the_one_before() -> None:
+    bench, _, topic_uuid = office(1)
+    fill(bench, 10)
+    first, second, third = (User(bench, name) for name in "abc")
+    first.join(session_timeout_ms=1_000, retry_backoff_ms=20_000)
+    first.begin()
+    first.settle(topic_uuid, [0, 2], handed_end=7)
+    bench.advance(1_100)
+    second.join()
+    assert second.settle(topic_uuid, handed_end=4, alone=3).error is None
+    bench.advance(1_100)
+    third.join()
+    (grant,) = third.held.values()
+    assert grant.ledger is not None
+    assert [(row.start, row.end, row.attempt) for row in grant.ledger.retries] == [(2, 4, 2)]
+
+
+def test_lots_of_a_lost_member_grow_and_one_that_is_named_again_stays() -> None:
+    bench, _, topic_uuid = office(1)
+    fill(bench, 20)
+    first, second = User(bench, "a"), User(bench, "b")
+    first.join(session_timeout_ms=1_000, retry_backoff_ms=20_000)
+    first.begin()
+    first.settle(topic_uuid, [0, 2, 7, 8], handed_end=13)
+    bench.advance(1_100)
+    second.join()
+    lots = []
+    start = 3
+    while start < 13:
+        end = second.settle(topic_uuid, handed_end=13, alone=start).alone_end
+        assert second.settle(topic_uuid, handed_end=13, alone=start).alone_end == end, "named again"
+        lots.append((start, end))
+        assert second.settle(topic_uuid, [start, end], handed_end=13).error is None
+        start = end
+    assert lots == [(3, 4), (4, 6), (6, 11), (11, 13)]
+
+
+def test_acquiring_is_for_shared_groups() -> None:
+    bench, _, _ = office()
+    user = User(bench)
+    user.join()
+    reply = user.acquire()
+    with pytest.raises(InvalidRequest, match="in mode shared only"):
+        reply.result(g.AcquireResponse)
+
+
+def test_records_that_retention_took_count_as_lost() -> None:
+    bench, _, topic_uuid = office()
+    fill(bench, 10)
+    user = User(bench)
+    user.join()
+    user.begin()
+    user.settle(topic_uuid, [1, 2])
+    body = m.DeleteRecordsRequest(TOPIC, topic_uuid, 0, 5, 10_000)
+    bench.ask(m.ApiKey.DELETE_RECORDS, body, m.DeleteRecordsResponse)
+    bench.advance(6_000)
+    row = described(bench).partitions[0]
+    assert (row.committed, row.lost) == (5, 4)
+
+
+def test_a_gap_of_which_nobody_was_told_is_met_by_the_next_owner() -> None:
+    """Else its records would be missing without a word: the offset would lie behind them."""
+    bench, _, topic_uuid = office(1)
+    fill(bench, 10)
+    first, second = User(bench, "a"), User(bench, "b")
+    first.join()
+    first.begin()
+    first.settle(topic_uuid, [0, 1])
+    first.beat(epoch=g.LEAVING)
+    body = m.DeleteRecordsRequest(TOPIC, topic_uuid, 0, 5, 10_000)
+    bench.ask(m.ApiKey.DELETE_RECORDS, body, m.DeleteRecordsResponse)
+    joined = second.send_beat(0, epoch=g.JOINING, topics=[TOPIC], settings=g.GroupSettings())
+    bench.advance(6_000)
+    second.heard(joined)
+    second.beat()
+    (grant,) = second.held.values()
+    assert grant.ledger is not None
+    assert grant.ledger.committed == 1
+    bench.advance(6_000)
+    row = described(bench).partitions[0]
+    assert (row.committed, row.lost) == (5, 4)
+
+
+@pytest.mark.parametrize(("alone", "offset"), [(g.NO_OFFSET, 1), (g.NO_LOT, 0)])
+def test_a_lot_that_is_said_to_be_over_is_not_parked_for_the_next_crash(
+    alone: int, offset: int
+) -> None:
+    bench, _, topic_uuid = office(1)
+    fill(bench, 3)
+    user = User(bench)
+    user.join(session_timeout_ms=1_000, max_attempts=1)
+    user.begin()
+    user.settle(topic_uuid, alone=0)
+    user.settle(topic_uuid, alone=alone)
+    bench.advance(5_000)
+    assert committed(bench) == {0: offset}
+
+
+@pytest.mark.parametrize("mode", ["ordered", "shared"])
+def test_lots_and_leases_are_settled_though_no_leader_tells_of_its_end(
+    mode: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    bench, _, topic_uuid = office(1)
+    fill(bench, 20)
+    user = User(bench, "a")
+    user.join(group_mode=mode, session_timeout_ms=1_000)
+    user.begin()
+    bench.advance(60)
+    if mode == "shared":
+        user.acquire(8)
+        bench.settle()
+    else:
+        user.settle(topic_uuid, handed_end=8)
+        bench.advance(1_100)
+        user = User(bench, "b")
+        user.join()
+    monkeypatch.setattr(EndsBook, "known", lambda _book, _key: None)
+    if mode == "ordered":
+        assert user.settle(topic_uuid, alone=0).alone_end == 1
+        assert user.settle(topic_uuid, alone=g.NO_LOT).error is None
+    assert user.settle(topic_uuid, [0, 7]).committed == 7
+    beyond = user.send_settle(topic_uuid, [7, 9])
+    bench.settle()
+    assert not beyond.done
+
+
+def test_verdicts_that_wait_for_a_leader_do_not_keep_the_others_of_their_request_long() -> None:
+    bench, _, topic_uuid = office(2)
+    fill(bench, 5, 1)
+    user = User(bench)
+    user.join()
+    user.begin()
+    bench.core.partitions.damage(bench.partition(TOPIC, 0), PartitionDamaged("planted"))
+    bench.advance(100)
+    rows = [g.SettlePartition(topic_uuid, number, [0, 5], [], 5) for number in (0, 1)]
+    reply = bench.send(m.ApiKey.SETTLE, g.SettleRequest(GROUP, user.name, user.epoch, rows))
+    bench.advance(600)
+    away, sound = reply.result(g.SettleResponse).results
+    assert (away.committed, sound.committed, sound.error) == (0, 5, None)
+    assert away.error is not None
+    assert away.error.cause.startswith("orders-0: ")
+    assert "planted" in away.error.cause

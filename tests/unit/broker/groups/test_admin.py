@@ -1,0 +1,190 @@
+"""What administrators ask of a group."""
+
+import pytest
+
+from ringlog.client.errors import (
+    GroupNotEmpty,
+    InvalidGroup,
+    InvalidRequest,
+    StaleTopic,
+    UnknownGroup,
+)
+from ringlog.client.protocol import group_admin as ga
+from ringlog.client.protocol import groups as g
+from ringlog.client.protocol import messages as m
+from tests.unit.broker.groups.office_bench import (
+    GROUP,
+    TOPIC,
+    User,
+    committed,
+    described,
+    fill,
+    nack,
+    office,
+)
+
+
+def test_a_reset_needs_an_idle_group_or_force_and_tells_the_owner() -> None:
+    bench, _, topic_uuid = office(2)
+    fill(bench, 10)
+    user = User(bench)
+    user.join()
+    user.begin()
+    user.beat(owned=user.owned())
+    body = ga.ResetGroupRequest(GROUP, TOPIC, topic_uuid, [ga.ResetPartition(0, 4)], force=False)
+    with pytest.raises(GroupNotEmpty, match="has 1 member and"):
+        bench.ask(m.ApiKey.RESET_GROUP, body, m.Done)
+    body.force = True
+    bench.ask(m.ApiKey.RESET_GROUP, body, m.Done)
+    before = user.epoch
+    user.beat()
+    assert user.epoch > before
+    grant = user.held[topic_uuid, 0]
+    assert grant.ledger is not None
+    assert grant.ledger.committed == 4
+    user.epoch = before
+    late = user.settle(topic_uuid, [4, 6])
+    assert late.error is not None
+
+
+def test_a_reset_that_names_a_partition_twice_is_refused_and_nothing_is_logged() -> None:
+    bench, _, topic_uuid = office(2)
+    user = User(bench)
+    user.join()
+    user.begin()
+    user.beat(owned=user.owned())
+    rows = [ga.ResetPartition(0, 0), ga.ResetPartition(0, 0)]
+    body = ga.ResetGroupRequest(GROUP, TOPIC, topic_uuid, rows, force=True)
+    with pytest.raises(InvalidRequest, match="partition 0 is named twice"):
+        bench.ask(m.ApiKey.RESET_GROUP, body, m.Done)
+
+
+def test_what_is_rejected_without_dead_letters_is_counted() -> None:
+    bench, _, topic_uuid = office(1)
+    fill(bench, 3)
+    user = User(bench)
+    user.join(dead_letter_topic="")
+    user.begin()
+    assert user.settle(topic_uuid, [0, 1], [nack(1, 1, kind=g.REJECT)]).error is None
+    (row,) = described(bench).partitions
+    assert (row.committed, row.rejected, row.parked) == (2, 1, 0)
+
+
+def test_settings_are_altered_and_the_mode_only_of_an_empty_group() -> None:
+    bench, _, _ = office()
+    user = User(bench)
+    user.join()
+    body = ga.AlterGroupRequest(GROUP, g.GroupSettings(max_attempts=9))
+    bench.ask(m.ApiKey.ALTER_GROUP, body, m.Done)
+    assert described(bench).settings.max_attempts == 9
+    shared = ga.AlterGroupRequest(GROUP, g.GroupSettings(group_mode="shared"))
+    with pytest.raises(GroupNotEmpty):
+        bench.ask(m.ApiKey.ALTER_GROUP, shared, m.Done)
+    user.beat(epoch=g.LEAVING)
+    bench.ask(m.ApiKey.ALTER_GROUP, shared, m.Done)
+    assert described(bench).settings.group_mode == "shared"
+
+
+def test_what_is_told_of_a_topic_that_was_made_again_is_of_the_new_one() -> None:
+    bench, _, old = office(1)
+    fill(bench, 10)
+    user = User(bench)
+    user.join()
+    user.begin(7)
+    user.beat(owned=user.owned())
+    assert committed(bench) == {0: 7}
+    bench.delete(TOPIC)
+    bench.advance(1_000)
+    user.beat(owned=[])
+    found = described(bench)
+    assert (found.health, found.partitions) == ("stuck", [])
+    assert "'orders', which members subscribe to, does not exist" in found.why
+    new = bench.create(TOPIC, 1)
+    bench.advance(2_000)
+    user.beat()
+    assert list(user.held) == [(new, 0)] != [(old, 0)]
+    assert committed(bench) == {}
+    found = described(bench)
+    assert [(row.topic, row.committed) for row in found.partitions] == [(TOPIC, 0)]
+    assert found.members[0].owned[0].topic == TOPIC
+    assert found.health == "ok"
+
+
+def test_partitions_that_came_while_nobody_was_in_are_told() -> None:
+    bench, _, old = office(1)
+    user = User(bench)
+    user.join()
+    user.begin()
+    user.beat(g.LEAVING)
+
+    def told() -> list[tuple[bytes, int, int]]:
+        rows = described(bench).partitions
+        assert {row.topic for row in rows} <= {TOPIC}
+        return [(row.topic_uuid, row.partition, row.committed) for row in rows]
+
+    bench.create("other", 1)
+    bench.ask(m.ApiKey.ADD_PARTITIONS, m.AddPartitionsRequest(TOPIC, 2, 10_000), m.Done)
+    assert told() == [(old, 0, 0), (old, 1, 0)]
+    bench.delete(TOPIC)
+    bench.advance(2_000)
+    assert told() == []
+    new = bench.create(TOPIC, 1)
+    assert told() == [(new, 0, 0)]
+
+
+def test_partitions_that_no_member_has_begun_are_told() -> None:
+    bench, _, _ = office(2)
+    User(bench).join(group_mode="shared")
+    rows = described(bench).partitions
+    assert [(row.partition, row.committed) for row in rows] == [(0, -1), (1, -1)]
+
+
+def test_a_group_is_deleted_when_it_is_empty() -> None:
+    bench, _, _ = office()
+    user = User(bench)
+    user.join()
+    body = ga.DeleteGroupRequest(GROUP)
+    with pytest.raises(GroupNotEmpty):
+        bench.ask(m.ApiKey.DELETE_GROUP, body, m.Done)
+    user.beat(epoch=g.LEAVING)
+    bench.ask(m.ApiKey.DELETE_GROUP, body, m.Done)
+    with pytest.raises(UnknownGroup, match="ringlog group list"):
+        described(bench)
+
+
+def test_a_reset_for_a_topic_that_was_made_anew_is_refused() -> None:
+    bench, _, _ = office()
+    User(bench).join()
+    body = ga.ResetGroupRequest(GROUP, TOPIC, bytes(16), [ga.ResetPartition(0, 0)], force=True)
+    with pytest.raises(StaleTopic):
+        bench.ask(m.ApiKey.RESET_GROUP, body, m.Done)
+
+
+def test_what_was_only_given_back_is_not_counted_as_retrying() -> None:
+    bench, _, topic_uuid = office()
+    fill(bench, 10)
+    user = User(bench)
+    user.join()
+    user.begin()
+    user.settle(topic_uuid, [], [nack(0, 1), nack(1, 1), nack(2, 1, kind=g.GIVEN_BACK)])
+    user.settle(topic_uuid, [], [nack(1, 2, kind=g.GIVEN_BACK)])  # it has failed before
+    assert described(bench).partitions[0].retrying == 2
+
+
+def test_one_topic_for_the_letters_of_two_is_refused_before_they_have_offsets() -> None:
+    bench, _, _ = office()
+    bench.create("other")
+    User(bench).join(TOPIC, "other")
+    body = ga.AlterGroupRequest(GROUP, g.GroupSettings(dead_letter_topic="letters"))
+    with pytest.raises(InvalidGroup, match="several topics"):
+        bench.ask(m.ApiKey.ALTER_GROUP, body, m.Done)
+
+
+def test_one_topic_for_the_letters_of_two_is_refused_to_two_members_too() -> None:
+    bench, _, _ = office()
+    bench.create("other")
+    first = User(bench)
+    first.join(TOPIC, dead_letter_topic="letters")
+    with pytest.raises(InvalidGroup, match="several topics"):
+        User(bench, "b").join("other")
+    first.beat(topics=["other"])

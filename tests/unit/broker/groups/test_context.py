@@ -1,0 +1,74 @@
+"""Append, apply, answer once committed: the order that every part of a coordinator relies on."""
+
+import pytest
+
+from ringlog.broker.groups.log import Ended, GroupLog
+from ringlog.client.errors import Busy, NotLeader
+from ringlog.client.protocol import group_admin as ga
+from ringlog.client.protocol import groups as g
+from ringlog.client.protocol import messages as m
+from tests.unit.broker.groups.office_bench import GROUP, User, described, fill, office
+
+
+def test_an_answer_leaves_only_once_what_it_tells_is_committed() -> None:
+    bench, _, _ = office()
+    user = User(bench)
+    bench.hold_flushes = True
+    reply = user.send_beat(0, epoch=g.JOINING, topics=["orders"])
+    bench.settle()
+    assert not reply.done
+    bench.hold_flushes = False
+    bench.settle()
+    assert user.heard(reply).member_epoch > 0
+
+
+def test_a_question_about_the_state_waits_for_what_was_appended_before_it() -> None:
+    bench, _, topic_uuid = office()
+    fill(bench, 7)
+    user = User(bench)
+    user.join()
+    user.begin()
+    bench.hold_flushes = True
+    body = g.CommitOffsetsRequest(
+        GROUP, user.name, user.epoch, [g.CommitPartition("orders", topic_uuid, 0, 7)]
+    )
+    bench.send(m.ApiKey.COMMIT_OFFSETS, body)
+    read = bench.send(m.ApiKey.FETCH_COMMITTED, g.FetchCommittedRequest(GROUP))
+    bench.settle()
+    assert not read.done
+    bench.hold_flushes = False
+    bench.settle()
+    rows = read.result(g.FetchCommittedResponse).partitions
+    assert [row.offset for row in rows] == [7, 0]
+
+
+def test_a_question_about_the_state_waits_until_it_is_sure_who_leads(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    bench, _, _ = office()
+    User(bench).join()
+    asked: list[Ended] = []
+    monkeypatch.setattr(GroupLog, "confirm", lambda _log, callback: asked.append(callback))
+    replies = [bench.send(m.ApiKey.DESCRIBE_GROUP, ga.DescribeGroupRequest(GROUP)) for _ in "ab"]
+    bench.settle()
+    assert [reply.done for reply in replies] == [False, False]
+    asked[0](None)
+    asked[1](NotLeader("another leads"))
+    bench.settle()
+    assert replies[0].result(ga.DescribeGroupResponse).state
+    with pytest.raises(NotLeader):
+        replies[1].result(ga.DescribeGroupResponse)
+
+
+def test_what_is_not_appended_is_not_applied(monkeypatch: pytest.MonkeyPatch) -> None:
+    bench, _, _ = office()
+    User(bench).join()
+
+    def refuse(_log: GroupLog, _group_id: str, _commands: object) -> None:
+        raise Busy("no room")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(GroupLog, "append", refuse)
+        with pytest.raises(Busy):
+            User(bench, "other").join()
+    assert [row.member_id for row in described(bench).members] == ["m"]

@@ -1,0 +1,448 @@
+"""Dead letters: which records become some, and that each is stored once."""
+
+import random
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from ringlog.broker.groups.coordinator import EXPIRY_EVERY_MS
+from ringlog.broker.groups.dead_letter_writer import FIRST_PAUSE_MS, LONGEST_PAUSE_MS
+from ringlog.broker.groups.heartbeats import HEALTH_AGE_MS
+from ringlog.client.errors import Busy, DeadLetterTopicTaken, DiskFull, InvalidGroup, UnknownGroup
+from ringlog.client.protocol import group_admin as ga
+from ringlog.client.protocol import groups as g
+from ringlog.client.protocol import messages as m
+from ringlog.storage.records.codec import encode_batch
+from ringlog.tools.simulator.disk.crash_images import CrashMode
+from tests.unit.broker.groups.office_bench import (
+    GROUP,
+    TOPIC,
+    User,
+    again,
+    committed,
+    described,
+    fill,
+    nack,
+    office,
+    records_of,
+)
+
+DLQ = f"{TOPIC}.{GROUP}.dlq"
+
+
+def refuse_copies(body: m.Message) -> DiskFull | None:
+    return DiskFull("no room", hint="make some") if isinstance(body, m.ProduceRequest) else None
+
+
+def test_a_nack_comes_again_with_the_next_attempt_and_ends_as_a_dead_letter() -> None:
+    bench, _, topic_uuid = office()
+    fill(bench, 6)
+    user = User(bench)
+    user.join(max_attempts=2, retry_backoff_ms=100)
+    user.begin()
+    result = user.settle(topic_uuid, [0, 2], [nack(2, 1)])
+    assert [(row.start, row.end, row.attempt) for row in result.retries] == [(2, 3, 2)]
+    assert 80 <= result.retries[0].wait_ms <= 120
+    assert user.settle(topic_uuid, [], [nack(2, 1)]).parking == []
+    assert user.settle(topic_uuid, [3, 6], [nack(2, 2)]).parking == [2, 3]
+    bench.advance(50)
+    (letter,) = records_of(bench, DLQ)
+    headers = dict(letter.headers)
+    assert (letter.key, letter.value, headers["h"]) == (b"k2", b"2", b"x")
+    assert headers["ringlog.dlq.offset"] == b"2"
+    assert headers["ringlog.dlq.attempts"] == b"2"
+    assert headers["ringlog.dlq.reason"] == b"no good"
+    (row, _) = described(bench).partitions
+    assert (row.committed, row.parked, row.parking) == (6, 1, 0)
+
+
+@pytest.mark.parametrize(("setting", "name"), [("auto", DLQ), ("letters", "letters")])
+def test_the_first_dead_letter_makes_their_topic(setting: str, name: str) -> None:
+    bench, _, topic_uuid = office(1)
+    fill(bench, 3)
+    user = User(bench)
+    user.join(max_attempts=1, dead_letter_topic=setting)
+    user.begin()
+    user.settle(topic_uuid, [0, 1])
+    bench.advance(60_000)
+    user.beat(epoch=g.LEAVING)
+    user.join()
+    assert name not in bench.registry.view().topics
+    user.settle(topic_uuid, [], [nack(1, 1), nack(2, 1)])
+    assert described(bench).health == "ok"
+    bench.advance(1_000)
+    assert [row.value for row in records_of(bench, name)] == [b"1", b"2"]
+    assert described(bench).health == "ok"
+
+
+def test_a_topic_that_cannot_be_made_settles_nothing_and_says_why() -> None:
+    bench, _, topic_uuid = office(1, max_topics=3)
+    bench.create("other")
+    fill(bench, 3)
+    user = User(bench)
+    user.join(max_attempts=1)
+    user.begin()
+    user.settle(topic_uuid, [1, 3], [nack(0, 1)])
+    bench.advance(2_000)
+    found = described(bench)
+    (row,) = found.partitions
+    assert (found.health, row.committed, row.parking) == ("stuck", 0, 1)
+    assert "or grown: there are 3 topics, max_topics is 3" in found.why
+    bench.delete("other")
+    bench.advance(LONGEST_PAUSE_MS)
+    assert [row.value for row in records_of(bench, DLQ)] == [b"0"]
+    assert described(bench).partitions[0].committed == 3
+
+
+def test_a_group_whose_dead_letters_would_go_among_strangers_does_not_begin() -> None:
+    bench, _, _ = office(1)
+    bench.create(DLQ)
+    user = User(bench)
+    with pytest.raises(DeadLetterTopicTaken, match="is ordinary"):
+        user.join()
+    with pytest.raises(UnknownGroup):
+        described(bench)
+    user.join(dead_letter_topic="letters")
+    user.begin()
+    body = ga.AlterGroupRequest(GROUP, g.GroupSettings(dead_letter_topic="auto"))
+    with pytest.raises(DeadLetterTopicTaken):
+        bench.ask(m.ApiKey.ALTER_GROUP, body, m.Done)
+    assert described(bench).settings.dead_letter_topic == "letters"
+
+
+def test_a_member_is_refused_what_can_have_no_dead_letters_and_goes_on_with_what_it_knows() -> None:
+    bench, _, _ = office(1)
+    bench.create("t" * 240)
+    user = User(bench)
+    user.join()
+    user.begin()
+    bench.create(DLQ)
+    with pytest.raises(InvalidGroup, match="252 characters"):
+        user.beat(topics=[TOPIC, "t" * 240])
+    assert user.beat(epoch=g.JOINING, topics=[TOPIC]).health == "ok"
+
+
+def test_dead_letters_that_can_have_no_topic_wait_and_say_why() -> None:
+    bench, _, _ = office(1)
+    long = "t" * 240
+    user = User(bench)
+    user.join(TOPIC, long, max_attempts=1)  # it is not there yet, so nobody can tell
+    topic_uuid = bench.create(long)
+    bench.produce(encode_batch([b"0"]), topic=long)
+    bench.advance(100)
+    user.beat(owned=user.owned())
+    user.begin()
+    user.settle(topic_uuid, [], [nack(0, 1)])
+    bench.advance(1_000)
+    assert "would have 252 characters" in described(bench).why
+
+
+def test_dead_letters_of_partitions_that_a_topic_gained_are_stored() -> None:
+    bench, _, topic_uuid = office(1)
+    fill(bench, 1)
+    user = User(bench)
+    user.join(max_attempts=1)
+    user.begin()
+    user.settle(topic_uuid, [], [nack(0, 1)])
+    bench.ask(m.ApiKey.ADD_PARTITIONS, m.AddPartitionsRequest(TOPIC, 3, 10_000), m.Done)
+    bench.advance(100)
+    user.beat(owned=user.owned())
+    user.begin()
+    fill(bench, 1, partition=2)
+    user.settle(topic_uuid, [], [nack(0, 1)], partition=2)
+    bench.advance(1_000)
+    assert [row.value for row in records_of(bench, DLQ, 2)] == [b"0"]
+    assert [row.parked for row in described(bench).partitions] == [1, 0, 1]
+
+
+def test_a_record_that_fitted_its_topic_compressed_fits_the_dead_letters() -> None:
+    bench, _, _ = office(1)
+    topic_uuid = bench.create("small", max_message_bytes="20000")
+    bench.produce(encode_batch([b"y" * 1_000_000], compression="lz4"), topic="small")
+    user = User(bench)
+    user.join("small")
+    user.begin()
+    user.settle(topic_uuid, [], [nack(0, 1, kind=g.REJECT)])
+    bench.advance(1_000)
+    assert [row.value for row in records_of(bench, f"small.{GROUP}.dlq")] == [b"y" * 1_000_000]
+
+
+def test_a_record_larger_than_dead_letters_may_be_names_the_setting() -> None:
+    bench, _, _ = office(1)
+    topic_uuid = bench.create("small", max_message_bytes="20000")
+    request = g.PrepareGroupRequest(GROUP, ["small"], "auto", 10_000)
+    bench.ask(m.ApiKey.PREPARE_GROUP, request, g.PrepareGroupResponse)
+    bench.alter("small", max_message_bytes="500000")
+    value = random.Random(1).randbytes(300_000)
+    bench.produce(encode_batch([value]), topic="small")
+    user = User(bench)
+    user.join("small")
+    user.begin()
+    user.settle(topic_uuid, [], [nack(0, 1, kind=g.REJECT)])
+    bench.advance(1_000)
+    letters = f"small.{GROUP}.dlq"
+    assert described(bench).hint == f"ringlog topic alter {letters} --config max.message.bytes=MORE"
+    bench.alter(letters, max_message_bytes="500000")
+    user.beat()
+    bench.advance(LONGEST_PAUSE_MS)
+    assert [row.value for row in records_of(bench, letters)] == [value]
+
+
+def test_a_dead_letter_topic_that_was_deleted_is_made_again() -> None:
+    bench, _, topic_uuid = office(1)
+    fill(bench, 2)
+    user = User(bench)
+    user.join(max_attempts=1)
+    user.begin()
+    user.settle(topic_uuid, [], [nack(0, 1)])
+    bench.advance(1_000)
+    bench.delete(DLQ)
+    user.settle(topic_uuid, [], [nack(1, 1)])
+    bench.advance(1_000)
+    assert [row.value for row in records_of(bench, DLQ)] == [b"1"]
+    assert described(bench).health == "ok"
+
+
+def test_a_topic_that_a_broker_does_not_know_yet_keeps_its_dead_letters() -> None:
+    bench, courier, topic_uuid = office(1)
+    fill(bench, 1)
+    courier.refuse = lambda body: (
+        DiskFull("no room") if isinstance(body, m.ProduceRequest) else None
+    )
+    user = User(bench)
+    user.join(max_attempts=1)
+    user.begin()
+    user.settle(topic_uuid, [], [nack(0, 1)])
+    bench.core._groups._uuids = frozenset()  # as on a broker whose registry is behind
+    bench.advance(LONGEST_PAUSE_MS)
+    courier.refuse = lambda _body: None
+    bench.advance(LONGEST_PAUSE_MS)
+    assert records_of(bench, DLQ) == []
+    bench.create("other")
+    bench.advance(1_000)
+    assert [row.value for row in records_of(bench, DLQ)] == [b"0"]
+
+
+def test_dead_letters_never_go_into_a_topic_of_somebody_else() -> None:
+    bench, _, topic_uuid = office(1)
+    fill(bench, 1)
+    user = User(bench)
+    user.join(max_attempts=1)
+    user.begin()
+    bench.create(DLQ)
+    user.settle(topic_uuid, [], [nack(0, 1)])
+    bench.advance(2_000)
+    assert records_of(bench, DLQ) == []
+    assert f"topic '{DLQ}' is ordinary" in described(bench).why
+    bench.delete(DLQ)
+    user.beat()
+    bench.advance(LONGEST_PAUSE_MS)
+    user.beat()
+    bench.advance(LONGEST_PAUSE_MS)
+    assert [row.value for row in records_of(bench, DLQ)] == [b"0"]
+
+
+def test_dead_letters_of_a_topic_that_was_made_again_never_go_among_those_of_the_old_one() -> None:
+    bench, _, topic_uuid = office(1)
+    fill(bench, 1)
+    user = User(bench)
+    user.join(max_attempts=1)
+    user.begin()
+    user.settle(topic_uuid, [], [nack(0, 1)])
+    bench.advance(1_000)
+    bench.delete(TOPIC)
+    topic_uuid = bench.create(TOPIC)
+    fill(bench, 1)
+    bench.advance(100)
+    user.beat(owned=[])
+    user.beat()
+    user.begin()
+    user.settle(topic_uuid, [], [nack(0, 1)])
+    bench.advance(2_000)
+    assert len(records_of(bench, DLQ)) == 1
+    found = described(bench)
+    mine, old = (
+        f"group '{GROUP}' and topic '{TOPIC}'",
+        f"group '{GROUP}' and a topic that was deleted",
+    )
+    assert f"dead letters of {mine} would go to '{DLQ}'" in found.why
+    assert f"topic '{DLQ}' holds those of {old}" in found.why
+    assert f"ringlog topic delete {DLQ}" in found.hint
+    bench.delete(DLQ)
+    user.beat()
+    bench.advance(2 * LONGEST_PAUSE_MS)
+    assert [row.value for row in records_of(bench, DLQ)] == [b"0"]
+
+
+def test_dead_letters_of_a_topic_that_is_deleted_hold_up_nobody() -> None:
+    bench, courier, topic_uuid = office(1)
+    fill(bench, 1)
+    courier.refuse = lambda body: (
+        DiskFull("no room") if isinstance(body, m.ProduceRequest) else None
+    )
+    user = User(bench)
+    user.join(max_attempts=1)
+    user.begin()
+    user.settle(topic_uuid, [], [nack(0, 1)])
+    bench.advance(1_000)
+    assert "cannot be parked" in described(bench).why
+    bench.delete(TOPIC)
+    user.beat(epoch=g.LEAVING)
+    bench.advance(LONGEST_PAUSE_MS)
+    assert described(bench).health == "ok"
+    asked = len(courier.asked)
+    bench.advance(EXPIRY_EVERY_MS)
+    assert len(courier.asked) == asked
+    assert committed(bench) == {}
+
+
+def test_members_that_wait_hear_of_dead_letters_that_cannot_be_written_within_a_second() -> None:
+    bench, courier, topic_uuid = office(1)
+    fill(bench, 1)
+    courier.refuse = refuse_copies
+    user = User(bench)
+    user.join(max_attempts=1)
+    user.begin()
+    user.beat(owned=user.owned())
+    waiting = user.send_beat(5_000)
+    user.settle(topic_uuid, [], [nack(0, 1)])
+    bench.advance(HEALTH_AGE_MS)
+    assert user.heard(waiting).health == "stuck"
+
+
+def test_a_dead_letter_topic_that_takes_nothing_blocks_settlement_and_says_why() -> None:
+    bench, courier, topic_uuid = office()
+    fill(bench, 3)
+
+    courier.refuse = refuse_copies
+    user = User(bench)
+    user.join(max_attempts=1)
+    user.begin()
+    user.settle(topic_uuid, [1, 3], [nack(0, 1)])
+    bench.advance(2_000)
+    found = described(bench)
+    assert (found.health, found.partitions[0].committed) == ("stuck", 0)
+    assert "cannot be parked: no room" in found.why
+    assert user.beat().health == "stuck"
+    courier.refuse = lambda _body: None
+    bench.advance(6_000)
+    assert described(bench).partitions[0].committed == 3
+    assert len(records_of(bench, DLQ)) == 1
+
+
+@pytest.mark.parametrize("at", ["begun", "made", "numbered", "written"])
+def test_a_copy_that_was_begun_by_an_earlier_coordinator_is_stored_once(at: str) -> None:
+    bench, courier, topic_uuid = office()
+    fill(bench, 3)
+    user = User(bench)
+    user.join(max_attempts=1)
+    user.begin()
+
+    class Lost(Exception):
+        """The broker dies here."""
+
+    next_steps: dict[str, type[m.Message]] = {
+        "begun": g.PrepareGroupRequest,
+        "made": m.FetchRequest,
+        "numbered": m.ProduceRequest,
+    }
+
+    def die(body: m.Message) -> DiskFull | None:
+        if type(body) is not next_steps.get(at):
+            return None
+        if at == "begun" and sum(type(one) is type(body) for one in courier.asked) == 1:
+            return DiskFull("what is to be parked is not even in the log yet")
+        raise Lost
+
+    courier.refuse = die
+    if at == "written":
+        send = bench.core.partitions.on_readable
+
+        def readable(partition: object, size_bytes: int) -> None:
+            send(partition, size_bytes)  # type: ignore[arg-type]  # the very partition
+            if getattr(partition, "key").topic == DLQ and size_bytes:  # noqa: B009 any object
+                raise Lost
+
+        bench.core.partitions.on_readable = readable  # type: ignore[method-assign]  # it dies in this call
+
+    def live_until_then() -> None:
+        user.settle(topic_uuid, [], [nack(0, 1)])
+        bench.advance(FIRST_PAUSE_MS)
+
+    with pytest.raises(Lost):
+        live_until_then()
+    courier.refuse = lambda _body: None
+    after = again(bench, courier, CrashMode.SURVIVE_ALL)
+    after.advance(1_000)
+    assert len(records_of(after, DLQ)) == 1
+    assert described(after).partitions[0].committed == 1
+
+
+def test_a_clock_that_was_set_back_puts_off_neither_retries_nor_copies() -> None:
+    bench, courier, topic_uuid = office()
+    fill(bench, 3)
+    user = User(bench)
+    user.join(max_attempts=2, retry_backoff_ms=100)
+    user.begin()
+    user.settle(topic_uuid, [0, 1], [nack(1, 1)])
+    bench.wall_ms -= 7_200_000
+    after = again(bench, courier, CrashMode.SURVIVE_ALL)
+    user.bench = after
+    user.beat(epoch=g.LEAVING)
+    user.join()
+    ledger = user.held[topic_uuid, 0].ledger
+    assert ledger is not None
+    (retry,) = ledger.retries
+    assert retry.wait_ms <= 120
+    assert user.settle(topic_uuid, [], [nack(1, 2)]).parking == [1, 2]
+    after.advance(1_000)
+    assert len(records_of(after, DLQ)) == 1
+
+
+@pytest.mark.parametrize("step", [m.FetchRequest, m.ProduceRequest])
+@pytest.mark.parametrize("is_answered", [True, False])
+def test_a_copy_for_a_group_that_is_deleted_holds_up_no_other_of_its_name(
+    monkeypatch: pytest.MonkeyPatch, step: type[m.Message], *, is_answered: bool
+) -> None:
+    bench, courier, topic_uuid = office(1)
+    fill(bench, 2)
+    ask = courier.ask
+    slow: list[Callable[[], None]] = []
+
+    def hold_back(*asked: Any, **named: Any) -> None:
+        if isinstance(asked[1], step) and not slow:
+            slow.append(lambda: ask(*asked, **named))
+        else:
+            ask(*asked, **named)
+
+    def reject(offset: int) -> None:
+        user = User(bench)
+        user.join()
+        user.begin()
+        user.settle(topic_uuid, [], [nack(offset, 1, kind=g.REJECT)])
+        bench.advance(1_000)
+        user.beat(epoch=g.LEAVING)
+
+    monkeypatch.setattr(courier, "ask", hold_back)
+    reject(0)
+    bench.ask(m.ApiKey.DELETE_GROUP, ga.DeleteGroupRequest(GROUP), m.Done)
+    if is_answered:
+        slow[0]()
+        bench.settle()
+    reject(1)
+    assert described(bench).partitions[0].parked == 1
+    assert records_of(bench, DLQ)[-1].value == b"1"
+
+
+def test_back_pressure_on_dead_letters_asks_nobody_to_act() -> None:
+    bench, courier, topic_uuid = office(1)
+    fill(bench, 1)
+    courier.refuse = lambda body: Busy("much") if isinstance(body, m.ProduceRequest) else None
+    user = User(bench)
+    user.join(max_attempts=1)
+    user.begin()
+    user.settle(topic_uuid, [], [nack(0, 1)])
+    bench.advance(1_000)
+    found = described(bench)
+    assert (found.health, found.why) == ("waiting", "1 record of orders-0 cannot be parked: much")

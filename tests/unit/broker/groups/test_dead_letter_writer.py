@@ -1,0 +1,474 @@
+"""Copies of records: steps, numbers, and what a failed step leads to."""
+
+import random
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import pytest
+
+from ringlog.broker.groups import dead_letter_writer
+from ringlog.broker.groups.dead_letter_writer import (
+    FIRST_PAUSE_MS,
+    LONGEST_PAUSE_MS,
+    SILENCE_MS,
+    STEP_TIMEOUT_MS,
+    Letter,
+    Numbers,
+    Parker,
+    copy_of,
+)
+from ringlog.broker.network.internal_client import OnAnswer
+from ringlog.broker.runtime.timers import HeapTimer, TimerHeap
+from ringlog.client.errors import (
+    DiskFull,
+    ErrorInfo,
+    InvalidTimestamp,
+    NotLeader,
+    OffsetOutOfRange,
+    OutOfOrderSequence,
+    RegistryUnavailable,
+    RinglogError,
+    UnknownTopic,
+)
+from ringlog.client.network.requests import Answer, Route
+from ringlog.client.protocol import groups as g
+from ringlog.client.protocol import messages as m
+from ringlog.storage.errors import StorageError
+from ringlog.storage.records.batch import read_header
+from ringlog.storage.records.codec import Record, decode_records, encode_batch
+from ringlog.storage.types import Buffer, Offset
+
+UUID = b"u" * 16
+SOURCE = encode_batch([b"a", b"b"], keys=[b"k", None], headers=[(("h", b"1"),)] * 2, base_offset=7)
+
+
+class World:
+    """Clock, courier and owner of one ledger with records to copy."""
+
+    def __init__(self, *offsets: int) -> None:
+        self.clock_ms = 0
+        self.timers = TimerHeap()
+        self.waiting = list(offsets)
+        self.has_topic = True
+        self.numbers: dict[int, Numbers] = {}
+        self.log: list[str] = []
+        self.troubled_groups: list[str] = []
+        self.refreshed: list[list[str]] = []
+        self.asked: list[tuple[m.Message, Sequence[Buffer], OnAnswer]] = []
+        self.numbering: list[Callable[[RinglogError | None], None]] = []
+        self.begin: Callable[[Callable[[], None]], None] = lambda job: job()
+        self.parker = Parker(self, self, self, random.Random(1))
+
+    def run(
+        self, topic: str, fn: Callable[[], Any], on_done: Callable[[Any, Exception | None], None]
+    ) -> None:
+        def job() -> None:
+            try:
+                result = fn()
+            except StorageError as error:
+                on_done(None, error)
+            else:
+                on_done(result, None)
+
+        del topic
+        self.begin(job)
+
+    def now_ms(self) -> int:
+        return 1_700_000_000_000
+
+    def monotonic_ms(self) -> int:
+        return self.clock_ms
+
+    def call_at(self, monotonic_ms: int, callback: Callable[[], None]) -> HeapTimer:
+        return self.timers.call_at(monotonic_ms, callback)
+
+    def advance(self, by_ms: int) -> None:
+        self.clock_ms += by_ms
+        self.timers.run_due(self.clock_ms)
+
+    def ask(
+        self,
+        route: Route,
+        body: m.Message,
+        frames: Sequence[Buffer] = (),
+        *,
+        timeout_ms: int,
+        on_done: OnAnswer,
+    ) -> None:
+        del route, timeout_ms
+        self.asked.append((body, frames, on_done))
+
+    def refresh(self, topics: Sequence[str]) -> None:
+        self.refreshed.append(list(topics))
+
+    def close(self) -> None:
+        """Nothing runs."""
+
+    def next_letter(self, group_id: str, topic_uuid: bytes, partition: int) -> Letter | None:
+        if not self.waiting:
+            return None
+        offset = self.waiting[0]
+        numbers = self.numbers.get(offset)
+        where = ("t", topic_uuid, partition, offset)
+        why = (4, "no good", "m", 1_000)
+        return Letter(*where, group_id, "t.g.dlq", *why, numbers, has_topic=self.has_topic)
+
+    def number_copy(
+        self, letter: Letter, numbers: Numbers, on_done: Callable[[RinglogError | None], None]
+    ) -> None:
+        self.numbers[letter.offset] = numbers
+        self.log.append(f"number {letter.offset}")
+        self.numbering.append(on_done)
+
+    def parked(self, letter: Letter) -> None:
+        self.waiting.remove(letter.offset)
+        self.log.append(f"parked {letter.offset}")
+
+    def gone(self, letter: Letter, log_start: int) -> None:
+        self.waiting.remove(letter.offset)
+        self.log.append(f"gone below {log_start}")
+
+    def unread(self, letter: Letter) -> None:
+        """No log of this world loses records."""
+
+    def troubled(self, group_id: str) -> None:
+        self.troubled_groups.append(group_id)
+
+    def look(self) -> None:
+        self.parker.look(self, "g", UUID, 0)
+
+    def read(self, frame: bytes = SOURCE) -> None:
+        _, _, on_done = self.asked.pop()
+        on_done(Answer(body=m.FetchResponse([m.FetchResult(9, 0, 0)]), frames=[frame]))
+
+    def refuse_read(self, error: RinglogError) -> None:
+        _, _, on_done = self.asked.pop()
+        on_done(Answer(error=error))
+
+    def out_of_range(self, log_start: int) -> None:
+        _, _, on_done = self.asked.pop()
+        row = m.FetchResult(log_start, log_start, -1, OffsetOutOfRange("not here").info())
+        on_done(Answer(body=m.FetchResponse([row])))
+
+    def numbered(self, error: RinglogError | None = None) -> None:
+        self.numbering.pop()(error)
+
+    def write(self, error: ErrorInfo | None = None) -> bytes:
+        body, frames, on_done = self.asked.pop()
+        assert isinstance(body, m.ProduceRequest)
+        assert body.acks == m.ACKS_ALL
+        on_done(Answer(body=m.ProduceResponse([m.ProduceResult(0, 0, error)])))
+        return bytes(frames[0])
+
+
+def test_a_record_is_read_numbered_written_and_only_then_settled() -> None:
+    world = World(7)
+    world.look()
+    world.look()
+    assert len(world.asked) == 1
+    world.read()
+    assert (world.log, world.asked) == (["number 7"], [])
+    world.numbered()
+    assert world.log == ["number 7"]
+    (copied,) = decode_records(world.write())
+    assert world.log == ["number 7", "parked 7"]
+    assert (copied.key, copied.value, copied.headers[0]) == (b"k", b"a", ("h", b"1"))
+    assert world.asked == []
+
+
+def test_a_copy_says_where_it_comes_from_behind_its_own_headers() -> None:
+    record = Record(Offset(7), 55, None, b"\xff\x00", (("ringlog.dlq.topic", b"mine"), ("h", None)))
+    letter = Letter("t", UUID, 3, 7, "g", "d", 4, "ä", "m", 99, None)
+    (copied,) = decode_records(copy_of(record, letter, Numbers(5 << 20, 0, 2), 77))
+    assert copied.timestamp == 77
+    assert copied.headers[:2] == record.headers
+    assert copied.headers[2:] == tuple(
+        (f"ringlog.dlq.{name}", value.encode())
+        for name, value in {
+            "topic": "t",
+            "partition": "3",
+            "offset": "7",
+            "timestamp_ms": "55",
+            "group": "g",
+            "member": "m",
+            "attempts": "4",
+            "reason": "ä",
+            "parked_ms": "99",
+        }.items()
+    )
+    assert (copied.key, copied.value) == (None, b"\xff\x00")
+
+
+def test_copies_of_a_ledger_follow_one_another_under_one_producer() -> None:
+    world = World(7, 8)
+    world.look()
+    headers = []
+    for _ in range(2):
+        world.read()
+        world.numbered()
+        headers.append(read_header(world.write()))
+    assert [header.base_sequence for header in headers] == [0, 1]
+    assert len({header.producer_id for header in headers}) == 1
+    assert headers[0].producer_id % (1 << 20) == 0
+
+
+def test_numbers_that_were_logged_are_used_again() -> None:
+    world = World(7)
+    world.numbers[7] = Numbers(77 << 20, 0, 5)
+    world.look()
+    world.read()
+    header = read_header(world.write())
+    assert (header.producer_id, header.base_sequence) == (77 << 20, 5)
+    assert world.log == ["parked 7"]
+
+
+def test_a_step_that_fails_is_tried_again_with_a_growing_pause_and_says_why() -> None:
+    world = World(7)
+    world.look()
+    pause_ms = FIRST_PAUSE_MS
+    for _ in range(8):
+        world.refuse_read(DiskFull("no room"))
+        trouble = world.parker.trouble("g", UUID, 0)
+        assert trouble is not None
+        assert trouble.cause == "no room"
+        world.advance(pause_ms - 1)
+        assert world.asked == []
+        world.advance(1)
+        assert len(world.asked) == 1
+        pause_ms = min(2 * pause_ms, LONGEST_PAUSE_MS)
+    world.read()
+    world.numbered()
+    world.write()
+    assert world.parker.trouble("g", UUID, 0) is None
+
+
+def test_who_does_not_answer_is_named_long_before_the_question_is_given_up() -> None:
+    world = World(7)
+    world.look()
+    world.advance(SILENCE_MS - 1)
+    assert world.parker.trouble("g", UUID, 0) is None
+    world.advance(1)
+    trouble = world.parker.trouble("g", UUID, 0)
+    assert trouble is not None
+    assert trouble.cause == "the leader of t-0 has not answered for 3 s"
+    assert world.troubled_groups == ["g"]
+    world.refuse_read(DiskFull("no room"))
+    assert world.troubled_groups == ["g"], "that is known"
+    world.has_topic = False
+    world.advance(FIRST_PAUSE_MS)
+    world.advance(SILENCE_MS)
+    trouble = world.parker.trouble("g", UUID, 0)
+    assert trouble is not None
+    assert "the controller has not answered" in trouble.cause
+
+
+def test_who_has_answered_is_not_waited_for() -> None:
+    world = World(7)
+    world.look()
+    world.read()
+    world.advance(SILENCE_MS)
+    assert world.parker.trouble("g", UUID, 0) is None
+
+
+def test_a_topic_that_is_not_there_is_made_first_or_it_is_said_why_not() -> None:
+    world = World(7)
+    world.has_topic = False
+    world.look()
+    assert world.parker.trouble("g", UUID, 0) is None, "the first dead letter is no trouble"
+    body, _, on_done = world.asked.pop()
+    assert body == g.PrepareGroupRequest("g", ["t"], "t.g.dlq", STEP_TIMEOUT_MS)
+    on_done(Answer(error=RegistryUnavailable("no registry")))
+    assert isinstance(trouble := world.parker.trouble("g", UUID, 0), RegistryUnavailable)
+    assert trouble.cause.startswith("topic 't.g.dlq', which takes the dead letters, cannot be made")
+    assert (world.log, world.asked) == ([], [])
+    world.advance(FIRST_PAUSE_MS)
+    _, _, on_done = world.asked.pop()
+    on_done(Answer(body=g.PrepareGroupResponse(["t.g.dlq"])))
+    world.read()
+    world.numbered()
+    world.write()
+    assert world.log == ["number 7", "parked 7"]
+    assert world.parker.trouble("g", UUID, 0) is None
+
+
+def test_a_topic_that_went_meanwhile_is_looked_up_anew() -> None:
+    world = World(7)
+    world.look()
+    world.read()
+    world.numbered()
+    world.write(UnknownTopic("no such topic").info())
+    assert world.refreshed == [["t", "t.g.dlq"]]
+    world.has_topic = False
+    world.advance(FIRST_PAUSE_MS)
+    ((body, _, _),) = world.asked
+    assert isinstance(body, g.PrepareGroupRequest)
+
+
+def test_a_number_that_nobody_remembers_is_replaced() -> None:
+    world = World(7)
+    world.look()
+    world.read()
+    world.numbered()
+    first = world.numbers[7]
+    world.write(OutOfOrderSequence("gap").info())
+    assert world.numbers[7].producer_id != first.producer_id
+    world.numbered()
+    assert read_header(world.write()).producer_id == world.numbers[7].producer_id
+
+
+def test_a_record_that_retention_took_is_gone_and_its_number_is_not_missed() -> None:
+    world = World(7, 8)
+    world.numbers[7] = Numbers(77 << 20, 0, 0)
+    world.look()
+    world.out_of_range(log_start=8)
+    assert world.log == ["gone below 8"]
+    world.read()
+    world.numbered()
+    assert read_header(world.write()).base_sequence == 0
+
+
+def test_a_number_that_was_used_up_without_a_copy_leaves_no_gap_before_the_next() -> None:
+    world = World(7, 8)
+    world.look()
+    world.read()
+    world.numbered()
+    world.write(DiskFull("no room").info())
+    world.advance(FIRST_PAUSE_MS)
+    world.out_of_range(log_start=8)
+    assert world.parker.trouble("g", UUID, 0) is None, "the next has had none yet"
+    world.read()
+    world.numbered()
+    header = read_header(world.write())
+    assert header.base_sequence == 0
+    assert header.producer_id != world.numbers[7].producer_id
+
+
+@pytest.mark.parametrize("frame", [b"", SOURCE[:-1], encode_batch([b"x"], base_offset=3)])
+def test_bytes_that_do_not_hold_the_record_are_trouble_and_nothing_is_written(frame: bytes) -> None:
+    world = World(7)
+    world.look()
+    world.read(frame)
+    assert world.parker.trouble("g", UUID, 0) is not None
+    assert (world.log, world.asked) == ([], [])
+
+
+def test_a_number_that_could_not_be_logged_is_not_used() -> None:
+    world = World(7)
+    world.look()
+    world.read()
+    world.numbered(DiskFull("no"))
+    assert world.asked == []
+
+
+def test_after_a_drop_no_step_is_taken() -> None:
+    world = World(7)
+    world.look()
+    reading = world.asked[-1]
+    world.parker.drop()
+    world.read()
+    world.look()
+    world.advance(10_000)
+    assert (world.asked, world.log) == ([], [])
+    assert reading is not None
+
+
+def test_a_partition_that_moved_is_looked_up_anew() -> None:
+    world = World(7)
+    world.look()
+    world.read()
+    world.numbered()
+    world.write(DiskFull("no room").info())
+    assert world.refreshed == []
+    world.advance(FIRST_PAUSE_MS)
+    world.refuse_read(NotLeader("elsewhere"))
+    assert world.refreshed == [["t", "t.g.dlq"]]
+
+
+def test_a_leader_whose_clock_is_far_behind_gets_a_copy_without_a_time() -> None:
+    world = World(7)
+    world.look()
+    world.read()
+    world.numbered()
+    (copied,) = decode_records(world.write(InvalidTimestamp("ahead").info()))
+    assert copied.timestamp > 0
+    world.advance(FIRST_PAUSE_MS)
+    world.read()
+    (copied,) = decode_records(world.write())
+    assert (copied.timestamp, world.log[-1]) == (-1, "parked 7")
+
+
+def test_a_record_behind_the_end_of_who_is_asked_is_not_gone() -> None:
+    world = World(7)
+    world.look()
+    world.out_of_range(log_start=3)
+    assert isinstance(world.parker.trouble("g", UUID, 0), OffsetOutOfRange)
+    world.advance(FIRST_PAUSE_MS)
+    world.read()
+    assert world.log == ["number 7"]
+
+
+def test_a_copy_that_cannot_be_settled_yet_is_not_made_again(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def refuse(letter: Letter) -> None:
+        if refusals:
+            raise refusals.pop()
+        World.parked(world, letter)
+
+    world, refusals = World(7), [NotLeader("the other of two is away")] * 2
+    monkeypatch.setattr(world, "parked", refuse)
+    world.look()
+    world.read()
+    world.numbered()
+    world.write()
+    world.advance(LONGEST_PAUSE_MS)
+    assert isinstance(world.parker.trouble("g", UUID, 0), NotLeader)
+    world.advance(LONGEST_PAUSE_MS)
+    assert (world.log, world.asked) == (["number 7", "parked 7"], [])
+
+
+def test_a_copy_whose_number_was_not_stored_is_begun_again() -> None:
+    world = World(7)
+    world.look()
+    world.read()
+    world.numbers.clear()
+    world.numbered(DiskFull("no room"))
+    assert not world.asked
+    world.advance(LONGEST_PAUSE_MS)
+    world.read()
+    world.numbered()
+    world.write()
+    assert world.log == ["number 7", "number 7", "parked 7"]
+
+
+@pytest.mark.parametrize("jobs_before_the_drop", [0, 1, 2])
+def test_records_are_read_and_copied_by_workers_which_a_drop_overtakes(
+    monkeypatch: pytest.MonkeyPatch, jobs_before_the_drop: int
+) -> None:
+    world = World(7)
+    jobs: list[Callable[[], None]] = []
+    world.begin = jobs.append
+    world.look()
+    steps: list[Callable[[], None]] = [world.read, world.numbered]
+    for done, step in enumerate(steps):
+        with monkeypatch.context() as on_the_reactor:
+            on_the_reactor.delattr(dead_letter_writer, "decode_records")
+            on_the_reactor.delattr(dead_letter_writer, "encode_batch")
+            step()
+        if done == jobs_before_the_drop:
+            world.parker.drop()
+        jobs.pop()()
+        if world.parker.is_dropped:
+            assert (world.numbering, world.asked) == ([], [])
+            return
+    world.write()
+    assert world.log == ["number 7", "parked 7"]
+
+
+def test_a_record_with_no_room_for_more_headers_is_trouble(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("ringlog.storage.records.codec.MAX_HEADER_COUNT", 9)
+    world = World(7)
+    world.look()
+    world.read()
+    world.numbered()
+    assert "cannot be copied: over 9 headers" in str(world.parker.trouble("g", UUID, 0))

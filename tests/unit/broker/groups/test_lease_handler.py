@@ -1,0 +1,227 @@
+"""Leases, and who waits for them."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from ringlog.broker.groups import lease_handler
+from ringlog.broker.groups.state import lease_policy
+from ringlog.client.errors import FencedMember, InvalidRequest, error_from
+from ringlog.client.protocol import groups as g
+from ringlog.client.protocol import messages as m
+from tests.unit.broker.core_bench import Bench, FakeReply
+from tests.unit.broker.groups.office_bench import (
+    GROUP,
+    TOPIC,
+    User,
+    fill,
+    nack,
+    office,
+    shared_pair,
+)
+
+
+def beside_a_silent_one(bench: Bench, count: int) -> tuple[User, User]:
+    """Two that have yet to join a member which asks for `count` records, and is lost in 1 s."""
+    lost = User(bench, "a")
+    lost.join(group_mode="shared", session_timeout_ms=1_000)
+    lost.begin()
+    bench.advance(60)
+    lost.acquire(count)
+    return User(bench, "b"), User(bench, "c")
+
+
+def test_shared_members_lease_different_records_and_wait_for_more() -> None:
+    bench, _, topic_uuid = office(1)
+    fill(bench, 10)
+    first, second = shared_pair(bench)
+    got = first.acquire(4)
+    bench.settle()
+    (mine,) = got.result(g.AcquireResponse).ranges
+    assert (mine.topic, mine.start, mine.end, mine.attempt) == (TOPIC, 0, 4, 1)
+    got = second.acquire(10)
+    bench.settle()
+    (theirs,) = got.result(g.AcquireResponse).ranges
+    assert (theirs.start, theirs.end) == (4, 10)
+    stranger = second.settle(topic_uuid, [0, 1])
+    assert stranger.error is not None
+    assert isinstance(error_from(stranger.error), FencedMember)
+    waiting = second.acquire(10, wait_ms=10_000)
+    bench.settle()
+    assert not waiting.done
+    assert first.settle(topic_uuid, [0, 3], [nack(3, 1, delay_ms=500)]).committed == 3
+    bench.advance(450)
+    assert not waiting.done
+    bench.advance(100)
+    (retry,) = waiting.result(g.AcquireResponse).ranges
+    assert (retry.start, retry.end, retry.attempt) == (3, 4, 2)
+
+
+def test_of_a_member_one_request_for_records_waits() -> None:
+    bench, _, _ = office(1)
+    user = User(bench)
+    user.join(group_mode="shared")
+    user.begin()
+    bench.advance(60)
+    older, newer = user.acquire(wait_ms=10_000), user.acquire(wait_ms=10_000)
+    bench.settle()
+    assert older.result(g.AcquireResponse).ranges == []
+    assert not newer.done
+
+
+def test_shared_members_get_lots_of_a_lost_one_and_nothing_beside_them() -> None:
+    bench, _, topic_uuid = office(1)
+    fill(bench, 20)
+    first, second = User(bench, "a"), User(bench, "b")
+    first.join(group_mode="shared", session_timeout_ms=1_000, retry_backoff_ms=20_000)
+    first.begin()
+    bench.advance(60)
+    first.acquire(8)
+    bench.settle()
+    bench.advance(1_100)
+    second.join()
+    lots = []
+    for _ in range(5):
+        got = second.acquire(50)
+        bench.settle()
+        (row,) = got.result(g.AcquireResponse).ranges
+        lots.append((row.start, row.end))
+        assert second.settle(topic_uuid, [row.start, row.end]).error is None
+    assert lots == [(0, 1), (1, 3), (3, 7), (7, 8), (8, 20)]
+
+
+def test_busy_members_get_nothing_until_one_of_them_has_taken_a_lot() -> None:
+    bench, _, topic_uuid = office(2)
+    fill(bench, 4)
+    one, other = beside_a_silent_one(bench, 4)
+    bench.settle()
+    fill(bench, 9, 1)
+    bench.advance(500)
+    for user in (one, other):
+        user.join()
+        user.acquire(1)
+        bench.settle()
+    bench.advance(600)
+    waiting = other.acquire(1, wait_ms=300)
+    one.settle(topic_uuid, [0, 1], partition=1)
+    assert not waiting.done
+    lot = one.acquire(1)
+    bench.advance(1)
+    given = [reply.result(g.AcquireResponse).ranges[0] for reply in (lot, waiting)]
+    assert [(row.partition, row.start) for row in given] == [(0, 0), (1, 2)]
+
+
+def test_leases_whose_answer_was_lost_are_told_again_and_no_others() -> None:
+    bench, _, topic_uuid = office(1)
+    fill(bench, 10)
+    user = User(bench)
+    user.join(group_mode="shared")
+    user.begin()
+    bench.advance(60)
+    user.acquire(4)
+    bench.settle()
+    for held, ranges in (
+        ([], [(0, 4)]),
+        ([g.HeldRanges(topic_uuid, 0, [1, 2])], [(0, 1), (2, 4)]),
+        ([g.HeldRanges(topic_uuid, 0, [0, 4])], [(4, 8)]),
+        (None, [(8, 10)]),
+    ):
+        reply = user.acquire(4, held=held)
+        bench.settle()
+        found = reply.result(g.AcquireResponse).ranges
+        assert [(row.start, row.end) for row in found] == ranges
+    with pytest.raises(InvalidRequest, match="in hand"):
+        user.acquire(4, held=[g.HeldRanges(topic_uuid, 0, [4, 1])]).result(g.AcquireResponse)
+
+
+@pytest.mark.parametrize("waits", [False, True])
+def test_in_mode_shared_a_gap_is_told_once(*, waits: bool) -> None:
+    """But for what is leased: who has that has read it, or meets the gap itself."""
+    bench, _, topic_uuid = office(1)
+    fill(bench, 5)
+    user = User(bench)
+    user.join(group_mode="shared", retry_order="block")
+    user.begin()
+    bench.advance(100)
+    user.acquire(3)
+    user.settle(topic_uuid, [1, 2], [nack(0, 1, delay_ms=60_000)])
+    waiting = user.acquire(wait_ms=20_000) if waits else None
+    body = m.DeleteRecordsRequest(TOPIC, topic_uuid, 0, 5, 10_000)
+    bench.ask(m.ApiKey.DELETE_RECORDS, body, m.DeleteRecordsResponse)
+    bench.advance(6_000)
+    replies = [waiting or user.acquire(wait_ms=20_000), user.acquire()]
+    bench.settle()
+    told = [reply.result(g.AcquireResponse).gaps for reply in replies]
+    assert told == [(g.Gap(TOPIC, 0, 0, 1), g.Gap(TOPIC, 0, 3, 5)), ()]
+
+
+def pool(bench: Bench, size: int) -> list[User]:
+    """Members of mode `shared`, in a group that has begun."""
+    users = [User(bench, f"m{number}") for number in range(size)]
+    for user in users:
+        user.join(group_mode="shared")
+    users[-1].begin()
+    bench.advance(100)
+    return users
+
+
+def leased(reply: FakeReply) -> list[tuple[str, int]]:
+    """Topic and partition of each range; none while it waits."""
+    ranges = reply.result(g.AcquireResponse).ranges if reply.done else []
+    return [(one.topic, one.partition) for one in ranges]
+
+
+@pytest.mark.parametrize("jobs", [1, 10])
+def test_a_job_costs_no_search_for_each_idle_member_nor_for_each_partition_that_is_told_of(
+    monkeypatch: pytest.MonkeyPatch, jobs: int
+) -> None:
+    bench, _, _ = office(10)
+    replies = [user.acquire(10, 9_000) for user in pool(bench, 30)]
+    fill(bench, 1)  # behind this the leader is not asked for a moment
+    searches = Mock(wraps=lease_policy.to_give)
+    bench.advance(1)
+    monkeypatch.setattr(lease_handler, "to_give", searches)
+    for number in range(jobs):
+        fill(bench, 1, number)
+    bench.advance(100)
+    assert sum(len(leased(one)) for one in replies) == 1 + jobs
+    assert searches.call_count <= 10 * (sum(one.done for one in replies) + 1)
+
+
+def test_one_that_waits_in_vain_keeps_nothing_from_those_with_other_wishes() -> None:
+    bench, _, topic_uuid = office(1)
+    bench.create("other", 1)
+    pausing, wanting = pool(bench, 2)
+    stranger = User(bench, "stranger")
+    stranger.join("other", group_mode="shared")
+    without = ((topic_uuid, 0),)
+    body = g.AcquireRequest(GROUP, pausing.name, pausing.epoch, 1, 9_000, None, without)
+    replies = [stranger.acquire(1, 9_000), bench.send(m.ApiKey.ACQUIRE, body)]
+    replies.append(wanting.acquire(1, 9_000))
+    fill(bench, 1)
+    bench.advance(100)
+    assert [leased(one) for one in replies] == [[], [], [(TOPIC, 0)]]
+
+
+def test_a_busy_member_that_waits_keeps_no_lot_from_an_idle_one_behind_it() -> None:
+    bench, _, _ = office(1)
+    fill(bench, 2)
+    busy, idle = beside_a_silent_one(bench, 1)
+    bench.advance(500)
+    busy.join()
+    idle.join()
+    busy.acquire(1)
+    bench.settle()
+    replies = [user.acquire(1, 9_000) for user in (busy, idle)]
+    bench.advance(600)
+    assert [leased(one) for one in replies] == [[], [(TOPIC, 0)]]
+
+
+def test_what_a_member_leaves_behind_goes_at_once_to_one_that_waits() -> None:
+    bench, _, _ = office(1)
+    fill(bench, 1)
+    leaving, staying = pool(bench, 2)
+    leaving.acquire(1)
+    waiting = staying.acquire(1, 9_000)
+    leaving.beat(epoch=-1)
+    assert leased(waiting) == [(TOPIC, 0)]

@@ -1,0 +1,215 @@
+"""Replay: the state after every committed record, or an error; never something in between."""
+
+from itertools import pairwise
+
+import pytest
+
+from ringlog.broker.groups import loader as module
+from ringlog.broker.groups.loader import Replay, commands_batch, snapshot_batches
+from ringlog.broker.groups.log import Limits
+from ringlog.broker.groups.state.commands import GroupEmptied
+from ringlog.broker.replicas.partition import Partition
+from ringlog.client.errors import BrokerError, InternalError, PartitionDamaged
+from ringlog.client.protocol.groups import GROUPS_TOPIC
+from ringlog.storage.log.read import ReadPlan
+from ringlog.storage.records.codec import encode_batch
+from ringlog.storage.types import Offset
+from ringlog.tools.simulator.disk.crash_images import CrashMode
+from tests.unit.broker.core_bench import NOW_MS, Bench
+from tests.unit.broker.groups.group_bench import Tally, joined, names, prepared
+from tests.unit.broker.groups.test_log import Desk
+from tests.unit.broker.replicated import Waiter
+
+PARTS = [("g", [joined("a"), joined("b")]), ("h", [joined("c")])]
+
+
+@pytest.fixture
+def bench() -> Bench:
+    return prepared(Bench())
+
+
+@pytest.fixture
+def partition(bench: Bench) -> Partition:
+    return bench.partition(GROUPS_TOPIC, 3)
+
+
+def write(bench: Bench, partition: Partition, *batches: bytes) -> None:
+    for batch in batches:
+        partition.produce(batch, NOW_MS)
+    partition.pump()
+    bench.settle()
+
+
+def replay(bench: Bench, partition: Partition) -> tuple[Tally, Replay]:
+    """A whole replay that succeeds."""
+    state, ends = Tally(), list[BrokerError | None]()
+    state.apply("stale", joined("x"))
+    one = Replay(bench, partition, state, ends.append)
+    one.start(partition.log.end)
+    bench.settle()
+    assert ends == [None]
+    return state, one
+
+
+def refused(bench: Bench, partition: Partition) -> BrokerError:
+    """The error of a replay that fails."""
+    ends: list[BrokerError | None] = []
+    Replay(bench, partition, Tally(), ends.append).start(partition.log.end)
+    bench.settle()
+    (error,) = ends
+    assert error is not None
+    return error
+
+
+def test_an_empty_log_is_an_empty_state(bench: Bench, partition: Partition) -> None:
+    state, one = replay(bench, partition)
+    assert state.groups == {}
+    assert (one.commands, one.size_bytes, one.snapshot_bytes) == (0, 0, 0)
+
+
+def test_it_reads_slice_by_slice_and_lets_others_run_between(
+    bench: Bench, partition: Partition, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, "SLICE_BYTES", 1_000)
+    batches = [commands_batch("g", [joined(f"m{number}")], NOW_MS) for number in range(100)]
+    write(bench, partition, *batches)
+    most = 1_000 // len(batches[0])
+    state = Tally()
+    Replay(bench, partition, state, lambda _error: None).start(partition.log.end)
+    sizes = [0]
+    while bench.waits:
+        bench.step()
+        sizes.append(len(state.groups.get("g", ())))
+    assert names(state.groups["g"]) == [f"m{number}" for number in range(100)]
+    assert 0 < max(after - before for before, after in pairwise(sizes)) <= most
+
+
+def test_a_snapshot_replaces_what_was_before_it(bench: Bench, partition: Partition) -> None:
+    before = commands_batch("old", [joined("x")], NOW_MS)
+    snapshot = list(snapshot_batches(PARTS, NOW_MS))
+    after = commands_batch("g", [joined("d")], NOW_MS)
+    write(bench, partition, before, *snapshot, after)
+    state, one = replay(bench, partition)
+    assert {group: names(rows) for group, rows in state.groups.items()} == {
+        "g": ["a", "b", "d"],
+        "h": ["c"],
+    }
+    assert (one.commands, one.size_bytes) == (1, len(after))
+    assert one.snapshot_bytes == sum(map(len, snapshot))
+
+
+def test_a_snapshot_in_many_batches_counts_only_with_its_end(
+    bench: Bench, partition: Partition, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ringlog.broker.groups.loader.PART_BYTES", 1)
+    *parts, end = snapshot_batches(PARTS, NOW_MS)
+    write(bench, partition, commands_batch("old", [joined("x")], NOW_MS), *parts)
+    assert set(replay(bench, partition)[0].groups) == {"old"}
+    # An end without a begin of its own: what came between has ended that snapshot.
+    write(bench, partition, commands_batch("old", [joined("y")], NOW_MS), *parts[1:], end)
+    state = replay(bench, partition)[0]
+    assert {group: names(rows) for group, rows in state.groups.items()} == {"old": ["x", "y"]}
+    # A second begin makes the first one void.
+    write(bench, partition, parts[0], *parts, end)
+    assert set(replay(bench, partition)[0].groups) == {"g", "h"}
+
+
+def test_a_log_that_lost_its_begin_is_refused(bench: Bench, partition: Partition) -> None:
+    write(bench, partition, *(commands_batch("g", [joined(n)], NOW_MS) for n in "abc"))
+    partition.delete_records(Offset(1), Waiter())
+    bench.settle()
+    assert partition.log.log_start == 1
+    error = refused(bench, partition)
+    assert isinstance(error, PartitionDamaged)
+    assert "begins at offset 1, and not with a snapshot" in error.cause
+
+
+def test_a_snapshot_is_a_begin(bench: Bench, partition: Partition) -> None:
+    write(bench, partition, commands_batch("old", [joined("x")], NOW_MS))
+    write(bench, partition, *snapshot_batches(PARTS, NOW_MS))
+    partition.delete_records(Offset(1), Waiter())
+    bench.settle()
+    assert set(replay(bench, partition)[0].groups) == {"g", "h"}
+
+
+def test_what_cannot_be_read_is_refused_with_its_offset(bench: Bench, partition: Partition) -> None:
+    write(bench, partition, commands_batch("g", [joined("a")], NOW_MS))
+    write(bench, partition, encode_batch([b"\x09 of a newer version"], keys=[b"g"]))
+    error = refused(bench, partition)
+    assert isinstance(error, PartitionDamaged)
+    assert "offset 1: commands of format 9" in error.cause
+    assert "upgrade" in error.hint
+
+
+def test_commands_that_cannot_be_applied_cost_the_groups_and_not_the_broker(
+    bench: Bench, partition: Partition, caplog: pytest.LogCaptureFixture
+) -> None:
+    write(bench, partition, commands_batch("g", [GroupEmptied(1)], NOW_MS))
+    assert isinstance(refused(bench, partition), InternalError)
+    assert partition.closed_by is None
+    assert "replay of partition __groups-3" in caplog.text
+
+
+def test_a_log_start_that_moves_under_it_makes_it_begin_anew(
+    bench: Bench, partition: Partition, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, "SLICE_BYTES", 1)
+    write(bench, partition, *(commands_batch("g", [joined(n)], NOW_MS) for n in "uvwxyz"))
+    write(bench, partition, *snapshot_batches(PARTS, NOW_MS))
+    state, ends = Tally(), list[BrokerError | None]()
+    Replay(bench, partition, state, ends.append).start(partition.log.end)
+    while len(state.groups.get("g", ())) < 3:
+        bench.step()
+    partition.delete_records(Offset(6), Waiter())
+    bench.hold_calls = True
+    bench.settle()
+    assert partition.log.log_start == 6
+    bench.hold_calls = False
+    bench.settle()
+    assert ends == [None]
+    assert {group: names(rows) for group, rows in state.groups.items()} == {
+        "g": ["a", "b"],
+        "h": ["c"],
+    }
+
+
+def test_a_plan_that_is_stale_is_made_again(
+    bench: Bench, partition: Partition, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write(bench, partition, commands_batch("g", [joined("a")], NOW_MS))
+    original, runs = ReadPlan.run, list[int]()
+
+    def run(plan: ReadPlan, *, cached_only: bool) -> object:
+        runs.append(1)
+        return None if len(runs) < 3 else original(plan, cached_only=cached_only)
+
+    monkeypatch.setattr(ReadPlan, "run", run)
+    assert names(replay(bench, partition)[0].groups["g"]) == ["a"]
+    assert len(runs) == 3
+
+
+def test_damage_is_told_and_costs_the_partition(bench: Bench, partition: Partition) -> None:
+    write(bench, partition, commands_batch("g", [joined("a")], NOW_MS))
+    bench.disk.damage(f"{GROUPS_TOPIC}-3/{0:020d}.log", 65, b"\xff\xff")
+    error = refused(bench, partition)
+    assert isinstance(error, PartitionDamaged)
+    assert isinstance(partition.closed_by, PartitionDamaged)
+
+
+def test_a_replay_survives_every_crash_of_a_snapshotting_log() -> None:
+    """Whatever reached the disk, what is replayed is a prefix that holds all that was committed."""
+    for seed in range(25):
+        bench = prepared(Bench())
+        desk = Desk(bench, Limits(1 << 40, 7)).ready()
+        ends: list[BrokerError | None] = []
+        for number in range(30):
+            desk.log.when_committed(desk.put("g", str(number)), ends.append)
+            for _ in range(seed % 5):
+                if bench.waits:
+                    bench.step()
+        mode = list(CrashMode)[seed % len(CrashMode)]
+        again = Desk(bench.crashed(mode, seed)).ready()
+        found = names(again.state.groups.get("g", []))
+        assert found == [str(number) for number in range(len(found))]
+        assert len(found) >= len(ends)
+        assert set(ends) <= {None}

@@ -1,0 +1,369 @@
+"""The log of one partition of groups: what is appended is replayed, in this term and no other."""
+
+import itertools
+from contextlib import nullcontext
+
+import pytest
+
+from ringlog.broker.groups import log as module
+from ringlog.broker.groups.loader import commands_batch
+from ringlog.broker.groups.log import GroupLog, Limits
+from ringlog.broker.replicas.partition import Wait
+from ringlog.client.errors import (
+    BrokerError,
+    BrokerStopping,
+    Busy,
+    DiskFull,
+    NotLeader,
+    RequestTimedOut,
+)
+from ringlog.client.protocol.groups import GROUPS_TOPIC
+from ringlog.storage.types import Position
+from ringlog.tools.simulator.disk.crash_images import CrashMode
+from tests.unit.broker.core_bench import Bench
+from tests.unit.broker.groups.group_bench import Tally, joined, names, prepared
+
+NEVER = Limits(1 << 40, 1 << 40)
+
+
+class Desk:
+    """A log with a state that follows it."""
+
+    def __init__(self, bench: Bench, limits: Limits = NEVER) -> None:
+        self.bench = bench
+        self.partition = bench.partition(GROUPS_TOPIC, 3)
+        self.state = Tally()
+        self.log = GroupLog(self.partition, bench, self.state, bench.core.partitions, limits)
+        self.replayed: list[BrokerError | None] = []
+        self.log.replay(self.replayed.append)
+
+    def ready(self) -> "Desk":
+        self.bench.settle()
+        assert self.replayed == [None]
+        return self
+
+    def put(self, group_id: str, *names: str) -> Position:
+        commands = [joined(name) for name in names]
+        end = self.log.append(group_id, commands)
+        for command in commands:
+            self.state.apply(group_id, command)
+        return end
+
+    def fill(self, count: int, group_id: str = "g", each: int = 1) -> None:
+        for number in range(count):
+            self.put(group_id, *(f"{number}-{row}" for row in range(each)))
+            self.bench.settle()
+
+
+@pytest.fixture
+def bench() -> Bench:
+    return prepared(Bench())
+
+
+def test_what_was_appended_is_replayed_in_order(bench: Bench) -> None:
+    desk = Desk(bench).ready()
+    desk.put("g", "a", "b")
+    desk.put("h", "c")
+    desk.put("g", "d")
+    bench.settle()
+    again = Desk(bench.restarted()).ready()
+    assert again.state.groups == desk.state.groups
+    assert names(again.state.groups["g"]) == ["a", "b", "d"]
+
+
+def test_a_position_is_called_back_once_it_is_committed_and_not_before(bench: Bench) -> None:
+    desk = Desk(bench).ready()
+    bench.hold_flushes = True
+    ends: list[tuple[str, BrokerError | None]] = []
+    first, second = desk.put("g", "a"), desk.put("g", "b")
+    desk.log.when_committed(second, lambda error: ends.append(("second", error)))
+    desk.log.when_committed(first, lambda error: ends.append(("first", error)))
+    bench.settle()
+    assert ends == []
+    bench.hold_flushes = False
+    bench.settle()
+    assert ends == [("first", None), ("second", None)]
+
+
+def test_its_clock_only_goes_on_whatever_the_wall_clock_does(bench: Bench) -> None:
+    """A retry that was put off by a clock that is wrong would wait for as long."""
+    log = Desk(bench).ready().log
+    times = [log.now_ms()]
+    for step_ms in (3_600_000, -3_600_000, 0):
+        bench.wall_ms += step_ms
+        bench.advance(100)
+        times.append(log.now_ms())
+    assert [later - earlier for earlier, later in itertools.pairwise(times)] == [
+        3_600_100,
+        100,
+        100,
+    ]
+
+
+def test_a_callback_has_a_turn_of_its_own(bench: Bench) -> None:
+    desk = Desk(bench).ready()
+    ends: list[BrokerError | None] = []
+    bench.hold_calls = True
+    end = desk.put("g", "a")
+    desk.log.when_committed(end, ends.append)
+    bench.settle()
+    assert desk.partition.high_watermark == end.offset
+    desk.log.when_committed(end, ends.append)  # committed already
+    assert ends == []
+    bench.hold_calls = False
+    bench.settle()
+    assert ends == [None, None]
+
+
+def test_a_replay_waits_for_the_commit_of_its_term_and_for_this_disk(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    Desk(bench).ready().fill(2)
+    kind = type(bench.partition(GROUPS_TOPIC, 3))
+    asked: list[tuple[str, Position]] = []
+    waits: list[Wait] = []
+    for name in ("await_commit", "await_stored"):
+
+        def note(_self: object, end: Position, wait: Wait, name: str = name) -> None:
+            asked.append((name, end))
+            waits.append(wait)
+
+        monkeypatch.setattr(kind, name, note)
+    desk = Desk(bench)
+    end = desk.partition.log.end
+    for number, name in enumerate(("await_commit", "await_stored")):
+        bench.settle()
+        assert desk.replayed == []
+        assert asked[number:] == [(name, end)]
+        waits[number].ended(None)
+    assert names(desk.ready().state.groups["g"]) == ["0-0", "1-0"]
+
+
+@pytest.mark.parametrize("name", ["await_commit", "await_stored"])
+def test_a_replay_whose_term_ends_says_so(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    error = NotLeader("it is over")
+    kind = type(bench.partition(GROUPS_TOPIC, 3))
+    monkeypatch.setattr(kind, name, lambda _self, _end, wait: wait.ended(error))
+    desk = Desk(bench)
+    bench.settle()
+    assert desk.replayed == [error]
+
+
+def test_a_callback_may_append(bench: Bench) -> None:
+    desk = Desk(bench).ready()
+    ends: list[BrokerError | None] = []
+
+    def more(error: BrokerError | None) -> None:
+        ends.append(error)
+        desk.log.when_committed(desk.put("g", "b"), ends.append)
+
+    desk.log.when_committed(desk.put("g", "a"), more)
+    bench.settle()
+    assert ends == [None, None]
+    assert names(Desk(bench.restarted()).ready().state.groups["g"]) == ["a", "b"]
+
+
+def test_what_was_not_committed_is_gone_after_a_crash_and_nothing_else(bench: Bench) -> None:
+    desk = Desk(bench).ready()
+    desk.fill(3)
+    bench.hold_flushes = True
+    desk.put("g", "lost")
+    again = Desk(bench.crashed(CrashMode.LOSE_ALL)).ready()
+    assert names(again.state.groups["g"]) == ["0-0", "1-0", "2-0"]
+
+
+def test_a_confirmation_waits_for_all_that_is_appended(bench: Bench) -> None:
+    desk = Desk(bench).ready()
+    bench.hold_flushes = True
+    ends: list[BrokerError | None] = []
+    desk.put("g", "a")
+    desk.log.confirm(ends.append)
+    bench.settle()
+    assert ends == []
+    bench.hold_flushes = False
+    bench.settle()
+    assert ends == [None]
+
+
+def test_what_was_appended_never_ends_as_refused(bench: Bench) -> None:
+    desk = Desk(bench).ready()
+    bench.hold_flushes = True
+    ends: list[BrokerError | None] = []
+    desk.log.when_committed(desk.put("g", "a"), ends.append)
+    bench.core.abandon(BrokerStopping("nothing was stored"))
+    bench.settle()
+    (error,) = ends
+    assert isinstance(error, RequestTimedOut)
+    assert "outcome is unknown" in error.cause
+
+
+def test_a_closed_log_appends_nothing_and_promises_nothing(bench: Bench) -> None:
+    desk = Desk(bench).ready()
+    desk.put("g", "a")
+    bench.settle()
+    end = desk.log.end
+    desk.log.close()
+    ends: list[BrokerError | None] = []
+    with pytest.raises(NotLeader):
+        desk.put("g", "b")
+    desk.log.when_committed(end, ends.append)
+    desk.log.confirm(ends.append)
+    bench.settle()
+    assert [type(error) for error in ends] == [NotLeader, NotLeader]
+    assert desk.log.end == end
+
+
+def test_a_replay_that_is_closed_calls_nobody(bench: Bench) -> None:
+    Desk(bench).ready().fill(3)
+    bench = bench.restarted()
+    for steps in range(6):
+        desk = Desk(bench)
+        for _ in range(steps):
+            if bench.waits:
+                bench.step()
+        if desk.replayed:
+            break
+        desk.log.close()
+        bench.settle()
+        assert desk.replayed == []
+    else:
+        raise AssertionError("no replay came to its end")
+
+
+def test_too_much_uncommitted_is_refused_and_changes_nothing(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    size_bytes = len(commands_batch("g", [joined("a")], 1))
+    monkeypatch.setattr(module, "MAX_UNCOMMITTED_BYTES", 2 * size_bytes + 1)
+    desk = Desk(bench).ready()
+    bench.hold_flushes = True
+    for name in "abc":
+        desk.put("g", name)
+    end = desk.log.end
+    with pytest.raises(Busy, match="wait for their commit"):
+        desk.put("g", "refused")
+    assert names(desk.state.groups["g"]) == ["a", "b", "c"]
+    assert desk.log.end == end
+    bench.hold_flushes = False
+    bench.settle()
+    desk.put("g", "taken")
+
+
+@pytest.mark.parametrize("free_bytes", [1_000, 999, 250, 249])
+def test_what_deleting_needs_is_left_by_leaders_and_followers(
+    bench: Bench, free_bytes: int
+) -> None:
+    desk, space = Desk(bench).ready(), bench.core.partitions.space
+    space.reserve_bytes, end = 4_000, desk.log.end
+    space.measured(free_bytes, space.begin_measurement(0))
+    assert desk.partition.group._raft._replica.has_room() == (free_bytes >= 250)
+    has_room = free_bytes >= 1_000
+    with nullcontext() if has_room else pytest.raises(DiskFull, match="groups store nothing"):
+        desk.put("g", "a")
+    assert (desk.log.end > end) == has_room
+
+
+# -- snapshots -----------------------------------------------------------------------------
+
+
+def test_after_enough_commands_a_snapshot_lets_the_log_start_move(bench: Bench) -> None:
+    desk = Desk(bench, Limits(1 << 40, 10)).ready()
+    desk.fill(9)
+    assert desk.partition.log.log_start == 0
+    desk.fill(1)
+    assert desk.partition.log.log_start == 10
+    desk.put("h", "after")
+    bench.settle()
+    again = Desk(bench.restarted()).ready()
+    assert again.state.groups == desk.state.groups
+    assert sum(map(len, again.state.groups.values())) == 11
+
+
+def test_after_enough_bytes_too(bench: Bench) -> None:
+    desk = Desk(bench, Limits(1_000, 1 << 40)).ready()
+    while desk.partition.log.log_start == 0:
+        desk.fill(1)
+        assert len(desk.state.groups["g"]) < 20
+
+
+def test_a_snapshot_waits_until_what_is_appended_is_applied(bench: Bench) -> None:
+    desk = Desk(bench, Limits(1 << 40, 1)).ready()
+    desk.put("g", "a")  # due inside, before it is applied
+    bench.settle()
+    assert desk.partition.log.log_start == 1
+    assert names(Desk(bench.restarted()).ready().state.groups["g"]) == ["a"]
+
+
+def test_snapshots_take_no_more_of_the_log_than_commands(bench: Bench) -> None:
+    desk = Desk(bench, Limits(1 << 40, 10)).ready()
+    desk.fill(1, each=2_000)
+    sizes = []
+    for number in range(600):
+        before = desk.partition.log.end.offset
+        desk.put("g", str(number))
+        bench.settle()
+        sizes.append(desk.partition.log.end.offset - before - 1)
+    # Each took about as many bytes as 300 commands did; one in 600 is the most.
+    assert sum(size > 0 for size in sizes) in {1, 2, 3}
+
+
+def test_a_snapshot_without_its_end_is_passed_over(bench: Bench) -> None:
+    desk = Desk(bench, Limits(1 << 40, 10)).ready()
+    desk.fill(9)
+    before = {group: list(rows) for group, rows in desk.state.groups.items()}
+    original = desk.partition.produce
+    batches = 0
+
+    def produce(batch: bytes, now_ms: int) -> object:
+        nonlocal batches
+        batches += 1
+        if batches == 4:  # the command, then two batches of the snapshot
+            raise NotLeader("a planted end")
+        return original(batch, now_ms)
+
+    desk.state.part = 1
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(type(desk.partition), "produce", lambda _self, *given: produce(*given))
+        patch.setattr("ringlog.broker.groups.loader.PART_BYTES", 1)
+        desk.fill(1)
+    assert batches == 4
+    assert desk.partition.log.log_start == 0
+    end = desk.partition.log.end.offset
+    desk.put("h", "after")
+    bench.settle()
+    assert end > 11
+    again = Desk(bench.restarted()).ready()
+    assert again.state.groups == desk.state.groups
+    assert len(again.state.groups["g"]) == len(before["g"]) + 1
+
+
+def test_a_crash_before_the_log_start_moves_costs_nothing(bench: Bench) -> None:
+    desk = Desk(bench, Limits(1 << 40, 10)).ready()
+    desk.fill(9)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(type(desk.partition), "delete_records", lambda *_given: None)
+        desk.fill(1)
+    assert desk.partition.log.log_start == 0
+    desk.put("h", "after")
+    bench.settle()
+    again = Desk(bench.restarted(), Limits(1 << 40, 10)).ready()
+    assert again.state.groups == desk.state.groups
+    # What is due counts from the snapshot, not from the begin.
+    again.fill(8)
+    assert again.partition.log.log_start == 0
+    again.fill(1)
+    assert again.partition.log.log_start > 20
+
+
+def test_the_log_start_waits_for_the_end_of_the_snapshot_to_commit(bench: Bench) -> None:
+    desk = Desk(bench, Limits(1 << 40, 10)).ready()
+    desk.fill(9)
+    bench.hold_flushes = True
+    desk.put("g", "tenth")
+    bench.settle()
+    assert desk.partition.log.end.offset > 10
+    assert desk.partition.log.log_start == 0
+    again = Desk(bench.crashed(CrashMode.LOSE_ALL)).ready()
+    assert len(again.state.groups["g"]) == 9

@@ -1,0 +1,307 @@
+"""Ends of partitions: who is asked, how often, and what is believed."""
+
+from collections.abc import Callable, Sequence
+
+from ringlog.broker.groups.log_ends import (
+    FAILED_PAUSE_MS,
+    LASTING_MS,
+    PAUSE_MS,
+    WAIT_MS,
+    Ends,
+    EndsBook,
+    Key,
+    NewEnd,
+    NewEnds,
+)
+from ringlog.broker.network.internal_client import OnAnswer
+from ringlog.broker.runtime.timers import HeapTimer, TimerHeap
+from ringlog.client.errors import ErrorInfo, LeaderNotAvailable, NoBrokerReachable, PartitionDamaged
+from ringlog.client.network.requests import Answer, AtBroker, AtLeader, Route
+from ringlog.client.protocol import messages as m
+from ringlog.client.protocol.messages import Message
+from ringlog.client.protocol.replicas import PartitionEnds, WatchEndsRequest, WatchEndsResponse
+from ringlog.storage.types import Buffer
+
+UUID = b"u" * 16
+AWAY = LeaderNotAvailable("nobody leads it: broker 2 is not there").info()
+
+
+class World:
+    """A clock, a courier that keeps questions, and leaders."""
+
+    def __init__(self) -> None:
+        self.now_ms = 0
+        self.timers = TimerHeap()
+        self.refreshed: list[list[str]] = []
+        self.asked: list[tuple[int, WatchEndsRequest, OnAnswer]] = []
+        self.questions: list[tuple[AtLeader, Message, OnAnswer]] = []
+        """Asked anew, besides."""
+        self.leaders: list[int | ErrorInfo] = [1, 1, 2]
+        self.news: list[Key] = []
+        self.book = EndsBook(self, self, lambda _topic, _uuid: self.leaders)
+
+    def monotonic_ms(self) -> int:
+        return self.now_ms
+
+    def call_at(self, monotonic_ms: int, callback: Callable[[], None]) -> HeapTimer:
+        return self.timers.call_at(monotonic_ms, callback)
+
+    def ask(
+        self,
+        route: Route,
+        body: Message,
+        frames: Sequence[Buffer] = (),
+        *,
+        timeout_ms: int,
+        on_done: OnAnswer,
+    ) -> None:
+        del frames, timeout_ms
+        if isinstance(route, AtLeader):
+            self.questions.append((route, body, on_done))
+            return
+        assert isinstance(route, AtBroker)
+        assert isinstance(body, WatchEndsRequest)
+        self.asked.append((route.broker_id, body, on_done))
+
+    def refresh(self, topics: Sequence[str]) -> None:
+        self.refreshed.append(list(topics))
+
+    def close(self) -> None:
+        """Nothing runs."""
+
+    def advance(self, by_ms: int) -> None:
+        self.now_ms += by_ms
+        self.timers.run_due(self.now_ms)
+
+    def watch(self, *numbers: int) -> None:
+        for number in numbers:
+            self.book.watch("t", UUID, number, self.note)
+
+    def note(self, key: Key) -> None:
+        self.news.append(key)
+
+    def answer(self, *changed: PartitionEnds) -> None:
+        _, _, on_done = self.asked.pop(0)
+        on_done(Answer(body=WatchEndsResponse(list(changed))))
+
+
+def test_each_leader_is_asked_once_about_all_it_leads_and_at_once_where_nothing_is_known() -> None:
+    world = World()
+    world.watch(0, 1, 2)
+    world.advance(1)
+    assert [(leader, len(body.partitions), body.wait_ms) for leader, body, _ in world.asked] == [
+        (1, 2, 0),
+        (2, 1, 0),
+    ]
+    world.advance(10_000)
+    assert len(world.asked) == 2
+
+
+def test_what_a_leader_tells_is_known_and_who_follows_hears_of_it() -> None:
+    world = World()
+    world.watch(0)
+    world.advance(1)
+    assert world.book.known((UUID, 0)) is None
+    world.answer(PartitionEnds(0, 5, 9))
+    assert world.book.known((UUID, 0)) == Ends(5, 9)
+    assert world.news == [(UUID, 0)]
+    world.advance(PAUSE_MS - 1)
+    assert world.asked == []
+    world.advance(1)
+    ((_, body, _),) = world.asked
+    assert (body.wait_ms, body.partitions[0].log_start, body.partitions[0].high_watermark) == (
+        WAIT_MS,
+        5,
+        9,
+    )
+    world.answer()
+    assert world.news == [(UUID, 0)]
+
+
+def test_a_leader_that_was_replaced_takes_nothing_back() -> None:
+    world = World()
+    world.watch(0)
+    world.advance(1)
+    world.answer(PartitionEnds(0, 5, 9))
+    world.advance(PAUSE_MS)
+    world.answer(PartitionEnds(0, 4, 8))
+    assert world.book.known((UUID, 0)) == Ends(5, 9)
+    assert world.news == [(UUID, 0)]
+
+
+def test_an_error_is_kept_until_the_leader_answers_again() -> None:
+    world = World()
+    world.watch(0, 1)
+    world.advance(1)
+    refusal = ErrorInfo(11, "not the leader", "look")
+    world.answer(PartitionEnds(0, -1, -1, refusal), PartitionEnds(1, 0, 4))
+    assert world.book.trouble((UUID, 0)) == refusal
+    assert world.book.trouble((UUID, 1)) is None
+    world.advance(PAUSE_MS)
+    assert world.asked == []
+    world.advance(FAILED_PAUSE_MS)
+    world.answer(PartitionEnds(0, 0, 2))
+    assert world.book.trouble((UUID, 0)) is None
+
+
+def test_a_broker_that_does_not_answer_and_a_partition_without_a_leader_are_asked_again() -> None:
+    world = World()
+    world.leaders = [1, AWAY]
+    world.watch(0, 1)
+    world.advance(1)
+    ((leader, body, on_done),) = world.asked
+    assert (leader, len(body.partitions)) == (1, 1)
+    world.asked.clear()
+    on_done(Answer(error=NoBrokerReachable("away"), sent=False))
+    trouble = world.book.trouble((UUID, 0))
+    assert trouble is not None
+    assert "away" in trouble.cause
+    world.leaders = [1, 1]
+    world.advance(FAILED_PAUSE_MS)
+    ((_, body, _),) = world.asked
+    assert len(body.partitions) == 2
+
+
+def test_what_nobody_follows_any_more_is_forgotten() -> None:
+    world = World()
+    world.watch(0, 1)
+    other: list[Key] = []
+    world.book.watch("t", UUID, 1, other.append)
+    world.book.forget([(UUID, 0), (UUID, 1), (UUID, 7)], world.note)
+    world.advance(1)
+    ((_, body, _),) = world.asked
+    assert [row.partition for row in body.partitions] == [1]
+    world.answer(PartitionEnds(0, 0, 2), PartitionEnds(5, 0, 2))
+    assert (world.news, other) == ([], [(UUID, 1)])
+
+
+def test_who_asks_anew_is_told_what_the_leader_says_now_or_that_nobody_can_tell() -> None:
+    world = World()
+    told: list[NewEnds] = []
+    key = (UUID, 1)
+    for answer in (
+        Answer(body=m.ListOffsetsResponse([m.ListOffsetsResult(9, -1)])),
+        Answer(body=m.ListOffsetsResponse([m.ListOffsetsResult(-1, -1, ErrorInfo(11, "no", ""))])),
+        Answer(error=NoBrokerReachable("away"), sent=False),
+    ):
+        world.book.ask_anew({key: "t"}, told.append)
+        route, body, on_done = world.questions.pop()
+        assert route == AtLeader("t", 1)
+        assert body == m.ListOffsetsRequest([m.ListOffsetsPartition("t", UUID, 1, m.LATEST)])
+        on_done(answer)
+    assert told == [{key: NewEnd(9, -1)}, {key: ErrorInfo(11, "no")}, {key: ErrorInfo(0, "away")}]
+    # Others lead by now: without a new look the next question would go the same way.
+    assert world.refreshed == [["t"]]
+
+
+def test_damage_that_ends_a_question_is_of_the_partition_by_which_it_was_sent() -> None:
+    world, damage = World(), PartitionDamaged("t-0 is damaged")
+    world.leaders = [1, 1]
+    told: list[NewEnds] = []
+    world.book.ask_anew({(UUID, 0): "t", (UUID, 1): "t"}, told.append)
+    world.questions.pop()[2](Answer(error=damage))
+    assert told == [{(UUID, 0): damage.info(), (UUID, 1): ErrorInfo(0, damage.cause)}]
+
+
+def test_a_log_is_called_shorter_only_when_that_is_confirmed() -> None:
+    world, key = World(), (UUID, 0)
+    world.watch(0)
+    for end in (10, 3):
+        assert world.book.end_below(key, 10) is None
+        world.advance(PAUSE_MS)
+        world.answer(PartitionEnds(0, 0, end))
+    for answer in (
+        Answer(body=m.ListOffsetsResponse([m.ListOffsetsResult(10, -1)])),
+        Answer(error=NoBrokerReachable("away"), sent=False),
+        Answer(body=m.ListOffsetsResponse([m.ListOffsetsResult(3, -1)])),
+    ):
+        assert [world.book.end_below(key, 10) for _ in range(2)] == [None, None]
+        world.questions.pop()[2](answer)
+        assert world.questions == []
+    assert world.book.end_below(key, 10) == 3
+    assert world.book.end_below(key, 3) is None
+    assert world.book.end_below(key, 10) is None, "what was confirmed is of the past"
+
+
+def test_each_leader_is_asked_once_for_many_and_all_is_told_together() -> None:
+    world = World()
+    world.leaders = [1, 2, 1, AWAY, AWAY]
+    told: list[NewEnds] = []
+    world.book.ask_anew({(UUID, number): "t" for number in range(5)}, told.append)
+    asked = []
+    for _, body, on_done in world.questions:
+        assert told == []
+        assert isinstance(body, m.ListOffsetsRequest)
+        numbers = [row.partition for row in body.partitions]
+        asked.append(numbers)
+        on_done(Answer(body=m.ListOffsetsResponse([m.ListOffsetsResult(n, -1) for n in numbers])))
+    assert asked == [[0, 2], [1], [3], [4]]
+    assert told == [{(UUID, number): NewEnd(number, -1) for number in range(5)}]
+
+
+def test_the_next_leader_is_asked_at_once_whatever_waits_at_one_that_hangs() -> None:
+    world = World()
+    world.watch(0, 1, 2)
+    world.advance(1)
+    (_, _, hung), _ = world.asked
+    world.asked.clear()
+    world.book.on_leaders_changed()
+    world.advance(1)
+    assert world.asked == [], "who still leads is not asked twice"
+    world.leaders = [2, AWAY, 2]
+    world.book.on_leaders_changed()
+    world.advance(1)
+    ((leader, body, _),) = world.asked
+    assert (leader, [row.partition for row in body.partitions]) == (2, [0])
+    hung(Answer(error=NoBrokerReachable("away"), sent=True))
+    assert world.book.trouble((UUID, 0)) is None, "another is asked"
+    world.answer(PartitionEnds(0, 5, 9))
+    assert world.book.known((UUID, 0)) == Ends(5, 9)
+
+
+def test_a_leader_is_looked_for_until_there_is_one_though_nothing_else_happens() -> None:
+    world = World()
+    world.leaders = [AWAY]
+    world.watch(0)
+    for _ in range(3):
+        world.advance(FAILED_PAUSE_MS)
+    world.leaders = [2]
+    world.advance(FAILED_PAUSE_MS)
+    assert [leader for leader, _, _ in world.asked] == [2]
+
+
+def test_ends_come_down_by_a_later_epoch_alone() -> None:
+    world, key, starts = World(), (UUID, 0), ((1, 0), (3, 5))
+    world.watch(0)
+
+    def tell(found: PartitionEnds) -> tuple[Ends | None, int | None]:
+        world.advance(PAUSE_MS)
+        world.answer(found)
+        return world.book.known(key), world.book.epoch(key)
+
+    assert tell(PartitionEnds(0, 2, 9, None, 1, starts[:1])) == (Ends(2, 9), 1)
+    assert tell(PartitionEnds(0, 0, 7, None, 3, starts)) == (Ends(0, 7), 3)
+    assert world.book.has_lost(key, ((1, 9),))
+    assert tell(PartitionEnds(0, 0, 4, None, 1, starts[:1])) == (Ends(0, 7), 3)
+    assert world.book.end_of(key, 1) == 5
+    assert not world.book.has_lost(key, ((1, 9),)), "that leader may be the only one there is"
+    assert tell(PartitionEnds(0, 0, 8)) == (Ends(0, 8), -1), "an older version leads"
+    assert world.book.end_of(key, 1) is None
+
+
+def test_a_partition_without_a_leader_is_in_trouble_until_one_answers() -> None:
+    world = World()
+    world.watch(0)
+    world.advance(1)
+    world.answer(PartitionEnds(0, 0, 5))
+    world.leaders[0] = AWAY
+    world.advance(PAUSE_MS)
+    assert world.book.trouble((UUID, 0)) is not None
+    assert world.book.lasting_trouble((UUID, 0)) is None, "it may be an election"
+    world.advance(LASTING_MS)
+    assert world.book.lasting_trouble((UUID, 0)) == AWAY
+    world.leaders[0] = 1
+    world.advance(FAILED_PAUSE_MS)
+    assert world.asked[0][1].wait_ms == 0
+    world.answer()  # nothing has changed
+    assert world.book.trouble((UUID, 0)) is None

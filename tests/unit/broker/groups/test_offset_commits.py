@@ -1,0 +1,301 @@
+"""Committed offsets, as members name them: none behind an end, none refused for old news."""
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import pytest
+
+from ringlog.broker.groups.context import Desk
+from ringlog.broker.groups.log import GroupLog
+from ringlog.broker.groups.log_ends import WAIT_MS, EndsBook
+from ringlog.broker.groups.state.commands import Command, OffsetCommitted, PartitionsReleased
+from ringlog.broker.network.internal_client import OnAnswer
+from ringlog.client.errors import (
+    BrokerStopping,
+    Busy,
+    ErrorInfo,
+    GroupNotEmpty,
+    InvalidRequest,
+    NoBrokerReachable,
+    NotLeader,
+    OffsetOutOfRange,
+    PartitionDamaged,
+    RinglogError,
+    UnknownPartition,
+    error_from,
+)
+from ringlog.client.network.requests import MIN_ATTEMPT_MS, Answer
+from ringlog.client.protocol import group_admin as ga
+from ringlog.client.protocol import groups as g
+from ringlog.client.protocol import messages as m
+from ringlog.client.protocol.replicas import WatchEndsRequest
+from ringlog.storage.types import Position
+from tests.unit.broker.core_bench import Bench, FakeReply
+from tests.unit.broker.groups.office_bench import (
+    GROUP,
+    TOPIC,
+    LoopCourier,
+    User,
+    committed,
+    fill,
+    office,
+)
+
+
+def with_member(**settings: Any) -> tuple[Bench, LoopCourier, User]:
+    """Five records in each of two partitions, read by a group from their beginning."""
+    bench, courier, _ = office(2)
+    for number in (0, 1):
+        fill(bench, 5, number)
+    user = User(bench)
+    user.join(**settings)
+    user.begin()
+    bench.advance(100)
+    return bench, courier, user
+
+
+def work_off(user: User) -> None:
+    """Mode `shared`: lease and acknowledge all there is."""
+    user.acquire()
+    user.bench.settle()
+    for topic_uuid, number in user.held:
+        assert user.settle(topic_uuid, [0, 5], partition=number).committed == 5
+
+
+def send_commit(user: User, offsets: dict[int, int], *, only_first: bool = False) -> FakeReply:
+    """Name offsets by partition; nothing is run yet."""
+    ((topic_uuid, _), *_) = user.held
+    rows = [g.CommitPartition(TOPIC, topic_uuid, number, at) for number, at in offsets.items()]
+    body = g.CommitOffsetsRequest(GROUP, user.name, user.epoch, rows, only_first)
+    return user.bench.send(m.ApiKey.COMMIT_OFFSETS, body)
+
+
+def commit(user: User, offsets: dict[int, int], *, only_first: bool = False) -> list[object]:
+    """For each partition the offset in force, or the kind of error."""
+    reply = send_commit(user, offsets, only_first=only_first)
+    user.bench.settle()
+    told: list[object] = []
+    for row in reply.result(g.CommitOffsetsResponse).results:
+        if row.error is not None:
+            told.append(type(error_from(row.error)))
+        else:
+            assert row.ledger is not None
+            told.append(row.ledger.committed)
+    return told
+
+
+def deaf_to(*kinds: type[m.Message]) -> Callable[[m.Message], RinglogError | None]:
+    """Leaders that do not answer such questions."""
+
+    def refuse(body: m.Message) -> RinglogError | None:
+        return NoBrokerReachable("away") if isinstance(body, kinds) else None
+
+    return refuse
+
+
+def test_an_offset_behind_the_end_is_refused_with_both_and_the_others_are_stored() -> None:
+    bench, _, user = with_member()
+    reply = send_commit(user, {0: 50, 1: 3})
+    bench.settle()
+    refused, stored = reply.result(g.CommitOffsetsResponse).results
+    assert refused.error is not None
+    error = error_from(refused.error)
+    assert isinstance(error, OffsetOutOfRange)
+    assert error.cause == "offset 50 of orders-0 lies behind its end, 5"
+    assert stored.error is None
+    assert committed(bench) == {0: 0, 1: 3}
+    assert commit(user, {0: 5}) == [5]
+
+
+def test_what_was_read_is_committed_though_the_coordinator_has_not_heard_of_it() -> None:
+    bench, courier, user = with_member()
+    courier.refuse = deaf_to(WatchEndsRequest)
+    bench.advance(WAIT_MS + 100)  # the question that waits
+    fill(bench, 3)
+    assert commit(user, {0: 8}) == [8]
+    assert commit(user, {0: 9}) == [OffsetOutOfRange]
+
+
+def test_while_no_leader_tells_nothing_is_stored_and_the_client_asks_again() -> None:
+    bench, courier, user = with_member()
+    courier.refuse = deaf_to(WatchEndsRequest, m.ListOffsetsRequest)
+    bench.advance(WAIT_MS + 100)  # the question that waits
+    fill(bench, 3)
+    with pytest.raises(Busy, match="orders-0 does not say how far") as error:
+        commit(user, {1: 3, 0: 8})
+    assert error.value.retriable
+    assert committed(bench) == {0: 0, 1: 0}
+    courier.refuse = lambda _body: None
+    assert commit(user, {1: 3, 0: 8}) == [3, 8]
+
+
+def test_a_beginning_behind_the_end_is_refused_and_one_without_a_leader_holds_up_no_other() -> None:
+    bench, courier, _ = office(3)
+    fill(bench, 5, 1)
+    user = User(bench)
+    user.join()
+    bench.advance(100)
+    assert commit(user, {0: 50, 1: 5}, only_first=True) == [OffsetOutOfRange, 5]
+    courier.refuse = deaf_to(m.ListOffsetsRequest)
+    assert commit(user, {0: 50, 2: 0}, only_first=True) == [Busy, 0]
+    # Where a group has begun it is told so, whatever this member would have begun with.
+    assert commit(user, {1: 50}, only_first=True) == [5]
+
+
+def test_in_mode_shared_no_member_commits_an_offset() -> None:
+    bench, _, user = with_member(group_mode="shared")
+    assert commit(user, {0: 2, 1: 50}) == [InvalidRequest, InvalidRequest]
+    assert committed(bench) == {0: 0, 1: 0}
+
+
+def test_a_partition_that_the_topic_does_not_have_is_refused_in_mode_shared_too() -> None:
+    bench, courier, user = with_member(group_mode="shared")
+    courier.asked.clear()
+    assert commit(user, {7: 3, 1: 2}, only_first=True) == [UnknownPartition, 0]
+    assert committed(bench) == {0: 0, 1: 0}
+    assert not any(isinstance(body, m.ListOffsetsRequest) for body in courier.asked)
+
+
+def test_a_reset_behind_the_end_is_refused_whoever_asks_and_moves_nothing() -> None:
+    bench, courier, user = with_member()
+    ((topic_uuid, _), *_) = user.held
+
+    def move(*offsets: int) -> m.Done:
+        rows = [ga.ResetPartition(number, offset) for number, offset in enumerate(offsets)]
+        body = ga.ResetGroupRequest(GROUP, TOPIC, topic_uuid, rows, force=True)
+        return bench.ask(m.ApiKey.RESET_GROUP, body, m.Done)
+
+    with pytest.raises(OffsetOutOfRange, match="offset 6 of orders-1 lies behind its end, 5"):
+        move(3, 6)
+    assert committed(bench) == {0: 0, 1: 0}
+    courier.refuse = deaf_to(WatchEndsRequest, m.ListOffsetsRequest)
+    bench.advance(WAIT_MS + 100)  # the question that waits
+    fill(bench, 3)
+    with pytest.raises(Busy, match="orders-0 does not say how far its log goes: away"):
+        move(8, 5)
+    courier.refuse = lambda _body: None
+    move(8, 5)
+    assert committed(bench) == {0: 8, 1: 5}
+
+
+def test_a_reset_that_is_refused_anyway_waits_for_no_leader() -> None:
+    bench, courier, user = with_member()
+    ((topic_uuid, _), *_) = user.held
+    body = ga.ResetGroupRequest(GROUP, TOPIC, topic_uuid, [ga.ResetPartition(0, 8)], force=False)
+    courier.refuse = deaf_to(m.ListOffsetsRequest)
+    with pytest.raises(GroupNotEmpty):
+        bench.ask(m.ApiKey.RESET_GROUP, body, m.Done)
+
+
+def test_that_nobody_leads_is_told_within_the_shortest_attempt_of_who_asks_again(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    bench, courier, user = with_member()
+    ((topic_uuid, _), *_) = user.held
+    body = ga.ResetGroupRequest(GROUP, TOPIC, topic_uuid, [ga.ResetPartition(0, 8)], force=True)
+    courier.refuse = deaf_to(m.ListOffsetsRequest)
+
+    def waited_ms(call: Callable[[], object]) -> int:
+        with pytest.raises(Busy):
+            call()
+        return courier.last_timeout_ms
+
+    calls = (lambda: bench.ask(m.ApiKey.RESET_GROUP, body, m.Done), lambda: commit(user, {0: 8}))
+    assert min(map(waited_ms, calls)) > MIN_ATTEMPT_MS, "a leader may be slow"
+    monkeypatch.setattr(EndsBook, "_finder", lambda _: lambda *_: ErrorInfo(0, "nobody leads"))
+    assert max(map(waited_ms, calls)) < MIN_ATTEMPT_MS
+
+
+def test_damage_is_named_at_once_and_keeps_no_other_offset_from_being_stored() -> None:
+    bench, _, user = with_member()
+    ((topic_uuid, _), *_) = user.held
+    bench.core.partitions.damage(bench.partition(TOPIC, 0), PartitionDamaged("planted"))
+    body = ga.ResetGroupRequest(GROUP, TOPIC, topic_uuid, [ga.ResetPartition(0, 6)], force=True)
+    with pytest.raises(PartitionDamaged, match="planted"):
+        bench.ask(m.ApiKey.RESET_GROUP, body, m.Done)
+    assert commit(user, {0: 6, 1: 3}) == [PartitionDamaged, 3]
+
+
+def test_a_reset_and_the_loss_of_the_owner_are_one_entry(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A coordinator that dies in between would take verdicts on what is to be read once more."""
+    bench, _, user = with_member()
+    ((topic_uuid, _), *_) = user.held
+    entries, append = [], GroupLog.append
+
+    def note(log: GroupLog, group_id: str, commands: Sequence[Command]) -> Position:
+        entries.append({type(one) for one in commands})
+        return append(log, group_id, commands)
+
+    monkeypatch.setattr(GroupLog, "append", note)
+    body = ga.ResetGroupRequest(GROUP, TOPIC, topic_uuid, [ga.ResetPartition(0, 2)], force=True)
+    bench.ask(m.ApiKey.RESET_GROUP, body, m.Done)
+    assert [one for one in entries if PartitionsReleased in one] == [entries[0]]
+    assert OffsetCommitted in entries[0]
+
+
+def test_who_waits_for_records_gets_those_that_a_reset_brings_back() -> None:
+    bench, _, user = with_member(group_mode="shared")
+    ((topic_uuid, _), *_) = user.held
+    work_off(user)
+    waiting = user.acquire(wait_ms=10_000)
+    bench.settle()
+    assert not waiting.done
+    body = ga.ResetGroupRequest(GROUP, TOPIC, topic_uuid, [ga.ResetPartition(0, 2)], force=True)
+    bench.ask(m.ApiKey.RESET_GROUP, body, m.Done)
+    (found,) = waiting.result(g.AcquireResponse).ranges
+    assert (found.partition, found.start, found.end) == (0, 2, 5)
+
+
+def test_a_shared_group_that_is_reset_below_the_log_start_waits_for_nothing_there() -> None:
+    bench, _, user = with_member(group_mode="shared")
+    ((topic_uuid, _), *_) = user.held
+    work_off(user)
+    gone = m.DeleteRecordsRequest(TOPIC, topic_uuid, 0, 4, 10_000)
+    bench.ask(m.ApiKey.DELETE_RECORDS, gone, m.DeleteRecordsResponse)
+    bench.advance(6_000)
+    body = ga.ResetGroupRequest(GROUP, TOPIC, topic_uuid, [ga.ResetPartition(0, 1)], force=True)
+    bench.ask(m.ApiKey.RESET_GROUP, body, m.Done)
+    assert committed(bench)[0] == 4
+
+
+def test_a_commit_that_retention_has_passed_undoes_no_verdict() -> None:
+    bench, _, user = with_member()
+    ((topic_uuid, _), *_) = user.held
+    user.settle(topic_uuid, [3, 5])
+    gone = m.DeleteRecordsRequest(TOPIC, topic_uuid, 0, 2, 10_000)
+    bench.ask(m.ApiKey.DELETE_RECORDS, gone, m.DeleteRecordsResponse)
+    bench.advance(6_000)
+    assert commit(user, {0: 1}) == [2]
+    assert user.settle(topic_uuid, [2, 3]).committed == 5
+
+
+def test_whoever_waits_for_an_end_is_answered_when_the_coordinator_goes() -> None:
+    bench, courier, user = with_member()
+    asked: list[OnAnswer] = []
+
+    def keep(*_: object, on_done: OnAnswer, **__: object) -> None:
+        asked.append(on_done)
+
+    ask, courier.ask = courier.ask, keep  # type: ignore[method-assign]  # silence
+    waiting = send_commit(user, {0: 50})
+    bench.settle()
+    assert not waiting.done
+    courier.ask = ask  # type: ignore[method-assign]  # as it was
+    bench.stop()
+    assert isinstance(waiting.error, BrokerStopping)
+    (late,) = asked
+    late(Answer(error=NoBrokerReachable("too late for anybody")))
+
+
+def test_a_commit_while_the_coordinator_leaves_is_refused_whole(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """So that the client asks the next one, instead of telling the application."""
+    _, _, user = with_member()
+
+    def leaves(*_: object) -> None:
+        raise NotLeader("this broker is handing over")
+
+    monkeypatch.setattr(Desk, "change", leaves)
+    with pytest.raises(NotLeader):
+        commit(user, {0: 5})

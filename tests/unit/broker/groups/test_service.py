@@ -1,0 +1,61 @@
+"""What is lent to coordinators: topics that are online, leaders, and an end for all."""
+
+import pytest
+
+from ringlog.broker.groups.service import GroupOffice
+from ringlog.client.protocol import messages as m
+from tests.unit.broker.core_bench import Bench
+from tests.unit.broker.groups.office_bench import TOPIC, User, office
+
+
+def test_a_broker_without_groups_asks_nobody() -> None:
+    bench, courier, _ = office()
+    bench.advance(60_000)
+    assert courier.asked == []
+
+
+def test_a_topic_that_grows_is_shared_out_anew() -> None:
+    bench, _, _ = office(2)
+    user = User(bench)
+    user.join()
+    bench.ask(m.ApiKey.ADD_PARTITIONS, m.AddPartitionsRequest(TOPIC, 5, 10_000), m.Done)
+    bench.advance(100)
+    user.beat()
+    assert user.numbers == [0, 1, 2, 3, 4]
+
+
+def test_so_it_is_where_somebody_has_seen_that_first(monkeypatch: pytest.MonkeyPatch) -> None:
+    told = GroupOffice.on_cluster_change
+
+    def asked_before(office: GroupOffice) -> None:
+        office.topics()
+        told(office)
+
+    monkeypatch.setattr(GroupOffice, "on_cluster_change", asked_before)
+    test_a_topic_that_grows_is_shared_out_anew()
+
+
+def test_a_topic_that_is_deleted_is_taken_back_and_its_next_life_is_another() -> None:
+    bench, _, topic_uuid = office(1)
+    user = User(bench)
+    user.join()
+    bench.delete(TOPIC)
+    bench.advance(100)
+    user.beat()
+    assert user.held == {}
+    again = bench.create(TOPIC)
+    bench.advance(100)
+    user.beat(owned=[])
+    user.beat()
+    assert again != topic_uuid
+    assert [key[0] for key in user.held] == [again]
+    (grant,) = user.held.values()
+    assert grant.ledger is not None
+    assert grant.ledger.committed == -1
+
+
+def test_stopping_twice_is_once() -> None:
+    bench, courier, _ = office()
+    bench.stop()
+    assert courier.closed
+    assert isinstance(bench, Bench)

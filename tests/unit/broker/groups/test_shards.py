@@ -1,0 +1,431 @@
+"""Who coordinates which groups, from when on and until when."""
+
+import random
+from collections.abc import Mapping
+
+import pytest
+
+from ringlog.broker.groups import loader
+from ringlog.broker.groups.log import DEFAULT_LIMITS, Limits
+from ringlog.broker.groups.shards import GroupHost
+from ringlog.broker.replicas.partition import Partition
+from ringlog.client.errors import (
+    BrokerStopping,
+    CoordinatorNotReady,
+    DiskFull,
+    InvalidGroup,
+    InvalidRequest,
+    LeaderNotAvailable,
+    NotLeader,
+    PartitionDamaged,
+    UnknownPartition,
+    UnknownTopic,
+)
+from ringlog.client.protocol import group_admin as ga
+from ringlog.client.protocol import groups as g
+from ringlog.client.protocol.groups import GROUPS_TOPIC, coordinator_partition
+from ringlog.client.protocol.messages import ApiKey
+from ringlog.storage.errors import AccessRefused
+from ringlog.storage.records.codec import encode_batch
+from ringlog.storage.segments.segment import segment_name
+from ringlog.storage.types import Offset
+from tests.unit.broker.cluster_bench import ClusterBench
+from tests.unit.broker.core_bench import NOW_MS, Bench, FakeReply
+from tests.unit.broker.groups.group_bench import (
+    PREPARE,
+    Clerk,
+    Tally,
+    host_of,
+    joined,
+    knock,
+    names,
+    prepared,
+)
+
+GROUP = "g"
+NUMBER = coordinator_partition(GROUP)
+
+
+def ask(bench: Bench, group_id: str = GROUP, member_id: str = "m") -> g.GroupHeartbeatResponse:
+    reply = knock(bench, group_id, member_id)
+    bench.settle()
+    return reply.result(g.GroupHeartbeatResponse)
+
+
+def members(host: GroupHost[Tally], group_id: str = GROUP) -> list[str]:
+    clerk = host.coordinators()[coordinator_partition(group_id)]
+    assert isinstance(clerk, Clerk)
+    return names(clerk.state.groups.get(group_id, []))
+
+
+def test_before_the_topic_is_there_nobody_coordinates() -> None:
+    bench = Bench()
+    host_of(bench)
+    with pytest.raises(UnknownTopic):
+        ask(bench)
+
+
+def test_every_partition_gets_a_coordinator_that_answers_for_its_groups() -> None:
+    bench = Bench()
+    host = host_of(bench)
+    prepared(bench)
+    assert sorted(host.coordinators()) == list(range(g.GROUP_PARTITIONS))
+    for number in range(40):
+        ask(bench, f"group-{number}")
+        assert members(host, f"group-{number}") == ["m"]
+
+
+def test_a_restart_replays() -> None:
+    bench = Bench()
+    host_of(bench)
+    prepared(bench)
+    for name in "abc":
+        ask(bench, member_id=name)
+    bench.stop()
+    bench = Bench(bench.disk, start=False, life=2)
+    host = host_of(bench)
+    bench.start()
+    assert members(host) == ["a", "b", "c"]
+
+
+def test_an_unreadable_partition_says_why_and_the_others_go_on() -> None:
+    bench = prepared(Bench())
+    bench.partition(GROUPS_TOPIC, NUMBER).produce(encode_batch([b"\x09"], keys=[b"g"]), NOW_MS)
+    bench.stop()
+    bench = Bench(bench.disk, start=False, life=2)
+    host = host_of(bench)
+    bench.start()
+    with pytest.raises(PartitionDamaged, match="format 9"):
+        ask(bench)
+    assert len(host.coordinators()) == g.GROUP_PARTITIONS - 1
+
+
+@pytest.mark.parametrize("group_id", ["", "a/b", ".", "x" * 250])
+def test_impossible_group_ids_are_refused(group_id: str) -> None:
+    bench = Bench()
+    host_of(bench)
+    with pytest.raises(InvalidGroup):
+        ask(prepared(bench), group_id)
+
+
+def test_payload_frames_are_refused() -> None:
+    bench = Bench()
+    host_of(bench)
+    body = g.GroupHeartbeatRequest(GROUP, "m", 0, "c", 0)
+    with pytest.raises(InvalidRequest):
+        bench.ask(ApiKey.GROUP_HEARTBEAT, body, g.GroupHeartbeatResponse, [b"x"])
+
+
+def listed(bench: Bench, partition: int) -> list[str]:
+    body = ga.ListGroupsRequest(partition)
+    answer = bench.ask(ApiKey.LIST_GROUPS, body, ga.ListGroupsResponse)
+    return [row.group_id for row in answer.groups]
+
+
+def test_groups_are_listed_by_partition() -> None:
+    bench = Bench()
+    host_of(bench)
+    ask(prepared(bench))
+    assert listed(bench, NUMBER) == [GROUP]
+    assert listed(bench, (NUMBER + 1) % 16) == []
+    with pytest.raises(UnknownPartition):
+        listed(bench, 16)
+
+
+def test_changes_of_topics_are_passed_on() -> None:
+    bench = Bench()
+    host = host_of(bench)
+    host.on_topics_changed()
+    prepared(bench)
+    host.on_topics_changed()
+    assert {clerk.changes for clerk in clerks(host).values()} == {1}
+
+
+def clerks(host: GroupHost[Tally]) -> Mapping[int, Clerk]:
+    found = host.coordinators()
+    assert all(isinstance(clerk, Clerk) for clerk in found.values())
+    return found  # type: ignore[return-value]  # as was just asserted
+
+
+def test_a_stop_answers_who_waits_and_who_comes() -> None:
+    bench = Bench()
+    host = host_of(bench)
+    parked = knock(prepared(bench), GROUP, "m", wait_ms=1000)
+    clerk = clerks(host)[NUMBER]
+    bench.settle()
+    assert not parked.done
+    host.stop(BrokerStopping("the end"))
+    for reply in (parked, knock(bench, GROUP, "n")):
+        with pytest.raises(BrokerStopping):
+            reply.result(g.GroupHeartbeatResponse)
+    host.stop(BrokerStopping("again"))
+    assert host.coordinators() == {}
+    # Nor does the coordinator that was let go of write anything, whatever it still has to do.
+    with pytest.raises(NotLeader):
+        clerk.log.append(GROUP, [joined("late")])
+
+
+def test_a_new_term_is_a_new_coordinator(monkeypatch: pytest.MonkeyPatch) -> None:
+    bench = Bench()
+    host = host_of(bench)
+    ask(prepared(bench))
+    before = clerks(host)[NUMBER]
+    partition = bench.partition(GROUPS_TOPIC, NUMBER)
+    bench.core.partitions.on_term(partition)
+    assert clerks(host)[NUMBER] is before
+    term = partition.leader_epoch + 1
+    monkeypatch.setattr(Partition, "leader_epoch", property(lambda _self: term))
+    bench.core.partitions.on_term(partition)
+    assert len(before.dropped) == 1
+    bench.settle()
+    assert clerks(host)[NUMBER] is not before
+    assert members(host) == ["m"]
+
+
+def test_a_partition_that_is_closed_loses_its_coordinator() -> None:
+    bench = Bench()
+    host = host_of(bench)
+    parked = knock(prepared(bench), GROUP, "m", wait_ms=1000)
+    clerk = clerks(host)[NUMBER]
+    partition = bench.partition(GROUPS_TOPIC, NUMBER)
+    bench.core.partitions.damage(partition, PartitionDamaged("planted"))
+    assert isinstance(parked.error, PartitionDamaged)
+    assert len(clerk.dropped) == 1
+    assert NUMBER not in host.coordinators()
+    with pytest.raises(PartitionDamaged):
+        ask(bench)
+
+
+# -- a cluster -----------------------------------------------------------------------------
+
+
+class Offices(ClusterBench):
+    """Three brokers with clerks, and `__groups`."""
+
+    def __init__(self, rng: random.Random | None = None, limits: Limits = DEFAULT_LIMITS) -> None:
+        self._limits = limits
+        self.hosts: dict[int, GroupHost[Tally]] = {}
+        super().__init__(3, rng=rng, leader_balance_interval_ms=600_000)
+        reply = self.controller.send(ApiKey.PREPARE_GROUP, PREPARE)
+        self.until(reply)
+        reply.result(g.PrepareGroupResponse)
+        self.advance(1000)
+
+    def start(self, number: int) -> None:
+        super().start(number)
+        self.hosts[number] = host_of(self.brokers[number], self._limits)
+
+    def until(self, reply: FakeReply) -> None:
+        for _ in range(300):
+            if reply.done:
+                return
+            self.advance(100)
+        raise AssertionError("no answer")
+
+    def leader(self) -> int:
+        (leader,) = [n for n, b in self.brokers.items() if NUMBER in self.hosts[n].coordinators()]
+        return leader
+
+    def knock(self, member_id: str, at: int, wait_ms: int = 0) -> FakeReply:
+        return knock(self.brokers[at], GROUP, member_id, wait_ms)
+
+    def ask(self, member_id: str, at: int) -> g.GroupHeartbeatResponse:
+        reply = self.knock(member_id, at)
+        self.until(reply)
+        return reply.result(g.GroupHeartbeatResponse)
+
+
+def test_in_a_cluster_each_partition_has_one_coordinator_and_others_say_where() -> None:
+    cluster = Offices()
+    seats = [number for host in cluster.hosts.values() for number in host.coordinators()]
+    assert sorted(seats) == list(range(g.GROUP_PARTITIONS))
+    leader = cluster.leader()
+    cluster.ask("a", leader)
+    for other in set(cluster.brokers) - {leader}:
+        with pytest.raises(NotLeader) as refusal:
+            cluster.ask("b", other)
+        assert refusal.value.broker_id == leader
+        assert refusal.value.endpoint == f"b{leader}:5555"
+
+
+def test_after_a_kill_the_next_leader_has_all_that_was_acknowledged() -> None:
+    cluster = Offices()
+    for name in "abc":
+        cluster.ask(name, cluster.leader())
+    first = cluster.leader()
+    cluster.kill(first)
+    cluster.advance(5000)
+    second = cluster.leader()
+    assert second != first
+    assert members(cluster.hosts[second]) == ["a", "b", "c"]
+    cluster.ask("d", second)
+    cluster.start(first)
+    cluster.advance(3000)
+    cluster.kill(second)
+    cluster.advance(5000)
+    assert members(cluster.hosts[cluster.leader()]) == ["a", "b", "c", "d"]
+
+
+def test_a_coordinator_refuses_what_its_followers_would_soon_not_store(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    cluster = Offices()
+    leader = cluster.leader()
+    followers = set(cluster.brokers) - {leader}
+
+    def leave_free(free_bytes: int) -> None:
+        for number in followers:
+            bench = cluster.brokers[number]
+            bench.core.partitions.space.reserve_bytes = 1 << 30
+            monkeypatch.setattr(bench.disk, "free_bytes", lambda: free_bytes)
+        cluster.advance(2_500)
+
+    leave_free(20 << 20)
+    cluster.ask("in the reserve", leader)
+    leave_free(10 << 20)
+    with pytest.raises(DiskFull, match="lacks a majority with room: no disk space on brokers"):
+        cluster.ask("refused", leader)
+    leave_free(20 << 20)
+    cluster.ask("again", leader)
+    assert members(cluster.hosts[leader]) == ["in the reserve", "again"]
+
+
+def test_nobody_is_answered_before_the_replay_is_whole() -> None:
+    cluster = Offices()
+    for name in "abc":
+        cluster.ask(name, cluster.leader())
+    cluster.kill(cluster.leader())
+    refused = 0
+    for _ in range(100_000):
+        for number in cluster.brokers:
+            reply = cluster.knock("early", number, wait_ms=1000)
+            if reply.error is None:
+                assert members(cluster.hosts[number]) == ["a", "b", "c"]
+                assert refused
+                return
+            refused += isinstance(reply.error, CoordinatorNotReady)
+            if not cluster.step():
+                for one in cluster.brokers.values():
+                    one.advance(10)
+    raise AssertionError("nobody leads")
+
+
+def test_a_leader_that_is_cut_off_is_dropped_and_takes_its_word_back() -> None:
+    cluster = Offices()
+    first = cluster.leader()
+    cluster.ask("a", first)
+    clerk = clerks(cluster.hosts[first])[NUMBER]
+    parked = cluster.knock("p", first, wait_ms=1000)
+    for other in set(cluster.brokers) - {first}:
+        cluster.part(first, other)
+    lost = cluster.knock("lost", first)  # appended and applied, never committed
+    cluster.advance(6000)
+    assert names(clerk.state.groups[GROUP]) == ["a", "lost"]
+    assert len(clerk.dropped) == 1
+    assert isinstance(parked.error, NotLeader | LeaderNotAvailable)
+    assert lost.error is not None
+    assert lost.error.retriable
+    second = cluster.leader()
+    assert second != first
+    cluster.ask("b", second)
+    for other in set(cluster.brokers) - {first}:
+        cluster.join(first, other)
+    cluster.advance(3000)
+    # It leads again, in a later term: from the log, not from what it had.
+    cluster.kill(second)
+    cluster.advance(5000)
+    assert members(cluster.hosts[cluster.leader()]) == ["a", "b"]
+
+
+def test_a_hand_over_moves_the_coordinator_and_answers_who_waits() -> None:
+    cluster = Offices()
+    first = cluster.leader()
+    cluster.ask("a", first)
+    parked = cluster.knock("p", first, wait_ms=1000)
+    other = next(number for number in cluster.brokers if number != first)
+    partition = cluster.brokers[first].partition(GROUPS_TOPIC, NUMBER)
+    partition.transfer(cluster.directory_id(other))
+    cluster.advance(2000)
+    assert cluster.leader() == other
+    assert isinstance(parked.error, NotLeader | LeaderNotAvailable)
+    assert members(cluster.hosts[other]) == ["a"]
+
+
+def test_a_coordinator_that_meets_damage_waits_until_others_have_mended_it() -> None:
+    cluster = Offices()
+    first = cluster.leader()
+    for name in "abc":
+        cluster.ask(name, first)
+    cluster.advance(2000)
+    other = next(number for number in cluster.brokers if number != first)
+    bench = cluster.brokers[other]
+    bench.disk.damage(f"{GROUPS_TOPIC}-{NUMBER}/{segment_name(Offset(0))}", 70, b"damage")
+    partition = cluster.brokers[first].partition(GROUPS_TOPIC, NUMBER)
+    partition.transfer(cluster.directory_id(other))
+    cluster.advance(5000)
+    assert bench.core.metrics.mended_segments == 1
+    assert cluster.leader() == other
+    assert members(cluster.hosts[other]) == ["a", "b", "c"]
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_no_acknowledged_command_is_lost_whoever_dies(seed: int) -> None:
+    """A snapshot after every fourth command, under kills at any moment."""
+    rng = random.Random(seed)
+    cluster = Offices(random.Random(seed + 100), Limits(1, 4))
+    open_replies: list[tuple[str, FakeReply]] = []
+    dead: int | None = None
+    for round_ in range(60):
+        leads = [n for n in cluster.brokers if NUMBER in cluster.hosts[n].coordinators()]
+        for at in leads:
+            name = f"{round_}-{at}"
+            open_replies.append((name, cluster.knock(name, at)))
+        for _ in range(rng.randrange(30)):
+            cluster.step()
+        if rng.random() < 0.1 and dead is None:
+            dead = rng.choice(list(cluster.brokers))
+            cluster.kill(dead)
+        elif rng.random() < 0.2 and dead is not None:
+            cluster.start(dead)
+            dead = None
+        if rng.random() < 0.5:
+            cluster.advance(rng.choice([10, 300, 2000]))
+    cluster.advance(8000)
+    acknowledged = [name for name, reply in open_replies if reply.body is not None]
+    found = members(cluster.hosts[cluster.leader()])
+    partition = cluster.brokers[cluster.leader()].partition(GROUPS_TOPIC, NUMBER)
+    assert partition.log.log_start > 0
+    assert len(acknowledged) > 5
+    assert not set(acknowledged) - set(found)
+    assert len(found) == len(set(found))
+
+
+def test_a_replay_that_failed_is_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(*_what: object) -> None:
+        tries.append(None)
+        raise AccessRefused("too many open files")
+
+    tries: list[None] = []
+    cluster = Offices()
+    first = cluster.leader()
+    cluster.ask("a", first)
+    other = next(number for number in cluster.brokers if number != first)
+    monkeypatch.setattr(loader, "_read_slice", refuse)
+    cluster.brokers[first].partition(GROUPS_TOPIC, NUMBER).transfer(cluster.directory_id(other))
+    cluster.advance(500)
+    assert NUMBER not in cluster.hosts[other].coordinators()
+    cluster.advance(2_000)
+    assert len(tries) == 2, "pauses double"
+    monkeypatch.undo()
+    cluster.advance(1_500)
+    assert members(cluster.hosts[other]) == ["a"]
+
+
+def test_the_partitions_of_other_topics_are_nothing_to_coordinators() -> None:
+    bench = Bench()
+    host = host_of(bench)
+    prepared(bench)
+    before = dict(host.coordinators())
+    bench.create("t")
+    bench.delete("t")
+    assert host.coordinators() == before

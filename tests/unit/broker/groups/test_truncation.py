@@ -1,0 +1,481 @@
+"""Groups go back where a log has lost records, and nowhere else."""
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+import msgspec
+import pytest
+
+from ringlog.broker.groups.ack_handler import ENDS_PATIENCE_MS
+from ringlog.broker.groups.context import Desk
+from ringlog.broker.groups.dead_letter_writer import LONGEST_PAUSE_MS
+from ringlog.broker.groups.log import GroupLog
+from ringlog.broker.groups.log_ends import GLANCE_MS, EndsBook, Key, NewEnd, NewEnds
+from ringlog.broker.groups.state.commands import (
+    Command,
+    OffsetCommitted,
+    Settled,
+    decode_commands,
+    encode_commands,
+)
+from ringlog.broker.groups.state.ledger import Ledger
+from ringlog.client.errors import BrokerStopping, Busy, FencedMember, UnknownMember, error_from
+from ringlog.client.protocol import group_admin as ga
+from ringlog.client.protocol import groups as g
+from ringlog.client.protocol import messages as m
+from ringlog.client.protocol.leader_epochs import EpochOffsets
+from ringlog.client.protocol.replicas import WatchEndsRequest
+from tests.unit.broker.core_bench import FakeReply
+from tests.unit.broker.groups import ledger_steps
+from tests.unit.broker.groups.office_bench import (
+    GROUP,
+    TOPIC,
+    LoopCourier,
+    User,
+    again,
+    committed,
+    described,
+    fill,
+    nack,
+    office,
+    records_of,
+)
+
+OLD = ((1, 20),)
+"""What a member has read of the first life."""
+
+DLQ = f"{TOPIC}.{GROUP}.dlq"
+
+
+class Lives:
+    """A log of 20 records in epoch 1, of which 10 are flushed, and a member that has begun."""
+
+    def __init__(self, mode: str = "ordered", *, policy: str = "os") -> None:
+        self.bench, self.courier, self.uuid = office(1)
+        fill(self.bench, 10)
+        self.bench.alter(TOPIC, **{"flush.policy": policy})
+        fill(self.bench, 10)
+        self.user = User(self.bench)
+        self.user.join(group_mode=mode)
+        self.user.begin()
+
+    def power_cut(self, new: int = 25, courier: LoopCourier | None = None) -> None:
+        """The next life, and new records in it."""
+        self.courier = courier or LoopCourier()
+        self.bench = self.user.bench = again(self.bench, self.courier)
+        fill(self.bench, new)
+        self.bench.advance(100)
+
+    def leave(self) -> None:
+        self.user.beat(epoch=g.LEAVING)
+
+    def join(self) -> None:
+        self.user.join()
+        self.bench.advance(100)
+        self.user.beat()
+
+    def ack(self, acked: list[int], read: EpochOffsets) -> FakeReply:
+        row = g.SettlePartition(self.uuid, 0, acked, [], 0, read=read)
+        return self._ask(m.ApiKey.SETTLE, g.SettleRequest(GROUP, "m", self.user.epoch, [row]))
+
+    def commit(self, offset: int, read: EpochOffsets = ()) -> FakeReply:
+        row = g.CommitPartition(TOPIC, self.uuid, 0, offset, read=read)
+        body = g.CommitOffsetsRequest(GROUP, "m", self.user.epoch, [row])
+        return self._ask(m.ApiKey.COMMIT_OFFSETS, body)
+
+    def _ask(self, api: m.ApiKey, body: m.Message) -> FakeReply:
+        reply = self.bench.send(api, body)
+        self.bench.settle()
+        return reply
+
+    @property
+    def progress(self) -> tuple[int, int]:
+        """(committed, rewound)."""
+        (row,) = described(self.bench).partitions
+        return row.committed, row.rewound
+
+    def granted(self) -> g.LedgerView | None:
+        """The ledger that the member is told next; None: it has no new grant."""
+        before = self.user.epoch
+        self.user.beat()
+        return self.user.held[self.uuid, 0].ledger if self.user.epoch > before else None
+
+
+def deaf_to(kind: type[m.Message], courier: LoopCourier | None = None) -> LoopCourier:
+    """Requests of that kind reach nobody."""
+    courier = courier or LoopCourier()
+    courier.refuse = lambda body: Busy("later") if isinstance(body, kind) else None
+    return courier
+
+
+def hold_back(
+    monkeypatch: pytest.MonkeyPatch, courier: LoopCourier, kind: type[m.Message]
+) -> list[Callable[[], None]]:
+    """The first answer to a request of that kind comes when what is in the list is called."""
+    ask = courier.ask
+    late: list[Callable[[], None]] = []
+    held: list[m.Message] = []
+
+    def slowly(*asked: Any, **named: Any) -> None:
+        if isinstance(asked[1], kind) and not held:
+            held.append(asked[1])
+            on_done = named["on_done"]
+            named["on_done"] = lambda answer: late.append(lambda: on_done(answer))
+        ask(*asked, **named)
+
+    monkeypatch.setattr(courier, "ask", slowly)
+    return late
+
+
+def refuse(monkeypatch: pytest.MonkeyPatch, kind: type[Command]) -> None:
+    """Commands of that kind cannot be logged."""
+    change = Desk.change
+
+    def unless(desk: Desk, group_id: str, commands: Sequence[Command]) -> None:
+        if any(isinstance(one, kind) for one in commands):
+            raise Busy("too much waits for its commit")
+        change(desk, group_id, commands)
+
+    monkeypatch.setattr(Desk, "change", unless)
+
+
+@pytest.mark.parametrize("new", [3, 10, 25])
+def test_an_idle_group_goes_back_to_the_first_new_record_however_many_there_are(
+    new: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    lives = Lives()
+    lives.user.settle(lives.uuid, [0, 20])
+    lives.leave()
+    lives.power_cut(new)
+    lives.power_cut(1)  # the loss lies two epochs back
+    lives.join()
+    assert lives.progress == (10, 10)
+    assert "orders-0 has lost its records from offset 10 on" in caplog.text
+
+
+def test_so_it_does_where_another_group_has_followed_the_log_before() -> None:
+    lives = Lives()
+    lives.user.settle(lives.uuid, [0, 20])
+    lives.leave()
+    lives.power_cut()
+    User(lives.bench, "other", "others").join()
+    lives.bench.advance(100)
+    lives.join()
+    assert lives.progress == (10, 10)
+
+
+def test_an_owner_is_granted_anew_with_what_was_known_below_the_loss() -> None:
+    lives = Lives()
+    lives.user.settle(lives.uuid, [0, 4, 5, 15], [nack(4, 1), nack(15, 1)])
+    lives.power_cut()
+    ledger = lives.granted()
+    assert ledger is not None
+    assert (ledger.committed, ledger.settled) == (4, [5, 10])
+    assert [(one.start, one.attempt) for one in ledger.retries] == [(4, 2)]
+    assert lives.ack([4, 5, 10, 35], ((2, 35),)).result(g.SettleResponse).results[0].committed == 35
+    lives.bench.alter(TOPIC, **{"flush.policy": "majority"})
+    fill(lives.bench, 1)
+    lives.power_cut()
+    assert (lives.granted(), lives.progress) == (None, (35, 5)), "once, and it is remembered"
+
+
+@pytest.mark.parametrize("by_name", [False, True])
+def test_lost_records_in_the_hands_of_an_owner_settle_no_new_ones(*, by_name: bool) -> None:
+    lives = Lives()
+    lives.power_cut()
+    assert lives.granted() is None, "the ledger has nothing of them"
+    if by_name:
+        error = lives.commit(20, OLD).result(g.CommitOffsetsResponse).results[0].error
+    else:
+        error = lives.ack([0, 20], OLD).result(g.SettleResponse).results[0].error
+    assert error is not None
+    assert isinstance(error_from(error), FencedMember)
+    lives.ack([0, 20], OLD)  # sent twice: the new grant stands
+    epoch = lives.user.epoch
+    assert lives.granted() is not None
+    assert (lives.user.epoch, lives.progress) == (epoch + 1, (0, 0))
+
+
+@pytest.mark.parametrize("leased", [5, 20])
+def test_in_mode_shared_who_has_leased_or_fetched_lost_records_joins_again(leased: int) -> None:
+    lives = Lives("shared")
+    lives.user.acquire(leased)
+    lives.bench.settle()
+    lives.power_cut()
+    assert isinstance(lives.ack([0, leased], OLD if leased == 5 else ()).error, UnknownMember)
+    lives.join()
+    reply = lives.user.acquire(100)
+    lives.bench.settle()
+    ranges = reply.result(g.AcquireResponse).ranges
+    assert [(one.start, one.end, one.attempt) for one in ranges] == [(0, 35, 1)]
+
+
+def test_a_new_leader_that_has_lost_nothing_costs_nobody_anything() -> None:
+    lives = Lives(policy="majority")
+    lives.user.settle(lives.uuid, [0, 15])
+    for end in (45, 70):
+        lives.power_cut()
+        assert lives.ack([15, end], OLD).result(g.SettleResponse).results[0].error is None
+        assert (lives.granted(), lives.progress) == (None, (end, 0))
+
+
+def test_a_reset_behind_a_change_of_leaders_stands() -> None:
+    lives = Lives(policy="majority")
+    lives.leave()
+    lives.power_cut()
+    reset = ga.ResetGroupRequest(GROUP, TOPIC, lives.uuid, [ga.ResetPartition(0, 40)], force=False)
+    lives.bench.ask(m.ApiKey.RESET_GROUP, reset, m.Done)
+    lives.join()
+    assert lives.progress == (40, 0)
+
+
+def test_an_offset_that_was_reset_to_is_taken_back_by_a_later_loss() -> None:
+    lives = Lives()
+    lives.leave()
+    reset = ga.ResetGroupRequest(GROUP, TOPIC, lives.uuid, [ga.ResetPartition(0, 20)], force=False)
+    lives.bench.ask(m.ApiKey.RESET_GROUP, reset, m.Done)
+    lives.power_cut()
+    lives.join()
+    assert lives.progress == (10, 10)
+
+
+def test_a_commit_ahead_waits_until_the_ledger_has_followed_its_leader() -> None:
+    lives, courier = Lives(policy="majority"), deaf_to(WatchEndsRequest)
+    lives.power_cut(courier=courier)
+    assert isinstance(lives.commit(40).error, Busy)
+    courier.refuse = lambda _body: None
+    lives.bench.advance(1_000)
+    assert lives.commit(40).result(g.CommitOffsetsResponse).results[0].error is None
+    lives.power_cut()
+    assert lives.progress == (40, 0)
+
+
+def test_what_was_settled_under_a_leader_that_tells_no_epoch_is_not_taken_back() -> None:
+    lives, courier = Lives(policy="majority"), LoopCourier()
+    courier.hears_epochs = False
+    lives.power_cut(courier=courier)
+    lives.user.settle(lives.uuid, [0, 45])
+    lives.power_cut()
+    assert lives.progress == (45, 0)
+
+
+def test_a_rewind_that_cannot_be_logged_is_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    lives = Lives()
+    lives.user.settle(lives.uuid, [0, 20])
+    refuse(monkeypatch, OffsetCommitted)
+    lives.power_cut()
+    reply = lives.ack([20, 35], ())
+    lives.bench.advance(ENDS_PATIENCE_MS)
+    assert isinstance(reply.error, Busy)
+    assert lives.progress == (20, 0)
+    monkeypatch.undo()
+    lives.bench.advance(100)
+    assert lives.progress == (10, 10)
+
+
+def test_nothing_is_leased_before_the_ledger_has_followed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Else the leases would look like those of lost records."""
+    lives = Lives("shared", policy="majority")
+    refuse(monkeypatch, Settled)
+    lives.power_cut()
+    assert isinstance(lives.user.acquire(100).error, Busy)
+
+
+def test_news_of_one_partition_leases_nothing_of_another_that_has_yet_to_follow() -> None:
+    bench, _, _ = office(2)
+    user = User(bench)
+    user.join(group_mode="shared")
+    user.begin()
+    courier = deaf_to(WatchEndsRequest)
+    bench = user.bench = again(bench, courier)
+    for partition in (0, 1):
+        fill(bench, 3, partition)
+    waiting = user.acquire(100, wait_ms=5_000)
+    courier.refuse = lambda _body: None
+    bench.advance(1_000)  # one answer tells of both
+    assert waiting.result(g.AcquireResponse).ranges
+    assert len(described(bench).members) == 1, "nothing was lost, so nobody is put out"
+
+
+def test_an_end_that_was_told_before_a_change_of_leaders_takes_no_ledger_back_to_that_epoch(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    lives, courier = Lives(policy="majority"), deaf_to(WatchEndsRequest)
+    ask_anew = EndsBook.ask_anew
+
+    def of_the_first_life(
+        book: EndsBook, asked: Mapping[Key, str], then: Callable[[NewEnds], None], **_: bool
+    ) -> None:
+        ask_anew(book, asked, lambda _: late.append(lambda: then({(lives.uuid, 0): NewEnd(20, 1)})))
+
+    late: list[Callable[[], None]] = []
+    monkeypatch.setattr(EndsBook, "ask_anew", of_the_first_life)
+    lives.power_cut(courier=courier)
+    reply = lives.commit(20)
+    courier.refuse = lambda _body: None
+    lives.bench.advance(1_000)
+    lives.user.settle(lives.uuid, [30, 45])
+    late[0]()
+    lives.user.settle(lives.uuid, [20, 30])
+    assert reply.result(g.CommitOffsetsResponse).results[0].error is None
+    assert lives.progress == (45, 0)
+
+
+def parking_lives() -> Lives:
+    """A group without members that has yet to copy records 8 to 11."""
+    lives = Lives()
+    deaf_to(m.FetchRequest, lives.courier)
+    lives.user.settle(lives.uuid, [0, 8], [nack(at, 1, kind=g.REJECT) for at in range(8, 12)])
+    lives.leave()
+    return lives
+
+
+@pytest.mark.parametrize("new", [0, 25])
+def test_a_group_without_members_copies_what_failed_and_not_what_took_its_offset(new: int) -> None:
+    lives, courier = parking_lives(), deaf_to(g.PrepareGroupRequest)
+    lives.bench.advance(100)
+    lives.bench.delete(DLQ)  # so nothing is read before the new records are there
+    lives.bench = again(lives.bench, courier)
+    if new:
+        fill(lives.bench, new)
+    courier.refuse = lambda _body: None
+    lives.bench.advance(2 * LONGEST_PAUSE_MS)
+    assert [one.value for one in records_of(lives.bench, DLQ)] == [b"8", b"9"]
+    asked = len(courier.asked)
+    lives.bench.advance(4 * LONGEST_PAUSE_MS)
+    assert len(courier.asked) == asked, "nothing is left to copy, and nobody listens on"
+
+
+def test_a_reset_does_not_make_lost_records_that_are_parking_pass_for_new_ones() -> None:
+    lives, courier = parking_lives(), deaf_to(g.PrepareGroupRequest)
+    lives.bench.advance(100)
+    lives.bench.delete(DLQ)
+    lives.power_cut(courier=courier)
+    reset = ga.ResetGroupRequest(GROUP, TOPIC, lives.uuid, [ga.ResetPartition(0, 5)], force=False)
+    with pytest.raises(Busy):
+        lives.bench.ask(m.ApiKey.RESET_GROUP, reset, m.Done)
+    lives.bench.advance(100)
+    lives.bench.ask(m.ApiKey.RESET_GROUP, reset, m.Done)
+    courier.refuse = lambda _body: None
+    lives.bench.advance(2 * LONGEST_PAUSE_MS)
+    assert [one.value for one in records_of(lives.bench, DLQ)] == [b"8", b"9"]
+
+
+def test_a_copy_of_a_lost_record_that_is_under_way_settles_no_new_one(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    lives = Lives()
+    late = hold_back(monkeypatch, lives.courier, m.ProduceRequest)
+    lives.user.settle(lives.uuid, [0, 12], [nack(12, 1, kind=g.REJECT)])
+    lives.bench.advance(100)
+    # The coordinator lives on, as in a cluster, and hears of a leader that has only 10 of them.
+    monkeypatch.setattr(EndsBook, "epoch", lambda _book, _key: 2)
+    monkeypatch.setattr(EndsBook, "end_of", lambda _book, _key, _epoch: 10)
+    assert lives.progress == (10, 2)
+    lives.user.beat()
+    lives.user.settle(lives.uuid, [], [nack(12, 1, kind=g.REJECT)])
+    late[0]()
+    lives.bench.advance(100)
+    assert len(records_of(lives.bench, DLQ)) == 2
+
+
+@pytest.mark.parametrize("by_describe", [False, True])
+def test_a_group_without_members_goes_back_when_it_is_asked_about(*, by_describe: bool) -> None:
+    lives = Lives()
+    lives.user.settle(lives.uuid, [0, 20])
+    lives.leave()
+    lives.power_cut()
+    assert (lives.progress[0] if by_describe else committed(lives.bench)[0]) == 10
+
+
+def test_it_is_told_with_its_ends_though_the_lead_takes_time_to_confirm(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """As with replicas on other brokers."""
+    lives = Lives()
+    lives.leave()
+    lives.power_cut()
+    confirm, waiting = GroupLog.confirm, list[Callable[[], None]]()
+    monkeypatch.setattr(GroupLog, "confirm", lambda *of: waiting.append(partial(confirm, *of)))
+    reply = lives.bench.send(m.ApiKey.DESCRIBE_GROUP, ga.DescribeGroupRequest(GROUP))
+    lives.bench.settle()
+    waiting.pop()()
+    lives.bench.settle()
+    assert reply.result(ga.DescribeGroupResponse).partitions[0].high_watermark == 35
+
+
+@pytest.mark.parametrize("stops", [False, True])
+def test_who_asks_about_it_waits_only_a_moment_for_a_silent_leader(*, stops: bool) -> None:
+    lives = Lives()
+    lives.leave()
+    lives.power_cut(courier=deaf_to(WatchEndsRequest))
+    reply = lives.bench.send(m.ApiKey.DESCRIBE_GROUP, ga.DescribeGroupRequest(GROUP))
+    if stops:
+        lives.bench.stop()
+        assert isinstance(reply.error, BrokerStopping)
+    else:
+        lives.bench.settle()
+        lives.bench.advance(GLANCE_MS)
+        assert reply.result(ga.DescribeGroupResponse).partitions[0].committed == 0
+
+
+def test_a_cut_leaves_nothing_from_its_offset_on_and_an_image_says_the_same() -> None:
+    steps = ledger_steps.Steps()
+    rejected = [ledger_steps.failure(at, None, g.REJECT) for at in (3, 13)]
+    steps.settle([1, 3, 8, 12], *rejected, ledger_steps.nack(4), ledger_steps.nack(14))
+    steps.run(steps.ledger.number_copy(13, 7, 0, 0))
+    steps.lose(30)
+    steps.run([OffsetCommitted(ledger_steps.UUID, 0, 0, -1, "", log_epoch=5, cut=10)])
+    copy = Ledger(ledger_steps.UUID, 0)
+    for command in steps.ledger.image():
+        copy.apply(command)
+    for ledger in (steps.ledger, copy):
+        assert (ledger.settled.flat(), ledger.parking.flat()) == ([1, 3, 8, 10], [3, 4])
+        assert (ledger.retries.flat(), ledger.copies, ledger.careful_until) == (
+            [0, 1, 4, 5],
+            {},
+            10,
+        )
+        assert (ledger.log_epoch, ledger.rewound) == (5, 2)
+    copy = Ledger(ledger_steps.UUID, 0)
+    copy.apply(steps.ledger.image()[0])
+    assert copy.log_epoch == 5, "also where no settled ranges follow"
+
+
+def test_what_an_older_coordinator_settles_leaves_the_epoch_unknown() -> None:
+    ledger = ledger_steps.Steps().ledger
+    ledger.apply(Settled(ledger_steps.UUID, 0, [], log_epoch=3))
+    older = encode_commands([])[:1] + msgspec.msgpack.encode(
+        [[22, ledger_steps.UUID, 0, [0, 9], 0]]
+    )
+    (command,) = decode_commands(older)
+    assert isinstance(command, Settled)
+    ledger.apply(command)
+    assert (ledger.committed, ledger.log_epoch) == (9, -1)
+
+
+@pytest.mark.parametrize(
+    ("committed", "before", "is_taken"), [(0, 20, False), (0, 10, True), (20, 20, True)]
+)
+def test_a_commit_that_would_pass_new_records_for_lost_ones_is_refused_and_the_grant_stands(
+    committed: int, before: int, *, is_taken: bool
+) -> None:
+    lives = Lives()
+    lives.power_cut()
+    lives.commit(committed)
+    lives.granted()
+    row = g.CommitPartition(TOPIC, lives.uuid, 0, 22, read_before=((1, before),))
+    body = g.CommitOffsetsRequest(GROUP, "m", lives.user.epoch, [row])
+    lives._ask(m.ApiKey.COMMIT_OFFSETS, body)
+    assert lives.progress == (22 if is_taken else committed, 0)
+    assert lives.granted() is None
+
+
+def test_a_grant_says_which_log_its_offsets_are_of() -> None:
+    lives = Lives()
+    lives.commit(20)
+    lives.power_cut()
+    ledger = lives.granted()
+    assert ledger is not None
+    assert (ledger.committed, ledger.log_epoch) == (10, 2)

@@ -1,0 +1,273 @@
+"""The cluster as one broker sees it; plans; a registry put right."""
+
+import errno
+import logging
+
+import pytest
+
+from ringlog.broker.peers.replica_states import HoldingState
+from ringlog.broker.replicas.leadership import ReplicaCare
+from ringlog.client.errors import NeedsCluster, RegistryUnavailable, RequestTimedOut
+from ringlog.client.protocol import cluster as c
+from ringlog.client.protocol import messages as m
+from ringlog.tools.simulator.disk.files import Call
+from tests.unit.broker.cluster.test_controller import create
+from tests.unit.broker.cluster_bench import ClusterBench
+from tests.unit.broker.core_bench import Bench
+from tests.unit.broker.plans_bench import apply, four, plan
+from tests.unit.broker.replicated import Replicated
+
+
+def describe(bench: Bench) -> c.DescribeClusterResponse:
+    body = c.DescribeClusterRequest()
+    return bench.ask(m.ApiKey.DESCRIBE_CLUSTER, body, c.DescribeClusterResponse)
+
+
+def test_a_broker_alone_is_a_cluster_of_one() -> None:
+    bench = Bench()
+    bench.create(partitions=3)
+    found = describe(bench)
+    assert found.registry == "standalone"
+    assert found.registry_connected
+    (row,) = found.brokers
+    assert (row.broker_id, row.replicas, row.preferred, row.leading) == (7, 3, 3, 3)
+    assert found.troubles == []
+
+
+def test_every_broker_tells_the_same_of_a_healthy_cluster() -> None:
+    cluster = ClusterBench(3)
+    create(cluster, partitions=6)
+    views = [describe(bench) for bench in cluster.brokers.values()]
+    for view in views:
+        assert view.brokers == views[0].brokers
+        assert (view.topics, view.partitions, view.troubles) == (1, 6, [])
+        assert view.controller_id == 1
+        assert sum(row.leading for row in view.brokers) == 6
+        assert all(row.registered and row.connected for row in view.brokers)
+
+
+def test_a_dead_broker_is_still_listed_with_what_it_holds() -> None:
+    cluster = ClusterBench(3)
+    create(cluster, partitions=6)
+    held = sum(row.replicas == (3,) for row in cluster.topic().partitions)
+    cluster.kill(3)
+    cluster.settle()
+    found = describe(cluster.controller)
+    row = found.brokers[-1]
+    assert (row.broker_id, row.registered, row.connected) == (3, False, False)
+    assert row.endpoint == "b3:5555"  # where it was
+    assert (row.replicas, row.leading) == (held, 0)
+    assert len(found.troubles) == held
+    assert "broker 3 (not there)" in found.troubles[0].trouble
+
+
+def test_what_is_being_made_or_deleted_is_told() -> None:
+    cluster = ClusterBench(2)
+    cluster.brokers[2].hold_flushes = True
+    body = m.CreateTopicRequest("slow", 4, 1, {}, b"", 60_000)
+    cluster.controller.send(m.ApiKey.CREATE_TOPIC, body)
+    cluster.settle()
+    assert describe(cluster.controller).troubles == [c.TopicTrouble("slow", -1, "is creating")]
+
+
+def test_with_the_registry_away_it_is_answered_and_says_so() -> None:
+    cluster = ClusterBench(2)
+    create(cluster)
+    cluster.registries[2].away = True
+    cluster.registries[2].catch_up()
+    found = describe(cluster.brokers[2])
+    assert not found.registry_connected
+    assert found.registry_trouble == "ZooKeeper is away"
+    assert not any(row.registered for row in found.brokers)
+    assert all(row.connected for row in found.brokers)
+    assert found.topics == 1
+
+
+def test_weak_topics_are_warned_of() -> None:
+    cluster = ClusterBench(2)
+    body = m.CreateTopicRequest("weak", 1, -1, {"flush.policy": "os"}, b"", 60_000)
+    cluster.controller.send(m.ApiKey.CREATE_TOPIC, body)
+    cluster.settle()
+    (warning,) = describe(cluster.brokers[2]).warnings
+    assert "topic weak" in warning
+
+
+def test_brokers_without_space_are_warned_of_wherever_one_asks() -> None:
+    cluster = ClusterBench(3)
+    create(cluster, factor=3)
+    cluster.brokers[2].core._space.reserve_bytes = 1 << 60
+    cluster.advance(2_000)
+    for bench in cluster.brokers.values():
+        found = describe(bench)
+        (warning,) = found.warnings
+        assert warning.startswith("broker 2 has no space for records: when that began, ")
+        assert "; what it holds goes on where a majority has space; free some space" in warning
+        assert found.troubles == []
+    cluster.kill(2)
+    cluster.settle()
+    assert not any("space" in warning for warning in describe(cluster.brokers[1]).warnings)
+
+
+def test_a_partition_is_in_trouble_when_no_majority_has_space(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(ReplicaCare, "make_way", lambda _: None)  # as in the moment before
+    cluster = ClusterBench(3)
+    create(cluster, partitions=1, factor=3)
+    in_memory = m.CreateTopicRequest("memory", 6, 1, {"storage": "memory"}, b"", 60_000)
+    cluster.controller.send(m.ApiKey.CREATE_TOPIC, in_memory)
+    cluster.settle()
+    replicas = cluster.topic().partitions[0].replicas[:2]
+    for count, broker in enumerate(replicas):
+        for bench in cluster.brokers.values():
+            assert describe(bench).troubles == [], f"{count} of three are full"
+        cluster.brokers[broker].core._space.reserve_bytes = 1 << 60
+        cluster.advance(2_000)
+    names = ", ".join(map(str, sorted(replicas)))
+    wanted = [c.TopicTrouble("t", 0, f"refuses records: no disk space on brokers {names}")]
+    assert [describe(bench).troubles for bench in cluster.brokers.values()] == [wanted] * 3
+
+
+def test_a_broker_alone_without_space_is_in_trouble_and_names_no_others() -> None:
+    bench = Bench()
+    bench.create()
+    bench.core._space.reserve_bytes = 1 << 60
+    bench.advance(2_000)
+    found = describe(bench)
+    assert [row.trouble for row in found.troubles] == ["refuses records: no disk space on broker 7"]
+    (warning,) = found.warnings
+    assert "goes on" not in warning
+
+
+def test_replicas_that_stay_out_are_warned_of_with_the_next_step() -> None:
+    cluster = Replicated()
+    body = m.CreateTopicRequest("u", 2, 3, {}, b"", 60_000)
+    cluster.controller.send(m.ApiKey.CREATE_TOPIC, body)
+    cluster.settle()
+    cluster.kill(3)
+    for name in ("t-0", "u-1"):
+        cluster._disks[3].directory().subdirectory(name).unlink("raft-state")
+    cluster.start(3)
+    cluster.advance(2_000)
+    for number in (1, 2, 3):
+        found = describe(cluster.bench(number))
+        (warning,) = found.warnings
+        assert warning.startswith("broker 3 is out of 2 partitions")
+        assert "t-0 for one" in warning
+        assert "raft-state" in warning
+        assert "stop the broker, move its data directory away" in warning
+        assert found.troubles == []
+    cluster.kill(3)
+    cluster.settle()
+    assert not any("is out of" in warning for warning in describe(cluster.bench(1)).warnings)
+
+
+def test_replicas_that_come_back_by_themselves_are_not_warned_of() -> None:
+    cluster = Replicated()
+    cluster.kill(3)
+    cluster._disks[3].fail(Call.WRITE, name="t-0/raft-log.new", code=errno.ENOSPC)
+    cluster.start(3)
+    cluster.advance(1_000)
+    assert cluster.row(1, 3) is HoldingState.DOWN, "the test wants one that is out for a while"
+    assert not any("is out of" in warning for warning in describe(cluster.bench(1)).warnings)
+
+
+def test_a_broker_with_a_new_disk_is_warned_of_wherever_one_asks(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    cluster = Replicated()
+    body = m.CreateTopicRequest("u", 2, 3, {}, b"", 60_000)
+    cluster.controller.send(m.ApiKey.CREATE_TOPIC, body)
+    cluster.settle()
+    cluster.kill(3)
+    cluster.wipe(3)
+    with caplog.at_level(logging.WARNING):
+        cluster.start(3)
+        cluster.bench(3).hold_flushes = True
+        cluster.advance(3_000)
+    for number in (1, 2, 3):
+        found = describe(cluster.bench(number))
+        (warning,) = found.warnings
+        assert warning.startswith("broker 3 holds 3 partitions without a vote, t-0 for one: ")
+        assert warning.endswith(" all records the loss of another broker stops them")
+        assert found.troubles == []
+    lines = [row.getMessage() for row in caplog.records if "without a vote" in row.getMessage()]
+    assert len(lines) == 1, "one line for the broker, not one for each partition"
+    assert lines[0].startswith("replicas without a vote: 3, t-0 for one")
+    cluster.kill(3)
+    cluster.settle()
+    assert not any("a vote" in warning for warning in describe(cluster.bench(1)).warnings)
+
+
+def test_of_five_replicas_one_without_a_vote_leaves_room_for_a_loss() -> None:
+    cluster = Replicated(5)
+    cluster.kill(3)
+    cluster.wipe(3)
+    cluster.start(3)
+    cluster.bench(3).hold_flushes = True
+    cluster.advance(3_000)
+    (warning,) = describe(cluster.bench(1)).warnings
+    assert "broker 3 holds 1 partition without a vote" in warning
+    assert warning.endswith(" all records it stands the loss of one broker less")
+    cluster.bench(3).hold_flushes = False
+    cluster.advance(5_000)
+    assert describe(cluster.bench(1)).warnings == []
+
+
+def test_a_leader_without_a_link_is_a_trouble_though_the_registry_lists_it() -> None:
+    cluster = Replicated()
+    cluster.part(1, 2)
+    cluster.settle()
+    assert cluster.leader == 1
+    found = describe(cluster.bench(2))
+    told = "led by broker 1, to which broker 2 has no link"
+    assert found.troubles == [c.TopicTrouble("t", 0, told)]
+    assert describe(cluster.bench(3)).troubles == []
+    cluster = Replicated()
+    cluster.kill(1, expired=False)
+    cluster.settle()
+    assert describe(cluster.bench(2)).troubles == [c.TopicTrouble("t", 0, told)], "it is dead"
+
+
+def test_a_broker_alone_has_no_plans() -> None:
+    with pytest.raises(NeedsCluster):
+        Bench().ask(m.ApiKey.LIST_PLANS, c.ListPlansRequest(1000), c.ListPlansResponse)
+
+
+def test_a_registry_that_does_not_answer_in_time_leaves_the_outcome_open() -> None:
+    cluster = ClusterBench(2)
+    bench = cluster.brokers[1]
+    bench.hold_calls = True
+    reply = bench.send(m.ApiKey.LIST_PLANS, c.ListPlansRequest(500))
+    bench.advance(600)
+    with pytest.raises(RequestTimedOut):
+        reply.result(c.ListPlansResponse)
+    bench.hold_calls = False
+    bench.settle()  # the late answer has nobody to go to
+
+
+def test_republishing_is_the_registrys_to_refuse() -> None:
+    cluster = ClusterBench(2)
+    with pytest.raises(RegistryUnavailable):
+        cluster.brokers[2].ask(m.ApiKey.REPUBLISH, c.RepublishRequest(1000), m.Done)
+
+
+def test_an_answer_that_leaves_troubles_out_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = Replicated()
+    cluster.part(1, 2)
+    cluster.settle()
+    assert "troubles are told" not in str(describe(cluster.bench(2)).warnings)
+    monkeypatch.setattr("ringlog.broker.handlers.cluster.MAX_TROUBLES", 0)
+    assert describe(cluster.bench(2)).warnings[-1] == "0 of 1 troubles are told"
+
+
+def test_so_does_one_that_leaves_moves_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = four()
+    cluster.bench(4).hold_flushes = True
+    apply(cluster, plan(cluster, "replace", 3, by=4))
+    cluster.advance(2_000)
+    monkeypatch.setattr("ringlog.broker.handlers.cluster.MAX_MOVES", 1)
+    assert "moves are told" not in str(describe(cluster.bench(2)).warnings)
+    monkeypatch.setattr("ringlog.broker.handlers.cluster.MAX_MOVES", 0)
+    found = describe(cluster.bench(2))
+    assert (found.moves, found.warnings[-1:]) == ([], ["0 of 1 moves are told"])

@@ -1,0 +1,164 @@
+"""Fetch over replicas: waits that a new leader ends, and readers whose log is another's now."""
+
+import pytest
+
+from ringlog.client.errors import BrokerError, LogDiverged, NotLeader, OffsetOutOfRange, error_from
+from ringlog.client.protocol import messages as m
+from tests.unit.broker.core_bench import FakeReply, batch, fetched
+from tests.unit.broker.replicated import Replicated
+
+
+@pytest.fixture
+def cluster() -> Replicated:
+    """Broker 1 led in epoch 1 and wrote offsets 0 and 1; 2 leads in epoch 2 and wrote 2."""
+    cluster = Replicated()
+    cluster.produce(b"a", b"b")
+    hand_over(cluster, 2)
+    cluster.produce(b"c")
+    return cluster
+
+
+def hand_over(cluster: Replicated, to: int) -> None:
+    cluster.part_of(cluster.leader).group.transfer(f"directory-uuid-{to}")
+    cluster.until(lambda: cluster.leaders() == [to] and cluster.part_of(to).is_ready)
+
+
+def error_of(reply: FakeReply) -> BrokerError:
+    (row,) = reply.result(m.FetchResponse).results
+    assert row.error is not None
+    return error_from(row.error)
+
+
+def test_whoever_read_what_is_there_reads_on(cluster: Replicated) -> None:
+    for offset, epoch in ((0, -1), (1, 1), (2, 1), (3, 2)):
+        reply = cluster.bench(2).send_fetch(offset, epoch=epoch)
+        assert fetched(reply) == list(range(offset, 3))
+
+
+def test_whoever_read_other_records_is_told_where_the_logs_part(cluster: Replicated) -> None:
+    error = error_of(cluster.bench(2).send_fetch(3, epoch=1, max_wait_ms=1_000))
+    assert isinstance(error, LogDiverged)
+    assert "read up to offset 3 (exclusive) with records of epoch 1" in error.cause
+    assert "offset 2 is of epoch 2 now: records from offset 2 on" in error.cause
+    assert "seek to offset 2" in error.hint
+    assert not error.retriable
+    error = error_of(cluster.bench(2).send_fetch(2, epoch=2))
+    assert isinstance(error, LogDiverged)
+    assert "records from offset 2 on" in error.cause
+    assert isinstance(error_of(cluster.bench(2).send_fetch(2, epoch=0)), LogDiverged)
+
+
+def test_above_the_high_watermark_nothing_is_judged(cluster: Replicated) -> None:
+    for number in (1, 3):
+        cluster.part(2, number)
+    cluster.bench(2).send_produce(batch(b"never committed"))
+    reply = cluster.bench(2).send_fetch(4, epoch=1, max_wait_ms=60_000)
+    cluster.bench(2).settle()
+    assert not reply.done, "this log may be the one that is cut"
+    cluster.until(lambda: cluster.leaders() not in ([2], []) and 2 not in cluster.leaders())
+    assert not reply.done, "it does not know where to send it"
+    for number in (1, 3):
+        cluster.join(2, number)
+    cluster.until(lambda: reply.done)
+    error = error_of(reply)
+    assert isinstance(error, NotLeader)
+    assert error.broker_id == cluster.leader != 2
+
+
+def test_a_leader_that_was_replaced_sends_readers_of_its_successor_away(
+    cluster: Replicated,
+) -> None:
+    error = error_of(cluster.bench(2).send_fetch(3, epoch=7))
+    assert isinstance(error, NotLeader)
+    assert "epoch 7" in error.cause
+    assert error.refresh_metadata
+
+
+def test_an_offset_behind_the_log_is_out_of_range_for_a_leader_that_knows(
+    cluster: Replicated,
+) -> None:
+    reply = cluster.bench(2).send_fetch(4, epoch=2)
+    cluster.settle()
+    assert isinstance(error_of(reply), OffsetOutOfRange)
+
+
+def test_a_leader_that_may_have_been_replaced_says_of_no_offset_that_it_is_behind_the_end(
+    cluster: Replicated,
+) -> None:
+    for other in (1, 3):
+        cluster.part(2, other)
+    reply = cluster.bench(2).send_fetch(4)
+    cluster.until(lambda: reply.done)
+    assert error_of(reply).retriable
+
+
+def test_between_high_watermark_and_log_end_it_waits_through_a_change_of_leader(
+    cluster: Replicated,
+) -> None:
+    for number in (1, 3):
+        cluster.bench(number).hold_flushes = True
+    cluster.bench(2).send_produce(batch(b"d"), batch(b"e"), timeout_ms=600_000)
+    waits = cluster.bench(2).send_fetch(4, max_wait_ms=600_000)
+    cluster.settle()
+    assert not waits.done
+    assert cluster.part_of(2).high_watermark == 3
+    for number in (1, 3):
+        cluster.bench(number).hold_flushes = False
+    cluster.settle()
+    assert fetched(waits) == [4]
+    hand_over(cluster, 3)
+    reply = cluster.bench(3).send_fetch(4, epoch=2)
+    assert fetched(reply) == [4]
+
+
+def test_what_others_commit_before_this_disk_has_it_is_told_once_it_does(
+    cluster: Replicated,
+) -> None:
+    waits = cluster.bench(2).send_fetch(3, max_wait_ms=600_000)
+    cluster.bench(2).hold_flushes = True
+    cluster.bench(2).send_produce(batch(b"d"), timeout_ms=600_000)
+    cluster.settle()
+    assert cluster.part_of(2).high_watermark == 4
+    assert not waits.done
+    cluster.bench(2).hold_flushes = False
+    cluster.settle()  # no time passes
+    assert fetched(waits) == [3]
+
+
+def test_everybody_who_waits_is_sent_to_the_next_leader_at_once(cluster: Replicated) -> None:
+    replies = [cluster.bench(2).send_fetch(3, max_wait_ms=600_000) for _ in range(5)]
+    cluster.part_of(2).group.transfer("directory-uuid-3")
+    cluster.settle()  # no time passes
+    for reply in replies:
+        error = error_of(reply)
+        assert isinstance(error, NotLeader)
+        assert (error.broker_id, error.endpoint) == (3, "b3:5555")
+    assert len(cluster.bench(2).core.partitions.readers) == 0
+
+
+def test_nobody_is_sent_away_while_no_other_leader_is_known(cluster: Replicated) -> None:
+    reply = cluster.bench(2).send_fetch(3, max_wait_ms=600_000)
+    for number in (1, 3):
+        cluster.kill(number)
+    cluster.until(lambda: not cluster.leaders())
+    assert not reply.done
+    for number in (1, 3):
+        cluster.start(number)
+    cluster.until(cluster.leaders)
+    if cluster.leader == 2:
+        cluster.until(lambda: cluster.part_of(2).is_ready)
+        cluster.produce(b"d")
+        assert fetched(reply) == [3]
+    else:
+        cluster.until(lambda: reply.done)
+        assert isinstance(error_of(reply), NotLeader)
+
+
+def test_behind_the_end_a_reader_is_told_of_new_records_below_it(cluster: Replicated) -> None:
+    error = error_of(cluster.bench(2).send_fetch(9, epoch=1))
+    assert isinstance(error, LogDiverged), "out of range, it would go on behind offset 2"
+    assert "it ends at offset 3 now: records from offset 2 on" in error.cause
+    hand_over(cluster, 3)
+    reply = cluster.bench(3).send_fetch(9, epoch=2)
+    cluster.until(lambda: reply.done)
+    assert isinstance(error_of(reply), OffsetOutOfRange), "nothing is new: the end is the place"

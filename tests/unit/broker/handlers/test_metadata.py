@@ -1,0 +1,105 @@
+"""Metadata and DescribeTopic from any broker; topics made on the way."""
+
+import pytest
+
+from ringlog.broker.handlers.metadata import AUTO_CREATE_MS
+from ringlog.client.errors import ErrorCode, UnknownTopic
+from ringlog.client.protocol import messages as m
+from tests.unit.broker.cluster.test_controller import create, send_create
+from tests.unit.broker.cluster_bench import ClusterBench
+from tests.unit.broker.core_bench import Bench, FakeReply, batch
+
+
+def ask(bench: Bench, *names: str) -> FakeReply:
+    return bench.send(m.ApiKey.METADATA, m.MetadataRequest(list(names)))
+
+
+def test_all_topics_are_named_by_every_broker_with_all_brokers() -> None:
+    cluster = ClusterBench(3)
+    create(cluster, "a", 2)
+    create(cluster, "b", 2)
+    for bench in cluster.brokers.values():
+        answer = bench.ask(m.ApiKey.METADATA, m.MetadataRequest(None), m.MetadataResponse)
+        assert {topic.name for topic in answer.topics} == {"a", "b"}
+        assert [broker.broker_id for broker in answer.brokers] == [1, 2, 3]
+        assert answer.controller_id == 1
+
+
+def test_numbers_of_a_log_are_told_by_its_leader_alone() -> None:
+    cluster = ClusterBench(2)
+    create(cluster, partitions=4)
+    for number in range(4):
+        owner = cluster.owner(partition=number)
+        cluster.brokers[owner].produce(batch(b"a", b"b"), partition=number)
+    for broker_id, bench in cluster.brokers.items():
+        described = bench.describe()
+        assert described.state == "online"
+        for row in described.partitions:
+            assert row.leader == cluster.owner(partition=row.partition)
+            assert row.error is None
+            assert row.conditions == ("leading",)
+            is_own = row.leader == broker_id
+            assert (row.log_end, row.log_start) == ((2, 0) if is_own else (-1, -1))
+
+
+def test_a_topic_that_is_being_made_is_described_without_partitions() -> None:
+    cluster = ClusterBench(2)
+    cluster.brokers[2].hold_flushes = True
+    body = m.CreateTopicRequest("t", 4, 1, {}, b"", 60_000)
+    cluster.controller.send(m.ApiKey.CREATE_TOPIC, body)
+    cluster.settle()
+    described = cluster.controller.describe()
+    assert (described.state, described.partitions) == ("creating", [])
+
+
+def test_describing_what_is_not_there_is_refused_everywhere() -> None:
+    cluster = ClusterBench(2)
+    for bench in cluster.brokers.values():
+        with pytest.raises(UnknownTopic):
+            bench.describe("nope")
+
+
+def test_a_wish_that_nobody_grants_ends_in_time() -> None:
+    cluster = ClusterBench(2, auto_create_topics=True)
+    bench = cluster.brokers[2]
+    cluster.part(1, 2)
+    cluster.settle()
+    reply = ask(bench, "wished")
+    cluster.settle()
+    assert not reply.done
+    cluster.advance(AUTO_CREATE_MS + 100)
+    (topic,) = reply.result(m.MetadataResponse).topics
+    assert topic.error is not None
+    assert topic.error.code == ErrorCode.UNKNOWN_TOPIC
+
+
+def test_a_wish_that_is_refused_is_answered_at_once_and_says_why() -> None:
+    cluster = ClusterBench(2, auto_create_topics=True)
+    reply = ask(cluster.controller, "no such name!")
+    cluster.settle()
+    (topic,) = reply.result(m.MetadataResponse).topics
+    assert topic.error is not None
+    assert topic.error.code == ErrorCode.INVALID_TOPIC_NAME
+
+
+def test_one_answer_waits_for_all_its_wishes() -> None:
+    cluster = ClusterBench(2, auto_create_topics=True)
+    create(cluster, "there", 1)
+    reply = ask(cluster.brokers[2], "x", "there", "y")
+    cluster.settle()
+    answer = reply.result(m.MetadataResponse)
+    assert [topic.name for topic in answer.topics] == ["x", "there", "y"]
+    assert all(topic.error is None for topic in answer.topics)
+
+
+def test_with_the_registry_away_an_unknown_topic_may_exist() -> None:
+    cluster = ClusterBench(2)
+    registry = cluster.registries[2]
+    registry.away = True
+    registry.catch_up()
+    send_create(cluster.controller)
+    cluster.settle()
+    bench = cluster.brokers[2]
+    (topic,) = bench.ask(m.ApiKey.METADATA, m.MetadataRequest(["t"]), m.MetadataResponse).topics
+    assert topic.error is not None
+    assert topic.error.code == ErrorCode.REGISTRY_UNAVAILABLE

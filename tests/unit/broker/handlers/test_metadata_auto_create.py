@@ -1,0 +1,106 @@
+"""Topics asked for by name: created here, at the controller, or refused."""
+
+from collections.abc import Sequence
+
+import pytest
+
+from ringlog.broker.cluster.controller import Ended
+from ringlog.broker.handlers.metadata import AutoCreate
+from ringlog.client.errors import RegistryUnavailable, TopicExists
+from ringlog.client.protocol.messages import (
+    ApiKey,
+    CreateTopicRequest,
+    MetadataRequest,
+    MetadataResponse,
+)
+from tests.unit.broker.cluster_bench import ClusterBench
+
+
+class Wishes:
+    def __init__(self) -> None:
+        self.told: list[tuple[int, list[str]]] = []
+
+    def wish(self, broker_id: int, names: Sequence[str]) -> bool:
+        self.told.append((broker_id, list(names)))
+        return True
+
+
+class World:
+    """Auto-creation at one broker of a cluster whose controller is broker 1."""
+
+    def __init__(self, broker: int, *, allowed: bool = True) -> None:
+        self.cluster = ClusterBench(2)
+        self.wishes = Wishes()
+        self.created: list[str] = []
+        self.failed: list[tuple[str, Exception]] = []
+        self.refusal: Exception | None = None
+        bench = self.cluster.brokers[broker]
+        self.auto = AutoCreate(
+            bench, bench.core.cluster.routing, self.wishes, self._create, allowed=allowed
+        )
+
+    def _create(self, name: str, ended: Ended, now_ms: int) -> None:
+        del now_ms
+        self.created.append(name)
+        if self.refusal is not None:
+            ended(None, self.refusal)
+
+    def ask(self, *names: str) -> None:
+        self.auto.auto_create(list(names), lambda *failure: self.failed.append(failure), 0)
+
+
+def test_the_controller_creates_them_itself() -> None:
+    world = World(1)
+    world.ask("a", "b")
+    assert world.created == ["a", "b"]
+    assert world.wishes.told == []
+
+
+def test_another_broker_passes_the_wish_on() -> None:
+    world = World(2)
+    world.ask("a", "b")
+    assert world.created == []
+    assert world.wishes.told == [(1, ["a", "b"])]
+
+
+def test_with_the_registry_away_each_is_refused() -> None:
+    world = World(2)
+    world.cluster.registries[2].away = True
+    world.cluster.registries[2].catch_up()
+    world.ask("a", "b")
+    assert [name for name, _ in world.failed] == ["a", "b"]
+    assert all(isinstance(error, RegistryUnavailable) for _, error in world.failed)
+
+
+def test_a_refusal_is_told() -> None:
+    world = World(1)
+    world.refusal = TopicExists("taken")
+    world.ask("a")
+    ((name, error),) = world.failed
+    assert (name, type(error)) == ("a", TopicExists)
+    assert str(error) == "topic 'a' is to be made on first use (auto_create_topics): taken"
+
+
+def test_with_a_broker_away_each_broker_gives_a_step_that_can_be_followed() -> None:
+    cluster = ClusterBench(3, auto_create_topics=True)
+    cluster.controller.send(ApiKey.CREATE_TOPIC, CreateTopicRequest("held", 1, 3, {}, b"", 5_000))
+    cluster.advance(3_000)
+    cluster.kill(3)
+    cluster.advance(5_000)
+    for broker_id, hint in ((1, "start 1 more"), (2, "ringlog topic create a makes it, or says")):
+        reply = cluster.brokers[broker_id].send(ApiKey.METADATA, MetadataRequest(["a"]))
+        cluster.advance(5_000)
+        error = reply.result(MetadataResponse).topics[0].error
+        assert error is not None
+        assert error.cause.startswith("topic 'a' is to be made on first use")
+        assert error.hint.startswith(hint)
+
+
+@pytest.mark.parametrize("allowed", [True, False])
+def test_a_wish_of_another_broker_counts_only_where_it_is_allowed(
+    allowed: bool,
+) -> None:
+    world = World(1, allowed=allowed)
+    world.refusal = TopicExists("taken")  # only noted
+    world.auto.on_wish(["a"])
+    assert world.created == (["a"] if allowed else [])

@@ -1,0 +1,154 @@
+"""Plans: made, listed, begun and ended, when asked."""
+
+import pytest
+
+from ringlog.client.errors import Busy, InvalidRequest, NotController
+from ringlog.client.protocol import cluster as c
+from ringlog.client.protocol import messages as m
+from tests.unit.broker import plans_bench
+from tests.unit.broker.cluster.test_controller import create
+from tests.unit.broker.cluster_bench import ClusterBench
+from tests.unit.broker.replicated import Replicated
+
+
+def plan(kind: str = "decommission", broker: int = 3) -> c.MakePlanRequest:
+    return c.MakePlanRequest(kind, broker, -1, 0, 10_000)
+
+
+def test_a_plan_is_computed_kept_and_shown_and_moves_nothing() -> None:
+    cluster = ClusterBench(3)
+    create(cluster, partitions=9)
+    before = cluster.topic()
+    made = cluster.controller.ask(m.ApiKey.MAKE_PLAN, plan(), c.PlanDescription)
+    held = sum(row.replicas == (3,) for row in before.partitions)
+    assert len(made.moves) == held
+    assert all(move.before == [3] and move.after != [3] for move in made.moves)
+    assert cluster.topic() == before
+    body = c.ListPlansRequest(1000)
+    kept = cluster.brokers[2].ask(m.ApiKey.LIST_PLANS, body, c.ListPlansResponse)
+    assert kept.plans == [made]
+
+
+def test_plans_are_the_controllers() -> None:
+    cluster = ClusterBench(2)
+    with pytest.raises(NotController):
+        cluster.brokers[2].ask(m.ApiKey.MAKE_PLAN, plan(), c.PlanDescription)
+
+
+def test_a_plan_of_no_kind_names_the_kinds() -> None:
+    cluster = ClusterBench(2)
+    with pytest.raises(InvalidRequest) as caught:
+        cluster.controller.ask(m.ApiKey.MAKE_PLAN, plan("explode"), c.PlanDescription)
+    assert "decommission" in caught.value.hint
+
+
+def test_a_plan_that_makes_no_sense_says_why() -> None:
+    cluster = ClusterBench(2)
+    with pytest.raises(InvalidRequest, match="9"):
+        cluster.controller.ask(m.ApiKey.MAKE_PLAN, plan(broker=9), c.PlanDescription)
+
+
+def test_a_speed_that_would_never_end_is_refused() -> None:
+    cluster = plans_bench.four()
+    reply = plans_bench.send_apply(cluster, "ab", speed=65_535)
+    with pytest.raises(InvalidRequest, match="65535"):
+        reply.result(c.PlanDescription)
+
+
+def test_two_that_are_begun_together_do_not_both_start() -> None:
+    cluster = plans_bench.four()
+    ids = [plans_bench.plan(cluster, "replace", old, by=4) for old in (2, 3)]
+    first, second = (plans_bench.send_apply(cluster, plan_id) for plan_id in ids)
+    cluster.settle()
+    assert first.result(c.PlanDescription).state == "running"
+    with pytest.raises(Busy, match="another plan"):
+        second.result(c.PlanDescription)
+
+
+def test_a_plan_that_runs_tells_how_far_it_is_and_gets_another_speed() -> None:
+    cluster = plans_bench.four()
+    cluster.bench(4).hold_flushes = True
+    plan_id = plans_bench.plan(cluster, "replace", 2, by=4)
+    plans_bench.apply(cluster, plan_id)
+    cluster.advance(2_000)
+    body = c.ListPlansRequest(1000)
+    for bench in cluster.brokers.values():
+        (found,) = bench.ask(m.ApiKey.LIST_PLANS, body, c.ListPlansResponse).plans
+        (move,) = found.moves
+        assert (found.state, move.state, move.percent) == ("running", "moving", 0)
+    reply = plans_bench.send_apply(cluster, plan_id, speed=70_000)
+    cluster.advance(1_000)
+    assert reply.result(c.PlanDescription).max_bytes_per_second == 70_000
+    moving = plans_bench.row(cluster).moving
+    assert moving is not None
+    assert moving.max_bytes_per_second == 70_000
+
+
+def test_a_plan_that_others_have_overtaken_is_stale_and_has_moved_nothing() -> None:
+    cluster = plans_bench.four()
+    ids = [plans_bench.plan(cluster, "replace", 2, by=4) for _ in range(2)]
+    plans_bench.apply(cluster, ids[0])
+    cluster.until(lambda: plans_bench.is_done(cluster, ids[0]))
+    body = c.ListPlansRequest(1000)
+    plans = cluster.controller.ask(m.ApiKey.LIST_PLANS, body, c.ListPlansResponse).plans
+    found = {one.plan_id: (one.state, one.moves[0].state, one.moves[0].percent) for one in plans}
+    assert found == {ids[0]: ("done", "done", 100), ids[1]: ("stale", "waiting", 0)}
+    assert plans_bench.cancel(cluster, ids[1]) == "cancelled"
+
+
+def leave_room(cluster: Replicated, broker: int, room_bytes: int) -> None:
+    """Let all brokers know that one has so much space above its reserve."""
+    bench = cluster.bench(broker)
+    bench.core._space.reserve_bytes = bench.disk.directory().free_bytes() - room_bytes
+    cluster.advance(2_000)
+
+
+def test_a_plan_without_room_is_refused_when_it_is_made_and_when_it_is_to_run() -> None:
+    cluster = plans_bench.four()
+    plan_id = plans_bench.plan(cluster, "replace", 2, by=4)
+    leave_room(cluster, 4, 60_000)
+    another = cluster.controller.send(
+        m.ApiKey.MAKE_PLAN, c.MakePlanRequest("replace", 2, 4, 0, 10_000)
+    )
+    reply = plans_bench.send_apply(cluster, plan_id)
+    cluster.settle()
+    for refused in (another, reply):
+        why = "broker 4 is to get 65536 bytes and has 0 free above its disk_reserve_bytes"
+        with pytest.raises(InvalidRequest, match=why) as caught:
+            refused.result(c.PlanDescription)
+        assert "free some space there" in caught.value.hint
+    assert [one.plan_id for one in cluster.shared.plans] == [plan_id]
+    assert plans_bench.state(cluster, plan_id) == "made"
+
+
+def test_a_plan_that_has_no_room_any_more_waits_says_why_and_goes_on() -> None:
+    cluster = Replicated(1, spare=1, moves_at_once=1)
+    topic = m.CreateTopicRequest("many", 6, 1, {}, b"", 10_000)
+    made = cluster.controller.send(m.ApiKey.CREATE_TOPIC, topic)
+    cluster.settle()
+    made.result(m.CreateTopicResponse)
+    plan_id = plans_bench.plan(cluster, "decommission", 1)
+    plans_bench.apply(cluster, plan_id)
+    leave_room(cluster, 2, 0)
+    cluster.advance(20_000)
+    for bench in cluster.brokers.values():
+        (found,) = bench.ask(
+            m.ApiKey.LIST_PLANS, c.ListPlansRequest(1000), c.ListPlansResponse
+        ).plans
+        states = {move.state for move in found.moves}
+        assert (found.state, states) == ("running", {"done", "waiting"})
+        assert found.waits_because.startswith("broker 2 is to get 65536 bytes and has 0 free")
+    cluster.bench(2).core._space.reserve_bytes = 0
+    cluster.until(lambda: plans_bench.is_done(cluster, plan_id))
+
+
+def test_the_size_of_a_partition_counts_as_its_leader_said_last() -> None:
+    cluster = plans_bench.four()
+    cluster.produce(bytes(300_000))
+    leave_room(cluster, 4, 300_000)
+    assert plans_bench.plan(cluster, "replace", 3, by=4), "nobody has told yet that it has grown"
+    cluster.advance(80_000)
+    reply = cluster.controller.send(m.ApiKey.MAKE_PLAN, c.MakePlanRequest("replace", 2, 4, 0, 9))
+    cluster.settle()
+    with pytest.raises(InvalidRequest, match="is to get 393216 bytes and has 262144 free"):
+        reply.result(c.PlanDescription)

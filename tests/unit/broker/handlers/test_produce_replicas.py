@@ -1,0 +1,164 @@
+"""Produce over replicas: what each kind of acknowledgement waits for, and what ends the wait."""
+
+import pytest
+
+from ringlog.client.errors import BrokerError, NotLeader, RequestTimedOut, error_from
+from ringlog.client.protocol import messages as m
+from tests.unit.broker.core_bench import FakeReply, batch, ok
+from tests.unit.broker.replicated import Replicated
+
+
+@pytest.fixture
+def cluster() -> Replicated:
+    """Broker 1 leads."""
+    return Replicated()
+
+
+def offset_of(reply: FakeReply) -> int:
+    (row,) = reply.result(m.ProduceResponse).results
+    return ok(row).base_offset
+
+
+def refused(reply: FakeReply) -> BrokerError:
+    (row,) = reply.result(m.ProduceResponse).results
+    assert row.error is not None
+    return error_from(row.error)
+
+
+def numbered(sequence: int, value: bytes = b"v") -> bytes:
+    return batch(value, producer_id=5, producer_epoch=0, base_sequence=sequence)
+
+
+def hold(cluster: Replicated, *numbers: int, held: bool = True) -> None:
+    for number in numbers:
+        cluster.bench(number).hold_flushes = held
+    cluster.settle()
+
+
+def cut_off(cluster: Replicated, number: int) -> None:
+    for other in cluster.brokers:
+        if other != number:
+            cluster.part(number, other)
+
+
+def test_acks_1_waits_for_the_leader_alone_and_acks_all_for_a_majority(cluster: Replicated) -> None:
+    hold(cluster, 2, 3)
+    one = cluster.bench(1).send_produce(batch(b"a"), acks=1)
+    every = cluster.bench(1).send_produce(batch(b"b"), acks=-1)
+    cluster.settle()
+    assert offset_of(one) == 0
+    assert not every.done
+    assert cluster.part_of(1).high_watermark == 0, "acknowledged, but not to be read yet"
+    hold(cluster, 3, held=False)
+    assert offset_of(every) == 1
+
+
+def test_acks_1_is_not_answered_before_the_leader_has_flushed(cluster: Replicated) -> None:
+    hold(cluster, 1)
+    reply = cluster.bench(1).send_produce(batch(b"a"), acks=1)
+    cluster.settle()
+    assert not reply.done, "the others hold it, which is a majority, but the leader was asked"
+    hold(cluster, 1, held=False)
+    assert offset_of(reply) == 0
+
+
+def test_a_duplicate_waits_for_as_much_of_its_original_as_its_own_acks_ask(
+    cluster: Replicated,
+) -> None:
+    hold(cluster, 1, 2, 3)
+    first = cluster.bench(1).send_produce(numbered(0), acks=-1)
+    alone = cluster.bench(1).send_produce(numbered(0), acks=1)
+    every = cluster.bench(1).send_produce(numbered(0), acks=-1)
+    cluster.settle()
+    assert [reply.done for reply in (first, alone, every)] == [False] * 3
+    hold(cluster, 1, held=False)
+    assert [reply.done for reply in (first, alone, every)] == [False, True, False]
+    assert offset_of(cluster.bench(1).send_produce(numbered(0), acks=1)) == 0, "stored already"
+    hold(cluster, 2, 3, held=False)
+    assert offset_of(first) == offset_of(alone) == offset_of(every) == 0
+    assert cluster.part_of(1).log.end.offset == 1
+    assert offset_of(cluster.bench(1).send_produce(numbered(0), acks=-1)) == 0, "committed already"
+
+
+@pytest.mark.parametrize("acks", [-1, 1])
+def test_a_wait_ends_as_unknown_when_the_leader_is_replaced(cluster: Replicated, acks: int) -> None:
+    hold(cluster, 1)
+    cut_off(cluster, 1)
+    reply = cluster.bench(1).send_produce(batch(b"lost"), acks=acks, timeout_ms=60_000)
+    cluster.until(lambda: reply.done)
+    error = refused(reply)
+    assert isinstance(error, RequestTimedOut)
+    assert "unknown" in error.cause
+    assert cluster.bench(1).core.metrics.produce_timeouts == 0, "no deadline has passed"
+
+
+def test_a_stop_leaves_what_is_not_committed_unknown(cluster: Replicated) -> None:
+    # "The broker is stopping, nothing was stored" would be a lie: the next leader may have it.
+    hold(cluster, 2, 3)
+    reply = cluster.bench(1).send_produce(batch(b"a"), timeout_ms=600_000)
+    cluster.settle()
+    cut_off(cluster, 1)
+    stopped: list[bool] = []
+    cluster.bench(1).core.stop(lambda: stopped.append(True))
+    cluster.until(lambda: stopped)
+    assert isinstance(refused(reply), RequestTimedOut)
+
+
+def test_a_batch_sent_again_to_the_next_leader_is_stored_once(cluster: Replicated) -> None:
+    cluster.produce(b"before")
+    hold(cluster, 1, 2)  # no majority has it flushed, one follower has
+    lost = cluster.bench(1).send_produce(numbered(0, b"x"), timeout_ms=60_000)
+    cluster.settle()
+    assert not lost.done
+    assert cluster.part_of(3).log.durable.offset == 2
+    hold(cluster, 2, held=False)
+    cluster.kill(1, expired=False)
+    cluster.until(lambda: cluster.leaders() and cluster.part_of(cluster.leader).is_ready)
+    leader = cluster.leader
+    held_before = cluster.part_of(leader).log.end.offset
+    again = cluster.bench(leader).send_produce(numbered(0, b"x"), numbered(1, b"y"))
+    cluster.settle()
+    rows = again.result(m.ProduceResponse).results
+    assert [ok(row).base_offset for row in rows] == [1, 2]
+    assert cluster.part_of(leader).log.end.offset == 3
+    assert held_before == 2, "the next leader had it, and knew it again"
+
+
+def test_a_batch_that_the_next_leader_lacks_is_stored_by_sending_it_again(
+    cluster: Replicated,
+) -> None:
+    cluster.produce(b"before")
+    cut_off(cluster, 1)
+    lost = cluster.bench(1).send_produce(numbered(0), acks=1)
+    cluster.settle()
+    assert offset_of(lost) == 1, "the leader alone has acknowledged it"
+    cluster.until(lambda: len(cluster.leaders()) == 1 and cluster.leader != 1)
+    cluster.until(lambda: cluster.part_of(cluster.leader).is_ready)
+    leader = cluster.bench(cluster.leader)
+    assert leader.fetch(1) == [], "what acks=1 promised went with that leader"
+    again = leader.send_produce(numbered(0))
+    cluster.settle()
+    assert offset_of(again) == 1
+    for number in (2, 3):
+        cluster.join(1, number)
+    cluster.until(lambda: cluster.part_of(1).high_watermark == 2)
+    assert cluster.part_of(1).log.end.offset == 2, "cut where the logs part"
+
+
+def test_acks_0_at_a_broker_that_does_not_lead_is_refused(cluster: Replicated) -> None:
+    reply = cluster.bench(2).send_produce(batch(), acks=0)
+    cluster.settle()
+    (result,) = reply.result(m.ProduceResponse).results
+    assert result.error is not None
+    assert (result.error.code, result.error.broker_id) == (NotLeader.error_code, 1)
+    assert cluster.bench(2).core.metrics.refused_batches == 1
+    assert cluster.part_of(1).log.end.offset == 0
+
+
+def test_a_leader_that_hands_over_takes_nothing_more_in(cluster: Replicated) -> None:
+    hold(cluster, 3)
+    cluster.produce(b"a")
+    cluster.part_of(1).group.transfer("directory-uuid-3")  # waits until 3 has flushed
+    reply = cluster.bench(1).send_produce(batch(b"b"))
+    cluster.settle()
+    assert isinstance(refused(reply), NotLeader)

@@ -1,0 +1,212 @@
+"""TransferLeader: who may lead, and when the client hears of it."""
+
+from collections.abc import Callable
+
+import pytest
+
+from ringlog.broker.handlers.transfer_leader import GIVE_UP_MS, LOOK_MS, TransferLeaderHandler
+from ringlog.broker.peers.replica_states import Holding, HoldingState
+from ringlog.client.errors import (
+    BrokerError,
+    Busy,
+    DiskFull,
+    ErrorInfo,
+    InvalidRequest,
+    LeaderNotAvailable,
+    NotLeader,
+    PartitionDamaged,
+    RequestTimedOut,
+    UnknownTopic,
+)
+from ringlog.client.protocol import messages as m
+from ringlog.registry.model import Assignment, BrokerInfo, TopicInfo, TopicState
+from tests.unit.broker.core_bench import Bench, FakeReply
+
+TOPIC = TopicInfo("t", b"u" * 16, TopicState.ONLINE, {}, (Assignment((1, 2, 3)),), created_ms=0)
+CANNOT = "broker {} cannot lead partition t-0 now: "
+BROKERS = [
+    BrokerInfo(broker_id, f"127.0.0.1:{5000 + broker_id}", directory_id=f"directory-{broker_id}")
+    for broker_id in (1, 2)
+]
+
+
+class Led:
+    """A partition that is led here until `elsewhere` is set."""
+
+    def __init__(self) -> None:
+        self.elsewhere: BrokerError | None = None
+        self.refusal: BrokerError | None = None
+        self.asked: list[str] = []
+        self.is_handing_over = False
+        self.missing = 0
+
+    def find(self, topic: str, topic_uuid: bytes, partition: int) -> "Led":
+        assert (topic, topic_uuid, partition) == ("t", TOPIC.topic_uuid, 0)
+        if self.elsewhere is not None:
+            raise self.elsewhere
+        return self
+
+    def transfer(self, directory: str) -> None:
+        if self.refusal is not None:
+            raise self.refusal
+        self.asked.append(directory)
+        self.is_handing_over = True
+
+    def records_missing_in(self, directory: str) -> int:
+        assert directory in self.asked
+        return self.missing
+
+
+class World:
+    """The handler of broker 1, and time."""
+
+    def __init__(self) -> None:
+        self.shell = Bench()
+        self.led = Led()
+        self.full: dict[int, ErrorInfo] = {}
+        self.rows: dict[int, Holding] = {}
+        self._handler = TransferLeaderHandler(
+            self.shell,
+            1,
+            self.led.find,
+            topics=lambda: {"t": TOPIC},
+            brokers=lambda: BROKERS,
+            full=lambda: self.full,
+            rows_of=lambda _topic_uuid: {0: self.rows},
+        )
+
+    def ask(self, broker_id: int) -> FakeReply:
+        reply = FakeReply()
+        request = m.TransferLeaderRequest("t", TOPIC.topic_uuid, 0, broker_id, 30_000)
+        self._handler.handle(request, [], reply, 0)
+        return reply
+
+    def pass_time(self, ms: int) -> None:
+        self.shell.advance(ms)
+
+
+@pytest.fixture
+def world() -> World:
+    return World()
+
+
+def test_whoever_leads_already_says_so_and_hands_nothing_over(world: World) -> None:
+    assert world.ask(1).result(m.Done) == m.Done()
+    assert world.led.asked == []
+
+
+def test_the_client_is_sent_to_the_new_leader_once_there_is_one(world: World) -> None:
+    reply = world.ask(2)
+    assert world.led.asked == ["directory-2"]
+    world.pass_time(3 * LOOK_MS)
+    assert not reply.done
+    world.led.elsewhere = Busy("neither led here nor elsewhere")
+    world.pass_time(3 * LOOK_MS)
+    assert not reply.done
+    world.led.elsewhere = NotLeader("led by broker 2", broker_id=2, endpoint="127.0.0.1:5002")
+    world.pass_time(LOOK_MS)
+    with pytest.raises(NotLeader) as told:
+        reply.result(m.Done)
+    assert told.value.broker_id == 2
+
+
+def test_who_does_not_know_the_new_leader_lets_the_client_look(world: World) -> None:
+    reply = world.ask(2)
+    world.led.elsewhere = LeaderNotAvailable("nobody leads")
+    world.pass_time(LOOK_MS)
+    with pytest.raises(LeaderNotAvailable):
+        reply.result(m.Done)
+
+
+@pytest.mark.parametrize(
+    ("elsewhere", "error"), [(None, RequestTimedOut), (Busy("is being opened"), Busy)]
+)
+def test_a_hand_over_that_does_not_come_about_may_yet_or_is_to_be_tried_again(
+    world: World, elsewhere: BrokerError | None, error: type[BrokerError]
+) -> None:
+    reply = world.ask(2)
+    world.led.elsewhere = elsewhere
+    world.pass_time(GIVE_UP_MS - LOOK_MS)
+    assert not reply.done
+    world.pass_time(2 * LOOK_MS)
+    with pytest.raises(error):
+        reply.result(m.Done)
+
+
+def test_a_hand_over_that_the_replica_gave_up_is_told_at_once(world: World) -> None:
+    reply = world.ask(2)
+    world.led.is_handing_over = False
+    world.pass_time(LOOK_MS)
+    with pytest.raises(RequestTimedOut, match="broker 2 was asked to lead"):
+        reply.result(m.Done)
+
+
+def test_who_is_too_far_behind_is_told_of_with_what_it_lacks(world: World) -> None:
+    world.led.missing = 7
+    reply = world.ask(2)
+    world.pass_time(LOOK_MS)
+    world.led.missing = 9  # the leader takes records again
+    world.led.is_handing_over = False
+    world.pass_time(LOOK_MS)
+    with pytest.raises(InvalidRequest, match=r"broker 2 cannot lead .* it still lacked 7 records"):
+        reply.result(m.Done)
+
+
+def refused(world: World, refusal: BrokerError) -> None:
+    world.led.refusal = refusal
+
+
+def down(world: World, says: BrokerError) -> None:
+    world.rows[2] = Holding(TOPIC.topic_uuid, 0, HoldingState.DOWN, error=says.info())
+
+
+def gone(world: World, elsewhere: BrokerError) -> None:
+    world.led.elsewhere = elsewhere
+
+
+@pytest.mark.parametrize(
+    ("broker_id", "error", "before", "told"),
+    [
+        (4, None, None, InvalidRequest("broker 4 holds no replica of partition t-0")),
+        (3, None, None, InvalidRequest(f"{CANNOT.format(3)}it is not there")),
+        (2, Busy("no link"), refused, InvalidRequest(f"{CANNOT.format(2)}no link")),
+        (2, PartitionDamaged("bad"), refused, PartitionDamaged(f"{CANNOT.format(2)}bad")),
+        (2, PartitionDamaged("no file"), down, PartitionDamaged(f"{CANNOT.format(2)}no file")),
+        (2, LeaderNotAvailable("anew"), down, InvalidRequest(f"{CANNOT.format(2)}anew")),
+        (2, NotLeader("led elsewhere"), gone, NotLeader("led elsewhere")),
+        (2, UnknownTopic("no topic"), gone, UnknownTopic("no topic")),
+    ],
+)
+def test_refusals_are_told_at_once_and_nothing_is_handed_over(
+    world: World,
+    broker_id: int,
+    error: BrokerError,
+    before: Callable[[World, BrokerError], None] | None,
+    told: BrokerError,
+) -> None:
+    if before is not None:
+        before(world, error)
+    with pytest.raises(type(told)) as caught:
+        world.ask(broker_id)
+    assert caught.value.cause == told.cause
+    assert world.led.asked == []
+
+
+def test_a_broker_without_space_is_handed_nothing_and_named(world: World) -> None:
+    world.full[2] = DiskFull("broker 2 has no space for records", hint="free some there").info()
+    with pytest.raises(DiskFull, match="t-0 is not handed over: broker 2 has no space") as told:
+        world.ask(2)
+    assert told.value.hint == "free some there; or name another of brokers 1, 2, 3"
+    assert world.led.asked == []
+    del world.full[2]
+    assert not world.ask(2).done
+    assert world.led.asked == ["directory-2"]
+
+
+def test_a_broker_with_one_replica_of_all_leads_it(world: World) -> None:
+    bench = Bench()
+    bench.create()
+    body = m.TransferLeaderRequest("t", b"", 0, 7, 1000)
+    assert bench.ask(m.ApiKey.TRANSFER_LEADER, body, m.Done) == m.Done()
+    with pytest.raises(InvalidRequest, match="it is held by brokers 7"):
+        bench.ask(m.ApiKey.TRANSFER_LEADER, m.TransferLeaderRequest("t", b"", 0, 8, 1000), m.Done)

@@ -1,0 +1,189 @@
+"""Who is hung up on, over plain sockets of loopback."""
+
+import contextlib
+import logging
+import os
+import socket
+from collections.abc import Callable, Iterator
+
+import pytest
+
+from ringlog.broker.network.connections import (
+    COORDINATOR_ID,
+    GREETING_MS,
+    HANDSHAKE_BYTES,
+    Connections,
+)
+from ringlog.client.network.connection import Link
+from ringlog.client.network.traffic import Counted
+from tests.unit.broker.socket_bench import is_ended
+from tests.unit.no_descriptors import no_descriptors
+
+
+class Listener:
+    def __init__(self, stack: contextlib.ExitStack) -> None:
+        self.stack = stack
+        self.socket = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+        self.connections = Connections(most=2, silent_ms=600_000)
+        self.connections.port = self.socket.getsockname()[1]
+
+    def accept(self, said: bytes = b"") -> socket.socket:
+        """Our end of a new connection on which `said` has come."""
+        theirs = self.stack.enter_context(socket.create_connection(self.socket.getsockname()))
+        ours = self.stack.enter_context(self.socket.accept()[0])
+        theirs.sendall(said)
+        ours.recv(len(said), socket.MSG_WAITALL)
+        self.connections.opened(ours.fileno(), 0)
+        return ours
+
+    def counts(self) -> tuple[int, int, int]:
+        return self.connections.refused, self.connections.strangers, self.connections.flooders
+
+
+@pytest.fixture
+def listener(caplog: pytest.LogCaptureFixture) -> Iterator[Listener]:
+    caplog.set_level(logging.INFO)
+    with contextlib.ExitStack() as stack:
+        yield Listener(stack)
+
+
+def test_who_is_heard_late_takes_nobody_s_place_and_is_not_kept(listener: Listener) -> None:
+    connections, number = listener.connections, listener.accept().fileno()
+    connections.heard(b"old", number)
+    connections.closed(number)
+    connections.heard(b"old", number)
+    assert not connections.is_connected(b"old")
+    connections.opened(number, 0)
+    for peer in (b"new", b"old", b"new"):
+        connections.heard(peer, number)
+    assert connections.is_connected(b"new")
+    connections.closed(number)
+    assert not connections.is_connected(b"new")
+    assert not connections.is_connected(b"old")
+
+
+def test_a_connection_over_the_cap_is_ended_and_a_closed_one_makes_room(
+    listener: Listener, caplog: pytest.LogCaptureFixture
+) -> None:
+    made = [listener.accept() for _ in range(3)]
+    assert [is_ended(each) for each in made] == [False, False, True]
+    assert "2 are open (max_connections)" in caplog.text
+    for each in made[1:]:
+        listener.connections.closed(each.fileno())
+    assert not is_ended(listener.accept())
+    assert (len(listener.connections), listener.counts()) == (2, (1, 0, 0))
+
+
+@pytest.mark.parametrize(
+    ("end", "counts", "told"),
+    [
+        (lambda of, number: of.turn_away(number, 0), (1, 0, 0), "max_request_bytes"),
+        (lambda of, number: of.end_stranger(number, 0), (0, 1, 0), "for other brokers"),
+        (lambda of, number: of.end_flooder(number, 9, 8, 0), (0, 0, 1), "the limit is 8"),
+    ],
+)
+def test_each_reason_ends_one_connection_and_is_counted_and_told(
+    listener: Listener,
+    caplog: pytest.LogCaptureFixture,
+    end: Callable[[Connections, int], None],
+    counts: tuple[int, int, int],
+    told: str,
+) -> None:
+    one, other = listener.accept(), listener.accept()
+    end(listener.connections, one.fileno())
+    assert (is_ended(one), is_ended(other), listener.counts()) == (True, False, counts)
+    assert told in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("size", "told"),
+    [(0, "nothing was said"), (HANDSHAKE_BYTES, "a handshake"), (HANDSHAKE_BYTES + 1, "--listen")],
+)
+def test_a_stranger_is_described_by_what_it_sent(
+    listener: Listener, caplog: pytest.LogCaptureFixture, size: int, told: str
+) -> None:
+    number = listener.accept(bytes(size)).fileno()
+    assert listener.connections.received_bytes(number) == size
+    listener.connections.end_stranger(number, 0)
+    assert told in caplog.text
+
+
+def test_a_connection_is_ended_once_its_silence_has_reached_the_limit(
+    listener: Listener, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ours = listener.accept(b"x")
+    listener.connections.end_silent(0)
+    assert not is_ended(ours)
+    silent = Counted(0, 600_000, 0, 0, 1)
+    monkeypatch.setattr("ringlog.broker.network.connections._counted", lambda _: silent)
+    listener.connections.end_silent(0)
+    assert (is_ended(ours), listener.counts()) == (True, (0, 1, 0))
+    assert "nothing for 600000 ms" in caplog.text
+
+
+def test_a_number_that_is_closed_or_something_elses_by_now_is_left_alone(
+    listener: Listener,
+) -> None:
+    foreign = Listener(listener.stack).accept()
+    local = listener.stack.enter_context(socket.socket(socket.AF_UNIX))
+    for number in (foreign.fileno(), local.fileno(), listener.socket.fileno(), 1 << 30):
+        listener.connections.opened(number, 0)
+        listener.connections.end_stranger(number, 0)
+        assert listener.connections.received_bytes(number) == 0
+    listener.connections.end_silent(0)
+    assert (is_ended(foreign), listener.counts()) == (False, (0, 0, 0))
+
+
+def test_no_copy_is_kept_of_a_number_that_is_no_socket_by_now(listener: Listener) -> None:
+    reading, writing = os.pipe2(os.O_NONBLOCK)
+    listener.stack.callback(os.close, reading)
+    listener.connections.end_stranger(writing, 0)
+    os.close(writing)
+    assert os.read(reading, 1) == b"", "a pipe ends with its last writer"
+
+
+def test_connections_are_ended_with_no_descriptor_left_and_only_ours(listener: Listener) -> None:
+    ours, foreign = listener.accept(), Listener(listener.stack).accept()
+    with no_descriptors():
+        for each in (ours, foreign):
+            listener.connections.turn_away(each.fileno(), 0)
+    assert (is_ended(ours), is_ended(foreign), listener.counts()) == (True, False, (1, 0, 0))
+    assert ours.getsockname()[1] == listener.connections.port, "the number is still its owner's"
+
+
+@pytest.fixture
+def full(listener: Listener) -> Listener:
+    """At its cap, with two spare places."""
+    listener.connections._spare = 2
+    listener.accept()
+    listener.accept()
+    return listener
+
+
+def greet(listener: Listener, client_id: str | None) -> socket.socket:
+    ours = listener.accept()
+    said = b"nonsense" if client_id is None else Link("").greeting(client_id, "1")
+    listener.connections.judge(ours.fileno(), memoryview(said), 0)
+    return ours
+
+
+def test_spare_places_are_for_coordinators_and_no_more_than_there_are(full: Listener) -> None:
+    made = [greet(full, one) for one in ("mine", None, *[COORDINATOR_ID] * 3)]
+    full.connections.end_trials(GREETING_MS)
+    assert [is_ended(one) for one in made] == [True, True, False, False, True]
+    full.connections.closed(made[2].fileno())
+    assert not is_ended(greet(full, COORDINATOR_ID))
+
+
+def test_who_says_nothing_keeps_no_coordinator_out_and_does_not_stay(full: Listener) -> None:
+    made = [full.accept(), full.accept(), greet(full, COORDINATOR_ID)]
+    full.connections.end_trials(GREETING_MS - 1)
+    assert [is_ended(one) for one in made] == [True, False, False]
+    full.connections.end_trials(GREETING_MS)
+    assert [is_ended(one) for one in made] == [True, True, False]
+
+
+def test_a_coordinator_in_a_spare_place_takes_none_of_a_client(full: Listener) -> None:
+    greet(full, COORDINATOR_ID)
+    full.connections.closed(next(iter(full.connections._open)))
+    assert not is_ended(greet(full, "mine"))

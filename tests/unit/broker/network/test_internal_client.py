@@ -1,0 +1,70 @@
+"""The client inside the broker: started late, answered on the reactor, and closed."""
+
+from collections.abc import Callable
+from typing import cast
+
+import pytest
+
+from ringlog.broker.network.internal_client import ClientCourier, NoCourier, own_address
+from ringlog.broker.runtime.interface import Shell
+from ringlog.client.errors import ClientClosed, NoBrokerReachable
+from ringlog.client.network.requests import ANY_BROKER, Answer
+from ringlog.client.protocol.messages import MetadataRequest
+
+
+class Reactor:
+    """Keeps what is posted."""
+
+    def __init__(self) -> None:
+        self.calls: list[Callable[[], None]] = []
+
+    def post(self, call: Callable[[], None]) -> None:
+        self.calls.append(call)
+
+    @property
+    def as_shell(self) -> Shell:
+        return cast("Shell", self)
+
+
+def test_who_can_ask_nobody_answers_so_later() -> None:
+    reactor, answers = Reactor(), list[Answer]()
+    courier = NoCourier(reactor.as_shell)
+    courier.ask(ANY_BROKER, MetadataRequest(), timeout_ms=10, on_done=answers.append)
+    assert answers == []
+    reactor.calls.pop()()
+    assert isinstance(answers[0].error, NoBrokerReachable)
+    courier.close()
+
+
+def test_a_courier_that_is_closed_answers_so_and_starts_nothing() -> None:
+    reactor, answers = Reactor(), list[Answer]()
+    asked: list[str] = []
+
+    def bootstrap() -> list[str]:
+        asked.append("bootstrap")
+        return ["127.0.0.1:1"]
+
+    courier = ClientCourier(reactor.as_shell, bootstrap)
+    assert asked == []
+    courier.close()
+    courier.ask(ANY_BROKER, MetadataRequest(), timeout_ms=10, on_done=answers.append)
+    assert answers == []
+    reactor.calls.pop()()
+    assert isinstance(answers[0].error, ClientClosed)
+    assert not answers[0].sent
+    assert asked == ["bootstrap"]
+
+
+@pytest.mark.parametrize(
+    ("listen", "found"),
+    [
+        ("127.0.0.1:5", "127.0.0.1:5"),
+        ("10.0.0.1:5", "10.0.0.1:5"),
+        ("0.0.0.0:5", "host:7"),
+        ("[::]:5", "host:7"),
+    ],
+)
+def test_it_dials_the_listener_or_where_that_is_every_address_the_advertised_one(
+    listen: str, found: str
+) -> None:
+    assert own_address(listen, "host:7") == found

@@ -1,0 +1,22 @@
+"""What is asked of the shell comes back on the reactor's thread."""
+
+import threading
+from unittest import mock
+
+from ringlog.broker.network.io_runtime import BrokerShell
+from ringlog.broker.runtime.workers import Workers
+from tests.unit.broker.socket_bench import socket_bench
+
+
+def test_work_is_done_elsewhere_and_told_in_a_turn() -> None:
+    with socket_bench() as bench:
+        workers = Workers(bench.reactor.post, threads=1)
+        bench.stack.callback(workers.close)
+        shell = BrokerShell(bench.reactor, workers, mock.Mock())
+        posted, done = mock.Mock(), mock.Mock()
+        shell.post(posted)
+        shell.run(threading.current_thread, done)
+        assert (posted.called, done.called) == (False, False)
+        bench.until(lambda: posted.called and done.called)
+        worker, error = done.call_args.args
+        assert (worker.name.startswith("ringlog-worker"), error) == (True, None)

@@ -1,0 +1,189 @@
+"""The event loop and the listener for clients, turn by turn."""
+
+import socket
+import time
+from collections.abc import Iterator
+from unittest import mock
+
+import pytest
+import zmq
+
+from ringlog.broker.config.endpoint import ListenFailed
+from ringlog.broker.network.reactor import (
+    LOOK_MS,
+    SKIPPED_FRAMES_PER_TURN,
+    SWEEP_INTERVAL_MS,
+    ZERO_COPY_BYTES,
+    Reactor,
+    monitor_events,
+)
+from ringlog.client.protocol.framing import MAX_HEADER_BYTES, MAX_PAYLOAD_FRAMES
+from tests.unit.broker.socket_bench import ANY_PORT, PATIENCE_S, SocketBench, is_ended, socket_bench
+
+LIMIT = 2 << 20
+"""Bytes of a frame, of a session and of all sessions."""
+
+
+class Loop:
+    def __init__(self, bench: SocketBench) -> None:
+        self.bench = bench
+        self.reactor = bench.reactor
+        self.connections = bench.reactor.connections
+        self.endpoint = self.reactor.bind(ANY_PORT)
+        self.peer = b""
+        self.heard: list[tuple[bytes, int | str]] = []
+        """Headers, with the number of frames or the reason why they were not kept."""
+        self.listen()
+        self.dealer = bench.dealer(self.endpoint)
+        self.dealer.send(b"hello")
+        self.hear(1)
+        bench.until(lambda: self.connections)
+
+    def listen(self) -> None:
+        self.reactor.receive_from(
+            lambda peer, header, frames: self._note(peer, bytes(header), len(frames)),
+            lambda peer, header, cause, _: self._note(peer, bytes(header), cause),
+        )
+
+    def _note(self, peer: bytes, header: bytes, rest: int | str) -> None:
+        self.peer = peer
+        self.heard.append((header, rest))
+
+    def hear(self, count: int) -> list[tuple[bytes, int | str]]:
+        self.bench.until(lambda: len(self.heard) >= count)
+        heard, self.heard = self.heard, []
+        return heard
+
+
+@pytest.fixture
+def loop() -> Iterator[Loop]:
+    limits = dict.fromkeys(("max_message_bytes", "max_session_bytes", "max_request_bytes"), LIMIT)
+    with socket_bench(send_queue=1, **limits) as bench:
+        yield Loop(bench)
+
+
+def test_a_peer_whose_message_comes_before_word_of_its_connection_is_connected(loop: Loop) -> None:
+    loop.reactor._poller.unregister(loop.reactor._monitor)
+    loop.bench.dealer(loop.endpoint).send(b"hello")
+    loop.hear(1)
+    assert loop.connections.is_connected(loop.peer)
+
+
+def test_both_clocks_count_milliseconds() -> None:
+    for ours, theirs in ((Reactor.now_ms, time.time), (Reactor.monotonic_ms, time.monotonic)):
+        assert theirs() * 1000 - 2 < ours() < theirs() * 1000 + 1
+
+
+@pytest.mark.parametrize("beyond", [1, 2, 2 * SKIPPED_FRAMES_PER_TURN + 2])
+def test_too_many_frames_are_refused_and_the_next_message_is_read(loop: Loop, beyond: int) -> None:
+    most = MAX_PAYLOAD_FRAMES
+    for header, count in ((b"a", most), (b"b", most + beyond), (b"c", 0)):
+        loop.dealer.send_multipart([header] + [b""] * count)
+    refusal = f"the message has more than {most} payload frames"
+    assert loop.hear(3) == [(b"a", most), (b"b", refusal), (b"c", 0)]
+
+
+def test_too_many_bytes_are_refused_and_what_was_read_is_no_flood(loop: Loop) -> None:
+    frame = bytes(LIMIT)
+    refusal = f"the message has more than {LIMIT} payload bytes (read {LIMIT + 1})"
+    for _ in range(3):
+        loop.dealer.send_multipart([b"a", frame])
+        loop.dealer.send_multipart([b"b", frame, b"x", frame])
+        assert loop.hear(2) == [(b"a", 1), (b"b", refusal)]
+    loop.bench.turn(LOOK_MS)
+    assert loop.connections.flooders == 0
+
+
+def test_too_large_a_frame_ends_the_connection(loop: Loop) -> None:
+    loop.dealer.send(bytes(LIMIT + 1))
+    loop.bench.until(lambda: not loop.connections)
+    assert loop.heard == []
+
+
+def test_a_low_limit_on_batches_is_none_on_headers() -> None:
+    most_bytes, header = 64 << 10, bytes(MAX_HEADER_BYTES)
+    with socket_bench(max_message_bytes=most_bytes) as bench:
+        loop = Loop(bench)
+        loop.dealer.send_multipart([b"a", bytes(most_bytes + 1)])
+        loop.dealer.send_multipart([header, bytes(most_bytes)])
+        assert loop.hear(2) == [(b"a", f"a batch has more than {most_bytes} bytes"), (header, 1)]
+
+
+def test_a_flooder_is_ended_and_nobody_is_let_in_until_its_rest_is_read(loop: Loop) -> None:
+    loop.bench.turn(LOOK_MS)
+    for _ in range(2):
+        loop.reactor.stop_receiving()
+    for _ in range(4):
+        loop.dealer.send_multipart([bytes(MAX_HEADER_BYTES), bytes(LIMIT)])
+    loop.bench.until(lambda: not loop.connections, LOOK_MS)
+    early = loop.bench.stranger(loop.endpoint)
+    loop.bench.until(lambda: is_ended(early))
+    loop.listen()
+    loop.bench.turn()
+    loop.bench.dealer(loop.endpoint).send(b"late")
+    assert loop.hear(1) == [(b"late", 0)]
+    assert (loop.connections.flooders, loop.connections.refused) == (1, 1)
+
+
+def test_connections_are_capped_and_looked_at_for_silence(loop: Loop) -> None:
+    loop.reactor.limit_connections(1)
+    second = loop.bench.stranger(loop.endpoint)
+    loop.bench.until(lambda: is_ended(second), LOOK_MS)
+    with mock.patch.object(loop.connections, "end_silent") as end_silent:
+        for _ in range(2):
+            loop.bench.turn(loop.bench.config.heartbeat_interval_ms)
+            end_silent.assert_called_with(loop.bench.now_ms)
+
+
+def test_replies_that_wait_leave_in_order_without_a_timer(loop: Loop) -> None:
+    sessions = loop.reactor.sessions
+    replies = [[b"%d" % number, b"x"] for number in range(50)]
+    assert all(sessions.send(loop.peer, reply) for reply in replies)
+    loop.bench.until(lambda: not sessions.unsettled)
+    assert [loop.dealer.recv_multipart() for _ in replies] == replies
+
+
+def test_a_large_reply_counts_until_it_has_left(loop: Loop) -> None:
+    sessions, reply = loop.reactor.sessions, [b"a", bytes(ZERO_COPY_BYTES)]
+    for _ in range(2):
+        sessions.send(loop.peer, reply)
+        assert sessions.outbound_bytes > ZERO_COPY_BYTES
+        loop.bench.until(lambda: not sessions.outbound_bytes, SWEEP_INTERVAL_MS)
+        assert loop.dealer.recv_multipart() == reply
+
+
+def test_a_reply_to_nobody_is_counted(loop: Loop) -> None:
+    assert not loop.reactor.sessions.send(b"nobody", [b"a"])
+    assert loop.reactor.sessions.drops.vanished == 1
+
+
+def test_a_callback_that_raises_ends_the_run_unless_somebody_hears_of_it(loop: Loop) -> None:
+    bug = mock.Mock(side_effect=KeyError("bug"))
+    loop.reactor.call_at(0, bug)
+    loop.reactor.call_at(0, loop.reactor.end)
+    with pytest.raises(KeyError):
+        loop.reactor.run()
+    told: list[Exception] = []
+    loop.reactor.on_broken = told.append
+    loop.reactor.post(bug)
+    loop.reactor.run()
+    assert told == [bug.side_effect]
+
+
+def test_a_port_that_is_taken_is_told_with_the_way_out(loop: Loop) -> None:
+    with socket_bench() as other, pytest.raises(ListenFailed) as caught:
+        other.reactor.bind(loop.endpoint)
+    assert caught.value.code == "LISTEN_FAILED"
+    assert "another process listens there" in caught.value.hint
+    other.reactor.close()  # a second time
+
+
+def test_zeromq_goes_on_however_much_its_monitor_has_to_tell_and_nobody_reads(loop: Loop) -> None:
+    address = (loop.endpoint.host, loop.endpoint.port)
+    try:
+        for _ in range(1100):  # two events each; by default 2000 may wait
+            with socket.create_connection(address, PATIENCE_S) as stranger:
+                assert stranger.recv(1), "ZeroMQ greets"
+    finally:
+        told = [kind for kind, _ in monitor_events(loop.reactor._monitor)]
+    assert told.count(zmq.EVENT_ACCEPTED) == 1100

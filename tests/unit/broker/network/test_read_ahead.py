@@ -1,0 +1,130 @@
+"""What waits of each connection: counted, forgiven, named, forgotten."""
+
+import pytest
+
+from ringlog.broker.network.read_ahead import FRAME_BYTES, LOOKS, SAMPLE_FRAMES, ReadAhead
+from ringlog.client.network.traffic import wire_bytes
+
+LIMIT = 1_000_000
+PEER = b"peer"
+
+
+class World:
+    """Connections whose received bytes a test decides."""
+
+    def __init__(self, *descriptors: int) -> None:
+        self.read_ahead = ReadAhead(LIMIT)
+        self.received: dict[int, int] = {}
+        self.now_ms = 0
+        for descriptor in descriptors:
+            self.read_ahead.opened(descriptor, 0)
+
+    def look(self) -> list[tuple[int, int]]:
+        return self.read_ahead.look(lambda descriptor: self.received[descriptor], self.now_ms)
+
+    def took(self, descriptor: int, size_bytes: int, frames: int = 1) -> bool:
+        return self.read_ahead.took(PEER, descriptor, size_bytes, frames)
+
+
+@pytest.mark.parametrize(("size", "wire"), [(0, 2), (255, 257), (256, 265), (1 << 20, 1_048_585)])
+def test_the_length_of_a_frame_takes_one_byte_or_eight(size: int, wire: int) -> None:
+    assert wire_bytes(size) == wire
+
+
+def test_what_is_received_and_not_taken_is_named_beyond_the_limit_and_once() -> None:
+    world = World(5, 6)
+    world.received = {5: LIMIT, 6: 3 * LIMIT}
+    world.took(6, 2 * LIMIT)
+    assert world.look() == []
+    world.received = {5: LIMIT + 1, 6: 3 * LIMIT}
+    assert world.look() == [(5, LIMIT + 1)]
+    assert world.look() == []
+
+
+def test_messages_of_a_named_connection_are_not_kept_before_and_after_its_end() -> None:
+    world = World(5)
+    assert world.took(5, 10)
+    world.received = {5: LIMIT + 11}
+    assert world.look()
+    assert not world.took(5, 10)
+    world.read_ahead.closed(5)
+    assert not world.took(5, 10)
+    assert world.read_ahead.took(b"another", 5, 10, 1)
+    world.read_ahead.took_all()
+    assert world.took(5, 10)
+
+
+def test_a_connection_gets_no_credit_from_the_one_before_it() -> None:
+    world = World()
+    world.took(5, 10 * LIMIT)  # late messages of another connection with this number
+    world.read_ahead.opened(5, 0)
+    world.received = {5: 1000}
+    assert world.look() == []
+    world.received = {5: 1000 + LIMIT + 1}
+    assert world.look() == [(5, LIMIT + 1)]
+
+
+def test_what_is_taken_before_its_connection_is_known_counts() -> None:
+    world = World()
+    world.took(5, 1000)
+    world.read_ahead.opened(5, 0)
+    world.received = {5: 1000 + LIMIT}
+    assert world.look() == []
+
+
+def test_years_of_heartbeats_are_forgiven_and_nothing_is_saved_up() -> None:
+    world = World(5)
+    world.received = {5: 0}
+    for _ in range(10_000):
+        world.now_ms += 1000
+        world.received[5] += 160  # ten pings and pongs
+        assert world.look() == []
+    world.received[5] += LIMIT + 1000
+    assert world.look()
+
+
+def test_small_frames_count_more_but_only_after_two_samples() -> None:
+    world = World(5)
+    frame_bytes = 3
+    waiting_bytes = (LIMIT // FRAME_BYTES + 1) * frame_bytes
+    for verdict in (False, True):
+        world.took(5, SAMPLE_FRAMES * frame_bytes, SAMPLE_FRAMES)
+        world.received = {5: world.read_ahead.taken_bytes + waiting_bytes}
+        assert bool(world.look()) == verdict
+    world.read_ahead.closed(5)
+    assert world.read_ahead.left_bytes > LIMIT
+
+
+def test_few_small_frames_before_large_ones_say_nothing() -> None:
+    world = World(5)
+    world.took(5, SAMPLE_FRAMES * 3, SAMPLE_FRAMES)
+    world.received = {5: SAMPLE_FRAMES * 3 + LIMIT}
+    assert world.look() == []
+    world.took(5, SAMPLE_FRAMES * 1000, SAMPLE_FRAMES)
+    assert world.look() == []
+    world.took(5, SAMPLE_FRAMES * 3 - 3, SAMPLE_FRAMES - 1)
+    assert world.look() == []
+
+
+def test_what_ended_connections_left_is_counted_until_it_is_taken() -> None:
+    world = World(5, 6)
+    world.received = {5: 1000, 6: 500}
+    world.look()
+    world.read_ahead.closed(5)
+    world.read_ahead.closed(6)
+    assert world.read_ahead.left_bytes == 1500
+    world.took(5, 1000)
+    assert world.read_ahead.left_bytes == 500
+    world.read_ahead.took_all()
+    assert world.read_ahead.left_bytes == 0
+
+
+def test_many_connections_are_looked_at_in_turns() -> None:
+    count = LOOKS + 10
+    world = World(*range(count))
+    world.received = dict.fromkeys(range(count), LIMIT + 1)
+    assert [descriptor for descriptor, _ in world.look()] == list(range(LOOKS))
+    assert [descriptor for descriptor, _ in world.look()] == list(range(LOOKS, count))
+    world.read_ahead.closed(3)
+    world.read_ahead.closed(4711)
+    assert len(world.read_ahead) == count - 1

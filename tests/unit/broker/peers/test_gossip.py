@@ -1,0 +1,486 @@
+"""The mesh: who is believed, what is told when, and what it looks like from the core."""
+
+import logging
+
+import pytest
+
+from ringlog.broker.peers.gossip import ROUND_PAUSE_MS, Mesh, PeerIdentity
+from ringlog.broker.peers.messages import (
+    FORMAT,
+    Announce,
+    Digest,
+    Hello,
+    Refusal,
+    Resend,
+    Wish,
+    encode,
+)
+from ringlog.broker.peers.replica_states import WHOLE_TOPIC, Holding, HoldingState, Leader
+from ringlog.broker.runtime.links import NoPeers
+from ringlog.client.errors import ErrorInfo
+from ringlog.registry.model import BrokerInfo
+from tests.unit.broker.mesh_world import (
+    CLUSTER_ID,
+    INTERVAL_MS,
+    Faults,
+    Heard,
+    Node,
+    World,
+    joined,
+    topic,
+)
+
+
+def row(partition: int, epoch: int = 1, state: HoldingState = HoldingState.LEADING) -> Holding:
+    return Holding(topic(1), partition, state, epoch)
+
+
+@pytest.fixture
+def world() -> World:
+    """Three brokers in step."""
+    return joined()
+
+
+def sent(node: Node, kind: type) -> list[object]:
+    return [message for _, message in node.sent if isinstance(message, kind)]
+
+
+# -- Rows and versions -------------------------------------------------------------------
+
+
+def test_rows_of_all_brokers_are_shown_everywhere(world: World) -> None:
+    for node in world.nodes:
+        node.hold(row(0, node.broker_id))
+    world.settle()
+    for node in world.nodes:
+        shown = node.mesh.rows_of(topic(1))
+        assert {who: found.leader_epoch for who, found in shown[0].items()} == {0: 0, 1: 1, 2: 2}
+        assert node.mesh.leader_of(topic(1), 0) == Leader(2, 2)
+    world.nodes[2].release((topic(1), 0))
+    world.settle()
+    assert world.nodes[0].mesh.leader_of(topic(1), 0) == Leader(1, 1)
+    assert world.nodes[0].mesh.leader_of(topic(1), 7) is None
+    assert world.nodes[0].mesh.rows_of(topic(9)) == {}
+
+
+def test_changes_of_one_turn_travel_as_one_message_and_are_told_once(world: World) -> None:
+    one, other = world.nodes[0], world.nodes[1]
+    before = other.changes
+    one.sent.clear()
+    for number in range(20):
+        one.hold(row(number))
+    one.hold(Holding(topic(2), WHOLE_TOPIC, HoldingState.GONE))
+    world.settle()
+    assert len(one.sent) == 2
+    assert other.changes == before + 1
+    one.hold(row(3))
+    world.settle()
+    assert len(one.sent) == 2
+
+
+def test_own_changes_are_told_to_the_core_on_a_turn_of_their_own(world: World) -> None:
+    node = world.nodes[0]
+    before = node.changes
+    node.hold(row(1))
+    assert node.changes == before
+    world.settle()
+    assert node.changes == before + 1
+    node.hold(row(1))
+    node.mesh.release(topic(5), 1)
+    world.settle()
+    assert node.changes == before + 1
+
+
+def test_errors_travel_cut_and_without_redirects(world: World) -> None:
+    error = ErrorInfo(9, "no space \udcff" + "x" * 999, "free some", 3, "host:1", 4)
+    world.nodes[0].mesh.hold(Holding(topic(1), 0, HoldingState.FAILED, -1, error))
+    world.settle()
+    own = world.nodes[0].mesh.rows_of(topic(1))[0][0]
+    assert world.nodes[1].mesh.rows_of(topic(1))[0][0] == own
+    assert own.error is not None
+    assert own.error.endpoint == ""
+
+
+def test_the_version_seen_is_told_at_once(world: World) -> None:
+    one, other = world.nodes[0], world.nodes[1]
+    assert other.mesh.version_seen(0) == -1
+    before = other.changes
+    one.saw_version(7)
+    assert one.mesh.version_seen(0) == 7
+    world.settle()
+    assert other.mesh.version_seen(0) == 7
+    assert other.changes == before + 1
+    one.saw_version(7)
+    assert other.mesh.version_seen(99) == -1
+
+
+def test_the_own_version_is_news_to_the_own_core_once(world: World) -> None:
+    """The controller waits until all brokers have seen a version, and may be the last itself."""
+    one = world.nodes[0]
+    before = one.changes
+    for _ in range(2):
+        one.saw_version(7)
+        world.settle()
+        assert one.changes == before + 1
+
+
+# -- Links -------------------------------------------------------------------------------
+
+
+def test_connected_means_up_and_announced(world: World) -> None:
+    one = world.nodes[0]
+    assert one.mesh.is_connected(0)
+    assert one.mesh.is_connected(1)
+    assert not one.mesh.is_connected(9)
+    world.cut(0, 1)
+    assert not one.mesh.is_connected(1)
+    world.connect(0, 1)
+    assert not one.mesh.is_connected(1)
+    world.settle()
+    # The other's own link was up all the time: it answers our Hello with a digest.
+    assert one.mesh.is_connected(1)
+
+
+def test_connected_needs_the_other_s_announcement_too() -> None:
+    world = World(2)
+    world.list_all()
+    world.connect(0, 1)
+    world.settle()
+    assert not world.nodes[0].mesh.is_connected(1)
+    assert not world.nodes[1].mesh.is_connected(0)
+    world.connect(1, 0)
+    world.settle()
+    assert world.nodes[0].mesh.is_connected(1)
+    assert world.nodes[1].mesh.is_connected(0)
+
+
+def test_rows_stay_when_the_link_is_down_and_the_core_hears_of_it(world: World) -> None:
+    one = world.nodes[0]
+    world.nodes[1].hold(row(0))
+    world.settle()
+    before = one.changes
+    world.cut(0, 1)
+    world.settle()
+    assert one.changes == before + 1
+    assert one.mesh.leader_of(topic(1), 0) == Leader(1, 1)
+
+
+def test_who_is_not_heard_for_long_is_not_connected_although_our_link_is_up(world: World) -> None:
+    one = world.nodes[0]
+    world.cut(1, 0)
+    world.advance(3 * INTERVAL_MS)
+    assert one.mesh.is_connected(1)
+    before = one.changes
+    world.advance(2 * INTERVAL_MS)
+    assert not one.mesh.is_connected(1)
+    assert one.changes == before + 1
+    world.connect(1, 0)
+    world.settle()
+    assert one.mesh.is_connected(1)
+
+
+def test_what_changed_while_the_link_was_down_is_told_when_it_is_up(world: World) -> None:
+    one, other = world.nodes[0], world.nodes[1]
+    one.hold(row(0))
+    one.hold(row(1))
+    world.settle()
+    world.cut(0, 1)
+    one.release((topic(1), 0))
+    one.hold(row(2))
+    world.connect(0, 1)
+    world.settle()
+    assert other.shown(0) == one.truth
+
+
+def test_brokers_that_are_not_listed_any_more_are_forgotten(world: World) -> None:
+    one = world.nodes[0]
+    world.nodes[1].hold(row(0))
+    world.settle()
+    before = one.changes
+    one.mesh.set_peers([one.info, world.nodes[2].info])
+    assert one.dialled.keys() == {2}
+    assert one.mesh.rows_of(topic(1)) == {}
+    assert not one.mesh.is_connected(1)
+    world.settle()
+    assert one.changes == before + 1
+    # The other's link was up all the time, so it does not announce by itself.
+    world.list_all()
+    world.connect_all()
+    world.advance(ROUND_PAUSE_MS)
+    assert one.mesh.leader_of(topic(1), 0) == Leader(1, 1)
+
+
+def test_a_broker_that_moved_is_dialled_at_its_new_address(world: World) -> None:
+    one, other = world.nodes[0], world.nodes[1]
+    moved = BrokerInfo(1, "", peer_endpoint="elsewhere:1", boot_id=other.boot_id)
+    one.mesh.set_peers([moved, world.nodes[2].info])
+    assert one.dialled == {1: "elsewhere:1", 2: "host-2:1"}
+    assert not one.mesh.is_connected(1)
+    one.mesh.set_peers([moved, world.nodes[2].info])  # dials nobody twice
+    world.connect(0, 1)
+    world.settle()
+    assert one.mesh.is_connected(1)
+
+
+def test_itself_and_brokers_without_an_address_are_not_dialled() -> None:
+    world = World(1)
+    world.nodes[0].mesh.set_peers([world.nodes[0].info, BrokerInfo(5, "host:1")])
+    assert world.nodes[0].dialled == {}
+
+
+def test_a_broker_alone_shows_its_own_rows() -> None:
+    world = World(0)
+    wished: list[str] = []
+    mesh = Mesh(
+        PeerIdentity("cluster", 3, "boot", "directory"),
+        links=NoPeers(),
+        replicas=Heard(),
+        shell=world,
+        digest_interval_ms=INTERVAL_MS,
+        on_change=lambda: None,
+        on_wish=wished.extend,
+    )
+    mesh.set_peers([BrokerInfo(3, "host:1")])
+    mesh.hold(row(0))
+    world.advance(3 * INTERVAL_MS)
+    assert mesh.leader_of(topic(1), 0) == Leader(3, 1)
+    assert mesh.wish(3, ["orders"])
+    assert wished == []
+    world.settle()
+    assert wished == ["orders"]
+
+
+# -- Healing -----------------------------------------------------------------------------
+
+
+def test_a_lost_message_is_healed_by_the_next_one(world: World) -> None:
+    one, other = world.nodes[0], world.nodes[1]
+    world.faults = Faults(loss=1)
+    one.hold(row(0))
+    world.settle()
+    world.faults = Faults()
+    one.hold(row(1))
+    world.advance(ROUND_PAUSE_MS)
+    assert other.shown(0) == one.truth
+
+
+def test_a_lost_message_is_healed_by_the_next_digest(world: World) -> None:
+    one, other = world.nodes[0], world.nodes[1]
+    world.faults = Faults(loss=1)
+    one.release((topic(1), 0))
+    one.hold(row(5))
+    world.settle()
+    world.faults = Faults()
+    world.advance(INTERVAL_MS + ROUND_PAUSE_MS)
+    assert other.shown(0) == one.truth
+
+
+def test_a_question_that_is_lost_is_asked_again(world: World) -> None:
+    one, other = world.nodes[0], world.nodes[1]
+    world.faults = Faults(loss=1)
+    one.hold(row(0))
+    world.settle()
+    world.faults = Faults()
+    one.hold(row(1))
+    world.settle()
+    world.faults = Faults(loss=1)  # what the other has just asked is answered after a pause
+    world.advance(ROUND_PAUSE_MS)
+    world.faults = Faults()
+    world.advance(INTERVAL_MS + ROUND_PAUSE_MS)
+    assert other.shown(0) == one.truth
+
+
+def test_two_that_have_missed_each_other_s_hello_find_together(world: World) -> None:
+    one, other = world.nodes[0], world.nodes[1]
+    world.cut_all()
+    world.faults = Faults(loss=1)
+    one.hold(row(0))
+    other.hold(row(1))
+    world.connect_all()
+    world.settle()
+    world.faults = Faults()
+    world.advance(3 * INTERVAL_MS + ROUND_PAUSE_MS)
+    assert other.shown(0) == one.truth
+    assert one.shown(1) == other.truth
+    assert one.mesh.is_connected(1)
+    assert other.mesh.is_connected(0)
+
+
+def test_a_restarted_broker_s_old_rows_stay_until_it_has_announced_everything(
+    world: World,
+) -> None:
+    other = world.nodes[1]
+    world.nodes[0].hold(row(0))
+    world.settle()
+    one = world.restart(0)
+    one.hold(row(1))
+    world.settle()
+    assert other.shown(0).keys() == {(topic(1), 0)}
+    world.connect_all()
+    world.settle()
+    assert other.shown(0) == one.truth
+    assert other.mesh.is_connected(0)
+
+
+def test_rounds_are_not_told_all_the_time_however_often_somebody_asks(world: World) -> None:
+    one = world.nodes[0]
+    world.advance(ROUND_PAUSE_MS)
+    one.sent.clear()
+    connection = world.nodes[1].connections[0]
+    for _ in range(50):
+        one.mesh.on_message(connection, [encode(Resend(1 << 40))])
+        world.advance(10)
+    assert 2 <= len(sent(one, Hello)) <= 500 // ROUND_PAUSE_MS + 1
+
+
+def test_a_round_under_way_answers_those_who_asked_before_it(world: World) -> None:
+    one = world.nodes[0]
+    world.cut(0, 1)
+    world.connect(0, 1)
+    one.mesh.on_message(world.nodes[1].connections[0], [encode(Resend(1))])
+    one.sent.clear()
+    world.advance(INTERVAL_MS // 2)
+    assert len([1 for who, message in one.sent if who == 1 and isinstance(message, Hello)]) == 1
+
+
+def test_a_full_link_is_tried_again_and_others_are_not_held_up(world: World) -> None:
+    one = world.nodes[0]
+    world.faults = Faults(full=1)
+    one.hold(row(0))
+    world.advance(100)
+    assert world.nodes[1].shown(0) == {}
+    world.faults = Faults()
+    world.advance(100)
+    assert world.nodes[1].shown(0) == one.truth
+
+
+def test_nothing_but_digests_is_said_when_nothing_happens(world: World) -> None:
+    world.advance(ROUND_PAUSE_MS)
+    for node in world.nodes:
+        node.sent.clear()
+    world.advance(10 * INTERVAL_MS)
+    for node in world.nodes:
+        assert len(node.sent) == 20
+        assert len(sent(node, Digest)) == 20
+
+
+# -- Wishes ------------------------------------------------------------------------------
+
+
+def test_wishes_reach_the_other_broker_or_are_refused_at_once(world: World) -> None:
+    one, other = world.nodes[0], world.nodes[1]
+    assert one.mesh.wish(1, ["a", "b"])
+    world.settle()
+    assert other.wished == ["a", "b"]
+    assert not one.mesh.wish(9, ["c"])
+    world.cut(0, 1)
+    assert not one.mesh.wish(1, ["c"])
+
+
+# -- Strangers ---------------------------------------------------------------------------
+
+
+def refused(node: Node) -> dict[Refusal, int]:
+    return dict(node.mesh.refused)
+
+
+def hello(broker_id: int = 1, **fields: str) -> Hello:
+    values = {
+        "cluster_id": CLUSTER_ID,
+        "boot_id": "boot-2",
+        "directory_id": f"directory-{broker_id}",
+        **fields,
+    }
+    return Hello(values["cluster_id"], broker_id, values["boot_id"], values["directory_id"])
+
+
+ROW_OF_A_STRANGER = encode(Announce(1 << 40, 0, 9, True, [row(66)], []))
+
+
+@pytest.mark.parametrize(
+    ("message", "refusal", "count"),
+    [
+        (b"\xc1", Refusal.MALFORMED, 1),
+        (encode(Wish(["x"])), Refusal.BEFORE_HELLO, 2),
+        (encode(hello(cluster_id="other")), Refusal.OTHER_CLUSTER, 1),
+        (encode(hello(broker_id=0)), Refusal.OWN_ID, 1),
+        (encode(hello(broker_id=8)), Refusal.UNLISTED, 2),
+        (encode(hello(directory_id="other")), Refusal.OTHER_DIRECTORY, 2),
+    ],
+)
+def test_strangers_are_refused_and_counted_and_change_nothing(
+    world: World, message: bytes, refusal: Refusal, count: int
+) -> None:
+    node = world.nodes[0]
+    assert not node.mesh.on_message(b"stranger", [message])
+    assert not node.mesh.on_message(b"stranger", [ROW_OF_A_STRANGER])
+    assert refused(node)[refusal] == count
+    assert sum(refused(node).values()) == 2
+    world.advance(2 * INTERVAL_MS)
+    assert node.mesh.rows_of(topic(1)) == {}
+    assert node.wished == []
+    assert all(node.mesh.is_connected(other) for other in (1, 2))
+
+
+def test_an_earlier_run_of_a_broker_is_refused(world: World) -> None:
+    old = world.nodes[1].connections[0]
+    new = world.restart(1)
+    world.list_all()
+    world.connect_all()
+    world.settle()
+    node = world.nodes[0]
+    assert not node.mesh.on_message(old, [ROW_OF_A_STRANGER])
+    assert refused(node) == {Refusal.OTHER_BOOT: 1}
+    assert node.shown(1) == new.truth
+
+
+def test_a_broker_is_believed_from_the_moment_it_is_listed() -> None:
+    world = World(2)
+    one, other = world.nodes
+    other.mesh.set_peers([one.info])
+    other.hold(row(0))
+    world.connect(1, 0)
+    world.settle()
+    assert refused(one)[Refusal.UNLISTED] >= 2
+    one.mesh.set_peers([other.info])
+    world.connect(0, 1)
+    world.advance(INTERVAL_MS + ROUND_PAUSE_MS)
+    assert one.shown(1) == other.truth
+    assert one.mesh.is_connected(1)
+
+
+def test_refusals_are_logged_a_few_times_without_the_stranger_s_words(
+    world: World, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.WARNING)
+    node = world.nodes[0]
+    for number in range(100):
+        node.mesh.on_message(b"stranger", [encode(hello(cluster_id=f"\x1b[31m{number}"))])
+        node.mesh.on_message(b"stranger", [b"\xa5evil\n"])
+        node.mesh.on_message(b"stranger", [b"\x93" + bytes([FORMAT + 1, 0, 0])])
+    assert len(caplog.records) == 15
+    assert "evil" not in caplog.text
+    assert "\x1b" not in caplog.text
+    assert "refused a message of an unknown sender, of a newer format: format 2" in caplog.text
+
+
+# -- The end -----------------------------------------------------------------------------
+
+
+def test_after_close_nothing_happens_any_more(world: World) -> None:
+    node = world.nodes[0]
+    connection = world.nodes[1].connections[0]
+    node.mesh.hold(row(1))
+    node.mesh.wish(0, ["x"])
+    node.mesh.close()
+    before = (node.changes, len(node.sent))
+    node.mesh.on_down(1, "cut")
+    node.mesh.on_up(1)
+    node.mesh.hold(row(2))
+    node.mesh.saw_version(99)
+    node.mesh.set_peers([])
+    assert not node.mesh.wish(0, ["y"])
+    assert not node.mesh.on_message(connection, [encode(Resend(1))])
+    world.advance(5 * INTERVAL_MS)
+    assert (node.changes, len(node.sent)) == before
+    assert node.wished == []

@@ -1,0 +1,140 @@
+"""Who is believed: connections, and the runs of one broker."""
+
+import pytest
+
+from ringlog.broker.peers import gossip
+from ringlog.broker.peers.gossip import MAX_CONNECTIONS, Runs, Speakers, check_directory
+from ringlog.broker.peers.messages import Hello, Refusal, RefusedMessage, Resend
+from ringlog.registry.model import BrokerInfo
+
+
+def hello(broker_id: int = 2, boot_id: str = "boot-1", cluster_id: str = "cluster") -> Hello:
+    return Hello(cluster_id, broker_id, boot_id, "directory")
+
+
+def info(boot_id: str = "boot-1", directory_id: str = "directory") -> BrokerInfo:
+    return BrokerInfo(2, "", boot_id=boot_id, directory_id=directory_id)
+
+
+@pytest.fixture
+def speakers() -> Speakers:
+    return Speakers("cluster", 1)
+
+
+def refusal_of(speakers: Speakers, connection: bytes, message: Hello | Resend) -> Refusal:
+    with pytest.raises(RefusedMessage) as caught:
+        speakers.speaker(connection, message)
+    return caught.value.refusal
+
+
+def test_a_connection_stands_for_who_said_hello_on_it(speakers: Speakers) -> None:
+    assert refusal_of(speakers, b"a", Resend(1)) is Refusal.BEFORE_HELLO
+    assert speakers.name(b"a") == "of an unknown sender"
+    assert speakers.speaker(b"a", hello()) == hello()
+    assert speakers.speaker(b"a", Resend(1)) == hello()
+    assert speakers.name(b"a") == "of broker 2"
+    assert refusal_of(speakers, b"b", Resend(1)) is Refusal.BEFORE_HELLO
+
+
+@pytest.mark.parametrize(
+    ("message", "refusal"),
+    [
+        (hello(cluster_id="other"), Refusal.OTHER_CLUSTER),
+        (hello(broker_id=1), Refusal.OWN_ID),
+    ],
+)
+def test_a_hello_that_does_not_belong_here_ends_what_was_before(
+    speakers: Speakers, message: Hello, refusal: Refusal
+) -> None:
+    speakers.speaker(b"a", hello())
+    assert refusal_of(speakers, b"a", message) is refusal
+    assert refusal_of(speakers, b"a", Resend(1)) is Refusal.BEFORE_HELLO
+
+
+def test_the_connections_silent_longest_are_forgotten(speakers: Speakers) -> None:
+    for number in range(MAX_CONNECTIONS):
+        speakers.speaker(number.to_bytes(4, "big"), hello())
+    first, second = (number.to_bytes(4, "big") for number in (0, 1))
+    speakers.speaker(first, Resend(1))
+    speakers.speaker(b"new", hello())
+    speakers.speaker(first, Resend(1))
+    assert refusal_of(speakers, second, Resend(1)) is Refusal.BEFORE_HELLO
+    assert len(speakers._hellos) == MAX_CONNECTIONS
+
+
+def test_another_data_directory_is_refused_where_the_list_names_one() -> None:
+    check_directory(hello(), info())
+    check_directory(hello(), info(directory_id=""))
+    with pytest.raises(RefusedMessage) as caught:
+        check_directory(hello(), info(directory_id="other"))
+    assert caught.value.refusal is Refusal.OTHER_DIRECTORY
+
+
+def take(
+    runs: Runs, boot_id: str, *, is_hello: bool = True, silent: bool = False, listed: str = ""
+) -> bool | None:
+    """Whether a run has taken over; None: it is refused."""
+    try:
+        return runs.take_over(
+            hello(boot_id=boot_id), info(listed), is_hello=is_hello, silent=silent
+        )
+    except RefusedMessage:
+        return None
+
+
+def test_a_run_that_is_refused_is_said_to_be_another() -> None:
+    runs = Runs()
+    take(runs, "boot-1")
+    with pytest.raises(RefusedMessage) as caught:
+        runs.take_over(hello(boot_id="boot-0"), info(), is_hello=False, silent=False)
+    assert caught.value.refusal is Refusal.OTHER_BOOT
+
+
+def test_the_first_run_speaks_and_goes_on_speaking() -> None:
+    runs = Runs()
+    assert runs.present == ""
+    assert take(runs, "boot-1", is_hello=False) is True
+    assert take(runs, "boot-1") is False
+    assert take(runs, "boot-1", is_hello=False) is False
+    assert runs.present == "boot-1"
+
+
+def test_a_new_run_takes_over_by_its_hello_although_the_list_is_out_of_date() -> None:
+    runs = Runs()
+    take(runs, "boot-1")
+    assert take(runs, "boot-2", is_hello=False, listed="boot-1") is None
+    assert take(runs, "boot-2", listed="boot-1") is True
+    assert runs.present == "boot-2"
+
+
+def test_an_earlier_run_does_not_come_back() -> None:
+    runs = Runs()
+    take(runs, "boot-1")
+    take(runs, "boot-2")
+    assert take(runs, "boot-1") is None
+    assert take(runs, "boot-1", is_hello=False) is None
+    assert runs.present == "boot-2"
+
+
+def test_unless_it_is_the_listed_one_or_the_other_has_fallen_silent() -> None:
+    runs = Runs()
+    take(runs, "boot-2")
+    take(runs, "boot-1")  # its Hello was late
+    assert take(runs, "boot-2", is_hello=False, listed="boot-2") is True
+    assert take(runs, "boot-1", is_hello=False, silent=True) is True
+
+
+def test_runs_long_gone_are_forgotten() -> None:
+    runs = Runs()
+    for number in range(gossip.RUNS_REMEMBERED + 1):
+        take(runs, f"boot-{number}")
+    assert take(runs, "boot-1") is None
+    assert take(runs, "boot-0") is True
+
+
+def test_two_runs_that_take_turns_do_not_make_an_old_one_new() -> None:
+    runs = Runs()
+    for boot_id in ["old", *["a", "b"] * gossip.RUNS_REMEMBERED]:
+        assert runs.take_over(hello(boot_id=boot_id), info(), is_hello=True, silent=True)
+    with pytest.raises(RefusedMessage):
+        runs.take_over(hello(boot_id="old"), info(), is_hello=True, silent=False)

@@ -1,0 +1,160 @@
+"""One dialled link: up, down, the pauses between, and names."""
+
+import socket
+import threading
+from collections.abc import Iterator
+from unittest import mock
+
+import pytest
+import zmq
+
+from ringlog.broker.peers.link import FIRST_PAUSE_MS, LONGEST_PAUSE_MS, PeerLink
+from tests.unit.broker.socket_bench import SocketBench, socket_bench
+from tests.unit.no_descriptors import no_descriptors
+
+
+class Dialler:
+    def __init__(self, bench: SocketBench) -> None:
+        self.bench = bench
+        self.told: list[str] = []
+        self.router = bench.outside(zmq.ROUTER)
+        self.router.rcvhwm = 1
+        self.port = self.router.bind_to_random_port("tcp://127.0.0.1")
+        self.link = PeerLink(
+            bench.reactor, bench.config, "7", send_queue=2,
+            on_up=lambda: self.told.append("up"), on_down=self.told.append,
+        )  # fmt: skip
+        bench.stack.callback(self.link.close)
+
+    def next(self) -> str:
+        self.bench.until(lambda: self.told)
+        return self.told.pop(0)
+
+    def turn(self, after_ms: int = 0) -> None:
+        """Let time pass, and take in the names that were looked up by then."""
+        self.bench.turn(after_ms)
+        for thread in threading.enumerate():
+            if thread.name == "ringlog-resolve-7":
+                thread.join()
+        self.bench.turn()
+
+    def dials_after(self, pause_ms: int) -> None:
+        before = len(self.bench.made)
+        self.turn(pause_ms - 1)
+        assert len(self.bench.made) == before
+        self.turn(1)
+        assert len(self.bench.made) == before + 1
+
+
+def resolve(host: str, port: int, **_: object) -> list[tuple[tuple[str, int]]]:
+    assert threading.current_thread().daemon, "neither the reactor nor the end waits for it"
+    if host == "unknown":
+        raise socket.gaierror("no such name")
+    return [(("127.0.0.2", port),), (("127.0.0.1", port),)]
+
+
+@pytest.fixture
+def dialler(monkeypatch: pytest.MonkeyPatch) -> Iterator[Dialler]:
+    monkeypatch.setattr(socket, "getaddrinfo", resolve)
+    with socket_bench() as bench:
+        yield Dialler(bench)
+
+
+def test_messages_are_taken_while_it_is_up_and_arrive_whole(dialler: Dialler) -> None:
+    dialler.link.dial(f"127.0.0.1:{dialler.port}")
+    assert (dialler.link.up, dialler.link.send([b"early"])) == (False, False)
+    assert dialler.next() == "up"
+    for frames in ([b"a"], [b"b", bytes(100_000), b"c"]):
+        assert dialler.link.send(frames)
+        assert dialler.router.recv_multipart()[1:] == frames
+    dialler.turn()
+    (dealer,) = dialler.bench.made
+    assert (dealer.heartbeat_ivl, dealer.handshake_ivl, dealer.sndhwm) == (10_000, 30_000, 2)
+    dialler.link.close()
+    dialler.turn(LONGEST_PAUSE_MS)
+    assert (dialler.link.up, dialler.link.send([b"late"]), dialler.told) == (False, False, [])
+
+
+def test_a_peer_that_does_not_read_is_not_waited_for(dialler: Dialler) -> None:
+    dialler.link.dial(f"127.0.0.1:{dialler.port}")
+    assert dialler.next() == "up"
+    frame = bytes(1 << 20)
+    assert not all(dialler.link.send([frame]) for _ in range(200))
+
+
+def test_pauses_double_up_to_the_longest_and_end_with_the_link(dialler: Dialler) -> None:
+    dialler.link.dial(str(dialler.bench.deaf_port()))
+    for attempt in range(6):
+        assert "nothing listens there" in dialler.next()
+        dialler.dials_after(min(FIRST_PAUSE_MS * 2**attempt, LONGEST_PAUSE_MS))
+    dialler.next()
+    dialler.link.close()
+    dialler.turn(LONGEST_PAUSE_MS)
+    assert len(dialler.bench.made) == 7
+
+
+def test_addresses_of_a_name_take_turns_and_a_success_shortens_the_pause(dialler: Dialler) -> None:
+    dialler.link.dial(f"twofold:{dialler.port}")
+    assert "nothing listens there" in dialler.next()
+    dialler.dials_after(FIRST_PAUSE_MS)
+    assert dialler.next() == "up"
+    dialler.router.close()
+    assert "was closed" in dialler.next()
+    assert not dialler.link.up
+    dialler.dials_after(FIRST_PAUSE_MS)
+
+
+@pytest.mark.parametrize(("endpoint", "told"), [("unknown:1", "no such name"), ("a:b", "a:b")])
+def test_what_cannot_be_dialled_is_told_after_the_call(
+    dialler: Dialler, endpoint: str, told: str
+) -> None:
+    dialler.link.dial(endpoint)
+    assert not dialler.told
+    assert told in dialler.next()
+
+
+@pytest.mark.parametrize("endpoint", ["twofold:1", "unknown:1", "a:b"])
+def test_nothing_follows_a_close_during_the_look_up(dialler: Dialler, endpoint: str) -> None:
+    dialler.link.dial(endpoint)
+    dialler.link.close()
+    dialler.turn()
+    assert (dialler.told, dialler.bench.made) == ([], [])
+
+
+@pytest.mark.parametrize("sockets", [0, 1], ids=["no dealer", "no monitor"])
+def test_a_link_that_finds_no_descriptor_is_dialled_again(dialler: Dialler, sockets: int) -> None:
+    reactor = dialler.bench.reactor
+    ready = [reactor.make_socket(zmq.DEALER) for _ in range(sockets)]
+    make = reactor.make_socket
+    with (
+        mock.patch.object(reactor, "make_socket", lambda of: ready.pop() if ready else make(of)),
+        no_descriptors(),
+    ):
+        dialler.link.dial(f"127.0.0.1:{dialler.port}")
+    assert "ulimit -n" in dialler.next()
+    dialler.dials_after(FIRST_PAUSE_MS)
+    assert dialler.next() == "up"
+
+
+def test_an_attempt_of_which_nothing_is_told_is_made_again_and_a_link_that_is_up_stays(
+    dialler: Dialler,
+) -> None:
+    long_ms = 3 * dialler.bench.config.handshake_timeout_ms
+    with mock.patch.object(zmq.Socket, "connect"):
+        dialler.link.dial(f"127.0.0.1:{dialler.port}")
+    dialler.turn(long_ms)
+    assert "ulimit -n" in dialler.next()
+    dialler.dials_after(FIRST_PAUSE_MS)
+    assert dialler.next() == "up"
+    dialler.turn(long_ms)
+    assert (dialler.link.up, dialler.told) == (True, [])
+
+
+def test_a_link_local_address_of_a_name_keeps_its_interface(dialler: Dialler) -> None:
+    with (
+        mock.patch.object(socket, "getaddrinfo", return_value=[(("fe80::1", 7, 0, 3),)]),
+        mock.patch.object(zmq.Socket, "connect") as connect,
+    ):
+        dialler.link.dial("near:7")
+        dialler.turn()
+    connect.assert_called_with("tcp://[fe80::1%3]:7")

@@ -1,0 +1,418 @@
+"""Replicas' messages between brokers: who hears what, what travels together, what is dropped."""
+
+import logging
+import sys
+from types import FrameType
+
+import pytest
+
+from ringlog.broker.peers import raft_transport
+from ringlog.broker.peers.raft_transport import MESSAGE_ROWS, RETRY_MS, Lost, ReplicaLinks
+from ringlog.registry.model import BrokerInfo
+from ringlog.replication.messages import (
+    Accepted,
+    Addressed,
+    Append,
+    Heartbeat,
+    Reset,
+    TimeoutNow,
+    decode,
+    encode,
+)
+from ringlog.storage.types import LeaderEpoch, Offset, Position
+from tests.unit.broker.replica_bench import Clock, RecordingReplica, Side, directory, listed
+
+T, OTHER = bytes(range(16)), bytes(16)
+AT = Position(Offset(5), 1)
+HEARTBEAT = Heartbeat(3, AT)
+ACCEPTED = Accepted(3, AT, 1)
+APPEND = Append(3, AT, LeaderEpoch(3), Position(Offset(9), 1), AT)
+ME, PEER, THIRD = 1, 2, 3
+
+
+@pytest.fixture
+def clock() -> Clock:
+    return Clock()
+
+
+@pytest.fixture
+def side(clock: Clock) -> Side:
+    """Broker 1, with links to 2 and 3."""
+    made = Side(ME, clock)
+    made.links.set_brokers(listed(ME, PEER, THIRD))
+    made.up(PEER, THIRD)
+    clock.advance()
+    return made
+
+
+@pytest.fixture
+def replica(side: Side, clock: Clock) -> RecordingReplica:
+    made = RecordingReplica()
+    side.links.join(T, 0, made)
+    clock.advance()
+    return made
+
+
+def arrive(side: Side, *messages: Addressed, sender: int = PEER, of: str | None = None) -> None:
+    frames = encode(messages)
+    side.links.on_frames(sender, directory(sender) if of is None else of, frames)
+
+
+def test_who_joins_costs_nobody_else_a_look(side: Side, clock: Clock) -> None:
+    """A broker opens thousands one after another. Counted in calls."""
+
+    def calls_to_join_after(others: int) -> int:
+        while len(side.links._replicas) < others:
+            side.links.join(OTHER, len(side.links._replicas), RecordingReplica())
+        clock.advance()
+        side.links.join(T, others, RecordingReplica())
+        calls = 0
+
+        def count(_frame: FrameType, event: str, _argument: object) -> None:
+            nonlocal calls
+            calls += event in {"call", "c_call"}
+
+        sys.setprofile(count)
+        try:
+            clock.advance()
+        finally:
+            sys.setprofile(None)
+        return calls
+
+    few = calls_to_join_after(10)
+    assert calls_to_join_after(1_000) == few
+
+
+# -- Out -----------------------------------------------------------------------------------
+
+
+def test_what_is_said_in_one_turn_to_one_broker_is_one_message(side: Side, clock: Clock) -> None:
+    for number in range(100):
+        side.links.send(directory(PEER), T, number, HEARTBEAT)
+        side.links.send(directory(THIRD), T, number, HEARTBEAT)
+    side.links.send(directory(PEER), OTHER, 0, ACCEPTED)
+    assert side.wire.attempts == 0
+    clock.advance()
+    assert [len(messages) for messages in side.wire.control.values()] == [1, 1]
+    to_peer = decode(side.wire.control[PEER][0])
+    assert to_peer == [
+        *(Addressed(T, number, HEARTBEAT) for number in range(100)),
+        Addressed(OTHER, 0, ACCEPTED),
+    ]
+    assert len(decode(side.wire.control[THIRD][0])) == 100
+    assert side.links.sent == 201
+    clock.advance(1000)
+    assert side.wire.attempts == 2
+
+
+def test_very_many_rows_are_several_messages_in_order(side: Side, clock: Clock) -> None:
+    for number in range(2 * MESSAGE_ROWS + 1):
+        side.links.send(directory(PEER), T, number, HEARTBEAT)
+    clock.advance()
+    parts = [decode(frames) for frames in side.wire.control[PEER]]
+    assert [len(part) for part in parts] == [MESSAGE_ROWS, MESSAGE_ROWS, 1]
+    assert [row.partition for part in parts for row in part] == list(range(2 * MESSAGE_ROWS + 1))
+
+
+def test_payload_goes_by_the_bulk_link_and_all_else_by_the_other(side: Side, clock: Clock) -> None:
+    side.links.send(directory(PEER), T, 0, APPEND, (b"batch",))
+    side.links.send(directory(PEER), T, 1, Reset(3), (b"start",))
+    side.links.send(directory(PEER), T, 2, APPEND)
+    side.links.send(directory(PEER), T, 3, TimeoutNow(3))
+    clock.advance()
+    (bulk,), (control,) = side.wire.bulk[PEER], side.wire.control[PEER]
+    assert decode(bulk) == [
+        Addressed(T, 0, APPEND, (b"batch",)),
+        Addressed(T, 1, Reset(3), (b"start",)),
+    ]
+    assert decode(control) == [Addressed(T, 2, APPEND), Addressed(T, 3, TimeoutNow(3))]
+
+
+def test_to_whom_there_is_no_link_nothing_waits(side: Side, clock: Clock) -> None:
+    side.links.on_bulk_down(PEER)
+    side.links.send(directory(PEER), T, 0, APPEND, (b"batch",))
+    side.down(THIRD)
+    side.links.send(directory(THIRD), T, 0, HEARTBEAT)
+    side.links.send("nobody", T, 0, HEARTBEAT)
+    side.links.send(directory(ME), T, 0, HEARTBEAT)
+    side.up(PEER, THIRD)
+    clock.advance(1000)
+    assert side.wire.attempts == 0
+    assert side.links.lost == {Lost.NO_LINK: 4}
+
+
+def test_a_link_without_the_other_one_carries_its_own(side: Side, clock: Clock) -> None:
+    side.links.on_bulk_down(PEER)
+    side.links.send(directory(PEER), T, 0, HEARTBEAT)
+    side.links.on_down(THIRD)
+    side.links.send(directory(THIRD), T, 0, APPEND, (b"batch",))
+    clock.advance()
+    assert len(side.wire.control[PEER]) == 1
+    # A broker is up when its control link is.
+    assert side.links.lost == {Lost.NO_LINK: 1}
+
+
+def test_rows_that_the_control_link_does_not_take_are_dropped(side: Side, clock: Clock) -> None:
+    side.wire.control_room = 1
+    for number in range(MESSAGE_ROWS + 5):
+        side.links.send(directory(PEER), T, number, HEARTBEAT)
+    clock.advance(1000)
+    assert len(side.wire.control[PEER]) == 1
+    assert side.links.lost == {Lost.CONTROL_FULL: 5}
+    side.wire.control_room = 1
+    side.links.send(directory(PEER), T, 7, HEARTBEAT)
+    clock.advance()
+    assert decode(side.wire.control[PEER][-1]) == [Addressed(T, 7, HEARTBEAT)]
+
+
+def test_each_dropped_row_is_counted_once_and_not_as_sent(side: Side, clock: Clock) -> None:
+    side.wire.control_room = 1
+    for number in range(2 * MESSAGE_ROWS + 5):
+        side.links.send(directory(PEER), T, number, HEARTBEAT)
+    clock.advance()
+    assert side.links.lost == {Lost.CONTROL_FULL: MESSAGE_ROWS + 5}
+    assert side.links.sent == MESSAGE_ROWS
+
+
+def test_payload_waits_for_a_bulk_link_that_takes_no_more(side: Side, clock: Clock) -> None:
+    side.wire.bulk_room = 0
+    side.links.send(directory(PEER), T, 0, APPEND, (b"first",))
+    clock.advance()
+    side.links.send(directory(PEER), T, 1, APPEND, (b"second",))
+    clock.advance()
+    assert side.wire.attempts == 1  # not at each turn
+    clock.advance(10 * RETRY_MS)
+    assert side.wire.bulk == {}
+    side.wire.bulk_room = 2
+    clock.advance(RETRY_MS)
+    heard = [row for frames in side.wire.bulk[PEER] for row in decode(frames)]
+    assert [(row.partition, row.payload) for row in heard] == [(0, (b"first",)), (1, (b"second",))]
+    assert side.links.lost == {}
+    attempts = side.wire.attempts
+    clock.advance(100 * RETRY_MS)
+    assert side.wire.attempts == attempts
+
+
+def test_a_queue_has_a_bound_and_a_full_one_is_of_one_broker(
+    side: Side, clock: Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(raft_transport, "MAX_QUEUED_BYTES", 1000)
+    side.wire.bulk_room = 0
+    for number in range(15):
+        side.links.send(directory(PEER), T, number, APPEND, (bytes(100),))
+    side.links.send(directory(THIRD), T, 0, APPEND, (bytes(100),))
+    assert side.links.lost == {Lost.BULK_FULL: 5}
+    side.wire.bulk_room = 1000
+    clock.advance(RETRY_MS)
+    heard = [row.partition for frames in side.wire.bulk[PEER] for row in decode(frames)]
+    assert heard == list(range(10))
+    assert len(side.wire.bulk[THIRD]) == 1
+
+
+def test_what_waits_is_dropped_with_its_link(side: Side, clock: Clock) -> None:
+    side.wire.bulk_room = 0
+    side.links.send(directory(PEER), T, 0, APPEND, (b"batch",))
+    clock.advance()
+    side.links.send(directory(PEER), T, 1, APPEND, (b"batch",))
+    side.links.send(directory(PEER), T, 2, HEARTBEAT)
+    side.down(PEER)
+    assert side.links.lost == {Lost.LINK_ENDED: 3}
+    side.wire.bulk_room = 10
+    side.up(PEER)
+    clock.advance(1000)
+    assert side.wire.bulk == side.wire.control == {}
+
+
+# -- In ------------------------------------------------------------------------------------
+
+
+def test_each_row_reaches_the_replica_of_its_partition_only(side: Side, clock: Clock) -> None:
+    replicas = {(topic, number): RecordingReplica() for topic in (T, OTHER) for number in (0, 1)}
+    for (topic, number), replica in replicas.items():
+        side.links.join(topic, number, replica)
+    arrive(
+        side,
+        Addressed(T, 0, APPEND, (b"one", b"two")),
+        Addressed(OTHER, 1, HEARTBEAT),
+        Addressed(T, 2, HEARTBEAT),
+        Addressed(T, 1, APPEND, (b"three",)),
+    )
+    arrive(side, Addressed(OTHER, 1, ACCEPTED), sender=THIRD)
+    assert {key: replica.heard for key, replica in replicas.items()} == {
+        (T, 0): [(directory(PEER), APPEND, (b"one", b"two"))],
+        (T, 1): [(directory(PEER), APPEND, (b"three",))],
+        (OTHER, 0): [],
+        (OTHER, 1): [(directory(PEER), HEARTBEAT, ()), (directory(THIRD), ACCEPTED, ())],
+    }
+    assert side.links.lost == {Lost.NO_REPLICA: 1}
+    assert side.links.received == 5
+
+
+@pytest.mark.parametrize(
+    ("sender", "of"),
+    [(PEER, directory(THIRD)), (PEER, "wiped"), (PEER, ""), (9, directory(9)), (ME, directory(ME))],
+)
+def test_a_directory_that_is_not_listed_for_the_broker_is_not_heard(
+    side: Side, replica: RecordingReplica, sender: int, of: str
+) -> None:
+    arrive(side, Addressed(T, 0, HEARTBEAT), sender=sender, of=of)
+    assert replica.heard == []
+    assert side.links.lost == {Lost.UNLISTED: 1}
+
+
+def test_whoever_is_no_longer_listed_is_neither_heard_nor_told(
+    side: Side, replica: RecordingReplica, clock: Clock
+) -> None:
+    side.links.send(directory(PEER), T, 0, HEARTBEAT)
+    side.links.send(directory(PEER), T, 0, APPEND, (b"batch",))
+    side.links.set_brokers(listed(ME, THIRD))
+    arrive(side, Addressed(T, 0, HEARTBEAT))
+    side.links.send(directory(PEER), T, 0, HEARTBEAT)
+    clock.advance(1000)
+    assert replica.heard == []
+    assert side.wire.attempts == 0
+    assert side.links.lost == {Lost.LINK_ENDED: 2, Lost.UNLISTED: 1, Lost.NO_LINK: 1}
+    assert replica.peers[-1] == (directory(PEER), False)
+
+
+def test_bad_messages_are_counted_and_the_rest_is_heard(
+    side: Side, replica: RecordingReplica, caplog: pytest.LogCaptureFixture
+) -> None:
+    other = RecordingReplica()
+    side.links.join(T, 1, other)
+    replica.refuses = True
+    with caplog.at_level(logging.WARNING):
+        arrive(side, Addressed(T, 0, HEARTBEAT), Addressed(T, 1, HEARTBEAT))
+        for frames in ([], [b""], [b"\x92\x01\xc1"], [b"\x92\x03\x90"], encode([]) + [b"x"]) * 4:
+            side.links.on_frames(PEER, directory(PEER), frames)
+    assert other.heard == [(directory(PEER), HEARTBEAT, ())]
+    assert side.links.lost == {Lost.BAD: 21}
+    assert len(caplog.records) == 5
+    assert "replica on broker 2" in caplog.text
+
+
+def test_a_replica_may_leave_and_another_join_inside_a_call(side: Side, clock: Clock) -> None:
+    first, second = RecordingReplica(), RecordingReplica()
+    side.links.join(T, 0, first)
+    clock.advance()
+
+    def swap() -> None:
+        first.on_any = lambda: None
+        side.links.leave(T, 0)
+        side.links.join(T, 0, second)
+
+    first.on_any = swap
+    arrive(side, Addressed(T, 0, HEARTBEAT), Addressed(T, 0, ACCEPTED))
+    assert first.heard == [(directory(PEER), HEARTBEAT, ())]
+    assert second.heard == [(directory(PEER), ACCEPTED, ())]
+    side.links.leave(T, 0)
+    side.links.leave(T, 0)
+    clock.advance()
+    assert second.peers == []
+
+
+# -- Who is up -----------------------------------------------------------------------------
+
+
+def test_who_joins_hears_on_a_later_turn_of_all_that_are_up(side: Side, clock: Clock) -> None:
+    side.down(THIRD)
+    clock.advance()
+    replica = RecordingReplica()
+    side.links.join(T, 0, replica)
+    assert replica.peers == []
+    clock.advance()
+    assert replica.peers == [(directory(PEER), True)]
+    side.up(THIRD)
+    side.down(PEER)
+    clock.advance()
+    assert replica.peers[1:] == [(directory(PEER), False), (directory(THIRD), True)]
+
+
+def test_who_joins_in_the_turn_of_a_change_hears_of_it_once(side: Side, clock: Clock) -> None:
+    replica = RecordingReplica()
+    side.down(PEER)
+    side.links.join(T, 0, replica)
+    side.up(PEER)
+    side.down(THIRD)
+    clock.advance()
+    assert replica.peers == [(directory(PEER), True)]
+
+
+def test_a_bulk_link_alone_makes_nobody_up(side: Side, clock: Clock) -> None:
+    replica = RecordingReplica()
+    side.links.on_down(PEER)
+    side.links.join(T, 0, replica)
+    clock.advance()
+    assert replica.peers == [(directory(THIRD), True)]
+    side.links.on_bulk_down(THIRD)
+    clock.advance()
+    assert len(replica.peers) == 1
+    assert [side.links.is_up(directory(number)) for number in (ME, PEER, THIRD)] == [
+        *(True, False, True)
+    ]
+
+
+def test_a_replica_that_is_closed_by_what_another_hears_hears_nothing(
+    side: Side, clock: Clock
+) -> None:
+    first, second = RecordingReplica(), RecordingReplica()
+    side.links.join(T, 0, first)
+    side.links.join(T, 1, second)
+    first.on_any = lambda: side.links.leave(T, 1)
+    clock.advance()
+    assert len(first.peers) == 2
+    assert second.peers == []
+
+
+def test_a_directory_moves_with_the_list(
+    side: Side, replica: RecordingReplica, clock: Clock
+) -> None:
+    replica.peers.clear()
+    wiped = [*listed(ME, THIRD), BrokerInfo(PEER, "", directory_id="wiped")]
+    side.wire.bulk_room = 0
+    side.links.send(directory(PEER), T, 0, APPEND, (b"batch",))
+    side.links.set_brokers(wiped)
+    clock.advance(1000)
+    assert replica.peers == [(directory(PEER), False), ("wiped", True)]
+    assert side.links.broker_of("wiped") == PEER
+    assert side.links.broker_of(directory(PEER)) is None
+    assert side.links.broker_of(directory(ME)) == ME
+    assert side.links.lost == {Lost.LINK_ENDED: 1}
+    arrive(side, Addressed(T, 0, HEARTBEAT), of="wiped")
+    assert replica.heard == [("wiped", HEARTBEAT, ())]
+
+
+def test_a_directory_that_is_listed_twice_is_of_one_broker(side: Side, clock: Clock) -> None:
+    twins = [BrokerInfo(number, "", directory_id="twin") for number in (THIRD, PEER)]
+    own = BrokerInfo(9, "", directory_id=directory(ME))
+    side.links.set_brokers([*listed(ME), *twins, own])
+    assert side.links.broker_of("twin") == PEER
+    assert side.links.broker_of(directory(ME)) == ME
+    side.links.send("twin", T, 0, HEARTBEAT)
+    clock.advance()
+    assert list(side.wire.control) == [PEER]
+
+
+def test_links_may_come_up_before_the_list_names_the_broker(clock: Clock) -> None:
+    side, replica = Side(ME, clock), RecordingReplica()
+    side.links.join(T, 0, replica)
+    side.up(PEER)
+    clock.advance()
+    assert replica.peers == []
+    side.links.set_brokers(listed(PEER))
+    clock.advance()
+    assert replica.peers == [(directory(PEER), True)]
+    side.links.set_brokers([])
+    side.down(PEER)
+    assert side.links._peers == {}
+
+
+def test_a_broker_alone_has_nobody(clock: Clock) -> None:
+    side, replica = Side(ME, clock), RecordingReplica()
+    side.links.set_brokers(listed(ME))
+    side.links.join(T, 0, replica)
+    clock.advance()
+    assert replica.peers == []
+    assert side.links.is_up(directory(ME))
+    assert not side.links.is_up(directory(PEER))
+    assert isinstance(side.links, ReplicaLinks)

@@ -1,0 +1,146 @@
+"""The table of rows: digests, look-ups, and changes that show all or nothing."""
+
+import msgspec
+import pytest
+
+from ringlog.broker.peers.replica_states import (
+    MAX_TEXT,
+    Holding,
+    Holdings,
+    HoldingState,
+    Leader,
+    RowSet,
+    announced,
+    rounded_down,
+    rounded_up,
+    row_hash,
+)
+from ringlog.client.errors import ErrorInfo
+
+TOPIC = b"t" * 16
+OTHER = b"o" * 16
+
+
+def row(
+    partition: int = 0,
+    state: HoldingState = HoldingState.LEADING,
+    epoch: int = 1,
+    error: ErrorInfo | None = None,
+    topic: bytes = TOPIC,
+) -> Holding:
+    return Holding(topic, partition, state, epoch, error)
+
+
+def test_the_digest_is_that_of_the_rows_whatever_came_before() -> None:
+    rows = RowSet([row(0), row(1), row(2)])
+    assert not rows.put(row(1))
+    assert rows.put(row(1, epoch=2))
+    assert rows.drop((TOPIC, 0))
+    assert not rows.drop((TOPIC, 0))
+    assert rows.put(row(5))
+    again = RowSet([row(5), row(2), row(1, epoch=2)])
+    assert (len(rows), rows.digest) == (len(again), again.digest)
+    for key in list(rows.rows):
+        rows.drop(key)
+    assert rows.digest == 0
+
+
+@pytest.mark.parametrize(
+    "other",
+    [
+        row(1),
+        row(topic=OTHER),
+        row(state=HoldingState.READY),
+        row(epoch=2),
+        row(error=ErrorInfo(1, "cause")),
+        row(error=ErrorInfo(2, "cause")),
+        row(error=ErrorInfo(1, "cause", "hint")),
+    ],
+    ids=repr,
+)
+def test_every_field_changes_the_hash(other: Holding) -> None:
+    assert row_hash(other) != row_hash(row())
+    assert row_hash(other) == row_hash(msgspec.structs.replace(other))
+
+
+def test_the_hash_is_the_same_in_every_process_and_version() -> None:
+    assert row_hash(row()) == 0x722D99B33049EA7
+    assert row_hash(row(error=ErrorInfo(1, "cause", "hint"))) == 0x8C9016CD6CD95236
+
+
+def test_rows_are_found_by_topic_partition_and_broker() -> None:
+    table = Holdings()
+    table.put(1, row(0))
+    table.put(2, row(0, HoldingState.READY))
+    table.put(2, row(3))
+    table.put(2, row(0, topic=OTHER))
+    assert table.rows_of(TOPIC) == {
+        0: {1: row(0), 2: row(0, HoldingState.READY)},
+        3: {2: row(3)},
+    }
+    table.drop(2, (TOPIC, 3))
+    assert table.rows_of(TOPIC).keys() == {0}
+    assert not table.drop(2, (TOPIC, 3))
+    assert not table.drop(7, (TOPIC, 0))
+
+
+def test_the_highest_epoch_leads_and_of_equals_the_lowest_id() -> None:
+    table = Holdings()
+    assert table.leader_of(TOPIC, 0) is None
+    table.put(3, row(0, HoldingState.READY, 9))
+    assert table.leader_of(TOPIC, 0) is None
+    table.put(2, row(0, epoch=4))
+    assert table.leader_of(TOPIC, 0) == Leader(2, 4)
+    table.put(1, row(0, epoch=4))
+    assert table.leader_of(TOPIC, 0) == Leader(1, 4)
+    table.put(3, row(0, epoch=5))
+    table.put(4, row(0, epoch=5))
+    assert table.leader_of(TOPIC, 0) == Leader(3, 5)
+    table.drop(4, (TOPIC, 0))
+    table.put(3, row(0, HoldingState.DOWN))
+    assert table.leader_of(TOPIC, 0) == Leader(1, 4)
+
+
+def test_replacing_drops_what_is_missing_and_leaves_other_brokers_alone() -> None:
+    table = Holdings()
+    table.put(1, row(0))
+    table.put(1, row(1))
+    table.put(2, row(0))
+    assert table.replace(1, RowSet([row(1, epoch=2), row(2)]))
+    assert table.rows_of(TOPIC) == {0: {2: row(0)}, 1: {1: row(1, epoch=2)}, 2: {1: row(2)}}
+    assert not table.replace(1, RowSet([row(2), row(1, epoch=2)]))
+
+
+def test_a_forgotten_broker_leaves_nothing() -> None:
+    table = Holdings()
+    table.put(1, row(0))
+    assert table.forget(1)
+    assert table.rows_of(TOPIC) == {}
+    assert len(table.of(1)) == 0
+    table.replace(2, RowSet())
+    assert not table.forget(2)
+
+
+def test_what_is_announced_is_short_has_no_redirect_and_can_be_encoded() -> None:
+    plain = row()
+    assert announced(plain) is plain
+    error = ErrorInfo(7, "bad name \udcff " + "x" * 1000, "h" * 1000, 3, "host:1", 5)
+    told = announced(row(error=error)).error
+    assert told is not None
+    assert (told.code, len(told.cause), told.hint) == (7, MAX_TEXT, "h" * MAX_TEXT)
+    assert told.cause.startswith("bad name \\udcff ")
+    assert (told.broker_id, told.endpoint, told.leader_epoch) == (-1, "", -1)
+    msgspec.msgpack.encode(told)
+
+
+def test_a_size_is_told_to_an_eighth_and_travels_outside_of_the_hash() -> None:
+    rows = RowSet([row()])
+    digest = rows.digest
+    assert rows.put(msgspec.structs.replace(row(), size_bytes=1 << 20))
+    assert rows.digest == digest
+    for size in (*range(0, 1 << 21, 4099), (1 << 50) - 1, 1 << 50, (1 << 50) + 1):
+        down, up = rounded_down(size), rounded_up(size)
+        assert down <= size <= up
+        assert size - down <= max(size / 8, 65_535)
+        assert up - size <= max(size / 8, 65_535)
+        assert rounded_up(up) == rounded_down(up) == up

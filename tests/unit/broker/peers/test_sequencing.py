@@ -1,0 +1,198 @@
+"""What another broker is told, in which order, and what happens when its link takes no more."""
+
+import pytest
+
+from ringlog.broker.peers.messages import (
+    MAX_NAMES,
+    MAX_ROWS,
+    Announce,
+    Digest,
+    Hello,
+    Message,
+    Resend,
+    Wish,
+)
+from ringlog.broker.peers.replica_states import Holding, HoldingState, RowSet
+from ringlog.broker.peers.sequencing import MAX_WISHES, MESSAGES_PER_FLUSH, Flow, Outbox
+
+TOPIC = b"t" * 16
+HELLO = Hello("cluster", 1, "boot")
+
+
+def row(partition: int, epoch: int = 1) -> Holding:
+    return Holding(TOPIC, partition, HoldingState.LEADING, epoch)
+
+
+class Told:
+    """An outbox, this broker's rows, and a link with room for so many messages."""
+
+    def __init__(self, partitions: int = 0) -> None:
+        self.rows = RowSet(row(number) for number in range(partitions))
+        self.outbox = Outbox(HELLO, self.rows)
+        self.room = 1 << 30
+        self.version = -1
+        self.flow = Flow.IDLE
+
+    def flush(self) -> list[Message]:
+        """What a flush sends."""
+        sent: list[Message] = []
+
+        def send(message: Message) -> bool:
+            if len(sent) >= self.room:
+                return False
+            sent.append(message)
+            return True
+
+        self.flow = self.outbox.flush(send, self.version)
+        return sent
+
+    def put(self, new: Holding) -> None:
+        self.rows.put(new)
+        self.outbox.note(new.key)
+
+    def drop(self, partition: int) -> None:
+        self.rows.drop((TOPIC, partition))
+        self.outbox.note((TOPIC, partition))
+
+
+@pytest.fixture
+def told() -> Told:
+    """Partitions 0 and 1 are told in round 1; the next number is 1."""
+    told = Told(2)
+    told.outbox.begin_round(1)
+    told.flush()
+    return told
+
+
+def test_nothing_is_told_before_a_round_begins() -> None:
+    assert Told(3).flush() == []
+
+
+def test_a_round_is_hello_and_all_rows_and_its_last_message_is_marked() -> None:
+    told = Told(MAX_ROWS + 1)
+    told.version = 4
+    told.outbox.begin_round(9)
+    assert told.outbox.in_round
+    hello, first, second = told.flush()
+    assert hello == HELLO
+    rows = list(told.rows.rows.values())
+    assert first == Announce(9, 0, 4, False, rows[:MAX_ROWS], [])
+    assert second == Announce(9, 1, 4, True, rows[MAX_ROWS:], [])
+    assert told.flow.name == "IDLE"
+    assert not told.outbox.in_round
+
+
+@pytest.mark.parametrize(("partitions", "messages"), [(0, 1), (1, 1), (MAX_ROWS, 1)])
+def test_small_rounds_are_one_message(partitions: int, messages: int) -> None:
+    told = Told(partitions)
+    told.outbox.begin_round(1)
+    _, *announced = told.flush()
+    assert len(announced) == messages
+    assert [message.last for message in announced if isinstance(message, Announce)] == [True]
+
+
+def test_changes_of_one_turn_are_one_message(told: Told) -> None:
+    told.put(row(0, 5))
+    told.put(row(7))
+    told.put(row(7, 2))
+    told.drop(1)
+    assert told.flush() == [Announce(1, 1, -1, False, [row(0, 5), row(7, 2)], [(TOPIC, 1)])]
+    assert told.flush() == []
+
+
+def test_many_changes_are_several_messages(told: Told) -> None:
+    for number in range(MAX_ROWS + 5):
+        told.put(row(number, 3))
+    sizes = [len(message.rows) for message in told.flush() if isinstance(message, Announce)]
+    assert sizes == [MAX_ROWS, 5]
+
+
+def test_a_version_is_told_at_once_and_once(told: Told) -> None:
+    told.version = 8
+    assert told.flush() == [Announce(1, 1, 8, False, [], [])]
+    assert told.flush() == []
+
+
+def test_a_digest_counts_what_was_told_and_comes_last(told: Told) -> None:
+    told.outbox.digest_due = True
+    told.put(row(9))
+    change, digest = told.flush()
+    assert isinstance(change, Announce)
+    assert digest == Digest(1, 2, -1, 3, told.rows.digest)
+    assert told.flush() == []
+
+
+def test_asking_says_hello_first(told: Told) -> None:
+    told.outbox.ask(6)
+    assert told.flush() == [HELLO, Resend(6)]
+    assert told.flush() == []
+
+
+def test_wishes_are_told_once_each_and_bounded(told: Told) -> None:
+    names = [f"topic-{number}" for number in range(MAX_WISHES)]
+    assert told.outbox.wish(names[:MAX_NAMES] + names[: MAX_NAMES + 1])
+    assert told.flush() == [Wish(names[:MAX_NAMES]), Wish([names[MAX_NAMES]])]
+    assert told.outbox.wish(names)
+    assert told.outbox.wish(names)
+    assert not told.outbox.wish(["one more"])
+    assert [
+        name for message in told.flush() if isinstance(message, Wish) for name in message.names
+    ] == names
+
+
+def test_a_full_link_is_told_the_same_place_again_with_what_is_so_by_then(told: Told) -> None:
+    told.room = 0
+    told.put(row(0, 2))
+    assert told.flush() == []
+    assert told.flow.name == "BLOCKED"
+    told.put(row(0, 3))
+    told.room = 1
+    assert told.flush() == [Announce(1, 1, -1, False, [row(0, 3)], [])]
+    assert told.flow.name == "IDLE"
+
+
+def test_a_round_goes_on_where_the_link_was_full() -> None:
+    told = Told(3 * MAX_ROWS)
+    told.outbox.begin_round(1)
+    told.room = 2
+    messages: list[Message] = []
+    while told.outbox.in_round:
+        messages += told.flush()
+    assert messages.pop(0) == HELLO
+    announced = [message for message in messages if isinstance(message, Announce)]
+    assert [message.number for message in announced] == [0, 1, 2]
+    assert [row for message in announced for row in message.rows] == list(told.rows.rows.values())
+
+
+def test_rows_that_change_during_a_round_are_told_again_behind_it() -> None:
+    told = Told(2 * MAX_ROWS)
+    told.outbox.begin_round(1)
+    told.room = 2
+    told.flush()
+    told.put(row(0, 7))
+    told.put(row(9000))
+    told.drop(2 * MAX_ROWS - 1)
+    told.drop(1)
+    told.room = 9
+    rest, change = told.flush()
+    assert isinstance(rest, Announce)
+    assert rest.last
+    assert row(2 * MAX_ROWS - 1) not in rest.rows
+    assert isinstance(change, Announce)
+    assert change.rows == [row(0, 7), row(9000)]
+    assert change.removed == [(TOPIC, 2 * MAX_ROWS - 1), (TOPIC, 1)]
+
+
+def test_a_round_begun_anew_starts_over(told: Told) -> None:
+    told.put(row(5))
+    told.outbox.begin_round(2)
+    assert told.flush() == [HELLO, Announce(2, 0, -1, True, [row(0), row(1), row(5)], [])]
+
+
+def test_a_flush_is_bounded() -> None:
+    told = Told(MAX_ROWS * (MESSAGES_PER_FLUSH + 3))
+    told.outbox.begin_round(1)
+    assert len(told.flush()) == MESSAGES_PER_FLUSH
+    assert told.flow.name == "MORE"
+    assert len(told.flush()) == 4
+    assert told.flow.name == "IDLE"

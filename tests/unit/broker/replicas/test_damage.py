@@ -1,0 +1,445 @@
+"""A damaged log is mended by the others; it is dropped only where that cannot be."""
+
+from functools import partial
+
+import pytest
+
+from ringlog.broker.peers.replica_states import HoldingState
+from ringlog.broker.replicas.damage import LOOK_MS, LOST_LOOK_MS
+from ringlog.client.errors import BrokerError, LeaderNotAvailable, PartitionDamaged, UnknownTopic
+from ringlog.client.group_info import for_group
+from ringlog.storage.errors import DamagedLog
+from ringlog.storage.integrity.offline_repair import REPLICATED, apply_repair, plan_repair
+from ringlog.storage.records.batch import HEADER_SIZE, iter_batches
+from ringlog.storage.segments.segment import segment_name
+from ringlog.storage.state.durable_marks import DurableMarks
+from ringlog.storage.types import Offset
+from ringlog.tools.simulator.disk.crash_images import CrashMode
+from tests.faults.brokers import FIRST, LAST, VALUES, Brokers, served
+from tests.unit.broker import plans_bench
+from tests.unit.broker.core_bench import NOW_MS
+from tests.unit.broker.handlers.test_replica_recovery import force
+
+DAMAGED_AT = 5_000
+THIRD = f"t-0/{segment_name(Offset(4))}"
+
+
+@pytest.fixture
+def brokers() -> Brokers:
+    return Brokers()
+
+
+def damage_now(brokers: Brokers, number: int, path: str = LAST, at: int = DAMAGED_AT) -> None:
+    """A bad sector under a broker that runs; the last segment is still written to."""
+    brokers.bench(number).disk.damage(path, at, b"damage")
+
+
+def is_renewed(brokers: Brokers, number: int) -> bool:
+    """Whether a broker has dropped its log once, and has everything again."""
+    slot = brokers.bench(number).core.partitions.topics["t"].slots[0]
+    return brokers.renewed(number) == 1 and slot.partition is not None and brokers.is_whole(number)
+
+
+def test_replicas_that_are_all_damaged_keep_what_they_have(brokers: Brokers) -> None:
+    """As after a power cut of disks that lie about a flush."""
+    brokers.crash_all(CrashMode.KILL)
+    for number in (1, 2, 3):
+        brokers.flip(number, LAST, 100)
+    before = {number: brokers.file(number, FIRST) for number in (1, 2, 3)}
+    for number in (1, 2, 3):
+        brokers.start(number)
+    brokers.advance(30_000)
+    for number in (1, 2, 3):
+        assert brokers.renewed(number) == 0
+        assert brokers.file_now(number, FIRST) == before[number]
+
+
+def test_one_that_cannot_be_opened_waits_until_somebody_leads(brokers: Brokers) -> None:
+    for number in (1, 2, 3):
+        brokers.kill(number)
+    brokers.flip(3, LAST, DAMAGED_AT)
+    brokers.start(3)
+    brokers.advance(10_000)
+    assert brokers.renewed(3) == 0
+    assert len(brokers.file_now(3, LAST)) > DAMAGED_AT
+    brokers.start(1)
+    brokers.start(2)
+    brokers.until(lambda: is_renewed(brokers, 3))
+
+
+def everybody_serves(brokers: Brokers) -> None:
+    """Each broker in its turn leads, and serves every record."""
+    for number in (1, 2, 3):
+        brokers.until(partial(brokers.leads, number), 60_000)
+        brokers.until(partial(brokers.serves, number), 60_000)
+
+
+@pytest.mark.parametrize("restarted", [False, True])
+def test_three_disks_that_are_damaged_in_three_places_lose_nothing(
+    brokers: Brokers, *, restarted: bool
+) -> None:
+    """No replica is whole, and each record is, on two of them."""
+    for number in (1, 2, 3):
+        path = f"t-0/{segment_name(Offset(2 * number - 2))}"
+        damage_now(brokers, number, path)
+        if restarted:
+            brokers.kill(number)
+            brokers.start(number)
+    brokers.until(brokers.leaders)
+    everybody_serves(brokers)
+    assert [brokers.mended(number) for number in (1, 2, 3)] == [1, 1, 1]
+    assert [brokers.renewed(number) for number in (1, 2, 3)] == [0, 0, 0]
+
+
+def test_logs_that_do_not_open_keep_what_only_they_have(
+    brokers: Brokers, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The leader has lost something of a closed segment, and nobody has noticed."""
+    damage_now(brokers, 1, FIRST)
+    for number in (2, 3):
+        brokers.kill(number)
+        brokers.flip(number, LAST, DAMAGED_AT)
+        brokers.start(number)
+    brokers.until(lambda: brokers.renewed(2) and brokers.renewed(3))
+    assert "never acknowledged" not in caplog.text, "what was let go of was"
+    everybody_serves(brokers)
+    assert brokers.renewed(1) == 0
+
+
+def test_a_batch_that_nobody_has_any_more_costs_no_log(brokers: Brokers) -> None:
+    for number in (1, 2, 3):
+        damage_now(brokers, number, FIRST)
+    damage_now(brokers, 2, THIRD)
+    damage_now(brokers, 3, THIRD)
+    with pytest.raises(LeaderNotAvailable):
+        served(brokers.bench(1))
+    brokers.advance(30_000)
+    assert [brokers.renewed(number) for number in (1, 2, 3)] == [0, 0, 0]
+    assert served(brokers.bench(1), 2) == VALUES[2:]
+
+
+def test_segments_that_are_still_written_to_are_closed_and_mended(brokers: Brokers) -> None:
+    second_at = len(VALUES[0]) + DAMAGED_AT
+    for number, at in ((1, DAMAGED_AT), (2, second_at), (3, second_at)):
+        damage_now(brokers, number, at=at)
+    everybody_serves(brokers)
+    assert [brokers.mended(number) for number in (1, 2, 3)] == [1, 1, 1]
+    assert [brokers.renewed(number) for number in (1, 2, 3)] == [0, 0, 0]
+
+
+def test_a_damaged_segment_comes_back_where_two_hold_the_partition() -> None:
+    """Also where both have lost something, and the leader is one of them."""
+    brokers = Brokers(2)
+    for number in (1, 2):
+        damage_now(brokers, number, f"t-0/{segment_name(Offset(2 * number))}")
+    with pytest.raises(LeaderNotAvailable, match="comes back from others"):
+        served(brokers.bench(1))
+    brokers.until(lambda: brokers.mended(1) == 1)
+    assert brokers.leaders() == [1]
+    assert served(brokers.bench(1)) == VALUES
+
+
+def test_what_nobody_can_bring_back_now_is_tried_again(brokers: Brokers) -> None:
+    for number in (2, 3):
+        brokers.kill(number)
+    damage_now(brokers, 1, FIRST)
+    brokers.advance(10_000)
+    brokers.start(2)
+    brokers.until(brokers.leaders)
+    brokers.until(partial(brokers.leads, 1))
+    brokers.until(partial(brokers.serves, 1))
+    assert (brokers.mended(1), brokers.renewed(1)) == (1, 0)
+
+
+def test_the_last_leader_goes_on_with_what_it_has_until_another_is_back(brokers: Brokers) -> None:
+    """One follower is away, the other is still being filled: only this one holds everything."""
+    brokers.bench(2).hold_flushes = True
+    brokers.refetch(2)
+    brokers.kill(3)
+    damage_now(brokers, 1, FIRST)
+    with pytest.raises(LeaderNotAvailable):
+        served(brokers.bench(1))
+    brokers.advance(10_000)
+    assert brokers.leaders() == [1]
+    assert brokers.renewed(1) == 0
+    assert served(brokers.bench(1), 2) == VALUES[2:], "only the damaged segment is refused"
+    brokers.start(3)
+    brokers.until(lambda: brokers.mended(1) == 1)
+    brokers.bench(2).hold_flushes = False
+    brokers.until(lambda: brokers.is_whole(2) and brokers.serves(brokers.leader))
+
+
+def test_the_whole_one_starts_again_before_the_one_that_was_given_up_is_filled(
+    brokers: Brokers,
+) -> None:
+    """The third is away: the whole one is elected by the vote of the one that is blank."""
+    brokers.bench(2).hold_flushes = True
+    brokers.refetch(2)
+    for number in (3, 1):
+        brokers.kill(number)
+    brokers.start(1)
+    brokers.bench(2).hold_flushes = False
+    brokers.until(lambda: brokers.leaders() == [1])
+    brokers.until(partial(brokers.serves, 1))
+
+
+def test_who_gives_no_vote_is_named_with_the_way_out() -> None:
+    """Both are there and nobody leads: what the damaged log had acknowledged nobody can tell."""
+    brokers = Brokers(2)
+    brokers.kill(2)
+    brokers.flip(2, LAST, DAMAGED_AT)
+    brokers.start(2)
+    brokers.bench(2).hold_flushes = True
+    brokers.until(lambda: brokers.renewed(2) == 1)
+    brokers.advance(1_000)
+    assert brokers.row_of(1, 2).error is None, "a leader fills it"
+    brokers.kill(1)
+    brokers.start(1)
+    brokers.bench(2).hold_flushes = False
+    brokers.advance(60_000)
+    for number in (1, 2):
+        with pytest.raises(LeaderNotAvailable) as told:
+            served(brokers.bench(number))
+        assert "broker 1 (waiting), broker 2 (gives no vote before a leader has" in str(told.value)
+        assert "if no broker is away, ringlog cluster recover t lets" in str(told.value)
+    force(brokers, number=1)
+    brokers.until(partial(brokers.serves, 1))
+
+
+def test_a_damaged_one_that_is_open_gets_no_clean_mark(brokers: Brokers) -> None:
+    """The next start has to look closely."""
+    for number in (2, 3):
+        brokers.kill(number)
+    damage_now(brokers, 1)
+    with pytest.raises(BrokerError):
+        served(brokers.bench(1))
+    bench = brokers.bench(1)
+    key = bench.core.partitions.topics["t"].slots[0].identity.mark_key
+    bench.stop()
+    mark = bench.marks.get(key)
+    assert mark is not None
+    assert not mark.clean
+
+
+def test_a_topic_that_is_deleted_is_waited_for_no_more(brokers: Brokers) -> None:
+    for number in (1, 2, 3):
+        brokers.kill(number)
+    brokers.flip(3, LAST, DAMAGED_AT)
+    brokers.start(3)
+    partitions = brokers.bench(3).core.partitions
+    asked = 0
+
+    def gone(name: str, _uuid: bytes, _partition: int) -> BrokerError:
+        nonlocal asked
+        asked += 1
+        return UnknownTopic(f"{name} is gone")
+
+    partitions.elsewhere = gone
+    brokers.advance(10 * LOOK_MS)
+    assert asked == 1
+
+
+def test_one_of_them_is_repaired_and_the_partition_goes_on_from_it(brokers: Brokers) -> None:
+    """What is left where disks have lied: all up to the first damage."""
+    brokers.crash_all(CrashMode.KILL)
+    for number in (1, 2, 3):
+        brokers.flip(number, LAST, 100)
+    root = brokers.disk(3).directory()
+    directory, marks = root.subdirectory("t-0"), DurableMarks.open(root)
+    refused = plan_repair(directory, marks)
+    assert refused is not None
+    assert refused.refusal == REPLICATED
+    plan = plan_repair(directory, marks, replicated=True)
+    assert plan is not None
+    assert any("takes its vote" in line for line in plan.lines())
+    apply_repair(directory, marks, plan)
+    for number in (1, 2, 3):
+        brokers.start(number)
+    brokers.advance(10_000)
+    assert brokers.leaders() == [], "it may not vote, and the others cannot be opened"
+    force(brokers)
+    brokers.until(lambda: brokers.leaders() == [3])
+    brokers.until(lambda: brokers.renewed(1) == brokers.renewed(2) == 1)
+    brokers.until(lambda: brokers.part_of(1).high_watermark == 6, patience_ms=60_000)
+    assert served(brokers.bench(3)) == VALUES[:6]
+    assert brokers.produce(b"more") == [6]
+
+
+def lost_places(brokers: Brokers) -> list[str]:
+    """What `ringlog doctor` says of broker 1."""
+    return [str(error) for _, error in brokers.bench(1).core.partitions.damaged()]
+
+
+def test_who_reads_what_no_replica_has_is_told_what_is_lost(brokers: Brokers) -> None:
+    for number in (1, 2, 3):
+        damage_now(brokers, number, FIRST)
+    with pytest.raises(LeaderNotAvailable):
+        served(brokers.bench(1))
+    brokers.advance(5_000)
+    with pytest.raises(PartitionDamaged, match=r"are lost, within offsets 0 to 1 \(") as told:
+        served(brokers.bench(1))
+    assert "seek to offset 1" in told.value.hint
+    assert "reset g t --offset 0=1" in for_group(told.value.hint, "g")
+    assert served(brokers.bench(1), 1) == VALUES[1:]
+    (place,) = lost_places(brokers)
+    assert place.startswith(told.value.cause)
+    assert "delete-records t --partition 0 --before-offset 2; seek to" in place
+
+
+def test_a_disk_that_its_broker_has_no_more_is_not_waited_for(brokers: Brokers) -> None:
+    """The new one cannot be filled before what is lost is removed: its group would stay so."""
+    for number in (1, 2):
+        damage_now(brokers, number, FIRST)
+    brokers.kill(3)
+    brokers.advance(10_000)
+    with pytest.raises(LeaderNotAvailable):
+        served(brokers.bench(1))
+    brokers.wipe(3)
+    brokers.start(3)
+    brokers.until(lambda: "no replica can be filled past them" in "".join(lost_places(brokers)))
+    with pytest.raises(PartitionDamaged, match=r"are lost, within offsets 0 to 1 \("):
+        served(brokers.bench(1))
+    brokers.delete_records(2)
+    brokers.until(lambda: brokers.part_of(3).log.end.offset == len(VALUES))
+    group = brokers.part_of(1).group
+    brokers.until(lambda: brokers.directory_id(3) in group.configuration.voters)
+
+
+def test_small_batches_beside_a_lost_one_are_served(brokers: Brokers) -> None:
+    """They are in the last segment, between two entries of its index."""
+    brokers.produce(b"a", b"b", b"c")
+    brokers.until(lambda: all(brokers.part_of(n).high_watermark == 11 for n in (1, 2, 3)))
+    places = {header.base_offset: at for at, header in iter_batches(brokers.file_now(1, LAST))}
+    for number in (1, 2, 3):
+        damage_now(brokers, number, at=places[Offset(9)] + HEADER_SIZE)
+    with pytest.raises(LeaderNotAvailable):
+        served(brokers.bench(1), 9)
+    brokers.advance(5_000)
+    with pytest.raises(PartitionDamaged, match=r"within offsets 9 to 10 \("):
+        served(brokers.bench(1), 9)
+    assert served(brokers.bench(1), 10) == [b"c"]
+
+
+def test_nothing_is_called_lost_while_a_replica_was_not_asked(brokers: Brokers) -> None:
+    brokers.kill(3)
+    for number in (1, 2):
+        damage_now(brokers, number, FIRST)
+    for _ in range(10):
+        with pytest.raises(LeaderNotAvailable):
+            served(brokers.bench(1))
+        brokers.advance(1_000)
+    brokers.start(3)
+    brokers.until(partial(brokers.serves, 1))
+    assert lost_places(brokers) == []
+
+
+def test_others_hear_what_a_leader_cannot_read_until_it_can(brokers: Brokers) -> None:
+    brokers.kill(3)
+    for number in (1, 2):
+        damage_now(brokers, number, FIRST)
+    told = partial(brokers.row_of, 2, 1)
+    with pytest.raises(LeaderNotAvailable):
+        served(brokers.bench(1))
+    brokers.until(lambda: told().error is not None, 5_000)
+    assert told().state is HoldingState.LEADING
+    brokers.start(3)
+    brokers.until(lambda: told().error is None)
+
+
+def test_a_lost_batch_keeps_nothing_else_from_coming_back(brokers: Brokers) -> None:
+    for number in (1, 2, 3):
+        damage_now(brokers, number, FIRST)
+    with pytest.raises(LeaderNotAvailable):
+        served(brokers.bench(1))
+    brokers.advance(5_000)
+    damage_now(brokers, 1, THIRD)
+    with pytest.raises(LeaderNotAvailable):
+        served(brokers.bench(1), 4)
+    brokers.until(lambda: brokers.mended(1) == 1)
+    assert served(brokers.bench(1), 1) == VALUES[1:]
+
+
+def test_beside_a_lost_batch_another_broker_serves_what_this_one_cannot(brokers: Brokers) -> None:
+    """Without the seal nothing proves that a batch from elsewhere is of this log."""
+    damage_now(brokers, 1, FIRST, len(VALUES[0]) + DAMAGED_AT)
+    for number in (1, 2, 3):
+        damage_now(brokers, number, FIRST)
+    with pytest.raises(LeaderNotAvailable):
+        served(brokers.bench(1), 1)
+    brokers.advance(5_000)
+    with pytest.raises(PartitionDamaged, match="no replica can read offset 0 of it") as told:
+        served(brokers.bench(1), 1)
+    assert "ringlog topic transfer t 0 BROKER" in told.value.hint
+    brokers.until(partial(brokers.leads, 2))
+    assert served(brokers.bench(2), 1) == VALUES[1:]
+
+
+def test_what_was_lost_is_forgotten_once_its_segment_is_removed(brokers: Brokers) -> None:
+    for number in (1, 2, 3):
+        damage_now(brokers, number, FIRST)
+    with pytest.raises(LeaderNotAvailable):
+        served(brokers.bench(1))
+    brokers.advance(5_000)
+    assert lost_places(brokers)
+    brokers.delete_records(2)
+    assert lost_places(brokers) == []
+
+
+def test_what_was_lost_and_cut_off_since_costs_nothing(brokers: Brokers) -> None:
+    """A leader that nobody followed has lost what was never committed, and comes back."""
+    partition = brokers.bench(1).core.partitions.topics["t"].slots[0].partition
+    assert partition is not None
+    log, logs = partition.log, brokers.bench(1).core.partitions.damaged_logs
+    end = log.end.offset
+    later = Offset(end + 9)
+    error = DamagedLog("it is gone", path="x.log", position=0, first_offset=end, end_offset=later)
+    logs.met(partition, error)
+    assert logs.lacking()
+    log.truncations += 1
+    assert not logs.lacking()
+    brokers.advance(30_000)
+    assert brokers.renewed(1) == 0
+
+
+@pytest.fixture
+def damaged_below_start() -> Brokers:
+    """The log starts at 10. Only the leader has kept 8 and 9, in one segment with 10, damaged."""
+    brokers = Brokers(spare=1)
+    for closing, values in (((1, 2, 3), (b"a" * 9_000, b"b")), ((2, 3), (b"c",)), ((1,), (b"d",))):
+        for number in closing:
+            brokers.part_of(number).close_segment(NOW_MS)
+        brokers.produce(*values)
+    brokers.delete_records(10)
+    brokers.advance(1_000)
+    assert [brokers.part_of(number).log.base.offset for number in (1, 2, 3)] == [8, 10, 10]
+    damage_now(brokers, 1, f"t-0/{segment_name(Offset(8))}")
+    return brokers
+
+
+def test_damage_below_the_log_start_holds_up_no_empty_disk(damaged_below_start: Brokers) -> None:
+    brokers = damaged_below_start
+    brokers.kill(3)
+    brokers.wipe(3)
+    brokers.start(3)
+    brokers.until(lambda: brokers.directory_id(3) in brokers.part_of(2).group.configuration.voters)
+    brokers.until(partial(brokers.leads, 3))
+    assert served(brokers.bench(3), 10) == [b"c", b"d"]
+    assert brokers.renewed(1) == 0
+    (place,) = lost_places(brokers)
+    assert "are lost" not in place
+    assert "ringlog cluster refetch t 0" in place
+    brokers.until(partial(brokers.leads, 1))
+    brokers.advance(2 * LOST_LOOK_MS)
+    assert brokers.leaders() == [1], "it holds up nobody now"
+    brokers.refetch(3)
+    brokers.advance(5_000)
+    assert brokers.part_of(3).high_watermark == 12, "damage that is known is not waited for"
+
+
+def test_damage_below_the_log_start_holds_up_no_plan(damaged_below_start: Brokers) -> None:
+    """The broker that is replaced is dead, so that not everybody can be asked for the batch."""
+    brokers = damaged_below_start
+    brokers.kill(3)
+    plan_id = plans_bench.plan(brokers, "replace", 3, by=4)
+    plans_bench.apply(brokers, plan_id)
+    brokers.until(partial(plans_bench.is_done, brokers, plan_id))

@@ -1,0 +1,106 @@
+"""Space of brokers: what is announced, what is known of others, and for how long."""
+
+from collections.abc import Mapping
+
+from ringlog.broker.peers.replica_states import Holding, Holdings
+from ringlog.broker.replicas.disk_reports import SpaceNews
+from ringlog.broker.replicas.disk_space import CALM_MEASUREMENTS, DiskSpace
+from ringlog.client.errors import ErrorCode
+from tests.unit.broker.cluster_bench import ClusterBench
+
+
+class Table:
+    """The rows of broker 1 and what it knows of others; counts what is said."""
+
+    def __init__(self) -> None:
+        self.rows = Holdings()
+        self.said = 0
+
+    def hold(self, row: Holding) -> None:
+        self.said += self.rows.put(1, row)
+
+    def rows_of(self, topic_uuid: bytes) -> Mapping[int, Mapping[int, Holding]]:
+        return self.rows.rows_of(topic_uuid)
+
+
+def measured(space: DiskSpace, free_bytes: int, times: int = 1) -> None:
+    for _ in range(times):
+        space.measured(free_bytes, space.begin_measurement(0))
+
+
+def test_it_is_said_once_when_space_is_gone_and_once_when_it_is_back() -> None:
+    table, space = Table(), DiskSpace(80)
+    news = SpaceNews(table, space, 1)
+    measured(space, 80)
+    assert (news.look(), news.is_full(1), table.said) == (False, False, 1)
+    for free_bytes in (79, 60, 40):
+        measured(space, free_bytes)
+        assert (news.look(), news.is_full(1), table.said) == (True, True, 2)
+    measured(space, 1000, CALM_MEASUREMENTS)
+    assert (news.look(), news.is_full(1), table.said) == (False, False, 3)
+    assert news.full() == {}
+
+
+def test_free_space_that_goes_to_and_fro_is_said_once() -> None:
+    table, space = Table(), DiskSpace(0)
+    news = SpaceNews(table, space, 1)
+    for free_mib in (1024, 1023, 1025, 1023, 1030, 1023):
+        measured(space, free_mib << 20)
+        news.look()
+    assert table.said == 2
+    measured(space, 4096 << 20)
+    news.look()
+    assert news.room_bytes(1) == 4096 << 20
+
+
+def test_free_space_is_said_when_it_is_another_by_an_eighth() -> None:
+    table, space = Table(), DiskSpace(1 << 30)
+    news = SpaceNews(table, space, 1)
+    assert news.room_bytes(1) is None
+    for free_mib in range(17 << 10, 9 << 10, -1):
+        measured(space, free_mib << 20)
+        news.look()
+        left_bytes = (free_mib << 20) - (1 << 30)
+        told_bytes = news.room_bytes(1)
+        assert told_bytes is not None
+        assert left_bytes * 7 / 8 <= told_bytes <= left_bytes
+    assert table.said <= 10
+
+
+def test_what_is_said_names_broker_place_and_next_step() -> None:
+    space = DiskSpace(80)
+    news = SpaceNews(Table(), space, 1)
+    measured(space, 79)
+    news.look()
+    (told,) = news.full().values()
+    assert told.code == ErrorCode.DISK_FULL
+    assert "broker 1 has no space for records: when that began, about 79 bytes" in told.cause
+    assert "disk_reserve_bytes keeps 80" in told.cause
+    assert "free some space there" in told.hint
+    assert "what is free now" in told.hint
+
+
+def test_every_broker_knows_who_has_none_with_one_row_for_all_it_holds() -> None:
+    cluster = ClusterBench(3)
+    cluster.brokers[2].core._space.reserve_bytes = 1 << 60
+    cluster.advance(1_500)
+    for bench in cluster.brokers.values():
+        assert list(bench.core.cluster.space.full()) == [2]
+        assert len(bench.core.cluster.mesh._holdings.of(2)) == 1
+    cluster.brokers[2].core._space.reserve_bytes = 0
+    cluster.advance(1_000 * (CALM_MEASUREMENTS + 1))
+    assert not any(bench.core.cluster.space.full() for bench in cluster.brokers.values())
+
+
+def test_a_broker_that_starts_says_it_and_one_that_starts_hears_it() -> None:
+    cluster = ClusterBench(2)
+    cluster.brokers[2].core._space.reserve_bytes = 1 << 60
+    cluster.advance(1_500)
+    cluster.kill(1)
+    cluster.start(1)
+    cluster.advance(1_000)
+    assert list(cluster.brokers[1].core.cluster.space.full()) == [2]
+    cluster.kill(2)
+    cluster.start(2)  # with the settings of a broker that has space
+    cluster.advance(1_000)
+    assert not cluster.brokers[1].core.cluster.space.full()

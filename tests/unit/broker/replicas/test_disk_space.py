@@ -1,0 +1,192 @@
+"""The reserve of free space, between measurements."""
+
+import pytest
+
+from ringlog.broker.replicas.disk_space import CALM_MEASUREMENTS, DiskSpace
+from ringlog.client.errors import DiskFull
+from ringlog.storage.fs.interface import Inodes
+
+SEGMENT_BYTES = 1000
+
+
+def is_full(space: DiskSpace) -> bool:
+    """Anew each time: what was so before a call need not be so behind it."""
+    return space.is_full
+
+
+def measured(space: DiskSpace, free_bytes: int, unstored_bytes: int = 0) -> None:
+    space.measured(free_bytes, space.begin_measurement(unstored_bytes))
+
+
+def test_unknown_space_passes() -> None:
+    DiskSpace(1 << 60).check(1)
+
+
+def test_the_reserve_is_kept_to_the_byte() -> None:
+    space = DiskSpace(100)
+    measured(space, 150)
+    space.check(50)
+    with pytest.raises(DiskFull, match="keeps 100"):
+        space.check(51)
+
+
+def test_nothing_is_free_before_a_measurement_on_a_full_disk_and_beyond() -> None:
+    space = DiskSpace(0)
+    assert space.free_bytes == 0
+    measured(space, 0)
+    assert space.free_bytes == 0
+    space.appended(10, SEGMENT_BYTES)
+    assert space.free_bytes == 0
+
+
+def test_what_is_appended_counts_until_it_was_measured() -> None:
+    space = DiskSpace(100)
+    measured(space, 200)
+    space.appended(80, SEGMENT_BYTES)
+    assert space.free_bytes == 120
+    with pytest.raises(DiskFull):
+        space.check(21)
+    measured(space, 120)
+    space.check(20)
+
+
+def test_what_was_not_written_when_measured_still_counts() -> None:
+    space = DiskSpace(100)
+    measured(space, 200)
+    space.appended(80, SEGMENT_BYTES)
+    measured(space, 200, unstored_bytes=80)
+    assert space.free_bytes == 120
+
+
+def test_what_is_appended_during_a_measurement_still_counts() -> None:
+    space = DiskSpace(100)
+    token = space.begin_measurement(0)
+    space.appended(30, SEGMENT_BYTES)
+    space.measured(200, token)
+    assert space.free_bytes == 170
+
+
+def test_a_disk_is_full_once_less_than_the_reserve_was_measured() -> None:
+    space = DiskSpace(800)
+    assert not is_full(space)
+    measured(space, 800)
+    assert not is_full(space)
+    measured(space, 799)
+    assert is_full(space)
+
+
+def test_what_is_not_written_yet_counts_against_the_reserve() -> None:
+    space = DiskSpace(800)
+    measured(space, 850)
+    space.appended(51, SEGMENT_BYTES)
+    measured(space, 850, unstored_bytes=51)
+    assert is_full(space)
+
+
+def test_a_disk_that_was_full_needs_room_besides_for_a_while() -> None:
+    space = DiskSpace(800)
+    measured(space, 799)
+    for _ in range(2 * CALM_MEASUREMENTS):
+        measured(space, 899)  # an eighth of the reserve is missing by one
+    assert is_full(space)
+    for free_bytes in [*[900] * (CALM_MEASUREMENTS - 1), 899]:
+        measured(space, free_bytes)
+    for _ in range(CALM_MEASUREMENTS - 1):
+        measured(space, 900)
+        assert is_full(space)
+    measured(space, 900)
+    assert not is_full(space)
+
+
+def test_a_disk_that_refused_something_is_full_until_there_is_room_for_that() -> None:
+    space = DiskSpace(800)
+    measured(space, 1000)
+    space.refused(500)
+    space.refused(3)
+    assert is_full(space)
+    for _ in range(CALM_MEASUREMENTS):
+        measured(space, 1399)
+    assert is_full(space)
+    for _ in range(CALM_MEASUREMENTS - 1):
+        measured(space, 1400)
+    space.refused(0)
+    for _ in range(CALM_MEASUREMENTS):
+        assert is_full(space)
+        measured(space, 1400)
+    assert not is_full(space)
+    space.refused(1)  # what was refused before is forgotten
+    for _ in range(CALM_MEASUREMENTS):
+        measured(space, 901)
+    assert not is_full(space)
+
+
+def test_replicas_store_down_to_half_of_the_reserve() -> None:
+    space = DiskSpace(100)
+    assert space.why_not_stored() is None, "unknown space passes"
+    measured(space, 50)
+    assert space.why_not_stored() is None
+    with pytest.raises(DiskFull):
+        space.check(1)
+    space.appended(1, SEGMENT_BYTES)
+    assert "49 bytes are free" in str(space.why_not_stored()), "V1: what was taken since counts"
+    measured(space, 49)
+    assert "49 bytes are free" in str(space.why_not_stored())
+
+
+def with_inodes(free: int, total: int = 800, reserve_bytes: int = 512 << 20) -> DiskSpace:
+    space = DiskSpace(reserve_bytes)
+    counted(space, free, total)
+    return space
+
+
+def counted(space: DiskSpace, free: int, total: int = 800, unstored_bytes: int = 0) -> None:
+    space.measured(1 << 40, space.begin_measurement(unstored_bytes), Inodes(free, total))
+
+
+def test_the_reserve_of_inodes_follows_that_of_bytes_and_leaves_a_small_disk_usable() -> None:
+    assert with_inodes(1, total=10**8).reserve_inodes == 32_768
+    assert with_inodes(1, total=150).reserve_inodes == 18
+    with_inodes(0, reserve_bytes=0).check(1)
+
+
+def test_leaders_refuse_at_the_reserve_of_inodes_and_replicas_at_half_of_it() -> None:
+    with_inodes(100).check(1)
+    with pytest.raises(DiskFull, match=r"99 inodes are free.* keeps 100"):
+        with_inodes(99).check(1)
+    with pytest.raises(DiskFull, match="10 are needed"):
+        with_inodes(109).check(1, inodes=10)
+    assert with_inodes(50).why_not_stored() is None
+    assert "49 inodes" in str(with_inodes(49).why_not_stored())
+
+
+def test_segments_that_batches_may_begin_count_until_they_were_measured() -> None:
+    space = with_inodes(200)
+    for size_bytes in (250, 250, 3500):
+        space.appended(size_bytes, SEGMENT_BYTES)
+    assert space.free_inodes == 192
+    counted(space, 196, unstored_bytes=2000)
+    assert space.free_inodes == 192
+    counted(space, 195)
+    assert space.free_inodes == 195
+
+
+def test_a_disk_without_inodes_is_full_until_it_has_some_besides() -> None:
+    assert not is_full(with_inodes(100))
+    space = with_inodes(99)
+    for free in (111, 112):
+        assert is_full(space)
+        for _ in range(CALM_MEASUREMENTS):
+            counted(space, free)
+        assert is_full(space) == (free == 111)
+
+
+@pytest.mark.parametrize(("reserve_bytes", "last_bytes"), [(400, 100), (1 << 40, 16 << 20)])
+def test_groups_may_use_the_reserve_but_for_its_last_part(
+    reserve_bytes: int, last_bytes: int
+) -> None:
+    space = DiskSpace(reserve_bytes)
+    assert space.why_no_commands() is None
+    measured(space, last_bytes)
+    assert space.why_no_commands() is None
+    space.appended(1, SEGMENT_BYTES)
+    assert f"nothing in the last {last_bytes} of" in str(space.why_no_commands())

@@ -1,0 +1,344 @@
+"""What leaders do unasked: leadership drifts home, stops hand over, new directories join."""
+
+import msgspec
+import pytest
+
+from ringlog.broker.replicas import leadership
+from ringlog.broker.replicas.disk_space import CALM_MEASUREMENTS
+from ringlog.client.errors import DiskFull, InvalidRequest, PartitionDamaged
+from ringlog.client.protocol import messages as m
+from ringlog.replication.follower import Follower
+from tests.unit.broker.core_bench import batch
+from tests.unit.broker.replicated import Replicated
+
+BALANCE_MS = 2_000
+SPACE_MS = 1_000
+"""`disk_check_interval_ms`."""
+
+
+@pytest.fixture
+def cluster() -> Replicated:
+    return Replicated(leader_balance_interval_ms=BALANCE_MS)
+
+
+def test_leadership_drifts_back_to_the_preferred_broker(cluster: Replicated) -> None:
+    cluster.produce(b"a")
+    cluster.kill(1)
+    cluster.until(lambda: cluster.leaders() and cluster.part_of(cluster.leader).is_ready)
+    assert cluster.leader != 1
+    cluster.start(1)
+    cluster.until(lambda: cluster.leaders() == [1], 2 * BALANCE_MS + 1_000)
+    assert cluster.produce(b"b") == [1]
+
+
+def test_leadership_that_moved_without_a_death_drifts_back_too(cluster: Replicated) -> None:
+    cluster.part_of(1).group.transfer("directory-uuid-2")
+    cluster.settle()
+    assert cluster.leader == 2
+    cluster.until(lambda: cluster.leaders() == [1], BALANCE_MS + 1_000)
+
+
+def test_leadership_stays_while_the_preferred_broker_lags(cluster: Replicated) -> None:
+    cluster.kill(1)
+    cluster.until(lambda: cluster.leaders() and cluster.part_of(cluster.leader).is_ready)
+    leader = cluster.leader
+    cluster.start(1)
+    cluster.settle()
+    cluster.bench(1).hold_flushes = True
+    cluster.produce(b"a")
+    for _ in range(3 * BALANCE_MS // 50):
+        cluster.advance(50)
+        assert not cluster.part_of(leader).group.is_handing_over, "batches are refused meanwhile"
+    assert cluster.leader == leader
+    cluster.bench(1).hold_flushes = False
+    cluster.until(lambda: cluster.leaders() == [1], 2 * BALANCE_MS)
+
+
+def test_a_preferred_broker_asks_for_nothing(cluster: Replicated) -> None:
+    care = cluster.bench(1).core._care
+    cluster.advance(2 * BALANCE_MS)
+    assert care._timers == {}
+    assert cluster.leader == 1
+
+
+def test_a_new_data_directory_is_noticed_when_its_broker_comes(cluster: Replicated) -> None:
+    cluster.produce(b"a")
+    cluster.kill(2)
+    cluster.advance(3 * BALANCE_MS)
+    cluster.wipe(2)
+    cluster.start(2)
+    cluster.until(lambda: cluster.part_of(2).high_watermark == 1, 2_000)
+    assert cluster.part_of(1).group.configuration.learners == ("directory-uuid-2-1",)
+
+
+def test_a_learner_does_not_get_leadership_before_it_votes(cluster: Replicated) -> None:
+    cluster.kill(1)
+    cluster.until(lambda: cluster.leaders() and cluster.part_of(cluster.leader).is_ready)
+    cluster.wipe(1)
+    cluster.start(1)
+    cluster.settle()
+    cluster.bench(1).hold_flushes = True
+    cluster.produce(b"a")
+    cluster.advance(3 * BALANCE_MS)
+    leader = cluster.part_of(cluster.leader)
+    assert leader.group.configuration.learners == ("directory-uuid-1-1",)
+    assert cluster.leader != 1
+    cluster.bench(1).hold_flushes = False
+    cluster.until(lambda: cluster.leader == 1)
+    assert "directory-uuid-1-1" in cluster.part_of(1).group.configuration.voters
+
+
+def test_a_hand_over_ends_though_nobody_takes_over(cluster: Replicated) -> None:
+    for number in (2, 3):
+        cluster.bench(number).hold_flushes = True
+    cluster.bench(1).send_produce(batch(b"never caught up with"))
+    cluster.settle()
+    done: list[bool] = []
+    cluster.bench(1).core.partitions.hand_over(lambda: done.append(True))
+    cluster.advance(9_000)
+    assert not done
+    cluster.advance(2_000)
+    assert done
+
+
+def test_a_hand_over_without_another_replica_ends_at_once(cluster: Replicated) -> None:
+    cluster.kill(2)
+    cluster.kill(3)
+    cluster.settle()
+    done: list[bool] = []
+    cluster.bench(1).core.partitions.hand_over(lambda: done.append(True))
+    assert done
+
+
+# -- no space ----------------------------------------------------------------------------------
+
+
+def fill(cluster: Replicated, *numbers: int) -> None:
+    """Let brokers run out of space for records of their own; the next measurement tells."""
+    for number in numbers:
+        # A simulated disk has 2^40 bytes: less than the reserve, more than half of it.
+        cluster.bench(number).core._space.reserve_bytes = 3 << 39
+
+
+def free(cluster: Replicated, number: int) -> None:
+    cluster.bench(number).core._space.reserve_bytes = 0
+
+
+def test_a_leader_without_space_lets_another_lead_and_records_go_on(cluster: Replicated) -> None:
+    cluster.produce(b"a")
+    fill(cluster, 1)
+    with pytest.raises(DiskFull):
+        cluster.bench(1).produce(batch(b"refused"))
+    cluster.until(lambda: cluster.leaders() == [2], 2 * SPACE_MS)
+    assert cluster.produce(b"b") == [1]
+    assert cluster.row(3, 2).name == "LEADING"
+
+
+def test_leadership_drifts_home_only_once_there_is_space_again(cluster: Replicated) -> None:
+    fill(cluster, 1)
+    cluster.until(lambda: cluster.leaders() == [2], 2 * SPACE_MS)
+    for _ in range(3 * BALANCE_MS // 50):
+        cluster.advance(50)
+        assert not cluster.part_of(2).group.is_handing_over
+    assert cluster.leader == 2
+    free(cluster, 1)
+    cluster.until(lambda: cluster.leaders() == [1], CALM_MEASUREMENTS * SPACE_MS + 2 * BALANCE_MS)
+
+
+def test_an_append_that_was_refused_moves_leadership_too(cluster: Replicated) -> None:
+    space = cluster.bench(1).core._space
+    space.reserve_bytes = space.free_bytes - 100
+    with pytest.raises(DiskFull):
+        cluster.bench(1).produce(batch(bytes(1000)))
+    cluster.until(lambda: cluster.leaders() == [2], 2 * SPACE_MS)
+
+
+def test_leadership_passes_over_those_without_space(cluster: Replicated) -> None:
+    fill(cluster, 1, 2)
+    cluster.until(lambda: cluster.leaders() == [3], 2 * SPACE_MS)
+    cluster.advance(3 * BALANCE_MS)
+    assert cluster.leader == 3
+
+
+def test_with_no_space_anywhere_nothing_moves(cluster: Replicated) -> None:
+    fill(cluster, 2, 3)
+    cluster.advance(2 * SPACE_MS)
+    fill(cluster, 1)
+    epoch = cluster.part_of(1).leader_epoch
+    cluster.advance(5 * SPACE_MS)
+    assert (cluster.leader, cluster.part_of(1).leader_epoch) == (1, epoch)
+
+
+def test_leadership_waits_for_somebody_who_has_caught_up(cluster: Replicated) -> None:
+    cluster.bench(2).hold_flushes = True
+    cluster.produce(b"a")
+    cluster.part(1, 3)
+    fill(cluster, 1)
+    for _ in range(3 * SPACE_MS // 50):
+        cluster.advance(50)
+        assert not cluster.part_of(1).group.is_handing_over
+    cluster.bench(2).hold_flushes = False
+    cluster.until(lambda: cluster.leaders() == [2], 2 * SPACE_MS)
+
+
+def test_whoever_is_elected_without_space_passes_leadership_on(cluster: Replicated) -> None:
+    fill(cluster, 2)
+    cluster.advance(2 * SPACE_MS)
+    cluster.kill(3)
+    cluster.part_of(1).group.transfer("directory-uuid-2")  # as an election would
+    cluster.settle()
+    assert cluster.leader == 2
+    cluster.until(lambda: cluster.leaders() == [1], SPACE_MS + 200)  # sooner than it drifts
+    cluster.start(3)  # a majority with room
+    cluster.advance(SPACE_MS)
+    assert cluster.produce(b"a") == [0]
+
+
+def test_leadership_moves_a_few_partitions_at_a_time(
+    cluster: Replicated, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(leadership, "HAND_OVERS_AT_ONCE", 2)
+    body = m.CreateTopicRequest("many", 18, 3, {}, b"", 60_000)
+    cluster.controller.send(m.ApiKey.CREATE_TOPIC, body)
+    cluster.settle()
+    cluster.advance(1_000)
+
+    def led() -> int:
+        slots = cluster.bench(1).core.partitions.slots()
+        return sum(slot.partition is not None and slot.partition.is_leader for slot in slots)
+
+    before = led()
+    assert before > 3, "the test wants several"
+    fill(cluster, 1)
+    fewest = []
+    for _ in range(100):
+        now = led()
+        cluster.advance(100)
+        fewest.append(now - led())
+    assert max(fewest) == 2
+    assert sum(fewest) == before
+
+
+def test_a_broker_that_stops_hands_over_to_one_with_space(cluster: Replicated) -> None:
+    fill(cluster, 3)  # the furthest of equals is the one with the highest directory
+    cluster.advance(2 * SPACE_MS)
+    cluster.bench(1).core.partitions.hand_over(lambda: None)
+    cluster.until(lambda: cluster.leaders() == [2], 2_000)
+
+
+def test_a_broker_that_stops_hands_over_where_nobody_has_space_too(cluster: Replicated) -> None:
+    fill(cluster, 2, 3)
+    cluster.advance(2 * SPACE_MS)
+    cluster.bench(1).core.partitions.hand_over(lambda: None)
+    cluster.until(lambda: cluster.leaders() not in ([1], []), 2_000)
+
+
+def test_a_broker_without_space_cannot_be_made_to_lead(cluster: Replicated) -> None:
+    fill(cluster, 2)
+    cluster.advance(2 * SPACE_MS)
+    body = m.TransferLeaderRequest("t", b"", 0, 2, 10_000)
+    with pytest.raises(DiskFull, match="broker 2 has no space"):
+        cluster.bench(1).ask(m.ApiKey.TRANSFER_LEADER, body, m.Done)
+    assert cluster.leader == 1
+
+
+# -- replicas that may not vote ----------------------------------------------------------------
+
+
+def bar(cluster: Replicated, monkeypatch: pytest.MonkeyPatch, *numbers: int) -> None:
+    """Replicas hold everything and may not vote, as those that have just been fetched anew."""
+    monkeypatch.setattr(Follower, "_on_life_known", lambda _self, _message: None)
+    for number in numbers:
+        replica = cluster.part_of(number).group._raft._replica
+        state = replica.state
+        replica.state = msgspec.structs.replace(state, life=1, no_vote_up_to=state.term)
+    cluster.advance(1_000)
+
+
+def test_leadership_does_not_drift_to_a_replica_that_may_not_vote(
+    cluster: Replicated, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster.produce(b"a")
+    cluster.part_of(1).group.transfer("directory-uuid-2")
+    cluster.settle()
+    bar(cluster, monkeypatch, 1)
+    for _ in range(3 * BALANCE_MS // 50):
+        cluster.advance(50)
+        assert not cluster.part_of(2).group.is_handing_over, "batches are refused meanwhile"
+    assert cluster.leader == 2
+    monkeypatch.undo()
+    cluster.until(lambda: cluster.leaders() == [1], 2 * BALANCE_MS)
+
+
+def test_a_replica_that_may_not_vote_cannot_be_made_to_lead(
+    cluster: Replicated, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster.produce(b"a")
+    bar(cluster, monkeypatch, 2)
+    body = m.TransferLeaderRequest("t", b"", 0, 2, 30_000)
+    with pytest.raises(PartitionDamaged, match=r"broker 2 cannot .* was damaged") as told:
+        cluster.bench(1).ask(m.ApiKey.TRANSFER_LEADER, body, m.Done)
+    assert not told.value.retriable, "clients would ask for half a minute, and say nothing"
+    cluster.produce(b"b")
+
+
+def test_a_replica_that_is_being_filled_cannot_be_made_to_lead(cluster: Replicated) -> None:
+    cluster.produce(b"a")
+    cluster.kill(2)
+    cluster.wipe(2)
+    cluster.start(2)
+    cluster.settle()
+    cluster.bench(2).hold_flushes = True
+    cluster.advance(2_000)
+    body = m.TransferLeaderRequest("t", b"", 0, 2, 30_000)
+    with pytest.raises(InvalidRequest, match=r"broker 2 cannot lead .* has no vote") as told:
+        cluster.bench(1).ask(m.ApiKey.TRANSFER_LEADER, body, m.Done)
+    assert "directory-uuid" not in str(told.value), "people know brokers by their numbers"
+
+
+def test_a_broker_that_stops_hands_over_to_one_that_may_vote(
+    cluster: Replicated, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster.produce(b"a")
+    bar(cluster, monkeypatch, 3)
+    cluster.bench(1).core.partitions.hand_over(lambda: None)
+    cluster.until(lambda: cluster.leaders() == [2], 1_000)
+
+
+def test_a_broker_that_stops_waits_for_nobody_who_may_not_vote(
+    cluster: Replicated, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster.produce(b"a")
+    bar(cluster, monkeypatch, 2, 3)
+    done: list[bool] = []
+    cluster.bench(1).core.partitions.hand_over(lambda: done.append(True))
+    assert done
+
+
+def test_a_leader_without_space_passes_over_who_may_not_vote(
+    cluster: Replicated, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster.produce(b"a")
+    bar(cluster, monkeypatch, 2)
+    fill(cluster, 1)
+    cluster.until(lambda: cluster.leaders() == [3], 2 * SPACE_MS)
+
+
+def test_making_way_goes_on_without_another_measurement(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(leadership, "HAND_OVERS_AT_ONCE", 1)
+    cluster = Replicated(disk_check_interval_ms=10_000)
+    body = m.CreateTopicRequest("many", 18, 3, {}, b"", 60_000)
+    cluster.controller.send(m.ApiKey.CREATE_TOPIC, body)
+    cluster.settle()
+    cluster.advance(1_000)
+
+    def led() -> int:
+        slots = cluster.bench(1).core.partitions.slots()
+        return sum(slot.partition is not None and slot.partition.is_leader for slot in slots)
+
+    before = led()
+    assert before > 1, "the test wants several"
+    fill(cluster, 1)
+    cluster.until(lambda: led() < before)
+    cluster.advance(before * leadership.MAKE_WAY_PAUSE_MS)
+    assert led() == 0

@@ -1,0 +1,227 @@
+"""Whatever one disk has lost of a closed segment costs nothing that is whole elsewhere."""
+
+from collections.abc import Callable
+from functools import partial
+
+import pytest
+
+from ringlog.broker.replicas.damage import LOST_LOOK_MS
+from ringlog.client.errors import PartitionDamaged
+from ringlog.storage.errors import AccessRefused, DamagedLog, RemovedFile
+from ringlog.storage.integrity.offline_repair import apply_repair, plan_repair
+from ringlog.storage.integrity.scrub import SegmentCheck
+from ringlog.storage.records.codec import encode_batch
+from ringlog.storage.segments.segment import CACHE_SUFFIXES, SEGMENT_SUFFIXES, segment_name
+from ringlog.storage.state.durable_marks import DurableMarks
+from ringlog.storage.types import Offset, ProducerId
+from ringlog.tools.simulator.disk.files import SimulatedFile
+from tests.faults.brokers import FIRST, SEGMENT_BYTES, VALUES, Brokers, served
+from tests.unit.broker.core_bench import NOW_MS
+
+SECOND = Offset(2)
+PRODUCERS = ("producer-snapshot", "producer-snapshot-roll")
+
+
+def remove(brokers: Brokers, *names: str) -> None:
+    directory = brokers.disk(3).directory().subdirectory("t-0")
+    for name in names:
+        directory.unlink(name)
+    directory.sync()
+
+
+def resize(brokers: Brokers, size_bytes: int) -> None:
+    file = brokers.disk(3).directory().subdirectory("t-0").open(segment_name(SECOND))
+    file.truncate(size_bytes)
+    file.sync()
+
+
+def flip(brokers: Brokers, *without: str) -> None:
+    brokers.flip(3, f"t-0/{segment_name(SECOND)}", 5_000)
+    remove(brokers, *without)
+
+
+CACHES = [segment_name(SECOND, suffix) for suffix in CACHE_SUFFIXES]
+LOSSES: dict[str, Callable[[Brokers], None]] = {
+    "the file": lambda brokers: remove(brokers, segment_name(SECOND)),
+    "all its files": lambda brokers: remove(
+        brokers, *(segment_name(SECOND, suffix) for suffix in SEGMENT_SUFFIXES)
+    ),
+    "its end": partial(resize, size_bytes=30_000),
+    "its end at a batch": partial(resize, size_bytes=25_080),
+    "all bytes": partial(resize, size_bytes=0),
+    "nothing, but it has grown": partial(resize, size_bytes=2 * SEGMENT_BYTES),
+    "a bit": flip,
+    "a bit and the seal": lambda brokers: flip(brokers, CACHES[0]),
+    "a bit and all caches": lambda brokers: flip(brokers, *CACHES),
+    "a bit that tells who has sent what": lambda brokers: flip(brokers, *PRODUCERS),
+    "the seal": lambda brokers: remove(brokers, CACHES[0]),
+}
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+@pytest.mark.parametrize("loss", LOSSES)
+def test_what_a_disk_has_lost_of_a_closed_segment_comes_back(loss: str, *, is_killed: bool) -> None:
+    """Meanwhile the others have lost what only this one has."""
+    brokers = Brokers()
+    for number in (1, 2):
+        brokers.bench(number).disk.damage(FIRST, 5_000, b"damage")
+    if not is_killed:
+        brokers.bench(3).stop()
+    brokers.kill(3)
+    LOSSES[loss](brokers)
+    brokers.start(3)
+    for number in (3, 1, 2):
+        brokers.until(partial(brokers.leads, number), 60_000)
+        brokers.until(partial(brokers.serves, number), 60_000)
+    assert [brokers.renewed(number) for number in (1, 2, 3)] == [0, 0, 0]
+    assert brokers.file_now(3, FIRST) == brokers.file_now(1, FIRST)
+    assert brokers.produce(b"more") is not None
+
+
+def sent_by(producer: int) -> bytes:
+    return encode_batch(
+        [b"p" * 25_000],
+        timestamps=NOW_MS,
+        producer_id=ProducerId(producer),
+        producer_epoch=0,
+        base_sequence=0,
+    )
+
+
+@pytest.mark.parametrize("is_lost_on_all", [False, True])
+def test_who_has_sent_what_is_read_once_the_lost_batch_is_back(*, is_lost_on_all: bool) -> None:
+    """A retry is answered with its original, and stored again only if that is gone everywhere."""
+    brokers = Brokers()
+    sent = sent_by(7)
+    (offset,) = brokers.send(sent)
+    later = brokers.send(sent_by(8)) + brokers.produce(*VALUES[:2])
+    segment = brokers.part_of(3).log.closed_segment(Offset(offset))
+    assert segment is not None
+    path = f"t-0/{segment_name(segment.segment.base_offset)}"
+    if is_lost_on_all:
+        for number in (1, 2):
+            brokers.bench(number).disk.damage(path, 5_000, b"damage")
+    brokers.kill(3)
+    remove(brokers, *PRODUCERS)
+    brokers.flip(3, path, 5_000)
+    brokers.start(3)
+    brokers.until(partial(brokers.leads, 3), 60_000)
+    brokers.until(lambda: brokers.part_of(3).log.knows_producers, 60_000)
+    assert brokers.send(sent) == ([later[-1] + 1] if is_lost_on_all else [offset])
+    assert [brokers.renewed(number) for number in (1, 2, 3)] == [0, 0, 0]
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_a_removed_file_is_found_by_a_check_and_put_back(
+    count: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It is still open, so that nothing is lost so far, with one replica too."""
+    brokers = Brokers(count)
+    closed = brokers.part_of(1).log.closed_segment(SECOND)
+    assert closed is not None
+    removed = [closed.segment.file(closed.place).name]
+    monkeypatch.setattr(SimulatedFile, "has_name", lambda file: file.name not in removed)
+    monkeypatch.setattr(SimulatedFile, "put_back", lambda file: removed.remove(file.name))
+    with pytest.raises(RemovedFile) as met:
+        SegmentCheck(closed).run()
+    brokers.bench(1).core.partitions.damage(brokers.part_of(1), met.value)
+    assert brokers.serves(1)
+    brokers.settle()
+    assert not removed
+    assert SegmentCheck(closed).run()
+    assert brokers.serves(1)
+
+
+def test_where_all_have_lost_what_proves_a_segment_one_is_taken_as_it_is() -> None:
+    brokers = Brokers()
+    for number in (1, 2, 3):
+        brokers.kill(number)
+        directory = brokers.disk(number).directory().subdirectory("t-0")
+        for name in CACHES:
+            directory.unlink(name)
+        directory.sync()
+    root = brokers.disk(3).directory()
+    directory, marks = root.subdirectory("t-0"), DurableMarks.open(root)
+    plan = plan_repair(directory, marks, replicated=True)
+    assert plan is not None
+    assert plan.raft_state is None, "nothing is dropped, so that it keeps its vote"
+    for number in (1, 2, 3):
+        brokers.start(number)
+    brokers.until(lambda: len(brokers.leaders()) == 1)
+    brokers.advance(5_000)
+    with pytest.raises(PartitionDamaged, match=r"nothing proves that offsets 2 to 4 ") as told:
+        served(brokers.bench(brokers.leader))
+    assert "--repair --replicated" in told.value.hint
+    brokers.kill(3)
+    root = brokers.disk(3).directory()
+    directory, marks = root.subdirectory("t-0"), DurableMarks.open(root)
+    plan = plan_repair(directory, marks, replicated=True)
+    assert plan is not None
+    apply_repair(directory, marks, plan)
+    brokers.start(3)
+    brokers.until(lambda: brokers.mended(1) == brokers.mended(2) == 1, 2 * LOST_LOOK_MS)
+    for number in (1, 2, 3):
+        brokers.until(partial(brokers.leads, number), 60_000)
+        brokers.until(partial(brokers.serves, number), 60_000)
+
+
+def test_a_log_that_was_open_and_cannot_go_on_keeps_its_closed_segments() -> None:
+    """As that of a leader that does not know yet what is committed, and cannot read it."""
+    brokers = Brokers()
+    for number in (1, 2):
+        brokers.bench(number).disk.damage(FIRST, 5_000, b"damage")
+    part = brokers.part_of(3)
+    error = DamagedLog(
+        "met", path=FIRST, position=0, first_offset=SECOND, end_offset=Offset(SECOND + 2)
+    )
+    brokers.bench(3).core.partitions.damaged_logs.end(part, error)
+    brokers.until(lambda: brokers.renewed(3) == 1)
+    for number in (1, 2, 3):
+        brokers.until(partial(brokers.leads, number), 60_000)
+        brokers.until(partial(brokers.serves, number), 60_000)
+
+
+def test_operators_hear_of_a_removed_file_though_it_is_put_back(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    brokers = Brokers(1)
+    closed = brokers.part_of(1).log.closed_segment(SECOND)
+    assert closed is not None
+    monkeypatch.setattr(SimulatedFile, "has_name", lambda _file: False)
+    with pytest.raises(RemovedFile) as met:
+        SegmentCheck(closed).run()
+    partitions = brokers.bench(1).core.partitions
+    partitions.damage(brokers.part_of(1), met.value)
+    brokers.settle()
+    assert len(partitions.damage_notes.rows()) == 1
+    assert segment_name(SECOND) in caplog.text
+    assert "there again" in caplog.text
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_a_directory_in_the_place_of_a_file_stops_no_broker(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, *, is_damaged: bool
+) -> None:
+    """Met by a check, or when damage of that segment is mended."""
+    brokers = Brokers()
+    closed = brokers.part_of(1).log.closed_segment(Offset(0))
+    assert closed is not None
+
+    def refuse(_file: SimulatedFile) -> None:
+        raise AccessRefused("the path is a directory", hint="move it away")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(SimulatedFile, "has_name", lambda _file: False)
+        patch.setattr(SimulatedFile, "put_back", refuse)
+        if is_damaged:
+            brokers.bench(1).disk.damage(FIRST, 5_000, b"damage")
+        else:
+            with pytest.raises(RemovedFile) as met:
+                SegmentCheck(closed).run()
+            brokers.bench(1).core.partitions.damage(brokers.part_of(1), met.value)
+        assert brokers.serves(1) != is_damaged
+        brokers.advance(20_000)
+    assert 0 < caplog.text.count("the path is a directory; move it away") < 3
+    brokers.advance(5_000)
+    assert brokers.serves(1)
+    assert brokers.renewed(1) == 0

@@ -1,0 +1,276 @@
+"""Replicas of a partition on several brokers: who leads, what is acked, what is read."""
+
+import pytest
+
+from ringlog.broker.peers.replica_states import HoldingState
+from ringlog.client.errors import (
+    BrokerError,
+    Busy,
+    LeaderNotAvailable,
+    NotLeader,
+    OffsetNotAvailable,
+    RequestTimedOut,
+    error_from,
+)
+from ringlog.client.protocol import messages as m
+from ringlog.storage.types import Offset
+from ringlog.tools.simulator.disk.crash_images import CrashMode
+from tests.unit.broker.core_bench import NOW_MS, FakeReply, batch, ok
+from tests.unit.broker.replicated import UUID, Replicated, Waiter
+
+
+@pytest.fixture
+def cluster() -> Replicated:
+    return Replicated()
+
+
+def refused(reply: FakeReply) -> BrokerError:
+    """The error of the only result."""
+    (row,) = reply.result(m.ProduceResponse).results
+    assert row.error is not None
+    return error_from(row.error)
+
+
+def test_the_preferred_broker_leads_a_new_partition_at_once() -> None:
+    cluster = Replicated()
+    assert cluster.leaders() == [1]
+    assert cluster.part_of(1).leader_epoch == 1
+    assert [cluster.row(2, n) for n in (1, 2, 3)] == [
+        HoldingState.LEADING, HoldingState.FOLLOWING, HoldingState.FOLLOWING,
+    ]  # fmt: skip
+
+
+def test_a_batch_is_acknowledged_once_a_majority_has_flushed_it(cluster: Replicated) -> None:
+    for number in (2, 3):
+        cluster.bench(number).hold_flushes = True
+    reply = cluster.bench(1).send_produce(batch(b"a"))
+    cluster.settle()
+    assert not reply.done
+    cluster.bench(3).hold_flushes = False
+    cluster.settle()
+    assert [ok(row).base_offset for row in reply.result(m.ProduceResponse).results] == [0]
+    assert cluster.part_of(2).log.end.offset == 1  # taken, not flushed
+
+
+def test_only_the_leader_serves_and_the_others_name_it(cluster: Replicated) -> None:
+    cluster.produce(b"a")
+    error = refused(_produce_at(cluster, 2))
+    assert isinstance(error, NotLeader)
+    assert (error.broker_id, error.endpoint) == (1, "b1:5555")
+    with pytest.raises(NotLeader):
+        cluster.bench(3).fetch(0)
+    assert cluster.bench(1).fetch(0) == [0]
+
+
+def test_another_broker_leads_when_the_leader_dies_and_nothing_acknowledged_is_lost(
+    cluster: Replicated,
+) -> None:
+    assert cluster.produce(b"a", b"b") == [0, 1]
+    cluster.kill(1, expired=False)
+    cluster.until(lambda: cluster.leaders() and cluster.part_of(cluster.leader).is_ready, 3_000)
+    assert cluster.produce(b"c") == [2]
+    assert cluster.bench(cluster.leader).fetch(0) == [0, 1, 2]
+    cluster.start(1)
+    cluster.until(lambda: cluster.part_of(1).high_watermark == 3)
+    assert cluster.part_of(1).log.end.offset == 3
+
+
+def test_a_wait_of_a_leader_that_is_cut_off_ends_as_unknown(cluster: Replicated) -> None:
+    cluster.part(1, 2)
+    cluster.part(1, 3)
+    reply = cluster.bench(1).send_produce(batch(b"lost"), timeout_ms=60_000)
+    cluster.until(lambda: len(cluster.leaders()) == 1 and cluster.leader != 1)
+    assert isinstance(refused(reply), RequestTimedOut)
+    assert cluster.produce(b"kept") == [0]
+    cluster.join(1, 2)
+    cluster.join(1, 3)
+    cluster.until(lambda: cluster.part_of(1).high_watermark == 1)
+    assert _bytes_at(cluster, 1) == _bytes_at(cluster, cluster.leader)
+
+
+def test_without_a_majority_nothing_is_acknowledged_and_who_is_missing_is_named(
+    cluster: Replicated,
+) -> None:
+    cluster.kill(2)
+    cluster.kill(3)
+    cluster.advance(5_000)
+    assert cluster.leaders() == []
+    error = refused(_produce_at(cluster, 1))
+    assert isinstance(error, LeaderNotAvailable)
+    assert "broker 2 (not there)" in error.cause
+
+
+def test_a_fetch_waits_for_what_is_not_committed_yet(cluster: Replicated) -> None:
+    for number in (2, 3):
+        cluster.bench(number).hold_flushes = True
+    cluster.bench(1).send_produce(batch(b"a"))
+    fetch = cluster.bench(1).send_fetch(0, max_wait_ms=30_000)
+    cluster.settle()
+    assert not fetch.done
+    cluster.bench(2).hold_flushes = False
+    cluster.settle()
+    assert fetch.done
+
+
+def test_nothing_is_read_before_the_opening_is_committed(cluster: Replicated) -> None:
+    cluster.produce(b"a")
+    for number in (2, 3):
+        cluster.bench(number).hold_flushes = True
+    cluster.kill(1)
+    cluster.until(cluster.leaders)
+    leader = cluster.leader
+    with pytest.raises(OffsetNotAvailable):
+        cluster.bench(leader).fetch(0)
+    # Records may come already: they wait behind the opening.
+    reply = cluster.bench(leader).send_produce(batch(b"b"))
+    for number in (2, 3):
+        cluster.bench(number).hold_flushes = False
+    cluster.settle()
+    assert [ok(row).base_offset for row in reply.result(m.ProduceResponse).results] == [1]
+    assert cluster.bench(leader).fetch(0) == [0, 1]
+
+
+def test_a_waiting_fetch_is_sent_to_the_next_leader(cluster: Replicated) -> None:
+    fetch = cluster.bench(1).send_fetch(0, max_wait_ms=600_000)
+    cluster.part_of(1).group.transfer("directory-uuid-2")
+    cluster.until(lambda: fetch.done, 2_000)
+    error = fetch.result(m.FetchResponse).results[0].error
+    assert error is not None
+    assert (error.broker_id, error.endpoint) == (2, "b2:5555")
+
+
+def test_leadership_is_handed_over_within_a_few_messages(cluster: Replicated) -> None:
+    cluster.produce(b"a")
+    cluster.part_of(1).group.transfer("directory-uuid-3")
+    cluster.settle()  # no time passes
+    assert cluster.leader == 3
+    assert cluster.produce(b"b") == [1]
+    with pytest.raises(Busy):
+        cluster.part_of(3).group.transfer("directory-uuid-9")
+    with pytest.raises(NotLeader):
+        cluster.part_of(1).group.transfer("directory-uuid-2")
+
+
+def test_leadership_goes_to_nobody_who_cannot_be_reached(cluster: Replicated) -> None:
+    cluster.part(1, 2)
+    cluster.settle()
+    with pytest.raises(Busy, match="cannot be reached"):
+        cluster.part_of(1).group.transfer("directory-uuid-2")
+    assert cluster.part_of(1).group.successor() == "directory-uuid-3"
+
+
+def test_while_it_hands_over_a_leader_takes_nothing(cluster: Replicated) -> None:
+    cluster.bench(2).hold_flushes = True
+    cluster.produce(b"a")
+    cluster.part_of(1).group.transfer("directory-uuid-2")
+    error = refused(_produce_at(cluster, 1))
+    assert isinstance(error, NotLeader)
+    assert "is handing over" in error.cause
+    assert cluster.bench(1).fetch(0) == [0]
+
+
+def test_bytes_of_a_leader_are_counted_until_they_are_stored(cluster: Replicated) -> None:
+    cluster.bench(2).hold_flushes = True
+    cluster.produce(b"a" * 1000)
+    metrics = cluster.bench(2).core.metrics
+    assert metrics.unstored_bytes_now > 1000
+    cluster.bench(2).hold_flushes = False
+    cluster.settle()
+    assert metrics.unstored_bytes_now == 0
+
+
+def test_followers_leave_retention_to_the_leader(cluster: Replicated) -> None:
+    cluster.produce(b"a")
+    years = [NOW_MS + number * 365 * 86_400_000 for number in (10, 20)]
+    for now_ms in years:  # the first closes the segment, the second lets it go
+        cluster.part_of(2).retain(now_ms)
+        cluster.settle()
+    assert [cluster.part_of(n).log.log_start for n in (1, 2, 3)] == [0, 0, 0]
+    for now_ms in years:
+        cluster.part_of(1).retain(now_ms)
+        cluster.settle()
+    cluster.advance(500)
+    assert [cluster.part_of(n).log.log_start for n in (1, 2, 3)] == [1, 1, 1]
+
+
+def test_a_leader_that_is_cut_off_confirms_nothing(cluster: Replicated) -> None:
+    sure, unsure = Waiter(), Waiter()
+    cluster.part_of(1).confirm(sure)
+    cluster.settle()
+    assert sure.ends == [None]
+    cluster.part(1, 2)
+    cluster.part(1, 3)
+    cluster.part_of(1).confirm(unsure)
+    cluster.advance(500)
+    assert unsure.ends == []
+    cluster.until(lambda: unsure.ends)
+    assert isinstance(unsure.ends[0], OffsetNotAvailable)
+
+
+def test_every_replica_can_tell_who_leads(cluster: Replicated) -> None:
+    for bench in cluster.brokers.values():
+        assert bench.core.cluster._hosting.slots_of(UUID)[0].known_leader == ("directory-uuid-1", 1)
+
+
+def test_a_stop_hands_leadership_over_first(cluster: Replicated) -> None:
+    cluster.produce(b"a")
+    stopped: list[bool] = []
+    cluster.bench(1).core.stop(lambda: stopped.append(True))
+    cluster.until(lambda: stopped, 2_000)
+    assert cluster.leader in {2, 3}
+    assert cluster.produce(b"b") == [1]
+
+
+def test_all_brokers_lose_power_and_every_acknowledged_record_is_back(cluster: Replicated) -> None:
+    cluster.produce(b"a", b"b", b"c")
+    cluster.crash_all(CrashMode.LOSE_ALL)
+    for number in (1, 2, 3):
+        cluster.start(number)
+    cluster.until(lambda: cluster.leaders() and cluster.part_of(cluster.leader).is_ready)
+    assert cluster.bench(cluster.leader).fetch(0) == [0, 1, 2]
+
+
+def test_members_far_behind_are_read_for_from_the_disk(cluster: Replicated) -> None:
+    cluster.kill(3)
+    cluster.produce(*[b"x" * 100_000 for _ in range(60)])
+    cluster.start(3)
+    cluster.until(lambda: cluster.part_of(3).high_watermark == 60)
+
+
+def _produce_at(cluster: Replicated, number: int) -> FakeReply:
+    reply = cluster.bench(number).send_produce(batch(b"x"), timeout_ms=1_000)
+    cluster.settle()
+    return reply
+
+
+def _bytes_at(cluster: Replicated, number: int) -> bytes:
+    partition = cluster.part_of(number)
+    found = partition.log.read(Offset(0), 1 << 20, end=partition.high_watermark)
+    assert found is not None
+    return found.data
+
+
+def test_one_of_two_brokers_serves_reads_alone_and_refuses_records() -> None:
+    cluster = Replicated(2)
+    cluster.produce(b"a")
+    cluster.kill(2)
+    cluster.advance(10_000)
+    assert (cluster.leader, cluster.part_of(1).is_ready) == (1, True)
+    assert cluster.bench(1).fetch(0) == [0]
+    with pytest.raises(NotLeader, match="does not reach its other replica") as told:
+        cluster.bench(1).produce(batch(b"refused"))
+    assert "once that one is back" in told.value.hint
+    cluster.start(2)
+    cluster.until(lambda: cluster.part_of(1).group._raft.leads)
+    assert cluster.produce(b"b") == [1]
+
+
+def test_what_waits_at_one_of_two_brokers_ends_at_its_time() -> None:
+    cluster = Replicated(2)
+    cluster.produce(b"a")
+    cluster.kill(2)
+    reply = cluster.bench(1).send_produce(batch(b"b"), timeout_ms=5_000)
+    cluster.advance(4_000)
+    assert not reply.done
+    cluster.advance(2_000)
+    assert isinstance(refused(reply), RequestTimedOut)

@@ -1,0 +1,130 @@
+"""Members of a group follow what the registry wants, a step at a time."""
+
+from functools import partial
+
+import pytest
+
+from tests.faults.brokers import Brokers
+from tests.unit.broker.handlers.test_replica_recovery import force
+from tests.unit.broker.plans_bench import (
+    apply,
+    cancel,
+    directories,
+    four,
+    held_by,
+    is_done,
+    plan,
+    row,
+    state,
+    voters,
+)
+from tests.unit.broker.replicated import Replicated
+
+
+@pytest.fixture
+def cluster() -> Replicated:
+    return four()
+
+
+def test_a_dead_broker_is_replaced(cluster: Replicated) -> None:
+    cluster.kill(2)
+    plan_id = plan(cluster, "replace", 2, by=4)
+    apply(cluster, plan_id)
+    cluster.until(lambda: state(cluster, plan_id) == "done")
+    assert voters(cluster) == directories(cluster, 1, 3, 4)
+    cluster.start(2)
+    cluster.until(lambda: held_by(cluster) == [1, 3, 4])
+
+
+def test_the_leader_itself_leaves(cluster: Replicated) -> None:
+    assert cluster.leader == 1
+    plan_id = plan(cluster, "decommission", 1)
+    apply(cluster, plan_id)
+    cluster.until(lambda: state(cluster, plan_id) == "done")
+    cluster.until(lambda: held_by(cluster) == [2, 3, 4])
+    assert cluster.leader == row(cluster).replicas[0]
+
+
+def test_a_partition_with_one_replica_moves_with_its_records() -> None:
+    cluster = Replicated(1, spare=1)
+    cluster.produce(b"a", b"b")
+    plan_id = plan(cluster, "decommission", 1)
+    apply(cluster, plan_id)
+    cluster.until(lambda: state(cluster, plan_id) == "done")
+    cluster.until(lambda: held_by(cluster) == [2])
+    assert cluster.produce(b"c") == [2]
+
+
+def test_a_broker_with_an_empty_disk_gets_its_vote_back(cluster: Replicated) -> None:
+    cluster.kill(2)
+    cluster.wipe(2)
+    cluster.start(2)
+    cluster.until(lambda: row(cluster).directories == directories(cluster, 1, 2, 3))
+    assert cluster.directory_id(2) == "directory-uuid-2-1"
+    assert voters(cluster) == tuple(sorted(directories(cluster, 1, 2, 3)))
+    cluster.kill(3)
+    cluster.advance(3_000)
+    assert cluster.produce(b"c") == [2], "two of three are there"
+
+
+def test_a_plan_that_is_cancelled_goes_back(cluster: Replicated) -> None:
+    cluster.bench(4).hold_flushes = True
+    plan_id = plan(cluster, "replace", 2, by=4)
+    apply(cluster, plan_id)
+    cluster.advance(1_000)
+    assert row(cluster).moving is not None
+    assert cancel(cluster, plan_id) == "cancelling"
+    cluster.bench(4).hold_flushes = False
+    cluster.until(lambda: state(cluster, plan_id) == "cancelled")
+    assert row(cluster).replicas == (1, 2, 3)
+    assert row(cluster).moving is None
+    assert voters(cluster) == directories(cluster, 1, 2, 3)
+    cluster.until(lambda: held_by(cluster) == [1, 2, 3])
+
+
+def test_a_plan_that_is_cancelled_after_a_replica_left_goes_on(cluster: Replicated) -> None:
+    plan_id = plan(cluster, "replace", 2, by=4)
+    apply(cluster, plan_id)
+    cluster.until(lambda: voters(cluster) == directories(cluster, 1, 3, 4), patience_ms=5_000)
+    cancel(cluster, plan_id)
+    cluster.until(lambda: state(cluster, plan_id) in {"cancelled", "done"})
+    assert row(cluster).replicas == (1, 4, 3)
+
+
+@pytest.fixture
+def recovered() -> Brokers:
+    """Broker 1 goes on without 2 and 3; 4 and 5 hold nothing."""
+    brokers = Brokers(spare=2)
+    brokers.kill(2)
+    brokers.kill(3)
+    brokers.advance(10_000)
+    force(brokers, number=1)
+    brokers.until(brokers.leaders)
+    return brokers
+
+
+def test_brokers_that_a_recovery_left_out_are_replaced_one_by_one(recovered: Brokers) -> None:
+    for old, new in ((2, 4), (3, 5)):
+        plan_id = plan(recovered, "replace", old, by=new)
+        apply(recovered, plan_id)
+        recovered.until(partial(is_done, recovered, plan_id))
+    assert voters(recovered) == row(recovered).directories == directories(recovered, 1, 4, 5)
+
+
+def test_a_plan_behind_a_recovery_is_cancelled_when_its_new_broker_dies(recovered: Brokers) -> None:
+    recovered.bench(4).hold_flushes = True
+    plan_id = plan(recovered, "replace", 2, by=4)
+    apply(recovered, plan_id)
+    recovered.advance(1_000)
+    recovered.kill(4)
+    cancel(recovered, plan_id)
+    recovered.until(lambda: state(recovered, plan_id) == "cancelled")
+    assert row(recovered).replicas == (1, 2, 3)
+    recovered.start(2)
+    recovered.until(lambda: voters(recovered) == directories(recovered, 1, 2))
+
+
+def test_an_empty_disk_is_named_while_another_broker_is_still_left_out(recovered: Brokers) -> None:
+    recovered.wipe(2)
+    recovered.start(2)
+    recovered.until(lambda: row(recovered).directories == directories(recovered, 1, 2, 3))

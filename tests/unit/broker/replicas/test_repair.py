@@ -1,0 +1,131 @@
+"""Whom a broker asks for batches that it has lost, and what it gives to others."""
+
+from functools import partial
+
+import pytest
+
+from ringlog.broker.replicas.repair import PATIENCE_MS
+from ringlog.client.errors import StorageFailed
+from ringlog.replication.messages import BadMessage, Held, Wanted
+from ringlog.storage.integrity.replica_repair import SegmentMending
+from ringlog.storage.segments.segment import ClosedSegment
+from ringlog.storage.types import Offset
+from tests.faults.brokers import FIRST, VALUES, Brokers, served
+from tests.faults.test_d08_wrong_blocks import a_twin
+
+DAMAGED_AT = 5_000
+SECOND_AT = len(VALUES[0]) + DAMAGED_AT
+
+
+@pytest.fixture
+def brokers() -> Brokers:
+    return Brokers()
+
+
+def damage(brokers: Brokers, number: int, *places: int) -> None:
+    for at in places:
+        brokers.bench(number).disk.damage(FIRST, at, b"damage")
+
+
+def test_what_one_replica_lacks_as_well_comes_from_the_next(brokers: Brokers) -> None:
+    """No two of them have lost the same batch, and none has everything."""
+    damage(brokers, 1, DAMAGED_AT)
+    damage(brokers, 2, DAMAGED_AT)
+    damage(brokers, 3, SECOND_AT)
+    brokers.until(partial(brokers.serves, 1))
+    for number in (2, 3):
+        brokers.until(partial(brokers.leads, number))
+        brokers.until(partial(brokers.serves, number))
+    assert [brokers.renewed(number) for number in (1, 2, 3)] == [0, 0, 0]
+
+
+@pytest.mark.parametrize("one", [2, 3])
+def test_who_lacks_one_batch_is_asked_for_the_next(brokers: Brokers, one: int) -> None:
+    damage(brokers, 1, DAMAGED_AT, SECOND_AT)
+    damage(brokers, one, DAMAGED_AT)
+    damage(brokers, 5 - one, SECOND_AT)
+    assert not brokers.serves(1)
+    brokers.settle()
+    assert brokers.serves(1), "without another try"
+
+
+def test_a_misdirected_block_is_no_help(brokers: Brokers) -> None:
+    """Its batches pass every check of a batch, and are another partition's."""
+    brokers.kill(3)
+    brokers.bench(2).disk.damage(FIRST, 0, a_twin(brokers.file_now(2, FIRST)))
+    damage(brokers, 1, DAMAGED_AT)
+    for _ in range(20):
+        assert not brokers.serves(1)
+        brokers.advance(500)
+    brokers.start(3)
+    brokers.until(partial(brokers.serves, 1))
+
+
+def test_who_is_silent_is_passed_over(brokers: Brokers) -> None:
+    asked: list[Wanted] = []
+    for number in (2, 3):
+        group = brokers.part_of(number).group
+        whole = group.on_batches
+        assert whole is not None
+        if number == 3:
+            group.on_batches = lambda _sender, message, _payload: asked.append(message)  # type: ignore[arg-type]  # only questions come
+    damage(brokers, 1, DAMAGED_AT)
+    brokers.serves(1)
+    brokers.advance(PATIENCE_MS)
+    brokers.until(partial(brokers.serves, 1))
+    assert {(one.offset, one.end) for one in asked} <= {(0, 2)}
+
+
+def test_who_is_silent_may_have_what_the_others_lack(brokers: Brokers) -> None:
+    group = brokers.part_of(3).group
+    whole, group.on_batches = group.on_batches, lambda _sender, _message, _payload: None
+    damage(brokers, 1, DAMAGED_AT)
+    damage(brokers, 2, DAMAGED_AT)
+    for _ in range(10):
+        assert not brokers.serves(1), "nothing is called lost"
+        brokers.advance(PATIENCE_MS)
+    group.on_batches = whole
+    brokers.until(partial(brokers.serves, 1))
+
+
+def test_a_late_answer_and_one_that_nobody_asked_for_change_nothing(brokers: Brokers) -> None:
+    before = brokers.file_now(1, FIRST)
+    heard = brokers.part_of(1).group.on_batches
+    assert heard is not None
+    heard("directory-uuid-2", Held(1, 0), (b"x" * 100,))
+    with pytest.raises(BadMessage, match="0 payload frames"):
+        heard("directory-uuid-2", Held(1, 0), ())
+    brokers.advance(1_000)
+    assert brokers.file_now(1, FIRST) == before
+    assert served(brokers.bench(1)) == VALUES
+
+
+def test_into_a_log_that_was_given_up_meanwhile_nothing_is_written(
+    brokers: Brokers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its names may be those of the next log by then."""
+    seen: list[ClosedSegment] = []
+
+    def noted(closed: ClosedSegment, offset: Offset, position: int) -> SegmentMending:
+        seen.append(closed)
+        return SegmentMending(closed, offset, position)
+
+    monkeypatch.setattr("ringlog.broker.replicas.repair.SegmentMending", noted)
+    damage(brokers, 1, DAMAGED_AT)
+    brokers.serves(1)
+    assert not seen[0].is_stale()
+    brokers.part_of(1).close(StorageFailed("given up"))
+    assert seen[0].is_stale()
+
+
+@pytest.mark.parametrize("offset", [len(VALUES), 1 << 40])
+def test_who_holds_nothing_there_says_so(brokers: Brokers, offset: int) -> None:
+    told: list[tuple[Held, bytes]] = []
+    brokers.part_of(2).group.on_batches = lambda _sender, message, payload: told.append(
+        (message, bytes(payload[0]))  # type: ignore[arg-type]  # only answers come
+    )
+    heard = brokers.part_of(1).group.on_batches
+    assert heard is not None
+    heard("directory-uuid-2", Wanted(1, offset, offset + 1, is_proven=False), ())
+    brokers.settle()
+    assert told == [(Held(1, offset), b"")]

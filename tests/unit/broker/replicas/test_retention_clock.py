@@ -1,0 +1,156 @@
+"""Which time retention goes by when the wall clock steps."""
+
+import pytest
+
+from ringlog.broker.replicas.retention_clock import (
+    AWAY_MS,
+    BELIEVED_MS,
+    KEEP_MS,
+    STATE_NAME,
+    STEP_MS,
+    RetentionClock,
+)
+from tests.unit.broker.core_bench import NOW_MS, Bench
+
+YEAR_MS = 365 * 86_400_000
+
+
+@pytest.fixture
+def bench() -> Bench:
+    return Bench(start=False)
+
+
+def clock_of(bench: Bench) -> RetentionClock:
+    """A clock that has read what the last run left."""
+    clock = RetentionClock(bench, bench.disk.directory())
+    clock.start(lambda: None)
+    bench.settle()
+    return clock
+
+
+def pass_time(bench: Bench, time_ms: int) -> None:
+    """On both clocks."""
+    bench.clock_ms += time_ms
+    bench.wall_ms += time_ms
+
+
+def test_small_differences_are_followed(bench: Bench) -> None:
+    clock = clock_of(bench)
+    bench.clock_ms += 5_000
+    for by_ms in (STEP_MS, -STEP_MS, 17):
+        bench.wall_ms += by_ms
+        assert clock.now_ms() == bench.wall_ms
+
+
+@pytest.mark.parametrize("step_ms", [YEAR_MS, -YEAR_MS, STEP_MS + 1])
+def test_a_step_is_believed_after_a_day(
+    bench: Bench, caplog: pytest.LogCaptureFixture, step_ms: int
+) -> None:
+    clock = clock_of(bench)
+    bench.wall_ms += step_ms
+    assert clock.now_ms() == NOW_MS
+    pass_time(bench, BELIEVED_MS - 1)
+    assert clock.now_ms() == NOW_MS + BELIEVED_MS - 1
+    assert caplog.text.count("the clock of this machine stepped") == 1
+    pass_time(bench, 1)
+    assert clock.now_ms() == bench.wall_ms
+    pass_time(bench, 1)
+    assert clock.now_ms() == bench.wall_ms
+
+
+def test_a_step_that_is_taken_back_is_forgotten(bench: Bench) -> None:
+    clock = clock_of(bench)
+    for _ in range(2):
+        bench.wall_ms += YEAR_MS
+        assert clock.now_ms() < YEAR_MS + NOW_MS
+        bench.wall_ms -= YEAR_MS
+        pass_time(bench, BELIEVED_MS - 1)
+        assert clock.now_ms() == bench.wall_ms
+
+
+@pytest.mark.parametrize(
+    ("first_ms", "then_ms"),
+    [(-YEAR_MS, YEAR_MS // 2), (2 * STEP_MS, YEAR_MS), (YEAR_MS, 2 * STEP_MS)],
+)
+def test_a_second_step_is_not_believed_with_the_first(
+    bench: Bench, first_ms: int, then_ms: int
+) -> None:
+    clock = clock_of(bench)
+    bench.wall_ms += first_ms
+    clock.now_ms()
+    pass_time(bench, BELIEVED_MS - 1)
+    bench.wall_ms += then_ms - first_ms
+    clock.now_ms()
+    pass_time(bench, 1)
+    assert clock.now_ms() <= NOW_MS + BELIEVED_MS + max(0, min(first_ms, then_ms))
+    clock.now_ms()
+    pass_time(bench, BELIEVED_MS)
+    assert clock.now_ms() == bench.wall_ms
+
+
+def test_a_machine_that_sleeps_every_night_is_followed_two_nights_behind(bench: Bench) -> None:
+    clock = clock_of(bench)
+    for _ in range(30):
+        for _ in range(16):
+            pass_time(bench, 3_600_000)
+            clock.now_ms()
+        bench.wall_ms += 8 * 3_600_000
+    assert bench.wall_ms - clock.now_ms() <= 3 * 8 * 3_600_000
+
+
+def test_a_start_in_the_day_of_a_step_does_not_end_the_doubt(bench: Bench) -> None:
+    clock = clock_of(bench)
+    clock.keep()
+    bench.settle()
+    bench.wall_ms += AWAY_MS // 2
+    clock.keep()
+    bench.settle()
+    pass_time(bench, STEP_MS * 2)
+    assert clock_of(bench).now_ms() == NOW_MS + STEP_MS * 2
+
+
+def test_a_time_without_a_date_can_be_told(bench: Bench, caplog: pytest.LogCaptureFixture) -> None:
+    clock = clock_of(bench)
+    bench.wall_ms = 1 << 62
+    clock.now_ms()
+    assert f"{1 << 62} ms" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("away_ms", "is_believed"),
+    [
+        (-STEP_MS, True),
+        (AWAY_MS, True),
+        (AWAY_MS + 1, False),
+        (10 * YEAR_MS, False),
+        (-YEAR_MS, False),
+    ],
+)
+def test_a_start_is_judged_by_the_last_run(
+    bench: Bench, *, away_ms: int, is_believed: bool
+) -> None:
+    clock_of(bench).keep()
+    bench.settle()
+    bench.wall_ms += away_ms
+    clock = clock_of(bench)
+    assert clock.now_ms() == (bench.wall_ms if is_believed else NOW_MS)
+    pass_time(bench, BELIEVED_MS)
+    assert clock.now_ms() == bench.wall_ms
+
+
+def test_the_time_is_kept_once_an_hour(bench: Bench) -> None:
+    clock = clock_of(bench)
+    for _ in range(3):
+        clock.keep()
+    assert len(bench.calls) == 1
+    bench.clock_ms += KEEP_MS
+    clock.keep()
+    assert len(bench.calls) == 2
+
+
+def test_a_lost_time_costs_nothing(bench: Bench, caplog: pytest.LogCaptureFixture) -> None:
+    clock_of(bench).keep()
+    bench.settle()
+    bench.disk.damage(STATE_NAME, 0, bytes(10_000))
+    assert clock_of(bench).now_ms() == NOW_MS
+    assert "is believed as it is" in caplog.text

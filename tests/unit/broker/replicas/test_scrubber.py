@@ -1,0 +1,170 @@
+"""Rounds of reading: pace, order, what a restart does, and what damage leads to."""
+
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from ringlog.broker.replicas.scrubber import SETTLE_MS, STATE_NAME
+from ringlog.client.errors import PartitionDamaged
+from ringlog.client.protocol import messages as m
+from ringlog.storage.errors import AccessRefused, LogDirFailed
+from ringlog.storage.integrity.scrub import SegmentCheck
+from ringlog.storage.segments.segment import segment_name
+from ringlog.storage.types import Offset
+from ringlog.tools.simulator.disk.files import Call
+from tests.unit.broker.core_bench import NOW_MS, Bench, batch
+from tests.unit.broker.replicated import Replicated
+
+HOUR_MS = 3_600_000
+DAY_MS = 24 * HOUR_MS
+
+
+def filled(**settings: Any) -> Bench:
+    """Two topics with some closed segments each; no round yet."""
+    quiet: dict[str, Any] = {
+        "disk_check_interval_ms": 600_000,
+        "retention_check_interval_ms": DAY_MS,
+    }
+    bench = Bench(**{**quiet, **settings})
+    for name in ("a", "b"):
+        bench.create(name, segment_bytes="65536")
+        for _ in range(6):
+            bench.produce(batch(b"x" * 30_000), topic=name)
+    return bench
+
+
+def flip(bench: Bench, path: str, at: int = 100) -> None:
+    data = bench.disk.durable_bytes(path)
+    assert data is not None
+    bench.disk.damage(path, at, bytes([data[at] ^ 1]))
+
+
+def closed_bytes(bench: Bench) -> int:
+    parts = [bench.partition(name) for name in ("a", "b")]
+    return sum(segment.size_bytes for part in parts for segment in list(part.log._segments)[:-1])
+
+
+def test_a_round_reads_every_closed_segment_once_and_the_next_comes_later() -> None:
+    bench = filled(scrub_interval_ms=HOUR_MS)
+    assert bench.core.metrics.scrubbed_bytes == 0
+    bench.advance(HOUR_MS // 2)
+    assert bench.core.metrics.scrubbed_bytes == closed_bytes(bench) > 200_000
+    bench.advance(HOUR_MS)
+    assert bench.core.metrics.scrubbed_bytes == 2 * closed_bytes(bench)
+    answer = bench.ask(
+        m.ApiKey.DESCRIBE_BROKER, m.DescribeBrokerRequest(), m.DescribeBrokerResponse
+    )
+    assert answer.checked_ms > NOW_MS + HOUR_MS // 2
+
+
+def test_the_pace_is_kept() -> None:
+    bench = filled(scrub_bytes_per_second=1000)
+    bench.advance(2 * SETTLE_MS)
+    begun = bench.core.metrics.scrubbed_bytes
+    bench.advance(100_000)
+    assert 0 < bench.core.metrics.scrubbed_bytes - begun <= 100_000 + 65_536
+
+
+def test_a_pace_of_0_reads_nothing() -> None:
+    bench = filled(scrub_bytes_per_second=0)
+    bench.advance(2 * HOUR_MS)
+    assert bench.core.metrics.scrubbed_bytes == 0
+
+
+def test_with_one_replica_damage_is_told_and_the_partition_answers_nothing_more() -> None:
+    bench = filled()
+    flip(bench, f"a-0/{segment_name(Offset(0))}")
+    bench.advance(HOUR_MS)
+    assert bench.core.metrics.scrub_damage == 1
+    answer = bench.ask(
+        m.ApiKey.DESCRIBE_BROKER, m.DescribeBrokerRequest(), m.DescribeBrokerResponse
+    )
+    (told,) = answer.damaged
+    assert "byte 0" in told
+    assert "offsets 0 to " in told
+    with pytest.raises(PartitionDamaged):
+        bench.fetch(5, topic="a")
+    assert bench.fetch(5, topic="b")
+
+
+def test_with_others_a_damaged_replica_is_mended_before_anybody_reads_it() -> None:
+    cluster = Replicated()
+    controller = cluster.registries[cluster.shared.controller_id]
+    controller.alter_topic("t", b"", {"segment.bytes": "65536"})
+    cluster.settle()
+    for _ in range(4):
+        cluster.produce(b"x" * 30_000)
+    cluster.until(lambda: cluster.part_of(3).high_watermark == 4)
+    flip(cluster.bench(3), f"t-0/{segment_name(Offset(0))}")
+    cluster.advance(2 * SETTLE_MS)
+    cluster.until(lambda: cluster.part_of(3).high_watermark == 4)
+    assert cluster.bench(3).core.metrics.mended_segments == 1
+    assert cluster.bench(3).core.metrics.renewed_replicas == 0
+
+
+def test_a_restart_goes_on_with_the_segment_that_was_under_way() -> None:
+    bench = filled(scrub_bytes_per_second=1000)
+    while bench.core._scrubber.state.topic != "b":
+        bench.advance(30_000)
+    bench = bench.restarted()
+    bench.advance(HOUR_MS)
+    _read, left, _active = bench.partition("b").log._segments
+    assert bench.core.metrics.scrubbed_bytes == left.size_bytes
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_partition_that_grows_faster_than_it_is_read_holds_up_no_other(*, restarts: bool) -> None:
+    bench = filled(scrub_bytes_per_second=1000)
+    flip(bench, f"b-0/{segment_name(Offset(0))}")
+    # Time for one segment or two, and three are added.
+    for _ in range(8):
+        bench.advance(3 * SETTLE_MS)
+        if bench.core.metrics.scrub_damage:
+            return
+        for _ in range(6):
+            bench.produce(batch(b"x" * 30_000), topic="a")
+        if restarts:
+            bench = bench.restarted()
+    pytest.fail("`b` was never read")
+
+
+@pytest.mark.parametrize("years", [-10, 10])
+def test_a_jump_of_the_clock_neither_stops_rounds_nor_repeats_them(years: int) -> None:
+    bench = filled(scrub_interval_ms=HOUR_MS)
+    bench.advance(HOUR_MS // 2)
+    assert bench.core.metrics.scrub_rounds == 1
+    bench.wall_ms += years * 365 * DAY_MS
+    bench.advance(8 * HOUR_MS)
+    assert 5 <= bench.core.metrics.scrub_rounds <= 10
+
+
+def test_a_lost_place_begins_a_new_round() -> None:
+    bench = filled()
+    bench.advance(HOUR_MS)
+    flip(bench, STATE_NAME, 3)
+    size = len(bench.disk.durable_bytes(STATE_NAME) or b"")
+    flip(bench, STATE_NAME, size // 2 + 3)
+    bench = bench.restarted()
+    bench.advance(HOUR_MS)
+    assert bench.core.metrics.scrub_rounds == 1
+
+
+def test_a_partition_that_cannot_be_checked_now_is_passed_over(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ringlog.broker.replicas.scrubber.PARTITIONS_AT_ONCE", 1)
+    bench = filled(scrub_interval_ms=HOUR_MS)
+    # Each has two closed segments: the second one of `a` is refused.
+    with mock.patch.object(SegmentCheck, "run", side_effect=[0, AccessRefused("no"), 0, 0]) as run:
+        bench.advance(HOUR_MS // 2)
+    metrics = bench.core.metrics
+    assert (run.call_count, metrics.scrub_rounds, metrics.scrub_damage) == (4, 1, 0)
+    assert "a-0 cannot be checked now" in caplog.text
+
+
+def test_a_disk_that_fails_under_the_place_ends_the_broker() -> None:
+    bench = filled(scrub_interval_ms=HOUR_MS)
+    bench.disk.fail(Call.SYNC, name=STATE_NAME)
+    bench.advance(HOUR_MS // 2)
+    assert isinstance(bench.failure, LogDirFailed)

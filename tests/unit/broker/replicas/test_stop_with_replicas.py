@@ -1,0 +1,93 @@
+"""A broker that stops: who leads in its place, what its clients are told, and until when."""
+
+from functools import partial
+
+import pytest
+
+from ringlog.broker.replicas.leadership import HAND_OVER_PAUSE_MS, HAND_OVER_REST_MS
+from ringlog.client.errors import BrokerStopping, NotLeader, error_from
+from ringlog.client.protocol import messages as m
+from tests.unit.broker.core_bench import Bench, FakeReply, batch
+from tests.unit.broker.replicated import Replicated
+
+
+def refusal_of(reply: FakeReply) -> Exception:
+    (row,) = reply.result(m.ProduceResponse).results
+    assert row.error is not None, row
+    return error_from(row.error)
+
+
+def test_clients_are_sent_to_the_new_leader_before_the_broker_ends() -> None:
+    cluster = Replicated()
+    cluster.produce(b"before")
+    stopped: list[bool] = []
+    bench = cluster.bench(1)
+    bench.core.stop(lambda: stopped.append(True))
+    cluster.settle()
+    cluster.advance(100)
+    assert cluster.leader != 1
+    told = refusal_of(bench.send_produce(batch(b"on")))
+    assert isinstance(told, NotLeader)
+    assert told.broker_id == cluster.leader
+    assert not stopped, "whoever asks next is not told"
+    assert cluster.produce(b"on") == [1]
+    cluster.advance(HAND_OVER_REST_MS)
+    assert stopped
+
+
+def test_a_leadership_that_comes_back_meanwhile_is_handed_on_again() -> None:
+    cluster = Replicated()
+    stopped: list[bool] = []
+    cluster.bench(1).core.stop(lambda: stopped.append(True))
+    cluster.settle()
+    cluster.advance(100)
+    cluster.part_of(cluster.leader).group.transfer("directory-uuid-1")
+    cluster.settle()
+    assert not stopped
+    cluster.advance(100)
+    assert cluster.leader != 1
+    cluster.advance(2 * HAND_OVER_REST_MS)
+    assert stopped
+
+
+def test_brokers_that_stop_together_do_not_pass_leadership_round_for_ever() -> None:
+    cluster = Replicated(2)
+    stopped: list[int] = []
+    for number in (1, 2):
+        cluster.bench(number).core.stop(partial(stopped.append, number))
+        cluster.advance(HAND_OVER_PAUSE_MS)
+    for _ in range(2_000 // 50):
+        cluster.advance(50)
+        for number in set(stopped) & set(cluster.brokers):
+            cluster.kill(number)  # its process ends
+    assert sorted(stopped) == [1, 2]
+
+
+def test_a_broker_that_closes_its_logs_takes_no_batch() -> None:
+    bench = Bench()
+    bench.create()
+    bench.hold_flushes = True
+    under_way = bench.send_produce(batch(b"in time"))
+    stopped: list[bool] = []
+    bench.core.stop(lambda: stopped.append(True))
+    bench.settle()
+    assert not stopped
+    assert isinstance(refusal_of(bench.send_produce(batch(b"too late"))), BrokerStopping)
+    bench.hold_flushes = False
+    bench.settle()
+    assert stopped
+    assert under_way.result(m.ProduceResponse).results[0].base_offset == 0
+    bench.marks.flush()
+    assert bench.crashed().fetch() == [0]
+
+
+@pytest.mark.parametrize("count", [1, 2])
+def test_a_stop_without_anybody_to_hand_over_to_is_as_quick_as_ever(count: int) -> None:
+    cluster = Replicated(count)
+    if count == 2:
+        cluster.kill(2)
+    cluster.settle()
+    stopped: list[bool] = []
+    cluster.bench(1).core.stop(lambda: stopped.append(True))
+    cluster.advance(HAND_OVER_REST_MS // 2)
+    assert stopped

@@ -1,0 +1,213 @@
+"""A replica that is being given up or filled, and what else happens to it meanwhile."""
+
+from collections.abc import Callable
+from functools import partial
+
+import pytest
+
+from ringlog.broker.replicas.loader import OnDone, Opener
+from ringlog.broker.replicas.slots import HostedTopic, Slot
+from ringlog.client.protocol import messages as m
+from ringlog.client.protocol.replicas import RefetchReplicaRequest
+from ringlog.registry.model import TopicInfo, TopicState
+from ringlog.storage.segments.segment import segment_name
+from ringlog.storage.types import Offset
+from tests.faults.brokers import FIRST, VALUES, Brokers
+from tests.unit.broker.core_bench import batch
+from tests.unit.broker.handlers.test_replica_recovery import force
+from tests.unit.broker.plans_bench import apply, cancel, plan, row, send_apply, state
+
+SLOWLY = 65_536
+
+
+def filled(brokers: Brokers) -> Brokers:
+    """With so much that a slow copy takes 15 s."""
+    for _ in range(40):
+        brokers.produce(b"x" * 25_000)
+    return brokers
+
+
+def test_a_broker_starts_with_half_a_log_in_which_it_was_the_only_voter() -> None:
+    brokers = filled(Brokers(1, spare=2))
+    apply(brokers, plan(brokers, "replace", 1, 2))
+    brokers.advance(9_000)
+    send_apply(brokers, plan(brokers, "replace", 2, 1), SLOWLY)
+    brokers.advance(3_000)
+    brokers.kill(1)
+    brokers.start(1)
+    brokers.advance(3_000)
+    group = brokers.part_of(1).group
+    assert group.configuration.voters == (group.me,)
+    assert brokers.bench(1).core.cluster._hosting._idle is None, "its start still waits"
+
+
+def test_a_copy_of_what_is_older_than_a_recovery_outlives_leaders_and_starts() -> None:
+    brokers = filled(Brokers(spare=1))
+    brokers.delete_records(3)
+    brokers.advance(1_000)
+    for number in (1, 2):
+        brokers.kill(number)
+    brokers.advance(10_000)
+    force(brokers)
+    for number in (1, 2):
+        brokers.start(number)
+    brokers.advance(20_000)
+    plan_id = plan(brokers, "replace", 2, 4)
+    send_apply(brokers, plan_id, SLOWLY)
+    brokers.advance(3_000)
+    brokers.kill(4)
+    brokers.start(4)
+    other = 1 if brokers.leader == 3 else 3
+    brokers.until(lambda: bool(brokers.leaders()) and brokers.leads(other))
+    brokers.until(lambda: state(brokers, plan_id) == "done", 60_000)
+    assert brokers.renewed(4) == 0
+
+
+@pytest.mark.parametrize("end", ["deleted", "stopped", "moved"])
+def test_a_replica_may_end_while_it_waits_to_be_given_up(end: str) -> None:
+    brokers = Brokers(spare=1)
+    slow = brokers.bench(2)
+    slow.hold_flushes = True
+    brokers.produce(b"x")
+    brokers.bench(1).send(m.ApiKey.REFETCH_REPLICA, RefetchReplicaRequest("t", b"", 0, 2, 10_000))
+    brokers.advance(1_500)
+    stopped: list[bool] = []
+    if end == "deleted":
+        brokers.controller.send(m.ApiKey.DELETE_TOPIC, m.DeleteTopicRequest("t", b"", 10_000))
+    elif end == "stopped":
+        slow.core.stop(lambda: stopped.append(True))
+    else:
+        apply(brokers, plan(brokers, "replace", 2, 4))
+    brokers.advance(5_000)
+    slow.hold_flushes = False
+    brokers.advance(5_000)
+    assert slow.failure is None
+    assert brokers.renewed(2) == 0
+    assert stopped or not slow.disk.directory().subdirectory("t-0").exists("start-state")
+
+
+@pytest.mark.parametrize("is_back_first", [False, True])
+def test_a_replica_may_move_away_and_back_while_a_worker_gives_it_up(
+    monkeypatch: pytest.MonkeyPatch, *, is_back_first: bool
+) -> None:
+    brokers = Brokers(spare=1)
+    slow = brokers.bench(2)
+    run = slow.run
+    held: list[Callable[[], None]] = []
+
+    def hold(work: Callable[[], object], done: Callable[[object, Exception | None], None]) -> None:
+        if getattr(work, "__name__", "") == "renew":
+            held.append(partial(done, work(), None))
+        else:
+            run(work, done)
+
+    monkeypatch.setattr(slow, "run", hold)
+    brokers.bench(1).send(m.ApiKey.REFETCH_REPLICA, RefetchReplicaRequest("t", b"", 0, 2, 10_000))
+    brokers.until(lambda: bool(held))
+    apply(brokers, plan(brokers, "replace", 2, 4))
+    brokers.advance(5_000)
+    assert slow.disk.directory().exists("t-0"), "files are not taken from under a worker"
+    if not is_back_first:
+        held.pop()()
+    plan_id = plan(brokers, "replace", 4, 2)
+    apply(brokers, plan_id)
+    brokers.advance(5_000)
+    if is_back_first:
+        held.pop()()
+    brokers.until(lambda: state(brokers, plan_id) == "done")
+    brokers.until(lambda: brokers.leads(2) and brokers.serves(2))
+
+
+def hint_of(brokers: Brokers, number: int) -> str:
+    ((_key, damage),) = brokers.bench(number).core.partitions.damaged()
+    return damage.hint
+
+
+def test_a_damaged_copy_of_an_only_replica_names_a_way_on_that_works() -> None:
+    brokers = filled(Brokers(1, spare=2))
+    plan_id = plan(brokers, "replace", 1, 2)
+    send_apply(brokers, plan_id, SLOWLY)
+    brokers.advance(300)
+    brokers.kill(2)
+    brokers.flip(2, FIRST, 100)
+    brokers.start(2)
+    brokers.advance(3_000)
+    assert "cancel the plan and make it anew" in hint_of(brokers, 2)
+    cancel(brokers, plan_id)
+    brokers.advance(9_000)
+    apply(brokers, plan(brokers, "replace", 1, 2))
+    brokers.until(lambda: brokers.leaders() == [2] and brokers.count_served(2) == len(VALUES) + 40)
+
+
+def test_one_of_two_that_lost_what_the_other_never_got_names_a_way_on_that_works() -> None:
+    brokers = Brokers(2)
+    brokers.part(1, 2)
+    for _ in range(4):
+        brokers.bench(1).send_produce(batch(b"u" * 25_000))
+        brokers.settle()
+    brokers.kill(1)
+    brokers.flip(1, f"t-0/{segment_name(Offset(len(VALUES)))}", 100)
+    brokers.cut.clear()
+    brokers.start(1)
+    brokers.advance(10_000)
+    assert "ringlog cluster recover t --partition 0" in hint_of(brokers, 1)
+    brokers.kill(1)
+    brokers.advance(10_000)
+    force(brokers, number=2)
+    brokers.come_back(1)
+    brokers.produce(b"x")
+
+
+@pytest.mark.parametrize("away_ms", [0, 1_000, 4_000])
+def test_one_of_two_is_filled_however_soon_it_is_back_with_an_empty_disk(away_ms: int) -> None:
+    brokers = Brokers(2)
+    brokers.kill(2)
+    brokers.wipe(2)
+    brokers.advance(away_ms)
+    brokers.start(2)
+    brokers.advance(10_000)
+    brokers.until(lambda: brokers.leads(2) and brokers.serves(2))
+
+
+def test_a_replica_may_be_given_up_before_the_rest_of_its_topic_is_open(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    brokers = Brokers()
+    two = TopicInfo("u", b"u" * 16, TopicState.CREATING, {}, (row(brokers),) * 2, 1)
+    brokers.registries[brokers.shared.controller_id].create_topic(two)
+    brokers.advance(2_000)
+    brokers.kill(2)
+    held: list[Callable[[], None]] = []
+    at_once = Opener.open
+
+    def slowly(
+        me: Opener, topic: HostedTopic, slot: Slot, *, create: bool, on_done: OnDone
+    ) -> None:
+        held.append(partial(at_once, me, topic, slot, create=create, on_done=on_done))
+        if slot.identity.partition == 0:
+            held.pop()()
+
+    monkeypatch.setattr(Opener, "open", slowly)
+    brokers.start(2)
+    brokers.advance(1_000)
+    brokers.bench(1).core.partitions.find("u", b"", 0).group.give_up(brokers.directory_id(2), 0)
+    brokers.advance(1_000)
+    held.pop()()
+    brokers.advance(3_000)
+    assert brokers.renewed(2) == 1
+    assert not any(slot.failure for slot in brokers.bench(2).core.partitions.slots())
+
+
+def test_a_sole_voter_that_hears_of_a_recovery_while_it_starts_holds_up_no_start() -> None:
+    brokers = filled(Brokers(1, spare=2))
+    send_apply(brokers, plan(brokers, "replace", 1, 3), SLOWLY)
+    brokers.advance(3_000)
+    brokers.kill(1)
+    brokers.advance(10_000)
+    brokers.part(2, 3)  # the controller does not hear of it
+    force(brokers)
+    brokers.start(1)
+    brokers.bench(1).hold_flushes = True
+    brokers.advance(1_000)
+    brokers.bench(1).hold_flushes = False
+    brokers.until(lambda: brokers.bench(1).started)

@@ -1,0 +1,96 @@
+"""Output waits for its reader in bounded memory, and nobody waits with it."""
+
+import contextlib
+import errno
+import os
+import re
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TextIO
+from unittest import mock
+
+import pytest
+
+from ringlog.broker.runtime import stdio
+from ringlog.broker.runtime.stdio import Outlet
+
+PATIENCE_S = 20
+
+
+@contextlib.contextmanager
+def full_pipe() -> Iterator[tuple[TextIO, TextIO]]:
+    """Both ends of a pipe that is full of empty lines."""
+    out, into = os.pipe()
+    with os.fdopen(out) as reader, os.fdopen(into, "w") as writer:
+        os.set_blocking(into, False)
+        with contextlib.suppress(BlockingIOError):
+            while True:
+                os.write(into, b"\n" * 4096)
+        os.set_blocking(into, True)
+        yield reader, writer
+
+
+@pytest.mark.parametrize("is_blocking", [True, False])
+def test_the_oldest_lines_give_way_and_are_counted_in_their_place(
+    monkeypatch: pytest.MonkeyPatch, is_blocking: bool
+) -> None:
+    monkeypatch.setattr(stdio, "MAX_BYTES", 1000)
+    with full_pipe() as (reader, writer):
+        os.set_blocking(writer.fileno(), is_blocking)
+        outlet = Outlet(writer)
+        for number in range(1000):
+            outlet.write(f"{number}\n")
+        outlet.flush()
+        assert not outlet.wait(0.01)
+        due, read, line = 0, 0, ""
+        while due < 1000:
+            line = reader.readline().strip()
+            if lost := re.search(r"(\d+) lines are lost", line):
+                due += int(lost[1])
+            elif line:
+                assert int(line) == due
+                due, read = due + 1, read + 1
+        assert (line, read < 100, outlet.wait(PATIENCE_S)) == ("999", True, True)
+
+
+def test_lines_that_a_full_disk_refused_are_counted_once_it_takes_more(tmp_path: Path) -> None:
+    with (tmp_path / "log").open("w", encoding="ascii") as file:
+        outlet = Outlet(file)
+        with mock.patch("os.write", side_effect=OSError(errno.ENOSPC, "full")):
+            for text in ("a\nb\n", "c\n"):
+                outlet.write(text)
+                assert outlet.wait(PATIENCE_S)
+        for text in ("é\n", "f\n"):
+            outlet.write(text)
+            assert outlet.wait(PATIENCE_S)
+    assert (tmp_path / "log").read_text() == "ringlog broker: 3 lines are lost here\n\\xe9\nf\n"
+
+
+def program(text: str) -> list[str]:
+    begin = "import sys; from ringlog.broker.runtime import stdio; stdio.divert()\n"
+    return [sys.executable, "-c", begin + text]
+
+
+def test_one_file_gets_both_streams_in_order_and_the_last_words() -> None:
+    text = """
+import os, time
+os.write = lambda *given, write=os.write: time.sleep(0.01) or write(*given)
+for number in range(100): print(number, file=(sys.stdout, sys.stderr)[number % 2])
+1 / 0"""
+    done = subprocess.run(
+        program(text), stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False
+    )
+    lines = done.stdout.splitlines()
+    assert lines[:100] == [str(number) for number in range(100)]
+    assert lines[-1].startswith("ZeroDivisionError")
+
+
+def test_a_stream_that_nobody_reads_holds_up_neither_the_other_nor_the_end() -> None:
+    text = "import logging; logging.error('unread'); print('read'); sys.exit(7)"
+    with full_pipe() as (_, unread):
+        done = subprocess.run(
+            program(text), stdout=subprocess.PIPE, stderr=unread, timeout=PATIENCE_S, check=False
+        )
+    assert (done.returncode, done.stdout) == (7, b"read\n")

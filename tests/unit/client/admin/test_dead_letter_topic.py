@@ -1,0 +1,58 @@
+"""Where dead letters are, and whose."""
+
+import pytest
+
+from ringlog.broker.groups.internal_topics import check_group_id
+from ringlog.client.admin.dead_letter_topic import (
+    Brought,
+    LetterBox,
+    box_name,
+    ends_of,
+    read_pieces,
+)
+from ringlog.client.errors import OffsetNotAvailable, OffsetOutOfRange, StaleTopic
+from tests.unit.broker.groups.office_bench import GROUP, TOPIC
+from tests.unit.client.steps_bench import Desk, parked
+
+
+@pytest.mark.parametrize(
+    ("setting", "name"), [("auto", "t.g.dlq"), ("", "t.g.dlq"), (None, "t.g.dlq"), ("own", "own")]
+)
+def test_the_name_follows_the_setting(setting: str | None, name: str) -> None:
+    assert box_name(setting, "t", "g") == name
+
+
+def test_every_group_has_a_redrive_group_of_its_own() -> None:
+    ids = ["g" * 241, "g" * 242, "g" * 249, "g" * 248 + "h"]
+    names = [LetterBox("letters", b"", 1, "t", group_id).redrive_group for group_id in ids]
+    for name in names:
+        check_group_id(name)
+        assert name.endswith(".redrive")
+    assert len(set(names)) == len(ids)
+    assert names[0] == ids[0] + ".redrive"
+
+
+def test_what_was_brought_back_is_below_or_within() -> None:
+    brought = Brought(3, (5, 7))
+    assert [offset in brought for offset in range(9)] == [
+        *(True, True, True, False, False, True, True, False, False)
+    ]
+
+
+def test_pieces_begin_where_they_were_asked_for() -> None:
+    desk = Desk()
+    parked(desk, 4)
+    (box,) = desk.go(desk.calls._letter_boxes(TOPIC, GROUP))
+    pieces = desk.go(read_pieces(box, {0: 2}, 1_000))
+    assert ([record.offset for record in pieces[0].records], pieces[0].end) == ([2, 3], 4)
+
+
+def test_where_no_letter_can_be_read_the_reason_is_raised() -> None:
+    desk = Desk()
+    parked(desk, 4)
+    (box,) = desk.go(desk.calls._letter_boxes(TOPIC, GROUP))
+    for offset, error in ((4, OffsetNotAvailable), (5, OffsetOutOfRange)):
+        with pytest.raises(error):
+            desk.go(read_pieces(box, {0: offset}, 1_000))
+    with pytest.raises(StaleTopic):
+        desk.go(ends_of(box._replace(topic_uuid=bytes(16)), 1_000))

@@ -1,0 +1,258 @@
+"""What administrators ask about groups, against a broker."""
+
+from datetime import UTC, datetime
+
+import pytest
+
+from ringlog.client.errors import (
+    GroupNotEmpty,
+    InvalidArgument,
+    NoBrokerReachable,
+    OffsetOutOfRange,
+    OutcomeUnknown,
+    PartitionDamaged,
+    UnknownGroup,
+    UnknownTopic,
+)
+from ringlog.client.network.requests import Answer
+from ringlog.client.protocol.group_admin import DeleteGroupRequest, ResetGroupRequest
+from ringlog.client.protocol.messages import ListOffsetsRequest, Message
+from ringlog.client.protocol.replicas import WatchEndsRequest
+from ringlog.storage.records.codec import encode_batch
+from tests.unit.broker.core_bench import Bench
+from tests.unit.broker.groups.office_bench import GROUP, TOPIC, User, fill, shortened
+from tests.unit.broker.replicas.test_manager import damage
+from tests.unit.client.admin.test_operations import CALLS, play
+from tests.unit.client.steps_bench import Desk
+
+
+def with_group(partitions: int = 2) -> tuple[Desk, User]:
+    desk = Desk(partitions)
+    fill(desk.bench, 10)
+    user = User(desk.bench)
+    user.join()
+    user.begin()
+    return desk, user
+
+
+def test_groups_are_listed_wherever_they_are_coordinated() -> None:
+    desk = Desk()
+    for name in ("a", "b", "c"):
+        User(desk.bench, "m", name).join()
+    found = desk.go(desk.calls.list_groups())
+    assert [(row.group_id, row.members, row.topics) for row in found] == [
+        (name, 1, (TOPIC,)) for name in ("a", "b", "c")
+    ]
+
+
+def test_a_group_is_described_with_its_lag_also_while_nobody_is_in() -> None:
+    desk, user = with_group()
+    user.settle(desk.topic_uuid, [0, 4])
+    found = desk.go(desk.calls.describe_group(GROUP))
+    assert (found.state, found.lag, found.partitions[0].lag) == ("stable", 6, 6)
+    assert [member.member_id for member in found.members] == ["m"]
+    assert found.settings["max_attempts"] == 4
+    user.beat(epoch=-1)
+    desk.bench.advance(1_000)
+    fill(desk.bench, 5)
+    found = desk.go(desk.calls.describe_group(GROUP))
+    assert (found.state, found.members, found.lag) == ("empty", (), 11)
+
+
+def test_a_group_without_members_behind_the_end_is_stuck() -> None:
+    desk = Desk(1)
+    desk.bench = shortened()
+    found = desk.go(desk.calls.describe_group(GROUP))
+    assert found.health == "stuck"
+    assert "ends at offset 0, below the committed offset 10" in found.why
+    assert found.partitions[0].trouble == found.why
+    desk.go(desk.calls.reset_group(GROUP, TOPIC, {0: 0}, force=False))
+    assert desk.go(desk.calls.describe_group(GROUP)).health == "ok"
+
+
+def test_a_group_that_is_not_there_is_named() -> None:
+    desk = Desk()
+    with pytest.raises(UnknownGroup, match="'nope'"):
+        desk.go(desk.calls.describe_group("nope"))
+
+
+def test_a_reset_goes_where_it_is_told() -> None:
+    desk, user = with_group()
+    user.settle(desk.topic_uuid, [0, 4])
+    user.beat(epoch=-1)
+    for to, offset in (("latest", 10), ("earliest", 0), ({0: 7}, 7), (2**47, 10)):
+        moved = desk.go(desk.calls.reset_group(GROUP, TOPIC, to, force=False))
+        assert moved[0] == offset
+        found = desk.go(desk.calls.describe_group(GROUP))
+        assert found.partitions[0].committed == offset
+    with pytest.raises(InvalidArgument, match="to is 'soon'"):
+        desk.go(desk.calls.reset_group(GROUP, TOPIC, "soon", force=False))
+    with pytest.raises(InvalidArgument):
+        desk.go(desk.calls.reset_group(GROUP, TOPIC, {5: 1}, force=False))
+    with pytest.raises(OffsetOutOfRange, match="offset 11 of orders-0 lies behind its end, 10"):
+        desk.go(desk.calls.reset_group(GROUP, TOPIC, {0: 11}, force=False))
+
+
+def test_a_reset_that_is_refused_names_the_way_out() -> None:
+    desk, _ = with_group()
+    with pytest.raises(GroupNotEmpty, match="--force"):
+        desk.go(desk.calls.reset_group(GROUP, TOPIC, "latest", force=False))
+    with pytest.raises(UnknownTopic, match=f"{TOPIC!r} is one: name the group first"):
+        desk.go(desk.calls.reset_group(TOPIC, GROUP, "latest", force=False))
+
+
+def test_a_reset_in_a_topic_that_the_group_never_read_is_done_and_told(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    desk, _ = with_group()
+    desk.bench.create("other")
+    desk.go(desk.calls.reset_group(GROUP, TOPIC, "latest", force=True))
+    assert "never read" not in caplog.text
+    assert desk.go(desk.calls.reset_group(GROUP, "other", "latest", force=True))[0] == 0
+    assert f"had never read other (its topics: {TOPIC})" in caplog.text
+
+
+def test_an_answer_that_is_lost_leaves_a_reset_unknown_and_a_deletion_done() -> None:
+    desk, user = with_group()
+    user.beat(epoch=-1)
+    desk.lose = lambda body: isinstance(body, ResetGroupRequest)
+    with pytest.raises(OutcomeUnknown, match="may have been carried out"):
+        desk.go(desk.calls.reset_group(GROUP, TOPIC, "latest", force=False))
+    desk.lose = lambda _body: False
+    desk.go(desk.calls.delete_group(GROUP))
+    assert [type(body) for body in desk.asked][-1] is DeleteGroupRequest
+    with pytest.raises(UnknownGroup):
+        desk.go(desk.calls.delete_group(GROUP))
+
+
+def test_settings_are_altered_by_their_names() -> None:
+    desk, _ = with_group()
+    desk.go(desk.calls.alter_group(GROUP, {"max_attempts": 9, "dead_letter_topic": None}))
+    settings = desk.go(desk.calls.describe_group(GROUP)).settings
+    assert (settings["max_attempts"], settings["dead_letter_topic"]) == (9, "")
+
+
+def test_a_reset_to_a_time_passes_over_nothing_that_came_after_the_search() -> None:
+    desk, _user = with_group(1)
+
+    def write_behind_it(body: Message) -> bool:
+        if isinstance(body, ListOffsetsRequest):
+            fill(desk.bench, 3)
+        return False
+
+    desk.lose = write_behind_it
+    assert desk.go(desk.calls.reset_group(GROUP, TOPIC, 2**47, force=True)) == {0: 10}
+
+
+def test_where_nobody_has_ever_joined_there_are_no_groups() -> None:
+    desk = Desk()
+    desk.bench = Bench()
+    assert desk.go(desk.calls.list_groups()) == []
+    with pytest.raises(UnknownGroup, match="nobody has ever joined"):
+        desk.go(desk.calls.describe_group(GROUP))
+
+
+def test_a_group_that_is_gone_behind_an_unanswered_attempt_was_deleted() -> None:
+    _, asked = play(CALLS.delete_group(GROUP), Answer(error=UnknownGroup("none"), lost=True))
+    assert [body for _, body in asked] == [DeleteGroupRequest(GROUP)]
+
+
+def test_a_reset_takes_neither_seconds_nor_an_offset_for_a_time() -> None:
+    desk, _ = with_group()
+    desk.bench.produce(
+        encode_batch([b"a", b"b"], timestamps=[1_000, 3_000]), topic=TOPIC, partition=1
+    )
+    for slip in (3, 1_800_000_000):
+        with pytest.raises(InvalidArgument, match=r"before 1974.*a datetime"):
+            desk.go(desk.calls.reset_group(GROUP, TOPIC, slip, force=True))
+    for to, offset in ((0, 0), (datetime.fromtimestamp(2, UTC), 1)):
+        assert desk.go(desk.calls.reset_group(GROUP, TOPIC, to, force=True))[1] == offset
+
+
+def test_a_dry_run_of_a_reset_finds_the_places_and_moves_nothing() -> None:
+    desk, _ = with_group()
+    assert (
+        desk.go(desk.calls.reset_group(GROUP, TOPIC, "latest", force=True, dry_run=True))[0] == 10
+    )
+    assert desk.go(desk.calls.describe_group(GROUP)).partitions[0].committed == 0
+    with pytest.raises(OffsetOutOfRange, match="offset 11 of orders-0 lies behind its end, 10"):
+        desk.go(desk.calls.reset_group(GROUP, TOPIC, {0: 11}, force=False, dry_run=True))
+
+
+def test_a_reset_of_a_group_that_is_not_there_says_how_one_begins_there() -> None:
+    desk, _ = with_group()
+    with pytest.raises(UnknownGroup, match=r"group_id='new', auto_offset_reset='latest'\) begins"):
+        desk.go(desk.calls.reset_group("new", TOPIC, "latest", force=False))
+    with pytest.raises(UnknownGroup, match="then reset it"):
+        desk.go(desk.calls.reset_group("new", TOPIC, {0: 1}, force=False))
+
+
+@pytest.mark.parametrize("reader", ["its own", "another group's", "none"])
+def test_a_group_is_not_ok_while_a_leader_is_silent(reader: str) -> None:
+    desk, user = with_group()
+    if not (has_member := reader == "its own"):
+        user.beat(epoch=-1)
+    if reader == "another group's":
+        User(desk.bench, "m", "other").join()
+    silence = NoBrokerReachable("it is gone")
+    desk.courier.refuse = lambda body: silence if isinstance(body, WatchEndsRequest) else None
+    for _ in range(9):
+        desk.bench.advance(1_000)
+    found = desk.go(desk.calls.describe_group(GROUP))
+    assert (found.health, "orders-0" in found.why, "it is gone" in found.why) == (
+        *("waiting", True, True),
+    )
+    assert not has_member or user.beat().health == "waiting"
+    assert not any(isinstance(body, ListOffsetsRequest) for body in desk.asked)
+    desk.courier.refuse = lambda _body: None
+    for _ in range(2):
+        desk.bench.advance(1_000)
+    assert desk.go(desk.calls.describe_group(GROUP)).health == "ok"
+
+
+@pytest.mark.parametrize("has_begun", [True, False])
+@pytest.mark.parametrize("reader", ["its own", "another group's", "none"])
+def test_a_group_is_stuck_at_a_damaged_partition(reader: str, *, has_begun: bool) -> None:
+    desk = Desk(2)
+    user = User(desk.bench)
+    user.join()
+    if not has_begun:
+        del user.held[desk.topic_uuid, 1]
+    user.begin()
+    if not (has_member := reader == "its own"):
+        user.beat(epoch=-1)
+    if reader == "another group's":
+        User(desk.bench, "m", "other").join()
+    desk.bench.core.partitions.damage(desk.bench.partition(TOPIC, 1), damage())
+    desk.bench.advance(8_000)
+    found = desk.go(desk.calls.describe_group(GROUP))
+    assert (found.health, "orders-1 is damaged" in found.why) == ("stuck", True)
+    assert "ringlog log verify" in found.hint
+    assert ["is damaged" in row.trouble for row in found.partitions] == [False, True]
+    assert not has_member or user.beat().health == "stuck"
+
+
+@pytest.mark.parametrize("has_member", [True, False])
+def test_a_group_is_stuck_at_lost_records_and_neither_before_nor_behind_them(
+    monkeypatch: pytest.MonkeyPatch, *, has_member: bool
+) -> None:
+    desk, user = with_group(1)
+    if not has_member:
+        user.beat(epoch=-1)
+    hint = "ringlog group reset {} t"
+    refusals = [(damage(), PartitionDamaged("offsets 1 to 4 are lost", hint=hint.format("GROUP")))]
+    monkeypatch.setattr(desk.bench.core.partitions.damaged_logs, "refusals", lambda _: refusals)
+
+    def told_at(offset: int) -> tuple[str, str, str]:
+        desk.go(desk.calls.reset_group(GROUP, TOPIC, {0: offset}, force=True))
+        desk.bench.advance(6_000)
+        if has_member:
+            user.beat()
+        found = desk.go(desk.calls.describe_group(GROUP))
+        assert found.partitions[0].hint == found.hint
+        return found.health, found.hint, found.partitions[0].trouble
+
+    well, stuck = ("ok", "", ""), ("stuck", hint.format(GROUP), "offsets 1 to 4 are lost")
+    assert [told_at(offset) for offset in (0, 1, 3, 4, 1)] == [well, stuck, stuck, well, stuck]
+    refusals.clear()  # a disk reads again what it could not
+    assert told_at(1) == well

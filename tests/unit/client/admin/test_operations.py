@@ -1,0 +1,134 @@
+"""The calls as generators: no client, no clock. `test_admin.py` has them over a connection."""
+
+import pytest
+
+from ringlog.client.admin.operations import AdminCalls
+from ringlog.client.errors import (
+    DeadlineExceeded,
+    DiskFull,
+    InvalidPartitions,
+    InvalidRequest,
+    LeaderNotAvailable,
+    NoBrokerReachable,
+    OutcomeUnknown,
+    PartitionDamaged,
+    RinglogError,
+    UnknownTopic,
+)
+from ringlog.client.network.metadata_refresh import ELECTION_MS
+from ringlog.client.network.operations import Steps, T
+from ringlog.client.network.requests import ANY_BROKER, AT_CONTROLLER, Answer, Route
+from ringlog.client.protocol.messages import (
+    CreateTopicRequest,
+    CreateTopicResponse,
+    DeleteTopicRequest,
+    Done,
+    Message,
+    MetadataRequest,
+    MetadataResponse,
+    PartitionMetadata,
+    TopicMetadata,
+)
+
+CALLS = AdminCalls(5_000, lambda: 0, lambda: b"i" * 16, lambda: 0)
+
+
+def topic_of(partitions: int) -> MetadataResponse:
+    rows = [PartitionMetadata(number, 1, 1, [1]) for number in range(partitions)]
+    return MetadataResponse("c", 1, [], [TopicMetadata("t", b"u" * 16, rows)])
+
+
+def play(steps: Steps[T], *answers: Answer) -> tuple[T, list[tuple[Route, Message]]]:
+    """Run a call; its result, and what it asked."""
+    asked = []
+    waiting = list(answers)
+    try:
+        wanted = next(steps)
+        while True:
+            ((route, body),) = wanted.questions  # type: ignore[misc]  # no frames
+            asked.append((route, body))
+            assert wanted.timeout_ms >= 5_000
+            wanted = steps.send([waiting.pop(0)])
+    except StopIteration as end:
+        assert not waiting, "every answer was wanted"
+        return end.value, asked
+
+
+def test_a_topic_is_made_at_the_controller_with_an_id_of_its_own() -> None:
+    answer = Answer(CreateTopicResponse(b"u" * 16, 3))
+    made, asked = play(CALLS.create_topic("t", 2), answer)
+    ((route, body),) = asked
+    assert route == AT_CONTROLLER
+    assert isinstance(body, CreateTopicRequest)
+    assert (body.request_id, body.timeout_ms) == (b"i" * 16, 5_100)
+    assert (made.topic_uuid, made.replication_factor) == (b"u" * 16, 3)
+
+
+def test_a_delete_has_time_for_each_partition_as_the_making_had() -> None:
+    _, asked = play(CALLS.delete_topic("t"), Answer(topic_of(100)), Answer(Done()))
+    assert asked[-1] == (AT_CONTROLLER, DeleteTopicRequest("t", b"u" * 16, 10_000))
+
+
+def test_a_lost_delete_that_finds_nothing_has_deleted() -> None:
+    gone = Answer(error=UnknownTopic("no t"), lost=True)
+    play(CALLS.delete_topic("t"), Answer(topic_of(1)), gone)
+    with pytest.raises(UnknownTopic):
+        play(CALLS.delete_topic("t"), Answer(topic_of(1)), Answer(error=UnknownTopic("no t")))
+
+
+def test_a_topic_that_is_there_and_not_online_is_deleted() -> None:
+    error = UnknownTopic("topic 't' is creating").info()
+    there = MetadataResponse("c", 1, [], [TopicMetadata("t", b"u" * 16, [], error)])
+    _, asked = play(CALLS.delete_topic("t"), Answer(there), Answer(Done()))
+    assert asked[-1] == (AT_CONTROLLER, DeleteTopicRequest("t", b"u" * 16, 5_000))
+
+
+def test_a_lost_growth_that_is_refused_is_looked_up_at_the_controller() -> None:
+    refused = Answer(error=InvalidPartitions("it has 3"), lost=True)
+    _, asked = play(CALLS.add_partitions("t", 3), refused, Answer(topic_of(3)))
+    assert [route for route, _ in asked] == [AT_CONTROLLER, AT_CONTROLLER]
+    with pytest.raises(InvalidPartitions):
+        play(CALLS.add_partitions("t", 3), refused, Answer(topic_of(4)))
+
+
+@pytest.mark.parametrize(
+    "error", [DeadlineExceeded("late"), NoBrokerReachable("gone"), DiskFull("full")]
+)
+def test_a_change_without_an_answer_may_have_been_carried_out(error: RinglogError) -> None:
+    with pytest.raises(OutcomeUnknown, match="may have been carried out"):
+        play(CALLS.alter_topic("t", {}), Answer(error=error, lost=True))
+    with pytest.raises(type(error)):
+        play(CALLS.alter_topic("t", {}), Answer(error=error, sent=False))
+
+
+@pytest.mark.parametrize("kind", [InvalidRequest, PartitionDamaged])
+def test_who_was_asked_to_lead_before_it_was_refused_may_yet(kind: type[RinglogError]) -> None:
+    for lost, error in ((True, OutcomeUnknown), (False, kind)):
+        refused = Answer(error=kind("broker 2 cannot lead"), lost=lost)
+        with pytest.raises(error, match="broker 2 cannot lead"):
+            play(CALLS.transfer_leader("t", 0, 2), Answer(topic_of(1)), refused)
+
+
+def test_where_nobody_leads_a_transfer_waits_for_an_election_and_no_longer() -> None:
+    """The answer says who is away, as brokers know it."""
+    nobody = LeaderNotAvailable("nobody leads partition t-0; broker 1 is away")
+    there = topic_of(1)
+    there.topics[0].partitions[0].error = nobody.info()
+    steps = CALLS.transfer_leader("t", 0, 2)
+    next(steps)
+    wanted = steps.send([Answer(there)])
+    assert wanted.timeout_ms == ELECTION_MS
+    with pytest.raises(LeaderNotAvailable, match="broker 1 is away"):
+        steps.send([Answer(error=DeadlineExceeded("late"), sent=False)])
+
+
+def test_what_only_asks_is_no_change() -> None:
+    with pytest.raises(DeadlineExceeded):
+        play(CALLS.list_topics(), Answer(error=DeadlineExceeded("late"), lost=True))
+    names, asked = play(CALLS.list_topics(), Answer(topic_of(1)))
+    assert (names, asked) == (["t"], [(ANY_BROKER, MetadataRequest(None))])
+
+
+def test_a_setting_goes_back_to_its_default() -> None:
+    _, ((_, body),) = play(CALLS.alter_topic("t", {"a": None, "b": True}), Answer(Done()))
+    assert body.config == {"a": None, "b": "true"}  # type: ignore[attr-defined]  # alter

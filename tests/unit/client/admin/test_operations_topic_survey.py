@@ -1,0 +1,79 @@
+"""A topic over several brokers: whom each row is asked of, and what a dead leader costs."""
+
+from collections.abc import Iterator
+
+import pytest
+
+from ringlog.client.admin.sync import Admin
+from ringlog.client.errors import LeaderNotAvailable, NotLeader
+from ringlog.client.protocol.messages import ApiKey, DescribeTopicResponse, PartitionDescription
+from tests.unit.client.scripted_cluster import ScriptedCluster
+
+
+@pytest.fixture
+def cluster() -> Iterator[ScriptedCluster]:
+    running = ScriptedCluster()
+    yield running
+    running.close()
+
+
+@pytest.fixture
+def admin(cluster: ScriptedCluster) -> Iterator[Admin]:
+    with Admin(cluster.brokers[1].address, request_timeout_ms=3_000) as running:
+        yield running
+
+
+def test_each_leader_is_asked_for_the_numbers_of_its_partitions(
+    cluster: ScriptedCluster, admin: Admin
+) -> None:
+    topic = admin.describe_topic("t")
+    assert [row.size_bytes for row in topic.partitions] == [100, 200, 300, 200]
+    assert [row.leader for row in topic.partitions] == [1, 2, 3, 2]
+    assert all(row.error is None for row in topic.partitions)
+    assert cluster.asked(ApiKey.DESCRIBE_TOPIC) == {1: 1, 2: 1, 3: 1}
+
+
+def test_a_dead_leader_costs_its_own_partitions_their_numbers(
+    cluster: ScriptedCluster, admin: Admin
+) -> None:
+    cluster.brokers[2].close()
+    topic = admin.describe_topic("t")
+    assert [row.size_bytes for row in topic.partitions] == [100, -1, 300, -1]
+    for row in (topic.partitions[1], topic.partitions[3]):
+        assert isinstance(row.error, LeaderNotAvailable)
+        assert "broker 2" in row.error.cause
+        assert "refused" in row.error.cause
+        assert "did not end within" not in row.error.cause, "it was tried once"
+        assert row.leader == 2
+    assert topic.partitions[0].error is None
+
+
+def test_a_silent_leader_costs_a_third_of_the_time(cluster: ScriptedCluster, admin: Admin) -> None:
+    cluster.answers[3, ApiKey.DESCRIBE_TOPIC] = "drop"
+    topic = admin.describe_topic("t")
+    assert [row.size_bytes for row in topic.partitions] == [100, 200, -1, 200]
+    assert isinstance(topic.partitions[2].error, LeaderNotAvailable)
+    assert "1000 ms" in topic.partitions[2].error.cause
+
+
+def test_a_leader_that_moved_meanwhile_is_followed_once(
+    cluster: ScriptedCluster, admin: Admin
+) -> None:
+    cluster.seen_led[2][1] = cluster.seen_led[3][1] = 3
+    assert [row.size_bytes for row in admin.describe_topic("t").partitions] == [100, 300, 300, 200]
+    cluster.seen_led[3][1] = 2
+    row = admin.describe_topic("t").partitions[1]
+    assert isinstance(row.error, NotLeader)
+    assert "moved" in row.error.cause
+
+
+def test_a_leader_that_has_another_topic_of_this_name_is_not_believed(
+    cluster: ScriptedCluster, admin: Admin
+) -> None:
+    rows = [PartitionDescription(2, 3, 1, [3], 0, 0, 0, 0)]
+    other = DescribeTopicResponse("t", b"x" * 16, "online", 1, {}, [], rows)
+    cluster.answers[3, ApiKey.DESCRIBE_TOPIC] = other
+    row = admin.describe_topic("t").partitions[2]
+    assert row.log_start == -1
+    assert row.error is not None
+    assert "another topic" in row.error.cause

@@ -1,0 +1,60 @@
+"""Every call of the administration: its arguments are handed on, and checked before it asks."""
+
+import asyncio
+import inspect
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from ringlog.client import Admin, AsyncAdmin
+from ringlog.client.admin.operations import AdminCalls
+from ringlog.client.errors import InvalidArgument
+from tests.unit.client.admin.test_operations import CALLS
+
+NAMES = [name for name in vars(Admin) if name[0] != "_" and hasattr(AdminCalls, name)]
+INT32, INT64 = 2**31 - 1, 2**63 - 1
+LIMITS = {
+    "partition": (0, INT32), "broker_id": (0, INT32), "broker": (0, INT32), "by": (0, INT32),
+    "partitions": (1, INT32), "total": (1, INT32), "weight": (1, INT32),
+    "replication_factor": (1, 2**15 - 1), "offset": (-1, INT64), "before_offset": (-1, INT64),
+    "end_offset": (0, INT64), "max_bytes": (1, INT64), "max_bytes_per_second": (1, INT64),
+}  # fmt: skip
+"""A name means the same in every call."""
+
+
+def parameters(name: str, of: type = AdminCalls) -> list[inspect.Parameter]:
+    return list(inspect.signature(getattr(of, name)).parameters.values())[1:]
+
+
+@pytest.mark.parametrize("facade", [Admin, AsyncAdmin])
+@pytest.mark.parametrize("name", [name for name in NAMES if name != "redrive"])
+def test_a_facade_runs_the_call_with_each_argument_in_its_place(facade: type, name: str) -> None:
+    admin = mock.Mock(_run=mock.AsyncMock() if facade is AsyncAdmin else mock.Mock())
+    named = [one for one in parameters(name, facade) if one.kind is not one.VAR_KEYWORD]
+    given = {one.name: object() for one in named}
+    result = getattr(facade, name)(admin, **given)
+    if facade is AsyncAdmin:
+        asyncio.run(result)
+    call = getattr(admin._calls, name)
+    admin._run.assert_called_once_with(call.return_value)
+    signature = inspect.signature(getattr(CALLS, name))
+    bound = signature.bind(*call.call_args.args, **call.call_args.kwargs)
+    assert given.items() <= bound.arguments.items()
+    for one in named:
+        assert signature.parameters[one.name].default in (one.empty, one.default)
+
+
+@pytest.mark.parametrize(
+    ("name", "number"),
+    [(name, one.name) for name in NAMES for one in parameters(name) if one.name in LIMITS],
+)
+def test_a_number_is_taken_up_to_its_limits_and_refused_beyond(name: str, number: str) -> None:
+    kind = {"by": "replace", "weight": "weight"}.get(number, "join")
+    usual: dict[str, Any] = {**dict.fromkeys(LIMITS, 1), "kind": kind, "seen": mock.Mock()}
+    needed = [one.name for one in parameters(name) if one.default is one.empty]
+    given = {one: usual.get(one, "t") for one in needed}
+    for limit, step in zip(LIMITS[number], (-1, 1), strict=True):
+        assert next(getattr(CALLS, name)(**given | {number: limit})).questions
+        with pytest.raises(InvalidArgument, match=number):
+            next(getattr(CALLS, name)(**given | {number: limit + step}))

@@ -1,0 +1,442 @@
+"""The edge to zmq and the loop, against a broker of one thread and against no broker."""
+
+import asyncio
+import os
+import socket
+import threading
+
+import pytest
+
+from ringlog.client.aio.io_loop import CALLS_AT_ONCE, AsyncClient
+from ringlog.client.errors import (
+    ClientClosed,
+    ClientForked,
+    DeadlineExceeded,
+    InternalError,
+    InvalidArgument,
+    NoBrokerReachable,
+    RinglogError,
+    UnsupportedVersion,
+)
+from ringlog.client.network.engine import MESSAGES_PER_ROUND, monotonic_ms
+from ringlog.client.network.requests import ANY_BROKER, Answer, AtAddress, AtLeader, Request
+from ringlog.client.network.zmq_transport import Wire
+from ringlog.client.protocol.messages import (
+    ApiKey,
+    InitProducerIdRequest,
+    InitProducerIdResponse,
+    MetadataRequest,
+    MetadataResponse,
+)
+from ringlog.client.runtime.config import ClientConfig
+from tests.looped import looped
+from tests.unit.client.scripted_broker import ScriptedBroker
+
+ID = InitProducerIdRequest()
+
+
+def client_of(*addresses: str, **settings: int) -> AsyncClient:
+    values = {"bootstrap_timeout_ms": 5_000, "connect_timeout_ms": 2_000, **settings}
+    return AsyncClient(ClientConfig(addresses, **values))  # type: ignore[arg-type]  # by name
+
+
+async def error_of(*addresses: str, **settings: int) -> RinglogError:
+    client = client_of(*addresses, bootstrap_timeout_ms=400, **settings)
+    try:
+        error = (await client.call(ANY_BROKER, ID, timeout_ms=20_000)).error
+    finally:
+        await client.close()
+    assert error is not None
+    return error
+
+
+def unused_port() -> int:
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        port: int = probe.getsockname()[1]
+        return port
+
+
+@looped
+async def test_calls_are_answered_without_a_thread_each() -> None:
+    with ScriptedBroker({"t": 1}) as broker:
+        client = client_of(broker.address)
+        found = (await client.call(ANY_BROKER, MetadataRequest(["t"]))).expect(MetadataResponse)
+        assert found.topics[0].name == "t"
+        (await client.call(AtLeader("t", 0), ID)).expect(InitProducerIdResponse)
+        before = set(threading.enumerate())
+        answers = await asyncio.gather(*(client.call(ANY_BROKER, ID) for _ in range(300)))
+        assert set(threading.enumerate()) == before
+        ids = {answer.expect(InitProducerIdResponse).producer_id for answer in answers}
+        assert len(ids) == 300
+        await client.close()
+
+
+@looped
+async def test_more_answers_than_a_round_takes_all_come(monkeypatch: pytest.MonkeyPatch) -> None:
+    """They wait in the socket before the loop looks: its descriptor tells of them once."""
+    count = 3 * MESSAGES_PER_ROUND
+    # As if nobody had asked for them: what is owed is read in one round.
+    monkeypatch.setattr(Wire, "owed", property(lambda _: 0, lambda *_: None))
+    with ScriptedBroker({}) as broker:
+        client = client_of(broker.address)
+        await client.call(ANY_BROKER, ID)
+        # No timer makes it look again.
+        client._arm = lambda *_: None  # type: ignore[method-assign]  # switched off
+        # Of any broker it would ask another one after a quarter of a second, by a timer.
+        route = AtAddress(broker.address)
+        calls = asyncio.create_task(client.call_all([(route, ID, ())] * count, timeout_ms=30_000))
+        for _ in range(3):
+            await asyncio.sleep(0)
+        while len(broker.seen) < count:
+            pass
+        threading.Event().wait(0.05)
+        await asyncio.wait_for(calls, 60)
+        await client.close()
+
+
+@looped
+async def test_refused_and_unresolvable_addresses_are_each_named() -> None:
+    refused = f"127.0.0.1:{unused_port()}"
+    error = await error_of(refused, "no-such-host.invalid:5555")
+    assert isinstance(error, NoBrokerReachable)
+    reasons = dict(error.reasons)
+    assert "connection refused" in reasons[refused]
+    assert "does not resolve" in reasons["no-such-host.invalid:5555"]
+
+
+@looped
+async def test_a_server_that_says_nothing_is_named() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        address = f"127.0.0.1:{server.getsockname()[1]}"
+        error = await error_of(address, connect_timeout_ms=150)
+    assert isinstance(error, NoBrokerReachable)
+    assert "no ringlog broker" in error.cause
+
+
+@looped
+async def test_another_version_is_named_at_once() -> None:
+    with ScriptedBroker({}) as broker:
+        broker.apis[int(ApiKey.METADATA)] = (5, 6)
+        broker.version = "7.0.0"
+        error = await error_of(broker.address)
+    assert isinstance(error, UnsupportedVersion)
+    assert "7.0.0" in error.cause
+
+
+@looped
+async def test_a_broker_that_comes_back_on_the_same_port_is_found_again() -> None:
+    broker = ScriptedBroker({"t": 1})
+    client = client_of(broker.address, retry_backoff_max_ms=100)
+    (await client.call(ANY_BROKER, ID)).expect(InitProducerIdResponse)
+    broker.close()
+    with ScriptedBroker({"t": 1}, port=broker.port):
+        (await client.call(ANY_BROKER, ID, timeout_ms=10_000)).expect(InitProducerIdResponse)
+        await client.close()
+
+
+@looped
+async def test_the_end_of_a_connection_ends_a_single_attempt_at_once() -> None:
+    broker = ScriptedBroker({})
+    broker.script = lambda request, _: "drop" if request.api_key else None
+    client = client_of(broker.address)
+    route = AtAddress(broker.address)
+    call = asyncio.create_task(client.call(route, ID, timeout_ms=60_000, retry=False))
+    while ApiKey.INIT_PRODUCER_ID not in broker.seen:
+        await asyncio.sleep(0.005)
+    broker.close()
+    answer = await asyncio.wait_for(call, 60)
+    assert (answer.sent, answer.lost) == (True, True)
+    await client.close()
+
+
+@looped
+async def test_a_call_ends_with_its_deadline() -> None:
+    with ScriptedBroker({}) as broker:
+        broker.script = lambda request, _: "drop" if request.api_key else None
+        client = client_of(broker.address)
+        answer = await client.call(ANY_BROKER, ID, timeout_ms=50)
+        assert isinstance(answer.error, DeadlineExceeded)
+        await client.close()
+
+
+@looped
+async def test_a_call_that_is_cancelled_leaves_the_client_as_it_was() -> None:
+    with ScriptedBroker({}) as broker:
+        broker.script = lambda request, count: (
+            "drop" if request.api_key == ApiKey.INIT_PRODUCER_ID and not count else None
+        )
+        client = client_of(broker.address)
+        call = asyncio.create_task(client.call(ANY_BROKER, ID, retry=False, timeout_ms=1_000))
+        while ApiKey.INIT_PRODUCER_ID not in broker.seen and not call.done():
+            await asyncio.sleep(0.005)
+        call.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await call
+        # Its deadline passes meanwhile.
+        for _ in range(5):
+            (await client.call(ANY_BROKER, ID)).expect(InitProducerIdResponse)
+            await asyncio.sleep(0.22)
+        await client.close()
+
+
+@looped
+async def test_close_answers_what_is_open_and_refuses_what_comes() -> None:
+    client = client_of(f"127.0.0.1:{unused_port()}", bootstrap_timeout_ms=60_000)
+    call = asyncio.create_task(client.call(ANY_BROKER, ID, timeout_ms=60_000))
+    await asyncio.sleep(0)
+    await client.close()
+    assert isinstance((await call).error, ClientClosed)
+    with pytest.raises(ClientClosed):
+        await client.call(ANY_BROKER, ID)
+    await client.close()
+
+
+@looped
+async def test_close_during_dialling_ends_the_dialling() -> None:
+    client = client_of("no-such-host.invalid:1", bootstrap_timeout_ms=60_000)
+    call = asyncio.create_task(client.call(ANY_BROKER, ID))
+    while not client._dials:
+        await asyncio.sleep(0)
+    await client.close()
+    assert isinstance((await call).error, ClientClosed)
+
+
+@looped
+async def test_an_attempt_to_connect_that_somebody_cancels_is_made_again() -> None:
+    """`asyncio.run` cancels all tasks at its end, and what is left may have records to deliver."""
+    with ScriptedBroker({}) as broker:
+        client = client_of(broker.address, connect_timeout_ms=60_000)
+        answered = asyncio.get_running_loop().create_future()
+        on_done = lambda answer, _now_ms: answered.set_result(answer)  # noqa: E731 one line
+        client.submit(Request(ANY_BROKER, ID, timeout_ms=60_000, on_done=on_done))
+        while not client._dials:
+            await asyncio.sleep(0)
+        for task in client._dials:
+            task.cancel()
+        (await asyncio.wait_for(answered, 30)).expect(InitProducerIdResponse)
+        await client.close()
+
+
+@looped
+async def test_a_close_that_is_cancelled_has_closed() -> None:
+    with ScriptedBroker({}) as broker:
+        client = client_of(broker.address)
+        await client.call(ANY_BROKER, ID)
+        closing = asyncio.create_task(client.close())
+        await asyncio.sleep(0)
+        closing.cancel()
+        await asyncio.wait([closing])
+        assert client._wires == {}
+        with pytest.raises(ClientClosed):
+            client.post(lambda _: None)
+        assert client._left is not None
+        await client._left
+
+
+@looped
+async def test_a_client_that_was_never_used_closes_without_anything() -> None:
+    client = client_of("127.0.0.1:1")
+    await client.close()
+    assert client._left is None
+    with pytest.raises(ClientClosed):
+        await client.call(ANY_BROKER, ID)
+
+
+@looped
+async def test_what_is_sent_before_the_end_leaves_the_process() -> None:
+    with ScriptedBroker({}) as broker:
+        client = client_of(broker.address)
+        await client.call(ANY_BROKER, ID)
+        seen = len(broker.seen)
+        client.submit(Request(ANY_BROKER, ID, timeout_ms=5_000, on_done=lambda *_: None))
+        await asyncio.sleep(0)
+        await client.close()
+        for _ in range(500):
+            if len(broker.seen) > seen:
+                break
+            await asyncio.sleep(0.01)
+        assert len(broker.seen) > seen
+
+
+class Bomb:
+    """An agent that fails in its turn, once it is armed."""
+
+    armed = False
+    ended = 0
+
+    def turn(self, _now_ms: int) -> None:
+        if self.armed:
+            raise RuntimeError("boom")
+
+    def on_client_ended(self, _error: RinglogError) -> None:
+        self.ended += 1
+        raise RuntimeError("boom again")
+
+
+@pytest.mark.parametrize("place", ["turn", "inbox", "callback"])
+@looped
+async def test_a_client_that_fails_tells_everybody_at_once(
+    place: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    client = client_of("127.0.0.1:1", bootstrap_timeout_ms=60_000)
+    bomb, other = Bomb(), Bomb()
+    client.attach(bomb)
+    client.attach(other)
+    calls = [asyncio.create_task(client.call(ANY_BROKER, ID)) for _ in range(2)]
+    await asyncio.sleep(0)
+
+    def fail(*_: object) -> None:
+        raise RuntimeError("boom")
+
+    match place:
+        case "turn":
+            client.post(lambda _: setattr(bomb, "armed", True))
+        case "inbox":
+            client.post(fail)
+        case _:
+            client.submit(Request(AtAddress("a:1"), ID, timeout_ms=1, on_done=fail))
+    answers: list[Answer] = await asyncio.wait_for(asyncio.gather(*calls), 60)
+    assert all(isinstance(one.error, InternalError) for one in answers)
+    assert "boom" in caplog.text
+    assert bomb.ended
+    assert other.ended, "although the first one failed there too"
+    with pytest.raises(InternalError):
+        client.post(fail)
+    await client.close()
+
+
+def test_another_loop_is_refused_and_so_is_none() -> None:
+    with ScriptedBroker({}) as broker:
+        client = client_of(broker.address)
+        with pytest.raises(InvalidArgument, match="event loop"):
+            client.post(lambda _: None)
+        first = asyncio.new_event_loop()
+        first.run_until_complete(client.call(ANY_BROKER, ID))
+        with pytest.raises(InvalidArgument, match="another event loop"):
+            asyncio.run(client.call(ANY_BROKER, ID))
+        first.run_until_complete(client.close())
+        first.run_until_complete(first.shutdown_default_executor())
+        first.close()
+
+
+@looped
+async def test_after_a_fork_the_child_is_refused_and_the_parent_goes_on() -> None:
+    with ScriptedBroker({}) as broker:
+        client = client_of(broker.address)
+        await client.call(ANY_BROKER, ID)
+        child = os.fork()
+        if child == 0:
+            code = 1
+            try:
+                client.post(lambda _: None)
+            except ClientForked:
+                code = 0
+            finally:
+                os._exit(code)
+        _, status = os.waitpid(child, 0)
+        assert os.waitstatus_to_exitcode(status) == 0
+        (await client.call(ANY_BROKER, ID)).expect(InitProducerIdResponse)
+        await client.close()
+
+
+@looped
+async def test_an_idle_client_sleeps() -> None:
+    with ScriptedBroker({}) as broker:
+        client = client_of(broker.address)
+        await client.call(ANY_BROKER, ID)
+        rounds: list[int] = []
+        settle = client._settle
+
+        def counted(now_ms: int) -> int | None:
+            rounds.append(now_ms)
+            return settle(now_ms)
+
+        client._settle = counted  # type: ignore[method-assign]  # counted
+        await asyncio.sleep(0.2)
+        assert len(rounds) < 5
+        await client.close()
+
+
+@looped
+async def test_a_round_that_is_due_earlier_than_the_timer_says_is_taken_then() -> None:
+    client = client_of("127.0.0.1:1")
+    client.post(lambda _: None)
+    await asyncio.sleep(0)
+    taken = asyncio.Event()
+    client._round = taken.set  # type: ignore[method-assign]  # noted
+    now_ms = monotonic_ms()
+    for later_ms in (60_000, 20, 70_000):
+        client._arm(now_ms + later_ms, now_ms)
+    await asyncio.wait_for(taken.wait(), 30)
+    await client.close()
+
+
+@looped
+async def test_of_a_crowd_of_calls_few_are_under_way_and_the_others_keep_their_time() -> None:
+    dropped = ApiKey.INIT_PRODUCER_ID
+    with ScriptedBroker({}) as broker:
+        broker.script = lambda request, _: "drop" if request.api_key == dropped else None
+        client = client_of(broker.address)
+        try:
+            first = [
+                asyncio.create_task(client.call(ANY_BROKER, ID, timeout_ms=60_000))
+                for _ in range(CALLS_AT_ONCE)
+            ]
+            await asyncio.sleep(0)
+            late = await client.call(ANY_BROKER, MetadataRequest([]), timeout_ms=20)
+            assert isinstance(late.error, DeadlineExceeded)
+            assert "earlier calls are under way" in late.error.cause
+            assert not late.sent
+            patient = asyncio.create_task(client.call(ANY_BROKER, MetadataRequest([])))
+            first[0].cancel()
+            assert isinstance((await patient).body, MetadataResponse)
+        finally:
+            await client.close()
+        await asyncio.wait(first)
+
+
+@pytest.mark.parametrize(
+    ("steps", "is_told"),
+    [
+        ("open post round stall post", True),
+        ("post open stall", True),
+        ("post stall", False),
+        ("post round stall open post", False),
+    ],
+)
+@looped
+async def test_a_loop_that_stood_still_is_named_where_work_was_open(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, steps: str, is_told: bool
+) -> None:
+    stood_ms = 0
+    monkeypatch.setattr(
+        "ringlog.client.aio.io_loop.monotonic_ms", lambda: monotonic_ms() + stood_ms
+    )
+    with ScriptedBroker({"t": 1}) as broker:
+        client = client_of(broker.address)
+        await client.call(ANY_BROKER, ID)
+        caplog.clear()
+        for step in [*steps.split(), "round"]:
+            match step:
+                case "open":
+                    client.open_work = ["a batch"]
+                case "post":
+                    client.post(lambda _: None)
+                case "stall":
+                    stood_ms = 9_000
+                case _:
+                    await asyncio.sleep(0)
+        await client.close()
+    assert caplog.text.count("its event loop stood still") == is_told
+
+
+@looped
+async def test_close_ends_in_a_loop_that_no_thread_can_wake(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("ringlog.client.aio.io_loop.LEAVING_S", 0.01)
+    client = client_of("127.0.0.1:1")
+    client._left = asyncio.get_running_loop().create_future()
+    await asyncio.wait_for(client.close(), 10)
+    assert not client._left.done()

@@ -1,0 +1,232 @@
+"""Clients that nobody closed before their loop ended: asked in order, or told of."""
+
+import asyncio
+import gc
+import subprocess
+import sys
+import threading
+import weakref
+
+import pytest
+
+from ringlog.client import AsyncBatchProducer, AsyncConsumer
+from ringlog.client.aio import shutdown as at_loop_end
+from ringlog.client.network import shutdown
+from tests.looped import looped
+
+PATIENCE_S = 30
+
+
+class Client:
+    """Notes what is asked of it, and how long it was given; it is its own work."""
+
+    def __init__(self, log: list[tuple[str, float]], name: str, *, fails: bool = False) -> None:
+        self.loop: asyncio.AbstractEventLoop | None = asyncio.get_running_loop()
+        self.log = log
+        self.name = name
+        self.fails = fails
+        self.closed = asyncio.Event()
+        at_loop_end.watch(self)
+
+    def open_records(self) -> int:
+        return 7
+
+    def on_loop_closed(self) -> None:
+        self.loop = None
+
+    async def flush(self, timeout: float) -> None:
+        self.log.append((f"flush {self.name}", timeout))
+        await asyncio.sleep(timeout)
+
+    async def close(self, timeout: float | None = None) -> None:
+        assert timeout is not None
+        self.log.append((self.name, timeout))
+        await asyncio.sleep(0)
+        self.closed.set()
+        if self.fails:
+            raise ValueError("of the application's on_revoke")
+
+
+@pytest.fixture(autouse=True)
+def alone(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without the clients of other tests."""
+    monkeypatch.setattr(shutdown, "members", weakref.WeakSet())
+    monkeypatch.setattr(shutdown, "producers", weakref.WeakSet())
+    monkeypatch.setattr(at_loop_end, "members", weakref.WeakKeyDictionary())
+    monkeypatch.setattr(at_loop_end, "producers", weakref.WeakKeyDictionary())
+
+
+def test_members_leave_first_and_a_failure_stops_nobody(caplog: pytest.LogCaptureFixture) -> None:
+    log: list[tuple[str, float]] = []
+    kept: list[Client] = []
+
+    async def main() -> None:
+        producer, member = Client(log, "producer"), Client(log, "member", fails=True)
+        at_loop_end.producers[producer] = producer
+        at_loop_end.members[member] = member
+        kept.extend((producer, member))
+
+    asyncio.run(main())
+    assert log == [("member", shutdown.GOODBYES_S), ("producer", shutdown.DRAIN_S)]
+    assert "of the application's on_revoke" in caplog.text
+
+
+def test_after_ctrl_c_the_end_comes_sooner() -> None:
+    log: list[tuple[str, float]] = []
+    kept: list[Client] = []
+
+    async def main() -> None:
+        producer = Client(log, "producer")
+        at_loop_end.producers[producer] = producer
+        kept.append(producer)
+        raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        asyncio.run(main())
+    assert log == [("producer", shutdown.INTERRUPTED_S)]
+
+
+def test_other_loops_are_left_alone() -> None:
+    log: list[tuple[str, float]] = []
+    kept: list[Client] = []
+
+    async def main() -> None:
+        producer = Client(log, "producer")
+        producer.loop = None
+        at_loop_end.producers[producer] = producer
+        kept.append(producer)
+
+    asyncio.run(main())
+    assert log == []
+
+
+@looped
+async def test_what_is_abandoned_is_closed_in_the_background_with_a_warning() -> None:
+    client = Client([], "left")
+    with pytest.warns(ResourceWarning, match="was not closed"):
+        at_loop_end.abandoned(client, at_loop_end.members, client)
+    await asyncio.wait_for(client.closed.wait(), PATIENCE_S)
+
+
+def test_what_is_abandoned_at_the_end_is_not_given_up_by_its_cancellation() -> None:
+    """All tasks are cancelled first: the flush may be, a `close` would lose what is open."""
+    log: list[tuple[str, float]] = []
+
+    async def main() -> None:
+        client = Client(log, "producer")
+        with pytest.warns(ResourceWarning):
+            at_loop_end.abandoned(client, at_loop_end.producers, client, client.flush)
+        async with asyncio.timeout(PATIENCE_S):
+            while not log:
+                await asyncio.sleep(0)
+
+    asyncio.run(main())
+    assert log == [("flush producer", shutdown.DRAIN_S), ("producer", shutdown.DRAIN_S)]
+
+
+def test_a_loop_in_another_thread_closes_them_when_the_program_ends() -> None:
+    log: list[tuple[str, float]] = []
+    loop = asyncio.new_event_loop()
+    thread = threading.Thread(target=loop.run_forever)
+    thread.start()
+
+    async def made() -> Client:
+        client = Client(log, "producer")
+        at_loop_end.producers[client] = client
+        return client
+
+    client = asyncio.run_coroutine_threadsafe(made(), loop).result(PATIENCE_S)
+    shutdown.close_all()
+    assert client.closed.is_set()
+    loop.call_soon_threadsafe(loop.stop)
+    thread.join()
+    loop.close()
+
+
+def test_records_that_are_open_in_a_loop_that_stands_are_told_of_when_the_program_ends(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    loop = asyncio.new_event_loop()
+
+    async def main() -> Client:
+        return Client([], "producer")
+
+    client = loop.run_until_complete(main())
+    at_loop_end.producers[client] = client
+    shutdown.close_all()
+    loop.close()
+    assert "ended with 7 records open" in caplog.text
+
+
+def test_a_loop_is_not_kept() -> None:
+    async def main() -> "weakref.ref[asyncio.AbstractEventLoop]":
+        loop = asyncio.get_running_loop()
+        Client([], "producer")
+        return weakref.ref(loop)
+
+    ended = asyncio.run(main())
+    gc.collect()
+    assert ended() is None
+
+
+@pytest.mark.parametrize("kind", [AsyncBatchProducer, AsyncConsumer])
+def test_a_client_is_not_kept_by_what_its_work_refers_to(
+    kind: type[AsyncBatchProducer | AsyncConsumer],
+) -> None:
+    """As by a serializer, or the loop's exception handler, that is a method of its owner."""
+
+    async def main() -> "weakref.ref[object]":
+        client = kind(bootstrap_servers="127.0.0.1:1")
+        vars(client._client)["owner"] = client
+        await client.close()
+        return weakref.ref(client)
+
+    ended = asyncio.run(main())
+    gc.collect()
+    assert ended() is None
+
+
+@pytest.mark.parametrize("rounds", range(5))
+def test_an_exit_just_as_the_loop_ends_leaves_no_client_unclosed(rounds: int) -> None:
+    closed: list[bool] = []
+
+    class Open:
+        loop: asyncio.AbstractEventLoop | None = None
+
+        async def close(self, timeout: float | None = None) -> None:
+            closed.append(timeout is not None)
+
+        def open_records(self) -> int:
+            return 0
+
+        def on_loop_closed(self) -> None:
+            pass
+
+    def exit_after(left: int) -> None:
+        if left:
+            asyncio.get_running_loop().call_soon(exit_after, left - 1)
+        else:
+            at_loop_end.call_back(sys.exit)
+
+    async def main() -> None:
+        client.loop = asyncio.get_running_loop()
+        at_loop_end.producers[client] = client
+        at_loop_end.watch(client)
+        exit_after(rounds)
+
+    client = Open()
+    try:
+        with pytest.raises(SystemExit):
+            asyncio.run(main())
+    finally:
+        del at_loop_end.producers[client]
+    assert closed == [True]
+
+
+def test_a_client_that_outlives_the_modules_prints_nothing() -> None:
+    program = (
+        "import os, sys; from ringlog.client import AsyncBatchProducer; "
+        "os.kept = AsyncBatchProducer(); sys.kept = list(sys.modules.values())"
+    )
+    ended = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True)
+    assert ended.stderr == b""

@@ -1,0 +1,435 @@
+"""Tasks that handle records, over a judge that notes."""
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Awaitable, Callable
+
+import pytest
+
+from ringlog.client.aio.operations import LoopChanged
+from ringlog.client.aio.worker_tasks import AsyncWorkers
+from ringlog.client.errors import DeserializationFailed, InvalidArgument
+from ringlog.client.group.failure_reasons import reason_of
+from ringlog.client.record import Record
+from tests.looped import looped
+from tests.unit.client.group.crew_world import Ready, record
+
+
+class Notes:
+    def __init__(self) -> None:
+        self.acked: list[int] = []
+        self.nacked: dict[int, str] = {}
+
+    def ack(self, record: Record) -> bool:
+        self.acked.append(record.offset)
+        return True
+
+    def nack(self, record: Record, delay_ms: int | None = None, reason: str = "") -> bool:
+        self.nacked[record.offset] = reason
+        return True
+
+
+class World:
+    """Records `0` to `count`, all of one key if it is given, and who handles them."""
+
+    def __init__(self, count: int, key: bytes | None = None) -> None:
+        self.changed = LoopChanged()
+        self.ready = Ready(*(record(offset, key) for offset in range(count)), changed=self.changed)
+        self.notes = Notes()
+
+    def workers(self, handler: Callable[[Record], object], concurrency: int = 1) -> AsyncWorkers:
+        return AsyncWorkers(self.notes, handler, concurrency, self.ready.crew)
+
+    async def handle(self, handler: Callable[[Record], object], concurrency: int = 1) -> None:
+        """Until every record was begun, or it is over."""
+        async with self.workers(handler, concurrency) as crew:
+            while self.ready.ahead and not crew.is_over:
+                await self.changed.crowd.wait(20)
+
+
+@looped
+async def test_what_returns_is_acked_and_what_raises_is_nacked() -> None:
+    world = World(3)
+
+    async def handle(record: Record) -> None:
+        await asyncio.sleep(0)
+        if record.offset == 1:
+            raise ValueError("bad")
+
+    await world.handle(handle)
+    assert world.notes.acked == [0, 2]
+    assert world.notes.nacked == {1: "ValueError: bad"}
+
+
+@looped
+async def test_a_handler_may_be_a_plain_function() -> None:
+    world, seen = World(1), []
+    await world.handle(lambda record: seen.append(record.offset))
+    assert (seen, world.notes.acked) == ([0], [0])
+
+
+@looped
+async def test_records_of_a_key_keep_their_order_and_others_go_on() -> None:
+    world = World(2, b"a")
+    world.ready.ahead.extend([record(5, b"b"), record(6)])
+    busy = asyncio.Event()
+
+    async def handle(record: Record) -> None:
+        if record.key == b"a":
+            await busy.wait()
+
+    async with world.workers(handle, 2):
+        while len(world.notes.acked) < 2:
+            await asyncio.sleep(0)
+        assert world.notes.acked == [5, 6]
+        busy.set()
+        while len(world.notes.acked) < 4:
+            await asyncio.sleep(0)
+    assert world.notes.acked == [5, 6, 0, 1]
+
+
+@looped
+async def test_others_have_their_turn_between_two_records_whose_handler_never_waits() -> None:
+    world, seen = World(3), []
+    async with world.workers(lambda record: seen.append(record.offset)):
+        for count in range(3):
+            await asyncio.sleep(0)
+            assert len(seen) == count + 1
+
+
+@pytest.mark.parametrize("swallows", [False, True])
+@looped
+async def test_what_is_cancelled_gets_no_verdict(*, swallows: bool) -> None:
+    world = World(5)
+    begun = asyncio.Event()
+
+    async def handle(_record: Record) -> None:
+        begun.set()
+        with contextlib.suppress(*[asyncio.CancelledError] * swallows):
+            await asyncio.Event().wait()
+
+    task = asyncio.create_task(world.handle(handle))
+    await begun.wait()
+    task.cancel()
+    await asyncio.wait([task])
+    assert task.cancelled()
+    assert (world.notes.acked, world.notes.nacked) == ([], {})
+    assert [one.offset for one in world.ready.back] == [0, 1, 2, 3, 4]
+    assert world.ready.ahead.running == 0
+
+
+@looped
+async def test_a_handler_whose_own_task_is_cancelled_has_failed_and_the_next_is_handled() -> None:
+    world = World(3)
+
+    async def handle(record: Record) -> None:
+        if record.offset == 0:
+            raise asyncio.CancelledError
+
+    await world.handle(handle)
+    assert world.notes.acked == [1, 2]
+    assert "cancelled" in world.notes.nacked[0]
+
+
+@looped
+async def test_an_error_of_the_block_finishes_what_was_begun_and_nothing_else() -> None:
+    world = World(3)
+    begun = asyncio.Event()
+
+    async def handle(_record: Record) -> None:
+        begun.set()
+        await world.changed.crowd.wait(20)
+
+    async def work() -> None:
+        async with world.workers(handle):
+            await begun.wait()
+            raise ZeroDivisionError
+
+    with pytest.raises(ZeroDivisionError):
+        await work()
+    assert world.notes.acked == [0]
+    assert world.ready.left() == [1, 2]
+
+
+class Silent(Exception):
+    def __str__(self) -> str:
+        raise RuntimeError("nothing to show")
+
+
+@looped
+async def test_an_error_that_cannot_be_shown_is_told_by_its_type() -> None:
+    world = World(3)
+
+    async def handle(_record: Record) -> None:
+        raise Silent
+
+    await world.handle(handle)
+    assert world.notes.nacked == dict.fromkeys(range(3), f"{__name__}.Silent")
+
+
+class Ended(BaseException):
+    """As what `pytest.fail` raises."""
+
+
+@pytest.mark.parametrize("error", [SystemExit(3), Ended(), GeneratorExit()])
+@pytest.mark.parametrize("concurrency", [1, 3])
+def test_what_is_no_exception_ends_all_of_it(error: BaseException, concurrency: int) -> None:
+    world = World(9, b"k")
+
+    async def handle(record: Record) -> None:
+        if record.offset == 1:
+            raise error
+
+    with pytest.raises(type(error)) as raised:
+        asyncio.run(asyncio.wait_for(world.handle(handle, concurrency), 20))
+    assert raised.value is error
+    assert (world.notes.acked, world.notes.nacked) == ([0], {1: reason_of(error)})
+    assert world.ready.left() == list(range(2, 9))
+
+
+@looped
+async def test_a_record_that_no_deserializer_took_comes_again_if_nobody_heard_of_it() -> None:
+    world, begun = World(1), asyncio.Event()
+
+    async def handle(_record: Record) -> None:
+        begun.set()
+        await asyncio.Event().wait()
+
+    async def run() -> None:
+        async with world.workers(handle):
+            await begun.wait()
+            asyncio.get_running_loop().call_soon(running.cancel)
+            raise DeserializationFailed("no number", record=record(1))
+
+    running = asyncio.create_task(run())
+    await asyncio.wait([running])
+    assert running.cancelled()
+    assert sorted(one.offset for one in world.ready.back) == [0, 1]
+
+
+@looped
+async def test_a_handler_with_yield_has_handled_nothing() -> None:
+    world = World(2)
+
+    async def handle(one: Record) -> AsyncIterator[Record]:
+        yield one
+
+    with pytest.raises(InvalidArgument, match="without `yield`"):
+        await world.handle(handle)
+    assert (world.notes.acked, list(world.notes.nacked)) == ([], [0])
+
+
+@pytest.mark.parametrize("catches", [True, False])
+@looped
+async def test_a_task_group_whose_child_fails_ends_no_worker(*, catches: bool) -> None:
+    world = World(3)
+
+    async def child(one: Record) -> float:
+        await asyncio.sleep(0)
+        return 1 / one.offset
+
+    async def handle(one: Record) -> None:
+        with contextlib.suppress(*[ExceptionGroup] * catches):
+            async with asyncio.TaskGroup() as group:
+                group.create_task(child(one))
+
+    async with asyncio.timeout(5):
+        await world.handle(handle)
+    assert world.notes.acked == [0, 1, 2][not catches :]
+
+
+@looped
+async def test_a_plain_function_that_cancels_its_task_has_failed_and_the_next_is_handled() -> None:
+    world = World(3)
+
+    def handle(one: Record) -> None:
+        if one.offset == 1:
+            own_task().cancel()
+
+    await asyncio.wait([asyncio.create_task(world.handle(handle))], timeout=5)
+    assert (world.notes.acked, list(world.notes.nacked)) == ([0, 2], [1])
+
+
+def own_task() -> "asyncio.Task[object]":
+    task = asyncio.current_task()
+    assert task is not None
+    return task
+
+
+@looped
+async def test_a_cancellation_that_comes_as_its_handler_returns_harms_nobody() -> None:
+    world, counts = World(3), []
+
+    async def handle(_record: Record) -> None:
+        counts.append(own_task().cancelling())
+        await asyncio.sleep(0)
+        asyncio.get_running_loop().call_soon(own_task().cancel)
+
+    running = asyncio.create_task(world.handle(handle))
+    await asyncio.wait([running], timeout=5)
+    assert not running.cancelled()
+    assert (world.notes.acked, world.notes.nacked, counts) == ([0, 1, 2], {}, [0, 0, 0])
+
+
+@pytest.mark.parametrize("is_woken", [False, True])
+@looped
+async def test_a_worker_that_is_cancelled_while_idle_handles_the_next(*, is_woken: bool) -> None:
+    world, tasks = World(1), []
+    async with world.workers(lambda _record: tasks.append(own_task())) as crew:
+        for _ in range(5):
+            await asyncio.sleep(0)
+        world.ready.ahead.extend([record(1)])
+        if is_woken:
+            crew.wake_one()
+        tasks[0].cancel()
+        for _ in range(5):
+            await asyncio.sleep(0)
+            if not is_woken:
+                crew.wake_one()
+        assert world.notes.acked == [0, 1]
+
+
+@looped
+async def test_cancelling_all_tasks_ends_those_that_are_idle_busy_or_between_records() -> None:
+    world, begun = World(50), []
+
+    async def handle(one: Record) -> None:
+        begun.append(one.offset)
+        if one.offset == 0:
+            await asyncio.Event().wait()
+
+    async def run(world: World) -> None:
+        async with world.workers(handle, 2):
+            await asyncio.Event().wait()
+
+    others = asyncio.all_tasks()
+    runs = [asyncio.create_task(run(one)) for one in (world, World(0))]
+    while len(begun) < 4:
+        await asyncio.sleep(0)
+    tasks = asyncio.all_tasks() - others
+    for task in sorted(tasks, key=runs.__contains__):
+        task.cancel()  # as `asyncio.run` does at its end, in any order
+    _, left = await asyncio.wait(tasks, timeout=5)
+    assert (left, [one.cancelled() for one in runs]) == (set(), [True, True])
+    assert begun == [0, 1, 2, 3]
+    assert (world.notes.acked, world.notes.nacked) == (begun[1:], {})
+
+
+async def fan_out() -> None:
+    """A child fails while its group is being left."""
+
+    async def child() -> None:
+        await asyncio.sleep(0)
+        raise ConnectionError
+
+    with contextlib.suppress(ExceptionGroup):
+        async with asyncio.TaskGroup() as group:
+            group.create_task(child())
+
+
+async def fan_out_and_wait() -> None:
+    """The same before that."""
+    with contextlib.suppress(ExceptionGroup):
+        async with asyncio.TaskGroup() as group:
+            group.create_task(asyncio.wait_for(asyncio.Event().wait(), 0))
+            await asyncio.Event().wait()
+
+
+async def time_out() -> None:
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(0):
+            await asyncio.Event().wait()
+
+
+async def swallow() -> None:
+    task = asyncio.current_task()
+    assert task is not None
+    task.get_loop().call_soon(task.cancel)
+    with contextlib.suppress(asyncio.CancelledError):
+        await asyncio.Event().wait()
+
+
+async def take_back() -> None:
+    await swallow()
+    task = asyncio.current_task()
+    assert task is not None
+    task.uncancel()
+
+
+@pytest.mark.parametrize("harmless", [fan_out, fan_out_and_wait, time_out, take_back])
+@looped
+async def test_a_handler_that_swallows_the_cancellation_of_its_task_has_failed(
+    harmless: Callable[[], Awaitable[None]],
+) -> None:
+    steps = ((swallow,), (harmless,), (harmless, swallow), (), (swallow, harmless), (harmless,))
+    world = World(len(steps))
+
+    async def handle(one: Record) -> None:
+        for step in steps[one.offset]:
+            await step()
+
+    await world.handle(handle)
+    assert world.notes.acked == [1, 3, 5]
+    assert world.notes.nacked == dict.fromkeys((0, 2, 4), "the handler was cancelled, and returned")
+
+
+@looped
+async def test_handlers_that_a_close_has_not_waited_for_are_cancelled() -> None:
+    world, begun = World(1), asyncio.Event()
+
+    async def handle(_: Record) -> None:
+        begun.set()
+        await asyncio.Event().wait()
+
+    def close() -> None:
+        world.ready.core.held.is_over = True
+
+    async with asyncio.timeout(20), world.workers(handle):
+        await begun.wait()
+        asyncio.get_running_loop().call_soon(close)
+    assert (world.notes.acked, world.notes.nacked) == ([], {})
+
+
+@looped
+async def test_records_are_begun_and_given_back_with_the_lock_held() -> None:
+    """Another thread may pause just then."""
+    world, begun, held = World(1), asyncio.Event(), []
+
+    def note(_: object) -> bool:
+        held.append(world.changed.is_mine)
+        return True
+
+    async def handle(_: Record) -> None:
+        begun.set()
+        await asyncio.Event().wait()
+
+    world.ready.core.may_begin = world.ready.core.give_back = note
+    running = asyncio.create_task(world.handle(handle))
+    await begun.wait()
+    running.cancel()
+    await asyncio.wait([running])
+    assert held == [True, True]
+
+
+@pytest.mark.parametrize("kind", [ConnectionError, Ended])
+@looped
+async def test_a_clean_up_that_raises_under_a_cancellation_is_no_verdict(
+    kind: type[BaseException], caplog: pytest.LogCaptureFixture
+) -> None:
+    world, begun = World(2), asyncio.Event()
+
+    async def handle(_: Record) -> None:
+        begun.set()
+        try:
+            await asyncio.Event().wait()
+        finally:
+            raise kind("no rollback")
+
+    running = asyncio.create_task(world.handle(handle))
+    await begun.wait()
+    running.cancel()
+    await asyncio.wait([running])
+    assert running.cancelled()
+    assert (world.notes.acked, world.notes.nacked) == ([], {})
+    assert [one.offset for one in world.ready.back] == [0, 1]
+    assert "no rollback" in caplog.text

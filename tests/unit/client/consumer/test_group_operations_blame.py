@@ -1,0 +1,167 @@
+"""Records that an error is not held against: others work on them, or nobody does."""
+
+import asyncio
+import sys
+import threading
+import weakref
+from collections.abc import Callable
+
+import pytest
+
+from ringlog.client import AsyncConsumer, Consumer
+from ringlog.client.consumer.poller import Poller
+from ringlog.client.network import shutdown
+from ringlog.client.protocol.groups import FAILING, LEAVING
+from ringlog.client.record import Record
+from tests.looped import looped
+from tests.unit.client.group.calls_world import FAR_S, World
+
+
+def fail_with_the_first_of_two(consumer: Consumer) -> None:
+    first, _ = consumer.poll(FAR_S, 2)
+    consumer.nack(first, reason="bad")
+
+
+def fail_behind_the_first_of_two(consumer: Consumer) -> None:
+    first, _ = consumer.poll(FAR_S, 2)
+    consumer.ack(first)
+
+
+def fail_with_the_second_and_leave_the_first(consumer: Consumer) -> None:
+    for record in consumer:
+        if record.offset == 1:
+            consumer.nack(record, reason="bad")
+            return
+
+
+@pytest.mark.parametrize(
+    ("work", "failed"),
+    [
+        (fail_with_the_first_of_two, {0: 2}),
+        (fail_behind_the_first_of_two, {}),
+        (fail_with_the_second_and_leave_the_first, {1: 2}),
+    ],
+)
+def test_a_record_that_is_merely_left_is_a_suspect_and_no_more(
+    world: World, work: Callable[[Consumer], None], failed: dict[int, int]
+) -> None:
+    """The last attempt would park it: the coordinator has it handed out alone first."""
+
+    def read() -> None:
+        with world.consumer() as consumer:
+            work(consumer)
+            raise ValueError("boom")
+
+    with pytest.raises(ValueError, match="boom"):
+        read()
+    assert world.goodbye() == (FAILING, failed)
+
+
+def end_program(consumer: Consumer, error: BaseException) -> None:
+    """As after an error of the main thread that nobody caught."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(sys, "last_value", error, raising=False)
+        patch.setattr(shutdown, "_ended_by", None)
+        patch.setattr(shutdown, "members", weakref.WeakSet([consumer]))
+        patch.setattr(shutdown, "producers", weakref.WeakSet())
+        shutdown.close_all()
+
+
+def test_what_ends_the_main_thread_is_no_failure_of_another(world: World) -> None:
+    consumer = world.consumer()
+    polling = threading.Thread(target=consumer.poll, args=(FAR_S, 1))
+    polling.start()
+    polling.join()
+    end_program(consumer, ValueError("of the main thread"))
+    assert world.goodbye() == (LEAVING, {})
+
+
+def test_an_error_beside_run_is_no_failure_of_its_handlers(world: World) -> None:
+    begun, goes_on = threading.Event(), threading.Event()
+
+    def handle(_record: Record) -> None:
+        begun.set()
+        goes_on.wait(FAR_S)
+
+    consumer = world.consumer()
+    running = threading.Thread(target=consumer.run, args=(handle,))
+    try:
+        running.start()
+        assert begun.wait(FAR_S)
+        raise ValueError("beside it")
+    except ValueError:
+        consumer.close(0.2)
+    finally:
+        goes_on.set()
+        running.join()
+    assert world.goodbye() == (LEAVING, {})
+
+
+@looped
+async def test_nor_is_it_one_of_handlers_that_it_cancels(world: World) -> None:
+    begun = asyncio.Event()
+
+    async def handle(_record: Record) -> None:
+        begun.set()
+        await asyncio.Event().wait()
+
+    async def work() -> None:
+        address = world.broker.address
+        async with (
+            AsyncConsumer("t", bootstrap_servers=address, group_id="g") as consumer,
+            asyncio.TaskGroup() as tasks,
+        ):
+            tasks.create_task(consumer.run(handle))
+            await begun.wait()
+            raise ValueError("beside it")
+
+    with pytest.raises(ExceptionGroup):
+        await work()
+    assert world.goodbye() == (LEAVING, {})
+
+
+@looped
+async def test_what_a_cancelled_run_was_busy_with_comes_again_at_once(world: World) -> None:
+    """Not after the time of a handler that hangs, as a dead letter; nor behind later records."""
+    begun = asyncio.Event()
+
+    async def handle(record: Record) -> None:
+        if record.offset == 3:
+            begun.set()
+        if record.offset != 1:
+            await asyncio.Event().wait()
+
+    address = world.broker.address
+    async with AsyncConsumer("t", bootstrap_servers=address, group_id="g") as consumer:
+        running = asyncio.create_task(consumer.run(handle, concurrency=3))
+        await begun.wait()
+        running.cancel()
+        await asyncio.wait([running])
+        records: list[Record] = []
+        while len(records) < 9:
+            records += await consumer.poll(FAR_S)
+        again = [(one.offset, one.attempt) for one in records]
+        assert again == [(at, 1) for at in range(10) if at != 1]
+
+
+@pytest.mark.parametrize("group_id", ["g", None])
+@pytest.mark.parametrize("is_async", [False, True])
+def test_what_ends_an_iteration_that_waits_has_no_error_behind_it(
+    world: World, monkeypatch: pytest.MonkeyPatch, group_id: str | None, *, is_async: bool
+) -> None:
+    """Else `sys.exit` in a signal handler is taken for one in an `except`: a failure."""
+
+    async def iterate() -> None:
+        servers = world.broker.address
+        async with AsyncConsumer("t", group_id=group_id, bootstrap_servers=servers) as consumer:
+            with pytest.raises(SystemExit) as ended:
+                await anext(aiter(consumer))
+        assert ended.value.__context__ is None
+
+    monkeypatch.setattr(Poller, "fill", lambda *_: sys.exit(0))
+    if is_async:
+        asyncio.run(iterate())
+        return
+    with world.consumer(group_id=group_id) as consumer, pytest.raises(SystemExit) as ended:
+        next(iter(consumer))
+    assert ended.value.__context__ is None

@@ -1,0 +1,42 @@
+"""Waits that a cancellation shortens."""
+
+import asyncio
+from collections.abc import Callable
+
+import pytest
+
+from ringlog.client.consumer import group_operations
+from ringlog.client.consumer.group_operations import LastWaits
+from ringlog.client.network.operations import Until, Waits
+
+
+def wait_until(_done: Callable[[], bool], until_ms: int) -> Waits[bool]:
+    yield Until(until_ms)
+    return True
+
+
+def two_waits() -> Waits[None]:
+    with LastWaits(wait_until) as waits:
+        yield from waits.until(bool, 9_000, grace_ms=10)
+        yield from waits.until(bool, 9_000, grace_ms=20)
+
+
+def test_a_cancellation_leaves_each_wait_its_grace_and_comes_at_the_end(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(group_operations, "monotonic_ms", iter([100, 105, 200]).__next__)
+    waits, first = two_waits(), asyncio.CancelledError()
+    assert next(waits) == Until(9_000)
+    assert waits.throw(first) == Until(110)
+    assert waits.throw(asyncio.CancelledError()) == Until(110)
+    assert next(waits) == Until(220)
+    with pytest.raises(asyncio.CancelledError) as raised:
+        next(waits)
+    assert raised.value is first
+
+
+def test_ctrl_c_ends_it_at_once() -> None:
+    waits = two_waits()
+    next(waits)
+    with pytest.raises(KeyboardInterrupt):
+        waits.throw(KeyboardInterrupt())

@@ -1,0 +1,78 @@
+"""Lists that slow deserializers make."""
+
+from collections.abc import Callable
+
+import pytest
+
+from ringlog.client import TopicPartition
+from ringlog.client.consumer.group_operations import FAR_MS
+from ringlog.client.network.engine import monotonic_ms
+from tests.complaints.clients import until_so
+from tests.unit.client.group.calls_world import FAR_S, World
+
+ZERO, ONE = TopicPartition("t", 0), TopicPartition("t", 1)
+
+
+def test_a_take_ends_when_its_time_is_up_and_the_rest_comes_next(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ringlog.client.consumer.poller.TAKE_MS", 0)
+    with world.consumer(value_deserializer=bytes) as consumer:
+        lists = [[one.offset for one in consumer.poll(FAR_S)] for _ in range(10)]
+    assert lists == [[offset] for offset in range(10)]
+
+
+def test_no_time_runs_for_a_list_that_is_made_behind_a_wait(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    begins: list[int] = []
+
+    def parse(value: bytes | None) -> bytes | None:
+        assert consumer._marks.listing is not None
+        begins.append(consumer._marks.listing.since_ms)
+        return value
+
+    with world.consumer(value_deserializer=parse) as consumer:
+        take, in_vain = consumer._poller._take, [0]
+
+        def second_take(most: int, sink: Callable[..., object]) -> int:
+            return in_vain.pop() if in_vain else take(most, sink)
+
+        monkeypatch.setattr(consumer._poller, "_take", second_take)
+        assert consumer.poll(FAR_S)
+    assert set(begins) == {FAR_MS}
+
+
+@pytest.mark.parametrize("change", ["revoked", "paused"])
+def test_what_is_not_wanted_any_more_when_a_deserializer_returns_is_not_in_the_list(
+    monkeypatch: pytest.MonkeyPatch, change: str
+) -> None:
+    """Partition 1 goes to another member, or is paused, while a record of 0 is being made."""
+    world, has_waited = World(2), list[bool]()
+    world.broker.fill("t", 1, 2)
+    monkeypatch.setattr("ringlog.client.consumer.poller.TAKE_MS", 5_000)
+    for module in ("consumer.poller", "consumer.record_decoder"):
+        name = f"ringlog.client.{module}.monotonic_ms"
+        monkeypatch.setattr(name, lambda: monotonic_ms() + 5_000 * len(has_waited))
+
+    def parse(value: bytes | None) -> bytes | None:
+        if core.holdings[ONE].handed.has_open and not has_waited:
+            has_waited.append(True)
+            if change == "paused":
+                consumer.pause(ONE)
+            else:
+                with consumer._changed:
+                    core._on_revoked(core.holdings[ONE].key, 2**60)
+        return value
+
+    with world.broker, world.consumer(value_deserializer=parse) as consumer:
+        assert consumer._group is not None
+        core, slots = consumer._group.core, consumer._fetcher.slots
+        until_so(
+            lambda: sum(bool(one.chunks) and not one.holds_back for one in [*slots.values()]) == 2,
+            "both have records to hand out",
+        )
+        slots[ZERO].had = 1  # so that the other has the first turn
+        records = consumer.poll(FAR_S)
+        assert (has_waited, {one.partition for one in records}) == ([True], {0})
+        assert all(map(consumer.ack, records))

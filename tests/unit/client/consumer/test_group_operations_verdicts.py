@@ -1,0 +1,412 @@
+"""Verdicts that come by themselves, or on what could not be handed out."""
+
+import asyncio
+import gc
+import sys
+import threading
+import time
+import weakref
+from collections.abc import Callable
+
+import pytest
+from msgspec import structs
+
+from ringlog.client import AsyncConsumer, Consumer
+from ringlog.client.errors import DeserializationFailed, InvalidArgument
+from ringlog.client.network import shutdown
+from ringlog.client.protocol.groups import FAILING, LEAVING, Acquired, AcquireResponse, Gap
+from ringlog.client.record import Record
+from tests.looped import looped
+from tests.unit.client.group.calls_world import FAR_S, World
+from tests.unit.client.group.scripted_coordinator import UUID
+
+
+def leave_with(world: World) -> None:
+    with world.consumer() as consumer:
+        fail_at_2(consumer)
+
+
+def leave_finally(world: World) -> None:
+    consumer = world.consumer()
+    try:
+        fail_at_2(consumer)
+    finally:
+        consumer.close()
+
+
+def leave_asking_for_the_next(world: World) -> None:
+    with world.consumer(ack_policy="after") as consumer:
+        for record in consumer:
+            if record.offset == 2:
+                raise ValueError("boom")
+
+
+def leave_uncaught(world: World) -> None:
+    """As a program that ends by it: what is left is closed at its end."""
+    consumer = world.consumer()
+    try:
+        fail_at_2(consumer)
+    except ValueError as error:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(sys, "last_value", error, raising=False)
+            patch.setattr(shutdown, "_ended_by", None)
+            patch.setattr(shutdown, "members", weakref.WeakSet([consumer]))
+            patch.setattr(shutdown, "producers", weakref.WeakSet())
+            ending = threading.Thread(target=shutdown.close_all)
+            ending.start()
+            ending.join()
+        raise
+
+
+def leave_a_loop(world: World) -> None:
+    async def read() -> None:
+        async with AsyncConsumer(
+            "t", bootstrap_servers=world.broker.address, group_id="g"
+        ) as consumer:
+            await loop_to_2(consumer)
+
+    asyncio.run(read())
+
+
+def leave_a_loop_that_closes(world: World) -> None:
+    async def read() -> None:
+        consumer = AsyncConsumer("t", bootstrap_servers=world.broker.address, group_id="g")
+        await loop_to_2(consumer)
+
+    asyncio.run(read())
+
+
+async def loop_to_2(consumer: AsyncConsumer) -> None:
+    async for record in consumer:
+        if record.offset == 2:
+            raise ValueError("boom")
+        consumer.ack(record)
+
+
+def fail_at_2(consumer: Consumer) -> None:
+    for record in consumer:
+        if record.offset == 2:
+            raise ValueError("boom")
+        consumer.ack(record)
+
+
+@pytest.mark.parametrize(
+    "leave",
+    [
+        leave_with,
+        leave_finally,
+        leave_asking_for_the_next,
+        leave_uncaught,
+        leave_a_loop,
+        leave_a_loop_that_closes,
+    ],
+)
+def test_the_record_in_which_an_application_ends_by_an_error_has_failed(
+    world: World, leave: Callable[[World], None]
+) -> None:
+    with pytest.raises(ValueError, match="boom"):
+        leave(world)
+    ledger = world.coordinator.ledger()
+    assert (ledger.committed, ledger.retries) == (2, {2: 2})
+    assert ledger.reasons == ["ValueError: boom"]
+    assert not world.coordinator.members
+
+
+@pytest.mark.parametrize("policy", ["manual", "after"])
+@pytest.mark.parametrize("most", [1, 10])
+def test_an_error_blames_a_record_only_if_it_is_known_which(
+    world: World, most: int, policy: str
+) -> None:
+    def read() -> None:
+        with world.consumer(ack_policy=policy) as consumer:
+            raise ValueError(len(consumer.poll(FAR_S, most)))
+
+    with pytest.raises(ValueError, match=str(most)):
+        read()
+    assert world.goodbye() == ((LEAVING, {0: 2}) if most == 1 else (FAILING, {}))
+
+
+def test_who_ends_its_thread_and_leaves_a_consumer_to_nobody_has_failed(world: World) -> None:
+    """The error went with the thread: that this has ended tells of it."""
+
+    def read() -> None:
+        consumer = world.consumer()
+        for record in consumer:
+            if record.offset == 2:
+                return  # as at an error that nobody catches
+            consumer.ack(record)
+
+    def leave() -> None:
+        reading = threading.Thread(target=read)
+        reading.start()
+        reading.join()
+        gc.collect()
+
+    with pytest.warns(ResourceWarning, match="was not closed"):
+        leave()
+    deadline = time.monotonic() + FAR_S
+    while world.coordinator.members:
+        assert time.monotonic() < deadline
+        time.sleep(0.005)
+    assert world.goodbye() == (LEAVING, {2: 2})
+
+
+def test_an_exit_because_of_an_error_is_one(world: World) -> None:
+    """Which was caught, said, and left the program with `sys.exit`."""
+
+    def read() -> None:
+        with world.consumer() as consumer:
+            try:
+                raise ValueError(len(consumer.poll(FAR_S, 1)))
+            except ValueError:
+                sys.exit(1)
+
+    with pytest.raises(SystemExit):
+        read()
+    assert world.goodbye() == (LEAVING, {0: 2})
+
+
+def test_nothing_has_failed_where_the_application_ends_in_order(world: World) -> None:
+    """By itself, by an exit, and where an error was met before the consumer was made."""
+    with pytest.raises(SystemExit), world.consumer() as consumer:
+        sys.exit(len(consumer.poll(FAR_S)))
+    assert world.goodbye() == (LEAVING, {})
+    with world.consumer() as consumer:
+        assert consumer.poll(FAR_S)
+    assert world.goodbye() == (LEAVING, {})
+    try:
+        raise ValueError("before")
+    except ValueError:
+        with world.consumer() as consumer:
+            assert consumer.poll(FAR_S)
+    assert world.goodbye() == (LEAVING, {})
+
+
+def test_a_record_that_no_deserializer_takes_has_failed_also_where_the_error_is_caught(
+    world: World,
+) -> None:
+    def strict(value: bytes | None) -> bytes | None:
+        if value == b"0:3":
+            raise ValueError("no")
+        return value
+
+    with world.consumer(value_deserializer=strict) as consumer:
+        with pytest.raises(DeserializationFailed):
+            consumer.run(lambda _: None)
+        assert len(consumer.poll(FAR_S, 2)) == 2
+    ledger = world.coordinator.ledger()
+    assert (ledger.committed, ledger.retries) == (3, {3: 2})
+    with pytest.raises(DeserializationFailed), world.consumer(value_deserializer=strict) as one:
+        one.run(lambda _: None)
+    assert ledger.retries == {3: 3}
+    assert world.goodbye()[0] == LEAVING
+
+
+def test_with_after_a_list_has_the_time_of_all_its_records(world: World) -> None:
+    """The verdict on the first comes with that on the last."""
+    world.coordinator.settings.ack_timeout_ms = 250
+    with world.consumer(ack_policy="after") as consumer:
+        assert len(consumer.poll(FAR_S)) == 10
+        time.sleep(0.6)
+        assert consumer.poll(0) == []
+        consumer.commit()
+    ledger = world.coordinator.ledger()
+    assert (ledger.committed, ledger.retries) == (10, {})
+
+
+def test_who_commits_lists_is_given_the_time_of_all_their_records_too(world: World) -> None:
+    world.coordinator.settings.ack_timeout_ms = 250
+    with world.consumer() as consumer:
+        assert len(consumer.poll(FAR_S, 2)) == 2
+        consumer.commit()
+        assert len(consumer.poll(FAR_S)) == 8
+        time.sleep(0.6)
+        consumer.commit()
+    ledger = world.coordinator.ledger()
+    assert (ledger.committed, ledger.retries) == (10, {})
+
+
+def test_what_cannot_be_deserialized_comes_once_for_each_delivery_and_wants_a_verdict(
+    world: World,
+) -> None:
+    def strict(value: bytes | None) -> bytes | None:
+        if value == b"0:3":
+            raise ValueError("no")
+        return value
+
+    world.coordinator.settings.ack_timeout_ms = 250
+    spoiled: list[Record] = []
+    with world.consumer(value_deserializer=strict) as consumer:
+        while len(spoiled) < 3:
+            try:
+                for record in consumer.poll(FAR_S):
+                    assert consumer.ack(record)
+            except DeserializationFailed as error:
+                spoiled.append(error.record)
+                if len(spoiled) == 1:
+                    consumer.nack(error.record, delay_ms=0)
+        assert consumer.reject(spoiled[-1])
+        assert not consumer.ack(spoiled[-1])
+        consumer.commit()
+    assert [one.attempt for one in spoiled] == [1, 2, 3]
+    ledger = world.coordinator.ledger()
+    assert (ledger.committed, ledger.parked) == (10, [3])
+    assert set(ledger.acks.values()) == {1}
+
+
+@pytest.mark.parametrize("call", ["nack", "reject"])
+def test_a_reason_is_a_text_or_an_exception(world: World, call: str) -> None:
+    with world.consumer() as consumer:
+        (record,) = consumer.poll(FAR_S, 1)
+        with pytest.raises(InvalidArgument, match="give a text, or the exception"):
+            getattr(consumer, call)(record, reason=b"bytes")
+        assert getattr(consumer, call)(record, reason=KeyError("id"))
+    assert world.coordinator.ledger().reasons == ["KeyError: 'id'"]
+
+
+@looped
+async def test_amid_a_call_verdicts_of_an_async_consumer_are_given_later(world: World) -> None:
+    """As a signal handler that the loop does not know of finds it."""
+    async with AsyncConsumer("t", bootstrap_servers=world.broker.address, group_id="g") as consumer:
+        records = await consumer.poll(FAR_S, 4)
+        with consumer._word:
+            assert consumer.nack(records[1], delay_ms=60_000, reason="later")
+            assert consumer.ack(records[2])
+            assert consumer.extend(records[3], 60_000)
+            assert {
+                block.marks.count(0)
+                for block in next(iter(consumer._marks.partitions.values())).blocks
+            } == {4}
+        await consumer.commit()
+        ledger = world.coordinator.ledger()
+        assert (ledger.committed, ledger.settled, ledger.retries) == (1, {2, 3}, {1: 2})
+
+
+def test_behind_an_iteration_too_a_slow_record_of_a_poll_fails_alone(world: World) -> None:
+    world.coordinator.settings.ack_timeout_ms = 250
+    with world.consumer() as consumer:
+        consumer.ack(next(iter(consumer)))
+        slow, *others = consumer.poll(FAR_S)
+        (again,) = consumer.poll(FAR_S)
+        assert (again.offset, again.attempt) == (slow.offset, 2)
+        assert [consumer.ack(one) for one in others] == [True] * 8
+
+
+def test_what_one_seeks_back_to_is_the_groups_work_again(world: World) -> None:
+    """A failure of it counts, and comes again."""
+    with world.consumer() as consumer:
+        assert [consumer.ack(one) for one in consumer.poll(FAR_S)] == [True] * 10
+        consumer.seek("t", 0, 3)
+        records = consumer.poll(FAR_S)
+        assert [one.offset for one in records] == list(range(3, 10))
+        assert world.coordinator.ledger().committed == 3
+        assert consumer.nack(records[2], delay_ms=0)
+        assert [consumer.ack(one) for one in records if one.offset != 5] == [True] * 6
+        (again,) = consumer.poll(FAR_S)
+        assert (again.offset, again.attempt) == (5, 2)
+        assert consumer.reject(again)
+        consumer.commit()
+        consumer.seek_to_beginning()
+        assert consumer.poll(FAR_S, 1)[0].offset == 0
+    ledger = world.coordinator.ledger()
+    assert (ledger.committed, ledger.parked) == (0, [5])
+
+
+@looped
+async def test_the_same_of_an_async_consumer_that_seeks_again_at_once(world: World) -> None:
+    async with AsyncConsumer("t", bootstrap_servers=world.broker.address, group_id="g") as consumer:
+        for record in await consumer.poll(FAR_S):
+            consumer.ack(record)
+        consumer.seek("t", 0, 3)
+        consumer.seek("t", 0, 6)
+        await consumer.seek_to_beginning()
+        consumer.seek("t", 0, 5)
+        records = await consumer.poll(FAR_S)
+        assert [one.offset for one in records] == list(range(5, 10))
+        assert consumer.nack(records[0])
+        await consumer.commit()
+        ledger = world.coordinator.ledger()
+        assert (ledger.committed, ledger.retries) == (5, {5: 2})
+
+
+@pytest.mark.parametrize(("taken", "to", "committed"), [(0, 5, 5), (0, 12, 10), (1, 5, 0)])
+def test_of_seeks_in_a_row_the_last_counts(
+    world: World, taken: int, to: int, committed: int
+) -> None:
+    """Though the first is stored by then: else the group's offset would stay behind by chance."""
+    with world.consumer() as consumer:
+        assert [consumer.ack(one) for one in consumer.poll(FAR_S)] == [True] * 10
+        world.broker.fill("t", 0, 5)
+        consumer.seek("t", 0, 0)
+        consumer.commit()
+        assert world.coordinator.ledger().committed == 0
+        for _ in range(taken):
+            consumer.poll(FAR_S, 1)
+        consumer.seek("t", 0, to)
+        assert consumer.poll(FAR_S, 1)[0].offset == to
+        assert world.coordinator.ledger().committed == committed
+
+
+@pytest.mark.parametrize("make", [lambda _: object(), lambda _: (object(),), lambda _: None, list])
+def test_turns_go_by_keys_as_they_are_stored(world: World, make: Callable[[bytes], object]) -> None:
+    log = world.broker.logs["t", 0]
+    log[:] = [structs.replace(one, key=b"%d" % (one.offset // 5)) for one in log]
+    with world.consumer(key_deserializer=make) as consumer:
+        consumer._run(consumer._do_fill())
+        with consumer._changed:
+            turns = [consumer._ahead.next(None, bool, 0, in_sequence=False) for _ in range(3)]
+            for turn in filter(None, turns):
+                consumer._ahead.done(turn)
+    assert [turn.record.offset for turn in filter(None, turns)] == [0, 5]
+
+
+def test_in_mode_shared_every_seek_is_refused_and_names_what_helps(world: World) -> None:
+    world.coordinator.settings.group_mode = "shared"
+    with world.consumer() as consumer:
+        seeks: list[Callable[[], object]] = [
+            consumer.seek_to_beginning,
+            consumer.seek_to_end,
+            lambda: consumer.seek_to_timestamp(0),
+            lambda: consumer.seek("t", 0, 0),
+            lambda: consumer.position("t", 0),
+        ]
+        for seek in seeks:
+            with pytest.raises(InvalidArgument, match="ringlog group reset"):
+                seek()
+
+
+def test_a_gap_that_the_coordinator_tells_of_comes_to_on_lost(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    world.coordinator.settings.group_mode = "shared"
+    answers = iter([AcquireResponse([Acquired("t", UUID, 0, 8, 9, 1)], (Gap("t", 0, 3, 8),))])
+    monkeypatch.setattr(world.coordinator, "acquire", lambda _: next(answers, None))
+    lost: list[object] = []
+    with world.consumer(on_lost=lost.append) as consumer:
+        assert [one.offset for one in consumer.poll(FAR_S) + consumer.poll(0)] == [8]
+    assert lost == [(("t", 0), 3, 8)]
+
+
+@pytest.mark.usefixtures("no_turn_by_time")
+@looped
+async def test_an_iteration_gives_what_it_has_at_hand_without_a_turn_of_the_loop(
+    world: World,
+) -> None:
+    """A turn for each record would cost many times what the record does."""
+    turns: list[int] = []
+    async with AsyncConsumer("t", bootstrap_servers=world.broker.address, group_id="g") as consumer:
+        async for record in consumer:
+            consumer.ack(record)
+            if record.offset == 9:
+                assert len(turns) < 9
+                break
+            asyncio.get_running_loop().call_soon(turns.append, record.offset)
+
+
+def test_an_ack_of_a_retry_from_before_a_reset_is_none_of_the_new_delivery(world: World) -> None:
+    """Its handler may have nacked it in vain, and `run` acks whatever returns."""
+    with world.consumer() as consumer:
+        first, second = consumer.poll(FAR_S, 2)
+        assert consumer.ack(first)
+        assert not consumer.ack(structs.replace(second, attempt=2))
+        assert consumer.ack(second)

@@ -1,0 +1,25 @@
+"""Which loops count as left."""
+
+from dataclasses import dataclass
+
+from ringlog.client.consumer.iterations import Loop, follow
+from tests.unit.client.group.test_in_flight import record
+
+
+@dataclass(eq=False)
+class Runner:
+    lives: bool = True
+
+
+def loop_of(runner: Runner, offset: int | None = None) -> Loop[Runner]:
+    loop = Loop(runner, lambda one: one.lives)
+    loop.at = None if offset is None else record(offset)
+    return loop
+
+
+def test_those_of_the_same_runner_and_of_such_as_have_ended_are_left_once() -> None:
+    mine, other, ended = Runner(), Runner(), Runner(lives=False)
+    beside, new = loop_of(other, 0), loop_of(mine)
+    loops = [beside, loop_of(mine, 1), loop_of(ended, 2), loop_of(Runner(), 3), loop_of(ended)]
+    assert [one.offset for one in follow(loops, new)] == [1, 2, 3]
+    assert loops == [beside, new]

@@ -1,0 +1,261 @@
+"""The bounds of a replay, over a reader that is a list."""
+
+from collections.abc import Generator, Iterable, Mapping
+from typing import cast
+
+import pytest
+
+from ringlog.client.consumer.core import Reader
+from ringlog.client.consumer.replay import Bound, Replay
+from ringlog.client.errors import (
+    CorruptRecord,
+    DeadlineExceeded,
+    DeserializationFailed,
+    InvalidArgument,
+    OffsetOutOfRange,
+    RinglogError,
+)
+from ringlog.client.health import Health
+from ringlog.client.network.operations import T, Waits
+from ringlog.client.protocol.messages import LATEST
+from ringlog.client.record import Record
+from ringlog.storage.types import TopicPartition
+
+
+class ListReader:
+    """Two partitions: offsets 2 to 9 and 0 to 4; timestamps 1,000 x offset."""
+
+    starts = (2, 0)
+    tops = (10, 5)
+    _passed_over = 0
+    beyond = 2
+    """Records behind the tops, which came after the replay began."""
+
+    def __init__(self) -> None:
+        self.positions = list(self.starts)
+        self.paused: set[int] = set()
+        self.polls = 0
+        self.closed = False
+        self.stuck_at: int | None = None
+
+    def __enter__(self) -> "ListReader":
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.closed = True
+
+    def _learn(self, topics: list[str]) -> Waits[list[TopicPartition]]:
+        yield from ()
+        assert topics == ["t"]
+        return [TopicPartition("t", 1), TopicPartition("t", 0)]
+
+    def _do_assign(self, _partitions: object) -> Waits[None]:
+        yield from ()
+
+    def _known_positions(self) -> dict[TopicPartition, int]:
+        return {TopicPartition("t", number): at for number, at in enumerate(self.positions)}
+
+    def _do_find_each(
+        self, partitions: Iterable[TopicPartition], target: int
+    ) -> Waits[dict[TopicPartition, int]]:
+        yield from ()
+        found = self.tops if target == LATEST else self.starts
+        return {one: found[one.partition] for one in partitions}
+
+    def _do_find_times(
+        self, times: Mapping[TopicPartition, int]
+    ) -> Waits[dict[TopicPartition, int | None]]:
+        yield from ()
+        found: dict[TopicPartition, int | None] = {}
+        for one, time_ms in times.items():
+            offset = max(self.starts[one.partition], -(-time_ms // 1_000))
+            found[one] = offset if offset < self.tops[one.partition] else None
+        return found
+
+    def seek(self, _topic: str, partition: int, offset: int) -> None:
+        self.positions[partition] = offset
+
+    def _do_position(self, _topic: str, partition: int) -> Waits[int]:
+        yield from ()
+        return self.positions[partition]
+
+    def _not_short_of(self, ends: Mapping[TopicPartition, int]) -> list[TopicPartition]:
+        return list(ends)
+
+    def pause(self, partition: TopicPartition) -> None:
+        self.paused.add(partition.partition)
+
+    def health(self) -> Health:
+        return Health("waiting", 0, "t-0: nobody leads it", "")
+
+    def _do_poll(self, _timeout: float, _most: int) -> Waits[list[Record]]:
+        yield from ()
+        self.polls += 1
+        for number in {0, 1} - self.paused:
+            # Records come in threes, whatever the bound.
+            first = self.positions[number]
+            last = min(first + 3, self.tops[number] + self.beyond)
+            if self.stuck_at is not None and first >= self.stuck_at:
+                continue
+            self.positions[number] = last
+            return [
+                Record("t", number, offset, 1_000 * offset, None, b"", ())
+                for offset in range(first, last)
+            ]
+        return []
+
+
+def replay(
+    start: Bound = None, end: Bound = None, *, reader: ListReader | None = None
+) -> Generator[Record, None, None]:
+    """As a façade goes through it."""
+    return drive(Replay("t", start, end, patience_ms=3_000), reader or ListReader())
+
+
+def drive(replay: Replay, reader: ListReader) -> Generator[Record, None, None]:
+    with reader:
+        done(replay.begin(cast("Reader", reader)))
+        while (records := done(replay.go_on(cast("Reader", reader)))) is not None:
+            yield from records
+
+
+def done(call: Waits[T]) -> T:
+    """Go through a call that waits for nothing."""
+    try:
+        next(call)
+    except StopIteration as end:
+        result: T = end.value
+        return result
+    raise AssertionError("it waits")
+
+
+def places(start: Bound = None, end: Bound = None) -> list[tuple[int, int]]:
+    return [(one.partition, one.offset) for one in replay(start, end)]
+
+
+ALL = [*((0, offset) for offset in range(2, 10)), *((1, offset) for offset in range(5))]
+
+
+@pytest.mark.parametrize(
+    ("start", "end", "expected"),
+    [
+        (None, None, ALL),
+        ({0: 4, 1: 3}, {0: 6, 1: 4}, [(0, 4), (0, 5), (1, 3)]),
+        ({0: 8}, {1: 1}, [(0, 8), (0, 9), (1, 0)]),
+        (None, {0: 3, 1: 0}, [(0, 2)]),
+        (3_500, 4_500, [(0, 4), (1, 4)]),
+        (0, 1_000, [(1, 0)]),
+        (7_000, None, [(0, 7), (0, 8), (0, 9)]),
+        (None, 99_000, ALL),
+        (99_000, None, []),
+        ({0: 5, 1: 5}, {0: 5, 1: 2}, []),
+        ({0: 100, 1: 100}, {0: 200, 1: 200}, []),
+        ({0: 9, 1: 5}, {0: 200}, [(0, 9)]),
+        ({}, {}, ALL),
+    ],
+)
+def test_every_record_between_the_bounds_and_no_other(
+    start: Bound, end: Bound, expected: list[tuple[int, int]]
+) -> None:
+    assert places(start, end) == expected
+
+
+def test_a_start_behind_the_end_of_the_log_gives_nothing_and_is_no_error() -> None:
+    reader = ListReader()
+    assert not list(replay({0: 998, 1: 998}, {0: 999, 1: 999}, reader=reader))
+    assert reader.polls == 0
+
+
+def test_a_range_that_is_empty_is_not_waited_for() -> None:
+    reader = ListReader()
+    assert not list(replay({0: 5, 1: 5}, {0: 5, 1: 2}, reader=reader))
+    assert reader.polls == 0
+
+
+@pytest.mark.parametrize("call", ["_do_poll", "_do_position"])
+def test_a_start_that_is_gone_is_an_error(monkeypatch: pytest.MonkeyPatch, call: str) -> None:
+    """Whichever call is the first behind the broker's answer raises it."""
+
+    def gone(*_: object) -> None:
+        raise OffsetOutOfRange("gone", hint="seek")
+
+    monkeypatch.setattr(ListReader, call, gone)
+    with pytest.raises(OffsetOutOfRange, match=r"gone \(give `start` an offset in that range"):
+        places({0: 1})
+    with pytest.raises(OffsetOutOfRange, match=r"gone \(retention or delete_records has overtaken"):
+        places(None)
+
+
+def test_nothing_is_read_before_the_first_record_is_asked_for() -> None:
+    reader = ListReader()
+    records = replay(reader=reader)
+    assert reader.polls == 0
+    assert next(records).offset == 2
+    assert not reader.closed
+    records.close()
+    assert reader.closed
+
+
+def test_the_reader_is_closed_at_the_end() -> None:
+    reader = ListReader()
+    assert len(list(replay(reader=reader))) == len(ALL)
+    assert reader.closed
+
+
+@pytest.mark.parametrize(
+    "bound", ["earliest", 1.5, True, [1], -1, {-1: 0}, {"0": 0}, {0: "0"}, {0: -1}]
+)
+def test_what_is_no_bound_is_refused_at_once(bound: Bound) -> None:
+    for arguments in ((bound, None), (None, bound)):
+        name = "start" if arguments[0] is bound else "end"
+        with pytest.raises(InvalidArgument, match=rf"{name}(\[0\])? is "):
+            replay(*arguments)
+
+
+def test_a_partition_that_does_not_exist_is_refused() -> None:
+    for bounds in (({2: 0}, None), (None, {0: 1, 2: 0})):
+        with pytest.raises(InvalidArgument, match=r"has 2 partitions, not \[2\]"):
+            places(*bounds)
+
+
+def test_a_replay_that_does_not_get_on_ends_with_the_reason() -> None:
+    reader = ListReader()
+    reader.stuck_at = 5
+    seen = []
+    with pytest.raises(DeadlineExceeded, match="does not get on: t-0: nobody leads it"):
+        seen += [one.offset for one in replay({0: 2, 1: 5}, reader=reader)]
+    assert seen == []
+    assert reader.polls == 1 + 4
+
+
+def test_a_replay_ends_at_the_end_of_the_log() -> None:
+    reader = ListReader()
+    reader.beyond = 0
+    assert len(list(replay(reader=reader))) == len(ALL)
+
+
+def test_patience_begins_anew_with_each_record() -> None:
+    reader = ListReader()
+    records = replay({0: 2, 1: 5}, reader=reader)
+    assert [next(records).offset for _ in range(3)] == [2, 3, 4]
+    reader.stuck_at = 5
+    with pytest.raises(DeadlineExceeded):
+        next(records)
+    assert reader.polls == 1 + 4
+
+
+@pytest.mark.parametrize(
+    ("error", "advice"),
+    [
+        (DeserializationFailed("bad", record=Record("t", 1, 2, 0, None, b"", ())), "{0: 4, 1: 3}"),
+        (CorruptRecord("bad", hint="seek past it"), "start={0: 4, 1: 0}"),
+    ],
+)
+def test_advice_to_seek_becomes_advice_on_start(error: RinglogError, advice: str) -> None:
+    replay, cause = Replay("t", {0: 7}, {0: 4}, patience_ms=1), ValueError()
+    reader = cast("Reader", ListReader())
+    done(replay.begin(reader))
+    with pytest.raises(type(error)) as raised, replay._pointing_at_start(reader):
+        raise error from cause
+    assert advice in raised.value.hint
+    assert raised.value.__cause__ is cause

@@ -1,0 +1,117 @@
+"""What handlers begin with, who is idle, and the end of it."""
+
+import threading
+
+from ringlog.client.consumer.scheduler import Crew, serving
+from ringlog.client.fetch.prefetch import Turn
+from ringlog.client.record import Record
+from ringlog.client.runtime.signal_safe import Monitor
+from tests.unit.client.group.crew_world import MAX_PROCESSING_MS, Ready, record
+
+
+class Bell:
+    def __init__(self) -> None:
+        self.rung = 0
+
+    def release(self) -> None:
+        self.rung += 1
+
+
+class Word(Monitor):  # type: ignore[misc]  # see there
+    """Counts how often the reader is told to look."""
+
+    told = 0
+
+    def notify_all(self) -> None:
+        self.told += 1
+
+
+def ready_with(*records: Record) -> Ready:
+    return Ready(*records, changed=Word())
+
+
+def crew_of(ready: Ready) -> tuple[Crew, Bell]:
+    bell = Bell()
+    return ready.crew(bell), bell
+
+
+def offset_of(turn: Turn | None) -> int | None:
+    return None if turn is None else turn.record.offset
+
+
+def test_a_record_has_its_time_from_its_beginning() -> None:
+    ready = ready_with(record(0), record(1))
+    crew, _ = crew_of(ready)
+    assert offset_of(crew.next(None, 5)) == 0
+    assert ready.given == [(0, MAX_PROCESSING_MS)]
+
+
+def test_what_is_held_no_more_is_not_begun() -> None:
+    ready = ready_with(record(0), record(1), record(2))
+    ready.over = {0, 1}
+    crew, _ = crew_of(ready)
+    assert offset_of(crew.next(None, 5)) == 2
+
+
+def test_nothing_is_begun_while_it_may_not_be_and_what_waited_lies_ready_again() -> None:
+    ready = ready_with(record(0, b"k"), record(1, b"k"), record(2, b"k"))
+    crew, bell = crew_of(ready)
+    first = crew.next(None, 5)
+    assert crew.next(None, 5) is None
+    ready.is_open = False
+    assert crew.next(first, 6) is None
+    assert bell.rung == 0
+    assert ready.left() == [1, 2]
+
+
+def test_who_is_idle_is_woken_one_at_a_time_while_there_are_more() -> None:
+    ready = ready_with()
+    crew, bell = crew_of(ready)
+    for _ in range(3):
+        assert crew.next(None, 5) is None
+    ready.ahead.extend([record(0), record(1)])
+    crew.wake_one()
+    assert bell.rung == 1
+    assert offset_of(crew.next(None, 5)) == 0
+    assert bell.rung == 2
+    assert offset_of(crew.next(None, 5)) == 1
+    assert bell.rung == 2, "nothing is left for the third"
+
+
+def test_the_reader_is_told_when_nothing_is_left() -> None:
+    word = Word()
+    crew, _ = crew_of(Ready(record(0), record(1), changed=word))
+    crew.next(None, 5)
+    assert word.told == 0
+    crew.next(None, 5)
+    assert word.told == 1
+
+
+def test_at_the_end_all_who_are_idle_go_and_the_first_error_stays() -> None:
+    ready = ready_with()
+    crew, bell = crew_of(ready)
+    for _ in range(3):
+        crew.next(None, 5)
+    error = SystemExit(3)
+    crew.end(error)
+    crew.end(KeyboardInterrupt())
+    ready.ahead.extend([record(0)])
+    assert (bell.rung, crew.is_over, crew.error) == (3, True, error)
+    assert crew.next(None, 5) is None
+    assert ready.left() == [0]
+
+
+def test_a_handler_is_known_by_what_it_takes_from() -> None:
+    ready = ready_with()
+    crew, _ = crew_of(ready)
+    seen = []
+
+    def work() -> None:
+        crew.enter()
+        seen.append(serving.get())
+
+    thread = threading.Thread(target=work)
+    thread.start()
+    thread.join()
+    assert seen == [ready.ahead]
+    assert serving.get() is None

@@ -1,0 +1,255 @@
+"""Records on several threads, each with its verdict."""
+
+import asyncio
+import threading
+from collections import defaultdict
+from collections.abc import Callable
+
+import pytest
+
+from ringlog.client.consumer.scheduler import Crew
+from ringlog.client.consumer.worker_threads import Workers
+from ringlog.client.errors import InvalidArgument, RinglogError
+from ringlog.client.group.failure_reasons import reason_of
+from ringlog.client.protocol.groups import GroupSettings
+from ringlog.client.record import Record
+from ringlog.client.runtime.signal_safe import Monitor
+from tests.unit.client.group.crew_world import Ready, record
+
+FAR_S = 20
+
+
+class Judge:
+    def __init__(self) -> None:
+        self.said: list[tuple[str, int, object]] = []
+        self.counts = True
+
+    def ack(self, record: Record) -> bool:
+        self.said.append(("ack", record.offset, None))
+        return True
+
+    def nack(self, record: Record, delay_ms: int | None = None, reason: str = "") -> bool:
+        self.said.append(("nack", record.offset, reason))
+        return self.counts
+
+
+def handle_all(
+    ready: Ready, judge: Judge, handler: Callable[[Record], object], concurrency: int = 1
+) -> None:
+    """Until every record was begun, or it is over."""
+    with Workers(judge, handler, concurrency, ready.crew) as crew, ready.changed:
+        while ready.ahead and not crew.is_over:
+            ready.changed.wait(FAR_S)
+
+
+def test_what_returns_is_acked_and_what_raises_is_nacked_with_its_reason() -> None:
+    judge = Judge()
+
+    def handler(one: Record) -> None:
+        if one.offset == 1:
+            raise ValueError("no")
+
+    handle_all(Ready(*map(record, range(3))), judge, handler)
+    assert judge.said == [("ack", 0, None), ("nack", 1, "ValueError: no"), ("ack", 2, None)]
+
+
+def test_what_handlers_raise_is_logged_with_its_traceback_but_not_each_time(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    handle_all(Ready(*map(record, range(20))), Judge(), lambda one: one.offset / 0)
+    assert caplog.text.count("one.offset / 0") == 5
+    assert "t-0: the handler raised at offset 0, attempt 1" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("topic", "counts", "is_said"),
+    [("auto", True, True), ("", True, False), ("auto", False, False)],
+)
+def test_the_last_attempt_is_logged_as_that_however_many_came_before(
+    caplog: pytest.LogCaptureFixture, topic: str, *, counts: bool, is_said: bool
+) -> None:
+    ready, judge = Ready(*map(record, range(9)), record(9, attempt=2)), Judge()
+    ready.core.member.in_force = GroupSettings(max_attempts=2, dead_letter_topic=topic)
+    judge.counts = counts
+    handle_all(ready, judge, lambda one: one.offset / 0)
+    assert caplog.text.count("the last") == is_said
+    assert ("9, attempt 2, the last by max_attempts=2" in caplog.text) == is_said
+
+
+def test_a_coroutine_that_nobody_awaits_is_no_handled_record() -> None:
+    judge = Judge()
+    ready = Ready(*map(record, range(3)))
+    with pytest.raises(InvalidArgument, match="nobody awaits it"):
+        handle_all(ready, judge, lambda _one: asyncio.sleep(0))
+    assert judge.said == [("nack", 0, "the handler gave a coroutine")]
+    assert ready.left() == [1, 2]
+
+
+def test_nor_is_a_generator_that_nobody_runs() -> None:
+    judge = Judge()
+    with pytest.raises(InvalidArgument, match="nobody runs it"):
+        handle_all(Ready(record(0)), judge, lambda one: (one for _ in range(1)))
+    assert judge.said == [("nack", 0, "the handler gave a generator")]
+
+
+def test_records_of_a_key_stay_in_order() -> None:
+    keys = (b"a", b"b", b"c")
+    order: dict[str, list[int]] = defaultdict(list)
+    ready = Ready(*(record(offset, keys[offset % 3]) for offset in range(300)))
+    # What is set aside for a key is handled before the end: its handler goes on with it.
+    everything = threading.Semaphore(0)
+
+    def handler(one: Record) -> None:
+        order[str(one.key)].append(one.offset)
+        everything.release()
+
+    with Workers(Judge(), handler, 4, ready.crew):
+        assert all(everything.acquire(timeout=FAR_S) for _ in range(300))
+    assert [len(one) for one in order.values()] == [100] * 3
+    assert all(one == sorted(one) for one in order.values())
+
+
+def test_a_slow_record_holds_up_only_those_of_its_key() -> None:
+    ready = Ready(*(record(offset, b"%d" % (offset % 5)) for offset in range(50)))
+    others, everything = threading.Semaphore(0), threading.Semaphore(0)
+    seen: list[int] = []
+
+    def handler(one: Record) -> None:
+        if one.offset == 0:
+            assert all(others.acquire(timeout=FAR_S) for _ in range(40))
+        seen.append(one.offset)
+        others.release()
+        everything.release()
+
+    with Workers(Judge(), handler, 2, ready.crew):
+        assert all(everything.acquire(timeout=FAR_S) for _ in range(50))
+    assert sorted(seen) == list(range(50))
+    assert sorted(seen[:40]) == [one for one in range(50) if one % 5]
+
+
+def test_records_without_a_key_are_handled_side_by_side() -> None:
+    together = threading.Barrier(3)
+    handle_all(Ready(*map(record, range(3))), Judge(), lambda _one: together.wait(FAR_S), 3)
+    assert not together.broken
+
+
+def test_what_was_begun_is_finished_though_the_reader_fails_and_nothing_else() -> None:
+    judge, changed = Judge(), Monitor()
+    ready = Ready(changed=changed)
+    crews: list[Crew] = []
+    begun = threading.Event()
+
+    def handler(_one: Record) -> None:
+        begun.set()
+        with changed:
+            while not crews[0].is_over:
+                assert changed.wait(FAR_S)
+
+    def read() -> None:
+        with Workers(judge, handler, 1, ready.crew) as crew:
+            crews.append(crew)
+            with changed:
+                ready.ahead.extend([record(offset) for offset in range(5)])
+                crew.wake_one()
+            assert begun.wait(FAR_S)
+            raise RuntimeError("the broker is gone")
+
+    with pytest.raises(RuntimeError):
+        read()
+    assert judge.said == [("ack", 0, None)]
+    assert ready.left() == [1, 2, 3, 4]
+
+
+def test_a_handler_that_hangs_is_left_behind(caplog: pytest.LogCaptureFixture) -> None:
+    judge, begun, goes_on = Judge(), threading.Event(), threading.Event()
+    ready = Ready(record(0), max_processing_ms=1)
+
+    def handler(_one: Record) -> None:
+        begun.set()
+        goes_on.wait(FAR_S)
+
+    with Workers(judge, handler, 1, ready.crew):
+        assert begun.wait(FAR_S)
+    assert judge.said == []
+    assert "1 of its handlers" in caplog.text
+    goes_on.set()
+
+
+class Silent(Exception):
+    def __str__(self) -> str:
+        raise RuntimeError("nothing to show")
+
+
+def test_an_error_that_cannot_be_shown_is_told_by_its_type() -> None:
+    judge = Judge()
+
+    def handler(_one: Record) -> None:
+        raise Silent
+
+    handle_all(Ready(record(0), record(1)), judge, handler)
+    assert judge.said == [("nack", at, f"{__name__}.Silent") for at in (0, 1)]
+
+
+@pytest.mark.parametrize("error", [SystemExit(3), asyncio.CancelledError(), KeyboardInterrupt()])
+@pytest.mark.parametrize("concurrency", [1, 3])
+def test_what_is_no_exception_ends_all_of_it(error: BaseException, concurrency: int) -> None:
+    judge = Judge()
+    ready = Ready(*(record(offset, b"k") for offset in range(9)))
+
+    def handler(one: Record) -> None:
+        if one.offset == 1:
+            raise error
+
+    def read() -> None:
+        with Workers(judge, handler, concurrency, ready.crew) as crew, ready.changed:
+            while not crew.is_over:
+                ready.changed.wait(FAR_S)
+
+    with pytest.raises(type(error)) as raised:
+        read()
+    assert raised.value is error
+    assert judge.said == [("ack", 0, None), ("nack", 1, reason_of(error))]
+    assert ready.left() == list(range(2, 9))
+
+
+@pytest.mark.parametrize("most", [0, 2])
+def test_where_a_thread_cannot_be_started_none_is_left_and_no_record_is_lost(
+    monkeypatch: pytest.MonkeyPatch, most: int
+) -> None:
+    judge, ready = Judge(), Ready(*map(record, range(50)))
+    started: list[threading.Thread] = []
+    handled: list[Record] = []
+    start = threading.Thread.start
+
+    def start_within_limit(thread: threading.Thread) -> None:
+        if len(started) == most:
+            raise RuntimeError("can't start new thread")
+        started.append(thread)
+        start(thread)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(threading.Thread, "start", start_within_limit)
+        with pytest.raises(RinglogError, match=f"no thread can be started: .* {most} of the 3"):
+            handle_all(ready, judge, handled.append, 3)
+    assert not any(thread.is_alive() for thread in started)
+    assert ready.core.stock.handlers == 0
+    assert sorted(judge.said) == sorted(("ack", one.offset, None) for one in handled)
+    handle_all(ready, judge, handled.append, 3)
+    assert sorted(one.offset for one in handled) == list(range(50))
+
+
+def test_the_thread_of_a_handler_that_closes_ends_behind_its_verdict() -> None:
+    judge, ready = Judge(), Ready(*map(record, range(3)))
+    threads: list[threading.Thread] = []
+    closes = threading.Event()
+
+    def close(_one: Record) -> None:
+        threads.append(threading.current_thread())
+        ready.is_open = False
+        closes.set()
+
+    with Workers(judge, close, 1, ready.crew, closes.is_set):
+        assert closes.wait(FAR_S)
+        threads[0].join(FAR_S)
+        assert not threads[0].is_alive()
+    assert (judge.said, ready.left()) == ([("ack", 0, None)], [1, 2])

@@ -1,0 +1,47 @@
+"""What a consumer says of a deserializer that takes long."""
+
+import pytest
+
+from ringlog.client.consumer.record_decoder import HandOut
+from ringlog.client.errors import DeserializationFailed
+from ringlog.client.fetch.deserializing import Deserializing
+from ringlog.client.health import Health
+from ringlog.client.network.requests import PATIENCE_MS
+from ringlog.client.runtime.signal_safe import Monitor
+from tests.unit.client.consumer.test_record_decoder import filled
+from tests.unit.client.group.crew_world import record
+
+OK = Health("ok", 1, "", "")
+LATE_MS = 5 * PATIENCE_MS
+
+
+def test_it_is_waited_for_and_then_stuck() -> None:
+    shown = Deserializing()
+    assert shown.judge(OK, LATE_MS, LATE_MS) == OK
+    shown.now = "key_deserializer", record(7), 100, lambda _record: []
+    times = (PATIENCE_MS - 1, PATIENCE_MS, LATE_MS - 1, LATE_MS)
+    said = [shown.judge(OK, 100 + time_ms, LATE_MS) for time_ms in times]
+    assert [one.state for one in said] == ["ok", "waiting", "waiting", "stuck"]
+    assert said[-1].since_ms == 100
+    assert said[-1].why == (
+        f"key_deserializer has been busy for more than {LATE_MS} ms with t-0 at offset 7"
+    )
+    stuck = Health("stuck", 1, "something else", "")
+    assert shown.judge(stuck, 100 + PATIENCE_MS, LATE_MS) == stuck
+
+
+def test_each_call_is_shown_and_none_behind_the_last_however_that_ends() -> None:
+    shown, seen = Deserializing(), []
+
+    def note(data: bytes | None) -> None:
+        assert shown.call is not None
+        seen.append((shown.call.name[0], shown.call.record.offset))
+        if data == b"0:1":
+            raise ValueError
+
+    hand_out = HandOut(filled().fetcher, Monitor(), note, note, deserializing=shown)
+    assert hand_out.take(5, len) == 1
+    assert (seen, shown.call) == ([("k", 0), ("v", 0), ("k", 1), ("v", 1)], None)
+    with pytest.raises(DeserializationFailed):
+        hand_out.take(5, len)
+    assert shown.now is None

@@ -1,0 +1,190 @@
+"""Epochs of leaders: what a fetch says of what it read, late answers, pauses that begin anew."""
+
+from ringlog.client.errors import (
+    LogDiverged,
+    NoBrokerReachable,
+    OffsetNotAvailable,
+    OffsetOutOfRange,
+)
+from ringlog.client.fetch.requests import Outgoing
+from ringlog.client.network.requests import PATIENCE_MS
+from ringlog.client.protocol.messages import (
+    BrokerEndpoint,
+    FetchRequest,
+    FetchResult,
+    MetadataResponse,
+    PartitionMetadata,
+    TopicMetadata,
+)
+from tests.unit.client.fetch_world import LIMITS, UUID, FetchWorld, fetched, ready
+
+BROKERS = [BrokerEndpoint(number, f"broker{number}:1") for number in range(3)]
+GONE = NoBrokerReachable("broker0:1: connection refused")
+
+
+def learn(world: FetchWorld) -> None:
+    """Metadata says the truth."""
+    rows = [PartitionMetadata(number, *led[-1], [0]) for number, led in enumerate(world.leader.led)]
+    world.metadata.apply(MetadataResponse("c", 0, BROKERS, [TopicMetadata("t", UUID, rows)]))
+    world.fetcher.on_metadata()
+
+
+def now(world: FetchWorld) -> list[Outgoing]:
+    """What is due without any time passing."""
+    return world.fetcher.turn(world.now_ms, world.metadata)
+
+
+def epoch_of(request: Outgoing) -> int:
+    assert isinstance(request.body, FetchRequest)
+    return request.body.partitions[0].leader_epoch
+
+
+def test_a_fetch_says_of_which_epoch_the_batch_before_it_was() -> None:
+    world = ready(4)
+    first = world.one()
+    assert epoch_of(first) == -1, "nothing was read yet"
+    world.leader.move(0, 0)
+    world.leader.move(0, 0)
+    world.leader.append(0, 2)
+    world.reply(first)
+    assert epoch_of(world.one()) == 3, "of the last batch of the answer"
+
+
+def test_after_a_seek_nothing_is_known_of_what_is_before() -> None:
+    world = ready(4)
+    world.go_on(1)
+    assert world.slot().epoch_before == 1
+    world.fetcher.seek(world.slot(), 2)
+    assert epoch_of(world.one()) == -1
+    world.fetcher.look_for(world.slot(), 0)
+    assert world.slot().epoch_before == -1
+
+
+def test_what_is_put_back_or_jumped_over_leaves_nothing_known() -> None:
+    world = ready(4)
+    world.go_on(1)
+    world.offsets()
+    world.fetcher.rewind(world.slot(), 1)
+    assert world.slot().epoch_before == -1
+    world = ready(4)
+    world.go_on(1)
+    world.offsets()
+    request = world.one()
+    world.reply(request, fetched(FetchResult(9, 7, -1, OffsetOutOfRange("deleted").info())))
+    assert world.slot().fetch_from == 7
+    assert epoch_of(world.one()) == -1
+
+
+def test_a_log_that_parted_from_what_was_read_halts_the_partition_with_the_offsets() -> None:
+    world = ready(4)
+    world.go_on(1)
+    request = world.one()
+    error = LogDiverged("records from offset 2 on that were read are gone", hint="seek to 2")
+    world.reply(request, fetched(FetchResult(9, 0, -1, error.info())))
+    assert world.offsets() == [0, 1, 2, 3], "what was read before is handed out first"
+    raised = world.fetcher.take_error()
+    assert isinstance(raised, LogDiverged)
+    assert "offset 2" in raised.cause
+    assert world.fetcher.take_error() is None, "once"
+    assert world.ask() == []
+    world.fetcher.seek(world.slot(), 2)
+    assert epoch_of(world.one()) == -1
+
+
+def test_a_partition_that_seeks_its_leader_asks_as_long_as_it_waits() -> None:
+    world = ready(4)
+    world.reply(world.one())
+    world.offsets()
+    request = world.one()
+    for _ in range(12):
+        world.refuse(request, GONE)
+        world.fetcher.stale_topics.clear()
+        learn(world)
+        assert world.fetcher.stale_topics == {"t"}
+        (request,) = world.ask()
+    world.leader.append(0, 1)
+    world.reply(request)
+    world.fetcher.stale_topics.clear()
+    learn(world)
+    assert world.fetcher.stale_topics == set()
+    assert world.offsets() == [4]
+
+
+def test_once_a_leader_is_found_and_asked_nobody_looks_for_one() -> None:
+    world = ready(4)
+    epochs = [led[-1][1] for led in world.leader.led]
+    nobody = [PartitionMetadata(number, -1, epoch, [0]) for number, epoch in enumerate(epochs)]
+    world.metadata.apply(MetadataResponse("c", 0, BROKERS, [TopicMetadata("t", UUID, nobody)]))
+    assert world.ask() == []
+    assert world.fetcher.stale_topics == {"t"}
+    learn(world)
+    world.one()
+    world.fetcher.stale_topics.clear()
+    learn(world)
+    assert world.fetcher.stale_topics == set()
+
+
+def test_an_error_of_the_leader_itself_is_no_reason_to_seek_another() -> None:
+    world = ready(4)
+    world.refuse(world.one(), OffsetNotAvailable("it is being taken over"))
+    learn(world)
+    assert world.fetcher.stale_topics == set()
+
+
+def test_pauses_begin_anew_under_a_newer_leader() -> None:
+    world = ready(4)
+    for _ in range(8):
+        world.refuse(world.one(), GONE)
+    world.leader.move(0, 1)
+    learn(world)
+    (request,) = now(world)
+    assert request.broker_id == 1
+    world.refuse(request, OffsetNotAvailable("its opening is not committed"))
+    assert world.slot().not_before_ms - world.now_ms <= 50
+
+
+def test_a_late_answer_makes_it_look_and_is_given_up_once_another_leads() -> None:
+    world = ready(4)
+    silent = world.one()
+    answer = world.leader.answer(silent)
+    late_ms = LIMITS.max_wait_ms + PATIENCE_MS
+    assert world.fetcher.next_deadline_ms(world.now_ms) == world.now_ms + late_ms
+    world.now_ms += late_ms - 1
+    world.leader.move(0, 1)
+    learn(world)
+    assert now(world) == [], "it may be waiting for records"
+    world.now_ms += 1
+    (request,) = now(world)
+    assert (request.broker_id, request.slots) == (1, [world.slot()])
+    world.reply(silent, answer)
+    assert not world.slot().chunks, "what comes late counts no more"
+    world.reply(request)
+    assert world.offsets() == [0, 1, 2, 3]
+    assert world.fetcher.asked_bytes == 0
+
+
+def test_a_late_answer_of_whoever_leads_still_is_waited_for() -> None:
+    world = ready(4)
+    slow = world.one()
+    world.now_ms += LIMITS.max_wait_ms + PATIENCE_MS
+    assert now(world) == []
+    assert world.fetcher.stale_topics == {"t"}
+    assert world.fetcher.next_deadline_ms(world.now_ms) is None, "the next word decides"
+    world.reply(slow)
+    assert world.offsets() == [0, 1, 2, 3]
+
+
+def test_a_look_that_is_late_is_given_up_as_well() -> None:
+    world = FetchWorld(1)
+    world.leader.append(0, 4)
+    world.assign(0)
+    silent = world.one()
+    world.now_ms += PATIENCE_MS
+    world.leader.move(0, 1)
+    learn(world)
+    (look,) = now(world)
+    assert look.broker_id == 1
+    world.reply(silent)
+    world.reply(look)
+    world.go_on(1)
+    assert world.offsets() == [0, 1, 2, 3]

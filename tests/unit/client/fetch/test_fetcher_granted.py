@@ -1,0 +1,121 @@
+"""Partitions that a group's coordinator granted, while a broker does not know of them yet."""
+
+from collections.abc import Callable
+
+import pytest
+
+from ringlog.client.errors import (
+    BrokerError,
+    PartitionDamaged,
+    StaleTopic,
+    UnknownPartition,
+    UnknownTopic,
+)
+from ringlog.client.fetch.health import health_of
+from ringlog.client.protocol.messages import (
+    EARLIEST,
+    MetadataResponse,
+    PartitionMetadata,
+    TopicMetadata,
+)
+from ringlog.client.record import Record
+from ringlog.storage.types import TopicPartition
+from tests.unit.client.fetch_world import UUID, FetchWorld, topic_metadata, with_topic
+
+MISSING = MetadataResponse(
+    "c", 0, [], [TopicMetadata("t", b"", [], UnknownTopic("does not exist").info())]
+)
+NEW = b"n" * 16
+
+
+class OpenGate:
+    """Lets everything through."""
+
+    stamp = 0
+
+    def choose(self, records: list[Record]) -> tuple[int, list[Record]]:
+        return len(records), records
+
+    def hand(self, records: list[Record], spoiled: list[tuple[Record, str]]) -> None:
+        pass
+
+    def checkpoint(self) -> Callable[[], None]:
+        return lambda: None
+
+    def tell(self, record: Record) -> None:
+        pass
+
+
+def granted(known: MetadataResponse) -> FetchWorld:
+    """Partition 0 of a topic that was made again, while this client's metadata is `known`."""
+    world = FetchWorld()
+    world.leader.append(0, 3)
+    world.metadata.apply(known)
+    slot = world.fetcher.add(TopicPartition("t", 0), NEW)
+    slot.gate = OpenGate()
+    slot.start_at(0)
+    return world
+
+
+@pytest.mark.parametrize("known", [MISSING, with_topic(UUID), with_topic(NEW, partitions=0)])
+def test_what_was_granted_is_waited_for_whatever_old_metadata_say(known: MetadataResponse) -> None:
+    world = granted(known)
+    for _ in range(3):
+        assert world.ask() == []
+        assert world.fetcher.stale_topics == {"t"}
+        world.metadata.apply(known)
+    assert world.fetcher.take_error() is None
+    world.metadata.apply(with_topic(NEW))
+    assert world.one().body.partitions[0].topic_uuid == NEW
+    world.slot().fetching = False
+    world.go_on(1)
+    assert world.offsets() == [0, 1, 2]
+
+
+@pytest.mark.parametrize("error", [UnknownTopic("t"), StaleTopic("t"), UnknownPartition("t-0")])
+@pytest.mark.parametrize("is_looking", [True, False])
+def test_a_broker_that_does_not_know_yet_what_was_granted_is_asked_again(
+    error: BrokerError, *, is_looking: bool
+) -> None:
+    world = granted(with_topic(NEW))
+    if is_looking:
+        world.slot().look_for(EARLIEST)
+    world.refuse(world.one(), error)
+    assert world.slot().trouble is error
+    assert world.fetcher.stale_topics == {"t"}
+    assert world.one().body.partitions[0].topic_uuid == NEW
+    assert world.fetcher.take_error() is None
+
+
+def test_a_seek_in_what_was_granted_stays_in_that_life_of_the_topic() -> None:
+    world = granted(with_topic(NEW))
+    world.fetcher.seek(world.slot(), 1)
+    world.metadata.apply(with_topic(b"x" * 16))
+    assert world.ask() == []
+    world.metadata.apply(with_topic(NEW))
+    assert world.one().body.partitions[0].topic_uuid == NEW
+
+
+@pytest.mark.parametrize("by_metadata", [True, False])
+def test_damage_of_what_was_granted_is_raised_once_and_tried_until_it_is_mended(
+    *, by_metadata: bool
+) -> None:
+    world = granted(with_topic(NEW))
+    damage = PartitionDamaged("flipped")
+    for _ in range(4):
+        if by_metadata:
+            topic = topic_metadata(1, uuid=NEW)
+            topic.partitions[0] = PartitionMetadata(0, -1, 1, [0], damage.info())
+            world.metadata.apply(MetadataResponse("c", 0, [], [topic]))
+            assert world.ask() == []
+            assert world.fetcher.stale_topics == {"t"}
+        else:
+            world.refuse(world.one(), damage)
+    assert isinstance(world.fetcher.take_error(), PartitionDamaged)
+    assert world.fetcher.take_error() is None
+    health = health_of(world.fetcher.slots.values(), None, 0)
+    assert (health.state, health.why) == ("stuck", "t-0: flipped")
+    world.metadata.apply(with_topic(NEW))
+    world.go_on(1)
+    assert world.offsets() == [0, 1, 2]
+    assert health_of(world.fetcher.slots.values(), None, 0).state == "ok"

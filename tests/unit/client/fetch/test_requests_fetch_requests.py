@@ -1,0 +1,73 @@
+"""Partitions as requests: what is asked for, how much of it, and what then counts as asked."""
+
+import pytest
+
+from ringlog.client.fetch import requests
+from ringlog.client.fetch.partition_state import Slot
+from ringlog.client.fetch.requests import FetchLimits, fetch_request, in_requests, look_request
+from ringlog.client.protocol.messages import EARLIEST, LATEST, FetchRequest, ListOffsetsRequest
+from ringlog.storage.types import TopicPartition
+
+LIMITS = FetchLimits(1, 500, 5_000, 1_000, 100_000)
+
+
+def slots(count: int) -> list[Slot]:
+    made = [Slot(TopicPartition("t", number)) for number in range(count)]
+    for place, slot in enumerate(made):
+        slot.topic_uuid = b"u"
+        slot.start_at(10 * place)
+    return made
+
+
+def test_a_fetch_has_a_row_per_partition_from_where_it_stands() -> None:
+    two = slots(2)
+    request = fetch_request(7, dict.fromkeys(two, 1_000), LIMITS)
+    assert isinstance(request.body, FetchRequest)
+    rows = [(row.partition, row.offset, row.max_bytes) for row in request.body.partitions]
+    assert rows == [(0, 0, 1_000), (1, 10, 1_000)]
+    assert (request.broker_id, request.max_bytes) == (7, 2_000)
+    assert all((slot.fetching, slot.asked_of) == (True, 7) for slot in two)
+    assert request.versions == [slot.version for slot in two]
+
+
+@pytest.mark.parametrize(
+    ("count", "granted", "of_each", "asked"),
+    [(2, 300, 300, 600), (9, 1_000, 1_000, 5_000), (1, 3_000, 1_000, 3_000), (9, 0, 1, 1)],
+)
+def test_a_fetch_asks_for_what_was_granted_within_its_limits(
+    count: int, granted: int, of_each: int, asked: int
+) -> None:
+    body = fetch_request(1, dict.fromkeys(slots(count), granted), LIMITS).body
+    assert isinstance(body, FetchRequest)
+    assert ({row.max_bytes for row in body.partitions}, body.max_bytes) == ({of_each}, asked)
+
+
+@pytest.mark.parametrize(
+    ("granted", "end", "min_bytes"), [(300, 9, 1), (300, 0, 800), (1_000, 9, 800)]
+)
+def test_a_backlog_does_not_wait_for_more_than_its_share(
+    granted: int, end: int, min_bytes: int
+) -> None:
+    (slot,) = slots(1)
+    slot.high_watermark = end
+    body = fetch_request(1, {slot: granted}, LIMITS._replace(min_bytes=800)).body
+    assert isinstance(body, FetchRequest)
+    assert body.min_bytes == min_bytes
+
+
+def test_a_look_asks_for_the_end_before_what_is_looked_for() -> None:
+    two = slots(2)
+    two[0].look_for(EARLIEST)
+    two[1].look_for(77)
+    request = look_request(7, two)
+    assert isinstance(request.body, ListOffsetsRequest)
+    rows = [(row.partition, row.timestamp_ms) for row in request.body.partitions]
+    assert rows == [(0, LATEST), (0, EARLIEST), (1, LATEST), (1, 77)]
+    assert request.max_bytes == 0
+
+
+def test_what_has_no_place_in_a_request_goes_in_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(requests, "MAX_PARTITIONS_PER_REQUEST", 2)
+    three = slots(3)
+    assert list(in_requests(three)) == [three[:2], three[2:]]
+    assert list(in_requests(three[:2])) == [three[:2]]

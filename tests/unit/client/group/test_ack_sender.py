@@ -1,0 +1,201 @@
+"""Sending verdicts, and each kind of answer."""
+
+import logging
+
+import pytest
+
+from ringlog.client.errors import Busy, InvalidRequest, LogDiverged, StaleTopic
+from ringlog.client.fetch.partition_state import DIVERGED_ATTEMPTS
+from ringlog.client.network.requests import Answer
+from ringlog.client.protocol.chunking import size_of
+from ringlog.client.protocol.groups import NACK, SettleRequest, SettleResponse, SettleResult
+from tests.unit.client.group.group_world import ZERO, Client, joined
+
+
+def acked_rows(client: Client) -> list[list[int]]:
+    bodies = [one for one in client.asked if isinstance(one, SettleRequest)]
+    return [row.acked for one in bodies for row in one.partitions if row.acked]
+
+
+def test_what_a_full_coordinator_did_not_take_is_sent_again_with_what_came_since() -> None:
+    world, client = joined(10)
+    records = client.take()
+    world.coordinator.settle_errors = [Busy("full")]
+    client.core.held.ack(records[0])
+    world.run(100)
+    client.core.held.ack(records[1])
+    world.run(500)
+    assert acked_rows(client)[0] == [0, 1]
+    assert acked_rows(client)[-1] == [0, 2]
+    assert world.coordinator.ledger().committed == 2
+    assert client.core.line.trouble is None
+
+
+def test_a_verdict_that_is_refused_for_good_is_dropped_with_a_warning(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    caplog.set_level(logging.WARNING, "ringlog.client")
+    world, client = joined(3)
+    records = client.take()
+    world.coordinator.settle_errors = [InvalidRequest("no such lease")]
+    client.ack(records[0])
+    world.run(500)
+    assert "came too late" in caplog.text
+    assert client.offsets() == [0, 1, 2]
+
+
+def test_an_answer_of_another_shape_is_no_answer() -> None:
+    world, client = joined(3)
+    (record, *_) = client.take()
+    serve = world.coordinator.settle
+
+    def shorter(body: SettleRequest) -> SettleResponse:
+        return SettleResponse([])
+
+    world.coordinator.settle = shorter  # type: ignore[method-assign]  # of this one
+    client.core.held.ack(record)
+    world.run(60)
+    assert client.core.line.trouble is not None
+    world.coordinator.settle = serve  # type: ignore[method-assign]  # as it was
+    world.run(500)
+    assert world.coordinator.ledger().committed == 1
+
+
+def test_an_answer_for_a_partition_that_went_meanwhile_changes_nothing() -> None:
+    world, client = joined(3)
+    (record, *_) = client.take()
+    client.core.held.ack(record)
+    world.now_ms += 60
+    client.core.holdings[ZERO].careful_until = 99
+    (ask,) = client.core.turn(world.now_ms)
+    assert isinstance(ask.body, SettleRequest)
+    world.coordinator.members.clear()
+    client.member.forget("gone")
+    client.parked = [(one, world.now_ms) for one in client.core.turn(world.now_ms)]
+    assert ZERO not in client.core.holdings
+    results = [world.coordinator.ledger().settle(row, 4) for row in ask.body.partitions]
+    ask.on_answer(Answer(SettleResponse(results)), world.now_ms)
+    assert client.core.held._careful == set()
+    world.run(4_000)
+    assert client.core.is_joined
+
+
+def test_a_stale_topic_waits_for_the_coordinator_to_notice() -> None:
+    world, client = joined(3)
+    (record, *_) = client.take()
+    world.coordinator.settle_errors = [StaleTopic("made anew")]
+    client.core.held.ack(record)
+    world.run(60)
+    assert client.core.assignment == {ZERO}
+
+
+def settle_bodies(client: Client) -> list[SettleRequest]:
+    return [one for one in client.asked if isinstance(one, SettleRequest)]
+
+
+def test_verdicts_that_no_request_holds_go_in_several_and_all_are_stored() -> None:
+    world, client = joined(1_000, partitions=2)
+    records = client.take(2_000)
+    for record in records:
+        assert client.core.held.fail(record, NACK, -1, "E" * 2_000)
+    wanted = client.core.flush(world.now_ms)
+    world.run()
+    assert client.core.is_flushed(wanted)
+    assert max(size_of(one) for one in settle_bodies(client)) < 1 << 16
+    for partition in range(2):
+        assert world.coordinator.ledger(partition).retries == dict.fromkeys(range(1_000), 2)
+
+
+def test_while_verdicts_wait_for_their_turn_nothing_new_is_handed_out() -> None:
+    world, client = joined(2_000)
+    for record in client.take(1_000):
+        assert client.core.held.fail(record, NACK, 60_000, "E" * 2_000)
+    client.lost = True
+    world.run(60)
+    assert client.core.holdings[ZERO].is_behind
+    assert client.offsets() == []
+    client.lost = False
+    world.run(60)
+    assert client.offsets() == list(range(1_000, 2_000))
+
+
+def test_a_ledger_at_its_limit_gets_the_oldest_verdict_alone() -> None:
+    """It takes what moves it, refuses the rest, and says nothing of what it took."""
+    world, client = joined(40)
+    serve = world.coordinator.settle
+    taken: set[int] = set()
+
+    def full(body: SettleRequest) -> object:
+        (row,) = body.partitions
+        head = world.coordinator.ledger().committed
+        fits = [one for one in row.failed if one.start == head or one.start in taken]
+        taken.update(one.start for one in fits)
+        if len(fits) == len(row.failed):
+            return serve(body)
+        refusal = Busy("40 unsettled ranges wait, which is the most").info()
+        return SettleResponse([SettleResult(head, [], [], is_full=True, error=refusal)])
+
+    world.coordinator.settle = full  # type: ignore[method-assign, assignment]  # of this one
+    for record in client.take():
+        assert client.core.held.fail(record, NACK, 0, "bad")
+    for _ in range(40):
+        world.run(1_000)
+        client.ack(*client.take())
+    world.run(1_000)
+    assert world.coordinator.ledger().committed == 40
+
+
+def test_a_log_that_parted_from_what_was_read_is_told_to_the_coordinator_before_the_user() -> None:
+    world, client = joined(3)
+    client.take()
+    holding = client.core.holdings[ZERO]
+    assert holding.slot is not None
+    end, epoch = holding.slot.read_to
+    client.asked.clear()
+    holding.slot.tell_once(LogDiverged("others have their offsets"))
+    assert holding.slot.error is None
+    world.run(500)
+    (body,) = [one for one in client.asked if isinstance(one, SettleRequest)]
+    assert [(row.acked, row.read) for row in body.partitions] == [([], ((epoch, end),))]
+    assert holding.commit_row(end).read == ((epoch, end),)
+    holding.slot.attempts = DIVERGED_ATTEMPTS
+    holding.slot.tell_once(error := LogDiverged("no coordinator has mended that"))
+    assert holding.slot.error is error
+
+
+def test_nobody_is_warned_of_verdicts_who_gave_none(caplog: pytest.LogCaptureFixture) -> None:
+    world, _ = joined(0)
+    world.coordinator.settle_errors = [InvalidRequest("granted anew")]
+    world.append(3)
+    world.run(500)
+    assert not world.coordinator.settle_errors
+    assert "verdicts" not in caplog.text
+
+
+def test_what_was_refused_travels_apart_from_the_rest() -> None:
+    world, client = joined(3, partitions=2)
+    records = client.take()
+    world.coordinator.untold = {0}
+    for offset in range(2):
+        client.asked.clear()
+        client.ack(*(one for one in records if one.offset == offset))
+        world.run(400)
+    bodies = [one for one in client.asked if isinstance(one, SettleRequest)]
+    assert {tuple(row.partition for row in one.partitions) for one in bodies} == {(0,), (1,)}
+
+
+def test_verdicts_that_are_waited_for_follow_a_request_under_way_without_a_pause() -> None:
+    world, client = joined(3)
+    first, second, third = client.take()
+    client.lost, wanted = True, {}
+    for record in (first, second):
+        client.core.held.ack(record)
+        wanted = client.core.flush(world.now_ms)
+        client.turn()
+    client.lost = False
+    while client.turn():
+        pass
+    assert client.core.is_flushed(wanted)
+    client.core.held.ack(third)
+    client.turn()
+    assert acked_rows(client) == [[0, 1], [1, 2]], "what nobody waits for is still collected"

@@ -1,0 +1,71 @@
+"""What comes again: who opens under a new owner, and what a position may pass."""
+
+import pytest
+
+from ringlog.client.group.key_order import Due
+from ringlog.client.group.poll_timeout import Listing
+from ringlog.client.protocol.groups import GIVEN_BACK, NACK, REJECT, Retry
+from tests.unit.client.group.group_world import ZERO
+from tests.unit.client.group.test_assigned_partition import hand, holding_of, passing, record
+from tests.unit.client.group.test_order import next_owner, read_all
+
+
+@pytest.mark.parametrize("order", ["continue", "key", "block"])
+@pytest.mark.parametrize("careful_until", [0, 7])
+def test_a_new_owner_begins_with_what_a_crash_has_left(order: str, careful_until: int) -> None:
+    _, client = next_owner(order, {0: 2}, {}, careful_until=careful_until)
+    assert read_all(client) == list(range(10))
+
+
+def test_the_main_path_waits_for_the_opener_and_for_no_other_retry() -> None:
+    assert holding_of(retries=[Retry(0, 1, 2, 0)]).is_blocked
+    assert not holding_of(retries=[Retry(0, 1, 2, 500)]).is_blocked
+    assert not holding_of(retries=[Retry(1, 2, 2, 0)]).is_blocked
+
+
+def test_a_position_passes_no_retry_but_those_that_failed_here() -> None:
+    holding = holding_of(retries=[Retry(0, 1, 3, 0), Retry(1, 4, 2, 500)])
+    assert holding.first_unseen(5) == 0
+    holding.come_again(Due(0, 1, 4, 9_000))
+    assert holding.first_unseen(5) == 1
+    assert holding.first_unseen(0) == 0, "where a seek went"
+
+
+def test_a_position_lies_behind_a_retry_that_has_come_where_a_seek_went() -> None:
+    world, client = next_owner("continue", {0: 2}, {})
+    client.core.sought(ZERO, ())
+    client.fetcher.seek(client.fetcher.slots[ZERO], 0)
+    world.run(100)
+    assert client.offsets(1) == [0]
+    assert client.core.holdings[ZERO].first_unseen(client.fetcher.slots[ZERO].position) == 1
+
+
+def test_nobody_stands_in_line_behind_what_is_rejected() -> None:
+    holding = holding_of(order="key")
+    hand(holding, record(0, b"a"))
+    holding._held.fail(record(0), REJECT, -1, "")
+    holding.note_failures()
+    assert passing(holding, [record(1, b"a")]) == (1, [1])
+
+
+@pytest.mark.parametrize(("max_attempts", "delay_ms"), [(2, 0), (1, -1)])
+def test_what_ended_its_program_comes_again_at_once_while_it_has_attempts(
+    max_attempts: int, delay_ms: int
+) -> None:
+    holding = holding_of()
+    hand(holding, record(0))
+    holding._held.current = record(0)
+    assert holding._held.give_up("boom", max_attempts)
+    assert [one.delay_ms for one in holding.handed.failures] == [delay_ms]
+
+
+def test_no_attempt_counts_for_the_time_that_a_record_takes_which_was_taken_back() -> None:
+    holding, rows = holding_of(order="key"), [record(0, b"a"), record(1, b"a"), record(2, b"b")]
+    holding._held.listing = Listing(0)
+    hand(holding, *rows)
+    holding._held.fail(rows[0], NACK, -1, "")
+    holding.note_failures()
+    assert [offset for _, offset in holding.take_overtaking()] == [1]
+    for now_ms in (0, 100):
+        holding._held.collect(now_ms, 100, 10_000)
+    assert [(one.start, one.kind) for one in holding.failing] == [(0, NACK), (2, GIVEN_BACK)]

@@ -1,0 +1,187 @@
+"""What somebody has to act on is told first."""
+
+import pytest
+
+from ringlog.client.errors import Busy, DiskFull, InvalidGroup, OffsetOutOfRange
+from ringlog.client.group.health import health_in_group, side_slots
+from ringlog.client.group.membership import Health as Told
+from ringlog.client.group.poll_timeout import Listing
+from ringlog.client.health import Health
+from ringlog.client.network.requests import PATIENCE_MS
+from ringlog.client.protocol.groups import (
+    AcquireRequest,
+    CommitOffsetsRequest,
+    GroupHeartbeatResponse,
+    SettleRequest,
+    SettleResponse,
+)
+from tests.unit.client.group.group_world import ZERO, GroupWorld, joined
+
+OK = Health("ok", 5, "", "")
+
+
+def test_each_trouble_in_its_order() -> None:
+    world, client = joined(3)
+    core, is_lapsed = client.core, False
+    records = client.take()
+    core.member.unwell_ms = core.line.trouble_ms = 1 << 60
+
+    def says(reading: Health = OK) -> tuple[str, str]:
+        found = health_in_group(core, reading, world.now_ms)
+        # A member that is not confirmed any more: since it was last.
+        assert found.since_ms == (client.core.member.confirmed_ms if is_lapsed else 5)
+        return found.state, found.why
+
+    assert says() == ("ok", "")
+    core.member.health = Told("waiting", "a retry", "wait")
+    assert says() == ("waiting", "a retry")
+    core.line.trouble = Busy("full")
+    assert says() == ("waiting", "full")
+    core.holdings[ZERO].is_full = True
+    assert "too many settled ranges" in says()[1]
+    assert "ack, nack or reject" in health_in_group(core, OK, world.now_ms).hint
+    core.held.take_back(records)
+    assert says() == ("waiting", "a retry"), "the coordinator knows until when"
+    core.member.health = Told()
+    assert "by itself" in health_in_group(core, OK, world.now_ms).hint
+    assert says(Health("waiting", 5, "no leader", "")) == ("waiting", "no leader")
+    world.now_ms += 60_000
+    is_lapsed = True
+    assert says()[0] == "waiting"
+    assert "has not confirmed this member" in says()[1]
+    core.member.trouble = Busy("no answer")
+    assert says() == ("waiting", "no answer")
+    core.member.health, is_lapsed = Told("stuck", "no dead letters", "make room"), False
+    assert says() == ("stuck", "no dead letters")
+    core.member.failure = InvalidGroup("bad name")
+    assert says() == ("stuck", "bad name")
+    assert says(Health("stuck", 5, "damaged", "")) == ("stuck", "damaged")
+
+
+def test_a_silent_coordinator_is_told_long_before_the_session_lapses() -> None:
+    """Who fetches nothing, as in mode `shared` without records, has no late fetch to go by."""
+    _world, client = joined(3)
+    member = client.core.member
+    assert member.confirmed_ms is not None
+    # The heartbeat that was answered was held back, and so is the next.
+    due_ms = member.confirmed_ms + 2 * member.wait_ms
+    assert health_in_group(client.core, OK, due_ms + PATIENCE_MS) == OK
+    late_ms = due_ms + PATIENCE_MS + 1
+    assert not member.is_lapsed(late_ms)
+    found = health_in_group(client.core, OK, late_ms)
+    assert found.state == "waiting"
+    assert found.why == "the group's coordinator is silent, or the link to it is slow"
+    assert "max_partition_fetch_bytes" in found.hint
+    assert found.since_ms == member.confirmed_ms
+
+
+@pytest.mark.parametrize("is_told", [True, False], ids=["by heartbeats", "by refusals"])
+def test_trouble_keeps_its_start_while_records_go_out(
+    monkeypatch: pytest.MonkeyPatch, *, is_told: bool
+) -> None:
+    world, client = joined(10)
+    name, is_full = "nothing_new" if is_told else "serve", True
+    answer = getattr(world.coordinator, name)
+
+    def answer_of_a_full_disk(request: object) -> object:
+        body = answer(request)
+        if is_full and is_told and isinstance(body, GroupHeartbeatResponse):
+            body.health = "stuck"
+        elif is_full and isinstance(body, SettleResponse):
+            body.results[0].error = DiskFull("full").info()
+        return body
+
+    def later() -> Health:
+        client.ack(*client.take(1))
+        world.run(4_000)
+        return health_in_group(client.core, OK._replace(since_ms=world.now_ms), world.now_ms)
+
+    monkeypatch.setattr(world.coordinator, name, answer_of_a_full_disk)
+    first = later()
+    assert first.state != "ok"
+    assert later() == later() == first
+    is_full = False
+    assert later()[:2] == ("ok", world.now_ms)
+    is_full, well_ms = True, world.now_ms
+    assert later().since_ms >= well_ms
+
+
+def test_who_is_not_in_yet_waits() -> None:
+    client = GroupWorld().client()
+    found = health_in_group(client.core, OK, 0)
+    assert (found.state, "has not let this member in" in found.why) == ("waiting", True)
+
+
+def test_a_member_without_a_partition_is_well_and_says_why_it_gets_nothing() -> None:
+    world, first = joined(3)
+    world.coordinator.pinned = {("t", 0): first.core.member.member_id}
+    second = world.client()
+    second.join()
+    found = health_in_group(second.core, OK, world.now_ms)
+    assert (found.state, "more members than partitions" in found.why) == ("ok", True)
+    assert 'add-partitions, or group_mode="shared"' in found.hint
+    assert health_in_group(first.core, OK, world.now_ms) == OK
+
+
+def test_a_list_that_gets_no_verdict_is_told_until_one_comes() -> None:
+    world, client = joined(3, ack_timeout_ms=1_000)
+    core = client.core
+    core.held.listing = Listing(world.now_ms)
+    records = client.take()
+    core.held.listing = None
+    world.run(1_200)
+    assert "no verdict" in health_in_group(core, OK, world.now_ms).why
+    client.ack(records[1])
+    world.run(100)
+    assert "no verdict" not in health_in_group(core, OK, world.now_ms).why
+
+
+def test_no_connection_is_told_before_a_heartbeat_is_missed() -> None:
+    world, client = joined(3)
+    found = health_in_group(client.core, OK, world.now_ms, Busy("refused"))
+    assert (found.state, found.why) == ("waiting", "refused")
+
+
+def test_what_reads_a_retry_is_judged_too() -> None:
+    world, client = joined(3)
+    assert side_slots(client.core) == []
+    client.fail(client.take()[0], delay_ms=0)
+    world.run(100)
+    (slot,) = side_slots(client.core)
+    slot.trouble = OffsetOutOfRange("retention was faster")
+    assert side_slots(client.core) == []
+
+
+def refuse(patch: pytest.MonkeyPatch, world: GroupWorld, kind: type) -> None:
+    serve = world.coordinator.serve
+    patch.setattr(
+        world.coordinator, "serve", lambda body: Busy("no") if type(body) is kind else serve(body)
+    )
+
+
+@pytest.mark.parametrize(
+    ("mode", "kind"), [("shared", AcquireRequest), ("ordered", CommitOffsetsRequest)]
+)
+def test_an_idle_member_is_well_again_once_what_failed_works(mode: str, kind: type) -> None:
+    world = GroupWorld(group_mode=mode)
+    client = world.client()
+    with pytest.MonkeyPatch.context() as patch:
+        refuse(patch, world, kind)
+        client.join()
+        client.take()
+        world.run(4_000)
+        assert health_in_group(client.core, OK, world.now_ms).why == "no"
+    world.run(4_000)
+    assert health_in_group(client.core, OK, world.now_ms) == OK
+
+
+def test_the_trouble_of_verdicts_goes_with_their_partition(monkeypatch: pytest.MonkeyPatch) -> None:
+    world, client = joined(1)
+    records = client.take()
+    refuse(monkeypatch, world, SettleRequest)
+    client.ack(*records)
+    world.run(1_000)
+    assert health_in_group(client.core, OK, world.now_ms).why == "no"
+    client.member.forget("put out")
+    world.run(1_000)
+    assert health_in_group(client.core, OK, world.now_ms).state == "ok"

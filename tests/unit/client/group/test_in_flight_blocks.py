@@ -1,0 +1,49 @@
+"""Blocks of one partition, their marks, and what of them is to be sent."""
+
+from ringlog.client.group.in_flight_blocks import ACKED, FAILED, OPEN, TAKEN, Block, Handed
+from ringlog.client.protocol.groups import GIVEN_BACK, NACK
+from ringlog.storage.types import TopicPartition
+
+ZERO = TopicPartition("t", 0)
+
+
+def block(base: int, marks: list[int]) -> Block:
+    made = Block(ZERO, base, len(marks), attempt=1, serial=1, listing=None, of_ranges=True)
+    made.marks[:] = bytes(marks)
+    return made
+
+
+def handed(*blocks: Block) -> Handed:
+    made = Handed(ZERO)
+    made.blocks += blocks
+    return made
+
+
+def test_acks_are_collected_once_and_blocks_go_when_nothing_is_open() -> None:
+    one = handed(block(0, [ACKED, OPEN, ACKED]), block(3, [ACKED, FAILED]))
+    assert one.unsettled() == [1, 2, 0, 1, 2, 3, 3, 4]
+    assert one.collect()
+    assert one.acked == [0, 1, 2, 4]
+    assert [each.base for each in one.blocks] == [0]
+    assert not one.collect()
+    assert one.acked == [0, 1, 2, 4]
+
+
+def test_what_comes_anew_is_forgotten_where_it_was_open_and_nowhere_else() -> None:
+    one = handed(block(0, [OPEN, OPEN, ACKED]), block(3, [OPEN, OPEN]), block(9, [OPEN]))
+    one.forget(1, 4)
+    assert [list(each.marks) for each in one.blocks] == [
+        [OPEN, TAKEN, ACKED],
+        [TAKEN, OPEN],
+        [OPEN],
+    ]
+
+
+def test_what_is_given_back_is_what_was_open() -> None:
+    one = handed(block(0, [OPEN, ACKED, OPEN, OPEN]))
+    one.fail(one.blocks[0], 0, 1, NACK, "bad")
+    one.give_back(one.blocks[0])
+    assert [(each.start, each.end, each.kind) for each in one.failures] == [
+        (0, 1, NACK),
+        (2, 4, GIVEN_BACK),
+    ]

@@ -1,0 +1,184 @@
+"""The bridge between a group's core, the session, and the thread that polls."""
+
+import threading
+from types import SimpleNamespace
+from typing import cast
+
+import pytest
+
+from ringlog.client.errors import GroupTaken
+from ringlog.client.fetch.prefetch import Ahead
+from ringlog.client.group.coordinator_client import Ask
+from ringlog.client.group.io_driver import GroupAgent
+from ringlog.client.group.member import GroupCore
+from ringlog.client.group.rebalance_listener import Callbacks, Notice
+from ringlog.client.network.io_thread import Client
+from ringlog.client.network.requests import ANY_BROKER, Answer
+from ringlog.client.protocol.messages import MetadataRequest
+from ringlog.client.runtime.signal_safe import Monitor
+from ringlog.storage.types import TopicPartition
+from tests.unit.client.agent_world import AgentWorld
+
+ZERO, ONE = TopicPartition("t", 0), TopicPartition("t", 1)
+
+
+class World(AgentWorld):
+    """A core that is told what to do, and does nothing else."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.asks: list[Ask] = []
+        self.notice: Notice | None = None
+        self.was_locked: list[bool] = []
+        self.core = SimpleNamespace(
+            turn=self.take_asks,
+            next_deadline_ms=lambda now_ms: now_ms + 7,
+            take_notice=lambda _ahead: self.notice,
+            member=SimpleNamespace(is_taken=lambda _topics: True),
+            woke=False,
+            attention=True,
+            is_idle=False,
+            held=SimpleNamespace(hurried=False),
+        )
+        self.group = GroupAgent(
+            cast("Client", self.client), self.agent, cast("GroupCore", self.core)
+        )
+
+    def take_asks(self, _now_ms: int) -> list[Ask]:
+        self.was_locked.append(is_locked(self))
+        asks, self.asks = self.asks, []
+        return asks
+
+    def attend(self) -> None:
+        self.go(self.group.attend(Ahead()))
+
+
+def is_locked(world: AgentWorld) -> bool:
+    """Whether somebody has the consumer's lock: another thread does not get it."""
+    changed = world.agent.changed
+    assert isinstance(changed, Monitor)
+    got: list[bool] = []
+
+    def take() -> None:
+        if changed.acquire(blocking=False):
+            changed.release()
+            got.append(True)
+
+    other = threading.Thread(target=take)
+    other.start()
+    other.join()
+    return not got
+
+
+def test_what_the_core_asks_is_sent_and_its_answer_comes_back_with_the_lock() -> None:
+    world = World()
+    answers: list[tuple[Answer, int, bool]] = []
+
+    def on_answer(answer: Answer, now_ms: int) -> None:
+        answers.append((answer, now_ms, is_locked(world)))
+
+    world.asks = [Ask(ANY_BROKER, MetadataRequest(), 900, on_answer)]
+    assert world.group.turn(100) == 107
+    assert world.was_locked == [True]
+    (request,) = world.asked()
+    assert (request.route, request.timeout_ms) == (ANY_BROKER, 900)
+    answer = Answer()
+    request.on_done(answer, 111)
+    assert answers == [(answer, 111, True)]
+
+
+def test_who_waits_is_woken_when_the_core_says_so() -> None:
+    world = World()
+    world.core.woke = True
+    woken = threading.Event()
+    changed = world.agent.changed
+
+    def wait() -> None:
+        with changed:
+            started.set()
+            if changed.wait(20):
+                woken.set()
+
+    started = threading.Event()
+    other = threading.Thread(target=wait)
+    other.start()
+    assert started.wait(20)
+    world.group.turn(0)
+    other.join(20)
+    assert woken.is_set()
+    assert world.core.woke is False
+
+
+def test_the_application_is_told_in_order_and_only_then_is_a_partition_given_back() -> None:
+    world = World()
+    told: list[object] = []
+    holdings = [SimpleNamespace(partition=each, is_reported=False) for each in (ONE, ZERO)]
+    callbacks = Callbacks(
+        lambda which: told.append(("in", which, is_locked(world))),
+        lambda which: told.append(
+            ("out", which, is_locked(world), [each.is_reported for each in holdings])
+        ),
+    )
+    world.group.callbacks.offer(("t",), callbacks)
+    world.notice = Notice([ONE, ZERO], holdings)  # type: ignore[arg-type]  # what is used of them
+    world.attend()
+    assert told == [
+        ("in", [ZERO, ONE], False),
+        ("out", [ZERO, ONE], False, [False, False]),
+    ]
+    assert [each.is_reported for each in holdings] == [True, True]
+    assert world.core.held.hurried
+
+
+def test_what_a_function_raises_comes_out_and_holds_up_nothing() -> None:
+    world = World()
+    holding = SimpleNamespace(partition=ZERO, is_reported=False)
+
+    def fail(_which: list[TopicPartition]) -> None:
+        raise ValueError("mine")
+
+    world.group.callbacks.offer(("t",), Callbacks(on_revoke=fail))
+    world.notice = Notice([], [holding])  # type: ignore[list-item]  # what is used of it
+    with pytest.raises(ValueError, match="mine"):
+        world.attend()
+    assert holding.is_reported
+
+
+def test_an_error_of_the_group_is_raised_and_nothing_is_nothing() -> None:
+    world = World()
+    world.attend()
+    world.notice = Notice([], [], GroupTaken("in use"))
+    with pytest.raises(GroupTaken):
+        world.attend()
+    assert (world.group.attention, world.group.is_idle) == (True, False)
+
+
+def test_waiting_ends_when_it_is_so_or_nothing_runs() -> None:
+    world = World()
+    world.deaf = True
+
+    def wait(until_ms: int) -> bool:
+        with world.agent.changed:
+            return world.go(world.group.wait_until(lambda: world.core.woke, until_ms))
+
+    assert wait(0) is False
+    world.core.woke = True
+    assert wait(0) is True
+
+
+def test_a_turn_is_soon_if_it_is_due_within_a_tick_and_nobody_waits_for_it() -> None:
+    world = World()
+    world.core.held.wants_turn = False
+    assert not world.group.turns_soon(1_000), "none is due"
+    world.group.turn(1_000)
+    assert world.group.turns_soon(1_000)
+    assert not world.group.turns_soon(900)
+    world.core.held.wants_turn = True
+    assert not world.group.turns_soon(1_000)
+
+
+def test_no_turn_is_taken_before_the_answers_that_have_come() -> None:
+    world = World()
+    world.session.has_answers = True
+    world.group.turn(0)
+    assert world.was_locked == []

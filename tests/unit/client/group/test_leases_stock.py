@@ -1,0 +1,191 @@
+"""What a member of a shared group keeps in stock, and when the others get it."""
+
+import pytest
+
+from ringlog.client.consumer.scheduler import Crew
+from ringlog.client.group.leases import ACQUIRE_RECORDS, FORGET_MS, PATIENCE_MS, PERIOD_MS, Stock
+from ringlog.client.group.member import TICK_MS
+from ringlog.client.protocol.groups import AcquireRequest
+from tests.property.test_crew import Word
+from tests.unit.client.group.group_world import Client, GroupWorld, joined
+
+AWAY_MS = PATIENCE_MS + PERIOD_MS + 100
+"""By then a stock has gone back."""
+
+
+def leased(client: Client) -> list[int]:
+    leases = client.world.coordinator.ledger().leased
+    return sorted(offset for offset, to in leases.items() if to == client.member.member_id)
+
+
+def step(client: Client) -> int | None:
+    """An iteration goes on, and acknowledges at once; None: it has to wait."""
+    client.core.stock.list_size = 0
+    if not client.ahead:
+        client.attend()
+        client.fill()
+    taken = client.ahead.take(1)
+    client.ack(*taken)
+    return taken[0].offset if taken else None
+
+
+def test_nothing_is_leased_before_the_application_asks() -> None:
+    world, client = joined(10, group_mode="shared")
+    world.run(200)
+    assert leased(client) == []
+    assert client.offsets() == list(range(10))
+
+
+@pytest.mark.parametrize("polls", [True, False])
+def test_the_others_get_what_an_application_that_hangs_has_not_begun(polls: bool) -> None:
+    world, client = joined(40, group_mode="shared")
+    assert (client.offsets(10) if polls else [step(client) for _ in range(10)]) == list(range(10))
+    client.fill(0 if polls else 3)
+    assert leased(client)[-1] > 13
+    world.run(AWAY_MS)
+    world.append(5)
+    assert leased(client) == (list(range(10)) if polls else [])
+    other = world.client()
+    other.join()
+    assert other.later(0) == [(offset, 1) for offset in range(10, 45)]
+    other.core.paused.update(other.core.holdings)
+    world.run()
+    world.append(1)
+    assert client.offsets() + client.offsets() == [45]  # behind what it had read in vain
+
+
+def test_a_record_that_took_too_long_does_not_come_back_to_who_hangs() -> None:
+    world, client = joined(1, group_mode="shared", ack_timeout_ms=AWAY_MS)
+    assert client.offsets() == [0]
+    world.run(AWAY_MS + 200)
+    assert world.coordinator.ledger().retries == {0: 2}
+    assert leased(client) == []
+
+
+def test_slow_records_spread_over_the_members() -> None:
+    world = GroupWorld(group_mode="shared")
+    clients = [world.client() for _ in range(3)]
+    for client in clients:
+        client.join()
+        assert step(client) is None
+    world.append(60)
+    for _ in range(4):
+        assert None not in [step(client) for client in clients]
+        world.run(PERIOD_MS)
+        assert max(len(leased(client)) for client in clients) <= 3
+
+
+def test_quick_records_come_in_full_leases_and_go_back_in_order_when_they_turn_slow() -> None:
+    world, client = joined(2_500, group_mode="shared")
+    client.core.stock.list_size, count = 0, 0
+    client.attend()
+    while count < 1_000:
+        client.fill()
+        taken = client.ahead.take(500)
+        client.ack(*taken)
+        count += len(taken)
+    asked = [one.max_records for one in client.asked if isinstance(one, AcquireRequest)]
+    assert (asked[0], asked[-1]) == (1, ACQUIRE_RECORDS)
+    assert len(asked) < 15
+    for offset in range(count, count + 8):
+        if (got := step(client)) is None:  # what went back is being stored
+            world.run(TICK_MS)
+            got = step(client)
+        assert got == offset
+        world.run(PERIOD_MS // 2)
+    assert len(leased(client)) <= 4
+
+
+def test_nothing_is_leased_while_every_handler_is_busy() -> None:
+    world, client = joined(10, group_mode="shared")
+    crew = Crew(client.core, client.ahead, Word(), Word(), 1)
+    client.attend()
+    client.fill()
+    assert crew.next(None, world.now_ms) is not None
+    for _ in range(3):
+        world.run(AWAY_MS)
+        client.attend()
+        assert leased(client) == [0]
+    crew.end()
+    client.attend()
+    assert leased(client) == [0, 1]
+
+
+def test_who_looks_in_now_and_then_without_waiting_gets_records() -> None:
+    stock = Stock()
+    for now_ms in (0, 5_000):
+        assert stock.ask()
+        stock.look(0, now_ms)
+        stock.leased(1)
+        back = [stock.look(1, at) for at in range(now_ms, now_ms + 5_000, PERIOD_MS)]
+        assert any(back) == (now_ms == 0)
+    # Once it takes them in quick succession, it is waited for as long as any other.
+    stock.leased(2)
+    stock.look(2, 10_000)
+    stock.look(1, 10_001)
+    assert stock.look(1, 10_001 + PATIENCE_MS)
+
+
+@pytest.mark.parametrize(
+    ("waited_ms", "under_way", "goes_back"),
+    [(PERIOD_MS, 0, True), (PERIOD_MS - 1, 0, False), (PERIOD_MS, 1, False)],
+)
+def test_a_break_is_forgotten_once_a_poll_has_waited_in_vain(
+    waited_ms: int, under_way: int, goes_back: bool
+) -> None:
+    stock = Stock()
+    stock.ask()
+    stock.look(0, 0)
+    stock.leased(1)
+    assert any(stock.look(1, at) for at in range(0, 5_000, PERIOD_MS))
+    stock.ask()
+    stock.look(0, 60_000)
+    stock.leased(under_way)
+    stock.waited(100)
+    stock.waited(waited_ms - 100)
+    stock.leased(1 - under_way)
+    assert any(stock.look(1, at) for at in range(61_000, 66_000, PERIOD_MS)) == goes_back
+
+
+def test_who_waits_for_records_that_are_slow_to_come_is_woken_and_keeps_them() -> None:
+    stock = Stock()
+    stock.ask()
+    stock.look(0, 0)
+    at_rest = stock.due_ms
+    assert at_rest is None
+    stock.leased(1)
+    assert not stock.look(1, 60_000)
+    for _ in range(10):
+        if stock.wakes:
+            stock.wakes = False
+            stock.ask()
+        assert stock.due_ms is not None
+        assert not stock.look(1, stock.due_ms)
+
+
+def test_waiting_for_a_slow_coordinator_is_not_slowness_but_a_lull_is_forgotten() -> None:
+    stock, now_ms = Stock(), 0
+    for _ in range(8):
+        stock.ask()
+        stock.look(0, now_ms)
+        count = stock.room
+        for _ in range(4):
+            now_ms += PERIOD_MS
+            stock.look(0, now_ms)
+        stock.leased(count)
+        stock.look(0, now_ms)
+    assert stock.room > 20
+    stock.ask()
+    stock.look(0, now_ms + FORGET_MS)
+    assert stock.room == 1
+
+
+def test_nothing_goes_back_while_a_deserializer_runs() -> None:
+    world, client = joined(10, group_mode="shared")
+    client.attend()
+    client.ahead.is_taking = True
+    world.run(3 * AWAY_MS)
+    assert leased(client) == list(range(10))
+    client.ahead.is_taking = False
+    world.run(AWAY_MS)
+    assert leased(client) == []

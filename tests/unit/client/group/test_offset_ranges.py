@@ -1,0 +1,27 @@
+"""Flat ranges."""
+
+from ringlog.client.group.offset_ranges import ended, holds, merged, pairs, without
+from ringlog.client.protocol.groups import NACK, Failure, Retry
+
+
+def test_ranges_are_merged_in_any_order() -> None:
+    assert merged([5, 7, 0, 2, 2, 3, 6, 9]) == [0, 3, 5, 9]
+    assert merged([]) == []
+    assert list(pairs([1, 2, 5, 9])) == [(1, 2), (5, 9)]
+
+
+def test_a_range_has_its_start_and_not_its_end() -> None:
+    assert [at for at in range(8) if holds([1, 3, 5, 6], at)] == [1, 2, 5]
+
+
+def test_offsets_are_cut_out() -> None:
+    assert without([0, 5, 7, 8], [0, 2, 5, 7]) == [1, 2, 3, 5]
+
+
+def test_what_failed_and_does_not_come_again_has_ended() -> None:
+    assert ended([Failure(0, 5, NACK, -1, "", 1)], [Retry(0, 1, 2, 0), Retry(2, 3, 2, 0)]) == [
+        1,
+        2,
+        3,
+        5,
+    ]

@@ -1,0 +1,22 @@
+"""The clocks of lots. A whole client under them: `test_careful`."""
+
+from ringlog.client.group.poison_isolation import BREAK_MS, SLICE_MS, Slices
+
+
+def test_lots_get_as_much_time_as_the_break_before_them_took() -> None:
+    slices = Slices()
+    slices.named(0)
+    assert [slices.is_break(at, has_care=True) for at in (SLICE_MS - 1, SLICE_MS)] == [False, True]
+    end_ms = SLICE_MS + BREAK_MS
+    assert not slices.is_break(end_ms, has_care=True)
+    slices.named(end_ms + 5_000)
+    times = (end_ms + 9_999, end_ms + 10_000)
+    assert [slices.is_break(at, has_care=True) for at in times] == [False, True]
+    assert not slices.is_break(times[1], has_care=False)
+
+
+def test_a_lot_does_not_give_way_for_what_began_in_the_break() -> None:
+    slices = Slices()
+    assert [slices.gives_way(serial, 0) for serial in (0, 7, 7, 8)] == [False, True, True, False]
+    slices.named(0)
+    assert slices.gives_way(8, 0)

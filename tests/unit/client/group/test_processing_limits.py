@@ -1,0 +1,179 @@
+"""Handlers that do not end, and what goes on without them."""
+
+import logging
+
+import pytest
+
+from ringlog.client.consumer.scheduler import Crew
+from ringlog.client.fetch.prefetch import Turn
+from ringlog.client.group.processing_limits import (
+    HINT,
+    MAX_ATTEMPTS,
+    MAX_PROCESSING_MS,
+    Limits,
+    limits_of,
+)
+from ringlog.client.protocol.groups import (
+    ACK_TIMEOUT,
+    REJECT,
+    AcquireRequest,
+    GroupSettings,
+    PartitionSet,
+)
+from tests.property.test_crew import Word
+from tests.unit.client.group.group_world import GroupWorld
+from tests.unit.client.group.scripted_coordinator import UUID
+
+LATE_MS = 1_000
+LOST_MS = 3 * LATE_MS
+
+
+class Run:
+    """One `run` of one member, its handlers by number."""
+
+    def __init__(
+        self, handlers: int, *, records: int = 6, keys: int = 0, **settings: object
+    ) -> None:
+        self.world = GroupWorld(1, max_processing_ms=LATE_MS, max_attempts=3, **settings)
+        self.client = self.world.client()
+        self.client.join()
+        self.world.leader.keys = keys
+        self.world.append(records)
+        self.start(handlers)
+
+    def start(self, handlers: int) -> None:
+        """Begin with new handlers."""
+        self.crew = Crew(self.client.core, self.client.ahead, Word(), Word(), handlers)
+        self.busy: dict[int, Turn | None] = {}
+
+    def look(self, ms: int = 0) -> None:
+        """Let time pass, and do what the reader does."""
+        self.world.run(ms)
+        self.crew.look(self.world.now_ms)
+        self.client.attend()
+        if not self.client.ahead:
+            self.client.fill()
+        self.world.run()
+
+    def begin(self, handler: int) -> int | None:
+        """The offset with which a handler goes on; what it had before is acked."""
+        before = self.busy.get(handler)
+        if before is not None:
+            self.client.core.held.ack(before.record)
+        turn = self.busy[handler] = self.crew.next(before, self.world.now_ms)
+        self.world.run()
+        return None if turn is None else turn.record.offset
+
+    @property
+    def why(self) -> str:
+        hanging = self.client.core.member.hanging
+        return "" if hanging is None else hanging.why
+
+
+def test_the_limits_follow_from_the_settings_and_without_dead_letters_nothing_is_lost() -> None:
+    assert limits_of(GroupSettings()) == Limits(
+        MAX_PROCESSING_MS, MAX_ATTEMPTS * MAX_PROCESSING_MS, REJECT
+    )
+    settings = GroupSettings(max_processing_ms=5, max_attempts=2, dead_letter_topic="")
+    assert limits_of(settings) == Limits(5, 10, ACK_TIMEOUT)
+
+
+def test_the_record_of_the_only_handler_ends_as_a_dead_letter_and_is_told_of_before(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    run = Run(1)
+    run.look()
+    assert run.begin(0) == 0
+    run.look(LATE_MS - 1)
+    assert run.why == ""
+    with caplog.at_level(logging.WARNING):
+        run.look(1)
+        run.look(1)
+    assert "t-0 at offset 0" in run.why
+    assert [HINT in line for line in caplog.messages] == [True]
+    member = run.client.core.member
+    assert member.hanging is not None
+    assert member.hanging.keeps == [PartitionSet("t", UUID, [0])]
+    ledger = run.world.coordinator.ledger()
+    run.look(LOST_MS - LATE_MS - 100)
+    assert ledger.parked == []
+    run.look(200)
+    assert (ledger.parked, ledger.committed) == ([0], 1)
+    run.look()
+    assert "t-0 at offset 0" in run.why
+    assert member.hanging.keeps == []
+    assert run.begin(0) == 1, "it has ended after all"
+    run.look()
+    assert run.why == ""
+
+
+def test_a_handler_that_an_earlier_run_left_behind_is_none_of_the_next() -> None:
+    run = Run(1)
+    run.look()
+    run.begin(0)
+    run.look(LATE_MS)
+    run.crew.end()
+    run.start(1)
+    run.look(100)
+    assert run.why == ""
+    assert run.begin(0) == 1
+    run.look(LATE_MS)
+    assert run.why != ""
+
+
+def test_later_records_of_its_key_go_on_once_it_is_lost() -> None:
+    run = Run(2, records=3, keys=1)
+    run.look()
+    assert (run.begin(0), run.begin(1)) == (0, None)
+    run.look(LOST_MS - 100)
+    assert run.why == "", "one handler is free"
+    assert run.begin(1) is None
+    run.look(200)
+    assert [run.begin(1) for _ in range(3)] == [1, 2, None]
+    assert run.begin(0) is None
+    assert run.world.coordinator.ledger().parked == [0]
+    assert run.client.ahead.running == 0
+
+
+def test_a_handler_that_asks_for_more_time_has_it() -> None:
+    run = Run(1)
+    run.look()
+    run.begin(0)
+    turn = run.busy[0]
+    assert turn is not None
+    run.look(LATE_MS - 1)
+    held = run.client.core.held
+    assert held.extend(turn.record, run.world.now_ms, 10 * LATE_MS)
+    run.look(10 * LATE_MS - 1)
+    assert run.why == ""
+    run.look(100)
+    assert run.why != ""
+    assert run.world.coordinator.ledger().parked == []
+    run.look(LOST_MS - LATE_MS)
+    assert run.world.coordinator.ledger().parked == [0]
+
+
+def test_in_mode_shared_others_get_at_once_what_no_handler_has() -> None:
+    run = Run(1, records=50, group_mode="shared")
+    run.look()
+    assert run.begin(0) == 0
+    run.look(LATE_MS + 100)
+    run.look(100)  # and what a request brought that was under way
+    run.world.coordinator.heard.clear()
+    run.look(100)
+    asked = [one for one in run.world.coordinator.heard if isinstance(one, AcquireRequest)]
+    assert all(one.paused == ((UUID, 0),) for one in asked)
+    other = run.world.client()
+    other.join()
+    assert sorted(other.later(100)) == [(offset, 1) for offset in range(1, 50)]
+
+
+def test_without_dead_letters_it_comes_again_behind_its_handler() -> None:
+    run = Run(2, records=1, dead_letter_topic="")
+    run.look()
+    assert run.begin(0) == 0
+    run.look(LOST_MS + 2_000)
+    run.look()
+    assert run.begin(1) is None
+    assert run.begin(0) == 0
+    assert run.world.coordinator.ledger().parked == []

@@ -1,0 +1,237 @@
+"""Ranges that are read apart, one partition."""
+
+import contextlib
+import random
+from unittest.mock import Mock
+
+import pytest
+
+from ringlog.client.consumer.record_decoder import HandOut
+from ringlog.client.fetch.fetcher import OWNER, Fetcher
+from ringlog.client.fetch.partition_state import SlotState
+from ringlog.client.group.in_flight import Held
+from ringlog.client.group.range_reader import LOOK, Reading, Wanted
+from ringlog.client.record import Record
+from ringlog.client.runtime.backoff import Backoff
+from ringlog.storage.records.codec import decode_as
+from ringlog.storage.types import TopicPartition
+from tests.unit.client.fetch_world import LIMITS, UUID, Leader, metadata_of
+
+ZERO = TopicPartition("t", 0)
+
+
+class World:
+    """100 records in batches of ten; `take` gives (offset, attempt) of what is wanted."""
+
+    def __init__(self) -> None:
+        self.leader = Leader(1)
+        for _ in range(10):
+            self.leader.append(0, 10)
+        self.fetcher = Fetcher(LIMITS, reset=OWNER, backoff=Backoff(), rng=random.Random(1))
+        self.held = Held()
+        self.handed = self.held.hold(ZERO)
+        self.reading = Reading(self.handed, self.held, UUID)
+        self.hand_out = HandOut(self.fetcher, contextlib.nullcontext(), None, None)
+        self.now_ms = 0
+        self.fetches = 0
+
+    def want(self, *ranges: tuple[int, int, int]) -> None:
+        for one in ranges:
+            self.reading.want(Wanted(*one))
+
+    def take(self, most: int = 1_000) -> list[tuple[int, int]]:
+        found: list[tuple[int, int]] = []
+        for _ in range(20):
+            self.now_ms += 2_000
+            self.reading.turn(self.fetcher, ZERO, 0)
+            for request in self.fetcher.turn(self.now_ms, metadata_of(1)):
+                self.fetches += 1
+                self.fetcher.on_answer(request, self.leader.answer(request), self.now_ms)
+            self.hand_out.take(
+                most - len(found),
+                lambda new: found.extend((one.offset, one.attempt) for one in new),
+            )
+        return found
+
+
+def test_ranges_come_whole_with_their_attempt_and_nothing_beside_them() -> None:
+    world = World()
+    world.want((5, 8, 2), (8, 9, 3), (33, 34, 2), (20, 22, 4))
+    assert world.take() == [(5, 2), (6, 2), (7, 2), (8, 3), (33, 2), (20, 4), (21, 4)]
+    assert [(one.base, one.size, one.attempt) for one in world.handed.blocks] == [
+        (5, 3, 2),
+        (8, 1, 3),
+        (33, 1, 2),
+        (20, 2, 4),
+    ]
+    assert all(one.of_ranges for one in world.handed.blocks)
+    assert world.take() == []
+
+
+def test_a_range_that_does_not_fit_goes_on_later() -> None:
+    world = World()
+    world.want((5, 30, 1))
+    assert [one for one, _ in world.take(4)] == [5, 6, 7, 8]
+    assert world.reading.count == 21
+    assert [one for one, _ in world.take()] == list(range(9, 30))
+
+
+def test_ranges_that_follow_each_other_are_fetched_once() -> None:
+    world = World()
+    world.want((0, 5, 1))
+    world.take()
+    fetches = world.fetches
+    world.want((5, 10, 1))
+    assert len(world.take()) == 5
+    assert world.fetches <= fetches + 1
+
+
+def test_nothing_is_fetched_while_nothing_is_wanted() -> None:
+    world = World()
+    world.take()
+    assert world.fetches == 0
+    world.want((0, 1, 2))
+    world.take()
+    fetches = world.fetches
+    world.take()
+    assert world.fetches == fetches
+
+
+def test_what_was_taken_back_comes_first() -> None:
+    world = World()
+    world.want((5, 8, 2))
+    world.take(2)
+    world.reading.want_again(Wanted(6, 7, 2))
+    assert world.take() == [(6, 2), (7, 2)]
+
+
+def test_what_retention_took_is_not_waited_for() -> None:
+    world = World()
+    world.leader.delete(0, 50)
+    world.want((5, 8, 2), (60, 61, 2))
+    assert world.take() == [(60, 2)]
+    assert world.fetcher.slots[ZERO].state is SlotState.READY
+    assert world.fetcher.take_error() is None
+
+
+def test_what_retention_took_is_no_error_of_the_application() -> None:
+    world = World()
+    world.leader.delete(0, 50)
+    world.want((5, 8, 2))
+    world.reading.turn(world.fetcher, ZERO, 0)
+    for _ in range(2):
+        for request in world.fetcher.turn(world.now_ms, metadata_of(1)):
+            world.fetcher.on_answer(request, world.leader.answer(request), world.now_ms)
+    assert world.fetcher.slots[ZERO].state is SlotState.HALTED
+    assert not world.fetcher.has_error, "a poll may come before the next turn"
+
+
+def test_while_it_is_held_back_nothing_comes() -> None:
+    world = World()
+    world.want((5, 6, 2))
+    world.reading.is_held_back = True
+    assert world.take() == []
+    world.reading.is_held_back = False
+    assert world.take() == [(5, 2)]
+
+
+def test_stopping_forgets_all() -> None:
+    world = World()
+    world.want((5, 50, 2))
+    world.take(3)
+    world.reading.stop(world.fetcher, ZERO)
+    assert world.fetcher.slots == {}
+    assert world.take() == []
+
+
+def test_what_retention_took_is_passed_and_the_rest_of_its_range_comes() -> None:
+    world = World()
+    world.leader.delete(0, 20)
+    world.want((5, 8, 2), (18, 23, 3))
+    assert world.take() == [(20, 3), (21, 3), (22, 3)]
+    assert world.reading.gone == [5, 8, 18, 20]
+
+
+def test_a_leader_that_does_not_have_it_yet_is_asked_again() -> None:
+    world = World()
+    world.want((100, 102, 2))
+    assert world.take() == []
+    assert world.reading.gone == []
+    world.leader.append(0, 10)
+    assert world.take() == [(100, 2), (101, 2)]
+
+
+def test_what_is_looked_at_is_seen_whole_and_not_handed_out() -> None:
+    world = World()
+    world.want((5, 25, LOOK))
+    world.held.wants_turn = False
+    assert world.take() == []
+    assert [one.offset for one in world.reading.seen] == list(range(5, 25))
+    assert world.held.wants_turn
+
+
+def test_a_hand_out_that_is_undone_asks_for_the_turn_that_opens_its_slot_again() -> None:
+    def interrupted(_records: list[Record]) -> None:
+        world.held.wants_turn = False
+        raise KeyboardInterrupt
+
+    world = World()
+    world.want((5, 8, 2))
+    assert world.take(1) == [(5, 2)]
+    with pytest.raises(KeyboardInterrupt):
+        world.hand_out.take(10, interrupted)
+    assert world.held.wants_turn
+    assert world.take() == [(6, 2), (7, 2)]
+
+
+def test_a_reading_that_was_stopped_can_begin_anew() -> None:
+    world = World()
+    for offset in (5, 50):
+        world.want((offset, offset + 2, 2))
+        assert world.take(1) == [(offset, 2)]
+        world.reading.stop(world.fetcher, ZERO)
+        assert not world.reading.is_used
+
+
+def test_what_became_due_in_any_order_is_read_in_sweeps() -> None:
+    world = World()
+    for offset in (50, 20, 90, 3, 70):
+        world.reading.want_in_order([Wanted(offset, offset + 1, 2)])
+    assert [offset for offset, _ in world.take()] == [50, 70, 90, 3, 20]
+
+
+def test_what_comes_a_third_time_is_not_fetched_again_nor_decoded_on_the_way(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    world = World()
+    for _ in range(40):
+        world.leader.append(0, 10)
+    world.want((5, 6, 2), (0, 500, 2))
+    assert len(world.take()) == 501
+    decode = Mock(wraps=decode_as)
+    monkeypatch.setattr("ringlog.client.consumer.record_decoder.decode_as", decode)
+    world.leader.batches[0].clear()
+    world.want((7, 8, 3), (495, 496, 3), (250, 251, 3))
+    assert world.take() == [(7, 3), (495, 3), (250, 3)]
+    assert decode.call_count == 3
+
+
+@pytest.mark.parametrize(("count", "fetches"), [(1, 1), (2, 1), (50, 2)])
+def test_it_reads_ahead_only_for_much_and_one_batch_for_one_record(
+    count: int, fetches: int
+) -> None:
+    world = World()
+    world.want((5, 5 + count, 2))
+    assert world.take(0) == []
+    assert world.fetches == fetches
+    assert (world.fetcher.slots[ZERO].fetch_from == 10) == (count == 1)
+
+
+@pytest.mark.parametrize("attempt", [1, 2])
+def test_leases_that_flow_are_read_ahead_of_and_retries_are_not(attempt: int) -> None:
+    world = World()
+    world.want((0, 9, 1))
+    world.take()
+    world.want((99, 100, attempt))
+    world.take(0)
+    assert (world.fetcher.slots[ZERO].ahead_until > 100) == (attempt == 1)

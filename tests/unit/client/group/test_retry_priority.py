@@ -1,0 +1,55 @@
+"""A retry before the backlog, and the backlog's share of the time."""
+
+from ringlog.client.group.retry_priority import PATIENCE_MS, Precedence
+from tests.unit.client.group.group_world import ZERO, joined
+
+
+def test_quick_work_is_left_alone() -> None:
+    precedence = Precedence()
+    assert not precedence.is_due(1_000, waits=True, is_out=False)
+    assert not precedence.is_due(1_100, waits=False, is_out=False)
+    assert not precedence.is_due(2_000, waits=True, is_out=False)
+    assert not precedence.is_due(1_999 + PATIENCE_MS, waits=True, is_out=False)
+    assert precedence.is_due(2_000 + PATIENCE_MS, waits=True, is_out=False)
+
+
+def test_the_others_get_as_much_time_as_the_retries_took() -> None:
+    precedence = Precedence()
+    times = range(1_000, 9_000, 500)
+    due = [at for at in times if precedence.is_due(at, waits=True, is_out=at < 4_000)]
+    assert due[0] == 7_000
+
+
+def slow_jobs(failing: set[int], count: int) -> list[int]:
+    """The first offsets that an iteration gets of a backlog; each job takes a second."""
+    world, client = joined(100)
+    came: list[int] = []
+    while len(came) < count:
+        client.attend()
+        if not client.ahead:
+            client.fill()
+        record = client.core.held.current = client.ahead.pop()
+        came.append(record.offset)
+        world.run(1_000)
+        if record.offset in failing:
+            client.fail(record, delay_ms=0)
+        else:
+            client.ack(record)
+    return came
+
+
+def test_a_retry_does_not_wait_for_the_backlog() -> None:
+    assert slow_jobs({0}, 6) == [0, 1, 0, 2, 0, 3]
+
+
+def test_records_that_keep_failing_starve_nobody() -> None:
+    assert slow_jobs({0, 1}, 12) == [0, 1, 0, 1, 2, 3, 0, 1, 4, 5, 0, 1]
+
+
+def test_what_goes_back_for_a_retry_costs_its_partition_no_share() -> None:
+    _, client = joined(100)
+    client.attend()
+    client.fill()
+    client.core.held.current = client.ahead.pop()
+    client.core.give_back(client.ahead.take_next(1_000))
+    assert client.fetcher.slots[ZERO].had == 1

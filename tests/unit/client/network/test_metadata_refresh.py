@@ -1,0 +1,137 @@
+"""When metadata is asked for: one at a time, paced, spread after a loss."""
+
+import itertools
+import random
+
+import pytest
+
+from ringlog.broker.handlers.metadata import MAX_NAMES
+from ringlog.client.network.metadata_refresh import ELECTION_QUESTIONS, LOSS_SPREAD, Refresher
+from ringlog.client.protocol.framing import MAX_HEADER_BYTES, SEAL_BYTES, encode_request
+from ringlog.client.protocol.messages import ApiKey, MetadataRequest
+from ringlog.client.runtime.backoff import Backoff
+from ringlog.client.runtime.timers import Timers
+from ringlog.storage.types import MAX_TOPIC_NAME_LENGTH
+
+
+class World:
+    """A refresher whose questions are kept until they are answered."""
+
+    def __init__(self, seed: int = 1) -> None:
+        self.timers = Timers()
+        self.asked: list[tuple[int, list[str]]] = []
+        self.refresher = Refresher(Backoff(50, 1_000), random.Random(seed), self.timers, self._ask)
+        self.now_ms = 0
+
+    def _ask(self, topics: list[str], now_ms: int) -> None:
+        self.asked.append((now_ms, topics))
+
+    def want(self, *topics: str) -> None:
+        self.refresher.want(topics, self.now_ms)
+
+    def answer(self, *, is_new: bool) -> None:
+        self.refresher.on_learned(is_new=is_new)
+        self.refresher.on_ended(self.now_ms)
+
+    def wait(self, ms: int) -> None:
+        until_ms = self.now_ms + ms
+        while (due_ms := self.timers.next_ms()) is not None and due_ms <= until_ms:
+            self.now_ms = max(self.now_ms, due_ms)
+            self.timers.run(self.now_ms)
+        self.now_ms = until_ms
+
+
+def test_wishes_that_come_meanwhile_become_the_next_question() -> None:
+    world = World()
+    world.want("a")
+    world.want("c")
+    world.want("b", "c")
+    assert world.asked == [(0, ["a"])]
+    world.answer(is_new=True)
+    world.wait(24)
+    assert len(world.asked) == 1
+    world.wait(26)
+    assert [topics for _, topics in world.asked] == [["a"], ["b", "c"]]
+    world.answer(is_new=True)
+    world.wait(10_000)
+    assert len(world.asked) == 2
+
+
+@pytest.mark.parametrize(("count", "length"), [(5_000, MAX_TOPIC_NAME_LENGTH), (MAX_NAMES + 1, 5)])
+@pytest.mark.parametrize("wished_again", [False, True])
+def test_more_names_than_a_broker_takes_are_asked_for_in_turns(
+    count: int, length: int, *, wished_again: bool
+) -> None:
+    world, names = World(), [str(number).zfill(length) for number in range(count)]
+    world.want(*names)
+    for _ in range(6):
+        if wished_again:
+            world.want(*names)
+        world.answer(is_new=True)
+        world.wait(50)
+    for _, topics in world.asked:
+        header = encode_request(ApiKey.METADATA, 0, 1 << 62, MetadataRequest(topics))
+        size_bytes, size = len(header) + SEAL_BYTES, len(topics)
+        assert size_bytes <= MAX_HEADER_BYTES
+        assert size <= MAX_NAMES
+    assert len({name for _, topics in world.asked for name in topics}) == count
+
+
+def test_a_wish_for_brokers_only_is_a_wish() -> None:
+    world = World()
+    world.want("a")
+    world.want()
+    world.answer(is_new=True)
+    world.wait(50)
+    assert world.asked[1][1] == []
+
+
+def rate(world: World, *, is_new: bool, questions: int = 12) -> list[int]:
+    """Somebody wants the same again at once: the gaps between so many questions."""
+    for _ in range(questions):
+        world.want("t")
+        while not world.asked:
+            world.wait(1)
+        world.answer(is_new=is_new)
+        world.want("t")
+        count = len(world.asked)
+        while len(world.asked) == count:
+            world.wait(1)
+    times = [when for when, _ in world.asked]
+    return [after - before for before, after in itertools.pairwise(times)]
+
+
+def test_questions_in_vain_keep_the_pace_of_an_election_and_then_become_rare() -> None:
+    gaps = rate(World(), is_new=False, questions=ELECTION_QUESTIONS + 12)
+    election = gaps[:ELECTION_QUESTIONS]
+    assert max(election) <= 101
+    assert sum(election) >= 2_000, "the longest election timeout"
+    assert all(500 <= gap <= 1_001 for gap in gaps[-4:])
+
+
+def test_a_loss_begins_the_pace_anew() -> None:
+    world = World()
+    rate(world, is_new=False, questions=ELECTION_QUESTIONS + 12)
+    world.refresher.on_lost(world.now_ms)
+    world.answer(is_new=False)
+    world.want("t")
+    began_ms, count = world.now_ms, len(world.asked)
+    world.wait(50 * LOSS_SPREAD + 1)
+    assert len(world.asked) == count + 1
+    assert world.asked[-1][0] - began_ms <= 50 * LOSS_SPREAD
+
+
+def test_questions_that_bring_news_keep_their_pace() -> None:
+    assert all(25 <= gap <= 51 for gap in rate(World(), is_new=True))
+
+
+def test_after_a_loss_clients_spread() -> None:
+    starts = []
+    for seed in range(60):
+        world = World(seed)
+        world.refresher.on_lost(0)
+        world.want("t")
+        world.wait(50 * LOSS_SPREAD)
+        starts.append(world.asked[0][0])
+    assert max(starts) - min(starts) >= 80
+    assert sum(start <= 25 for start in starts) <= 30

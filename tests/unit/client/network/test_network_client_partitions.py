@@ -1,0 +1,105 @@
+"""What becomes of requests for a partition that is not there, has no leader or is damaged."""
+
+import itertools
+
+from ringlog.client.errors import (
+    BrokerStopping,
+    DeadlineExceeded,
+    PartitionDamaged,
+    UnknownPartition,
+    UnknownTopic,
+)
+from ringlog.client.network.metadata_refresh import ELECTION_QUESTIONS
+from ringlog.client.network.requests import AtLeader
+from ringlog.client.protocol.messages import ApiKey, InitProducerIdRequest, InitProducerIdResponse
+from tests.unit.client.session_world import SessionWorld, ready
+
+ID = InitProducerIdRequest()
+GIVEN = InitProducerIdResponse(1, 0)
+
+
+def test_an_unknown_topic_ends_the_request_with_the_brokers_words() -> None:
+    world = SessionWorld()
+    world.topic_errors["x"] = UnknownTopic("topic 'x' does not exist", hint="create it")
+    request = world.ask(AtLeader("x", 0), ID)
+    world.open("a:1")
+    world.reply_metadata()
+    answer = world.answer_of(request)
+    assert answer is not None
+    assert isinstance(answer.error, UnknownTopic)
+    assert not answer.sent
+
+
+def test_an_unknown_partition_is_named_once_a_broker_was_asked_again() -> None:
+    world = ready()
+    request = world.ask(AtLeader("t", 7), ID)
+    assert world.answer_of(request) is None
+    world.reply_metadata()
+    answer = world.answer_of(request)
+    assert answer is not None
+    assert isinstance(answer.error, UnknownPartition)
+
+
+def test_a_partition_that_came_since_is_found() -> None:
+    world = ready()
+    world.ask(AtLeader("t", 2), ID)
+    world.leaders["t"] = [1, 1, 1]
+    world.reply_metadata()
+    world.take(ApiKey.INIT_PRODUCER_ID)
+
+
+def test_a_partition_without_a_leader_is_asked_for_again_but_paced() -> None:
+    world = SessionWorld(retry_backoff_ms=50)
+    world.leaders["t"] = [-1]
+    request = world.ask(AtLeader("t", 0), ID, timeout_ms=10_000)
+    world.open("a:1")
+    asked_ms = []
+    for _ in range(700):
+        if any(sent.api is ApiKey.METADATA for sent in world.inbox):
+            asked_ms.append(world.now_ms)
+            world.reply_metadata()
+        world.wait(10)
+    assert len(asked_ms) <= ELECTION_QUESTIONS + 16
+    assert max(b - a for a, b in itertools.pairwise(asked_ms[:20])) <= 120
+    assert asked_ms[-1] - asked_ms[-2] >= 500
+    world.leaders["t"] = [1]
+    while not any(sent.api is ApiKey.METADATA for sent in world.inbox):
+        world.wait(10)
+    world.reply_metadata()
+    world.reply(world.take(ApiKey.INIT_PRODUCER_ID), GIVEN)
+    assert world.answer_of(request) is not None
+
+
+def test_a_damaged_partition_is_told_as_damage_once_a_broker_has_said_so_again() -> None:
+    world = ready()
+    world.leaders["t"] = [-1, 2]
+    world.partition_error = PartitionDamaged("flipped")
+    world.session.refresh(["t"], 0)
+    world.act()
+    world.reply_metadata()
+    world.wait(100)
+    request = world.ask(AtLeader("t", 0), ID)
+    assert world.answer_of(request) is None, "what is known may be old"
+    world.reply_metadata()
+    answer = world.answer_of(request)
+    assert answer is not None
+    assert isinstance(answer.error, PartitionDamaged)
+    assert not answer.sent
+
+
+def test_a_partition_that_moves_is_waited_for_and_its_trouble_named() -> None:
+    world = ready()
+    world.leaders["t"] = [-1, 2]
+    world.partition_error = BrokerStopping("moving")
+    world.session.refresh(["t"], 0)
+    world.act()
+    world.reply_metadata()
+    request = world.ask(AtLeader("t", 0), ID, timeout_ms=200)
+    world.wait(100)
+    world.reply_metadata()
+    assert world.answer_of(request) is None
+    world.wait(200)
+    answer = world.answer_of(request)
+    assert answer is not None
+    assert isinstance(answer.error, DeadlineExceeded)
+    assert "moving" in answer.error.cause

@@ -1,0 +1,126 @@
+"""Going through a call that waits, asks and tells, by blocking."""
+
+import threading
+from collections.abc import Sequence
+from functools import partial
+
+import pytest
+
+from ringlog.client.network.engine import Question, monotonic_ms
+from ringlog.client.network.operations import T, Told, Until, Waits, ask, run, tell
+from ringlog.client.network.requests import ANY_BROKER, Answer
+from ringlog.client.protocol.messages import Done, MetadataRequest
+from ringlog.client.runtime.signal_safe import Monitor
+
+
+class Answering:
+    def call_all(
+        self, questions: Sequence[Question], *, timeout_ms: int, retry: bool = True
+    ) -> list[Answer]:
+        return [Answer(Done(), address="a:1") for _ in questions]
+
+
+def go(call: Waits[T], changed: Monitor | None = None) -> T:
+    return run(Answering(), changed or Monitor(), call)
+
+
+def test_answers_come_back_and_functions_are_called() -> None:
+    told: list[int] = []
+
+    def call() -> Waits[str]:
+        yield from tell(partial(told.append, 1))
+        answer = yield from ask(ANY_BROKER, MetadataRequest([]), timeout_ms=5)
+        yield Told(partial(told.append, 2))
+        return answer.address
+
+    assert go(call()) == "a:1"
+    assert told == [1, 2]
+
+
+def test_a_wait_ends_with_its_time_and_with_a_change() -> None:
+    changed = Monitor()
+    is_so: list[bool] = []
+
+    def call(until_ms: int) -> Waits[bool]:
+        with changed:
+            while not is_so and monotonic_ms() < until_ms:
+                yield Until(until_ms)
+            return bool(is_so)
+
+    assert not go(call(monotonic_ms() + 1), changed)
+    assert not go(call(0), changed)
+    waiting = threading.Event()
+
+    def change() -> None:
+        waiting.wait(10)
+        with changed:
+            is_so.append(True)
+            changed.notify_all()
+
+    other = threading.Thread(target=change)
+    other.start()
+    waiting.set()
+    assert go(call(monotonic_ms() + 60_000), changed)
+    other.join()
+
+
+@pytest.mark.parametrize("error", [KeyboardInterrupt, ValueError])
+def test_what_is_raised_on_the_way_is_raised_where_it_was_yielded(
+    error: type[BaseException],
+) -> None:
+    changed = Monitor()
+    seen: list[object] = []
+
+    def fail() -> None:
+        raise error
+
+    def call() -> Waits[None]:
+        try:
+            yield Told(fail)
+        except BaseException as caught:
+            seen.append(type(caught))
+            raise
+        finally:
+            seen.append("end")
+
+    with pytest.raises(error):
+        go(call(), changed)
+    assert seen == [error, "end"]
+
+
+def test_an_interrupted_wait_gives_the_lock_back(monkeypatch: pytest.MonkeyPatch) -> None:
+    changed = Monitor()
+
+    def interrupted(_timeout: float) -> bool:
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(changed, "wait", interrupted)
+
+    def call() -> Waits[None]:
+        with changed:
+            yield Until(monotonic_ms() + 60_000)
+
+    with pytest.raises(KeyboardInterrupt) as caught:
+        go(call(), changed)
+    free: list[bool] = []
+    other = threading.Thread(target=lambda: free.append(changed.acquire(blocking=False)))
+    other.start()
+    other.join()
+    # While the traceback is alive, too.
+    assert free == [True]
+    assert caught.tb is not None
+
+
+def test_an_error_may_be_caught_and_the_call_goes_on() -> None:
+    def fail() -> None:
+        raise ValueError
+
+    def call() -> Waits[int]:
+        try:
+            yield Told(fail)
+        except ValueError:
+            answer = yield from ask(ANY_BROKER, MetadataRequest([]), timeout_ms=5)
+            return len(answer.address)
+        return 0
+
+    assert go(call()) == 3

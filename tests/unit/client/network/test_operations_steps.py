@@ -1,0 +1,60 @@
+"""A call of several questions, run against answers that are values."""
+
+from collections.abc import Sequence
+
+import pytest
+
+from ringlog.client.errors import UnknownTopic
+from ringlog.client.network.engine import Question
+from ringlog.client.network.operations import Ask, Steps, ask, run_steps
+from ringlog.client.network.requests import ANY_BROKER, AT_CONTROLLER, Answer
+from ringlog.client.protocol.messages import Done, MetadataRequest
+
+BODY = MetadataRequest([])
+
+
+class Told:
+    """Notes what it is asked; the address of an answer is its number."""
+
+    def __init__(self) -> None:
+        self.asked: list[tuple[list[Question], int, bool]] = []
+
+    def call_all(
+        self, questions: Sequence[Question], *, timeout_ms: int, retry: bool = True
+    ) -> list[Answer]:
+        self.asked.append((list(questions), timeout_ms, retry))
+        return [Answer(Done(), address=str(place)) for place in range(len(questions))]
+
+
+def three_steps() -> Steps[list[str]]:
+    first = yield from ask(ANY_BROKER, BODY, timeout_ms=5)
+    both = yield Ask([(ANY_BROKER, BODY), (AT_CONTROLLER, BODY)], 7, retry=False)
+    return [first.address, *(one.address for one in both)]
+
+
+def test_answers_come_to_the_questions_in_order() -> None:
+    told = Told()
+    assert run_steps(told, three_steps()) == ["0", "0", "1"]
+    assert told.asked == [
+        ([(ANY_BROKER, BODY)], 5, True),
+        ([(ANY_BROKER, BODY), (AT_CONTROLLER, BODY)], 7, False),
+    ]
+
+
+def test_a_call_without_questions_asks_nothing() -> None:
+    def nothing() -> Steps[int]:
+        yield from ()
+        return 3
+
+    told = Told()
+    assert run_steps(told, nothing()) == 3
+    assert told.asked == []
+
+
+def test_an_error_comes_out_of_the_call() -> None:
+    def fails() -> Steps[None]:
+        yield from ask(ANY_BROKER, BODY, timeout_ms=5)
+        raise UnknownTopic("no t")
+
+    with pytest.raises(UnknownTopic):
+        run_steps(Told(), fails())

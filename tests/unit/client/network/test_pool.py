@@ -1,0 +1,225 @@
+"""What `test_session` does not show: the pool on its own."""
+
+import random
+
+import pytest
+
+from ringlog.client.errors import InternalError, UnsupportedVersion
+from ringlog.client.network.connection import Link, LinkState
+from ringlog.client.network.metadata import MetadataCache
+from ringlog.client.network.pool import Close, LinkPool, Open, Send, reasons, unreachable
+from ringlog.client.network.requests import ANY_BROKER, Request
+from ringlog.client.protocol.messages import BrokerEndpoint, InitProducerIdRequest, MetadataResponse
+from ringlog.client.runtime.config import ClientConfig
+from ringlog.client.runtime.timers import Timers
+from tests.unit.client.session_world import SessionWorld
+
+Dropped = list[tuple[str, list[Request], int]]
+
+
+def pool(*addresses: str) -> tuple[LinkPool, Timers, Dropped]:
+    timers, dropped = Timers(), Dropped()
+    config = ClientConfig(addresses or ("a:1",), connect_timeout_ms=400)
+    made = LinkPool(
+        config,
+        random.Random(1),
+        timers,
+        MetadataCache(),
+        client_version="0.1.0",
+        on_dropped=lambda link, waiting, now: dropped.append((link.address, waiting, now)),
+        on_slow=lambda _link, _now: None,
+    )
+    return made, timers, dropped
+
+
+def greet(made: LinkPool, link: Link) -> bool:
+    body = SessionWorld().greeting(1)
+    return made.on_greeting(link, body, None, 0)
+
+
+def test_a_link_goes_from_idle_over_opening_and_greeting_to_ready() -> None:
+    made, timers, _ = pool()
+    link = made.link("a:1")
+    states = [link.state]
+    made.open(link, 0)
+    states.append(link.state)
+    made.on_opened("a:1")
+    states.append(link.state)
+    assert greet(made, link)
+    states.append(link.state)
+    assert states == list(LinkState)
+    assert [type(effect) for effect in made.effects] == [Open, Send]
+    assert timers.next_ms() is None, "no timer is left on a ready link"
+    assert made.any_ready() is link
+    assert made.ready_broker(1) is link
+    assert made.ready_broker(2) is None
+
+
+def test_a_drop_hands_back_what_waited_and_marks_what_was_sent_as_lost() -> None:
+    made, _, dropped = pool()
+    link = made.link("a:1")
+    made.open(link, 0)
+    sent, queued = (
+        Request(ANY_BROKER, InitProducerIdRequest(), timeout_ms=1, on_done=lambda _a, _n: None)
+        for _ in range(2)
+    )
+    link.in_flight[1] = sent
+    link.queue.append(queued)
+    made.drop(link, "gone", 50, close=True)
+    assert dropped == [("a:1", [sent, queued], 50)]
+    assert (sent.lost, queued.lost) == (True, False)
+    assert (link.state, link.reason, link.in_flight) == (LinkState.IDLE, "gone", {})
+    assert link.retry_at_ms > 50
+    assert made.effects[-1] == Close("a:1")
+    made.drop(link, "again", 60, close=True)
+    assert len(dropped) == 1, "an idle link has nothing to drop"
+
+
+def test_the_pause_grows_with_failures_and_a_greeting_ends_it() -> None:
+    made, _, _ = pool()
+    link = made.link("a:1")
+    pauses = []
+    for _ in range(6):
+        made.open(link, 0)
+        made.drop(link, "refused", 0, close=False)
+        pauses.append(link.retry_at_ms)
+    assert pauses[-1] > 4 * pauses[0]
+    made.open(link, 0)
+    made.on_opened("a:1")
+    greet(made, link)
+    assert link.attempts == 0
+
+
+def test_an_address_that_does_not_answer_is_dropped_with_the_reason() -> None:
+    made, timers, dropped = pool()
+    link = made.link("a:1")
+    made.open(link, 0)
+    timers.run(400)
+    assert link.reason == "no connection within 400 ms"
+    made.open(link, 1000)
+    made.on_opened("a:1")
+    timers.run(1400)
+    assert "no ringlog broker" in link.reason
+    assert len(dropped) == 2
+
+
+def test_a_greeting_answered_with_an_error_drops_the_link() -> None:
+    made, _, _ = pool()
+    link = made.link("a:1")
+    for error in (InternalError("broken"), UnsupportedVersion("ringlog 9")):
+        made.open(link, 0)
+        made.on_opened("a:1")
+        assert not made.on_greeting(link, None, error, 0)
+        assert error.cause in link.reason
+    assert isinstance(link.fatal, UnsupportedVersion)
+
+
+def test_hopeless_only_when_every_address_is() -> None:
+    made, _, _ = pool("a:1", "b:2")
+    mismatch = UnsupportedVersion("ringlog 9")
+    made.link("a:1").fatal = mismatch
+    assert made.try_candidate(0, lambda: True) is None
+    made.link("b:2").fatal = mismatch
+    assert made.try_candidate(0, lambda: True) is mismatch
+    assert made.try_candidate(5, lambda: True) is None, "the next call tries again"
+
+
+def test_reasons_of_links_that_were_never_tried() -> None:
+    assert reasons([Link("a:1")]) == (("a:1", "no answer yet"),)
+    error = unreachable([Link("a:1"), Link("b:2")])
+    assert error.cause == "no broker can be reached: a:1: no answer yet; b:2: no answer yet"
+
+
+def test_who_is_there_and_says_nothing_may_be_a_port_for_other_brokers() -> None:
+    link = Link("a:1")
+    for reason, is_told in (
+        ("", True),
+        ("accepts connections, but is no ringlog broker", True),
+        ("accepts connections, but no ringlog broker answered within 5000 ms", True),
+        ("connection refused", False),
+        ("the name 'a' does not resolve (no)", False),
+    ):
+        link.reason = reason
+        assert ("peer_listen" in unreachable([link]).hint) == is_told
+
+
+def test_who_advertises_an_address_that_nobody_reaches_is_named() -> None:
+    """Unless the application named it itself."""
+    made, _, _ = pool("a:1")
+    brokers = [BrokerEndpoint(1, "a:1"), BrokerEndpoint(2, "inside:5555")]
+    made._metadata.apply(MetadataResponse("c", 1, brokers, []))
+    for address, is_told in (("inside:5555", True), ("a:1", False)):
+        link = made.link(address)
+        made.open(link, 0)
+        made.drop(link, "connection refused", 0, close=False)
+        error = unreachable([link])
+        assert ("broker 2 advertises this address" in error.cause) == is_told
+        assert ("--advertise" in error.hint) == is_told
+
+
+def test_a_request_that_goes_elsewhere_waits_here_no_more() -> None:
+    made, _, dropped = pool()
+    link = made.link("a:1")
+    made.open(link, 0)
+    moved, stays = (
+        Request(ANY_BROKER, InitProducerIdRequest(), timeout_ms=1, on_done=lambda _a, _n: None)
+        for _ in range(2)
+    )
+    link.queue.extend([moved, stays])
+    assert made.take_waiting(lambda one: one is moved) == [moved]
+    made.drop(link, "gone", 50, close=True)
+    assert dropped == [("a:1", [stays], 50)]
+
+
+def test_a_link_that_was_told_as_slow_is_still_given_up_in_time() -> None:
+    timers, slow_ms, dropped_ms = Timers(), list[int](), list[int]()
+    made = LinkPool(
+        ClientConfig(("a:1",), connect_timeout_ms=10_000),
+        random.Random(1),
+        timers,
+        MetadataCache(),
+        client_version="0.1.0",
+        on_dropped=lambda _link, _waiting, now: dropped_ms.append(now),
+        on_slow=lambda _link, now: slow_ms.append(now),
+    )
+    made.open(made.link("a:1"), 0)
+    for now_ms in range(0, 11_000, 100):
+        timers.run(now_ms)
+    assert slow_ms
+    assert dropped_ms == [10_000]
+
+
+def greets_as(made: LinkPool, address: str, cluster_id: str) -> bool:
+    link, body = made.link(address), SessionWorld().greeting(1)
+    made.drop(link, "gone", 0, close=False)
+    made.open(link, 0)
+    body.cluster_id = cluster_id
+    return made.on_greeting(link, body, None, 0)
+
+
+def test_a_broker_of_another_cluster_is_turned_away_and_named() -> None:
+    made, _, _ = pool("a:1", "b:1")
+    assert greets_as(made, "a:1", "ours")
+    assert not greets_as(made, "a:1", "theirs")
+    assert made.effects[-1] == Close("a:1")
+    assert "another cluster answers (theirs, not ours)" in str(made.out_of_reach)
+    assert "make a new client" in str(made.out_of_reach)
+    assert greets_as(made, "a:1", "ours")
+
+
+def test_a_cluster_that_has_every_address_is_followed(caplog: pytest.LogCaptureFixture) -> None:
+    made, _, _ = pool("a:1", "b:1")
+    assert greets_as(made, "named by a call:1", "old")
+    assert not greets_as(made, "a:1", "new")
+    assert not greets_as(made, "b:1", "new"), "the old one is still connected"
+    made.drop(made.link("named by a call:1"), "gone", 0, close=False)
+    assert greets_as(made, "b:1", "new")
+    assert "cluster new answers at every address of cluster old" in caplog.text
+    assert not greets_as(made, "a:1", "old")
+
+
+def test_who_begins_with_what_another_knows_keeps_to_its_cluster() -> None:
+    (first, _, _), (second, _, _) = pool("a:1", "b:1"), pool("a:1", "b:1")
+    assert greets_as(first, "a:1", "ours")
+    second._metadata.begin_with(first._metadata)
+    assert not greets_as(second, "b:1", "theirs")

@@ -1,0 +1,498 @@
+"""Finding the way from any broker: redirects, controllers, brokers that move, leaders that go."""
+
+import itertools
+
+from ringlog.client.errors import (
+    BrokerError,
+    DeadlineExceeded,
+    LeaderNotAvailable,
+    NoBrokerReachable,
+    NotController,
+    NotLeader,
+    OffsetNotAvailable,
+    RegistryLost,
+    RegistryUnavailable,
+    RinglogError,
+    UnknownPartition,
+)
+from ringlog.client.network.redirects import MAX_HOPS
+from ringlog.client.network.requests import (
+    ANY_ATTEMPT_MS,
+    ANY_BROKER,
+    AT_CONTROLLER,
+    AtBroker,
+    AtLeader,
+    Request,
+)
+from ringlog.client.protocol.messages import (
+    LATEST,
+    ApiKey,
+    InitProducerIdRequest,
+    InitProducerIdResponse,
+    ListOffsetsPartition,
+    ListOffsetsRequest,
+    ListOffsetsResponse,
+    ListOffsetsResult,
+    MetadataRequest,
+)
+from tests.unit.client.session_world import Sent, SessionWorld
+
+ID = InitProducerIdRequest()
+GIVEN = InitProducerIdResponse(1, 0)
+
+
+def ready(**settings: int) -> SessionWorld:
+    """All three brokers have greeted, metadata is known: 1 leads t-0 and is the controller."""
+    world = SessionWorld("a:1", **settings)
+    world.ask(ANY_BROKER, MetadataRequest(["t"]))
+    world.open("a:1")
+    world.reply_metadata()
+    for broker_id, address in ((2, "b:2"), (3, "c:3")):
+        world.ask(AtBroker(broker_id), ID)
+        world.open(address)
+        world.reply(world.take(ApiKey.INIT_PRODUCER_ID), GIVEN)
+    return world
+
+
+def take(world: SessionWorld, address: str) -> Sent:
+    sent = world.take(ApiKey.INIT_PRODUCER_ID)
+    assert sent.address == address
+    return sent
+
+
+def moved(broker_id: int, endpoint: str, epoch: int = 2) -> NotLeader:
+    return NotLeader("ask another", broker_id=broker_id, endpoint=endpoint, leader_epoch=epoch)
+
+
+def error_of(world: SessionWorld, request: Request) -> RinglogError:
+    answer = world.answer_of(request)
+    assert answer is not None
+    assert answer.error is not None
+    return answer.error
+
+
+def test_a_redirect_is_followed_at_once_without_asking_for_metadata() -> None:
+    world = ready()
+    request = world.ask(AtLeader("t", 0), ID)
+    world.reply(take(world, "a:1"), moved(2, "b:2"))
+    world.reply(take(world, "b:2"), GIVEN)
+    answer = world.answer_of(request)
+    assert answer is not None
+    assert (answer.error, answer.lost, world.now_ms) == (None, False, 0)
+    assert world.inbox == []
+    world.ask(AtLeader("t", 0), ID)
+    take(world, "b:2")
+
+
+def test_a_redirect_to_a_broker_that_is_not_known_yet_names_its_address() -> None:
+    world = ready()
+    world.ask(AtLeader("t", 0), ID)
+    world.reply(take(world, "a:1"), moved(9, "new:9"))
+    world.brokers["new:9"] = 9
+    world.open("new:9")
+    take(world, "new:9")
+
+
+def test_brokers_that_point_at_each_other_are_asked_in_bounded_turns_until_the_deadline() -> None:
+    world = ready(retry_backoff_ms=50, retry_backoff_max_ms=50)
+    request = world.ask(AtLeader("t", 0), ID, timeout_ms=1_000)
+    other = {"a:1": (2, "b:2"), "b:2": (1, "a:1")}
+    asked = 0
+    while world.answer_of(request) is None:
+        while any(sent.api is ApiKey.INIT_PRODUCER_ID for sent in world.inbox):
+            sent = world.take(ApiKey.INIT_PRODUCER_ID)
+            asked += 1
+            world.reply(sent, moved(*other[sent.address], epoch=1))
+        assert asked <= (1 + MAX_HOPS) * (1 + world.now_ms // 25)
+        if any(sent.api is ApiKey.METADATA for sent in world.inbox):
+            world.reply_metadata()
+        world.wait(5)
+    assert 1_000 <= world.now_ms <= 1_005
+    assert asked > 2 * MAX_HOPS
+    error = error_of(world, request)
+    assert isinstance(error, DeadlineExceeded)
+    assert "ask another" in error.cause
+
+
+def test_a_redirect_of_an_older_epoch_is_not_followed() -> None:
+    world = ready()
+    world.epoch = 5
+    world.refresh("t")
+    world.ask(AtLeader("t", 0), ID)
+    world.reply(take(world, "a:1"), moved(2, "b:2", epoch=4))
+    assert all(sent.api is not ApiKey.INIT_PRODUCER_ID for sent in world.inbox)
+    world.wait(1_000)
+    world.take(ApiKey.METADATA)  # who knows better is looked for
+    take(world, "a:1")
+
+
+def test_an_answer_that_is_older_than_the_redirect_leads_nobody_back() -> None:
+    world = ready()
+    world.ask(AtLeader("t", 0), ID)
+    world.reply(take(world, "a:1"), moved(2, "b:2"))
+    world.reply(take(world, "b:2"), GIVEN)
+    world.refresh("t")
+    world.ask(AtLeader("t", 0), ID)
+    take(world, "b:2")
+
+
+def test_a_leader_that_is_gone_is_waited_for_and_the_end_names_why() -> None:
+    world = ready()
+    request = world.ask(AtLeader("t", 0), ID, timeout_ms=2_000)
+    world.leaders["t"] = [-1, 2]
+    world.partition_error = LeaderNotAvailable("broker 1 holds t-0 and is away", hint="start it")
+    world.lose("a:1")
+    while world.answer_of(request) is None:
+        if "a:1" in world.opening:
+            world.fail("a:1")
+        if any(sent.api is ApiKey.METADATA for sent in world.inbox):
+            world.reply_metadata()
+        world.wait(10)
+    assert 2_000 <= world.now_ms <= 2_010
+    error = error_of(world, request)
+    assert isinstance(error, DeadlineExceeded)
+    assert "broker 1 holds t-0 and is away" in error.cause
+    assert error.hint == "start it"
+
+
+def test_a_leader_that_comes_back_after_all_gets_what_waited() -> None:
+    world = ready()
+    world.leaders["t"] = [-1, 2]
+    world.partition_error = LeaderNotAvailable("away")
+    world.refresh("t")
+    request = world.ask(AtLeader("t", 0), ID, timeout_ms=5_000)
+    world.leaders["t"] = [3, 2]
+    world.wait(200)
+    world.reply_metadata()
+    world.reply(take(world, "c:3"), GIVEN)
+    assert world.answer_of(request) is not None
+
+
+def test_a_broker_that_comes_back_at_another_port_is_followed() -> None:
+    world = ready()
+    request = world.ask(AtLeader("t", 0), ID, timeout_ms=5_000)
+    world.lose("a:1")
+    del world.brokers["a:1"]
+    world.brokers["a:7"] = 1
+    world.wait(300)
+    world.reply_metadata()
+    world.open("a:7")
+    world.reply(take(world, "a:7"), GIVEN)
+    answer = world.answer_of(request)
+    assert answer is not None
+    assert (answer.error, answer.lost) == (None, True)
+
+
+def test_a_pause_ends_when_metadata_names_another_leader() -> None:
+    world = ready(retry_backoff_ms=20_000, retry_backoff_max_ms=20_000)
+    request = world.ask(AtLeader("t", 0), ID, timeout_ms=60_000)
+    world.leaders["t"] = [2, 2]
+    world.reply(take(world, "a:1"), NotLeader("I do not know who"))
+    world.reply_metadata()
+    sent = take(world, "b:2")
+    assert world.now_ms == 0
+    world.wait(19_000)
+    world.reply(sent, GIVEN)
+    assert world.answer_of(request) is not None
+    world.wait(30_000)
+    assert all(sent.api is not ApiKey.INIT_PRODUCER_ID for sent in world.inbox), "sent twice"
+
+
+def test_other_partitions_are_not_held_up_by_a_dead_or_a_silent_leader() -> None:
+    world = ready()
+    for _ in range(3):
+        world.ask(AtLeader("t", 0), ID, timeout_ms=60_000)
+    world.inbox.clear()  # broker 1 answers nothing any more
+    for _ in range(20):
+        request = world.ask(AtLeader("t", 1), ID)
+        world.reply(take(world, "b:2"), GIVEN)
+        assert world.answer_of(request) is not None
+    world.lose("a:1")
+    for _ in range(20):
+        request = world.ask(AtLeader("t", 1), ID)
+        world.reply(take(world, "b:2"), GIVEN)
+        assert world.answer_of(request) is not None
+    assert world.now_ms == 0
+
+
+def test_metadata_is_asked_of_another_broker_when_one_hangs() -> None:
+    for seed in range(8):
+        world = ready()
+        world.session._attempts._rng.seed(seed)
+        world.session.refresh(["t"], world.now_ms)
+        world.act()
+        world.wait(50)
+        first = world.take(ApiKey.METADATA)
+        world.wait(1_200)
+        second = world.take(ApiKey.METADATA)
+        assert first.address != second.address
+        assert world.now_ms < 2_000
+
+
+def test_an_answer_about_metadata_that_takes_long_is_waited_for_longer_each_time() -> None:
+    world = ready()
+    world.session.refresh(["t"], world.now_ms)
+    world.act()
+    asked_ms: list[int] = []
+    for _ in range(200):
+        world.wait(50)
+        if any(sent.api is ApiKey.METADATA for sent in world.inbox):
+            world.take(ApiKey.METADATA)
+            asked_ms.append(world.now_ms)
+    gaps = [after - before for before, after in itertools.pairwise(asked_ms)]
+    assert gaps[0] <= 400
+    assert gaps[1] >= 500
+    assert gaps[2] >= 1_000
+
+
+def test_clients_that_lost_the_same_broker_spread_their_questions() -> None:
+    waits = []
+    for seed in range(40):
+        world = ready(retry_backoff_ms=50)
+        world.session._refresher._rng.seed(seed)
+        world.wait(1_000)
+        world.ask(AtLeader("t", 0), ID)
+        world.lose("a:1")
+        began_ms = world.now_ms
+        while not any(sent.api is ApiKey.METADATA for sent in world.inbox):
+            world.wait(1)
+        waits.append(world.now_ms - began_ms)
+    assert max(waits) <= 100
+    assert max(waits) - min(waits) >= 60
+    assert max(waits.count(wait) for wait in waits) <= 4
+
+
+# -- the controller ----------------------------------------------------------------------------
+
+
+def test_the_controller_is_asked_once_it_is_known() -> None:
+    world = SessionWorld()
+    world.controller = 2
+    request = world.ask(AT_CONTROLLER, ID)
+    world.open("a:1")
+    world.reply_metadata()
+    world.open("b:2")
+    world.reply(take(world, "b:2"), GIVEN)
+    assert world.answer_of(request) is not None
+    world.ask(AT_CONTROLLER, ID)
+    take(world, "b:2")
+
+
+def test_not_controller_is_followed_at_once() -> None:
+    world = ready()
+    request = world.ask(AT_CONTROLLER, ID)
+    world.reply(take(world, "a:1"), NotController("ask 3", broker_id=3, endpoint="c:3"))
+    world.reply(take(world, "c:3"), GIVEN)
+    answer = world.answer_of(request)
+    assert answer is not None
+    assert (answer.error, world.now_ms) == (None, 0)
+
+
+def test_controllers_that_point_at_each_other_end_with_the_deadline() -> None:
+    world = ready(retry_backoff_ms=50, retry_backoff_max_ms=50)
+    request = world.ask(AT_CONTROLLER, ID, timeout_ms=500)
+    other = {"a:1": (3, "c:3"), "c:3": (1, "a:1")}
+    asked = 0
+    while world.answer_of(request) is None:
+        while any(sent.api is ApiKey.INIT_PRODUCER_ID for sent in world.inbox):
+            asked += 1
+            sent = world.take(ApiKey.INIT_PRODUCER_ID)
+            broker_id, endpoint = other[sent.address]
+            world.reply(sent, NotController("not me", broker_id=broker_id, endpoint=endpoint))
+        if any(sent.api is ApiKey.METADATA for sent in world.inbox):
+            world.reply_metadata()
+        world.wait(5)
+    assert asked <= (1 + MAX_HOPS) * (1 + 500 // 25)
+    assert "not me" in error_of(world, request).cause
+
+
+def test_without_a_controller_any_broker_is_asked_until_the_deadline() -> None:
+    world = ready()
+    world.controller = -1
+    world.refresh()
+    lost, found = (world.ask(AT_CONTROLLER, ID, timeout_ms=ms) for ms in (1_000, 5_000))
+    asked: set[str] = set()
+    while world.answer_of(lost) is None:
+        while any(sent.api is ApiKey.INIT_PRODUCER_ID for sent in world.inbox):
+            sent = world.take(ApiKey.INIT_PRODUCER_ID)
+            asked.add(sent.address)
+            world.reply(sent, NotController("no controller at this moment"))
+        if any(sent.api is ApiKey.METADATA for sent in world.inbox):
+            world.reply_metadata()
+        world.wait(10)
+    assert "no controller" in error_of(world, lost).cause
+    assert len(asked) > 1
+    world.controller = 3
+    while world.answer_of(found) is None:
+        world.wait(10)
+        if any(sent.api is ApiKey.METADATA for sent in world.inbox):
+            world.reply_metadata()
+        if not any(sent.api is ApiKey.INIT_PRODUCER_ID for sent in world.inbox):
+            continue
+        sent = world.take(ApiKey.INIT_PRODUCER_ID)
+        at_controller = sent.address == "c:3"
+        world.reply(sent, GIVEN if at_controller else NotController("no", broker_id=3))
+
+
+def test_without_a_controller_the_reason_is_told_at_once() -> None:
+    world = ready()
+    world.controller = -1
+    world.refresh()
+    asked_ms = world.now_ms
+    request = world.ask(AT_CONTROLLER, ID)
+    world.reply(world.take(ApiKey.INIT_PRODUCER_ID), RegistryUnavailable("zk is away"))
+    assert type(error_of(world, request)) is RegistryUnavailable
+    assert world.now_ms == asked_ms
+
+
+def test_a_controller_without_a_registry_is_not_asked_again_and_again() -> None:
+    world = ready()
+    first = world.ask(AT_CONTROLLER, ID)
+    world.reply(take(world, "a:1"), RegistryUnavailable("zk is away from here"))
+    assert type(error_of(world, first)) is RegistryUnavailable
+    world.controller = 2
+    world.wait(100)
+    world.reply_metadata()
+    world.ask(AT_CONTROLLER, ID)
+    take(world, "b:2")
+
+
+def test_a_controller_that_dies_is_looked_for_and_its_successor_asked() -> None:
+    world = ready()
+    request = world.ask(AT_CONTROLLER, ID)
+    world.controller = 2
+    world.lose("a:1")
+    world.wait(300)
+    world.reply_metadata()
+    world.reply(take(world, "b:2"), GIVEN)
+    answer = world.answer_of(request)
+    assert answer is not None
+    assert (answer.error, answer.lost) == (None, True)
+
+
+def test_trouble_of_the_registry_is_told_at_once() -> None:
+    for trouble in (RegistryUnavailable("zk is away"), RegistryLost("zk was wiped")):
+        world = ready()
+        request = world.ask(AT_CONTROLLER, ID)
+        error: BrokerError = trouble
+        world.reply(take(world, "a:1"), error)
+        assert type(error_of(world, request)) is type(trouble)
+        assert world.now_ms == 0
+    assert RegistryUnavailable.retriable
+    assert not RegistryLost.retriable
+
+
+def test_a_single_attempt_at_a_broker_that_is_not_there_ends_at_once() -> None:
+    world = ready()
+    request = world.ask(AtBroker(8), ID, timeout_ms=30_000, retry=False)
+    error = error_of(world, request)
+    assert isinstance(error, NoBrokerReachable)
+    assert "broker 8 is not among the brokers" in error.cause
+    answer = world.answer_of(request)
+    assert answer is not None
+    assert not answer.sent
+
+
+# -- leaders that die or hang ------------------------------------------------------------------
+
+
+def test_a_request_for_a_dead_leader_asks_for_metadata_until_another_leads() -> None:
+    world = ready()
+    request = world.ask(AtLeader("t", 0), ID, timeout_ms=10_000)
+    world.session.refresh((), world.now_ms)
+    world.act()
+    world.lose("a:1")
+    asked_ms = []
+    while world.now_ms < 2_000:
+        for address in list(world.opening):
+            if address == "a:1":
+                world.fail(address)
+            else:
+                world.open(address)
+        if any(sent.api is ApiKey.METADATA for sent in world.inbox):
+            asked_ms.append(world.now_ms)
+            world.reply_metadata()
+        world.wait(5)
+    gaps = [after - before for before, after in itertools.pairwise(asked_ms)]
+    assert len(gaps) >= 15
+    assert max(gaps) <= 110, "an election is over at any moment"
+    world.leaders["t"], world.epoch = [2, 2], 2
+    elected_ms = world.now_ms
+    while not any(sent.api is ApiKey.INIT_PRODUCER_ID for sent in world.inbox):
+        if any(sent.api is ApiKey.METADATA for sent in world.inbox):
+            world.reply_metadata()
+        for address in list(world.opening):
+            if address == "a:1":
+                world.fail(address)
+            else:
+                world.open(address)
+        world.wait(5)
+    assert world.now_ms - elected_ms <= 110
+    world.reply(world.take(ApiKey.INIT_PRODUCER_ID), GIVEN)
+    answer = world.answer_of(request)
+    assert answer is not None
+    assert answer.error is None
+
+
+def test_a_question_that_any_broker_can_answer_leaves_one_that_hangs_soon() -> None:
+    world = ready()
+    world.ask(ANY_BROKER, MetadataRequest(["t"]))
+    first = world.take(ApiKey.METADATA)
+    world.wait(ANY_ATTEMPT_MS + 50)
+    second = world.take(ApiKey.METADATA)
+    assert first.address != second.address
+
+
+def test_a_request_that_is_withdrawn_is_answered_at_once_as_lost() -> None:
+    world = ready()
+    request = world.ask(AtBroker(1), ID, retry=False)
+    world.session.withdraw(request)
+    world.act()
+    answer = world.answer_of(request)
+    assert answer is not None
+    assert (answer.sent, answer.lost) == (True, True)
+    assert isinstance(answer.error, NoBrokerReachable)
+    world.session.withdraw(request)
+    world.act()
+    world.reply(world.take(ApiKey.INIT_PRODUCER_ID), GIVEN)
+    assert world.answer_of(request) is answer
+
+
+def test_a_request_that_waits_for_a_connection_is_withdrawn_as_not_sent() -> None:
+    world = ready()
+    world.lose("b:2")
+    world.wait(1_000)
+    request = world.ask(AtBroker(2), ID, retry=False)
+    world.session.withdraw(request)
+    world.act()
+    world.open("b:2")
+    answer = world.answer_of(request)
+    assert answer is not None
+    assert (answer.sent, answer.lost) == (False, False)
+    assert not any(sent.api is ApiKey.INIT_PRODUCER_ID for sent in world.inbox)
+
+
+def test_what_one_partition_refuses_for_the_moment_is_followed_and_tried_again() -> None:
+    def refused(error: BrokerError) -> ListOffsetsResponse:
+        return ListOffsetsResponse([ListOffsetsResult(-1, -1, error.info())])
+
+    world = ready(retry_backoff_ms=50)
+    body = ListOffsetsRequest([ListOffsetsPartition("t", b"", 0, LATEST)])
+    request = world.ask(AtLeader("t", 0), body, follows_rows=True)
+    world.reply(world.take(ApiKey.LIST_OFFSETS), refused(moved(2, "b:2")))
+    sent = world.take(ApiKey.LIST_OFFSETS)
+    assert sent.address == "b:2"
+    world.reply(sent, refused(OffsetNotAvailable("is being taken over")))
+    world.wait(100)
+    found = ListOffsetsResponse([ListOffsetsResult(7, -1)])
+    world.reply(world.take(ApiKey.LIST_OFFSETS), found)
+    answer = world.answer_of(request)
+    assert answer is not None
+    assert answer.body == found
+
+    for retry, refusal in ((False, moved(1, "a:1")), (True, UnknownPartition("gone"))):
+        request = world.ask(AtLeader("t", 0), body, retry=retry, follows_rows=True)
+        world.reply(world.take(ApiKey.LIST_OFFSETS), refused(refusal))
+        answer = world.answer_of(request)
+        assert answer is not None
+        assert answer.body == refused(refusal)

@@ -1,0 +1,182 @@
+"""One connection over loopback: messages, and what its end is called."""
+
+import socket
+from collections.abc import Iterator
+
+import pytest
+import zmq
+
+from ringlog.client.network.zmq_transport import WireMaker
+from ringlog.client.protocol.framing import MAX_ANSWER_BYTES
+from tests.ipv6 import needs_ipv6
+from tests.unit.broker.setting_limits import most_of
+
+
+class Peer:
+    """A ROUTER that the wire talks to."""
+
+    def __init__(self, host: str = "127.0.0.1") -> None:
+        self.context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+        self.router: zmq.Socket[bytes] = self.context.socket(zmq.ROUTER)
+        self.router.setsockopt(zmq.RCVTIMEO, 10_000)
+        self.router.setsockopt(zmq.IPV6, ":" in host)
+        self.port = self.router.bind_to_random_port(f"tcp://{host}")
+
+    def close(self) -> None:
+        self.router.close(linger=0)
+        self.context.term()
+
+
+@pytest.fixture
+def maker() -> Iterator[WireMaker]:
+    made = WireMaker(2_000)
+    yield made
+    made.close()
+
+
+@pytest.fixture
+def peer() -> Iterator[Peer]:
+    made = Peer()
+    yield made
+    made.close()
+
+
+def test_messages_go_and_come_whole(maker: WireMaker, peer: Peer) -> None:
+    wire = maker.connect(f"tcp://127.0.0.1:{peer.port}")
+    large = b"y" * 100_000
+    wire.send([b"head", large, b""])
+    who, *frames = peer.router.recv_multipart()
+    assert frames == [b"head", large, b""]
+    assert not wire.has_message()
+    peer.router.send_multipart([who, b"a", b"b"])
+    wire.dealer.poll(10_000, zmq.POLLIN)
+    assert wire.has_message()
+    assert [bytes(frame) for frame in wire.receive()] == [b"a", b"b"]
+    assert not wire.has_message()
+    wire.close(0)
+
+
+def test_each_message_is_owed_one_answer(
+    maker: WireMaker, peer: Peer, request: pytest.FixtureRequest
+) -> None:
+    wire = maker.connect(f"tcp://127.0.0.1:{peer.port}")
+    request.addfinalizer(lambda: wire.close(0))
+    wire.send([b"a", b"b"])
+    wire.send([b"c"])
+    who, owed = peer.router.recv_multipart()[0], [wire.owed]
+    for _ in range(3):
+        peer.router.send_multipart([who, b"a", b"b"])
+        wire.dealer.poll(10_000, zmq.POLLIN)
+        wire.receive()
+        owed.append(wire.owed)
+    assert owed == [2, 1, 0, 0]
+
+
+def test_the_largest_frame_that_settings_allow_is_taken(maker: WireMaker, peer: Peer) -> None:
+    wire = maker.connect(f"tcp://127.0.0.1:{peer.port}")
+    taken_bytes = wire.dealer.getsockopt(zmq.MAXMSGSIZE)
+    wire.close(0)
+    assert isinstance(taken_bytes, int)
+    for name in ("max.message.bytes", "max_message_bytes", "fetch_max_bytes"):
+        assert most_of(name) <= taken_bytes, name
+    # A row of a partition has about 100 bytes, a name up to 249.
+    assert 100 * most_of("max_partitions") + 300 * most_of("max_topics") <= MAX_ANSWER_BYTES
+    assert taken_bytes >= MAX_ANSWER_BYTES
+
+
+def test_the_files_become_readable_with_a_message_and_with_the_end(
+    maker: WireMaker, peer: Peer
+) -> None:
+    wire = maker.connect(f"tcp://127.0.0.1:{peer.port}")
+    wire.send([b"x"])
+    who, _ = peer.router.recv_multipart()
+    talk, tell = wire.files()
+    assert talk != tell
+    poller = zmq.Poller()
+    poller.register(talk, zmq.POLLIN)
+    while wire.has_message():
+        wire.receive()
+    peer.router.send_multipart([who, b"answer"])
+    while not wire.has_message():
+        assert poller.poll(10_000)
+    assert list(wire.ends()) == []
+    peer.close()
+    poller = zmq.Poller()
+    poller.register(tell, zmq.POLLIN)
+    assert poller.poll(10_000)
+    assert "closed" in next(wire.ends())
+    wire.close(0)
+
+
+def test_an_end_has_a_reason(maker: WireMaker) -> None:
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        wire = maker.connect(f"tcp://127.0.0.1:{probe.getsockname()[1]}")
+        reasons: list[str] = []
+        while not reasons:
+            assert wire.monitor.poll(10_000, zmq.POLLIN)
+            reasons += wire.ends()
+        assert reasons[0] in {"the connection could not be made", "the connection was closed"}
+        wire.close(0)
+        assert list(wire.ends()) == [], "a closed wire has nothing more to say"
+
+
+def test_a_maker_that_made_nothing_holds_nothing() -> None:
+    maker = WireMaker(1_000)
+    assert not maker.is_open
+    maker.close()
+
+
+def test_what_was_received_holds_no_frame_of_pyzmq(maker: WireMaker, peer: Peer) -> None:
+    """Whichever thread lets go of it would free the frame, which swallows a Ctrl-C."""
+    wire = maker.connect(f"tcp://127.0.0.1:{peer.port}")
+    wire.send([b"x"])
+    who, _ = peer.router.recv_multipart()
+    peer.router.send_multipart([who, b"a", b"b" * 100_000])
+    wire.dealer.poll(10_000, zmq.POLLIN)
+    owners = [type(memoryview(frame).obj) for frame in wire.receive()]
+    wire.close(0)
+    assert owners == [bytes, bytes]
+
+
+def test_what_is_sent_behind_an_end_is_lost_and_the_end_is_told(maker: WireMaker) -> None:
+    """Behind a bad frame zmq refuses to send."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        wire = maker.connect(f"tcp://127.0.0.1:{listener.getsockname()[1]}")
+        with listener.accept()[0] as other:
+            other.sendall(b"\xff" + bytes(8) + b"\x7f\3\1" + b"NULL".ljust(52, b"\0"))
+            other.sendall(b"\4\x1c\5READY\x0bSocket-Type\0\0\0\6ROUTER")
+            wire.send([b"hello"])
+            while b"hello" not in other.recv(1_000):
+                pass
+            other.sendall(b"\2\x40" + bytes(7))
+            while wire.dealer.poll(0, zmq.POLLOUT):
+                wire.dealer.poll(10, zmq.POLLIN)
+            try:
+                wire.send([b"a", b"b"])
+                assert any(wire.ends())
+            finally:
+                wire.close(0)
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", pytest.param("[::1]", marks=needs_ipv6)])
+def test_what_came_before_an_end_is_read_whole(maker: WireMaker, host: str) -> None:
+    """Of 300 frames: zmq takes in news of the end behind each hundred that are read."""
+    peer = Peer(host)
+    wire = maker.connect(f"tcp://{host}:{peer.port}")
+    try:
+        wire.send([b"x"])
+        who, _ = peer.router.recv_multipart()
+        peer.router.send_multipart([who, *[b"a"] * 300])
+        assert wire.dealer.poll(10_000, zmq.POLLIN)
+        peer.close()
+        while not any(wire.ends()):
+            assert wire.monitor.poll(10_000, zmq.POLLIN)
+        # The end is told before zmq acts on it; its one thread has, once it tells of another.
+        other = maker.connect(f"tcp://{host}:{peer.port}")
+        other.monitor.poll(10_000, zmq.POLLIN)
+        other.close(0)
+        assert len(wire.receive()) == 300
+    finally:
+        wire.close(0)
+        peer.close()

@@ -1,0 +1,45 @@
+"""Which of several reasons is named, and what is said of the records."""
+
+import pytest
+
+from ringlog.client.errors import Busy, LeaderNotAvailable, RinglogError
+from ringlog.client.producer.batch import Batch
+from ringlog.client.producer.failures import outcome_unknown, too_late
+from ringlog.client.producer.partition_queue import Lane
+from tests.unit.client.producer_world import World
+
+
+@pytest.mark.parametrize(
+    ("leader", "trouble", "last", "said"),
+    [
+        (1, None, None, "t-0: not delivered within 70 ms"),
+        (1, None, Busy("full", hint="go"), "t-0: not delivered within 70 ms: full (go)"),
+        (-1, None, None, "t-0: not delivered within 70 ms: the partition has no leader"),
+        (-1, LeaderNotAvailable("away"), Busy("full"), "t-0: not delivered within 70 ms: away"),
+    ],
+)
+def test_the_reason_that_tells_most_is_named(
+    leader: int, trouble: LeaderNotAvailable | None, last: RinglogError | None, said: str
+) -> None:
+    world = World()
+    world.lead(leader, 1, because=trouble)
+    lane = Lane("t", 0)
+    lane.last_error = last
+    error = too_late(lane, Batch("t", 0, 4, 30), world.metadata, 100)
+    assert error.cause == said
+    assert error.hint == "the records are definitely not stored"
+
+
+def test_a_broker_that_does_not_answer_is_named() -> None:
+    world = World()
+    world.lead(1, 1)
+    lane, batch = Lane("t", 0), Batch("t", 0, 4, 30)
+    lane.sent_to, batch.outstanding = 1, True
+    error = too_late(lane, batch, world.metadata, 100)
+    assert error.cause == "t-0: not delivered within 70 ms: no answer from broker 1"
+
+
+def test_an_unknown_outcome_says_what_is_known() -> None:
+    error = outcome_unknown(Busy("full"))
+    assert error.cause == "full; what became of an attempt is not known"
+    assert "may be stored" in error.hint

@@ -1,0 +1,254 @@
+"""What a record goes through before it has its place."""
+
+import random
+import tracemalloc
+import weakref
+from typing import Any
+
+import pytest
+
+from ringlog.client.errors import (
+    BufferFull,
+    ClientClosed,
+    DeadlineExceeded,
+    DiskFull,
+    InvalidArgument,
+    NoBrokerReachable,
+    RecordTooLarge,
+    UnknownPartition,
+    UnknownTopic,
+)
+from ringlog.client.network.engine import forked_error
+from ringlog.client.network.io_thread import Client
+from ringlog.client.network.requests import Answer
+from ringlog.client.producer.accumulator import ANY_PARTITION, Record, Topic
+from ringlog.client.producer.config import ProducerConfig
+from ringlog.client.producer.delivery import Delivery
+from ringlog.client.producer.send_path import Intake, closed_error, still_open
+from ringlog.client.producer.serializers import Serializer
+from ringlog.client.protocol.messages import MetadataResponse, PartitionMetadata, TopicMetadata
+from ringlog.client.runtime.config import ClientConfig
+from ringlog.storage.records.batch import HEADER_SIZE
+from ringlog.storage.records.codec import encode_batch
+
+
+def intake_of(serializer: Serializer | None = None, **settings: int) -> Intake:
+    client = Client(ClientConfig(("a:1",)))
+    client.post = lambda *_, **__: None  # type: ignore[method-assign]  # no thread
+    return Intake(
+        client,
+        ProducerConfig(**settings),  # type: ignore[arg-type]  # by name
+        rng=random.Random(1),
+        wall_ms=lambda: 5_000,
+        partitioner=lambda key, partitions: len(key) % (partitions + 1),
+        key_serializer=serializer,
+        value_serializer=None,
+    )
+
+
+def record_of(key: bytes | None, size_bytes: int = 10) -> Record:
+    return Record(b"", key, (), 0, size_bytes)
+
+
+def test_text_becomes_bytes_and_the_size_is_an_upper_bound() -> None:
+    record = intake_of().take("t", "ü", b"k", {"a": "b"}, None, 7)
+    assert isinstance(record, Record)
+    assert (record.value, record.key, record.headers) == (b"\xc3\xbc", b"k", (("a", b"b"),))
+    assert record.timestamp_ms == 7
+    assert record.size_bytes > 5
+
+
+def test_a_record_that_no_batch_can_hold_is_refused() -> None:
+    intake = intake_of(buffer_memory=1 << 20)
+    with pytest.raises(RecordTooLarge, match="buffer_memory"):
+        intake.take("t", b"x" * (2 << 20), None, None, None, None)
+    intake.agent.max_message_bytes = 500
+    with pytest.raises(RecordTooLarge, match=r"max\.message\.bytes"):
+        intake.place(Topic("t", 1, [0]), Record(b"x" * 600, None, (), 0, 620), None)
+
+
+@pytest.mark.parametrize("given", [{"value": b"x" * 9_000}, {"headers": [("ä", None)] * 3_000}])
+def test_a_record_is_judged_and_named_by_its_true_size(given: dict[str, Any]) -> None:
+    intake, topic = intake_of(), Topic("t", 1, [0])
+    intake.topics["t"] = topic
+    record = take(intake, given)
+    assert isinstance(record, Record)
+    size_bytes = len(encode_batch([record.value], headers=[record.headers], timestamps=5_000))
+    intake.agent.max_message_bytes = size_bytes
+    assert intake.known("t", record, 0) is topic
+    assert intake.place(topic, record, 0) == 0
+    intake.agent.max_message_bytes -= 1
+    with pytest.raises(RecordTooLarge, match=f"takes {size_bytes - HEADER_SIZE} bytes"):
+        intake.place(topic, record, 0)
+
+
+def test_more_headers_than_a_batch_holds_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("ringlog.client.producer.send_path.MAX_HEADER_COUNT", 2)
+    intake, topic = intake_of(), Topic("t", 1, [0])
+    assert intake.place(topic, Record(b"", None, (("", None),) * 2, 0, 50), 0) == 0
+    with pytest.raises(RecordTooLarge, match="has 3 headers"):
+        intake.place(topic, Record(b"", None, (("", None),) * 3, 0, 50), 0)
+
+
+def test_the_partition_is_the_one_named_or_that_of_the_key() -> None:
+    intake, topic = intake_of(), Topic("t", 2, [0, 1])
+    assert intake.place(topic, record_of(b"kk"), 1) == 1
+    assert intake.place(topic, record_of(b"k"), None) == 1
+    assert intake.place(topic, record_of(None), None) == ANY_PARTITION
+    for key, partition in ((b"kk", None), (None, 2), (None, -1)):
+        with pytest.raises(UnknownPartition, match="has 2"):
+            intake.place(topic, record_of(key), partition)
+    with pytest.raises(InvalidArgument):
+        intake.place(topic, record_of(None), True)
+
+
+def take(intake: Intake, given: dict[str, Any]) -> Delivery | Record:
+    nothing = dict.fromkeys(("key", "headers", "partition", "timestamp_ms"))
+    return intake.take("t", **{**nothing, "value": b"v", **given})
+
+
+def opened(intake: Intake, given: dict[str, Any]) -> Delivery:
+    """The delivery of a first record, which has opened a batch."""
+    assert isinstance(take(intake, given), Record), "no such topic yet"
+    topic = intake.topics["t"] = Topic("t", 1, [0])
+    record = take(intake, given)
+    assert isinstance(record, Record), "no batch yet"
+    partition = intake.place(topic, record, given.get("partition"))
+    return intake.accumulator.add(topic, partition, record)
+
+
+WITH_COLUMNS = [{"key": b"kk"}, {"key": "kk"}, {"headers": {"a": "b"}}, {"timestamp_ms": 0}]
+KINDS = [*WITH_COLUMNS, {"value": "text"}, {"value": None}, {"partition": 0}]
+
+
+@pytest.mark.parametrize("given", KINDS, ids=str)
+def test_a_record_like_the_one_before_takes_a_slot_that_waits(given: dict[str, Any]) -> None:
+    intake = intake_of()
+    first, second = opened(intake, given), take(intake, given)
+    assert isinstance(second, Delivery)
+    batch = first.batch
+    assert (second.batch, second.index) == (batch, 1)
+    for column in (batch.values, batch.keys, batch.headers, batch.timestamps):
+        assert column is None or column[1] == column[0]
+    batch.values = []
+    assert isinstance(take(intake, given), Record), "the batch has left without it"
+
+
+@pytest.mark.parametrize("given", WITH_COLUMNS, ids=str)
+def test_no_slot_is_taken_for_what_the_batch_has_no_column_for(given: dict[str, Any]) -> None:
+    intake = intake_of()
+    batch = opened(intake, {}).batch
+    assert isinstance(take(intake, given), Record)
+    assert batch.taken() == 1
+
+
+@pytest.mark.parametrize(
+    "large",
+    [
+        {"value": b"x" * 1_000},
+        {"key": b"x" * 1_000},
+        {"headers": {"a": b"x" * 1_000}},
+        {"headers": {"ü" * 500: None}},
+        {"headers": [("", None)] * 100},
+        {"partition": False},
+    ],
+)
+def test_no_slot_is_taken_for_what_does_not_fit(large: dict[str, Any]) -> None:
+    intake = intake_of()
+    small = {"key": b"kk", "headers": {"a": "b"}}
+    opened(intake, small)
+    assert isinstance(take(intake, small | large), Record)
+
+
+@pytest.mark.parametrize("given", KINDS, ids=str)
+def test_the_child_of_a_fork_puts_nothing_into_the_parents_batch(given: dict[str, Any]) -> None:
+    intake = intake_of()
+    batch = opened(intake, given).batch
+    intake.accumulator.forked(forked_error())
+    assert isinstance(take(intake, given), Record)
+    assert batch.taken() == 1
+
+
+def test_serializers_leave_no_fast_path() -> None:
+    intake = intake_of(lambda _: b"")
+    assert intake.plain_type is not bytes
+
+
+def test_a_topic_is_learned_from_an_answer() -> None:
+    intake = intake_of()
+    rows = [PartitionMetadata(0, 1, 1, [1]), PartitionMetadata(1, -1, 1, [1])]
+    found = MetadataResponse("c", 1, [], [TopicMetadata("t", b"u" * 16, rows)])
+    topic = intake.outlook.learned("t", Answer(found))
+    assert (topic.partitions, list(topic.available)) == (2, [0])
+    assert intake.outlook.learned("t", Answer(found)) is topic, "another task may have been quicker"
+    info = UnknownTopic("no t").info()
+    gone = MetadataResponse("c", 1, [], [TopicMetadata("t", b"", [], info)])
+    with pytest.raises(UnknownTopic):
+        intake.outlook.learned("t", Answer(gone))
+
+
+def test_what_is_said() -> None:
+    assert isinstance(closed_error(), ClientClosed)
+    assert isinstance(still_open(3, 1.0), DeadlineExceeded)
+    assert "3 deliveries" in still_open(3, 1.0).cause
+
+
+def test_a_producer_whose_first_record_no_broker_answers_says_so() -> None:
+    intake = intake_of()
+    nobody = NoBrokerReachable("a:1: connection refused", hint="start it")
+    for _ in range(2):
+        with pytest.raises(NoBrokerReachable):
+            intake.outlook.learned("t", Answer(error=nobody))
+    found = intake.outlook.health()
+    assert (found.state, found.why, found.hint) == ("waiting", nobody.cause, "start it")
+
+
+def test_a_producer_for_whose_topic_there_is_no_room_is_stuck() -> None:
+    intake = intake_of()
+    refused = TopicMetadata("t", b"", [], DiskFull("no room").info())
+    with pytest.raises(DiskFull):
+        intake.outlook.learned("t", Answer(MetadataResponse("c", 1, [], [refused])))
+    assert intake.outlook.health().state == "stuck"
+
+
+@pytest.mark.parametrize("kind", ["headers", "timestamp_ms"])
+def test_a_full_buffer_of_small_records_takes_what_it_may(kind: str) -> None:
+    intake = intake_of(buffer_memory=1 << 17, batch_bytes=1 << 14, max_block_ms=0)
+    topic = intake.topics["t"] = Topic("t", 1, [0])
+
+    def fill() -> None:
+        for number in range(1 << 40, 1 << 41):
+            extra = {"a": f"{number}", "b": f"{number}"} if kind == "headers" else number
+            record = take(intake, {"value": b"%d" % number, kind: extra})
+            if isinstance(record, Record):
+                intake.accumulator.add(topic, ANY_PARTITION, record)
+
+    take(intake, {})
+    tracemalloc.start()
+    try:
+        with pytest.raises(BufferFull):
+            fill()
+        held_bytes, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert held_bytes < 1.4 * (1 << 17)
+
+
+def test_a_topic_that_is_learned_is_compared_with_what_is_known_by_then() -> None:
+    intake = intake_of()
+    found = TopicMetadata("t", b"u", [PartitionMetadata(0, 1, 1, [1])])
+    intake.outlook.learned("t", Answer(MetadataResponse("c", 1, [], [found])))
+    assert intake.agent.changed == {"t"}
+
+
+def test_what_io_keeps_does_not_keep_the_owner_of_a_serializer() -> None:
+    class Owner:
+        def encode(self, _value: object) -> bytes:
+            return b""
+
+    owner = Owner()
+    intake, alive = intake_of(owner.encode), weakref.ref(owner)
+    kept = intake.agent, intake.accumulator, intake.outlook, intake.looks
+    del intake, owner
+    assert kept
+    assert alive() is None

@@ -1,0 +1,324 @@
+"""What the producer core makes of a partition that cannot take its batches."""
+
+import pytest
+
+from ringlog.client.errors import (
+    BatchTooLarge,
+    BrokerStopping,
+    Busy,
+    ClientClosed,
+    DeliveryExpired,
+    DeliveryUnknown,
+    InvalidTimestamp,
+    OutOfOrderSequence,
+    PartitionDamaged,
+    RecordTooLarge,
+    RequestTimedOut,
+    StaleTopic,
+    UnknownPartition,
+    UnknownTopic,
+)
+from ringlog.client.network.requests import Answer
+from ringlog.client.producer.batch import Batch
+from ringlog.client.producer.effects import Produce
+from ringlog.client.protocol.messages import ProduceRequest, ProduceResponse, ProduceResult
+from ringlog.storage.records.codec import decode_records
+from tests.unit.client.producer_world import LOST, World, header
+
+
+def test_a_damaged_partition_ends_its_batches_once_a_broker_has_said_so_again() -> None:
+    world = World()
+    world.lead(-1, 1, because=PartitionDamaged("flipped"))
+    batch, healthy = world.open(), world.open(partition=1)
+    assert not batch.done, "what is known may be old"
+    assert world.wants_metadata
+    world.lead(-1, 1, because=PartitionDamaged("flipped"))
+    world.core.on_metadata(world.now_ms)
+    world.turn()
+    assert isinstance(world.error_of(batch), PartitionDamaged)
+    world.give_id()
+    world.answer(world.take(), 0)
+    assert world.error_of(healthy) is None
+    world.lead(1, 1)
+    again = world.open()
+    world.answer(world.take(), 0)
+    assert world.error_of(again) is None
+
+
+def test_an_old_word_of_damage_is_asked_for_again_each_time() -> None:
+    world = World()
+    world.lead(-1, 1, because=PartitionDamaged("flipped"))
+    for _ in range(2):
+        batch = world.open()
+        world.core.on_metadata(world.now_ms)
+        world.turn()
+        assert not batch.done, "the same answer twice is one answer"
+        world.lead(-1, 1, because=PartitionDamaged("flipped"))
+        world.core.on_metadata(world.now_ms)
+        world.turn()
+        assert batch.done
+
+
+def test_a_partition_that_a_topic_made_again_has_no_more_ends_its_batches() -> None:
+    world = World()
+    world.proven()
+    batch = world.open(b"a", b"b", b"c", b"d", partition=1)
+    sent = world.take()
+    world.lead(1, uuid=b"n" * 16)
+    world.answer(sent, StaleTopic("made again"))
+    assert not batch.done, "what is known may be old"
+    world.lead(1, uuid=b"n" * 16)
+    world.core.on_metadata(world.now_ms)
+    world.wait(1_000)
+    assert isinstance(world.error_of(batch), UnknownPartition)
+
+
+@pytest.mark.parametrize("is_answer_late", [False, True])
+def test_to_a_topic_made_again_the_first_batch_goes_alone(is_answer_late: bool) -> None:
+    """Its log takes any first sequence: the second batch too, should the first be refused."""
+    world = World()
+    world.proven()
+    world.open()
+    old = world.take()
+    if not is_answer_late:
+        world.answer(old, 1)
+    world.lead(1, 1, uuid=b"n" * 16)
+    first, *others = [world.open(b"a", b"b", b"c", b"d") for _ in range(3)]
+    if is_answer_late:
+        world.answer(old, 1)
+    sent = world.take()
+    assert sent.batches == [first]
+    world.answer(sent, 0)
+    assert world.take().batches == others
+
+
+def test_a_topic_that_is_gone_is_looked_up_anew() -> None:
+    """Made again it may have fewer partitions, and records were placed by the old ones."""
+    world = World()
+    world.proven()
+    batch = world.open()
+    before = world.wants_metadata
+    world.answer(world.take(), UnknownTopic("topic 't' does not exist"))
+    world.turn()
+    assert isinstance(world.error_of(batch), UnknownTopic)
+    assert world.wants_metadata == before + 1
+
+
+@pytest.mark.parametrize("has_sequences", [False, True])
+def test_with_acks_0_what_was_refused_goes_again(has_sequences: bool) -> None:
+    world = World(acks=0, enable_idempotence=has_sequences)
+    batch = world.open()
+    world.give_id()
+    produce = world.take()
+    assert (produce.body.acks, header(batch).producer_id) == (0, 7 if has_sequences else -1)
+    world.answer(produce, Busy("full"))
+    world.wait(100)
+    world.answer(world.take(), -1)
+    assert (world.error_of(batch), batch.offset_of(0)) == (None, -1)
+
+
+def test_what_passes_is_waited_for_and_named() -> None:
+    world = World()
+    world.lead(-1, 1, because=BrokerStopping("moving"))
+    batch = world.open()
+    for _ in range(3):
+        world.lead(-1, 1, because=BrokerStopping("moving"))
+        world.core.on_metadata(world.now_ms)
+        world.turn()
+    assert not batch.done
+    world.wait(10_000)
+    error = world.error_of(batch)
+    assert type(error) is DeliveryExpired
+    assert "moving" in error.cause
+
+
+def test_a_record_no_connection_would_carry_is_never_sent() -> None:
+    world = World(batch_size=4)
+    world.proven()
+    world.core.max_message_bytes = 300
+    big, small = world.open(b"x" * 400), world.open(b"y")
+    assert isinstance(world.error_of(big), RecordTooLarge)
+    world.wait(200)
+    assert world.take().batches == [small]
+
+
+def test_a_batch_no_connection_would_carry_leaves_in_parts_and_each_once() -> None:
+    world = World(batch_size=4)
+    world.proven()
+    world.core.max_message_bytes = 300
+    batch = world.open(b"a" * 100, b"b" * 100, b"c" * 400, b"d" * 100)
+    sent = [part for produce in world.sent for part in produce.batches]
+    passage = world.sent[-1].passage
+    world.sent.clear()
+    assert [len(decode_records(part.payload)) for part in sent] == [2, 1]
+    assert all(len(part.payload) <= 300 for part in sent)
+    assert [header(part).base_sequence for part in sent] == [1, 3]
+    for index, part in enumerate(sent):
+        world.core.on_produced(
+            Produce(1, ProduceRequest(-1, 1, []), [part], 1, passage),
+            Answer(ProduceResponse([ProduceResult(10 + 2 * index, 0)])),
+            world.now_ms,
+        )
+        world.turn()
+    assert batch.done
+    assert world.sent == []
+
+
+@pytest.mark.parametrize("is_unknown", [False, True])
+def test_a_batch_that_was_overtaken_gets_no_new_place_behind(is_unknown: bool) -> None:
+    # acks=1: a leader was deposed, lost what it had acknowledged alone, and leads again: it knows
+    # the producer no more and takes any first batch.
+    world = World(acks=1)
+    world.proven()
+    first, second, third = [world.open(b"a", b"b", b"c", b"d") for _ in range(3)]
+    sent, world.sent = world.sent, []
+    world.answer(sent[0], RequestTimedOut("unknown") if is_unknown else Busy("full"))
+    world.answer(sent[1], 0)
+    world.answer(sent[2], Busy("full"))
+    assert second.done
+    world.wait(100)
+    again = world.take()
+    assert again.batches == [first, third]
+    world.answer(again, OutOfOrderSequence("8 is next"), Busy("full"))
+    world.wait(1_000)
+    error = world.error_of(first)
+    if is_unknown:
+        assert type(error) is DeliveryUnknown
+    else:
+        assert type(error) is OutOfOrderSequence
+        assert "definitely not stored" in error.cause
+    last = world.sent.pop()
+    assert last.batches == [third], "it keeps its place behind the second"
+    assert header(third).producer_epoch == 1
+    world.answer(last, 4)
+    assert third.base_offset == 4
+
+
+@pytest.mark.parametrize("is_limit_known", [False, True])
+def test_the_halves_of_a_batch_end_at_its_deadline(is_limit_known: bool) -> None:
+    world = World()
+    world.proven()
+    if is_limit_known:
+        world.core.max_message_bytes = 1_500
+    whole = world.open(bytes(1_000), bytes(1_000))
+    if not is_limit_known:
+        world.answer(world.take(), BatchTooLarge("too large"))
+    world.wait(9_999)
+    assert world.ended == []
+    world.wait(1)
+    assert [one.batch for one in world.ended] == [part for _, part in whole.parts] != []
+
+
+def test_numbers_that_are_off_are_sent_anew_only_after_a_pause() -> None:
+    world = World()
+    world.proven()
+    batch = world.open()
+    world.answer(world.take(), OutOfOrderSequence("a gap"))
+    assert not world.sent
+    world.wait(1_000)
+    assert world.take().batches == [batch]
+
+
+def test_an_open_batch_that_is_given_up_takes_no_more_records() -> None:
+    world = World()
+    batch = world.open()
+    world.core.abandon(ClientClosed("closed"))
+    assert next(batch.slots, None) is None
+
+
+def test_a_batch_without_records_does_not_hold_up_the_next() -> None:
+    world = World()
+    world.proven()
+    empty = Batch("t", 0, 4, world.now_ms)
+    empty.deadline_ms = 10_000
+    world.core.on_opened(empty, world.now_ms)
+    batch = world.open()
+    assert world.take().batches == [batch]
+
+
+def test_halves_of_an_overtaken_batch_are_not_stored_behind_later_records() -> None:
+    world = World()
+    world.proven()
+    whole = world.open(b"a", b"b", b"c", b"d")
+    first = world.take()
+    world.open(b"e", b"f", b"g", b"h")
+    world.wait(100)
+    world.answer(world.take(), 1)
+    world.answer(first, BatchTooLarge("too large"))
+    while world.sent:
+        sent = world.sent.pop(0)
+        world.answer(sent, *(OutOfOrderSequence("too old") for _ in sent.batches))
+    world.wait(1_000)
+    assert not world.sent
+    assert [type(world.error_of(part)) for _, part in whole.parts] == [OutOfOrderSequence] * 2
+    assert "acks" not in str(whole.error_of(0)), "it has acks='all'"
+
+
+LATEST_MS = 5_000
+
+
+def dated(world: World, *ahead_ms: int) -> Batch:
+    batch = Batch("t", 0, 4, world.now_ms)
+    batch.deadline_ms, batch.slot_bytes = 10_000, 100
+    batch.column("timestamps")
+    for ms in ahead_ms:
+        batch.put(None, None, (), LATEST_MS + ms)
+    world.core.on_opened(batch, world.now_ms)
+    world.turn()
+    return batch
+
+
+def refuse_dates(world: World, produce: Produce) -> None:
+    result = ProduceResult(-1, -1, InvalidTimestamp("ahead").info(), LATEST_MS)
+    world.core.on_produced(produce, Answer(ProduceResponse([result])), world.now_ms)
+    world.turn()
+
+
+def test_records_at_fault_end_at_once_and_the_others_go_again_as_one() -> None:
+    world = World()
+    world.proven()
+    mixed, bad, good = dated(world, 1, 0, 9, -1), dated(world, 1, 2, 3, 4), dated(world, 0, 0, 0, 0)
+    sent, world.sent = world.sent, []
+    refuse_dates(world, sent[0])
+    refuse_dates(world, sent[1])
+    world.answer(sent[2], OutOfOrderSequence("a gap"))
+    assert [type(bad.error_of(index)) for index in range(4)] == [InvalidTimestamp] * 4
+    world.wait(100)
+    again = world.take()
+    numbers = [(header(one).producer_epoch, header(one).base_sequence) for one in again.batches]
+    assert numbers == [(1, 0), (1, 2)]
+    world.answer(again, 1, 3)
+    assert [mixed.offset_of(index) for index in range(4)] == [-1, 1, -1, 2]
+    assert [mixed.error_of(index) is None for index in range(4)] == [False, True, False, True]
+    assert (mixed.done, good.offset_of(0)) == (True, 3)
+
+
+def test_a_batch_that_may_be_stored_whole_is_not_sifted() -> None:
+    world = World()
+    world.proven()
+    batch = dated(world, 0, 1)
+    world.fail(world.take(), LOST)
+    world.wait(100)
+    refuse_dates(world, world.take())
+    assert type(world.error_of(batch)) is DeliveryUnknown
+
+
+def test_a_batch_that_cannot_leave_takes_records_for_a_tenth_of_its_time() -> None:
+    world = World()
+    batch = world.open()
+    world.wait(999)
+    assert not batch.closed
+    world.wait(1)
+    assert next(batch.slots, None) is None
+    world.wait(8_999)
+    assert world.ended == []
+    world.wait(1)
+    assert len(world.ended) == 1
+
+
+def test_a_batch_ends_at_once_when_all_its_time_has_passed_unseen() -> None:
+    world = World()
+    world.open()
+    world.now_ms += 10_000
+    world.turn()
+    assert len(world.ended) == 1

@@ -1,0 +1,341 @@
+"""Leaders that move or die: where batches go, in what order, and what does not wait for them."""
+
+from ringlog.client.errors import (
+    Busy,
+    DeadlineExceeded,
+    DeliveryExpired,
+    DeliveryUnknown,
+    LeaderNotAvailable,
+    NoBrokerReachable,
+    NotLeader,
+    RequestTimedOut,
+)
+from ringlog.client.network.redirects import MAX_HOPS
+from ringlog.client.network.requests import PATIENCE_MS
+from ringlog.client.producer.batch import Batch
+from ringlog.client.producer.effects import Produce
+from tests.unit.client.producer_world import LOST, World, header
+
+DEAD = NoBrokerReachable("a:1: connection refused")
+
+
+def moved(broker_id: int = 2, epoch: int = 2) -> NotLeader:
+    endpoint = {1: "a:1", 2: "b:2", 3: "c:3"}[broker_id]
+    return NotLeader("ask another", broker_id=broker_id, endpoint=endpoint, leader_epoch=epoch)
+
+
+def sequences(produce: Produce) -> list[int]:
+    return [header(batch).base_sequence for batch in produce.batches]
+
+
+def several(world: World, count: int) -> tuple[list[Batch], list[Produce]]:
+    """So many full batches under way to partition 0, each in a request of its own."""
+    batches = [world.open(b"a", b"b", b"c", b"d") for _ in range(count)]
+    sent, world.sent = world.sent, []
+    assert [one.batches for one in sent] == [[batch] for batch in batches]
+    return batches, sent
+
+
+def test_a_refused_batch_goes_to_the_new_leader_at_once() -> None:
+    world = World()
+    world.proven()
+    batch = world.open()
+    before = world.wants_metadata
+    world.answer(world.take(), moved())
+    again = world.take()
+    assert (again.broker_id, again.batches, world.now_ms) == (2, [batch], 0)
+    world.answer(again, 7)
+    assert batch.base_offset == 7
+    assert world.wants_metadata == before
+    world.open()
+    assert world.take().broker_id == 2
+
+
+def test_batches_follow_a_redirect_together_in_order_with_their_sequences() -> None:
+    world = World()
+    world.proven()
+    batches, sent = several(world, 3)
+    first = [header(batch).base_sequence for batch in batches]
+    world.answer(sent[0], moved())
+    assert world.sent == [], "the others may still be answered by the old leader"
+    world.answer(sent[1], moved())
+    newer = world.open(b"1", b"2", b"3", b"4")
+    assert world.sent == []
+    world.answer(sent[2], moved())
+    again = world.take()
+    assert (again.broker_id, again.batches) == (2, [*batches, newer])
+    assert sequences(again)[:3] == first
+    assert world.now_ms == 0
+
+
+def test_batches_refused_together_are_one_hop() -> None:
+    world = World(max_in_flight=5)
+    world.proven()
+    batches, sent = several(world, 5)
+    for one in sent:
+        world.answer(one, moved())
+    assert world.take().batches == batches
+    assert world.now_ms == 0
+
+
+def test_a_batch_whose_answer_got_lost_keeps_its_place_over_the_redirect() -> None:
+    world = World()
+    world.proven()
+    batches, sent = several(world, 2)
+    sequence = header(batches[0]).base_sequence
+    world.fail(sent[0], LOST)
+    world.answer(sent[1], moved())
+    world.wait(100)
+    again = world.take()
+    assert (again.broker_id, again.batches) == (2, batches)
+    assert sequences(again)[0] == sequence
+    world.wait(20_000)
+    assert isinstance(world.error_of(batches[0]), DeliveryUnknown)
+
+
+def test_leaders_that_point_at_each_other_are_followed_in_bounded_turns() -> None:
+    world = World()
+    world.proven()
+    batch = world.open()
+    asked = 0
+    while not batch.done:
+        at_once = 0
+        while world.sent:
+            sent = world.take()
+            at_once += 1
+            world.answer(sent, moved(3 - sent.broker_id, epoch=1))
+        asked += at_once
+        assert at_once <= 1 + MAX_HOPS
+        world.wait(10)
+    assert MAX_HOPS < asked <= 100
+    error = world.error_of(batch)
+    assert isinstance(error, DeadlineExceeded)
+    assert not isinstance(error, DeliveryUnknown)
+    assert "ask another" in error.cause
+
+
+def test_an_older_redirect_is_not_followed() -> None:
+    world = World()
+    world.lead(1, 1, epoch=5)
+    world.proven()
+    world.open()
+    before = world.wants_metadata
+    world.answer(world.take(), moved(2, epoch=4))
+    assert world.sent == []
+    assert world.wants_metadata == before + 1
+    world.wait(60)
+    assert world.take().broker_id == 1
+
+
+def test_a_busy_new_leader_is_given_its_pause() -> None:
+    world = World()
+    world.proven()
+    world.open()
+    world.answer(world.take(), moved())
+    world.answer(world.take(), Busy("full"))
+    assert world.sent == []
+    world.wait(60)
+    assert world.take().broker_id == 2
+
+
+def test_a_dead_or_silent_leader_holds_up_no_other_partition() -> None:
+    world = World()
+    world.lead(1, 2)
+    world.proven()
+    silent = world.open(partition=0)
+    stuck = world.take()
+    for turn in range(20):
+        batch = world.open(partition=1)
+        sent = world.take()
+        assert (sent.broker_id, sent.batches) == (2, [batch])
+        world.answer(sent, turn)
+        assert batch.base_offset == turn
+    world.fail(stuck, DEAD, sent=False)
+    for _ in range(20):
+        batch = world.open(partition=1)
+        world.answer(world.take(), 99)
+        assert batch.base_offset == 99
+    assert world.now_ms == 0
+    assert not silent.done
+
+
+def test_a_partition_whose_leader_died_says_so_in_the_end() -> None:
+    world = World()
+    world.lead(1, 2)
+    world.proven()
+    batch = world.open(partition=0)
+    world.fail(world.take(), DEAD, sent=False)
+    away = LeaderNotAvailable("broker 1 holds t-0 and is away", hint="start broker 1")
+    world.lead(-1, 2, because=away)
+    world.core.on_metadata(world.now_ms)
+    world.wait(10_000)
+    error = world.error_of(batch)
+    assert isinstance(error, DeadlineExceeded)
+    assert "broker 1 holds t-0 and is away" in error.cause
+    assert world.sent == []
+
+
+def test_a_leader_that_came_back_gets_what_waited_at_once() -> None:
+    world = World()
+    world.lead(1, 2)
+    world.proven()
+    batch = world.open(partition=0)
+    world.fail(world.take(), DEAD, sent=False)
+    world.lead(-1, 2, because=LeaderNotAvailable("away"))
+    world.core.on_metadata(world.now_ms)
+    world.wait(5_000)
+    world.lead(1, 2)
+    world.core.on_metadata(world.now_ms)
+    world.turn()
+    assert world.take().batches == [batch]
+
+
+def test_a_lane_without_a_leader_asks_for_metadata_as_long_as_it_waits() -> None:
+    # Its own pauses grow to a second; the election is over at any moment between.
+    world = World()
+    world.proven()
+    world.open()
+    world.fail(world.take(), DEAD)
+    for round_number in range(1, 20):
+        world.wait(100)
+        for produce in world.sent:
+            world.fail(produce, DEAD, sent=False)
+        world.sent.clear()
+        before = world.wants_metadata
+        world.lead(1, 1)
+        world.core.on_metadata(world.now_ms)
+        world.turn()
+        assert world.wants_metadata == before + 1, f"gave up looking in round {round_number}"
+    world.lead(2, 1, epoch=2)
+    world.core.on_metadata(world.now_ms)
+    world.turn()
+    assert world.take().broker_id == 2
+
+
+def test_a_lane_that_waits_for_room_does_not_ask_for_metadata() -> None:
+    world = World()
+    world.proven()
+    world.open()
+    world.answer(world.take(), Busy("full"))
+    before = world.wants_metadata
+    world.core.on_metadata(world.now_ms)
+    world.turn()
+    assert world.wants_metadata == before
+
+
+def test_pauses_begin_anew_under_a_newer_leader() -> None:
+    world = World()
+    world.proven()
+    batch = world.open()
+    for _ in range(6):
+        world.fail(world.take(), DEAD, sent=False)
+        world.wait(1_000)
+    world.fail(world.take(), DEAD, sent=False)
+    world.lead(2, 1, epoch=2)
+    world.core.on_metadata(world.now_ms)
+    world.turn()
+    world.answer(world.take(), Busy("it is being opened"))
+    world.wait(50)
+    produce = world.take()
+    assert (produce.broker_id, produce.batches) == (2, [batch])
+
+
+def test_a_leader_that_is_known_already_is_gone_to_without_a_pause() -> None:
+    world = World()
+    world.proven()
+    batches, sent = several(world, 2)
+    world.lead(2, 1, epoch=2)
+    world.core.on_metadata(world.now_ms)
+    for produce in sent:
+        world.fail(produce, DEAD)
+    again = world.take()
+    assert (again.broker_id, again.batches, world.now_ms) == (2, batches, 0)
+
+
+def test_an_answer_of_a_leader_that_was_replaced_is_not_waited_for() -> None:
+    world = World(max_in_flight=16)
+    world.proven()
+    batches, sent = several(world, 16)
+    first = [header(batch).base_sequence for batch in batches]
+    before = world.wants_metadata
+    world.wait(PATIENCE_MS)
+    assert world.wants_metadata == before + 1, "the answers are late: does it still lead?"
+    world.core.on_metadata(world.now_ms)
+    world.turn()
+    assert world.withdrawn == [], "it still leads"
+    world.lead(2, 1, epoch=2)
+    world.core.on_metadata(world.now_ms)
+    world.turn()
+    assert len(world.withdrawn) == len(sent)
+    for produce in sent:
+        world.fail(produce, NoBrokerReachable("silent"))
+    again = world.take()
+    assert (again.broker_id, again.batches) == (2, batches)
+    assert sequences(again) == first
+    world.answer(again, *range(0, 64, 4))
+    assert [batch.base_offset for batch in batches] == list(range(0, 64, 4))
+
+
+def test_an_answer_that_is_not_late_is_waited_for_though_the_leader_moved() -> None:
+    world = World()
+    world.proven()
+    world.open()
+    world.wait(PATIENCE_MS - 1)
+    world.lead(2, 1, epoch=2)
+    world.core.on_metadata(world.now_ms)
+    world.turn()
+    assert world.withdrawn == []
+
+
+def test_a_leader_that_steps_down_leaves_the_outcome_unknown_and_the_sequence_as_it_is() -> None:
+    world = World()
+    world.proven()
+    batches, sent = several(world, 3)
+    first = [header(batch).base_sequence for batch in batches]
+    for produce in sent:
+        world.answer(produce, RequestTimedOut("it has ceased to lead; the outcome is unknown"))
+    assert world.wants_metadata > 0, "who leads now?"
+    world.lead(2, 1, epoch=2)
+    world.core.on_metadata(world.now_ms)
+    world.turn()
+    again = world.take()
+    assert (again.broker_id, again.batches, sequences(again)) == (2, batches, first)
+    while not batches[-1].done:
+        world.answer(again, *[Busy("full")] * len(again.batches))
+        while not world.sent and not batches[-1].done:
+            world.wait(100)
+        again = world.sent.pop() if world.sent else again
+    for batch in batches:
+        assert type(world.error_of(batch)) is DeliveryUnknown, "it may be stored by the old leader"
+
+
+def test_what_was_refused_in_every_attempt_is_definitely_not_stored() -> None:
+    world = World()
+    world.proven()
+    batch = world.open()
+    while not batch.done:
+        for produce in world.sent:
+            world.answer(produce, LeaderNotAvailable("an election is under way"))
+        world.sent.clear()
+        world.wait(200)
+    assert type(world.error_of(batch)) is DeliveryExpired
+
+
+def test_with_acks_1_a_new_leader_may_not_know_the_producer() -> None:
+    world = World(acks=1)
+    world.proven()
+    world.lead(2, 1, epoch=2)
+    world.core.on_metadata(world.now_ms)
+    _, sent = [world.open(b"a", b"b", b"c", b"d") for _ in range(3)], world.sent
+    assert [len(produce.batches) for produce in sent] == [1], "the first one alone"
+    assert sent[0].body.acks == 1
+
+
+def test_with_acks_all_a_new_leader_knows_the_producer() -> None:
+    world = World()
+    world.proven()
+    world.lead(2, 1, epoch=2)
+    world.core.on_metadata(world.now_ms)
+    for _ in range(3):
+        world.open(b"a", b"b", b"c", b"d")
+    assert len(world.sent) == 3

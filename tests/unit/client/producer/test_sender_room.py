@@ -1,0 +1,92 @@
+"""The producer core where a link has no room."""
+
+from ringlog.client.network.flow_control import FIRST_BYTES
+from ringlog.client.network.requests import PATIENCE_MS
+from ringlog.client.producer.effects import Produce
+from ringlog.client.producer.requests import RECEIPT
+from tests.unit.client.producer_world import LOST, World
+
+FILLING = bytes(FIRST_BYTES)
+"""Takes all the room, and is larger than any request should be."""
+
+
+def leaving(world: World) -> list[Produce]:
+    world.turn()
+    sent, world.sent = world.sent, []
+    return sent
+
+
+def test_what_finds_no_room_is_not_encoded_and_ends_as_not_stored() -> None:
+    world = World(enable_idempotence=False)
+    first, second = world.open(FILLING), world.open(partition=1)
+    assert [one.batches for one in leaving(world)] == [[first], []]
+    assert second.body is None
+    world.wait(10_000)
+    assert "behind what was on its way to broker 1" in str(world.error_of(second))
+    assert "definitely not stored" in str(world.error_of(second))
+
+
+def test_a_batch_that_waits_for_its_commit_keeps_nobody_from_the_link() -> None:
+    world = World()
+    world.proven()
+    world.open(FILLING)
+    assert len(leaving(world)) == 1, "no receipt while nobody waits"
+    other = world.open(partition=1)
+    world.open(partition=1)
+    (receipt,) = leaving(world)
+    assert receipt.body == RECEIPT
+    world.answer(receipt)
+    assert world.take().batches == [other]
+
+
+def test_a_commit_that_is_late_is_not_held_against_a_slow_link() -> None:
+    world = World(linger_ms=0)
+    world.proven()
+    for _ in range(3):
+        world.open(FILLING)
+    arrived, receipt = leaving(world)
+    world.now_ms += 3_000
+    world.answer(receipt)
+    _, on_its_way, _ = leaving(world)
+    outlet = world.core.outlets[1]
+    assert [outlet.is_outrun(one, world.now_ms) for one in (arrived, on_its_way)] == [False, True]
+
+
+def test_partitions_take_turns_on_a_slow_link() -> None:
+    world = World(enable_idempotence=False, linger_ms=0)
+    world.lead(1, 1, 1)
+    for partition in (0, 0, 0, 1, 2):
+        world.open(FILLING, partition=partition)
+    turns = []
+    while sent := leaving(world):
+        turns += [batch.partition for one in sent for batch in one.batches]
+        world.now_ms += 2_001
+        for one in sent:
+            world.answer(one)
+    assert turns == [0, 0, 1, 2, 0]
+
+
+def test_who_waits_behind_a_broker_that_hangs_goes_to_its_next_leader() -> None:
+    world = World(enable_idempotence=False)
+    world.lead(1, name="u")
+    world.open(FILLING)
+    held = world.open(topic="u")
+    leaving(world)
+    world.wait(PATIENCE_MS)
+    assert world.asked_about == {"t", "u"}
+    world.lead(2, epoch=2, name="u")
+    world.core.on_metadata(world.now_ms)
+    assert [(one.broker_id, one.batches) for one in leaving(world)] == [(2, [held])]
+
+
+def test_what_was_lost_gives_its_room_back_and_goes_again_before_what_is_new() -> None:
+    world = World(linger_ms=0)
+    world.proven()
+    first, second = world.open(FILLING), world.open()
+    for one in leaving(world):
+        world.fail(one, LOST)
+    world.wait(200)
+    again, receipt = leaving(world)
+    assert (again.batches, receipt.batches) == ([first], [])
+    world.answer(again, 1)
+    assert world.take().batches == [second]

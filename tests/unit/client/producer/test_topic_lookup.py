@@ -1,0 +1,85 @@
+"""Who asks about a topic, and whom an answer refuses. In a loop, where the order is certain."""
+
+from collections.abc import Iterator
+
+import pytest
+
+from ringlog.client.aio.producer import AsyncBatchProducer
+from ringlog.client.aio.waiting import ended
+from ringlog.client.errors import LeaderNotAvailable, UnknownTopic
+from ringlog.client.protocol.framing import RequestHeader
+from ringlog.client.protocol.messages import ApiKey
+from tests.looped import looped
+from tests.unit.client.scripted_broker import ScriptedBroker
+
+
+@pytest.fixture
+def broker() -> Iterator[ScriptedBroker]:
+    with ScriptedBroker({"t": 1}) as running:
+        yield running
+
+
+@looped
+async def test_an_answer_to_an_older_question_refuses_nobody(broker: ScriptedBroker) -> None:
+    def made_since(request: RequestHeader, count: int) -> None:
+        if request.api_key == ApiKey.METADATA and count:
+            broker.topics["new"] = 1
+
+    broker.script = made_since
+    async with AsyncBatchProducer(broker.address) as producer:
+        producer._intake.looks.join("new")
+        await (await producer.send("new", b"x"))
+
+
+@looped
+async def test_sends_that_do_not_wait_ask_once(broker: ScriptedBroker) -> None:
+    async with AsyncBatchProducer(broker.address, max_block_ms=0) as producer:
+        looks = [producer._intake.looks.join("t")[0] for _ in range(20)]
+        assert await ended(looks[-1], 20)
+        assert len(set(looks)) == 1
+        await (await producer.send("t", b"x"))
+    # It is asked again when its answer takes 250 ms.
+    assert broker.seen.count(ApiKey.METADATA) < 10
+
+
+@looped
+async def test_only_the_newest_unknown_names_are_kept(
+    broker: ScriptedBroker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ringlog.client.producer.topic_lookup.MAX_KEPT", 2)
+    monkeypatch.setattr("ringlog.client.network.metadata.MAX_MISSING", 2)
+    async with AsyncBatchProducer(broker.address) as producer:
+        for name in "abcbd":
+            with pytest.raises(UnknownTopic):
+                await producer.send(name, b"x")
+        assert list(producer._intake.looks._last) == ["b", "d"]
+        metadata = producer._client.session.metadata
+        assert [name for name in "abcd" if metadata.missing(name)] == ["b", "d"]
+
+
+@looped
+async def test_a_topic_that_was_found_is_kept_only_while_that_is_fresh(
+    broker: ScriptedBroker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ringlog.client.producer.topic_lookup.FRESH_MS", -1)
+    broker.topics["u"] = 1
+    async with AsyncBatchProducer(broker.address) as producer:
+        for name in ("t", "u"):
+            await (await producer.send(name, b"x"))
+        assert list(producer._intake.looks._last) == ["u"]
+
+
+@looped
+async def test_no_broker_is_blamed_for_a_topic_that_is_being_made(
+    broker: ScriptedBroker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def being_made(request: RequestHeader, _count: int) -> object:
+        return LeaderNotAvailable("being made") if request.api_key == ApiKey.METADATA else None
+
+    monkeypatch.setattr("ringlog.client.producer.topic_lookup.PATIENCE_MS", 0)
+    broker.script = being_made
+    async with AsyncBatchProducer(broker.address) as producer:
+        look, _ = producer._intake.looks.join("t")
+        while look.request is None or look.request.last_error is None:
+            await ended(look, 0.005)
+        assert producer.health().why == "being made"

@@ -1,0 +1,37 @@
+"""Rows in requests that every broker takes."""
+
+import dataclasses
+
+from ringlog.broker.config.broker import BrokerConfig
+from ringlog.client.protocol.chunking import PORTION_BYTES, portions, size_of
+from ringlog.client.protocol.framing import SEAL_BYTES, encode_request
+from ringlog.client.protocol.groups import CommitOffsetsRequest, CommitPartition
+from ringlog.client.protocol.messages import ApiKey
+
+FAR = 2**62
+
+
+def rows_of(*sizes: int) -> list[CommitPartition]:
+    return [CommitPartition("t", b"u" * 16, 0, 0, metadata="m" * size) for size in sizes]
+
+
+def test_all_rows_go_in_order_and_as_many_together_as_fit() -> None:
+    few = rows_of(*[10] * 5)
+    assert [few[part] for part in portions(few)] == [few]
+    assert list(portions([])) == []
+    half = PORTION_BYTES // 2 - size_of(rows_of(0)[0]) - 2  # of the length of a longer text
+    halves = rows_of(half, half, half, 2 * half, 1)
+    assert [(one.start, one.stop) for one in portions(halves)] == [(0, 2), (2, 3), (3, 5)]
+
+
+def test_the_smallest_broker_takes_a_whole_portion() -> None:
+    (lowest,) = [
+        one.metadata["limits"][0]
+        for one in dataclasses.fields(BrokerConfig)
+        if one.name == "max_message_bytes"
+    ]
+    rows = [CommitPartition("t" * 249, b"u" * 16, FAR, FAR, FAR)] * 500
+    for part in portions(rows):
+        body = CommitOffsetsRequest("g" * 249, "m" * 32, FAR, rows[part])
+        frame = encode_request(ApiKey.COMMIT_OFFSETS, 1, FAR, body)
+        assert len(frame) + SEAL_BYTES <= lowest

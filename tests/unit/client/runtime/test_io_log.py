@@ -1,0 +1,93 @@
+"""What an IO thread tells is written by another thread, in order, and at the cost of nothing."""
+
+import logging
+import threading
+from collections.abc import Callable
+from unittest import mock
+
+import pytest
+
+from ringlog.client.runtime import io_log
+from tests.unit.client.interruptions import interrupt_everywhere
+
+PATIENCE_S = 30
+
+
+class Slow(logging.Handler):
+    """Waits until it may go on, and notes which thread ran it."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.may_go = threading.Event()
+        self.lines: list[tuple[str, str | None, str]] = []
+
+    def emit(self, record: logging.LogRecord) -> None:
+        assert self.may_go.wait(PATIENCE_S)
+        by = threading.current_thread().name
+        self.lines.append((record.getMessage(), record.threadName, by))
+
+
+@pytest.fixture
+def handler() -> Slow:
+    return Slow()
+
+
+def on_io_thread(work: Callable[[], object]) -> None:
+    def run() -> None:
+        io_log.enter_io_thread()
+        work()
+
+    thread = threading.Thread(target=run, name="io")
+    thread.start()
+    thread.join(PATIENCE_S)
+    assert not thread.is_alive(), "it waits for a handler"
+
+
+def test_a_handler_that_waits_holds_up_no_io_thread(
+    monkeypatch: pytest.MonkeyPatch, handler: Slow
+) -> None:
+    monkeypatch.setattr(io_log.log, "handlers", [handler])
+    monkeypatch.setattr(io_log.log, "propagate", False)
+
+    def tell() -> None:
+        for number in range(io_log.MAX_LINES + 10):
+            io_log.log.warning("line %d", number)
+
+    on_io_thread(tell)
+    io_log.flush(0.01)
+    assert handler.lines == []
+    handler.may_go.set()
+    io_log.flush(PATIENCE_S)
+    expected = [(f"line {number}", "io", "ringlog-log") for number in range(io_log.MAX_LINES)]
+    # One more when the first was taken out before the queue was full.
+    assert handler.lines[: io_log.MAX_LINES] == expected
+    assert len(handler.lines) <= io_log.MAX_LINES + 1
+    io_log.log.warning("from here")
+    assert handler.lines[-1][2] == threading.current_thread().name
+
+
+def test_a_line_may_come_amid_another(monkeypatch: pytest.MonkeyPatch, handler: Slow) -> None:
+    """Of a `__del__` that the garbage collector runs."""
+    monkeypatch.setattr(io_log.log, "handlers", [handler])
+    monkeypatch.setattr(io_log.log, "propagate", False)
+    handler.may_go.set()
+
+    def call() -> None:
+        io_log.enter_io_thread()
+        io_log.log.warning("call")
+
+    places = interrupt_everywhere(call, lambda: io_log.log.warning("amid"))
+    io_log.flush(PATIENCE_S)
+    texts = [text for text, _, _ in handler.lines]
+    assert (texts.count("call"), texts.count("amid")) == (places + 1, places)
+
+
+def test_a_line_for_which_no_thread_can_be_started_costs_nothing_and_is_written_later(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(threading.Thread, "start", mock.Mock(side_effect=RuntimeError))
+    writer = io_log._Writer()
+    writer.give(logging.makeLogRecord({"msg": "told", "levelno": logging.ERROR}))
+    assert caplog.messages == []
+    writer.wait(PATIENCE_S)
+    assert caplog.messages == ["told"]

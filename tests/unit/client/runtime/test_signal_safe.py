@@ -1,0 +1,56 @@
+"""The lock of a consumer, its word, and signal handlers that raise amid them."""
+
+import threading
+
+from ringlog.client.runtime.signal_safe import Monitor
+from tests.unit.client.interruptions import interrupt_everywhere
+
+
+def test_who_waits_is_woken_and_has_the_lock_again() -> None:
+    monitor = Monitor()
+    waits, woken = threading.Event(), threading.Event()
+
+    def wait() -> None:
+        with monitor:
+            waits.set()
+            assert monitor.wait(30)
+            assert monitor.is_mine
+            woken.set()
+
+    thread = threading.Thread(target=wait)
+    thread.start()
+    assert waits.wait(30)
+    with monitor:  # free only once it waits
+        monitor.notify_all()
+        assert not woken.is_set()
+    thread.join(30)
+    assert woken.is_set()
+
+
+def test_a_wait_ends_by_itself() -> None:
+    monitor = Monitor()
+    with monitor:
+        assert not monitor.wait(0)
+        assert not monitor.wait(0.001)
+        assert monitor.is_mine
+        monitor.notify_all()
+
+
+def test_an_interrupt_anywhere_leaves_the_lock_free() -> None:
+    monitor = Monitor()
+
+    def is_free() -> None:
+        assert monitor.acquire(timeout=0)
+        monitor.release()
+
+    def call() -> None:
+        with monitor:
+            monitor.wait(0)
+            monitor.notify_all()
+            assert monitor.is_mine
+
+    def ctrl_c() -> None:
+        raise KeyboardInterrupt
+
+    assert interrupt_everywhere(call, ctrl_c, begin=is_free) > 10
+    is_free()

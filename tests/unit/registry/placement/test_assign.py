@@ -1,0 +1,112 @@
+"""Placement: the ring's order, what racks and bounds change of it, refusals."""
+
+import pytest
+
+from ringlog.registry.errors import BadPartitionCount, BadReplicationFactor
+from ringlog.registry.model import Assignment, BrokerInfo
+from ringlog.registry.placement.assign import place, with_directories
+from ringlog.registry.placement.ring import broker_ring
+from tests.unit.registry.placement_world import broker, brokers_in, leaders_of, load_of
+
+
+def test_a_lone_partition_lies_on_the_first_brokers_clockwise() -> None:
+    ring = broker_ring(tuple((number, 1) for number in range(6)))
+    for name in ("a", "b", "orders", "x.y_z"):
+        (placed,) = place(name, 1, 3, [broker(number) for number in range(6)])
+        assert list(placed.replicas) == list(ring.walk(f"{name}-0"))[:3]
+        assert (placed.generation, placed.creating) == (0, False)
+
+
+def test_racks_that_hold_one_are_skipped() -> None:
+    ring = broker_ring(tuple((number, 1) for number in range(6)))
+    for name in map(str, range(40)):
+        (placed,) = place(name, 1, 2, brokers_in("aaabbb"))
+        leader, *others = ring.walk(f"{name}-0")
+        other = next(one for one in others if (one < 3) != (leader < 3))
+        assert placed.replicas == (leader, other)
+
+
+def test_bounds_hold_for_replicas_and_leaders() -> None:
+    rows = [placed.replicas for placed in place("t", 60, 3, brokers_in("aabbcc"))]
+    assert max(load_of(rows).values()) <= 38  # 1.25 x 30, rounded up
+    assert max(leaders_of(rows).values()) <= 13  # 1.25 x 10, rounded up
+
+
+def test_a_weight_counts() -> None:
+    rows = [one.replicas for one in place("t", 90, 1, brokers_in("abc", (1, 1, 7)))]
+    assert load_of(rows)[2] > 60
+    assert max(load_of(rows)[0], load_of(rows)[1]) <= 13
+
+
+def test_the_order_of_brokers_means_nothing() -> None:
+    brokers = brokers_in("aabbccd", (1, 2, 3))
+    assert place("t", 50, 3, brokers) == place("t", 50, 3, brokers[::-1])
+
+
+def test_added_partitions_go_where_the_others_are_not() -> None:
+    existing = [Assignment((0, 1))] * 10
+    rows = [one.replicas for one in place("t", 10, 2, brokers_in("abcd"), existing)]
+    # 20 partitions, 40 replicas: 13 at most, of which 0 and 1 hold 10 each.
+    assert load_of(rows)[0] <= 3
+    assert load_of(rows)[1] <= 3
+    assert leaders_of(rows)[0] == 0  # it leads 10, more than 1.25 x 5
+
+
+def test_a_broker_that_has_room_to_lead_but_none_for_a_replica_is_passed_over() -> None:
+    existing = [Assignment((0, 1))] * 10
+    rows = [one.replicas for one in place("t", 4, 2, brokers_in("abcd"), existing)]
+    # 28 replicas: 9 at most, 1 holds 10; it leads none of 14 partitions, of which it may lead 5.
+    assert load_of(rows)[1] == 0
+
+
+def test_added_partitions_are_numbered_on() -> None:
+    brokers = [broker(number) for number in range(5)]
+    ring = broker_ring(tuple((number, 1) for number in range(5)))
+    (added,) = place("t", 1, 1, brokers, [Assignment((9,))] * 3)
+    assert added.replicas[0] == ring.owner("t-3")
+
+
+def test_where_no_rack_allows_the_bound_the_racks_win() -> None:
+    # Rack b has one broker, which holds far too much already; each row needs it all the same.
+    existing = [Assignment((2,))] * 30
+    rows = [one.replicas for one in place("t", 4, 2, brokers_in("aab"), existing)]
+    assert all(2 in row for row in rows)
+    assert leaders_of(rows)[2] == 0
+
+
+@pytest.mark.parametrize(
+    ("partitions", "factor", "error", "says"),
+    [
+        (0, 1, BadPartitionCount, "0 partitions"),
+        (1, 0, BadReplicationFactor, "0 replicas"),
+        (1, 4, BadReplicationFactor, "4 replicas were asked for topic 't', and 3 brokers"),
+    ],
+)
+def test_what_cannot_be_is_refused(
+    partitions: int, factor: int, error: type[Exception], says: str
+) -> None:
+    with pytest.raises(error, match=says):
+        place("t", partitions, factor, brokers_in("abc"))
+
+
+def test_directories_are_named_in_the_order_of_the_replicas() -> None:
+    brokers = [BrokerInfo(number, "h:1", directory_id=f"d{number}") for number in (1, 2, 3)]
+    rows = [Assignment((3, 1), 7, creating=True), Assignment((2,))]
+    assert with_directories(rows, brokers) == (
+        Assignment((3, 1), 7, creating=True, directories=("d3", "d1")),
+        Assignment((2,), directories=("d2",)),
+    )
+
+
+@pytest.mark.parametrize(("first", "second"), [("same", "same"), ("", "d2"), ("d1", "")])
+def test_several_replicas_without_a_directory_each_are_refused(first: str, second: str) -> None:
+    brokers = [BrokerInfo(n, "h:1", directory_id=d) for n, d in ((1, first), (2, second))]
+    with pytest.raises(BadReplicationFactor, match="a data directory of its own") as caught:
+        with_directories([Assignment((1,)), Assignment((1, 2))], brokers)
+    assert "--data-dir" in caught.value.hint
+
+
+def test_the_only_replica_may_have_a_directory_that_is_not_known() -> None:
+    brokers = [BrokerInfo(1, "h:1")]
+    rows = [Assignment((1,)), Assignment((2,))]
+    assert with_directories(rows, brokers) == tuple(rows)

@@ -1,0 +1,50 @@
+"""What kazoo is given: waits that need no descriptor, and a start that waits for some."""
+
+import errno
+import os
+import socket
+import subprocess
+import sys
+from unittest import mock
+
+import pytest
+
+from ringlog.registry.errors import RegistryAway
+from ringlog.registry.zookeeper.kazoo_handler import Handler, ZooKeeperSettings
+from ringlog.registry.zookeeper.registry import fetch_cluster_id
+
+NOWHERE = ZooKeeperSettings("127.0.0.1:1")
+
+WITHOUT_FILES = """
+import resource
+from ringlog.registry.zookeeper.kazoo_handler import Handler, ZooKeeperSettings
+
+handler = Handler(ZooKeeperSettings(""))
+resource.setrlimit(resource.RLIMIT_NOFILE, (3, 3))
+one, other = handler.create_socket_pair()
+assert handler.select([one], [other], [], 0) == ([], [other], [])
+other.send(b"x")
+assert handler.select([one, other], [], [], 30) == ([one], [], [])
+"""
+
+
+def test_a_handler_that_was_made_needs_no_further_descriptor() -> None:
+    subprocess.run([sys.executable, "-c", WITHOUT_FILES], check=True, timeout=60)
+
+
+def test_no_wait_outlasts_giving_up() -> None:
+    handler = Handler(NOWHERE)
+    handler.give_up()
+    with pytest.raises(OSError, match="being closed"):
+        handler.select([handler.create_socket_pair()[0]], [], [], 30)
+
+
+def test_a_start_tries_for_descriptors_until_it_is_stopped_and_keeps_none(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    pair = mock.Mock(side_effect=OSError(errno.EMFILE, "Too many open files"))
+    monkeypatch.setattr(socket, "socketpair", pair)
+    monkeypatch.setattr(os, "close", close := mock.Mock(wraps=os.close))
+    with pytest.raises(RegistryAway, match="Too many open files"):
+        fetch_cluster_id(NOWHERE, propose="id", stopping=lambda: pair.call_count == 3)
+    assert close.call_count >= pair.call_count == 3

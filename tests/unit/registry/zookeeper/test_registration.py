@@ -1,0 +1,256 @@
+"""The registration's tables, its own timer, and its waits."""
+
+import msgspec
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from ringlog.registry.model import BrokerInfo
+from ringlog.registry.zookeeper.registration import NEVER, Do, Phase, Registration
+
+ME = BrokerInfo(1, "here:1", boot_id="boot", directory_id="directory")
+SESSION, OLD_SESSION = 0x77, 0x66
+DEAD_SELF = msgspec.structs.replace(ME, boot_id="before")
+OTHER = msgspec.structs.replace(
+    ME, endpoint="there:1", boot_id="theirs", directory_id="their directory"
+)
+SESSION_MS = 6000
+
+
+def machine() -> Registration:
+    return Registration(ME, session_timeout_ms=SESSION_MS)
+
+
+def see(
+    made: Registration,
+    node: BrokerInfo | None,
+    owner: int,
+    at_ms: int = 1000,
+    *,
+    is_later: bool = False,
+) -> Do:
+    return made.on_seen(node, owner=owner, session=SESSION, sent_ms=at_ms, is_later=is_later)
+
+
+@pytest.mark.parametrize(
+    ("node", "owner", "do", "phase"),
+    [
+        (None, 0, Do.CREATE, Phase.UNREGISTERED),
+        (ME, SESSION, Do.NOTHING, Phase.REGISTERED),
+        (ME, OLD_SESSION, Do.WAIT, Phase.WAITING),
+        (ME, 0, Do.WAIT, Phase.WAITING),
+        (DEAD_SELF, OLD_SESSION, Do.WAIT, Phase.WAITING),
+        (DEAD_SELF, SESSION, Do.WAIT, Phase.WAITING),
+        (OTHER, OLD_SESSION, Do.REFUSE, Phase.REFUSED),
+        (OTHER, SESSION, Do.REFUSE, Phase.REFUSED),
+    ],
+)
+def test_the_table_of_what_is_seen(
+    node: BrokerInfo | None, owner: int, do: Do, phase: Phase
+) -> None:
+    made = machine()
+    assert see(made, node, owner) is do
+    assert made.phase is phase
+    assert bool(made.trouble) is (phase in {Phase.WAITING, Phase.REFUSED})
+
+
+def test_registered_until_two_thirds_of_the_session_after_the_last_answered_request() -> None:
+    made = machine()
+    assert made.next_deadline_ms() == NEVER
+    made.on_created(sent_ms=1000)
+    assert made.is_registered
+    assert made.next_deadline_ms() == 5000
+    made.on_round_trip(3000)
+    made.on_round_trip(2000)  # an answer that was overtaken
+    assert made.next_deadline_ms() == 7000
+    assert not made.on_deadline(6999)
+    assert made.is_registered
+    assert made.on_deadline(7000)
+    assert made.phase is Phase.EXPIRED
+    assert not made.on_deadline(8000)  # told once
+    assert made.next_deadline_ms() == NEVER
+
+
+def test_a_shorter_session_than_asked_for_shortens_the_timer() -> None:
+    made = machine()
+    made.on_session(3000)
+    made.on_created(sent_ms=1000)
+    assert made.next_deadline_ms() == 3000
+
+
+def phase_of(made: Registration) -> Phase:
+    return made.phase
+
+
+def test_a_lost_session_ends_the_registration_and_nothing_else() -> None:
+    made = machine()
+    made.on_session_lost()
+    assert phase_of(made) is Phase.UNREGISTERED
+    made.on_created(sent_ms=1)
+    made.on_session_lost()
+    assert phase_of(made) is Phase.EXPIRED
+    assert see(made, None, 0) is Do.CREATE
+    made.on_created(sent_ms=2)
+    made.on_left()
+    assert phase_of(made) is Phase.UNREGISTERED
+
+
+def test_its_own_dead_session_is_waited_for_and_then_no_longer() -> None:
+    made = machine()
+    assert made.longest_wait_ms == 14_000
+    for now_ms in range(1000, 15_000, 1000):
+        assert see(made, DEAD_SELF, OLD_SESSION, now_ms) is Do.WAIT
+    assert see(made, DEAD_SELF, OLD_SESSION, 15_000) is Do.REFUSE
+    assert made.phase is Phase.REFUSED
+    assert "in use twice" in made.trouble
+    assert made.runs_twice  # another run has it: whoever was registered before has to end
+    assert see(made, None, 0, 16_000) is Do.CREATE  # it went after all
+    made.on_created(sent_ms=16_000)
+    assert made.is_registered
+    assert not made.trouble
+    assert not made.runs_twice
+
+
+def test_its_dead_session_has_its_whole_time_again_when_zookeeper_was_away() -> None:
+    made = machine()
+    for now_ms in (*range(1000, 10_000, 1000), *range(20_000, 34_000, 1000)):
+        assert see(made, DEAD_SELF, OLD_SESSION, now_ms) is Do.WAIT
+    assert see(made, DEAD_SELF, OLD_SESSION, 34_000) is Do.REFUSE
+
+
+def test_its_own_run_in_an_earlier_session_is_no_twin() -> None:
+    made = machine()
+    mine = msgspec.structs.replace(DEAD_SELF, boot_id=ME.boot_id)
+    for now_ms in range(1000, 15_000, 1000):
+        see(made, mine, OLD_SESSION, now_ms)
+    assert "nothing to do" in made.hint
+    assert see(made, mine, OLD_SESSION, 15_000) is Do.REFUSE
+    assert not made.runs_twice
+
+
+def test_a_later_run_is_no_dead_one_and_is_not_waited_for() -> None:
+    made = machine()
+    made.on_created(sent_ms=1000)
+    made.on_session_lost()
+    twin = msgspec.structs.replace(ME, boot_id="after", endpoint="twin:1")
+    assert see(made, twin, OLD_SESSION, 2000, is_later=True) is Do.REFUSE
+    assert made.runs_twice
+    assert "at twin:1, by a later run" in made.trouble
+    assert "stop one of the two" in made.hint
+
+
+def test_its_own_later_session_is_waited_for() -> None:
+    made = machine()
+    assert see(made, ME, OLD_SESSION, 1000, is_later=True) is Do.WAIT
+    assert not made.runs_twice
+
+
+def test_a_second_wait_has_its_own_time() -> None:
+    made = machine()
+    see(made, DEAD_SELF, OLD_SESSION, 1000)
+    see(made, None, 0, 2000)
+    made.on_created(sent_ms=2000)
+    assert see(made, DEAD_SELF, OLD_SESSION, 100_000) is Do.WAIT
+
+
+def test_whoever_has_the_id_is_named() -> None:
+    made = machine()
+    see(made, OTHER, OLD_SESSION)
+    assert made.trouble == (
+        "broker id 1 is taken by the live broker at there:1 (data directory their directory)"
+    )
+
+
+WIPED_SELF = msgspec.structs.replace(OTHER, endpoint=ME.endpoint)
+
+
+def test_who_was_at_the_very_addresses_bound_here_is_dead_and_waited_for() -> None:
+    made = Registration(ME, session_timeout_ms=SESSION_MS, has_bound=True)
+    assert see(made, WIPED_SELF, OLD_SESSION, 1000) is Do.WAIT
+    assert phase_of(made) is Phase.WAITING
+    assert "earlier run of broker 1 is still registered" in made.trouble
+    assert "another data directory (their directory)" in made.trouble
+    assert made.hint == "nothing to do: that takes 14 s at most"
+    assert see(made, WIPED_SELF, OLD_SESSION, 14_999) is Do.WAIT
+    assert see(made, None, 0, 15_000) is Do.CREATE
+
+
+def test_whoever_keeps_the_addresses_bound_here_registered_is_refused_in_the_end() -> None:
+    made = Registration(ME, session_timeout_ms=SESSION_MS, has_bound=True)
+    for now_ms in range(1000, 15_000, 1000):
+        assert see(made, WIPED_SELF, OLD_SESSION, now_ms) is Do.WAIT
+    assert see(made, WIPED_SELF, OLD_SESSION, 15_000) is Do.REFUSE
+    assert made.phase is Phase.REFUSED
+    assert made.trouble.startswith("broker id 1 is taken by the live broker at here:1 ")
+    assert made.hint.startswith("give each broker its own")
+    assert not made.runs_twice
+
+
+@pytest.mark.parametrize(
+    ("has_bound", "is_later", "node"),
+    [
+        (False, False, WIPED_SELF),  # the address leads to who knows which machine
+        (True, True, WIPED_SELF),  # it came after us: no earlier run
+        (True, False, OTHER),
+        (True, False, msgspec.structs.replace(WIPED_SELF, peer_endpoint="there:2")),
+    ],
+)
+def test_any_other_directory_is_refused_at_once(
+    has_bound: bool, is_later: bool, node: BrokerInfo
+) -> None:
+    made = Registration(ME, session_timeout_ms=SESSION_MS, has_bound=has_bound)
+    assert see(made, node, OLD_SESSION, is_later=is_later) is Do.REFUSE
+    assert made.phase is Phase.REFUSED
+
+
+def test_a_node_that_cannot_be_read_is_refused() -> None:
+    made = machine()
+    assert made.on_unreadable("znode x cannot be used: why", sent_ms=5) is Do.REFUSE
+    assert made.phase is Phase.REFUSED
+    assert made.trouble.startswith("znode x cannot be used: why")
+
+
+steps = st.one_of(
+    st.tuples(
+        st.just("seen"),
+        st.sampled_from([None, ME, DEAD_SELF, OTHER]),
+        st.sampled_from([SESSION, OLD_SESSION, 0]),
+    ),
+    st.tuples(st.sampled_from(["created", "lost", "left", "trip"])),
+)
+
+
+@given(st.lists(st.tuples(st.integers(0, 9000), steps)))
+def test_never_registered_longer_than_zookeeper_may_believe_it(
+    history: list[tuple[int, tuple[object, ...]]],
+) -> None:
+    made = machine()
+    now_ms = last_contact_ms = 0
+    for pause_ms, step in history:
+        now_ms += pause_ms
+        made.on_deadline(now_ms)
+        if made.is_registered:
+            assert now_ms - last_contact_ms < SESSION_MS * 2 // 3
+        match step:
+            case ("seen", node, owner):
+                assert node is None or isinstance(node, BrokerInfo)
+                assert isinstance(owner, int)
+                do = see(made, node, owner, now_ms)
+                last_contact_ms = now_ms
+                if node is not None:
+                    assert made.is_registered == (node is ME and owner == SESSION)
+                assert (do is Do.CREATE) == (node is None)
+            case ("created",):
+                made.on_created(sent_ms=now_ms)
+                last_contact_ms = now_ms
+            case ("trip",):
+                made.on_round_trip(now_ms)
+                last_contact_ms = now_ms
+            case ("lost",):
+                made.on_session_lost()
+                assert not made.is_registered
+            case ("left",):
+                made.on_left()
+                assert not made.is_registered
+            case _:
+                raise AssertionError(step)

@@ -1,0 +1,75 @@
+"""The newest batches in memory."""
+
+import pytest
+
+from ringlog.replication.entry_cache import Tail, TailBudget
+from ringlog.storage.types import Offset
+
+
+def tail(*sizes: int) -> Tail:
+    """Batches of ten offsets each, from 100 on, with the sizes given."""
+    kept = Tail(TailBudget())
+    for i, size in enumerate(sizes):
+        kept.add(Offset(100 + 10 * i), Offset(110 + 10 * i), bytes([i]) * size)
+    return kept
+
+
+def ends(kept: Tail, begin: int, limit: int = 1_000, max_bytes: int = 1_000) -> object:
+    found = kept.batches(Offset(begin), Offset(limit), max_bytes)
+    return found and (found[0], [batch[0] for batch in found[1]])
+
+
+def test_what_fits_is_taken_and_one_batch_always() -> None:
+    kept = tail(5, 5, 50)
+    assert ends(kept, 100) == (130, [0, 1, 2])
+    assert ends(kept, 110) == (130, [1, 2])
+    assert ends(kept, 100, max_bytes=10) == (120, [0, 1])
+    assert ends(kept, 100, max_bytes=1) == (110, [0])
+    assert ends(kept, 120, max_bytes=1) == (130, [2])
+    assert ends(kept, 130) == (130, [])
+
+
+def test_a_limit_is_never_passed() -> None:
+    kept = tail(5, 5, 5)
+    assert ends(kept, 100, limit=120) == (120, [0, 1])
+    assert ends(kept, 100, limit=100) == (100, [])
+
+
+def test_what_is_older_has_to_be_read() -> None:
+    assert ends(tail(5), 90) is None
+    assert ends(Tail(TailBudget()), 100) is None
+
+
+def test_a_cut_drops_the_end() -> None:
+    kept = tail(5, 5, 5)
+    kept.cut(Offset(110))
+    assert ends(kept, 100) == (110, [0])
+    assert kept.size_bytes == 5
+    kept.add(Offset(110), Offset(111), b"\x09")
+    assert ends(kept, 100) == (111, [0, 9])
+
+
+def forget(kept: Tail, keep_from: int, written: int, cap_bytes: int = 1_000) -> list[int]:
+    kept.forget(Offset(keep_from), written=Offset(written), cap_bytes=cap_bytes)
+    begin = next((b for b in (100, 110, 120, 130) if ends(kept, b) is not None), 130)
+    found = ends(kept, begin)
+    assert isinstance(found, tuple | None)
+    return found[1] if found else []
+
+
+def test_only_what_is_written_and_known_everywhere_is_forgotten() -> None:
+    assert forget(tail(5, 5, 5), 120, 130) == [2]
+    assert forget(tail(5, 5, 5), 119, 130) == [1, 2]
+    assert forget(tail(5, 5, 5), 130, 110) == [1, 2]
+    assert forget(tail(5, 5, 5), 130, 130) == []
+    assert forget(tail(5, 5, 5), 100, 130) == [0, 1, 2]
+
+
+def test_over_the_cap_written_batches_go_whoever_needs_them() -> None:
+    assert forget(tail(5, 5, 5), 100, 130, cap_bytes=10) == [1, 2]
+    assert forget(tail(5, 5, 5), 100, 100, cap_bytes=0) == [0, 1, 2], "not written"
+
+
+def test_a_hole_is_our_bug() -> None:
+    with pytest.raises(AssertionError, match="TL1"):
+        tail(5).add(Offset(120), Offset(130), b"x")

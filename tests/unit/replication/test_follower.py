@@ -1,0 +1,441 @@
+"""What an append, a heartbeat and a reset do to a follower."""
+
+import pytest
+
+from ringlog.replication.configuration import Configuration
+from ringlog.replication.messages import (
+    Accepted,
+    BadMessage,
+    Heartbeat,
+    HeartbeatAnswer,
+    LifeKnown,
+    OwnRow,
+    Refused,
+    Reset,
+    TimeoutNow,
+    encode_start,
+)
+from ringlog.storage.integrity.quarantine import quarantine_partition
+from ringlog.storage.state.durable_marks import DurableMarks
+from ringlog.storage.state.raft_log import EntryKind
+from ringlog.storage.state.start_state import StartState
+from ringlog.storage.types import LeaderEpoch, Offset
+from tests.unit.replication.follower_bench import ONE, TWO, Following, Place, filled, opening
+from tests.unit.replication.raft_bench import IDENTITY, SETTINGS, Bench, Sent, at
+
+
+def test_section_5_3_entries_are_appended_and_acked_once_durable() -> None:
+    one = Following()
+    one.one.hold = True
+    one.append((0, 0), 0, (1, 1), opening(0, 3), payload=(ONE,))
+    assert one.bench.wires == []
+    one.one.flush()
+    assert one.answer() == Accepted(3, at(1, 1), 0)
+
+
+def test_pitfall_11_nothing_is_said_in_a_term_that_is_not_durable() -> None:
+    one = Following()
+    one.one.hold = True
+    one.append((0, 0), 0, (0, 0))
+    assert one.bench.wires == []
+    one.one.flush(1)
+    assert one.answer() == Accepted(3, at(0, 0), 0)
+
+
+def test_section_5_3_another_term_at_the_same_position_truncates() -> None:
+    one = filled()
+    one.append((2, 1), 1, (3, 2), opening(2, 3), payload=(ONE,))
+    assert one.log == "[1]11[3]3"
+    assert one.stored() == (3, 2)
+    assert one.one.cuts == [at(2, 1)]
+
+
+def test_a_cut_between_own_entries_of_one_offset() -> None:
+    one = filled()
+    one.append((2, 2), 2, (2, 3), opening(2, 3))
+    assert one.log == "[1]11[2][3]"
+
+
+def test_pitfall_05_a_late_shorter_append_cuts_nothing() -> None:
+    one = filled()
+    one.append((0, 0), 0, (2, 1), opening(0, 1), payload=(ONE, ONE))
+    assert one.log == "[1]11[2][2]2"
+
+
+def test_pitfall_06_an_ack_says_what_was_verified_not_the_log_end() -> None:
+    one = filled()
+    one.append((0, 0), 0, (2, 1), opening(0, 1), payload=(ONE, ONE))
+    assert one.stored() == (2, 1)
+    one.append((2, 1), 1, (2, 1))
+    assert one.stored() == (2, 1)
+
+
+def test_verified_is_forgotten_with_the_term() -> None:
+    one = filled()
+    one.append((3, 3), 2, (3, 3), term=3)
+    assert one.stored() == (3, 3)
+    one.append((2, 1), 1, (2, 1), term=4)
+    assert one.stored() == (2, 1)
+
+
+def test_pitfall_07_the_commit_never_passes_what_was_verified() -> None:
+    one = filled()
+    one.append((2, 1), 1, (2, 1), commit=(9, 9))
+    assert one.one.raft.committed == at(2, 1)
+    one.hear(Heartbeat(3, at(9, 9)))
+    assert one.one.raft.committed == at(2, 1)
+    one.hear(Heartbeat(4, at(9, 9)))
+    assert one.one.raft.committed == at(2, 1)
+
+
+def test_pitfall_08_a_flush_of_what_was_cut_acks_nothing_of_what_took_its_place() -> None:
+    one = Following()
+    one.append((0, 0), 0, (0, 1), opening(0, 1), term=1)
+    one.one.hold = True
+    one.append((0, 1), 1, (3, 1), payload=(ONE, ONE, ONE), term=1)
+    one.append((0, 1), 1, (3, 2), opening(0, 2), payload=(ONE, ONE, ONE), term=2)
+    one.bench.wires.clear()
+    one.one.flush(1)
+    one.one.flush(1)
+    acked = [s.message.stored for s in one.bench.wires if isinstance(s.message, Accepted)]
+    assert all(stored <= at(0, 1) for stored in acked)
+    one.one.flush()
+    assert one.stored() == (3, 2)
+
+
+@pytest.mark.parametrize(
+    ("previous", "previous_term", "hint", "hint_term"),
+    [
+        ((9, 9), 2, (3, 3), 2),
+        ((3, 3), 1, (2, 1), 1),
+        ((2, 2), 9, (2, 1), 1),
+        ((2, 1), 9, (0, 0), 0),
+        ((3, 2), 1, (2, 1), 1),
+        ((1, 9), 1, (0, 0), 0),
+    ],
+)
+def test_pitfall_09_a_refusal_says_where_to_go_on(
+    previous: Place, previous_term: int, hint: Place, hint_term: int
+) -> None:
+    one = filled()
+    one.append(previous, previous_term, previous, term=9)
+    assert one.answer() == Refused(
+        9, at(*previous), at(*hint), hint_term, 0, is_blank=False, may_vote=True
+    )
+    assert one.log == "[1]11[2][2]2"
+
+
+def test_a_hint_is_never_below_the_commit_position() -> None:
+    one = filled()
+    one.append((2, 1), 1, (2, 1), commit=(2, 1))
+    one.append((3, 3), 1, (3, 3))
+    answer = one.answer()
+    assert isinstance(answer, Refused)
+    assert (answer.hint, answer.hint_term) == (at(2, 1), 1)
+
+
+def test_pitfall_04_previous_is_a_position_not_an_offset() -> None:
+    one = filled()
+    one.append((2, 3), 1, (2, 3), term=9)
+    assert isinstance(one.answer(), Refused)
+    one.append((2, 3), 2, (2, 3), term=9)
+    assert isinstance(one.answer(), Accepted)
+
+
+def test_pitfall_17_a_committed_entry_is_never_cut() -> None:
+    one = filled()
+    one.append((3, 3), 2, (3, 3), commit=(3, 3))
+    with pytest.raises(BadMessage, match="contradicts"):
+        one.append((2, 1), 1, (2, 2), opening(2, 4), term=4)
+    assert one.log == "[1]11[2][2]2"
+
+
+def test_pitfall_10_the_term_is_taken_first_and_only_its_own_leader_truncates() -> None:
+    one = filled()
+    # A leader of an earlier term has another entry where this log has one of term 2.
+    one.append((2, 1), 1, (2, 2), opening(2, 1), term=1)
+    assert (one.log, one.one.raft.term) == ("[1]11[2][2]2", 2)
+    one.one.hold = True
+    one.append((2, 1), 1, (2, 2), opening(2, 3), term=3)
+    assert one.log == "[1]11[3]"
+    assert one.bench.wires == [], "nothing is said before the term is durable"
+    one.one.flush()
+    assert {sent.message.term for sent in one.bench.wires} == {3}
+
+
+def test_section_5_5_an_append_that_comes_twice_is_acked_twice_and_changes_nothing() -> None:
+    one = filled()
+    for _ in range(2):
+        one.append((3, 3), 2, (4, 3), payload=(ONE,), term=2)
+        assert (one.log, one.stored()) == ("[1]11[2][2]22", (4, 3))
+
+
+def test_a_second_leader_in_a_term_is_nobody_who_keeps_the_rules() -> None:
+    one = filled()
+    one.append((3, 3), 2, (3, 3))
+    with pytest.raises(BadMessage, match="second leader"):
+        one.hear(Heartbeat(3, at(0, 0)), sender="c")
+
+
+def test_section_5_1_a_leader_of_an_earlier_term_is_told_so() -> None:
+    one = filled()
+    one.append((3, 3), 2, (3, 3), term=1)
+    answer = one.answer()
+    assert isinstance(answer, Refused)
+    assert answer.term == 2
+    one.hear(Heartbeat(1, at(0, 0)))
+    assert one.answer().term == 2
+
+
+def test_a_heartbeat_is_answered_with_what_is_stored() -> None:
+    one = filled()
+    one.hear(Heartbeat(2, at(2, 1)))
+    assert one.answer() == HeartbeatAnswer(2, at(3, 3), 0)
+    assert one.one.raft.committed == at(2, 1)
+
+
+def test_the_answer_to_a_heartbeat_follows_what_is_stored_and_asked() -> None:
+    one = filled()
+    said = []
+
+    def beat(number: int = 0) -> None:
+        one.hear(Heartbeat(2, at(3, 3), number))
+        answer = one.answer()
+        assert isinstance(answer, HeartbeatAnswer)
+        said.append((tuple(answer.stored), answer.round))
+
+    beat()
+    beat()
+    beat(1)
+    one.one.hold = True
+    one.append((3, 3), 2, (4, 3), payload=(ONE,), term=2)
+    beat(1)
+    one.one.flush()
+    beat(1)
+    assert said == [((3, 3), 0), ((3, 3), 0), ((3, 3), 1), ((3, 3), 1), ((4, 3), 1)]
+
+
+def test_what_is_committed_before_it_is_written_is_not_kept_in_memory_for_good() -> None:
+    one = filled()
+    tail = one.one.raft.view._tail
+    one.one.hold = True
+    one.append((3, 3), 2, (4, 3), payload=(ONE,), term=2, commit=(3, 3))
+    one.hear(Heartbeat(2, at(4, 3)))
+    assert (one.one.raft.committed, tail.size_bytes) == (at(4, 3), len(ONE))
+    one.one.flush()
+    assert tail.size_bytes == 0
+
+
+def test_a_heartbeat_commits_what_an_append_overtaken_by_it_brought() -> None:
+    one = filled()
+    one.hear(Heartbeat(2, at(4, 3)))
+    assert one.one.raft.committed == at(3, 3)
+    one.append((3, 3), 2, (4, 3), payload=(ONE,), term=2, commit=(2, 1))
+    one.hear(Heartbeat(2, at(4, 3)))
+    assert one.one.raft.committed == at(4, 3)
+
+
+def test_pitfall_20_a_configuration_holds_from_its_append_and_goes_with_it() -> None:
+    one = filled()
+    added = Configuration(("a", "b", "c"), ("d",))
+    sent = OwnRow(3, 2, EntryKind.CONFIGURATION, added.encode())
+    one.append((3, 3), 2, (3, 4), sent, term=2)
+    assert one.one.raft.configuration == added
+    one.append((3, 3), 2, (3, 4), opening(3, 3), term=3)
+    assert one.one.raft.configuration == Configuration(("a", "b", "c"))
+
+
+START = StartState(
+    base_offset=Offset(5),
+    base_own=2,
+    term_before=LeaderEpoch(2),
+    configuration=("a", "c"),
+    learners=("b",),
+    log_start=Offset(6),
+)
+
+
+def test_a_blank_replica_asks_for_a_reset_and_is_one_that_learns() -> None:
+    one = Following(blank=True)
+    one.append((0, 0), 0, (0, 1), opening(0, 3))
+    answer = one.answer()
+    assert isinstance(answer, Refused)
+    assert answer.is_blank
+    one.hear(Reset(3), encode_start(START))
+    assert one.stored() == (5, 2)
+    assert one.one.raft.configuration == Configuration(("a", "c"), ("b",))
+    assert one.one.raft.committed == at(5, 2)
+    one.append((5, 2), 2, (6, 3), opening(5, 3), payload=(ONE,))
+    assert one.stored() == (6, 3)
+
+
+def test_pitfall_26_a_reset_is_acked_once_durable() -> None:
+    one = Following(blank=True)
+    one.append((0, 0), 0, (0, 0))
+    one.one.hold = True
+    one.hear(Reset(3), encode_start(START))
+    assert one.bench.wires == []
+    one.append((5, 2), 2, (6, 3), opening(5, 3), payload=(ONE,))
+    assert one.bench.wires == []
+    one.one.flush()
+    assert one.stored() == (6, 3)
+
+
+def test_a_reset_of_a_follower_below_the_log_start_drops_its_log() -> None:
+    one = filled()
+    one.hear(Reset(3), encode_start(START))
+    assert one.one.log.base == one.one.log.end == at(5, 2)
+    assert one.one.log.log_start == 6
+    assert one.stored() == (5, 2)
+
+
+@pytest.mark.parametrize(
+    ("base", "own", "term_before", "is_kept"),
+    [(3, 3, 2, True), (2, 1, 1, True), (2, 1, 2, False), (3, 2, 2, False), (4, 3, 2, False)],
+)
+def test_pitfall_26_a_reset_to_what_is_held_is_only_acked(
+    base: int, own: int, term_before: int, is_kept: bool
+) -> None:
+    one = filled()
+    start = StartState(
+        base_offset=Offset(base),
+        base_own=own,
+        term_before=LeaderEpoch(term_before),
+        configuration=("a", "b", "c"),
+        log_start=Offset(base),
+    )
+    one.hear(Reset(3), encode_start(start))
+    assert (one.log == "[1]11[2][2]2") is is_kept
+    assert one.stored() == (base, own)
+
+
+def test_pitfall_26_a_late_reset_below_the_commit_position_is_only_acked() -> None:
+    one = filled()
+    one.append((3, 3), 2, (3, 3), commit=(3, 3))
+    start = StartState(base_offset=Offset(1), base_own=9, configuration=("a",), log_start=Offset(1))
+    one.hear(Reset(3), encode_start(start))
+    assert one.log == "[1]11[2][2]2"
+    assert isinstance(one.answer(), Accepted)
+
+
+def test_entries_below_the_base_are_passed_over() -> None:
+    one = Following(blank=True)
+    one.hear(Reset(3), encode_start(START))
+    one.append((4, 2), 2, (6, 3), opening(5, 3), payload=(ONE, ONE))
+    assert one.stored() == (6, 3)
+    one.append((3, 1), 1, (4, 1), payload=(ONE,))
+    assert one.stored() == (6, 3)
+    with pytest.raises(BadMessage, match="over the base"):
+        one.append((4, 2), 2, (6, 2), payload=(TWO,))
+
+
+def test_previous_with_fewer_own_entries_than_the_base_is_no_place_in_this_log() -> None:
+    one = Following(blank=True)
+    one.hear(Reset(3), encode_start(START))
+    one.append((5, 2), 2, (7, 3), opening(5, 3), payload=(ONE, ONE))
+    one.append((6, 1), 2, (6, 1))
+    answer = one.answer()
+    assert isinstance(answer, Refused)
+    assert (answer.hint, answer.hint_term) == (at(5, 2), 2)
+
+
+def quarantined() -> Following:
+    """`b` led nobody in term 2 and has lost its log."""
+    one = filled()
+    marks = DurableMarks.open(one.one.root)
+    quarantine_partition(one.one.directory, marks, IDENTITY)
+    one.one.open()
+    one.bench.work_disks()
+    return one
+
+
+def test_pitfall_30_quarantine_no_vote_until_the_leader_s_commit_is_held_in_its_present_life() -> (
+    None
+):
+    one = quarantined()
+    raft = one.one.raft
+    assert (raft.state.life, raft.state.no_vote_up_to) == (1, 2)
+    start = StartState(configuration=("a", "b", "c"))
+    one.hear(Reset(3), encode_start(start))
+    one.append((0, 0), 0, (2, 1), opening(0, 1), payload=(ONE, ONE), term=3, commit=(2, 1))
+    one.hear(LifeKnown(3, at(2, 1), 1))
+    assert raft.state.no_vote_up_to == 2, "the leader has not committed its opening"
+    one.append((2, 1), 1, (2, 2), opening(2, 3), term=3, commit=(2, 2))
+    assert raft.state.no_vote_up_to == 2, "the leader has not named its life"
+    one.hear(LifeKnown(3, at(2, 2), 0))
+    assert raft.state.no_vote_up_to == 2, "it has named an earlier one"
+    one.hear(LifeKnown(3, at(3, 2), 1))
+    assert raft.state.no_vote_up_to == 2, "the leader has committed more than is held here"
+    one.append((2, 2), 3, (3, 2), payload=(ONE,))
+    assert raft.state.no_vote_up_to == -1
+    assert one.stored() == (3, 2)
+    acks = [s.message for s in one.bench.wires if isinstance(s.message, Accepted)]
+    assert {(ack.life, ack.may_vote) for ack in acks} == {(1, False)}
+
+
+def test_pitfall_30_quarantine_what_is_held_but_not_flushed_gives_no_vote_back() -> None:
+    one = quarantined()
+    one.hear(Reset(3), encode_start(StartState(configuration=("a", "b", "c"))))
+    one.one.hold = True
+    one.append((0, 0), 0, (2, 1), opening(0, 3), payload=(ONE, ONE), term=3, commit=(2, 1))
+    one.hear(LifeKnown(3, at(2, 1), 1))
+    assert one.one.raft.committed == at(2, 1)
+    assert one.one.raft.state.no_vote_up_to == 2
+    one.one.flush()
+    assert one.one.raft.state.no_vote_up_to == -1
+
+
+def test_pitfall_30_quarantine_what_was_named_first_is_enough_however_fast_the_group_is() -> None:
+    one = quarantined()
+    one.hear(Reset(3), encode_start(StartState(configuration=("a", "b", "c"))))
+    one.append((0, 0), 0, (0, 1), opening(0, 3))
+    one.one.hold = True
+    one.append((0, 1), 3, (1, 1), payload=(ONE,), commit=(1, 1))
+    one.hear(LifeKnown(3, at(1, 1), 1))
+    one.append((1, 1), 3, (2, 1), payload=(ONE,), commit=(2, 1))
+    one.hear(LifeKnown(3, at(2, 1), 1))
+    one.one.flush(1)
+    assert one.one.log.durable == at(1, 1)
+    assert one.one.raft.state.no_vote_up_to == -1
+
+
+def test_the_death_of_the_leader_starts_elections_one_after_the_other() -> None:
+    waits = {}
+    for name in "bc":
+        bench = Bench("abc")
+        bench.elect("a")
+        bench.settle()
+        bench[name].peer("a", is_up=False)
+        deadline_ms = bench[name].raft.next_deadline_ms()
+        assert deadline_ms is not None
+        waits[name] = deadline_ms - bench.now_ms
+    assert waits == {"b": 0, "c": SETTINGS.rank_step_ms}
+
+
+def test_the_death_of_somebody_else_starts_nothing() -> None:
+    bench = Bench("abc")
+    bench.elect("a")
+    before = bench["b"].raft.next_deadline_ms()
+    bench["b"].peer("c", is_up=False)
+    assert bench["b"].raft.next_deadline_ms() == before
+
+
+def test_a_leader_that_is_back_before_the_attempt_stays() -> None:
+    bench = Bench("abc")
+    bench.elect("a")
+    bench["c"].peer("a", is_up=False)
+    bench["c"].receive(Sent("a", "c", Heartbeat(1, at(0, 0)), ()))
+    bench.pass_time(SETTINGS.rank_step_ms)
+    assert (bench["c"].role, bench["a"].role) == ("follower", "leader")
+
+
+def test_thesis_3_10_a_follower_that_is_told_campaigns_at_once() -> None:
+    one = filled()
+    one.hear(TimeoutNow(2))
+    assert one.one.role == "candidate by transfer"
+
+
+def test_pitfall_30_quarantine_a_follower_that_may_not_vote_does_not_even_then() -> None:
+    one = quarantined()
+    one.hear(TimeoutNow(2))
+    assert one.one.role == "follower"

@@ -1,0 +1,78 @@
+"""Which change of members comes next."""
+
+import itertools
+from collections.abc import Collection
+
+import pytest
+
+from ringlog.replication.configuration import Configuration
+from ringlog.replication.reconfiguration import Deed, Step, next_step
+
+
+class Leader:
+    """Leads as `me`; `down` cannot be reached, `full` learners have caught up."""
+
+    def __init__(
+        self, me: str = "a", down: Collection[str] = (), full: Collection[str] = ()
+    ) -> None:
+        self.me = me
+        self.is_lonely = False
+        self._down, self._full = down, full
+
+    def is_up(self, member: str) -> bool:
+        return member not in self._down
+
+    def may_promote(self, learner: str) -> bool:
+        return learner in self._full
+
+
+def of(voters: str, learners: str = "") -> Configuration:
+    return Configuration(tuple(voters), tuple(learners))
+
+
+@pytest.mark.parametrize(
+    ("now", "wanted", "leader", "step"),
+    [
+        (of("abc"), "abc", Leader(), None),
+        (of("abc", "x"), "abc", Leader(), (Deed.REMOVE, "x")),
+        (of("abc"), "abd", Leader(), (Deed.ADD, "d")),
+        (of("abc"), "abd", Leader(down="d"), None),
+        (of("abc", "d"), "abd", Leader(), None),
+        (of("abc", "d"), "abd", Leader(full="d"), (Deed.PROMOTE, "d")),
+        (of("abc", "d"), "abd", Leader(down="c"), None),
+        (of("abc", "d"), "abd", Leader(down="c", full="d"), (Deed.REMOVE, "c")),
+        (of("abcd"), "abd", Leader(), (Deed.REMOVE, "c")),
+        (of("abcd"), "bcd", Leader(), (Deed.HAND_OVER, "a")),
+        (of("abcd"), "bcd", Leader("b"), (Deed.REMOVE, "a")),
+    ],
+)
+def test_the_first_row_that_fits(
+    now: Configuration, wanted: str, leader: Leader, step: tuple[Deed, str] | None
+) -> None:
+    assert next_step(now, wanted, leader) == (step and Step(*step))
+
+
+def test_one_of_two_that_is_alone_lets_the_dead_one_go() -> None:
+    leader = Leader(down="b")
+    assert next_step(of("ab", "c"), "ac", leader) is None, "it has not caught up"
+    leader.is_lonely = True
+    assert next_step(of("ab", "c"), "ac", leader) == Step(Deed.REMOVE, "b")
+    assert next_step(of("ab"), "ab", leader) is None, "a wanted one comes back"
+
+
+@pytest.mark.parametrize("count", [1, 2, 3])
+def test_every_way_ends_and_never_has_fewer_that_hold_everything(count: int) -> None:
+    names = "abcde"
+    for before, wanted in itertools.product(itertools.combinations(names, count), repeat=2):
+        now, me = Configuration(before), before[0]
+        for _ in range(20):
+            step = next_step(now, wanted, Leader(me, full=names))
+            if step is None:
+                break
+            if step.deed is Deed.HAND_OVER:
+                me = next(voter for voter in now.voters if voter in wanted)
+            else:
+                now = step.apply(now)
+                assert len(now.voters) >= count
+        assert now.voters == tuple(sorted(wanted))
+        assert now.learners == ()

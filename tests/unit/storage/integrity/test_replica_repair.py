@@ -1,0 +1,339 @@
+"""Closed segments that lost bytes, made whole from another replica's batches."""
+
+import dataclasses
+import errno
+import random
+from collections.abc import Callable
+from unittest import mock
+
+import pytest
+
+from ringlog.storage.errors import AccessRefused, DamagedLog, DiskFull, LogDirFailed
+from ringlog.storage.integrity.replica_repair import NEW_SEGMENT_NAME, SegmentMending
+from ringlog.storage.integrity.scrub import SegmentCheck
+from ringlog.storage.log.config import LogConfig
+from ringlog.storage.records.batch import iter_batches
+from ringlog.storage.segments.segment import SEAL_SUFFIX, segment_name
+from ringlog.storage.types import Offset
+from ringlog.tools.simulator.disk.crash_images import PAGE_BYTES, CrashMode
+from ringlog.tools.simulator.disk.files import Call, SimulatedCrash, SimulatedDisk, SimulatedFile
+from tests.crash.log_harness import CONFIG, NAME, Harness, read_all
+
+FIRST = f"{NAME}/{segment_name(Offset(0))}"
+
+
+def written(clock: int, config: LogConfig = CONFIG, padding: int = 90) -> Harness:
+    """A log with closed segments."""
+    harness = Harness(SimulatedDisk(), config)
+    harness.start()
+    for _ in range(12):
+        harness.append(2, None, clock, padding=padding)
+    harness.flush()
+    return harness
+
+
+@pytest.fixture
+def harness() -> Harness:
+    return written(1)
+
+
+def content(harness: Harness, path: str = FIRST) -> bytes:
+    data = harness.disk.durable_bytes(path)
+    assert data is not None
+    return data
+
+
+def mending(harness: Harness) -> SegmentMending:
+    """Of the first segment, for the damage that a check finds there, or none."""
+    closed = harness.log.closed_segment(Offset(0))
+    assert closed is not None
+    check = SegmentCheck(closed)
+    try:
+        while check.run():
+            pass
+    except DamagedLog as error:
+        return SegmentMending(closed, error.first_offset, error.position)
+    return SegmentMending(closed, Offset(0), 0)
+
+
+def from_other(whole: bytes, offset: Offset) -> bytes:
+    """One batch, as when no more fits into an answer."""
+    return next(
+        whole[at : at + header.size_bytes]
+        for at, header in iter_batches(whole)
+        if header.base_offset <= offset < header.next_offset
+    )
+
+
+def mend(harness: Harness, whole: bytes) -> SegmentMending:
+    return go_through(mending(harness), whole)
+
+
+def go_through(mended: SegmentMending, whole: bytes) -> SegmentMending:
+    mended.run()
+    for _ in range(100):
+        if mended.wanted is None:
+            return mended
+        mended.run(from_other(whole, mended.wanted))
+        assert mended.has_taken, "whoever brought it has more"
+    raise AssertionError("it comes to no end")
+
+
+def test_each_flipped_byte_is_made_good_by_one_batch(harness: Harness) -> None:
+    whole = content(harness)
+    sizes = {header.size_bytes for _at, header in iter_batches(whole)}
+    for at in range(len(whole)):
+        harness.disk.damage(FIRST, at, bytes([whole[at] ^ 1]))
+        mended = mend(harness, whole)
+        assert mended.is_whole
+        assert mended.mended_bytes in sizes
+        assert content(harness) == whole
+
+
+def test_damage_in_two_places_is_made_good_whichever_was_met(harness: Harness) -> None:
+    whole = content(harness)
+    first, second = (at + 70 for at, _header in list(iter_batches(whole))[:2])
+    closed = harness.log.closed_segment(Offset(0))
+    assert closed is not None
+    for at, header in list(iter_batches(whole))[:2]:
+        for place in (first, second):
+            harness.disk.damage(FIRST, place, bytes([whole[place] ^ 1]))
+        mended = SegmentMending(closed, header.base_offset, at)
+        assert go_through(mended, whole).is_whole
+        assert content(harness) == whole
+
+
+def test_in_a_whole_segment_nothing_is_written(harness: Harness) -> None:
+    mended = mend(harness, content(harness))
+    assert (mended.is_whole, mended.mended_bytes) == (True, 0)
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        lambda whole: bytes(len(whole)),
+        lambda _whole: content(written(2)),
+        lambda whole: whole[len(whole) // 2 :] + whole[: len(whole) // 2],
+    ],
+    ids=["zeros", "good batches of another log", "sectors exchanged"],
+)
+def test_a_segment_of_which_little_is_left_comes_back(
+    harness: Harness, damage: Callable[[bytes], bytes]
+) -> None:
+    whole, seal = content(harness), FIRST.replace(".log", SEAL_SUFFIX)
+    sealed = content(harness, seal)
+    harness.disk.damage(FIRST, 0, damage(whole))
+    assert mend(harness, whole).is_whole
+    assert content(harness) == whole
+    assert harness.log.read(Offset(0), 1 << 20, end=harness.log.end.offset, from_base=True)
+    assert content(harness, seal) == sealed
+
+
+@pytest.mark.parametrize("count", [1, 3, 5])
+@pytest.mark.parametrize("padding", [10, 90, 300])
+def test_batches_of_another_log_need_not_have_the_same_edges(
+    harness: Harness, count: int, padding: int
+) -> None:
+    whole, seal = content(harness), content(harness, FIRST.replace(".log", SEAL_SUFFIX))
+    other = Harness(SimulatedDisk())
+    other.start()
+    for _ in range(12):
+        other.append(count, None, 2, padding=padding)
+    other.flush()
+    theirs = content(other)
+    file = harness.disk.directory().subdirectory(NAME).open(segment_name(Offset(0)))
+    file.pwrite([theirs], 0)
+    file.truncate(len(theirs))
+    assert mend(harness, whole).is_whole
+    assert content(harness) == whole
+    assert content(harness, FIRST.replace(".log", SEAL_SUFFIX)) == seal
+
+
+def test_a_segment_whose_file_was_removed_is_made_anew(harness: Harness) -> None:
+    whole = content(harness)
+    harness.disk.directory().subdirectory(NAME).unlink(segment_name(Offset(0)))
+    with pytest.raises(DamagedLog, match="cannot be read"):
+        harness.log.read(Offset(0), 1 << 20, end=harness.log.end.offset, from_base=True)
+    assert mend(harness, whole).is_whole
+    assert content(harness) == whole
+
+
+def test_what_the_disk_does_not_give_back_is_written_again(harness: Harness) -> None:
+    whole = content(harness)
+    harness.disk.damage(FIRST, 0, bytes(len(whole)))
+    for _ in range(2):
+        harness.disk.fail(Call.READ, name=segment_name(Offset(0)))
+    assert mend(harness, whole).is_whole
+    assert content(harness) == whole
+
+
+def paged() -> Harness:
+    """Its first segment has five batches of 3,000 bytes: they lie across the edges of pages."""
+    return written(1, dataclasses.replace(CONFIG, segment_size_bytes=16_000), padding=1_400)
+
+
+@pytest.mark.parametrize("page", range(4))
+def test_a_page_that_cannot_be_read_is_written_as_a_whole(page: int) -> None:
+    """Not the last one of the file, which ends in it: the segment gets another file."""
+    harness = paged()
+    whole = content(harness)
+    assert 3 * PAGE_BYTES < len(whole) < 4 * PAGE_BYTES
+    harness.disk.lose_page(FIRST, page * PAGE_BYTES)
+    if page < 3:
+        harness.disk.fail(Call.RENAME)
+    mended = mend(harness, whole)
+    assert mended.is_whole
+    assert 0 < mended.mended_bytes < len(whole)
+    assert content(harness) == whole
+    assert read_all(harness.log, Offset(0)).startswith(whole)
+
+
+@pytest.mark.parametrize("is_sealed", [True, False])
+@pytest.mark.parametrize("call", [Call.WRITE, Call.SYNC])
+def test_where_the_disk_takes_nothing_back_the_segment_gets_another_file(
+    call: Call, *, is_sealed: bool
+) -> None:
+    harness = paged()
+    whole = content(harness)
+    for at in (70, 7_000):
+        harness.disk.damage(FIRST, at, b"damage")
+    if not is_sealed:
+        harness.disk.lose_page(FIRST.replace(".log", SEAL_SUFFIX), 0)
+    harness.disk.fail(call, name=FIRST)
+    assert mend(harness, whole).is_whole
+    assert content(harness) == whole
+    assert read_all(harness.log, Offset(0)).startswith(whole)
+    assert not mend(harness, whole).mended_bytes
+
+
+def test_a_crash_while_it_gets_another_file_costs_nothing_more() -> None:
+    whole = content(paged())
+    for number in range(1, 40):
+        harness = paged()
+        harness.disk.lose_page(FIRST, 3 * PAGE_BYTES)
+        harness.disk.crash_at(harness.disk.call_count + number, after=False)
+        try:
+            mend(harness, whole)
+        except SimulatedCrash:
+            for mode in CrashMode:
+                left = harness.disk.crash(random.Random(number), mode)
+                assert left.durable_bytes(FIRST) == whole
+        else:
+            return
+    raise AssertionError("it never ends")
+
+
+def test_without_room_for_another_file_none_is_left() -> None:
+    harness = paged()
+    whole = content(harness)
+    harness.disk.lose_page(FIRST, 3 * PAGE_BYTES)
+    harness.disk.fail(Call.WRITE, name=NEW_SEGMENT_NAME, skip=1, code=errno.ENOSPC)
+    directory = harness.disk.directory().subdirectory(NAME)
+    before = directory.names()
+    with pytest.raises(DiskFull):
+        mend(harness, whole)
+    assert directory.names() == before
+    assert mend(harness, whole).is_whole
+
+
+def test_a_failed_flush_stays_one_where_another_file_cannot_be_opened() -> None:
+    harness = paged()
+    whole = content(harness)
+    harness.disk.damage(FIRST, 70, b"damage")
+    harness.disk.fail(Call.SYNC, name=FIRST)
+    harness.disk.directory().subdirectory(NAME).make_directory(NEW_SEGMENT_NAME)
+    with pytest.raises(LogDirFailed) as failure:
+        mend(harness, whole)
+    assert not isinstance(failure.value, AccessRefused)
+
+
+def test_another_file_does_not_take_a_name_that_was_given_up_meanwhile() -> None:
+    harness = paged()
+    whole = content(harness)
+    harness.disk.lose_page(FIRST, 3 * PAGE_BYTES)
+    directory = harness.disk.directory().subdirectory(NAME)
+    before = directory.names()
+    closed = harness.log.closed_segment(Offset(0))
+    assert closed is not None
+
+    def is_stale() -> bool:
+        harness.log.changes += directory.exists(NEW_SEGMENT_NAME)
+        return closed.is_stale()
+
+    mending = SegmentMending(closed._replace(is_stale=is_stale), Offset(0), 0)
+    mended = go_through(mending, whole)
+    assert not mended.is_whole
+    assert directory.names() == before
+
+
+def test_a_seal_that_was_made_over_damage_is_made_anew(harness: Harness) -> None:
+    whole = content(harness)
+    seal = FIRST.replace(".log", SEAL_SUFFIX)
+    sealed, other = content(harness, seal), content(written(2), seal)
+    assert len(sealed) == len(other)
+    harness.disk.damage(seal, 0, other)
+    harness.disk.damage(FIRST, 70, b"damage")
+    assert mend(harness, whole).is_whole
+    assert content(harness) == whole
+    assert harness.log.read(Offset(0), 1 << 20, end=harness.log.end.offset, from_base=True)
+
+
+def test_what_does_not_fit_is_not_taken(harness: Harness) -> None:
+    whole = content(harness)
+    harness.disk.damage(FIRST, 70, b"damage")
+    damaged = content(harness)
+    mended = mending(harness)
+    mended.run()
+    wanted = mended.wanted
+    assert wanted == 0
+    for wrong in (b"", b"x" * 500, damaged, whole[len(whole) // 2 :]):
+        mended.run(wrong)
+        assert (mended.wanted, mended.is_whole) == (wanted, False)
+        assert content(harness) == damaged
+
+
+def test_good_batches_of_another_log_are_not_written_before_they_are_proven(
+    harness: Harness,
+) -> None:
+    whole, other = content(harness), content(written(2))
+    harness.disk.damage(FIRST, 70, b"damage")
+    damaged = content(harness)
+    mended = mending(harness)
+    mended.run()
+    needs_proof = [mended.needs_proof]
+    mended.run(other)
+    assert [*needs_proof, mended.needs_proof] == [False, True]
+    assert content(harness) == damaged
+    assert go_through(mended, whole).is_whole
+    assert content(harness) == whole
+
+
+def test_of_a_log_that_was_trimmed_meanwhile_nothing_is_written(harness: Harness) -> None:
+    whole = content(harness)
+    harness.disk.damage(FIRST, 70, b"damage")
+    mended = mending(harness)
+    mended.run()
+    harness.disk.damage(FIRST, 0, whole)  # else the producers of what goes cannot be read
+    harness.move_log_start(mended.end)
+    harness.flush()
+    mended.run(whole)
+    assert (mended.wanted, mended.is_whole, mended.mended_bytes) == (None, False, 0)
+
+
+def test_the_name_of_a_file_that_was_put_back_outlasts_a_power_cut(harness: Harness) -> None:
+    whole, closed = content(harness), harness.log.closed_segment(Offset(0))
+    assert closed is not None
+    directory, name = closed.place.directory, segment_name(Offset(0))
+    closed.segment.file(closed.place)
+    directory.unlink(name)
+    directory.sync()
+
+    def put_back(_file: SimulatedFile) -> None:
+        """As a real file does; a simulated one has no bytes once it is removed."""
+        copy = directory.open(name, create=True)
+        copy.pwrite([whole], 0)
+        copy.sync()
+
+    with mock.patch.object(SimulatedFile, "put_back", put_back):
+        closed.segment.put_back(closed.place)
+    assert harness.disk.crash(random.Random(0), CrashMode.LOSE_ALL).durable_bytes(FIRST) == whole

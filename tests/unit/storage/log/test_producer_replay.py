@@ -1,0 +1,109 @@
+"""The producer table from files, with and without its caches."""
+
+import pytest
+
+from ringlog.storage.errors import DamagedLog
+from ringlog.storage.log.producer_replay import (
+    PRODUCER_CACHES,
+    ROLL_SNAPSHOT_NAME,
+    producers_at,
+    save_producers,
+)
+from ringlog.storage.segments.segment import segment_name
+from ringlog.storage.state.producer_state import SNAPSHOT_NAME, TableSnapshot
+from ringlog.storage.state.start_state import StartState
+from ringlog.storage.types import Offset, Position
+from ringlog.tools.simulator.disk.files import Call, SimulatedDisk
+from tests.crash.log_harness import NAME, Harness, replay
+
+
+def filled() -> Harness:
+    harness = Harness(SimulatedDisk())
+    harness.start()
+    for i in range(12):
+        harness.append(1, i % 3, 1, 150)
+    harness.flush()
+    assert len(harness.log._segments) > 2
+    return harness
+
+
+def table_at(harness: Harness, offset: int, *, is_past_damage: bool = False) -> TableSnapshot:
+    log = harness.log
+    assert log._disk.start is not None
+    return producers_at(
+        Offset(offset), log._disk.place, log._disk.start, log._segments, log.raft_log.epoch_at,
+        is_past_damage=is_past_damage,
+    )  # fmt: skip
+
+
+def expected_at(harness: Harness, offset: int) -> TableSnapshot:
+    entries = [entry for entry in harness.model.entries if entry.end.offset <= offset]
+    return replay(harness.model.origin, entries)
+
+
+def test_the_table_at_every_edge_with_and_without_caches() -> None:
+    harness = filled()
+    for offset in range(13):
+        assert table_at(harness, offset) == expected_at(harness, offset)
+    for name in PRODUCER_CACHES:
+        harness.log._disk.place.directory.unlink(name)
+    for offset in range(13):
+        assert table_at(harness, offset) == expected_at(harness, offset)
+
+
+def test_the_nearest_cache_below_saves_reading_what_it_covers() -> None:
+    harness = filled()
+    harness.disk.damage(f"{NAME}/{segment_name(Offset(0))}", 30, b"\xff")
+    assert table_at(harness, 12) == expected_at(harness, 12)
+    with pytest.raises(DamagedLog):
+        table_at(harness, 2)
+
+
+def test_another_partitions_cache_is_not_taken() -> None:
+    harness = filled()
+    place = harness.log._disk.place
+    for name in (SNAPSHOT_NAME, ROLL_SNAPSHOT_NAME):
+        place.directory.unlink(name)
+    foreign = type(place)(place.directory, place.seed + 1, 100)
+    save_producers(foreign, SNAPSHOT_NAME, TableSnapshot(), Position(Offset(11), 1))
+    assert table_at(harness, 12) == expected_at(harness, 12)
+    save_producers(place, SNAPSHOT_NAME, TableSnapshot(), Position(Offset(11), 1))
+    assert table_at(harness, 12) != expected_at(harness, 12)
+
+
+def test_a_cache_that_cannot_be_read_costs_no_more_than_an_absent_one() -> None:
+    harness = filled()
+    harness.disk.fail(Call.READ, name=ROLL_SNAPSHOT_NAME)
+    assert table_at(harness, 12) == expected_at(harness, 12)
+
+
+def test_behind_a_damaged_segment_only_those_are_known_who_wrote_there() -> None:
+    harness = filled()
+    for name in PRODUCER_CACHES:
+        harness.log._disk.place.directory.unlink(name)
+    damaged = next(iter(harness.log._segments))
+    harness.disk.damage(f"{NAME}/{segment_name(damaged.base_offset)}", 30, b"\xff")
+    with pytest.raises(DamagedLog):
+        table_at(harness, 12)
+    rest = [one for one in harness.model.entries if one.begin.offset >= damaged.next_offset]
+    assert table_at(harness, 12, is_past_damage=True) == replay(StartState(), rest)
+
+
+def test_a_segment_that_cannot_be_read_is_not_taken_for_an_empty_one() -> None:
+    harness = filled()
+    harness.disk.fail(Call.READ, name=segment_name(Offset(0)))
+    with pytest.raises(DamagedLog, match="cannot be read"):
+        table_at(harness, 2)
+
+
+def test_no_producers_are_learnt_from_the_good_batches_of_another_log() -> None:
+    harness, other = filled(), Harness(SimulatedDisk())
+    other.start()
+    for i in range(12):
+        other.append(1, (i + 1) % 3, 1, 150)
+    other.flush()
+    harness.restart_cleanly()
+    path = f"{NAME}/{segment_name(Offset(0))}"
+    harness.disk.damage(path, 0, other.disk.durable_bytes(path) or b"")
+    with pytest.raises(DamagedLog):
+        table_at(harness, 2)

@@ -1,0 +1,136 @@
+"""The decoder's paths give the same records."""
+
+from collections.abc import Sequence
+
+import msgspec
+import pytest
+
+from ringlog.storage.errors import CorruptBatch, TooLarge
+from ringlog.storage.records import decoder
+from ringlog.storage.records.batch import HEADER_SIZE, read_header
+from ringlog.storage.records.codec import Record, encode_batch
+from ringlog.storage.records.decoder import read_records
+from ringlog.storage.records.encoder import Header
+
+NOW_MS = 1_700_000_000_000
+
+
+def read(batch: bytes, from_offset: int = 0, max_headers: int = 10, **fields: int) -> list[Record]:
+    header = msgspec.structs.replace(read_header(batch), **fields)
+    return read_records(
+        batch[HEADER_SIZE:], header, Record, from_offset=from_offset, max_headers=max_headers
+    )
+
+
+@pytest.fixture
+def without_plain_path(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(decoder, "_alike", lambda *_: None)
+    monkeypatch.setattr(decoder, "_plain", lambda *_: None)
+
+
+@pytest.fixture
+def plain_path_only(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(decoder, "_alike", lambda *_: None)
+    monkeypatch.delattr(decoder, "_read_any")
+
+
+SIZES = [0, 1, 57, 58, 59, 63, 64, 65, 127, 128, 2030]
+COUNTS = [1, 63, 64, 65, 200]
+
+
+def values_of(size: int, count: int) -> list[bytes | None]:
+    return [bytes([number % 251]) * size for number in range(count)]
+
+
+def as_read(values: Sequence[bytes | None]) -> list[Record]:
+    return [
+        Record(100 + number, NOW_MS, None, value)  # type: ignore[arg-type]  # an offset
+        for number, value in enumerate(values)
+    ]
+
+
+@pytest.mark.parametrize("size", SIZES)
+@pytest.mark.parametrize("count", COUNTS)
+@pytest.mark.usefixtures("plain_path_only")
+def test_plain_records_take_the_plain_path(size: int, count: int) -> None:
+    values = values_of(size, count)
+    batch = encode_batch(values, timestamps=NOW_MS, base_offset=100)
+    assert read(batch) == as_read(values)
+    assert read(batch, from_offset=100 + count // 2) == as_read(values)[count // 2 :]
+
+
+@pytest.mark.parametrize("size", [size for size in SIZES if size != 57])
+@pytest.mark.parametrize("count", COUNTS[1:])
+def test_values_of_one_length_are_cut_out_evenly(
+    monkeypatch: pytest.MonkeyPatch, size: int, count: int
+) -> None:
+    # With 57 bytes the length of a record takes a byte more where its offset does.
+    monkeypatch.setattr(decoder, "_plain", None)
+    values = values_of(size, count)
+    assert read(encode_batch(values, timestamps=NOW_MS, base_offset=100)) == as_read(values)
+
+
+@pytest.mark.parametrize("count", COUNTS)
+@pytest.mark.usefixtures("plain_path_only")
+def test_plain_records_of_mixed_lengths_take_it_too(count: int) -> None:
+    values = [b"v" * SIZES[number % len(SIZES)] for number in range(count)]
+    assert read(encode_batch(values, timestamps=NOW_MS, base_offset=100)) == as_read(values)
+
+
+@pytest.mark.parametrize("size", [*SIZES, 2047, 2048, 8185, 8192])
+@pytest.mark.parametrize("count", COUNTS)
+@pytest.mark.usefixtures("without_plain_path")
+def test_the_other_path_reads_them_too(size: int, count: int) -> None:
+    values = values_of(size, count)
+    batch = encode_batch(values, timestamps=NOW_MS, base_offset=100)
+    assert read(batch) == as_read(values)
+    assert read(batch, from_offset=100 + count // 2) == as_read(values)[count // 2 :]
+
+
+@pytest.mark.parametrize("odd_one", [None, b"x" * 20_000])
+@pytest.mark.parametrize("place", [0, 1, 70, 8195])
+def test_one_value_that_is_not_plain_is_read_all_the_same(
+    odd_one: bytes | None, place: int
+) -> None:
+    values: list[bytes | None] = [b"v"] * 8200
+    values[place] = odd_one
+    assert read(encode_batch(values, timestamps=NOW_MS, base_offset=100)) == as_read(values)
+
+
+def test_times_on_both_sides_of_the_first_come_back() -> None:
+    times = [NOW_MS, NOW_MS + 63, NOW_MS - 64, NOW_MS + 64, NOW_MS - 65, NOW_MS]
+    batch = encode_batch([b"v"] * 6, timestamps=times)
+    assert [record.timestamp for record in read(batch)] == times
+
+
+def test_a_time_beyond_64_bits_is_refused() -> None:
+    batch = encode_batch([b"v", b"w"], timestamps=[1, 3])
+    newest = 2**63 - 1
+    assert read(batch, base_timestamp=newest - 2)[1].timestamp == newest
+    with pytest.raises(CorruptBatch, match="64 bits"):
+        read(batch, base_timestamp=newest - 1)
+
+
+def test_headers_like_those_of_the_record_before_are_read_once() -> None:
+    same: list[Header] = [("a", b"1"), ("b", None)]
+    headers: list[list[Header]] = [same, same, same, [], [("a", b"2")], same]
+    batch = encode_batch([b"v"] * 6, headers=headers)
+    records = read(batch, max_headers=5)
+    assert [list(record.headers) for record in records] == headers
+    assert records[0].headers is records[2].headers
+    with pytest.raises(TooLarge):
+        read(batch, max_headers=4)
+
+
+def test_records_of_one_shape_keep_to_the_bound_on_headers() -> None:
+    batch = encode_batch([b"v"] * 40, headers=[[("a", bytes([number]))] for number in range(40)])
+    assert len(read(batch, max_headers=40)) == 40
+    with pytest.raises(TooLarge):
+        read(batch, max_headers=39)
+
+
+@pytest.mark.usefixtures("without_plain_path")
+def test_a_key_of_negative_length_is_refused() -> None:
+    batch = encode_batch([b"v"], keys=[b"kk"], timestamps=NOW_MS)
+    with pytest.raises(CorruptBatch):
+        read(batch.replace(b"\x04kk", b"\x05kk"))

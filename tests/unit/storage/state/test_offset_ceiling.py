@@ -1,0 +1,25 @@
+"""The offset at which the next life of a partition in memory begins."""
+
+from uuid import UUID
+
+import pytest
+
+from ringlog.storage.fs.memory import MemoryDirectory
+from ringlog.storage.state.durable_marks import DurableMarks, MarkKey
+from ringlog.storage.state.offset_ceiling import LEAST_AHEAD, MOST_AHEAD, OffsetCeiling
+from ringlog.storage.types import Offset
+
+KEY = MarkKey(UUID(int=1), 0)
+
+
+@pytest.mark.parametrize(
+    ("used", "ahead"), [(1, LEAST_AHEAD), (5_000, 5_000), (3 * MOST_AHEAD, MOST_AHEAD)]
+)
+def test_each_life_reserves_by_what_it_has_used_itself(used: int, ahead: int) -> None:
+    root = MemoryDirectory()
+    root.create()
+    marks = DurableMarks.open(root)
+    for life in range(3):
+        ceiling = OffsetCeiling(marks, KEY)
+        assert ceiling.first == life * (used + ahead)
+        ceiling.cover(Offset(ceiling.first + used))

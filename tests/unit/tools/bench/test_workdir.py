@@ -1,0 +1,73 @@
+"""A benchmark on a disk that is too small, or fills."""
+
+import errno
+import shutil
+import threading
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from click.testing import CliRunner
+
+from ringlog.client.errors import RinglogError
+from ringlog.tools.bench import watch, workdir
+from ringlog.tools.bench.watch import given_up_by
+from ringlog.tools.cli.bench import command
+from ringlog.tools.cli.exits import one_line
+from ringlog.tools.launch.errors import ProcessFailed
+
+
+@pytest.fixture
+def disk(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    usage = SimpleNamespace(free=workdir.KEPT_BYTES + 1000)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
+    return usage
+
+
+@pytest.mark.parametrize("name", sorted(command.commands))
+def test_every_benchmark_is_refused_before_it_writes(
+    name: str, disk: SimpleNamespace, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delattr(workdir, "temporary_folder")
+    if name in {"idle", "latency"}:  # they write next to nothing
+        disk.free = workdir.KEPT_BYTES - 1
+    error = CliRunner().invoke(command.commands[name], ["--data-dir", str(tmp_path)]).exception
+    assert isinstance(error, RinglogError)
+    assert f"{tmp_path} has 541 MB free, and the run needs at least" in error.cause
+    assert "--data-dir" in error.hint
+
+
+def test_a_run_that_just_fits_ends_when_the_disk_fills(
+    disk: SimpleNamespace, tmp_path: Path
+) -> None:
+    given_up = threading.Event()
+
+    def run() -> None:
+        with given_up_by(lambda _: given_up.set()), workdir.folder_with_room(tmp_path, 1000):
+            disk.free -= 1001
+            given_up.wait(10)
+            raise AssertionError("what came of it")
+
+    with pytest.raises(ProcessFailed, match=f"{tmp_path} has filled") as failure:
+        run()
+    assert given_up.is_set()
+    assert "--data-dir" in failure.value.hint
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_write_that_finds_no_space_before_the_next_look_gets_the_hint_too(
+    disk: SimpleNamespace, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert workdir.LOOK_S < watch.SOON_S
+    monkeypatch.setattr(watch, "SOON_S", 30)  # however busy the machine is
+
+    def run() -> None:
+        with workdir.folder_with_room(tmp_path):
+            disk.free = 0
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    with pytest.raises(ProcessFailed) as failure:
+        run()
+    line = one_line(failure.value)
+    assert f"{tmp_path} has filled" in line
+    assert "--data-dir" in line

@@ -1,0 +1,253 @@
+"""What doctor makes of facts: levels at their edges, and a next step for all that is wrong."""
+
+import msgspec
+import pytest
+
+from ringlog.client.cluster_info import BrokerInfo, BrokerStatus, ClusterStatus, TopicTrouble
+from ringlog.client.protocol.messages import DescribeBrokerResponse
+from ringlog.client.protocol.replicas import DamageMet
+from ringlog.tools.cli.doctor_checks import (
+    FEW_OPEN_FILES,
+    MAX_SKEW_MS,
+    Asked,
+    Check,
+    Level,
+    address_checks,
+    broker_checks,
+    cluster_checks,
+    view_checks,
+)
+
+NOW_MS = 1_000_000
+HEALTHY = DescribeBrokerResponse(
+    broker_id=3,
+    broker_version="1.2.3",
+    cluster_id="c",
+    pid=1,
+    started_ms=0,
+    now_ms=NOW_MS,
+    listen="h:1",
+    advertise="h:1",
+    data_directory="/data",
+    free_bytes=2048 << 20,
+    reserve_bytes=512 << 20,
+    open_files=20,
+    open_files_limit=FEW_OPEN_FILES,
+    flush_policy="majority",
+    partitions=7,
+    damaged=[],
+    warnings=[],
+)
+ONE = BrokerStatus(
+    *(1, "h:1", "h:2", "", 1, "1.2.3"),
+    registered=True,
+    connected=True,
+    replicas=4,
+    preferred=2,
+    leading=2,
+)
+TWO, THREE = (
+    msgspec.structs.replace(ONE, broker_id=n, endpoint=f"h{n}:1", peer_endpoint=f"h{n}:2")
+    for n in (2, 3)
+)
+VIEW = ClusterStatus(
+    *("c", 1, 1, 1, "zk:2181"),
+    registry_connected=True,
+    registry_trouble="",
+    registry_hint="",
+    registry_since_ms=0,
+    registry_version=1,
+    feature_level=1,
+    brokers=(ONE, TWO, THREE),
+    topics=1,
+    partitions=4,
+    troubles=(),
+    pending_deletions=0,
+    warnings=(),
+)
+
+
+def asked(**changes: object) -> Asked:
+    answer = msgspec.structs.replace(HEALTHY, **changes)
+    return Asked("h:1", answer, NOW_MS - 10, NOW_MS + 10, VIEW)
+
+
+def seen(*changes: dict[str, object], **of_broker: object) -> list[Check]:
+    """What is said of views that differ from a healthy one."""
+    views = [msgspec.structs.replace(VIEW, **change) for change in changes]
+    return view_checks([asked(**of_broker)._replace(view=view) for view in views])
+
+
+def checks(**changes: object) -> dict[str, list[Check]]:
+    found: dict[str, list[Check]] = {}
+    for check in broker_checks(asked(**changes), "1.2.3"):
+        assert check.where == "h:1"
+        found.setdefault(check.what, []).append(check)
+    return found
+
+
+def test_a_healthy_broker_is_ok_in_every_respect() -> None:
+    found = checks()
+    assert list(found) == ["version", "clock", "space", "files", "flush", "partitions"]
+    assert {check.level for rows in found.values() for check in rows} == {Level.OK}
+
+
+@pytest.mark.parametrize(
+    ("what", "changes", "level", "text"),
+    [
+        ("version", {"broker_version": "1.2.4"}, Level.NOTE, "broker 1.2.4, this command 1.2.3"),
+        ("clock", {"now_ms": NOW_MS + 10 + MAX_SKEW_MS}, Level.OK, "within"),
+        ("clock", {"now_ms": NOW_MS + 11 + MAX_SKEW_MS}, Level.WRONG, "1001 ms ahead of"),
+        ("clock", {"now_ms": NOW_MS - 10 - MAX_SKEW_MS}, Level.OK, "within"),
+        ("clock", {"now_ms": NOW_MS - 11 - MAX_SKEW_MS}, Level.WRONG, "1001 ms behind"),
+        ("space", {"free_bytes": 512 << 20}, Level.NOTE, "refused soon"),
+        ("space", {"free_bytes": (512 << 20) - 1}, Level.WRONG, "produce is refused"),
+        ("space", {"free_bytes": 256 << 20}, Level.WRONG, "free space, or lower retention.ms"),
+        ("space", {"free_bytes": (256 << 20) - 1}, Level.WRONG, "a replica here that is behind"),
+        ("space", {"free_bytes": 0}, Level.WRONG, "nothing can be deleted"),
+        ("space", {"free_bytes": 0, "reserve_bytes": 0}, Level.WRONG, "remove other programs"),
+        ("space", {"free_bytes": 1024 << 20}, Level.OK, "1,024 MiB free in /data"),
+        ("space", {"free_bytes": (64 << 20) - 1, "reserve_bytes": 0}, Level.WRONG, "almost full"),
+        ("space", {"free_bytes": 64 << 20, "reserve_bytes": 0}, Level.NOTE, "refused soon"),
+        ("space", {"free_bytes": 128 << 20, "reserve_bytes": 0}, Level.OK, "128 MiB free"),
+        ("inodes", {"free_inodes": 99, "reserve_inodes": 100}, Level.WRONG, "is refused; remove"),
+        ("inodes", {"free_inodes": 0}, Level.WRONG, "is refused; remove"),
+        ("inodes", {"free_inodes": 100, "reserve_inodes": 100}, Level.NOTE, "refused soon"),
+        ("inodes", {"free_inodes": 200, "reserve_inodes": 100}, Level.OK, "200 free in /data"),
+        ("files", {"open_files": 3687}, Level.WRONG, "ulimit -n"),
+        ("files", {"open_files": 3686}, Level.OK, "3686 open of 4096"),
+        ("files", {"open_files_limit": FEW_OPEN_FILES - 1}, Level.NOTE, "ulimit -n 4096"),
+        ("files", {"open_files_limit": -1}, Level.OK, "no limit"),
+        ("flush", {"warnings": ["t: flush.policy=os"]}, Level.NOTE, "t: flush.policy=os; "),
+    ],
+)
+def test_each_respect_at_its_edge(
+    what: str, changes: dict[str, object], level: Level, text: str
+) -> None:
+    (check,) = checks(**changes)[what]
+    assert check.level is level
+    assert text in check.text
+
+
+def test_each_damaged_partition_has_its_line_and_the_command_for_it() -> None:
+    rows = checks(damaged=["a-0: bad", "b-1: bad"])["partitions"]
+    assert [row.level for row in rows] == [Level.DAMAGE, Level.DAMAGE]
+    assert [row.text.split(";")[0] for row in rows] == ["a-0: bad", "b-1: bad"]
+    assert all("ringlog log verify /data" in row.text for row in rows)
+
+
+def test_advertised_addresses_are_judged_by_who_answers_there() -> None:
+    brokers = [BrokerInfo(3, "h:1", ""), BrokerInfo(4, "h:2", ""), BrokerInfo(5, "h:1", "")]
+    good, silent, taken = address_checks([asked()], brokers, {"h:2": "connection refused"})
+    assert (good.where, good.level) == ("h:1", Level.OK)
+    assert (silent.where, silent.level) == ("h:2", Level.WRONG)
+    assert "connection refused; start it, or set advertise" in silent.text
+    assert taken.level is Level.WRONG
+    assert "but broker 3 answers there; correct advertise of broker 5" in taken.text
+
+
+def test_addresses_of_two_clusters_are_named() -> None:
+    assert cluster_checks([asked(), asked()]) == []
+    (check,) = cluster_checks([asked(), asked(cluster_id="d")])
+    assert check.level is Level.WRONG
+    assert "2 clusters (c, d)" in check.text
+
+
+def test_of_a_healthy_cluster_nothing_more_is_said() -> None:
+    assert seen({}, {"broker_id": 2}) == []
+
+
+def test_a_known_broker_that_nobody_reaches_is_named_once() -> None:
+    away = msgspec.structs.replace(THREE, registered=False, connected=False)
+    views: list[dict[str, object]] = [
+        {"brokers": (ONE, TWO, away)},
+        {"broker_id": 2, "brokers": (ONE, TWO, away)},
+    ]
+    told = Check("h3:1", "broker", Level.WRONG, "broker 3 is away and holds 4 replicas; start it")
+    assert seen(*views) == [told]
+    views[1]["brokers"] = (ONE, TWO, THREE)  # this one still reaches it
+    assert seen(*views) == []
+
+
+def test_a_missing_link_is_named_with_both_ends() -> None:
+    unlinked = msgspec.structs.replace(TWO, connected=False)
+    (told,) = seen({"brokers": (ONE, unlinked, THREE)})
+    assert (told.where, told.what, told.level) == ("h2:2", "link", Level.WRONG)
+    assert told.text.startswith("broker 1 has no link to broker 2, which is registered; it has")
+
+
+def test_partitions_without_a_leader_are_named_once_and_not_without_end() -> None:
+    rows = tuple(TopicTrouble("t", number, "nobody leads") for number in range(23))
+    told = seen({"troubles": rows}, {"broker_id": 2, "troubles": rows})
+    assert told[0] == Check("t-0", "topics", Level.WRONG, "nobody leads")
+    assert [row.where for row in told] == [*(f"t-{number}" for number in range(20)), ""]
+    assert told[-1].text == "and 3 more; ringlog cluster status shows them"
+    (row,) = seen({"troubles": (TopicTrouble("t", -1, "is deleting"),)})
+    assert row.where == "t"
+
+
+def test_warnings_are_notes_each_told_once() -> None:
+    warnings = ("broker 3 holds 3 partitions without a vote", "t: flush.policy=os")
+    views: list[dict[str, object]] = [
+        {"warnings": warnings},
+        {"broker_id": 2, "warnings": warnings},
+    ]
+    told = seen(*views, warnings=["t: flush.policy=os"])
+    assert told == [Check("", "cluster", Level.NOTE, warnings[0])]
+
+
+@pytest.mark.parametrize(
+    ("change", "what", "text"),
+    [
+        (
+            {"registry_trouble": "ZooKeeper was wiped", "registry_hint": "republish"},
+            "registry",
+            "broker 1: ZooKeeper was wiped; republish",
+        ),
+        (
+            {"registry_connected": False},
+            "registry",
+            "broker 1: not connected; see ringlog cluster status",
+        ),
+        (
+            {"controller": -1},
+            "controller",
+            "broker 1: nobody administers topics just now; ask again in a few seconds",
+        ),
+    ],
+)
+def test_trouble_with_the_registry_is_wrong(
+    change: dict[str, object], what: str, text: str
+) -> None:
+    assert seen(change) == [Check("zk:2181", what, Level.WRONG, text)]
+
+
+def test_that_no_damage_was_met_is_not_said_to_be_a_look() -> None:
+    (row,) = checks()["partitions"]
+    assert row.text == (
+        "7 here, no damage met; bytes that nobody has read are not checked yet: the broker does so "
+        "by and by, ringlog log verify /data at once on a stopped one"
+    )
+
+
+def test_once_all_segments_were_read_it_is_said_since_when() -> None:
+    (row,) = checks(now_ms=10 * 3_600_000, checked_ms=7 * 3_600_000)["partitions"]
+    assert row.text == "7 here, no damage found: all segments closed 3 h ago were read since"
+
+
+def test_damage_that_others_made_good_is_told_and_a_second_time_is_wrong() -> None:
+    hour_ms = 3_600_000
+    first = DamageMet(hour_ms, "t-0", "t-0/0.log at byte 7: bad CRC")
+    found = checks(now_ms=10 * hour_ms, checked_ms=9 * hour_ms, damage_met=(first,))
+    (row,) = found["disk"]
+    assert (row.level, found["partitions"][0].text) == (
+        Level.NOTE,
+        "7 here, none of them damaged now",
+    )
+    assert "met 1 time in 30 days, the last one 9 h ago in t-0: t-0/0.log at byte 7" in row.text
+    second = DamageMet(8 * hour_ms, "u-3", "u-3/0.log: cannot be read")
+    (row,) = checks(now_ms=10 * hour_ms, damage_met=(first, second))["disk"]
+    assert row.level is Level.WRONG
+    assert "met 2 times in 30 days, the last one 2 h ago in u-3" in row.text
+    assert "look at the disk of /data" in row.text
+    assert "disk" not in checks()

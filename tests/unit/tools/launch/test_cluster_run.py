@@ -1,0 +1,137 @@
+"""What `tools/cluster` says of servers that end, and when it ends itself."""
+
+import subprocess
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import cast
+
+import pytest
+
+from ringlog.tools.launch.cluster_command import ClusterRun
+from ringlog.tools.launch.local_cluster import BrokerPlace, LocalBroker, LocalCluster
+from ringlog.tools.launch.zookeeper_server import ZooKeeperServer
+
+
+class Process:
+    """A child as far as it is looked at."""
+
+    pid = 4711
+
+    def __init__(self) -> None:
+        self.code: int | None = None
+
+    def poll(self) -> int | None:
+        return self.code
+
+
+class Server:
+    """A ZooKeeper of its own."""
+
+    is_running = True
+    pid = 4712
+    port, folder = 1, Path("zk")
+
+    def log(self) -> str:
+        return "out of memory"
+
+
+class World:
+    """One broker, and what happens at each look."""
+
+    def __init__(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        place = BrokerPlace(1, "127.0.0.1:1", "127.0.0.1:2", tmp_path, "zk:1")
+        self.broker = LocalBroker(place, {}, [])
+        self.process = Process()
+        self.broker._process = cast("subprocess.Popen[bytes]", self.process)
+        self.brokers = [self.broker]
+        self.taken: list[str] = []
+        self.happens: list[Callable[[], None]] = []
+        self.run = ClusterRun(tmp_path, 1, 1)
+        monkeypatch.setattr(time, "sleep", self._sleep)
+
+    def _sleep(self, _seconds: float) -> None:
+        if not self.happens:
+            raise KeyboardInterrupt
+        self.happens.pop(0)()
+
+    def died(self) -> list[LocalBroker]:
+        return [self.broker] if self.process.code is not None else []
+
+    def taken_ports(self) -> list[str]:
+        return self.taken
+
+    def end(self, code: int) -> Callable[[], None]:
+        def ends() -> None:
+            self.process.code = code
+
+        return ends
+
+    def watch(self) -> None:
+        self.run._watch(cast("LocalCluster", self))
+
+
+@pytest.fixture
+def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> World:
+    return World(tmp_path, monkeypatch)
+
+
+def test_a_broker_that_was_ended_in_order_has_not_died(
+    world: World, capsys: pytest.CaptureFixture[str]
+) -> None:
+    world.happens = [world.end(0)]
+    world.watch()
+    told = capsys.readouterr().err.splitlines()
+    assert told[0].startswith("broker 1 ended in order; start it again: ringlog broker --listen ")
+    assert " --id 1 " in told[0]
+    assert told[1:] == ["no broker of this cluster runs any more: tools/cluster ends"]
+    assert not world.run.has_losses
+
+
+def test_one_that_died_is_a_loss(world: World, capsys: pytest.CaptureFixture[str]) -> None:
+    world.happens = [world.end(-9)]
+    world.watch()
+    assert "error: broker 1 died: signal 9\n" in capsys.readouterr().err
+    assert world.run.has_losses
+
+
+def test_its_own_zookeeper_stays_for_brokers_that_are_started_by_hand(
+    world: World, capsys: pytest.CaptureFixture[str]
+) -> None:
+    server = Server()
+    world.run._zookeeper = cast("ZooKeeperServer", server)
+    world.happens = [world.end(0), lambda: None]
+    with pytest.raises(KeyboardInterrupt):
+        world.watch()
+    told = capsys.readouterr().err
+    assert told.count("ZooKeeper stays for those that you start by hand; Ctrl-C ends it") == 1
+    server.is_running = False
+    world.watch()
+    told = capsys.readouterr().err
+    assert "error: ZooKeeper died; its log ends:\nout of memory" in told
+    assert told.endswith("no broker of this cluster runs any more: tools/cluster ends\n")
+    assert world.run.has_losses
+
+
+def test_somebody_at_a_printed_address_is_no_end(
+    world: World, capsys: pytest.CaptureFixture[str]
+) -> None:
+    world.taken = ["127.0.0.1:1"]
+    world.happens = [world.end(0), lambda: None, world.taken.clear]
+    world.watch()
+    told = capsys.readouterr().err
+    assert told.count("somebody serves at 127.0.0.1:1; Ctrl-C ends it") == 1
+    assert world.happens == []
+
+
+def test_lines_of_earlier_runs_are_not_shown(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    broker = LocalBroker(BrokerPlace(1, "h:1", "h:2", tmp_path, "zk:1"), {}, [])
+    broker.log_path.write_text("the run before\n")
+    monkeypatch.setattr(subprocess, "Popen", lambda *_arguments, **_named: Process())
+    broker.spawn()
+    assert broker.log() == ""
+    with broker.log_path.open("a") as log:
+        log.write("this run\n")
+    assert broker.log() == "this run"

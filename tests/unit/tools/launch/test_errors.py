@@ -1,0 +1,28 @@
+"""What people see of a process that failed: its last lines as they are, then what to do."""
+
+import click
+import pytest
+
+from ringlog.tools.cli import main
+from ringlog.tools.cli.exits import Exit
+from ringlog.tools.launch.errors import ProcessFailed
+
+
+@pytest.mark.parametrize(
+    ("log", "said"),
+    [
+        ("", "ringlog: no java; install it\n"),
+        ("one\ntwo\x1b", "one\ntwo\\x1b\nringlog: no java; its log ends as above\n"),
+    ],
+)
+def test_the_end_of_its_log_stands_above_the_error(
+    log: str, said: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    @click.command(name="doctor")
+    def command() -> None:
+        raise ProcessFailed("no java", hint="install it", log=log)
+
+    monkeypatch.delenv("RINGLOG_DEBUG", raising=False)
+    monkeypatch.setattr("ringlog.tools.cli.doctor.command", command)
+    assert main(["doctor"]) == Exit.FAILED
+    assert capsys.readouterr().err == said

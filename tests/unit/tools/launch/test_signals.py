@@ -1,0 +1,269 @@
+"""The first signal interrupts, and the end it begins is left alone; a later one ends all."""
+
+import asyncio
+import contextlib
+import os
+import select
+import signal
+import subprocess
+import sys
+import threading
+import time
+from pathlib import Path
+
+import pytest
+
+from ringlog.tools.launch import signals
+from ringlog.tools.launch.signals import ASKED_TO_END, interrupted_by, interruptible
+
+pytestmark = pytest.mark.usefixtures("no_ignored_signals")
+
+
+PATIENCE_S = 30
+
+
+def send(number: signal.Signals) -> None:
+    """To this process; its handler has run on return."""
+    signal.raise_signal(number)
+
+
+@pytest.mark.parametrize("number", ASKED_TO_END)
+def test_the_first_signal_interrupts_and_those_behind_it_are_ignored(
+    number: signal.Signals,
+) -> None:
+    before = [signal.getsignal(each) for each in ASKED_TO_END]
+    cleaned_up = False
+
+    def run() -> None:
+        nonlocal cleaned_up
+        with interrupted_by(*ASKED_TO_END):
+            try:
+                send(number)
+            finally:
+                for each in ASKED_TO_END:
+                    send(each)
+                cleaned_up = True
+
+    with pytest.raises(KeyboardInterrupt):
+        run()
+    assert cleaned_up
+    assert [signal.getsignal(each) for each in ASKED_TO_END] == before
+
+
+def test_a_loop_is_interrupted_between_two_steps_and_its_tasks_are_cancelled() -> None:
+    steps: list[str] = []
+
+    async def work() -> None:
+        send(signal.SIGTERM)
+        steps.append("went on")
+        await asyncio.Event().wait()
+
+    with asyncio.Runner() as runner:
+        task = runner.get_loop().create_task(work())
+        with pytest.raises(KeyboardInterrupt), interrupted_by(signal.SIGTERM):
+            runner.get_loop().run_until_complete(task)
+        assert (steps, task.cancelling()) == (["went on"], 1)
+
+
+def test_an_interrupt_that_a_finalizer_swallows_comes_again() -> None:
+    class Finalized:
+        def __del__(self) -> None:
+            send(signal.SIGTERM)
+
+    def work() -> None:
+        with interrupted_by(signal.SIGTERM):
+            Finalized()
+            select.poll().poll(PATIENCE_S * 1_000)
+
+    with pytest.raises(KeyboardInterrupt):
+        work()
+
+
+def test_a_loop_that_is_interrupted_in_its_last_step_can_run_again() -> None:
+    """As it does to close a client."""
+
+    async def last_step() -> None:
+        send(signal.SIGTERM)
+
+    def work() -> None:
+        with interrupted_by(signal.SIGTERM):
+            runner.run(last_step())
+            select.poll().poll(PATIENCE_S * 1_000)
+
+    with asyncio.Runner() as runner:
+        with pytest.raises(KeyboardInterrupt):
+            work()
+        assert runner.run(asyncio.sleep(0.001, "closed")) == "closed"
+
+
+def test_the_first_signal_may_be_heard_in_another_way() -> None:
+    heard: list[None] = []
+    with interrupted_by(signal.SIGINT, hear=lambda: heard.append(None)):
+        send(signal.SIGINT)
+        send(signal.SIGINT)
+    assert heard == [None]
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, *ASKED_TO_END])
+def test_a_later_signal_ends_all_at_once(
+    monkeypatch: pytest.MonkeyPatch, number: signal.Signals
+) -> None:
+    ended = threading.Event()
+    monkeypatch.setattr(signals, "SAME_S", 0)
+    monkeypatch.setattr(signals, "end_at_once", ended.set)
+    with interrupted_by(signal.SIGINT, *ASKED_TO_END, hear=lambda: None):
+        send(signal.SIGINT)
+        assert not ended.wait(0.01)
+        send(number)
+        assert ended.wait(60)
+
+
+def test_who_began_to_wait_as_the_signal_came_is_woken() -> None:
+    """The signal goes to another thread, so that no call of the main one ends by it."""
+    serving = threading.Event()
+
+    def interrupt() -> None:
+        serving.wait()
+        signal.pthread_kill(threading.get_ident(), signal.SIGTERM)
+
+    def serve() -> None:
+        with interrupted_by(signal.SIGTERM):
+            serving.set()
+            select.poll().poll(PATIENCE_S * 1_000)
+
+    threading.Thread(target=interrupt, daemon=True).start()
+    began_s = time.monotonic()
+    with pytest.raises(KeyboardInterrupt):
+        serve()
+    assert time.monotonic() - began_s < PATIENCE_S
+
+
+PROGRAM = """
+import subprocess, sys
+from pathlib import Path
+from ringlog.tools.launch.signals import end_at_once, temporary_folder
+with temporary_folder(Path(sys.argv[1])) as folder:
+    (folder / "data").touch()
+    # A process of another session, which starts one itself, and tells when that is there.
+    begun = subprocess.Popen(
+        "sleep 600 & echo $! $$; wait", shell=True, start_new_session=True, stdout=subprocess.PIPE
+    )
+    print(begun.stdout.readline().decode(), flush=True)
+    try:
+        end_at_once()
+    finally:
+        print("no exception, no clean-up")
+"""
+
+
+def test_the_end_at_once_leaves_neither_processes_nor_folders(tmp_path: Path) -> None:
+    done = subprocess.run(
+        [sys.executable, "-c", PROGRAM, tmp_path], capture_output=True, text=True, check=False
+    )
+    assert (done.returncode, done.stderr) == (130, "")
+    started = done.stdout.split()
+    assert len(started) == 2
+    tick = threading.Event()
+    end_s = time.monotonic() + PATIENCE_S
+    while any(runs(process) for process in started):  # killed, and dying
+        assert time.monotonic() < end_s
+        tick.wait(0.01)
+    assert list(tmp_path.iterdir()) == []
+
+
+LAST_WORD = """
+import threading
+from ringlog.tools.launch.signals import end_at_once, last_word
+told = threading.Event()
+def tell():
+    print("known", flush=True)
+    told.set()
+    threading.Event().wait()  # as for somebody who does not read
+with last_word(lambda: print("of a block that was left")):
+    pass
+with last_word(tell):
+    threading.Thread(target=end_at_once).start()
+    told.wait()
+print("went on", flush=True)
+"""
+
+
+def test_what_is_known_is_told_before_the_end_at_once_and_cannot_hold_it_up() -> None:
+    done = subprocess.run(
+        [sys.executable, "-c", LAST_WORD],
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=PATIENCE_S,
+    )
+    assert (done.returncode, done.stdout, done.stderr) == (130, "known\n", "")
+
+
+def runs(process: str) -> bool:
+    """Whether it is there, and not just the word of its end that nobody has asked for."""
+    try:
+        state = Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()[0]
+    except OSError:
+        return False
+    return state not in "ZX"
+
+
+def test_what_nohup_ignores_stays_ignored() -> None:
+    before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    try:
+        with interrupted_by(*ASKED_TO_END):
+            send(signal.SIGHUP)
+        assert signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
+    finally:
+        signal.signal(signal.SIGHUP, before)
+
+
+def test_the_end_of_servers_is_no_failure() -> None:
+    with interruptible():
+        send(signal.SIGINT)
+        pytest.fail("it went on")
+
+
+BENCH = """
+import os, sys, time
+from pathlib import Path
+from ringlog.tools.launch import signals
+from ringlog.tools.bench import baseline_process
+from ringlog.tools.launch.broker_process import BrokerProcess
+from ringlog.tools.cli import bench, main
+
+@bench.command.command()
+def wait():
+    tied.spawn()
+    with baseline_process.serving(exec, ("print(flush=True); import time; time.sleep(60)",)):
+        print(free.pid, *signals._descendants(os.getpid()) - {free.pid}, file=sys.stderr)
+        time.sleep(60)
+
+free, tied = (BrokerProcess(Path(sys.argv[1]), program=("sh", "-c", "exec sleep 60")) for _ in "12")
+free.spawn()
+sys.argv[1:] = ["bench", "wait"]
+main()
+"""
+
+
+def test_the_children_of_a_benchmark_that_is_killed_end_and_no_others(tmp_path: Path) -> None:
+    with subprocess.Popen(
+        [sys.executable, "-c", BENCH, str(tmp_path)],
+        env={**os.environ, "TMPDIR": str(tmp_path)},
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+    ) as bench:
+        assert bench.stdout is not None
+        assert bench.stderr is not None
+        free, *tied = (os.pidfd_open(int(pid)) for pid in bench.stderr.readline().split())
+        bench.stdout.readline()  # the yardstick serves
+        bench.kill()
+    try:
+        assert len(tied) >= 2
+        assert all(select.select([one], [], [], PATIENCE_S)[0] for one in tied)
+        assert not select.select([free], [], [], 0)[0]
+    finally:
+        for one in (free, *tied):
+            with contextlib.suppress(ProcessLookupError):
+                signal.pidfd_send_signal(one, signal.SIGKILL)
+            os.close(one)

@@ -1,0 +1,119 @@
+"""One direction of a connection: in order, whole, and never after it died."""
+
+import random
+
+from ringlog.tools.simulator.cluster.network import Frames, Pipe, Weather
+from ringlog.tools.simulator.cluster.scheduler import Events
+
+
+class Net:
+    """A pipe from a to b and what has arrived on it."""
+
+    def __init__(self, seed: int = 0) -> None:
+        self.events = Events(random.Random(seed))
+        self.weather = Weather(self.events, random.Random(seed), latency_us=1_000)
+        self.arrived: list[bytes] = []
+        self.pipe = self.make()
+
+    def make(self) -> Pipe:
+        return Pipe(self.weather, ("a", "b"), self._arrived)
+
+    def _arrived(self, frames: Frames) -> None:
+        self.pipe.taken()
+        self.arrived.append(bytes(frames[0]))
+
+    def send(self, *words: bytes) -> None:
+        for word in words:
+            self.pipe.send([word])
+
+    def run(self, until_us: int = 1 << 60) -> None:
+        """Let everything happen before a time."""
+        marks: list[object] = []
+        self.events.at(until_us, marks.append, None)
+        while not marks:
+            self.events.step()
+
+
+def test_messages_arrive_in_the_order_sent_whatever_they_take() -> None:
+    words = [b"%d" % number for number in range(100)]
+    for seed in range(20):
+        net = Net(seed)
+        net.send(*words)
+        assert net.pipe.in_flight == 100
+        net.run()
+        assert net.arrived == words
+        assert net.pipe.in_flight == 0
+
+
+def test_the_tail_of_a_connection_that_dies_is_lost() -> None:
+    some = 0
+    for seed in range(20):
+        net = Net(seed)
+        net.send(*[b"%d" % number for number in range(10)])
+        net.pipe.die(2_000)
+        net.run()
+        assert net.arrived == [b"%d" % number for number in range(len(net.arrived))]
+        some += 0 < len(net.arrived) < 10
+    assert some
+
+
+def test_nothing_arrives_after_death() -> None:
+    net = Net()
+    net.pipe.die(0)
+    net.send(b"late")
+    net.run()
+    assert net.arrived == []
+
+
+def test_what_is_sent_into_a_cut_waits_for_its_end_in_order() -> None:
+    net = Net()
+    net.send(b"0")
+    net.weather.cut(("a", "b"))
+    net.run(50_000)
+    assert net.arrived == []
+    net.send(b"1")
+    net.weather.mend(("a", "b"))
+    net.send(b"2")
+    net.run()
+    assert sorted(net.arrived) == [b"0", b"1", b"2"]
+    assert net.arrived == [b"0", b"1", b"2"]
+
+
+def test_a_connection_that_died_in_a_cut_brings_nothing() -> None:
+    net = Net()
+    net.weather.cut(("a", "b"))
+    net.send(b"0")
+    net.run(50_000)
+    net.pipe.die(0)
+    net.weather.mend(("a", "b"))
+    net.run()
+    assert net.arrived == []
+
+
+def test_a_cut_of_one_way_ends_both_ways_of_hearing_but_stops_one() -> None:
+    net = Net()
+    net.weather.cut(("b", "a"))
+    assert net.weather.is_cut("a", "b")
+    assert net.weather.is_cut("b", "a")
+    net.send(b"still")
+    net.run()
+    assert net.arrived == [b"still"]
+
+
+def test_since_when_two_do_not_hear_each_other() -> None:
+    net = Net()
+    assert net.weather.cut_since_us("a", "b") == -1
+    net.run(7_000)
+    net.weather.cut(("a", "b"))
+    net.run(9_000)
+    net.weather.cut(("b", "a"))
+    assert net.weather.cut_since_us("a", "b") == 7_000
+    net.weather.mend_all()
+    assert net.weather.cut_since_us("a", "b") == -1
+
+
+def test_a_clog_makes_one_way_slower() -> None:
+    net = Net()
+    net.weather.clogs["a", "b"] = 100
+    assert net.weather.delay_us(("a", "b")) >= 100_000
+    assert net.weather.delay_us(("b", "a")) < 100_000

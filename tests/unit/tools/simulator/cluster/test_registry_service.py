@@ -1,0 +1,47 @@
+"""Sessions of simulated brokers at their registry."""
+
+import random
+
+from ringlog.registry.model import BrokerInfo
+from ringlog.tools.simulator.cluster.process import Process
+from ringlog.tools.simulator.cluster.registry_service import SESSION_US, RegistryService
+from ringlog.tools.simulator.cluster.scheduler import Action, Events, Kind, NodeClock
+
+
+class Broker(Process):
+    """A process that does what it is told."""
+
+    def __init__(self, events: Events) -> None:
+        super().__init__("b1", events, NodeClock(events, 1_000, 0))
+
+    def happen(self, kind: Kind, action: Action, argument: object) -> None:
+        del kind
+        action(argument)
+
+
+def run_for(events: Events, time_us: int) -> None:
+    end = [False]
+    events.after(time_us, lambda _: end.__setitem__(0, True), None)
+    while not end[0] and events.step():
+        pass
+
+
+def info(life: int) -> BrokerInfo:
+    return BrokerInfo(1, "b1:5555", peer_endpoint="b1:5556", boot_id=f"{life}", directory_id="d1")
+
+
+def test_who_was_cut_off_while_its_last_session_ran_out_is_registered_again() -> None:
+    for seed in range(20):
+        events = Events(random.Random(seed))
+        service, broker = RegistryService(events, random.Random(seed)), Broker(events)
+        service.join(broker, info(1))
+        run_for(events, 50_000)
+        service.leave(broker, at_once=False)
+        broker.end_life()
+        service.join(broker, info(2))
+        service.set_away(1, is_away=True)
+        run_for(events, 100_000)
+        assert service.shared.brokers == {1: info(1)}, "the old session is still there"
+        service.set_away(1, is_away=False)
+        run_for(events, SESSION_US)
+        assert service.shared.brokers == {1: info(2)}

@@ -1,0 +1,1 @@
+"""Start brokers and ZooKeeper as child processes."""

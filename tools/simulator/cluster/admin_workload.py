@@ -1,0 +1,132 @@
+"""What administrators do to a simulated cluster while it is in trouble.
+
+Owns the requests and how many of them wait. Must not know what comes of them: whatever they are
+answered with is right, as long as they are answered (`settling`) and nothing else breaks.
+
+Invariants:
+    AD1 Each request is answered once, within its time.
+"""
+
+import random
+from collections.abc import Callable, Sequence
+
+from ringlog.client.network.requests import Answer, AtController, AtLeader, Request, Route
+from ringlog.client.protocol.cluster import (
+    ApplyPlanRequest,
+    CancelPlanRequest,
+    MakePlanRequest,
+    PlanDescription,
+)
+from ringlog.client.protocol.group_admin import ResetGroupRequest, ResetPartition
+from ringlog.client.protocol.groups import GROUPS_TOPIC, coordinator_partition
+from ringlog.client.protocol.messages import (
+    CreateTopicRequest,
+    DeleteRecordsRequest,
+    DeleteTopicRequest,
+    Message,
+    ProducePartition,
+    ProduceRequest,
+    TransferLeaderRequest,
+)
+from ringlog.storage.records.codec import encode_batch
+from ringlog.storage.types import Buffer, TopicPartition
+from ringlog.tools.simulator.cluster.client_process import ClientProcess
+
+TIMEOUT_MS = 12_000
+PLANS = ("join", "decommission", "decommission", "replace", "replace", "weight")
+CHURNED = ("x0", "x1", "x2")
+
+
+class Administrator:
+    """One client that asks for what producers and readers do not.
+
+    Attributes:
+        waiting: requests that are not answered yet.
+        answered: requests that were carried out.
+        refused: requests that were answered with an error.
+    """
+
+    def __init__(self, client: ClientProcess) -> None:
+        self._client = client
+        self._plan_id = ""
+        self.waiting = self.answered = self.refused = 0
+
+    def create(self, name: str, partitions: int, factor: int, config: dict[str, str]) -> None:
+        """Create a topic."""
+        request_id = name.encode().ljust(8, b"-") + self._client.rng.randbytes(8)
+        body = CreateTopicRequest(name, partitions, factor, config, request_id, TIMEOUT_MS)
+        self._ask(AtController(), body)
+
+    def transfer(self, partition: TopicPartition, broker_id: int) -> None:
+        """Hand leadership over."""
+        body = TransferLeaderRequest(*_place(partition), broker_id, TIMEOUT_MS)
+        self._ask(AtLeader(*partition), body)
+
+    def delete_records(self, partition: TopicPartition, before_offset: int) -> None:
+        """Drop records."""
+        body = DeleteRecordsRequest(*_place(partition), before_offset, TIMEOUT_MS)
+        self._ask(AtLeader(*partition), body)
+
+    def churn(self, rng: random.Random, brokers: int) -> None:
+        """Create, fill or delete a topic that nobody else uses."""
+        name, choice = rng.choice(CHURNED), rng.random()
+        if choice < 0.4:
+            factor = rng.randint(1, min(3, brokers))
+            self.create(name, rng.randint(1, 2), factor, {"segment.bytes": "700"})
+        elif choice < 0.7:
+            self._ask(AtController(), DeleteTopicRequest(name, b"", TIMEOUT_MS))
+        else:
+            batch = encode_batch([b"%s" % name.encode()] * rng.randint(1, 9), timestamps=1)
+            body = ProduceRequest(-1, TIMEOUT_MS, [ProducePartition(name, b"", 0)])
+            self._ask(AtLeader(name, 0), body, [batch])
+
+    def move(self, rng: random.Random, brokers: Sequence[int]) -> None:
+        """Make a plan and have it carried out at some speed, or cancel the one made last."""
+        if self._plan_id and rng.random() < 0.35:
+            self._ask(AtController(), CancelPlanRequest(self._plan_id, TIMEOUT_MS))
+            return
+        kind = rng.choice(PLANS)
+        broker, other = rng.choice(brokers), rng.choice(brokers)
+        weight = rng.randint(1, 4) if kind == "weight" else 0
+        by = other if kind == "replace" else -1
+        speed = rng.choice((0, 65_536, 1_000_000))
+
+        def made(answer: Message) -> None:
+            assert isinstance(answer, PlanDescription)
+            self._plan_id = answer.plan_id
+            self._ask(AtController(), ApplyPlanRequest(answer.plan_id, speed, TIMEOUT_MS))
+
+        body = MakePlanRequest(kind, broker, by, weight, TIMEOUT_MS)
+        self._ask(AtController(), body, then=made)
+
+    def reset_group(self, group_id: str, topic: str, uuid: bytes, offsets: dict[int, int]) -> None:
+        """Have a group read partitions of a topic again, whoever has them."""
+        rows = [ResetPartition(number, offset) for number, offset in offsets.items()]
+        route = AtLeader(GROUPS_TOPIC, coordinator_partition(group_id))
+        self._ask(route, ResetGroupRequest(group_id, topic, uuid, rows, force=True))
+
+    def _ask(
+        self,
+        route: Route,
+        body: Message,
+        frames: Sequence[Buffer] = (),
+        then: Callable[[Message], None] | None = None,
+    ) -> None:
+        def done(answer: Answer, now_ms: int) -> None:
+            del now_ms
+            self.waiting -= 1
+            if answer.error is None:
+                self.answered += 1
+                if then is not None:
+                    assert answer.body is not None
+                    then(answer.body)
+            else:
+                self.refused += 1
+
+        self.waiting += 1
+        request = Request(route, body, frames, timeout_ms=TIMEOUT_MS, on_done=done)
+        self._client.call(lambda: self._client.submit(request))
+
+
+def _place(partition: TopicPartition) -> tuple[str, bytes, int]:
+    return partition.topic, b"", partition.partition

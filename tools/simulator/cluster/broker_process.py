@@ -1,0 +1,325 @@
+"""One broker of the simulated cluster: the shipped core and dispatcher, life after life.
+
+Owns start, stop and death, and what is kept between lives: the disk and its identity. Must not
+know faults or what is right; a `Watcher` is told.
+
+Invariants:
+    BP1 Core, dispatcher and sessions are the shipped classes themselves, checked at each start.
+    BP2 A crash inside a call of the disk ends the life at that call.
+    BP3 An exception that the broker's own reactor would not expect fails the run.
+"""
+
+import random
+from collections.abc import Sequence
+from typing import Protocol
+
+from ringlog.broker.cluster.context import Context
+from ringlog.broker.config.broker import BrokerConfig
+from ringlog.broker.core import BrokerCore
+from ringlog.broker.handlers.broker import versions_handler
+from ringlog.broker.network.dispatch import Dispatcher
+from ringlog.broker.network.flow_control import Sessions
+from ringlog.broker.runtime.error_codes import is_known
+from ringlog.broker.runtime.links import PeerEvents
+from ringlog.client.errors import StorageFailed
+from ringlog.client.protocol.messages import ApiKey
+from ringlog.registry.model import BrokerInfo
+from ringlog.storage.state.durable_marks import DurableMarks
+from ringlog.storage.types import BrokerId, Buffer
+from ringlog.tools.simulator.cluster.client_network import ClientNet
+from ringlog.tools.simulator.cluster.client_process import ClientProcess
+from ringlog.tools.simulator.cluster.internal_client import SimulatedCourier
+from ringlog.tools.simulator.cluster.model_registry import ModelRegistry
+from ringlog.tools.simulator.cluster.network import Frames
+from ringlog.tools.simulator.cluster.peer_network import BrokerNet, BrokerWires
+from ringlog.tools.simulator.cluster.process import Process
+from ringlog.tools.simulator.cluster.registry_service import RegistryService
+from ringlog.tools.simulator.cluster.scheduler import Action, Events, Kind, NodeClock
+from ringlog.tools.simulator.cluster.virtual_runtime import DiskSpeed, VirtualShell
+from ringlog.tools.simulator.disk.crash_images import CrashMode
+from ringlog.tools.simulator.disk.files import SimulatedCrash, SimulatedDisk
+
+LAST_WORDS_US = 3_000
+"""From a fatal error, or the end of a graceful stop, to the end of the process."""
+
+CAPACITY_BYTES = 64 << 20
+RESERVE_BYTES = 1 << 20
+SWEEP_US = 5_000
+
+
+class Watcher(Protocol):
+    """Who judges what brokers do, and sees to it that they come back."""
+
+    def on_opened(self, broker: "BrokerProcess") -> None:
+        """It serves."""
+
+    def on_event(self, broker: "BrokerProcess") -> None:
+        """An event of it is over."""
+
+    def on_ended(self, broker: "BrokerProcess", mode: CrashMode) -> None:
+        """Its process is no more."""
+
+    def on_bug(self, broker: "BrokerProcess", error: BaseException) -> None:
+        """It did what it never should."""
+
+    def on_client_bug(self, client: ClientProcess, error: Exception) -> None:
+        """The client inside it did."""
+
+
+class BrokerProcess(Process):
+    """See the module.
+
+    Attributes:
+        disk: what it has, or had when it died.
+        core: of this life; None while it is down.
+        is_serving: whether clients are served.
+    """
+
+    def __init__(
+        self,
+        number: int,
+        events: Events,
+        clock: NodeClock,
+        *,
+        peers: BrokerNet,
+        clients: ClientNet,
+        service: RegistryService,
+        watcher: Watcher,
+        rng: random.Random,
+        speed: DiskSpeed,
+    ) -> None:
+        super().__init__(f"b{number}", events, clock)
+        self.number = number
+        self.disk = SimulatedDisk(capacity_bytes=CAPACITY_BYTES)
+        self.speed = speed
+        self.core: BrokerCore | None = None
+        self.registry: ModelRegistry | None = None
+        self.peer_events: PeerEvents | None = None
+        self.is_serving = False
+        self.is_stopping = False
+        self.failure: Exception | None = None
+        self._peers = peers
+        self._clients = clients
+        self._service = service
+        self._watcher = watcher
+        self._rng = rng
+        self._is_running = False
+        self._starts = 0
+        self._wipes = 0
+        self._shell: VirtualShell | None = None
+        self._dispatcher: Dispatcher | None = None
+        self._sessions: Sessions | None = None
+        self._sweeps = False
+        self._courier: SimulatedCourier | None = None
+        self._courier_seed = str(clock.monotonic_ms())
+        peers.listeners[number] = self
+        clients.brokers[f"b{number}:5555"] = self
+
+    # -- identity ----------------------------------------------------------------------------
+
+    @property
+    def directory_id(self) -> str:
+        """UUID of its data directory; another one after a wipe."""
+        return f"d{self.number}" + (f"-{self._wipes}" if self._wipes else "")
+
+    @property
+    def is_up(self) -> bool:
+        """Whether its process runs."""
+        return self._is_running
+
+    def wipe(self) -> None:
+        """Give it an empty disk, while it is down."""
+        assert not self.is_up
+        self.disk = SimulatedDisk(capacity_bytes=CAPACITY_BYTES)
+        self._wipes += 1
+
+    # -- life and death ----------------------------------------------------------------------
+
+    def start(self) -> None:
+        """Start the process."""
+        assert not self.is_up
+        self.end_life()
+        self._starts += 1
+        self.failure = None
+        self.is_stopping = self._sweeps = False
+        self._is_running = True
+        self.deliver(Kind.CALL, self._begin)
+
+    def stop(self) -> None:
+        """Stop it gracefully, as SIGTERM does."""
+        if self.core is None or not self.is_serving or self.is_stopping:
+            return
+        self.is_stopping = True
+        self.deliver(Kind.CALL, self._stop)
+
+    def crash(self, mode: CrashMode) -> None:
+        """End the process, or cut the power of its machine, now."""
+        if not self._is_running:
+            return
+        self.disk = self.disk.crash(self._rng, mode)
+        self._service.leave(self, at_once=self.is_stopping and self.failure is None)
+        self._is_running = False
+        self.core = self.peer_events = self._dispatcher = self._shell = None
+        self.is_serving = False
+        if self._courier is not None:
+            self._courier.close()
+            self._courier = None
+        self.end_life()
+        is_silent = mode is not CrashMode.KILL
+        self._peers.lose(self.place, is_silent=is_silent)
+        self._clients.lose(self.place, is_silent=is_silent)
+        self._watcher.on_ended(self, mode)
+
+    def pause(self) -> None:
+        """Stop it, as SIGSTOP does, and the client inside it."""
+        super().pause()
+        if self._courier is not None:
+            self._courier.pause()
+
+    def go_on(self) -> None:
+        """Let both go on."""
+        super().go_on()
+        if self._courier is not None:
+            self._courier.go_on()
+
+    def happen(self, kind: Kind, action: Action, argument: object) -> None:
+        """Let one event happen to it."""
+        shell = self._shell
+        if shell is not None and action == shell.turn and not shell.is_due(argument):
+            return
+        self.events.note(kind, self.place)
+        try:
+            action(argument)
+        except SimulatedCrash:
+            self.crash(CrashMode.POWER_CUT)
+            return
+        except Exception as error:  # noqa: BLE001  whatever the broker's reactor would call a bug
+            self._watcher.on_bug(self, error)
+            return
+        if self._shell is not None:
+            if self.core is not None:
+                self._watcher.on_event(self)
+            self._shell.arm()
+
+    def _begin(self, _: object) -> None:
+        directory = self.disk.directory()
+        directory.create()
+        me = BrokerInfo(
+            self.number,
+            f"b{self.number}:5555",
+            peer_endpoint=f"b{self.number}:5556",
+            boot_id=f"boot-{self.number}-{self._starts}",
+            directory_id=self.directory_id,
+        )
+        shell = self._shell = VirtualShell(self, self.speed, self._fatal)
+        self.registry = self._service.join(self, me)
+        marks = DurableMarks.open(directory)
+        shell.attach(marks)
+        links = BrokerWires(self._peers, self)
+        rng = random.Random(f"{self._rng.random()}")  # noqa: S311  must be repeatable
+        courier = self._courier = SimulatedCourier(
+            self,
+            self._clients,
+            random.Random(f"courier {me.boot_id} {self._courier_seed}"),  # noqa: S311  likewise
+            self._watcher,
+        )
+        context = Context(
+            config=BrokerConfig(
+                broker_id=self.number,
+                zookeeper="simulated:2181",
+                disk_reserve_bytes=RESERVE_BYTES,
+                retention_check_interval_ms=3_000,
+                digest_interval_ms=2_000,
+                leader_balance_interval_ms=3_000,
+            ),
+            shell=shell,
+            registry=self.registry,
+            directory=directory,
+            marks=marks,
+            cluster_id="cluster",
+            broker_id=BrokerId(self.number),
+            directory_id=self.directory_id,
+            listen=me.endpoint,
+            advertise=me.endpoint,
+            started_ms=shell.now_ms(),
+            rng=rng,
+            boot_id=me.boot_id,
+            links=links,
+            courier=courier,
+        )
+        core = self.core = BrokerCore(context)
+        self.peer_events = links.events
+        handlers = dict(core.handlers())
+        handlers[ApiKey.VERSIONS] = versions_handler(context, {*handlers, ApiKey.VERSIONS})
+        sessions = self._sessions = Sessions(context.config, self._transmit)
+        self._dispatcher = Dispatcher(
+            handlers, sessions, now_ms=shell.now_ms, monotonic_ms=shell.monotonic_ms
+        )
+        assert type(core) is BrokerCore
+        core.start(self._started)
+
+    def _started(self, error: Exception | None) -> None:
+        if error is not None:
+            self._fatal(error)
+            return
+        self.is_serving = self.failure is None
+        self._watcher.on_opened(self)
+
+    def _stop(self, _: object) -> None:
+        assert self.core is not None
+        assert self._dispatcher is not None
+        self._dispatcher.stopping = True
+        self.core.stop(self._stopped)
+
+    def _stopped(self) -> None:
+        self.later(LAST_WORDS_US, Kind.CALL, self._leave)
+
+    def _leave(self, _: object) -> None:
+        assert self._shell is not None
+        self._shell.flush_marks()
+        self.crash(CrashMode.KILL)
+
+    def _fatal(self, error: Exception) -> None:
+        """`broker.server`'s end of a broker that cannot go on."""
+        if not is_known(error):
+            self._watcher.on_bug(self, error)
+        if self.failure is not None:
+            return
+        self.failure = error
+        self.is_stopping = True
+
+        def abandon(_: object) -> None:
+            if self.core is not None and self.is_serving:
+                self.is_serving = False
+                self.core.abandon(StorageFailed(f"the broker stops: {error}"))
+
+        self.later(0, Kind.CALL, abandon)
+        self.later(LAST_WORDS_US, Kind.CALL, lambda _: self.crash(CrashMode.KILL))
+
+    # -- clients -----------------------------------------------------------------------------
+
+    def on_request(self, peer: bytes, frames: Frames) -> None:
+        """A message of a client has come."""
+        if self._dispatcher is None or not self.is_serving:
+            return
+        first = frames[0]
+        assert isinstance(first, bytes)
+        self._dispatcher.on_message(peer, first, [memoryview(frame) for frame in frames[1:]])
+        if self._dispatcher.internal_errors:
+            self._watcher.on_bug(self, AssertionError("a handler failed: see the broker's log"))
+        self._sweep_soon()
+
+    def _transmit(self, peer: bytes, frames: Sequence[Buffer]) -> None:
+        self._clients.reply(peer, [bytes(frame) for frame in frames])
+        self.events.effect(bytes(frames[0]), "reply")
+
+    def _sweep_soon(self) -> None:
+        if self._sessions is not None and self._sessions.unsettled and not self._sweeps:
+            self._sweeps = True
+            self.later(SWEEP_US, Kind.TIMER, self._sweep)
+
+    def _sweep(self, _: object) -> None:
+        self._sweeps = False
+        if self._sessions is not None:
+            self._sessions.sweep()
+            self._sweep_soon()

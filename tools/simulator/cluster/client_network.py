@@ -1,0 +1,176 @@
+"""The connections of simulated clients to brokers: both directions, as a DEALER and a ROUTER.
+
+Owns connecting, and how each side learns that the other is gone. Must not know what is said.
+
+Invariants:
+    CW1 A connection belongs to one life of the broker; a reply to one that is gone is refused.
+    CW2 A client hears of the end of a connection once.
+"""
+
+import random
+from collections.abc import Callable, Sequence
+from typing import Protocol
+
+from ringlog.broker.network.flow_control import PeerBlocked, PeerGone
+from ringlog.storage.types import Buffer
+from ringlog.tools.simulator.cluster.network import Frames, Pipe, Weather
+from ringlog.tools.simulator.cluster.process import Process
+from ringlog.tools.simulator.cluster.scheduler import Action, Kind
+
+SILENCE_US = (1_500_000, 4_000_000)
+"""Silence after which a client gives a connection up."""
+
+REPLIES_AT_ONCE = 8 + 8
+"""What ZeroMQ and the kernel take of replies that are not read."""
+
+
+class Served(Protocol):
+    """A broker as clients dial it."""
+
+    place: str
+    life: int
+    paused_us: int
+
+    @property
+    def is_serving(self) -> bool:
+        """Whether it takes connections and requests."""
+
+    def on_request(self, peer: bytes, frames: Frames) -> None:
+        """A message of a client."""
+
+    def deliver(self, kind: Kind, action: Action, argument: object) -> None:
+        """Let something happen to it now."""
+
+
+class Connection:
+    """One, from the moment it stands."""
+
+    __slots__ = ("broker", "client", "life", "peer", "to_broker", "to_client")
+
+    def __init__(
+        self,
+        net: "ClientNet",
+        client: Process,
+        broker: Served,
+        peer: bytes,
+        read: Callable[[Frames], None],
+    ) -> None:
+        self.client = client
+        self.broker = broker
+        self.life = broker.life
+        self.peer = peer
+        self.to_broker = Pipe(net.weather, (client.place, broker.place), self._asked)
+        self.to_client = Pipe(net.weather, (broker.place, client.place), self._answered(read))
+
+    def _asked(self, frames: Frames) -> None:
+        if self.broker.life == self.life:
+            self.broker.deliver(Kind.MESSAGE, self._read, frames)
+
+    def _read(self, frames: Frames) -> None:
+        self.to_broker.taken()
+        self.broker.on_request(self.peer, frames)
+
+    def _answered(self, read: Callable[[Frames], None]) -> Callable[[Frames], None]:
+        def happen(frames: Frames) -> None:
+            self.to_client.taken()
+            read(frames)
+
+        return lambda frames: self.client.deliver(Kind.MESSAGE, happen, frames)
+
+
+class ClientNet:
+    """All connections of clients."""
+
+    def __init__(self, weather: Weather, rng: random.Random) -> None:
+        self.weather = weather
+        self.rng = rng
+        self.brokers: dict[str, Served] = {}
+        """Address -> who listens there."""
+        self._connections: dict[bytes, tuple[Connection, Callable[[str], None]]] = {}
+        self._count = 0
+
+    def connect(
+        self,
+        client: Process,
+        address: str,
+        read: Callable[[Frames], None],
+        stands: Callable[[Connection], None],
+        ended: Callable[[str], None],
+    ) -> None:
+        """Begin to connect; `stands` or `ended` follows as an event of the client."""
+        broker = self.brokers[address]
+        way = (client.place, broker.place)
+
+        def arrive(_: object) -> None:
+            if self.weather.is_cut(*way) or broker.paused_us >= 0:
+                return  # no answer: the client's own timer ends the attempt
+            if not broker.is_serving:
+                ended("nothing listens there")
+                return
+            self._count += 1
+            peer = b"peer%d" % self._count
+            connection = Connection(self, client, broker, peer, read)
+            self._connections[peer] = (connection, ended)
+            stands(connection)
+
+        client.later(3 * self.weather.delay_us(way), Kind.LINK, arrive)
+
+    def reply(self, peer: bytes, frames: Sequence[Buffer]) -> None:
+        """A broker answers (`broker.network.flow_control.Transmit`)."""
+        found = self._connections.get(peer)
+        if found is None:
+            raise PeerGone
+        if found[0].to_client.in_flight >= REPLIES_AT_ONCE:
+            raise PeerBlocked
+        found[0].to_client.send(frames)
+
+    def hang_up(self, connection: Connection) -> None:
+        """The client wants it no more."""
+        if self._connections.pop(connection.peer, None) is not None:
+            connection.to_broker.die(0)
+            connection.to_client.die(0)
+
+    def leave(self, client: Process) -> None:
+        """A client's process is no more."""
+        for connection, _ in list(self._connections.values()):
+            if connection.client is client:
+                del self._connections[connection.peer]
+                # What it sent last may arrive all the same.
+                connection.to_broker.die(self.rng.randrange(1 + self.weather.latency_us * 2))
+                connection.to_client.die(0)
+
+    def lose(self, place: str, *, is_silent: bool) -> None:
+        """A broker has died; `is_silent`: its machine too, so that nobody is told."""
+        for connection, _ in list(self._connections.values()):
+            if connection.broker.place == place:
+                wait_us = self.rng.randrange(*SILENCE_US) if is_silent else None
+                self._end(connection, wait_us, "it has died")
+
+    def watch(self, place: str) -> None:
+        """A process hears or is heard no longer: its connections die unless that ends soon."""
+        for connection, _ in list(self._connections.values()):
+            if place in {connection.broker.place, connection.client.place}:
+                wait_us = self.rng.randrange(*SILENCE_US)
+                self.weather.events.after(wait_us, self._look, (connection, wait_us))
+
+    def _look(self, watched: tuple[Connection, int]) -> None:
+        connection, wait_us = watched
+        if connection.peer not in self._connections:
+            return
+        now_us = self.weather.events.now_us
+        since = self.weather.cut_since_us(connection.client.place, connection.broker.place)
+        if since < 0:
+            since = connection.broker.paused_us
+        if 0 <= since <= now_us - wait_us:
+            self._end(connection, 1, "nothing came on it for too long")
+
+    def _end(self, connection: Connection, wait_us: int | None, reason: str) -> None:
+        found = self._connections.pop(connection.peer, None)
+        if found is None:
+            return
+        tail_us = self.rng.randrange(self.weather.latency_us * 2)
+        connection.to_broker.die(tail_us)
+        connection.to_client.die(tail_us)
+        if wait_us is None:
+            wait_us = tail_us + 1
+        connection.client.later(wait_us, Kind.LINK, found[1], reason)

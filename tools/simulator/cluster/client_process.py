@@ -1,0 +1,184 @@
+"""One client of the simulated cluster: the shipped session and agents on a simulated network.
+
+Owns the loop that `client.network.io_thread` runs on a thread. Must not know what the client is
+used for
+(`workload`), nor brokers.
+
+Invariants:
+    CP1 Session, producer core, accumulator, fetcher and hand-out are the shipped classes.
+    CP2 After each event everything that is due has been done, as in `Client._settle`.
+"""
+
+import random
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Protocol, cast
+
+from ringlog import __version__
+from ringlog.client.network.io_thread import Agent, Client
+from ringlog.client.network.network_client import Session
+from ringlog.client.network.pool import Answered, Close, Effect, Open, Send
+from ringlog.client.network.requests import Request
+from ringlog.client.runtime.config import ClientConfig
+from ringlog.storage.types import Buffer
+from ringlog.tools.simulator.cluster.client_network import ClientNet, Connection
+from ringlog.tools.simulator.cluster.network import Frames
+from ringlog.tools.simulator.cluster.process import Process
+from ringlog.tools.simulator.cluster.scheduler import Action, Events, Kind, NodeClock
+
+REQUEST_TIMEOUT_MS = 6_000
+
+
+class BugWatcher(Protocol):
+    """Who is told that a client did what it never should."""
+
+    def on_client_bug(self, client: "ClientProcess", error: Exception) -> None:
+        """An exception came out of a client."""
+
+
+class ClientProcess(Process):
+    """See the module. Stands in for `client.network.io_thread.Client` towards the agents."""
+
+    def __init__(
+        self,
+        place: str,
+        events: Events,
+        clock: NodeClock,
+        *,
+        net: ClientNet,
+        rng: random.Random,
+        watcher: BugWatcher,
+    ) -> None:
+        super().__init__(place, events, clock)
+        self.rng = rng
+        self.config = ClientConfig(
+            tuple(net.brokers), client_id=place, request_timeout_ms=REQUEST_TIMEOUT_MS
+        )
+        self.session = Session(self.config, rng, client_version=__version__)
+        self.forked = False
+        self.after_turn: Callable[[], bool] = lambda: False
+        """Called when nothing is left to do; True: look again."""
+        self._net = net
+        self._watcher = watcher
+        self._agents: list[Agent] = []
+        self._inbox: deque[Callable[[int], None]] = deque()
+        self._connections: dict[str, Connection] = {}
+        self._attempts: dict[str, int] = {}
+        self._wake_us = -1
+
+    @property
+    def as_client(self) -> Client:
+        """What agents take it for."""
+        return cast("Client", self)
+
+    # -- what agents and users ask -----------------------------------------------------------
+
+    def attach(self, agent: Agent) -> None:
+        """Drive an agent from now on."""
+        self._agents.append(agent)
+
+    def post(self, call: Callable[[int], None]) -> None:
+        """Run a call on the next round."""
+        self._inbox.append(call)
+
+    def refuse_io_thread(self, what: str) -> None:
+        """There is but one thread."""
+
+    def submit(self, request: Request) -> None:
+        """Start a request."""
+        self.post(lambda now_ms: self.session.submit(request, now_ms))
+
+    def call(self, action: Callable[[], None]) -> None:
+        """Let the user of the client do something now."""
+        self.deliver(Kind.CALL, lambda _: action())
+
+    def vanish(self) -> None:
+        """End the process without a goodbye; the system closes its connections."""
+        self._net.leave(self)
+        self.end_life()
+
+    # -- events ------------------------------------------------------------------------------
+
+    def happen(self, kind: Kind, action: Action, argument: object) -> None:
+        """Let one event happen, then everything that it makes due."""
+        if action == self._wake and argument != self._wake_us:
+            return
+        self.events.note(kind, self.place)
+        try:
+            action(argument)
+            due_ms = self._settle()
+            while self.after_turn():
+                due_ms = self._settle()
+        except Exception as error:  # noqa: BLE001  whatever it is, it is a bug
+            self._watcher.on_client_bug(self, error)
+            return
+        if due_ms is not None:
+            due_us = self.clock.world_us(due_ms)
+            if self._wake_us < 0 or due_us < self._wake_us:
+                self._wake_us = due_us
+                self.later_at(due_us, Kind.TIMER, self._wake, due_us)
+
+    def _wake(self, _: object) -> None:
+        self._wake_us = -1
+
+    def _settle(self) -> int | None:
+        session, now_ms = self.session, self.clock.monotonic_ms()
+        while True:
+            while self._inbox:
+                self._inbox.popleft()(now_ms)
+            due_ms = session.next_deadline_ms()
+            if due_ms is not None and due_ms <= now_ms:
+                session.on_deadline(now_ms)
+            deadlines = [agent.turn(now_ms) for agent in self._agents]
+            effects = session.take_effects()
+            if not effects and not self._inbox:
+                deadlines.append(session.next_deadline_ms())
+                return min((when for when in deadlines if when is not None), default=None)
+            for effect in effects:
+                self._execute(effect, now_ms)
+
+    def _execute(self, effect: Effect, now_ms: int) -> None:
+        match effect:
+            case Send(address, frames):
+                self._send(address, frames)
+            case Answered(request, answer):
+                request.on_done(answer, now_ms)
+            case Open(address):
+                self._open(address)
+            case Close(address):
+                self._close(address)
+
+    # -- connections -------------------------------------------------------------------------
+
+    def _send(self, address: str, frames: Sequence[Buffer]) -> None:
+        connection = self._connections.get(address)
+        if connection is not None:
+            self.events.effect(bytes(frames[0]), f"-> {address}")
+            connection.to_broker.send([bytes(frame) for frame in frames])
+
+    def _open(self, address: str) -> None:
+        attempt = self._attempts[address] = self._attempts.get(address, 0) + 1
+
+        def stands(connection: Connection) -> None:
+            if self._attempts[address] != attempt:
+                self._net.hang_up(connection)
+                return
+            self._connections[address] = connection
+            self.session.on_opened(address)
+
+        def ended(reason: str) -> None:
+            if self._attempts[address] == attempt:
+                self._connections.pop(address, None)
+                self.session.on_closed(address, reason, self.clock.monotonic_ms())
+
+        def read(frames: Frames) -> None:
+            if self._attempts[address] == attempt:
+                self.session.on_message(address, frames, self.clock.monotonic_ms())
+
+        self._net.connect(self, address, read, stands, ended)
+
+    def _close(self, address: str) -> None:
+        self._attempts[address] = self._attempts.get(address, 0) + 1
+        connection = self._connections.pop(address, None)
+        if connection is not None:
+            self._net.hang_up(connection)

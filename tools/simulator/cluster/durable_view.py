@@ -1,0 +1,121 @@
+"""What is durable on a simulated disk, read from its bytes and not from what the broker believes.
+
+Owns the reading. Must not know brokers or Raft.
+
+Invariants:
+    DV1 Only what a power cut would leave for certain counts: names and bytes that were flushed.
+"""
+
+import struct
+from typing import NamedTuple
+
+import msgspec
+
+from ringlog.storage.segments.segment import segment_base, segment_name
+from ringlog.storage.state.raft_log import RAFT_LOG_NAME
+from ringlog.storage.state.raft_state import RAFT_STATE_NAME, RaftState
+from ringlog.storage.types import Offset
+from ringlog.tools.simulator.disk.crash_images import SimulatedDirectoryNode, SimulatedFileNode
+from ringlog.tools.simulator.disk.files import SimulatedDisk
+
+_PREFIX = struct.Struct(">qi")
+_FRAME_BYTES = 12
+SEGMENT_SUFFIX = ".log"
+_SKIPPED_BYTES = 17
+"""Of a batch: base offset, size, leader epoch and format, which are not its content."""
+
+
+class _Envelope(msgspec.Struct):
+    body: RaftState
+
+
+class _Known(NamedTuple):
+    file: SimulatedFileNode
+    places: dict[int, int]
+    """Base offset -> position in the file."""
+
+
+_states = msgspec.json.Decoder(_Envelope)
+
+
+class DurableView:
+    """Of all disks of a run; remembers where batches were seen, and looks there first."""
+
+    def __init__(self) -> None:
+        self._known: dict[int, _Known] = {}
+
+    def forget(self) -> None:
+        """Disks were replaced by what a crash left of them."""
+        self._known.clear()
+
+    def holds_batch(self, disk: SimulatedDisk, partition: str, offset: int, content: bytes) -> bool:
+        """Whether a batch with that base offset and content is durable."""
+        directory = _directory(disk, partition)
+        if directory is None:
+            return False
+        found = _segment_of(directory, offset)
+        if found is None:
+            return False
+        known = self._known.get(id(found))
+        if known is None or known.file is not found:
+            known = self._known[id(found)] = _Known(found, {})
+        if self._is_at(known, offset, content):
+            return True
+        _scan(known)
+        return self._is_at(known, offset, content)
+
+    @staticmethod
+    def _is_at(known: _Known, offset: int, content: bytes) -> bool:
+        position = known.places.get(offset)
+        durable = known.file.durable
+        if position is None or position + _FRAME_BYTES > len(durable):
+            return False
+        found, size_bytes = _PREFIX.unpack_from(durable, position)
+        end = position + _FRAME_BYTES + size_bytes
+        return bool(found == offset and durable[position + _SKIPPED_BYTES : end] == content)
+
+
+def holds_own(disk: SimulatedDisk, partition: str, record: bytes) -> bool:
+    """Whether the record of an own entry is durable in `raft-log`."""
+    directory = _directory(disk, partition)
+    node = directory.durable.get(RAFT_LOG_NAME) if directory is not None else None
+    return isinstance(node, SimulatedFileNode) and record in node.durable
+
+
+def durable_state(disk: SimulatedDisk, partition: str) -> RaftState | None:
+    """`raft-state` as a power cut would leave it; None: there is none."""
+    directory = _directory(disk, partition)
+    node = directory.durable.get(RAFT_STATE_NAME) if directory is not None else None
+    if not isinstance(node, SimulatedFileNode):
+        return None
+    # Of two copies the second: damage hits the first one (`damage`).
+    return _states.decode(bytes(node.durable[len(node.durable) // 2 :])).body
+
+
+def _directory(disk: SimulatedDisk, partition: str) -> SimulatedDirectoryNode | None:
+    root = disk.root
+    node = root.durable.get(partition) if isinstance(root, SimulatedDirectoryNode) else None
+    return node if isinstance(node, SimulatedDirectoryNode) else None
+
+
+def _segment_of(directory: SimulatedDirectoryNode, offset: int) -> SimulatedFileNode | None:
+    """The segment in which an offset lies; the newest segments are looked at first."""
+    highest = segment_name(Offset(offset))
+    # Segments are made in the order of their names, so the first one that fits is the one.
+    for name in reversed(directory.durable):
+        if name <= highest and name[-4:] == SEGMENT_SUFFIX and segment_base(name) is not None:
+            node = directory.durable[name]
+            return node if isinstance(node, SimulatedFileNode) else None
+    return None
+
+
+def _scan(known: _Known) -> None:
+    """Find every batch that is whole by its size."""
+    durable, places, position = known.file.durable, known.places, 0
+    places.clear()
+    while position + _FRAME_BYTES <= len(durable):
+        offset, size_bytes = _PREFIX.unpack_from(durable, position)
+        if size_bytes <= 0 or position + _FRAME_BYTES + size_bytes > len(durable):
+            return
+        places[offset] = position
+        position += _FRAME_BYTES + size_bytes

@@ -1,0 +1,282 @@
+"""What must hold of consumer groups after every event, and what became of every record at the end.
+
+Owns the twins of all groups (`group_twin`), fed with what is committed in `__groups`, and what
+members told. Must not know how members or coordinators work.
+
+Invariants judged:
+    GR7 A coordinator whose log is committed to its end has the state that the log makes; so has
+        every snapshot in it.
+    GR8 No member is told of a committed offset that the log never had.
+    GR9 At the end every record was acked since the last reset that concerns it, or is in the
+        dead-letter topic once for each time it was given up, key, value and headers as they were,
+        or retention took it; nothing else is there.
+"""
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Protocol
+
+from ringlog.broker.groups.dead_letter_writer import PREFIX
+from ringlog.broker.groups.loader import BEGIN, END, PART, Entry, read_entries
+from ringlog.broker.groups.state.commands import Command
+from ringlog.broker.groups.state.group import Group, Groups
+from ringlog.client.protocol.groups import GROUPS_TOPIC
+from ringlog.registry.model import TopicInfo
+from ringlog.storage.records.batch import iter_batches
+from ringlog.storage.records.codec import Record, decode_records
+from ringlog.storage.types import LOG_BEGIN, Position
+from ringlog.tools.simulator.cluster.broker_process import BrokerProcess
+from ringlog.tools.simulator.cluster.group_model import Key, Ledger, Twin, flat, is_end, settings_of
+from ringlog.tools.simulator.cluster.introspection import coordinators_of
+from ringlog.tools.simulator.cluster.invariants import Broken, Golden, batch_of
+
+
+class Place(Protocol):
+    """What is known of the cluster."""
+
+    @property
+    def topics(self) -> Mapping[str, TopicInfo]:
+        """All topics that there are."""
+
+    def golden_at(self, key: Key) -> Golden | None:
+        """The committed log of a partition."""
+
+    def log_start_at(self, key: Key) -> int:
+        """The highest log start of any replica, or that was ever committed."""
+
+
+class GroupJudge:
+    """Of one run (`group_twin.Told`)."""
+
+    def __init__(self, place: Place) -> None:
+        self._place = place
+        self.twins: dict[str, Twin] = {}
+        self.counts: Counter[str] = Counter()
+        self._topic_uuid = b""
+        self._read_to: dict[int, Position] = {}
+        self._compared: dict[tuple[str, int], Position] = {}
+        self._parts: dict[int, list[Entry] | None] = {}
+        self._acked: dict[tuple[Key, int], set[str]] = defaultdict(set)
+        self._rejected: dict[tuple[Key, int], set[str]] = defaultdict(set)
+        self._failed: dict[tuple[Key, int], set[str]] = defaultdict(set)
+        self._given_back: dict[tuple[Key, int], set[str]] = defaultdict(set)
+
+    # -- told by members ---------------------------------------------------------------------
+
+    def note_acked(self, key: Key, offset: int, member_id: str) -> None:
+        """A member acked a record that it held."""
+        self._acked[key, offset].add(member_id)
+
+    def note_rejected(self, key: Key, offset: int, member_id: str) -> None:
+        """A member rejected it."""
+        self._rejected[key, offset].add(member_id)
+
+    def note_failed(self, key: Key, offset: int, member_id: str) -> None:
+        """A member nacked it, or holds it without a verdict so that its time may run out."""
+        self._failed[key, offset].add(member_id)
+
+    def note_given_back(self, key: Key, offset: int, member_id: str) -> None:
+        """A member was busy with another record of the same list for too long."""
+        self._given_back[key, offset].add(member_id)
+
+    def note_told(self, group_id: str, key: Key, committed: int) -> None:
+        """A member was told a committed offset."""
+        twin = self.twins.get(group_id)
+        ledger = twin.ledger(key) if twin is not None else Ledger()
+        stands = max(ledger.committed, ledger.highest)
+        if committed > stands:
+            raise Broken(f"GR8 group {group_id} was told {committed} of {key[1]}, it is {stands}")
+
+    # -- asked by twins ----------------------------------------------------------------------
+
+    def acked(self, key: Key, offset: int) -> set[str]:
+        """See `Told`."""
+        return self._acked.get((key, offset), set())
+
+    def rejected(self, key: Key, offset: int) -> set[str]:
+        """See `Told`."""
+        return self._rejected.get((key, offset), set())
+
+    def failed(self, key: Key, offset: int) -> set[str]:
+        """See `Told`."""
+        return self._failed.get((key, offset), set())
+
+    def given_back(self, key: Key, offset: int) -> set[str]:
+        """See `Told`."""
+        return self._given_back.get((key, offset), set())
+
+    def is_reset(self, key: Key, offset: int) -> None:
+        """See `Told`."""
+        for told in (self._acked, self._rejected, self._failed, self._given_back):
+            for place in [one for one in told if one[0] == key and one[1] >= offset]:
+                del told[place]
+
+    def log_start(self, key: Key) -> int:
+        """See `Told`."""
+        return self._place.log_start_at(key)
+
+    # -- told by the world -------------------------------------------------------------------
+
+    def on_event(self, broker: BrokerProcess) -> None:
+        """Read what was committed, and look at the coordinators of a broker."""
+        topic = self._place.topics.get(GROUPS_TOPIC)
+        if topic is None:
+            return
+        if topic.topic_uuid != self._topic_uuid:
+            # The one before was given up while it was being made.
+            assert not self.twins, "groups are never lost"
+            self._topic_uuid = topic.topic_uuid
+            self._read_to.clear()
+        for number in range(len(topic.partitions)):
+            golden = self._place.golden_at((topic.topic_uuid, number))
+            if golden is not None and golden.end != self._read_to.get(number, LOG_BEGIN):
+                self._follow(number, golden)
+        assert broker.core is not None
+        for number, (end, groups) in coordinators_of(broker.core).items():
+            read_to = self._read_to.get(number)
+            if end == read_to and self._compared.get((broker.place, number)) != end:
+                self._compared[broker.place, number] = end
+                self._compare(f"the coordinator {broker.place}", groups, number)
+
+    def on_ended(self, broker: BrokerProcess) -> None:
+        """A life is over: the next one is looked at anew."""
+        self._compared = {k: end for k, end in self._compared.items() if k[0] != broker.place}
+
+    # -- the log -----------------------------------------------------------------------------
+
+    def _follow(self, number: int, golden: Golden) -> None:
+        position = self._read_to.get(number, LOG_BEGIN)
+        while position != golden.end:
+            entry = golden.committed[position]
+            if entry.kind is None:
+                batch = batch_of(position, entry)
+                for at, header in iter_batches(batch):
+                    for record in read_entries(batch, at, header, 0):
+                        self._read(number, record)
+            position = entry.end
+        self._read_to[number] = position
+
+    def _read(self, number: int, entry: Entry) -> None:
+        parts = self._parts.get(number)
+        if entry.mark == BEGIN:
+            self._parts[number] = []
+        elif entry.mark == PART:
+            if parts is not None:
+                parts.append(entry)
+        elif entry.mark == END:
+            if parts is not None:
+                self._compare("a snapshot", _made_of(parts), number)
+                self.counts["group snapshots"] += 1
+            self._parts[number] = None
+        else:
+            self._parts[number] = None
+            self._apply(entry.group_id, entry.commands, number)
+
+    def _apply(self, group_id: str, commands: Sequence[Command], number: int) -> None:
+        twin = self.twins.get(group_id)
+        if twin is None:
+            settings = settings_of(commands)
+            if settings is None:
+                raise Broken(f"GR7 group {group_id} has commands and was not made")
+            twin = self.twins[group_id] = Twin(group_id, settings, self, number)
+            commands = commands[1:]
+        if any(is_end(command) for command in commands):
+            del self.twins[group_id]
+            return
+        for command in commands:
+            self.counts[type(command).__name__] += 1
+        twin.read(commands)
+
+    def _compare(self, who: str, groups: Groups, number: int) -> None:
+        self.counts["group states compared"] += 1
+        wanted = {name for name, twin in self.twins.items() if twin.number == number}
+        if set(groups) != wanted:
+            raise Broken(f"GR7 {who} has groups {list(groups)}, not {sorted(wanted)}")
+        for group_id in groups:
+            group = groups.get(group_id)
+            assert group is not None
+            for name, has, should in _differences(group, self.twins[group_id]):
+                if has != should:
+                    raise Broken(f"GR7 {who} of {group_id}: {name} is {has}, not {should}")
+
+    # -- the end -----------------------------------------------------------------------------
+
+    def judge_end(self, group_id: str, topics: Iterable[str]) -> None:
+        """Account for every record (GR9)."""
+        twin = self.twins[group_id]
+        for name in topics:
+            topic = self._place.topics[name]
+            letters = self._place.topics.get(f"{name}.{group_id}.dlq")
+            for number in range(len(topic.partitions)):
+                key = (topic.topic_uuid, number)
+                copies = self._letters(letters, number)
+                self._judge_partition(twin, key, self._records(key), copies)
+
+    def _letters(self, topic: TopicInfo | None, number: int) -> list[Record]:
+        return [] if topic is None else list(self._records((topic.topic_uuid, number)).values())
+
+    def _judge_partition(
+        self, twin: Twin, key: Key, records: Mapping[int, Record], copies: Sequence[Record]
+    ) -> None:
+        ledger = twin.ledger(key)
+        found: Counter[int] = Counter()
+        for copy in copies:
+            headers = dict(copy.headers)
+            offset = int(headers[f"{PREFIX}offset"] or b"-1")
+            record = records.get(offset)
+            # Retention may take a record while its copy is under way: it counts as lost then.
+            is_due = found[offset] < ledger.parked[offset] + (offset in ledger.lost)
+            if record is None or not is_due:
+                raise twin.broken("GR9", f"{key[1]}@{offset} is in the dead letters, once more or "
+                                  f"for no reason: {record}")  # fmt: skip
+            found[offset] += 1
+            same = (copy.key, copy.value) == (record.key, record.value)
+            if not same or list(copy.headers[: len(record.headers)]) != list(record.headers):
+                raise twin.broken("GR9", f"{copy} is not {record}")
+        self.counts["dead letters"] += found.total()
+        if not found >= ledger.parked:
+            raise twin.broken("GR9", f"dead letters are missing: {ledger.parked - found}")
+        start = self._place.log_start_at(key)
+        for offset in records:
+            fate = self.acked(key, offset) or offset in found
+            fate = fate or offset in ledger.lost or offset in ledger.passed
+            dropped = not twin.settings.dead_letters and self.rejected(key, offset)
+            if offset >= start and not (fate or dropped):
+                raise twin.broken("GR9", f"nobody acked {key[1]}@{offset}")
+            self.counts["group records"] += 1
+
+    def _records(self, key: Key) -> dict[int, Record]:
+        golden = self._place.golden_at(key)
+        found: dict[int, Record] = {}
+        for position, entry in (golden.committed if golden is not None else {}).items():
+            if entry.kind is None:
+                for record in decode_records(batch_of(position, entry)):
+                    found[record.offset] = record
+        return found
+
+
+def _made_of(parts: Iterable[Entry]) -> Groups:
+    groups = Groups()
+    for entry in parts:
+        for command in entry.commands:
+            groups.apply(entry.group_id, command)
+    return groups
+
+
+def _differences(group: Group, twin: Twin) -> Iterable[tuple[str, object, object]]:
+    members = {name: one.epoch for name, one in group.membership.members.items()}
+    yield "members", members, {name: one.epoch for name, one in twin.members.items()}
+    yield "owners", dict(group.membership.owners), twin.owners
+    for key, ledger in group.ledgers.items():
+        other, name = twin.ledger(key), f"partition {key[1]}"
+        yield f"{name} committed", ledger.committed, other.committed
+        yield f"{name} settled", ledger.settled.flat(), flat(other.settled)
+        yield f"{name} parking", ledger.parking.flat(), flat(other.parking)
+        waiting = {
+            offset: one.attempt for low, high, one in ledger.retries for offset in range(low, high)
+        }
+        yield f"{name} retries", waiting, dict(sorted(other.attempts.items()))
+        copies = {at: (one.producer_id, one.sequence) for at, one in ledger.copies.items()}
+        yield f"{name} copies", copies, other.numbered
+        leases = {at: one.member_id for low, high, one in ledger.leases for at in range(low, high)}
+        yield f"{name} leases", leases, dict(sorted(other.leases.items()))

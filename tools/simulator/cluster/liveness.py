@@ -1,0 +1,98 @@
+"""Whether a simulated cluster has come to rest, and what it still waits for.
+
+Owns the conditions. Must not change anything.
+"""
+
+from operator import eq
+from typing import TYPE_CHECKING
+
+from ringlog.broker.replicas.partition import Partition
+from ringlog.registry.plan import UNDER_WAY
+from ringlog.storage.types import TopicPartition
+
+if TYPE_CHECKING:
+    from ringlog.tools.simulator.cluster.world import ClusterWorld
+
+
+def is_settled(world: "ClusterWorld") -> bool:
+    """Every client call has ended, and the replicas of each partition are equal and durable."""
+    return next(iter(_reasons(world)), None) is None
+
+
+def unsettled(world: "ClusterWorld") -> str:
+    """What is still waited for, in a line."""
+    return "LIVE not at rest: " + "; ".join(_reasons(world)[:6])
+
+
+def replicas_of(world: "ClusterWorld", partition: TopicPartition) -> list[Partition]:
+    """The open replicas of a partition."""
+    found = []
+    for broker in world.brokers.values():
+        if broker.core is None:
+            continue
+        topic = broker.core.partitions.topics.get(partition.topic)
+        slot = topic.slots.get(partition.partition) if topic is not None else None
+        if slot is not None and slot.partition is not None and slot.partition.closed_by is None:
+            found.append(slot.partition)
+    return found
+
+
+def _reasons(world: "ClusterWorld") -> list[str]:
+    reasons = [f"{b.place} does not serve" for b in world.brokers.values() if not b.is_serving]
+    if world.history.open:
+        reasons.append(f"{world.history.open} writes have not ended")
+    if world.admin.waiting:
+        reasons.append(f"{world.admin.waiting} requests of the administrator have not ended")
+    if world.looker is not None and world.looker.waiting:
+        reasons.append(f"{world.looker.waiting} questions for an end are not answered")
+    if world.fleet is not None:
+        reasons += world.fleet.reasons()
+    reasons += _moves(world)
+    for topic in world.options.topics:
+        for number in range(topic.partitions):
+            place = TopicPartition(topic.name, number)
+            why = _partition_reason(world, place, topic.replication_factor)
+            if why:
+                reasons.append(f"{place} {why}")
+    return reasons
+
+
+def _moves(world: "ClusterWorld") -> list[str]:
+    """Plans that have not ended, and partitions that are not on their way home."""
+    reasons, is_lost = [], False
+    for topic in world.topics.values():
+        for number, row in enumerate(topic.partitions):
+            place = TopicPartition(topic.name, number)
+            named = [world.brokers[broker].directory_id for broker in row.replicas]
+            left = sum(map(eq, named, row.directories))
+            if 2 * left <= len(named):
+                # Disks of half its voters were wiped: it comes home no more, nor ends a plan.
+                is_lost = True
+            elif row.moving is not None or left < len(named):
+                reasons.append(f"{place} has the assignment {row}")
+    plans = () if is_lost else world.service.shared.plans
+    return [
+        *(f"plan {plan.plan_id} is {plan.state}" for plan in plans if plan.state in UNDER_WAY),
+        *reasons,
+    ]
+
+
+def _partition_reason(world: "ClusterWorld", place: TopicPartition, factor: int) -> str:
+    golden = world.golden(place)
+    if golden is None:
+        return "has committed nothing"
+    replicas = replicas_of(world, place)
+    if len(replicas) != factor:
+        return f"is open on {len(replicas)} of {factor} brokers"
+    leaders = [replica for replica in replicas if replica.is_ready]
+    if len(leaders) != 1:
+        return f"has {len(leaders)} leaders"
+    members = leaders[0].group.configuration
+    if sorted(replica.group.me for replica in replicas) != list(members.voters) or members.learners:
+        return f"has the members {members}"
+    for replica in replicas:
+        log = replica.log
+        ends = (replica.high_watermark, log.end.offset, log.durable.offset)
+        if set(ends) != {golden.end.offset} or log.end != golden.end:
+            return f"of {replica.group.me} ends at {ends} {log.end}, committed is {golden.end}"
+    return ""

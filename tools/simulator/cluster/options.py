@@ -1,0 +1,121 @@
+"""What a run of the simulator is like: drawn from its seed before anything happens.
+
+Owns the swarm: sizes, times, load, and which kinds of trouble there are at all. Must not know how
+trouble is made.
+
+Invariants:
+    OP1 Equal seeds give equal options; leaving a kind of trouble out changes nothing else.
+    OP2 Damage to a disk is drawn only where each partition has replicas enough to survive it.
+
+Source: swarm testing (Groce et al., ISSTA 2012).
+"""
+
+import random
+from collections.abc import Collection
+from typing import Final
+
+import msgspec
+
+from ringlog.tools.simulator.cluster.group_options import GroupPlan, draw_group
+
+TROUBLES: Final = (
+    "kill", "power-cut", "blackout", "crash-inside", "stop", "pause", "cut", "one-way", "clog",
+    "drop", "slow-disk", "failed-flush", "full-disk", "flip", "wipe", "wall-clock",
+    "registry-lag", "registry-away", "session-loss", "transfer", "client-cut", "delete-records",
+    "churn", "move",
+)  # fmt: skip
+"""Every kind, in the order in which they are drawn."""
+
+MOVE: Final = "move"
+"""Plans made, carried out and cancelled: drawn by itself, and with a broker more where each would
+hold everything."""
+
+DAMAGE: Final = frozenset({"flip", "wipe"})
+
+
+class Topic(msgspec.Struct, frozen=True):
+    """One topic that clients use from the beginning to the end."""
+
+    name: str
+    partitions: int
+    replication_factor: int
+    config: dict[str, str]
+
+
+class Options(msgspec.Struct, frozen=True, kw_only=True):
+    """One run. Times in milliseconds of the world, rates per thousand."""
+
+    brokers: int
+    topics: tuple[Topic, ...]
+    producers: int
+    consumers: int
+    send_ms: int
+    """Mean time between two sends of a producer."""
+    value_bytes: int
+    acks: int
+    latency_us: int
+    """Least time that a message takes; the mean of what comes on top."""
+    sync_us: int
+    """Mean time of a flush."""
+    clock_rates: tuple[int, ...]
+    """Of each broker's monotonic clock, per thousand of the world's."""
+    ends_dark: bool
+    """Whether the power of all goes off at once at the end."""
+    troubles: dict[str, int]
+    """Kind -> mean time between two of them."""
+    group: GroupPlan | None = None
+    """The consumer group that reads the topics; None: there is none."""
+
+
+def draw_options(seed: int, without: Collection[str] = ()) -> Options:
+    """The options of a seed, some kinds of trouble left out."""
+    rng = random.Random(f"options {seed}")  # noqa: S311  a simulation must be repeatable
+    brokers = rng.choice((1, 3, 3, 3, 5))
+    topics = tuple(_topic(rng, number, brokers) for number in range(rng.choice((1, 1, 2))))
+    is_hostile = rng.random() < 0.9
+    troubles = {}
+    for kind in TROUBLES[:-1]:
+        is_on, mean_ms = rng.random() < 0.4, rng.choice((700, 2_000, 5_000, 12_000))
+        if is_on and is_hostile:
+            troubles[kind] = mean_ms
+    moves = random.Random(f"moves {seed}")  # noqa: S311  likewise
+    if brokers > 1 and is_hostile and moves.random() < 0.5:
+        troubles[MOVE] = moves.choice((1_500, 4_000, 10_000))
+    if min(topic.replication_factor for topic in topics) < 3:
+        troubles = {kind: ms for kind, ms in troubles.items() if kind not in DAMAGE}
+    options = Options(
+        brokers=brokers,
+        topics=topics,
+        producers=rng.choice((1, 2, 3)),
+        consumers=rng.choice((0, 1, 1, 2)),
+        send_ms=rng.choice((4, 15, 60, 250)),
+        value_bytes=rng.choice((0, 30, 200, 700)),
+        acks=rng.choice((-1, -1, -1, 1)),
+        latency_us=rng.choice((100, 500, 3_000)),
+        sync_us=rng.choice((300, 2_000, 10_000)),
+        clock_rates=tuple(_rate(rng) for _ in range(brokers)),
+        ends_dark=rng.random() < 0.5,
+        troubles=troubles,
+        group=draw_group(seed),
+    )
+    if options.acks == 1 and random.Random(f"acks {seed}").random() < 0.4:  # noqa: S311  likewise
+        options = msgspec.structs.replace(options, acks=0)
+    if MOVE in troubles and brokers == 3:
+        rates = (*options.clock_rates, _rate(moves))
+        options = msgspec.structs.replace(options, brokers=4, clock_rates=rates)
+    left = {kind: ms for kind, ms in options.troubles.items() if kind not in without}
+    return msgspec.structs.replace(options, troubles=left)
+
+
+def _topic(rng: random.Random, number: int, brokers: int) -> Topic:
+    most = min(3, brokers)
+    factor = most if rng.random() < 0.75 else rng.randint(1, most)
+    partitions = rng.choice((1, 1, 2, 4))
+    config = {"segment.bytes": str(rng.choice((200, 700, 4_096))), "retention.ms": "-1"}
+    if rng.random() < 0.25:
+        config["retention.bytes"] = str(rng.choice((2_000, 20_000)))
+    return Topic(f"t{number}", partitions, factor, config)
+
+
+def _rate(rng: random.Random) -> int:
+    return 1_000 if rng.random() < 0.5 else rng.randint(500, 2_000)

@@ -1,0 +1,268 @@
+"""The links between simulated brokers (`links.Links`), as ZeroMQ's sockets would give them.
+
+Owns dialling, connections that die, and the bound of what a link takes. Must not know what is said.
+
+Invariants:
+    BW1 A link that is up belongs to one life of each of both brokers, and to one connection, whose
+        name nothing else ever has.
+    BW2 Of a connection that died, whoever dialled is told once, and dials again after a pause.
+"""
+
+import random
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Protocol
+
+from ringlog.broker.peers.link import FIRST_PAUSE_MS, LONGEST_PAUSE_MS
+from ringlog.broker.peers.transport import BULK_SEND_QUEUE, SEND_QUEUE
+from ringlog.broker.runtime.links import PeerEvents
+from ringlog.storage.types import Buffer
+from ringlog.tools.simulator.cluster.network import Frames, Pipe, Weather
+from ringlog.tools.simulator.cluster.process import Process
+from ringlog.tools.simulator.cluster.scheduler import Action, Kind
+
+HEARTBEATS_US = (1_000_000, 1_500_000)
+"""Silence after which a connection between brokers counts as dead."""
+
+KERNEL_MESSAGES = 8
+"""What lies in the buffers of TCP, beside ZeroMQ's own queue."""
+
+
+class Listener(Protocol):
+    """A broker as others dial it."""
+
+    place: str
+    peer_events: PeerEvents | None
+    """Who hears what comes; None: nothing listens there."""
+    paused_us: int
+
+    def deliver(self, kind: Kind, action: Action, argument: object) -> None:
+        """Let something happen to it now."""
+
+
+class BrokerNet:
+    """All links of the cluster."""
+
+    def __init__(self, weather: Weather, rng: random.Random) -> None:
+        self.weather = weather
+        self.rng = rng
+        self.listeners: dict[int, Process] = {}
+        self.links: list[DialledLink] = []
+        self._connections = 0
+        self.on_sent: Callable[[Process, int, Sequence[Buffer]], None] = lambda *_: None
+        """Sees each message that a broker gives to a link: sender, receiver, frames."""
+
+    def new_connection(self) -> bytes:
+        """A name that no connection had before."""
+        self._connections += 1
+        return self._connections.to_bytes(5, "big")
+
+    def lose(self, place: str, *, is_silent: bool) -> None:
+        """A process has died; `is_silent`: its machine too, so that nobody is told."""
+        for link in list(self.links):
+            if link.owner.place == place:
+                link.forget(self.rng.randrange(self.weather.latency_us * 2))
+            elif link.to_place == place:
+                wait = self.rng.randrange(*HEARTBEATS_US) if is_silent else None
+                link.break_off(wait, "it has died")
+
+    def watch(self, place: str) -> None:
+        """A process hears or is heard no longer: its links die unless that ends soon."""
+        for link in list(self.links):
+            if place in {link.owner.place, link.to_place}:
+                link.watch()
+
+    def drop(self, place: str) -> None:
+        """A connection of a process ends for no reason."""
+        links = [ln for ln in self.links if ln.pipe and place in {ln.owner.place, ln.to_place}]
+        if links:
+            self.rng.choice(links).break_off(None, "reset")
+
+
+class DialledLink:
+    """One link that a broker has dialled, through all its connections."""
+
+    __slots__ = ("_attempts", "_heard", "_lost", "_net", "_room", "closed", "owner", "pipe", "to",
+                 "to_place", "waiting")  # fmt: skip
+
+    def __init__(
+        self,
+        net: BrokerNet,
+        owner: Process,
+        to: int,
+        room: int,
+        heard: Callable[[], None],
+        lost: Callable[[str], None],
+    ) -> None:
+        self._net = net
+        self._room = room
+        self._heard = heard
+        self._lost = lost
+        self._attempts = 0
+        self.owner = owner
+        self.to = to
+        self.to_place = f"b{to}"
+        self.pipe: Pipe | None = None
+        self.closed = False
+        self.waiting = 0
+        """Which attempt or end is waited for; others are stale."""
+        net.links.append(self)
+
+    def dial(self) -> None:
+        """Try to connect."""
+        weather = self._net.weather
+        delay_us = 3 * weather.delay_us((self.owner.place, self.to_place))
+        self.owner.later(delay_us, Kind.LINK, self._try, self.waiting)
+
+    def send(self, frames: Sequence[Buffer]) -> bool:
+        """Send one message; False: it is down or takes no more."""
+        pipe = self.pipe
+        if pipe is None or pipe.in_flight >= self._room + KERNEL_MESSAGES:
+            return False
+        pipe.send(frames)
+        return True
+
+    def break_off(self, wait_us: int | None, reason: str) -> None:
+        """The connection dies now; the owner is told in `wait_us`, None: as soon as may be."""
+        pipe = self.pipe
+        if pipe is None or pipe.dead_us >= 0:
+            return
+        pipe.die(self._net.rng.randrange(self._net.weather.latency_us * 2))
+        if wait_us is None:
+            wait_us = self._net.weather.delay_us((self.to_place, self.owner.place))
+        self.waiting += 1
+        self.owner.later(wait_us, Kind.LINK, partial(self._ended, reason), self.waiting)
+
+    def forget(self, in_us: int) -> None:
+        """The owner has hung up or died."""
+        self.closed = True
+        self.waiting += 1
+        if self in self._net.links:
+            self._net.links.remove(self)
+        if self.pipe is not None:
+            self.pipe.die(in_us)
+            self.pipe = None
+
+    def watch(self) -> None:
+        """Look, after as long as heartbeats take, whether both sides still hear each other."""
+        if self.pipe is not None:
+            wait_us = self._net.rng.randrange(*HEARTBEATS_US)
+            self._net.weather.events.after(wait_us, self._look, (self.pipe, wait_us))
+
+    def _look(self, watched: tuple[Pipe, int]) -> None:
+        pipe, wait_us = watched
+        if pipe is not self.pipe or self.closed:
+            return
+        weather, there = self._net.weather, self._net.listeners[self.to]
+        since = weather.cut_since_us(self.owner.place, self.to_place)
+        pauses = [p.paused_us for p in (there, self.owner) if p.paused_us >= 0]
+        since = min([since, *pauses] if since >= 0 else pauses, default=-1)
+        if 0 <= since <= weather.events.now_us - wait_us:
+            self.break_off(1, "nothing came on it for too long")
+
+    def _ended(self, reason: str, token: int) -> None:
+        if token != self.waiting or self.closed:
+            return
+        self.pipe = None
+        self._fail(reason)
+
+    def _try(self, token: int) -> None:
+        if token != self.waiting or self.closed or self.pipe is not None:
+            return
+        net, there = self._net, self._net.listeners[self.to]
+        is_cut = net.weather.is_cut(self.owner.place, self.to_place)
+        if is_cut or there.paused_us >= 0:
+            self.waiting += 1
+            wait_us = net.rng.randrange(200_000, 3_000_000)
+            self.owner.later(wait_us, Kind.LINK, partial(self._ended, "no answer"), self.waiting)
+            return
+        events: PeerEvents | None = getattr(there, "peer_events", None)
+        if events is None:
+            self._fail("nothing listens there")
+            return
+        connection = net.new_connection()
+        life = there.life
+
+        def arrived(frames: Frames) -> None:
+            if there.life == life:
+                there.deliver(Kind.MESSAGE, read, frames)
+
+        def read(frames: Frames) -> None:
+            pipe.taken()
+            events.on_message(connection, frames)
+
+        pipe = self.pipe = Pipe(net.weather, (self.owner.place, self.to_place), arrived)
+        self._attempts = 0
+        self._heard()
+
+    def _fail(self, reason: str) -> None:
+        pause_ms = min(LONGEST_PAUSE_MS, FIRST_PAUSE_MS << min(self._attempts, 8))
+        self._attempts += 1
+        self.waiting += 1
+        self.owner.later(pause_ms * 1000, Kind.LINK, self._try, self.waiting)
+        self._lost(reason)
+
+
+class BrokerWires:
+    """The links of one life of a broker (`broker.runtime.links.Links`)."""
+
+    def __init__(self, net: BrokerNet, owner: Process) -> None:
+        self._net = net
+        self._owner = owner
+        self._control: dict[int, DialledLink] = {}
+        self._bulk: dict[int, DialledLink] = {}
+        self.events: PeerEvents | None = None
+
+    def attach(self, events: PeerEvents) -> None:
+        """See `Links.attach`."""
+        self.events = events
+
+    def dial(self, broker_id: int, endpoint: str) -> None:
+        """See `PeerLinks.dial`."""
+        assert endpoint == f"b{broker_id}:5556", endpoint
+        events = self.events
+        assert events is not None
+        control = DialledLink(
+            self._net,
+            self._owner,
+            broker_id,
+            SEND_QUEUE,
+            partial(events.on_up, broker_id),
+            partial(events.on_down, broker_id),
+        )
+        bulk = DialledLink(
+            self._net,
+            self._owner,
+            broker_id,
+            BULK_SEND_QUEUE,
+            partial(events.on_bulk_up, broker_id),
+            lambda _: events.on_bulk_down(broker_id),
+        )
+        self._control[broker_id], self._bulk[broker_id] = control, bulk
+        control.dial()
+        bulk.dial()
+
+    def hang_up(self, broker_id: int) -> None:
+        """See `PeerLinks.hang_up`."""
+        for links in (self._control, self._bulk):
+            link = links.pop(broker_id, None)
+            if link is not None:
+                link.forget(0)
+
+    def send(self, broker_id: int, frames: Sequence[Buffer]) -> bool:
+        """See `PeerLinks.send`."""
+        return self._send(self._control, broker_id, frames)
+
+    def send_bulk(self, broker_id: int, frames: Sequence[Buffer]) -> bool:
+        """See `PeerLinks.send_bulk`."""
+        return self._send(self._bulk, broker_id, frames)
+
+    def _send(
+        self, links: dict[int, DialledLink], broker_id: int, frames: Sequence[Buffer]
+    ) -> bool:
+        link = links.get(broker_id)
+        if link is None or not link.send(frames):
+            return False
+        self._owner.events.effect(frames[0], f"-> b{broker_id} {len(frames)} frames")
+        self._net.on_sent(self._owner, broker_id, frames)
+        return True

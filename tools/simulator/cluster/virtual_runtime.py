@@ -1,0 +1,235 @@
+"""The shell of one life of a simulated broker (`interface.Shell`): virtual time, slow disks.
+
+Owns timers, posts, workers and the flusher's rounds. Must not know what any of them leads to.
+
+One round of the flusher, as in `broker.runtime.flusher`: take all jobs that wait, write them, flush
+their
+files, mark, call back, flush the marks. While it runs, the next collects.
+
+Invariants:
+    VS1 What the core asks for happens on a later event, in the order that
+    `broker.runtime.interface` promises.
+    VS2 After a failed flush nothing is written or reported as done any more.
+    VS3 Equal seeds give equal latencies: each kind of wait has a random stream of its own.
+"""
+
+import random
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Any, NamedTuple, TypeVar
+
+from ringlog.broker.runtime.interface import FlushJob, J
+from ringlog.broker.runtime.timers import HeapTimer, TimerHeap
+from ringlog.storage.errors import DamagedLog, DamagedState, DiskFull, ReadFailed, StorageError
+from ringlog.storage.state.durable_marks import DurableMarks
+from ringlog.storage.types import TopicPartition
+from ringlog.tools.simulator.cluster.process import Process
+from ringlog.tools.simulator.cluster.scheduler import Kind
+
+T = TypeVar("T")
+
+_ALONE = (DiskFull, DamagedLog, DamagedState, ReadFailed)
+"""Errors that say nothing about the bytes of other jobs, as in `broker.runtime.flusher`."""
+
+WRITE_US = 60
+LONGEST_SYNC_US = 2_000_000
+
+
+class DiskSpeed:
+    """How slow one broker's disk is. May be changed at any time."""
+
+    __slots__ = ("_random", "slowness", "sync_us")
+
+    def __init__(self, rng: random.Random, sync_us: int) -> None:
+        self._random = rng
+        self.sync_us = sync_us
+        self.slowness = 1
+
+    def flush_us(self) -> int:
+        """How long the next flush takes."""
+        mean_us = self.sync_us * self.slowness
+        return min(LONGEST_SYNC_US, 20 + int(self._random.expovariate(1.0) * mean_us))
+
+    def write_us(self) -> int:
+        """How long the next write, or small piece of work, takes."""
+        return 5 + int(self._random.random() * 2 * WRITE_US * self.slowness)
+
+
+class _Job(NamedTuple):
+    job: FlushJob
+    on_done: Callable[[Any, Exception | None], None]
+    sync: bool
+
+
+class VirtualShell:
+    """See the module.
+
+    Attributes:
+        failure: what stopped the broker, or None.
+    """
+
+    def __init__(
+        self, process: Process, speed: DiskSpeed, on_fatal: Callable[[Exception], None]
+    ) -> None:
+        self._process = process
+        self._speed = speed
+        self._on_fatal = on_fatal
+        self._marks: DurableMarks | None = None
+        self._timers = TimerHeap()
+        self._posts: deque[Callable[[], None]] = deque()
+        self._wake_us = -1
+        self._waiting: list[_Job] = []
+        self._round_runs = False
+        self._flush_failure: Exception | None = None
+        self._marks_put = False
+        self.failure: Exception | None = None
+        self.now_ms = process.clock.wall_ms
+        self.monotonic_ms = process.clock.monotonic_ms
+
+    def attach(self, marks: DurableMarks) -> None:
+        """Name the marks that each round flushes."""
+        self._marks = marks
+
+    # -- the reactor -------------------------------------------------------------------------
+
+    def behind_ms(self) -> int:
+        """Requests take no time here: none waits behind another."""
+        return 0
+
+    def call_at(self, monotonic_ms: int, callback: Callable[[], None]) -> HeapTimer:
+        """See `Shell.call_at`."""
+        return self._timers.call_at(monotonic_ms, callback)
+
+    def post(self, callback: Callable[[], None]) -> None:
+        """See `Shell.post`."""
+        self._posts.append(callback)
+
+    def fatal(self, error: Exception) -> None:
+        """See `Shell.fatal`."""
+        if self.failure is None:
+            self.failure = error
+            self._on_fatal(error)
+
+    def arm(self) -> None:
+        """After each event: see that the next turn comes in time."""
+        process = self._process
+        if self._posts:
+            due_us = process.events.now_us
+        else:
+            due_ms = self._timers.next_deadline_ms()
+            if due_ms is None:
+                return
+            due_us = process.clock.world_us(due_ms)
+        if self._wake_us < 0 or due_us < self._wake_us:
+            self._wake_us = due_us
+            process.later_at(due_us, Kind.TIMER, self.turn, due_us)
+
+    def is_due(self, wake_us: object) -> bool:
+        """Whether a turn that was asked for is still wanted then."""
+        return wake_us == self._wake_us
+
+    def turn(self, _wake_us: int) -> None:
+        """Run what was posted, and every timer that is due."""
+        self._wake_us = -1
+        for _ in range(len(self._posts)):
+            self._posts.popleft()()
+        self._timers.run_due(self.monotonic_ms())
+
+    # -- workers -----------------------------------------------------------------------------
+
+    def run(
+        self, fn: Callable[[], T], on_done: Callable[[T | None, Exception | None], None]
+    ) -> None:
+        """See `Shell.run`."""
+        delay_us = self._speed.flush_us()
+        self._process.later(delay_us, Kind.DISK, self._work, (fn, on_done))
+
+    def _work(
+        self, call: tuple[Callable[[], Any], Callable[[Any, Exception | None], None]]
+    ) -> None:
+        fn, on_done = call
+        try:
+            result = fn()
+        except Exception as error:  # noqa: BLE001  as a worker
+            on_done(None, error)
+        else:
+            on_done(result, None)
+
+    # -- the flusher -------------------------------------------------------------------------
+
+    def flush(
+        self,
+        partition: TopicPartition,
+        job: J,
+        on_done: Callable[[J, Exception | None], None],
+        *,
+        sync: bool = True,
+    ) -> None:
+        """See `Shell.flush`."""
+        del partition
+        self._waiting.append(_Job(job, on_done, sync))
+        if not self._round_runs:
+            self._round_runs = True
+            self._process.later(self._speed.write_us(), Kind.DISK, self._write)
+
+    def _write(self, _: object) -> None:
+        jobs, self._waiting = self._waiting, []
+        refused: dict[int, Exception] = {}
+        if self._flush_failure is None:
+            try:
+                for place, entry in enumerate(jobs):
+                    try:
+                        entry.job.write()
+                    except _ALONE as error:
+                        refused[place] = error
+            except StorageError as error:
+                self._fail(error)
+        needs_sync = any(e.sync for place, e in enumerate(jobs) if place not in refused)
+        delay_us = self._speed.flush_us() if needs_sync else 1
+        self._process.later(delay_us, Kind.DISK, partial(self._sync, jobs), refused)
+
+    def _sync(self, jobs: list[_Job], refused: dict[int, Exception]) -> None:
+        if self._flush_failure is None:
+            try:
+                self._sync_and_mark(jobs, refused)
+            except StorageError as error:
+                self._fail(error)
+        for place, entry in enumerate(jobs):
+            problem = self._flush_failure or refused.get(place)
+            self._posts.append(partial(entry.on_done, entry.job, problem))
+        if self._waiting:
+            # The marks of this round are flushed beside the next one.
+            self._process.later(self._speed.write_us(), Kind.DISK, self._write)
+            return
+        self._round_runs = False
+        self.flush_marks()
+
+    def _sync_and_mark(self, jobs: list[_Job], refused: dict[int, Exception]) -> None:
+        marked = [(p, e.job) for p, e in enumerate(jobs) if e.sync and p not in refused]
+        files = {id(file): file for _, job in marked for file in job.files_to_sync()}
+        for file in files.values():
+            file.sync()
+        self.flush_marks()
+        for place, job in marked:
+            try:
+                job.mark()
+            except DiskFull as error:
+                refused[place] = error
+            else:
+                self._marks_put = True
+
+    def flush_marks(self) -> None:
+        """Flush the marks that were put; a failure counts as any other."""
+        if not self._marks_put or self._flush_failure is not None:
+            return
+        self._marks_put = False
+        assert self._marks is not None
+        try:
+            self._marks.flush()
+        except StorageError as error:
+            self._fail(error)
+
+    def _fail(self, error: Exception) -> None:
+        self._flush_failure = error
+        self._posts.append(partial(self.fatal, error))

@@ -1,0 +1,245 @@
+"""What the clients of a simulated cluster do: produce, read, and administer.
+
+Owns producers and readers made of the shipped parts, and who tells the history what. Must not know
+brokers or faults.
+
+Invariants:
+    WL1 Each value is written once, and its end is told to the history exactly once.
+    WL2 A reader begins at the earliest offset and takes whatever comes, in order.
+"""
+
+import random
+from collections.abc import Sequence
+from functools import partial
+from typing import Literal
+
+from ringlog.client.consumer.record_decoder import HandOut
+from ringlog.client.errors import DeliveryUnknown, RinglogError
+from ringlog.client.fetch.fetcher import BehindEnd, Fetcher
+from ringlog.client.fetch.io_driver import FetchAgent
+from ringlog.client.fetch.requests import FetchLimits
+from ringlog.client.health import Health
+from ringlog.client.network.requests import Answer, AtLeader, Request
+from ringlog.client.producer.accumulator import Accumulator, Record, Topic
+from ringlog.client.producer.config import ProducerConfig
+from ringlog.client.producer.delivery import Delivery
+from ringlog.client.producer.io_driver import ProducerAgent
+from ringlog.client.protocol.messages import (
+    EARLIEST,
+    LATEST,
+    ListOffsetsPartition,
+    ListOffsetsRequest,
+    ListOffsetsResponse,
+)
+from ringlog.client.record import Record as ReadRecord
+from ringlog.client.runtime.backoff import Backoff
+from ringlog.storage.types import NO_TIMESTAMP, TopicPartition
+from ringlog.tools.history.checker import History
+from ringlog.tools.simulator.cluster.client_process import ClientProcess
+from ringlog.tools.simulator.cluster.scheduler import Kind
+
+ACKS: dict[int, Literal[0, 1, "all"]] = {0: 0, 1: 1, -1: "all"}
+DELIVERY_MS = 20_000
+POLL_RECORDS = 500
+LOOK_US = 150_000
+LOOK_TIMEOUT_MS = 5_000
+LIMITS = FetchLimits(1, 500, 1 << 20, 64 << 10, 4 << 20)
+
+
+class Producer:
+    """Sends records at random intervals until it is told to stop."""
+
+    def __init__(
+        self,
+        client: ClientProcess,
+        history: History,
+        rng: random.Random,
+        partitions: Sequence[TopicPartition],
+        *,
+        acks: int,
+        send_ms: int,
+        value_bytes: int,
+        has_keys: bool = False,
+    ) -> None:
+        """`has_keys`: whether records have keys and headers too."""
+        self._client = client
+        self._has_keys = has_keys
+        self._history = history
+        self._rng = rng
+        self._partitions = partitions
+        self._send_us = send_ms * 1000
+        self._value_bytes = value_bytes
+        self._count = 0
+        self.is_stopped = False
+        config = ProducerConfig(
+            acks=ACKS[acks],
+            batch_size=rng.choice((1, 4, 64)),
+            batch_bytes=8 << 10,
+            linger_ms=rng.choice((0, 5, 40)),
+            delivery_timeout_ms=DELIVERY_MS,
+            max_in_flight=rng.choice((1, 5, 16)),
+            compression=rng.choice((None, None, "lz4")),
+        )
+        names = {partition.topic for partition in partitions}
+        self._topics = {
+            name: Topic(name, sum(p.topic == name for p in partitions), ()) for name in names
+        }
+        agent = ProducerAgent(
+            client.as_client, config, dict(self._topics), rng, client.clock.wall_ms
+        )
+        self._accumulator = agent.accumulator = Accumulator(
+            owner=agent,
+            on_opened=agent.opened,
+            on_short=agent.short,
+            is_io_thread=lambda: False,
+            health=lambda: Health("ok", 0, "", ""),
+            clock=client.clock.monotonic_ms,
+            rng=rng,
+            config=config,
+        )
+        client.attach(agent)
+        self._next()
+
+    def _next(self) -> None:
+        delay_us = 1 + int(self._rng.expovariate(1.0) * self._send_us)
+        self._client.later(delay_us, Kind.CALL, self._send)
+
+    def _send(self, _: object) -> None:
+        if self.is_stopped:
+            return
+        for _ in range(self._rng.choice((1, 1, 3))):
+            place = self._rng.choice(self._partitions)
+            self._count += 1
+            value = b"%s.%d." % (self._client.place.encode(), self._count)
+            value += b"x" * self._rng.randint(0, self._value_bytes)
+            self._history.invoke(value, self._client.place, self._count, place)
+            record = self._record(value)
+            delivery = self._accumulator.add(self._topics[place.topic], place.partition, record)
+            delivery.add_done_callback(partial(self._ended, value))
+        self._next()
+
+    def _record(self, value: bytes) -> Record:
+        if not self._has_keys:
+            return Record(value, None, (), NO_TIMESTAMP, len(value) + 40)
+        key = None if self._count % 5 == 0 else b"%d" % (self._count % 7)
+        headers = (("number", b"%d" % self._count), ("none", None), ("number", b"again"))
+        return Record(value, key, headers[: self._count % 4], NO_TIMESTAMP, len(value) + 90)
+
+    def _ended(self, value: bytes, delivery: Delivery) -> None:
+        error = delivery.batch.error_of(delivery.index)
+        if error is None:
+            self._history.stored(value, delivery.batch.offset_of(delivery.index))
+        else:
+            self._history.failed(value, is_known=not isinstance(error, DeliveryUnknown))
+
+
+class Looker:
+    """Asks where partitions end, again and again, until it is told to stop.
+
+    Attributes:
+        waiting: questions that are not answered yet.
+    """
+
+    def __init__(
+        self,
+        client: ClientProcess,
+        history: History,
+        rng: random.Random,
+        partitions: Sequence[TopicPartition],
+    ) -> None:
+        self._client = client
+        self._history = history
+        self._rng = rng
+        self._partitions = partitions
+        self.is_stopped = False
+        self.waiting = 0
+        self._next()
+
+    def _next(self) -> None:
+        delay_us = 1 + int(self._rng.expovariate(1.0) * LOOK_US)
+        self._client.later(delay_us, Kind.CALL, self._ask)
+
+    def _ask(self, _: object) -> None:
+        if self.is_stopped:
+            return
+        place = self._rng.choice(self._partitions)
+        known = self._history.end(place)
+        row = ListOffsetsPartition(place.topic, b"", place.partition, LATEST)
+
+        def done(answer: Answer, now_ms: int) -> None:
+            del now_ms
+            self.waiting -= 1
+            body = answer.body
+            if isinstance(body, ListOffsetsResponse) and body.results[0].error is None:
+                self._history.told_end(place, known, body.results[0].offset)
+
+        self.waiting += 1
+        request = Request(
+            AtLeader(*place), ListOffsetsRequest([row]), timeout_ms=LOOK_TIMEOUT_MS, on_done=done
+        )
+        self._client.submit(request)
+        self._next()
+
+
+class Reader:
+    """Reads partitions from their beginning on.
+
+    Attributes:
+        records: what it was given, by partition and offset.
+    """
+
+    def __init__(
+        self,
+        client: ClientProcess,
+        history: History,
+        rng: random.Random,
+        partitions: Sequence[TopicPartition],
+    ) -> None:
+        self._client = client
+        self._history = history
+        backoff = Backoff(client.config.retry_backoff_ms, client.config.retry_backoff_max_ms)
+        self.fetcher = Fetcher(LIMITS, reset="earliest", backoff=backoff, rng=rng)
+        self._agent = FetchAgent(client.as_client, self.fetcher, max_wait_ms=LIMITS.max_wait_ms)
+        self._hand_out = HandOut(self.fetcher, self._agent.changed, None, None)
+        self.records: dict[TopicPartition, dict[int, bytes]] = {p: {} for p in partitions}
+        self.errors: list[RinglogError] = []
+        self.fetcher.assign(partitions, EARLIEST)
+        client.attach(self._agent)
+        client.after_turn = self._take
+        client.call(lambda: None)
+
+    def position(self, partition: TopicPartition) -> int:
+        """Offset of the next record; below 0: not known yet."""
+        return self.fetcher.slots[partition].position
+
+    def _take(self) -> bool:
+        self._report()
+        count = 0
+        if self.fetcher.has_records:
+            count = self._hand_out.take(POLL_RECORDS, self._read)
+        error = self.fetcher.take_error()
+        if error is not None:
+            # What a person would do: look at it, and go on.
+            self.errors.append(error)
+            partitions = list(self.fetcher.slots)
+            self._client.later(200_000, Kind.CALL, partial(self._again, partitions))
+        return count > 0
+
+    def _again(self, partitions: list[TopicPartition], _: object) -> None:
+        self.fetcher.assign(partitions, EARLIEST)
+
+    def _report(self) -> None:
+        lost, self.fetcher.lost = self.fetcher.lost, []
+        for event in lost:
+            if isinstance(event, BehindEnd):
+                self._history.sent_back(
+                    self._client.place, event.partition, event.offset, event.end
+                )
+            else:
+                self._history.deleted(self._client.place, *event)
+
+    def _read(self, records: list[ReadRecord]) -> None:
+        for record in records:
+            place = TopicPartition(record.topic, record.partition)
+            self.records[place][record.offset] = record.value
+            self._history.read(self._client.place, place, record.offset, record.value)

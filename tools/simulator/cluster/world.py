@@ -1,0 +1,467 @@
+"""A whole simulated cluster: brokers, clients, network, disks, registry, and who judges them.
+
+Owns what there is, and the run: first safety, with trouble; then calm, in which everything has to
+end, and a last reading. Must not know how trouble is made (`troubles`), or what is right (`golden`,
+`history`).
+
+Invariants:
+    CW1 A run is a function of its seed, its options and its number of steps.
+    CW2 The objects of the product are the shipped ones: nothing of them is replaced or wrapped.
+"""
+
+import dataclasses
+import logging
+import random
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from itertools import islice
+from typing import TYPE_CHECKING
+
+from ringlog.broker.config.topic import SETTINGS
+from ringlog.broker.groups.log import Limits
+from ringlog.broker.groups.shards import GroupHost
+from ringlog.broker.replicas.directories import DELETED_SUFFIX
+from ringlog.registry.model import TopicInfo, TopicState
+from ringlog.replication.entries import decode_log_start
+from ringlog.storage.integrity.findings import Severity
+from ringlog.storage.integrity.verify import verify_data_directory
+from ringlog.storage.state.raft_log import EntryKind
+from ringlog.storage.types import Buffer, TopicPartition
+from ringlog.tools.history.checker import NO_LIMIT, Final, History
+from ringlog.tools.simulator.cluster.admin_workload import Administrator
+from ringlog.tools.simulator.cluster.broker_process import BrokerProcess
+from ringlog.tools.simulator.cluster.client_network import ClientNet
+from ringlog.tools.simulator.cluster.client_process import ClientProcess
+from ringlog.tools.simulator.cluster.group_invariants import GroupJudge
+from ringlog.tools.simulator.cluster.group_model import Key
+from ringlog.tools.simulator.cluster.group_workload import GROUP_ID, Fleet
+from ringlog.tools.simulator.cluster.invariants import DAMAGE_MET, Broken, Golden, Judge
+from ringlog.tools.simulator.cluster.liveness import is_settled, unsettled
+from ringlog.tools.simulator.cluster.network import Weather
+from ringlog.tools.simulator.cluster.options import Options, draw_options
+from ringlog.tools.simulator.cluster.peer_network import BrokerNet
+from ringlog.tools.simulator.cluster.process import Process
+from ringlog.tools.simulator.cluster.registry_service import RegistryService
+from ringlog.tools.simulator.cluster.scheduler import Events, NodeClock
+from ringlog.tools.simulator.cluster.virtual_runtime import DiskSpeed
+from ringlog.tools.simulator.cluster.workload import Looker, Producer, Reader
+from ringlog.tools.simulator.disk.crash_images import CrashMode
+from ringlog.tools.simulator.disk.files import SimulatedDisk
+
+if TYPE_CHECKING:
+    from ringlog.tools.simulator.cluster.faults import Troubles
+
+BOOT_US = 20_000_000
+"""Until this time topics have to be there."""
+
+CALM_US = 90_000_000
+"""Within this time everything has to come to rest once trouble is over. It begins anew with each
+record that the group settles: what a dead member may have had comes one at a time."""
+
+STILL_US = 5_000_000
+"""For so long a group at rest is watched."""
+
+LOOK_US = 200_000
+RESTART_US = (20_000, 2_500_000)
+
+
+class ClusterWorld:
+    """One run. `run` raises `Broken`.
+
+    Attributes:
+        is_calm: whether trouble is over.
+    """
+
+    def __init__(
+        self,
+        seed: int,
+        *,
+        options: Options | None = None,
+        without: Collection[str] = (),
+        trace: Callable[[str], None] | None = None,
+    ) -> None:
+        self.seed = seed
+        self.options = options = options or draw_options(seed, without)
+        self.events = Events(self.stream("schedule"), trace)
+        self.weather = Weather(self.events, self.stream("network"), options.latency_us)
+        self.peers = BrokerNet(self.weather, self.stream("links"))
+        self.peers.on_sent = self._sent
+        self.clients = ClientNet(self.weather, self.stream("connections"))
+        self.service = RegistryService(self.events, self.stream("registry"))
+        self.judge = Judge(self.disk_of, self._is_kept)
+        self.lost_disks: dict[str, SimulatedDisk] = {}
+        """Of data directories that were wiped: what was acked from them may still be under way."""
+        self.history = History()
+        self.history.committed_end = self._committed_end
+        self.is_calm = False
+        self.troubles: Troubles | None = None
+        self.brokers = {
+            number: self._broker(number, rate)
+            for number, rate in enumerate(options.clock_rates, start=1)
+        }
+        self.processes: dict[str, Process] = {b.place: b for b in self.brokers.values()}
+        self.admin = Administrator(self.client("c0"))
+        self.producers: list[Producer] = []
+        self.readers: list[Reader] = []
+        self.looker: Looker | None = None
+        self.group_judge = GroupJudge(self)
+        self.fleet: Fleet | None = None
+        self._log_starts: dict[Key, tuple[int, int]] = {}
+        """(entries looked at, the highest log start in them)."""
+        self._broken: Broken | None = None
+        self._restarts = self.stream("restarts")
+
+    def stream(self, name: str) -> random.Random:
+        """A random stream of its own: one kind of trouble may change without the others."""
+        return random.Random(f"{self.seed} {name}")  # noqa: S311  must be repeatable
+
+    # -- what there is -----------------------------------------------------------------------
+
+    @property
+    def partitions(self) -> list[TopicPartition]:
+        """Partitions that clients use from the beginning to the end."""
+        return [
+            TopicPartition(topic.name, number)
+            for topic in self.options.topics
+            for number in range(topic.partitions)
+        ]
+
+    def disk_of(self, directory_id: str) -> SimulatedDisk | None:
+        """The disk that has a data directory, or had it when it was lost."""
+        for broker in self.brokers.values():
+            if broker.directory_id == directory_id:
+                return broker.disk
+        return self.lost_disks.get(directory_id)
+
+    def _is_kept(self, topic_uuid: bytes) -> bool:
+        return any(
+            topic.topic_uuid == topic_uuid and topic.state is not TopicState.DELETING
+            for topic in self.topics.values()
+        )
+
+    def _committed_end(self, partition: TopicPartition) -> int:
+        golden = self.golden(partition)
+        if golden is None or self.judge.counts[DAMAGE_MET]:
+            return 1 << 62  # a damaged leader may know more than the judge could read
+        return golden.end.offset
+
+    def golden(self, partition: TopicPartition) -> Golden | None:
+        """The committed log of a partition of today's topic of that name."""
+        topic = self.service.shared.state.topics.get(partition.topic)
+        if topic is None:
+            return None
+        return self.judge.goldens.get((topic.topic_uuid, partition.partition))
+
+    @property
+    def topics(self) -> Mapping[str, TopicInfo]:
+        """All topics that there are."""
+        return self.service.shared.state.topics
+
+    def golden_at(self, key: Key) -> Golden | None:
+        """The committed log of a partition, by its topic's UUID."""
+        return self.judge.goldens.get(key)
+
+    def log_start_at(self, key: Key) -> int:
+        """The highest log start that was ever committed."""
+        golden = self.golden_at(key)
+        if golden is None:
+            return 0
+        looked, highest = self._log_starts.get(key, (0, 0))
+        entries = golden.committed.values()
+        for entry in islice(entries, looked, None):
+            if entry.kind is EntryKind.LOG_START:
+                highest = max(highest, decode_log_start(entry.content))
+        self._log_starts[key] = (len(entries), highest)
+        return highest
+
+    def _broker(self, number: int, rate: int) -> BrokerProcess:
+        rng = self.stream(f"broker {number}")
+        clock = NodeClock(self.events, rate, rng.randrange(1, 1_000_000_000))
+        return BrokerProcess(
+            number,
+            self.events,
+            clock,
+            peers=self.peers,
+            clients=self.clients,
+            service=self.service,
+            watcher=self,
+            rng=rng,
+            speed=DiskSpeed(self.stream(f"disk {number}"), self.options.sync_us),
+        )
+
+    def client(self, place: str) -> ClientProcess:
+        """Make a client that knows all brokers."""
+        client = ClientProcess(
+            place,
+            self.events,
+            NodeClock(self.events, 1_000, 0),
+            net=self.clients,
+            rng=self.stream(f"client {place}"),
+            watcher=self,
+        )
+        self.processes[place] = client
+        return client
+
+    # -- told by processes -------------------------------------------------------------------
+
+    def on_opened(self, broker: BrokerProcess) -> None:
+        """A broker serves."""
+
+    def on_event(self, broker: BrokerProcess) -> None:
+        """Judge an event."""
+        self.judge.on_event(broker)
+        if self.options.group is not None:
+            self.group_judge.on_event(broker)
+
+    def on_ended(self, broker: BrokerProcess, mode: CrashMode) -> None:
+        """A broker's process is no more; it is started again in a while."""
+        self.judge.on_ended(broker)
+        self.group_judge.on_ended(broker)
+        self.judge.counts[f"end by {mode.value}"] += 1
+        if broker.failure is not None:
+            self.judge.counts["fatal"] += 1
+        delay_us = self._restarts.randrange(*RESTART_US)
+        self.events.after(delay_us, self.restart, broker)
+
+    def restart(self, broker: BrokerProcess) -> None:
+        """Start a broker that is down."""
+        if not broker.is_up:
+            broker.start()
+
+    def on_bug(self, broker: BrokerProcess, error: BaseException) -> None:
+        """A broker did what it never should."""
+        if isinstance(error, Broken):
+            raise error
+        raise Broken(f"BP3 {broker.place}: {error!r}") from error
+
+    def on_client_bug(self, client: ClientProcess, error: Exception) -> None:
+        """A client did what it never should."""
+        raise Broken(f"CP {client.place}: {error!r}") from error
+
+    def _sent(self, sender: Process, to: int, frames: Sequence[Buffer]) -> None:
+        assert isinstance(sender, BrokerProcess)
+        self.judge.on_sent(sender, self.brokers[to].place, list(frames))
+
+    # -- the run -----------------------------------------------------------------------------
+
+    def run(self, steps: int) -> None:
+        """`steps` events with trouble, then calm until everything has ended."""
+        with lowered_limits(), silence():
+            self._begin()
+            while self.events.ran < steps and self.events.step():
+                pass
+            self._calm_down()
+            self._until(lambda: is_settled(self), CALM_US, lambda: unsettled(self))
+            if self.fleet is not None:
+                self.fleet.reset()
+                self._until(lambda: is_settled(self), CALM_US, lambda: unsettled(self))
+            self._stand_still()
+            if self.options.ends_dark:
+                self._blackout()
+            self._take_leave()
+            self._check_files()
+            self._read_all()
+            if self.fleet is not None:
+                self.group_judge.judge_end(GROUP_ID, [one.name for one in self.options.topics])
+
+    def _begin(self) -> None:
+        from ringlog.tools.simulator.cluster.faults import Troubles
+
+        for broker in self.brokers.values():
+            broker.start()
+        self._until(
+            lambda: (
+                len(self.service.shared.brokers) == len(self.brokers)
+                and all(broker.is_serving for broker in self.brokers.values())
+            ),
+            BOOT_US,
+            lambda: "BOOT not all brokers serve",
+        )
+        for topic in self.options.topics:
+            if self.options.acks == 0 or (self.options.acks == 1 and topic.replication_factor > 1):
+                self.history.weak.add(topic.name)
+            self.admin.create(topic.name, topic.partitions, topic.replication_factor, topic.config)
+            if "retention.bytes" in topic.config:
+                for number in range(topic.partitions):
+                    self.history.may_delete(TopicPartition(topic.name, number), NO_LIMIT)
+        self._until(self._topics_exist, BOOT_US, lambda: "BOOT not all topics exist")
+        self._begin_load()
+        self.troubles = Troubles(self)
+
+    def _topics_exist(self) -> bool:
+        topics = self.service.shared.state.topics
+        return all(
+            topic.name in topics and topics[topic.name].state is TopicState.ONLINE
+            for topic in self.options.topics
+        )
+
+    def _begin_load(self) -> None:
+        options = self.options
+        for number in range(options.producers):
+            client = self.client(f"c{number + 1}")
+            self.producers.append(
+                Producer(
+                    client,
+                    self.history,
+                    self.stream(f"producer {number}"),
+                    self.partitions,
+                    acks=options.acks,
+                    send_ms=options.send_ms,
+                    value_bytes=options.value_bytes,
+                    has_keys=options.group is not None,
+                )
+            )
+        self.looker = Looker(
+            self.client("l1"), self.history, self.stream("looker"), self.partitions
+        )
+        for number in range(options.consumers):
+            client = self.client(f"r{number + 1}")
+            rng = self.stream(f"reader {number}")
+            self.readers.append(Reader(client, self.history, rng, self.partitions))
+        if options.group is not None:
+            self.fleet = Fleet(self, options.group)
+
+    def _calm_down(self) -> None:
+        self.is_calm = True
+        assert self.troubles is not None
+        self.troubles.end()
+        for producer in self.producers:
+            producer.is_stopped = True
+        if self.looker is not None:
+            self.looker.is_stopped = True
+        self.weather.mend_all()
+        self.service.calm_down()
+        for process in list(self.processes.values()):
+            process.go_on()
+        for broker in self.brokers.values():
+            self.restart(broker)
+
+    def _blackout(self) -> None:
+        """Cut the power of all at once; what was acknowledged is there all the same."""
+        for broker in self.brokers.values():
+            broker.crash(CrashMode.LOSE_ALL)
+        self._until(lambda: is_settled(self), CALM_US, lambda: unsettled(self))
+
+    def _stand_still(self) -> None:
+        """A group at rest stays as it is: whoever loses nothing is told nothing."""
+        if self.fleet is None:
+            return
+        twin = self.group_judge.twins[GROUP_ID]
+        moves, members = twin.moves, set(twin.members)
+        end_us = self.events.now_us + STILL_US
+        while self.events.now_us < end_us and self.events.step():
+            pass
+        if (moves, members) != (twin.moves, set(twin.members)):
+            raise Broken(f"GR10 the group moved in calm: {moves} {members}, {twin.moves} "
+                         f"{set(twin.members)}")  # fmt: skip
+
+    def _take_leave(self) -> None:
+        """Everybody leaves the group in order."""
+        if self.fleet is not None:
+            self.fleet.close_all()
+            self._until(lambda: is_settled(self), CALM_US, lambda: unsettled(self))
+
+    def _check_files(self) -> None:
+        """Let the shipped verifier read every file of every broker."""
+        assert self.troubles is not None
+        flipped = self.troubles.flipped
+        for broker in self.brokers.values():
+            image = broker.disk.image(self.stream("image"), CrashMode.LOSE_ALL)
+            for verdict in verify_data_directory(image.directory()):
+                name = verdict.path.rsplit("/", 1)[-1]
+                if name.endswith(DELETED_SUFFIX) or (broker.place, name) in flipped:
+                    continue  # half of it may be gone; nobody may have met it yet
+                for finding in verdict.findings:
+                    if finding.severity is Severity.DAMAGE:
+                        raise Broken(f"FILES {broker.place} {verdict.path}: {finding}")
+
+    def _read_all(self) -> None:
+        """Read everything that is there, as a client, and judge what clients were told."""
+        partitions = self.partitions
+        ends = {p: golden.end.offset for p in partitions if (golden := self.golden(p))}
+        reader = Reader(self.client("last"), self.history, self.stream("last"), partitions)
+        self._until(
+            lambda: all(reader.position(p) >= end for p, end in ends.items()),
+            CALM_US,
+            lambda: (
+                f"LIVE the last reading stands at "
+                f"{[reader.position(p) for p in partitions]} of {list(ends.values())}: "
+                f"{reader.errors[-1:]}"
+            ),
+        )
+        final = {p: Final(self.log_start(p), ends.get(p, 0), reader.records[p]) for p in partitions}
+        for partition, found in final.items():
+            self.history.told_start(partition, found.log_start)
+        anomalies = self.history.judge(final)
+        if anomalies:
+            raise Broken(f"HISTORY {anomalies[0]} (and {len(anomalies) - 1} more)")
+
+    def log_start(self, partition: TopicPartition) -> int:
+        """The log start of a partition, as its leader has it."""
+        starts = [
+            slot.partition.log.log_start
+            for broker in self.brokers.values()
+            if broker.core is not None
+            for topic in broker.core.partitions.topics.values()
+            for slot in topic.slots.values()
+            if slot.partition is not None and slot.partition.key == partition
+        ]
+        return max(starts, default=0)
+
+    def _until(self, holds: Callable[[], bool], wait_us: int, why: Callable[[], str]) -> None:
+        """Run until something holds; it has to, within a time."""
+        end_us = self.events.now_us + wait_us
+        look_us = self.events.now_us
+        settled = 0
+        while True:
+            if self.events.now_us >= look_us:
+                if holds():
+                    return
+                look_us = self.events.now_us + LOOK_US
+                if self.fleet is not None and self.fleet.settled != settled:
+                    settled = self.fleet.settled
+                    end_us = self.events.now_us + wait_us
+            if self.events.now_us >= end_us:
+                raise Broken(why())
+            if not self.events.step():
+                raise Broken(f"LIVE nothing happens any more: {why()}")
+
+    def summary(self) -> dict[str, int]:
+        """What the run was worth."""
+        counts = {kind.name.lower(): count for kind, count in sorted(self.events.kinds.items())}
+        counts |= dict(sorted(self.judge.counts.items()))
+        states: dict[str, int] = {}
+        for write in self.history.writes.values():
+            states[f"write {write.state}"] = states.get(f"write {write.state}", 0) + 1
+        admin = {"admin answered": self.admin.answered, "admin refused": self.admin.refused}
+        groups = dict(sorted(self.group_judge.counts.items()))
+        plans: dict[str, int] = {}
+        for plan in self.service.shared.plans:
+            plans[f"plan {plan.state}"] = plans.get(f"plan {plan.state}", 0) + 1
+        return counts | states | admin | groups | plans | {"reads": self.history.reads}
+
+
+@contextmanager
+def lowered_limits() -> Iterator[None]:
+    """Tiny segments, snapshots of groups after a few commands: no user can ask for them."""
+    kept = SETTINGS["segment.bytes"]
+    assert kept.limits is not None
+    SETTINGS["segment.bytes"] = dataclasses.replace(kept, limits=(1, kept.limits[1]))
+    defaults = GroupHost.__init__.__defaults__
+    GroupHost.__init__.__defaults__ = (Limits(snapshot_bytes=6_000, snapshot_commands=60),)
+    try:
+        yield
+    finally:
+        GroupHost.__init__.__defaults__ = defaults
+        SETTINGS["segment.bytes"] = kept
+
+
+@contextmanager
+def silence() -> Iterator[None]:
+    """The product's log lines are of no use in a run that is seen event by event."""
+    before = logging.root.manager.disable
+    logging.disable(logging.CRITICAL)
+    try:
+        yield
+    finally:
+        logging.disable(before)

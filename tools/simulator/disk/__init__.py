@@ -1,0 +1,1 @@
+"""A simulated disk that can lose, tear and corrupt writes."""

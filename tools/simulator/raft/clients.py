@@ -1,0 +1,360 @@
+"""Clients of one partition: producers that repeat what may be lost, readers, and askers.
+
+Owns what is sent to whom, and when it is sent again. Must not know how replicas work: a client
+guesses who leads, asks, and believes the answer.
+
+Invariants:
+    CL1 An idempotent producer has one request under way and repeats it, same sequences, until it
+        is acknowledged; one without sequences sends each value once.
+    CL2 Only the answer to the latest attempt counts; an attempt may arrive long after it.
+"""
+
+import random
+from collections import Counter
+from collections.abc import Callable
+from functools import partial
+from typing import Protocol
+
+from ringlog.broker.runtime.error_codes import DAMAGE, broker_error
+from ringlog.client.errors import BrokerError, NotLeader
+from ringlog.storage.errors import OffsetOutOfRange, StorageError
+from ringlog.storage.records.batch import iter_batches
+from ringlog.storage.records.codec import decode_records, encode_batch
+from ringlog.storage.types import Offset, Position
+from ringlog.tools.simulator.raft.client_history import Told
+from ringlog.tools.simulator.raft.clock import EPOCH_MS
+from ringlog.tools.simulator.raft.invariants import Judge
+from ringlog.tools.simulator.raft.replica import Replica
+from ringlog.tools.simulator.raft.scheduler import Schedule
+from ringlog.tools.simulator.raft.violation import Broken
+
+TIMEOUT_MS = 1_500
+MAX_BATCHES = 3
+LEADER_GUESSED = 0.85
+
+Failed = Callable[[BrokerError], None]
+
+
+class Place(Protocol):
+    """The world as clients see it."""
+
+    schedule: Schedule
+
+    def replicas_of(self, number: int) -> list[Replica]:
+        """All of one partition, up or not."""
+
+    def leader_of(self, number: int) -> Replica | None:
+        """Who leads the latest term."""
+
+    def trouble_disk(self, replica: Replica) -> None:
+        """Its disk is about to change names: perhaps the machine ends in the middle."""
+
+    def is_lost(self) -> bool:
+        """Whether the next request or answer is lost on its way."""
+
+
+class Ending:
+    """`broker.replicas.partition.Wait` by a function."""
+
+    __slots__ = ("ended",)
+
+    def __init__(self, ended: Callable[[BrokerError | None], None]) -> None:
+        self.ended = ended
+
+
+class Clients:
+    """Of one partition.
+
+    Attributes:
+        told: what they were told.
+        counts: what happened.
+    """
+
+    def __init__(
+        self, number: int, place: Place, judge: Judge, rng: random.Random, counts: Counter[str],
+        *, producers: int,
+    ) -> None:  # fmt: skip
+        self.number = number
+        self.place = place
+        self.told = Told()
+        self.counts = counts
+        self.rng = rng
+        self._judge = judge
+        self._position = Offset(0)
+        self._tickets = 0
+        self._owed: dict[int, tuple[Replica, object, Position]] = {}
+        self._producers = [
+            Producer(self, n + 1, is_idempotent=n != 1 or producers == 1) for n in range(producers)
+        ]
+
+    # -- what happens now and then
+
+    def send(self) -> None:
+        """Let one producer send something."""
+        self.rng.choice(self._producers).send()
+
+    def look(self) -> None:
+        """Let somebody read, ask, or delete."""
+        x = self.rng.random()
+        if x < 0.5:
+            self.ask("read", self._read)
+        elif x < 0.75:
+            # Also of one that has been replaced and does not know.
+            leaders = [r for r in self.place.replicas_of(self.number) if r.believes_to_lead]
+            self.ask("confirm", self.confirm, to=self.rng.choice(leaders) if leaders else None)
+        elif x < 0.9:
+            self.ask("time", self._search)
+        else:
+            self.ask("retain", lambda r: r.partition.retain(r.node.clock.wall_ms()))
+
+    def ask_leaders(self) -> None:
+        """Ask all who believe to lead whether they do: somebody has just been elected."""
+        for replica in self.place.replicas_of(self.number):
+            if replica.believes_to_lead:
+                self.ask("confirm", self.confirm, to=replica)
+
+    def delete(self) -> None:
+        """Move the log start somewhere."""
+        self.ask("delete", self._delete)
+
+    @property
+    def is_done(self) -> bool:
+        """Whether every producer has its answer."""
+        return all(producer.is_done for producer in self._producers)
+
+    def judge_owed(self) -> None:
+        """Who was asked whether it leads has answered, unless it died meanwhile (HI7)."""
+        for replica, partition, _needed in self._owed.values():
+            if replica.is_up and replica.partition is partition:
+                raise Broken("HI7", f"{replica.name} never said whether it leads")
+
+    def acked(self, base: int, values: list[bytes]) -> None:
+        """A batch was acknowledged at `base`: then it is committed (HI1)."""
+        if base + len(values) > self._judge.end.offset:
+            raise Broken("HI1", f"{values} at {base} are acknowledged and not committed")
+        self.told.ok(base, values)
+
+    # -- requests
+
+    def ask(
+        self,
+        kind: str,
+        request: Callable[[Replica], None],
+        failed: Failed | None = None,
+        to: Replica | None = None,
+    ) -> None:
+        """Send a request to whoever may lead; `failed` hears of a refusal, if that arrives."""
+        to = to or self.place.leader_of(self.number)
+        if to is None or self.rng.random() > LEADER_GUESSED:
+            to = self.rng.choice(self.place.replicas_of(self.number))
+        if not self.place.is_lost():
+            arrived = partial(self._arrived, to, kind, request, failed)
+            self.place.schedule.after(self.rng.randint(1, 10), arrived)
+
+    def _arrived(
+        self,
+        to: Replica,
+        kind: str,
+        request: Callable[[Replica], None],
+        failed: Failed | None,
+    ) -> None:
+        def serve() -> None:
+            try:
+                to.check_leads()
+                request(to)
+            except DAMAGE as error:
+                to.damage(error)
+            except (BrokerError, StorageError) as error:
+                self.counts[f"refused: {type(error).__name__}"] += 1
+                if failed is not None:
+                    refused = broker_error(error)
+                    self.answer(lambda: failed(refused))
+
+        if to.is_up:
+            to.node.run(kind, serve, replica=to)
+        elif failed is not None:
+            failed(NotLeader("nobody listens there", hint="try another broker"))
+
+    def answer(self, answered: Callable[[], None]) -> None:
+        """Send an answer on its way back."""
+        if not self.place.is_lost():
+            self.place.schedule.after(self.rng.randint(1, 10), answered)
+
+    # -- readers and askers
+
+    def _read(self, replica: Replica) -> None:
+        partition = replica.partition
+        try:
+            if not partition.readable_from(self._position):
+                return
+        except OffsetOutOfRange as error:
+            if self._position < partition.log.log_start:
+                self._position = partition.log.log_start
+            else:
+                # Its leader may be one of an earlier term, which does not know it yet.
+                self.counts["refused: beyond the end"] += 1
+            del error
+            return
+        plan = partition.log.plan_read(self._position, 600, end=partition.high_watermark)
+        result = None if plan is None else plan.run(cached_only=False)
+        if result is None:
+            return
+        for at, header in iter_batches(result.data):
+            for record in decode_records(result.data, at, header):
+                if record.offset >= self._position:
+                    self.told.read(record.offset, record.value or b"")
+        self._position = result.next_offset
+        self.counts["read"] += 1
+
+    def confirm(self, replica: Replica) -> None:
+        """Ask a replica whether it leads, and what is committed (HI6)."""
+        self._tickets += 1
+        ticket, needed = self._tickets, self._judge.end
+        self._owed[ticket] = (replica, replica.partition, needed)
+
+        def ended(error: BrokerError | None) -> None:
+            if self._owed.pop(ticket, None) is None:
+                raise Broken("HI7", f"{replica.name} says twice whether it leads")
+            self.counts["not sure" if error else "sure"] += 1
+            if error is None and replica.driver.committed < needed:
+                raise Broken("HI6", f"{replica.name} is sure of {replica.driver.committed}")
+
+        replica.partition.confirm(Ending(ended))
+
+    def _search(self, replica: Replica) -> None:
+        partition, now_ms = replica.partition, self.place.schedule.now_ms
+        wanted_ms = EPOCH_MS + self.rng.randint(0, now_ms + 1)
+        found = partition.log.offset_for_timestamp(wanted_ms, end=partition.high_watermark)
+        if found is not None and not (
+            partition.log.log_start <= found[0] < partition.high_watermark and found[1] >= wanted_ms
+        ):
+            raise Broken("HI4", f"{found} was found by time {wanted_ms}")
+
+    def _delete(self, replica: Replica) -> None:
+        partition = replica.partition
+        low, high = partition.log.log_start, partition.high_watermark
+        before = Offset(self.rng.randint(min(low, high), high))
+
+        def ended(error: BrokerError | None) -> None:
+            if error is None:
+                self.counts["deleted"] += 1
+                self.told.deleted(before)
+
+        partition.delete_records(before, Ending(ended))
+        self.place.trouble_disk(replica)
+
+
+class Producer:
+    """One of the producers of a partition."""
+
+    def __init__(self, clients: Clients, number: int, *, is_idempotent: bool) -> None:
+        self._clients = clients
+        self._number = number
+        self._is_idempotent = is_idempotent
+        self._sequence = 0
+        self._sent = 0
+        self._batches: list[tuple[list[bytes], bytes]] = []
+        self._attempt = 0
+
+    @property
+    def is_done(self) -> bool:
+        """Whether everything it has sent was answered, or is given up."""
+        return not self._batches
+
+    def send(self) -> None:
+        """Send something new, unless it still waits."""
+        if self._batches:
+            return
+        rng = self._clients.rng
+        for _ in range(rng.randint(1, MAX_BATCHES) if self._is_idempotent else 1):
+            self._batches.append(self._batch(rng.randint(1, 3)))
+        self._try()
+
+    def _batch(self, count: int) -> tuple[list[bytes], bytes]:
+        clients = self._clients
+        values = []
+        for _ in range(count):
+            value = b"%d-%d" % (self._number, self._sent)
+            clients.told.sent(self._number, self._sent, value)
+            self._sent += 1
+            values.append(value)
+        stamp_ms = EPOCH_MS + clients.place.schedule.now_ms
+        if not self._is_idempotent:
+            return values, encode_batch(values, timestamps=stamp_ms)
+        sequence, self._sequence = self._sequence, self._sequence + count
+        return values, encode_batch(
+            values, timestamps=stamp_ms, producer_id=self._number, producer_epoch=0,
+            base_sequence=sequence,
+        )  # fmt: skip
+
+    def _try(self) -> None:
+        """Send all that waits to whoever may lead."""
+        self._attempt += 1
+        clients, attempt = self._clients, self._attempt
+        batches = [batch for _values, batch in self._batches]
+        clients.ask(
+            "produce",
+            lambda replica: self._arrived(replica, attempt, batches),
+            lambda error: self._refused(attempt, error),
+        )
+        clients.place.schedule.after(TIMEOUT_MS, lambda: self._unknown(attempt))
+
+    def _arrived(self, replica: Replica, attempt: int, batches: list[bytes]) -> None:
+        bases: list[int] = []
+        left = len(batches)
+        is_over = False
+
+        def ended(error: BrokerError | None) -> None:
+            nonlocal left, is_over
+            left -= 1
+            if is_over or (error is None and left):
+                return
+            is_over = True
+            if error is None:
+                self._clients.answer(lambda: self._acked(attempt, bases))
+            else:
+                self._clients.answer(lambda: self._unknown(attempt))
+
+        for index, batch in enumerate(batches):
+            try:
+                produced = replica.produce(batch)
+            except BrokerError:
+                if index:
+                    replica.partition.pump()
+                raise
+            bases.append(produced.base_offset)
+            replica.partition.await_commit(produced.end, Ending(ended))
+        replica.partition.pump()
+
+    # -- answers
+
+    def _acked(self, attempt: int, bases: list[int]) -> None:
+        if attempt != self._attempt or not self._batches:
+            return
+        for base, (values, _batch) in zip(bases, self._batches, strict=True):
+            self._clients.acked(base, values)
+        self._clients.counts["acked"] += len(bases)
+        self._batches = []
+
+    def _refused(self, attempt: int, error: BrokerError) -> None:
+        if attempt != self._attempt or not self._batches:
+            return
+        if not self._is_idempotent:
+            del error
+            self._clients.told.failed(self._batches[0][0])
+            self._batches = []
+            return
+        clients = self._clients
+        clients.place.schedule.after(
+            clients.rng.randint(20, 200),
+            lambda: self._try() if attempt == self._attempt else None,
+        )
+
+    def _unknown(self, attempt: int) -> None:
+        if attempt != self._attempt or not self._batches:
+            return
+        self._clients.counts["unknown"] += 1
+        if self._is_idempotent:
+            self._try()
+        else:
+            self._batches = []

@@ -1,0 +1,115 @@
+"""Group commit of one node without a thread: the rounds of `broker.runtime.flusher`, step by step.
+
+Owns when jobs are written, flushed and marked. Must not know what a job writes.
+
+Invariants:
+    FR1 As FL1 to FL4 of `broker.runtime.flusher`: write, flush, mark of the round before, mark,
+    answer.
+    FR2 Between any two steps the machine may end.
+"""
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from ringlog.broker.runtime.interface import FlushJob
+from ringlog.storage.errors import (
+    DamagedLog,
+    DamagedState,
+    DiskFull,
+    LogDirFailed,
+    ReadFailed,
+    StorageError,
+)
+
+if TYPE_CHECKING:
+    from ringlog.tools.simulator.raft.node import Node
+    from ringlog.tools.simulator.raft.replica import Replica
+
+ALONE = (DiskFull, DamagedLog, DamagedState, ReadFailed)
+"""Errors that say nothing about the bytes of other jobs."""
+
+
+class Entry(NamedTuple):
+    """A job that waits for a round, or is in one."""
+
+    replica: "Replica"
+    job: FlushJob
+    on_done: Callable[[Any, Exception | None], None]
+    sync: bool
+
+
+class FlushRounds:
+    """Of one node."""
+
+    def __init__(self, node: "Node") -> None:
+        self._node = node
+        self._waiting: list[Entry] = []
+        self._is_busy = False
+        self._marks_put = False
+
+    def reset(self) -> None:
+        """The process has ended."""
+        self._waiting.clear()
+        self._is_busy = self._marks_put = False
+
+    def submit(self, entry: Entry) -> None:
+        """Put a job into the next round."""
+        self._waiting.append(entry)
+        if not self._is_busy:
+            self._begin()
+
+    def flush_marks(self) -> None:
+        """Flush the marks of the round before, unless the next one has done it."""
+        if self._marks_put:
+            self._marks_put = False
+            try:
+                self._node.marks.flush()
+            except LogDirFailed as error:
+                self._node.fatal(error)
+
+    def _begin(self) -> None:
+        self._is_busy = True
+        self._node.later(self._node.rng.randint(0, 3), "write", self._write)
+
+    def _write(self) -> None:
+        entries, self._waiting = self._waiting, []
+        refused: dict[int, StorageError] = {}
+        for place, entry in enumerate(entries):
+            try:
+                entry.job.write()
+            except ALONE as error:
+                refused[place] = error
+            except LogDirFailed as error:
+                self._node.fatal(error)
+                return
+        self._node.later(self._node.disk_ms(), "flush", lambda: self._sync(entries, refused))
+
+    def _sync(self, entries: list[Entry], refused: dict[int, StorageError]) -> None:
+        marked = [(p, e) for p, e in enumerate(entries) if e.sync and p not in refused]
+        try:
+            files = {id(file): file for _, e in marked for file in e.job.files_to_sync()}
+            for file in files.values():
+                file.sync()
+            if marked:
+                self.flush_marks()
+            for place, entry in marked:
+                try:
+                    entry.job.mark()
+                except DiskFull as error:
+                    refused[place] = error
+        except LogDirFailed as error:
+            self._node.fatal(error)
+            return
+        self._marks_put |= bool(marked)
+        for place, entry in enumerate(entries):
+            self._answer(entry, refused.get(place))
+        self._is_busy = False
+        if self._waiting:
+            self._begin()
+        elif self._marks_put:
+            self._node.later(self._node.disk_ms(), "marks", self.flush_marks)
+
+    def _answer(self, entry: Entry, error: StorageError | None) -> None:
+        self._node.later(
+            0, "stored", lambda: entry.on_done(entry.job, error), replica=entry.replica
+        )

@@ -1,0 +1,231 @@
+"""The end of a run: nothing fails any more, so everything has to settle, soon.
+
+Owns what must hold in calm, and how long that may take. Must not know how replicas get there.
+
+Invariants judged:
+    CA1 Every group settles: one leader that knows what is committed, all members equal, all
+        stored, every client answered.
+    CA2 Every committed entry that was not dropped is on every member.
+    CA3 A leader is sure that it leads within a round, and nobody owes an answer.
+    CA4 Nothing takes memory for bytes that are stored.
+    CA5 Who was cut off, or is no member, deposes nobody when it is back.
+    CA6 A leader that is cut off from the majority ceases to lead; the others elect and go on, also
+        those that have lost their log and were given it again in this very term.
+    CA7 Who has lost its log gets it again and may vote, from the leader that was there before,
+        too. When one after the other has, and the leaders start again, all is as it was.
+    CA8 All members remember the same producers.
+    CA9 One of two voters leads on while it does not hear the other, and knows that it leads; it
+        takes nothing, and all goes on when the other is back.
+
+Source: Raft section 5.2; thesis sections 4.2.3, 6.2 and 9.6.
+"""
+
+import random
+from typing import TYPE_CHECKING
+
+from ringlog.replication.state import RoleName
+from ringlog.storage.records.batch import assign
+from ringlog.storage.records.codec import decode_records
+from ringlog.storage.types import LeaderEpoch
+from ringlog.tools.simulator.disk.crash_images import CrashMode
+from ringlog.tools.simulator.raft.client_history import Batch
+from ringlog.tools.simulator.raft.faults import may_vote
+from ringlog.tools.simulator.raft.invariants import Judge, entries_between
+from ringlog.tools.simulator.raft.options import SETTINGS
+from ringlog.tools.simulator.raft.replica import Replica
+from ringlog.tools.simulator.raft.violation import Broken
+
+if TYPE_CHECKING:
+    from ringlog.tools.simulator.raft.world import Group, World
+
+SETTLE_MS = 20_000
+AWAY_MS = 3 * SETTINGS.election_max_ms
+
+
+class Calm:
+    """Of one world."""
+
+    def __init__(self, world: "World", rng: random.Random) -> None:
+        self._world = world
+        self._rng = rng
+
+    def run(self) -> None:
+        """Judge everything that has to come right."""
+        world = self._world
+        self._pass(1_000)  # whoever is down starts again
+        world.note_links()
+        self._settle()
+        for group in world.groups:
+            group.clients.send()
+        self._settle()
+        for group in world.groups:
+            self._compare(group)
+            self._confirm(group)
+        for group in world.groups:
+            self._leave_alone(group)
+        if world.plan.flips:
+            self._damage_in_turn()
+        if world.plan.is_even:
+            self._bring_back()
+            self._cut_leader_off()
+            self._settle()
+        for group in world.groups:
+            self._judge_history(group)
+
+    def _pass(self, time_ms: int) -> None:
+        self._world.schedule.run_until(self._world.schedule.now_ms + time_ms)
+
+    # -- settling
+
+    def _settle(self) -> None:
+        end_ms = self._world.schedule.now_ms + SETTLE_MS
+        while not all(self._is_settled(group) for group in self._world.groups):
+            if self._world.schedule.now_ms >= end_ms:
+                raise Broken("CA1", f"not settled: {self._summary()}")
+            self._pass(100)
+
+    def _is_settled(self, group: "Group") -> bool:
+        leader = self._world.leader_of(group.number)
+        if leader is None or not (leader.raft.knows_commit and leader.raft.leads):
+            return False
+        end = leader.log.end
+        return group.clients.is_done and all(
+            r.is_up and r.raft.committed == r.log.end == r.log.durable == end and may_vote(r)
+            for r in self._members(leader)
+        )
+
+    def _members(self, leader: Replica) -> list[Replica]:
+        names = leader.raft.configuration.members
+        return [r for r in self._world.replicas_of(leader.number) if r.name in names]
+
+    def _summary(self) -> str:
+        return "; ".join(
+            f"{group.number}: clients {'done' if group.clients.is_done else 'wait'} "
+            + " ".join(self._line(r) for r in self._world.replicas_of(group.number))
+            for group in self._world.groups
+            if not self._is_settled(group)
+        )
+
+    @staticmethod
+    def _line(r: Replica) -> str:
+        if not r.is_up:
+            return f"{r.name}:down"
+        return (
+            f"{r.name}:{r.raft.role.value} t{r.raft.term} end{tuple(r.log.end)} "
+            f"durable{tuple(r.log.durable)} commit{tuple(r.raft.committed)} "
+            f"no vote up to {r.raft.state.no_vote_up_to}"
+        )
+
+    def _leader(self, group: "Group") -> Replica:
+        leader = self._world.leader_of(group.number)
+        if leader is None:
+            raise Broken("CA1", f"nobody leads: {self._summary()}")
+        return leader
+
+    # -- what is there in the end
+
+    def _compare(self, group: "Group") -> None:
+        for replica in self._members(self._leader(group)):
+            base = replica.log.base
+            mine = {s.begin: s for s in entries_between(replica, base, replica.log.end)}
+            for begin, seen in group.judge.committed.items():
+                if begin >= base and mine.get(begin) != seen:
+                    raise Broken("CA2", f"{replica.name} lost the entry at {begin}")
+            if replica.log.producers.snapshot() != self._leader(group).log.producers.snapshot():
+                raise Broken("CA8", f"{replica.name} remembers other producers")
+            if replica.unstored_bytes:
+                raise Broken("CA4", f"{replica.name} keeps {replica.unstored_bytes} bytes")
+
+    def _confirm(self, group: "Group") -> None:
+        leader, sure = self._leader(group), self._world.counts["sure"]
+        leader.node.run("confirm", lambda: group.clients.confirm(leader), replica=leader)
+        self._pass(4 * SETTINGS.heartbeat_ms)
+        if self._world.counts["sure"] == sure:
+            raise Broken("CA3", f"{leader.name} is not sure: {self._summary()}")
+        group.clients.judge_owed()
+
+    def _leave_alone(self, group: "Group") -> None:
+        """CA9."""
+        leader = self._leader(group)
+        if len(leader.raft.configuration.voters) != 2:
+            return
+        term = leader.raft.term
+        self._world.network.split({leader.name}, self._world.nodes)
+        self._pass(AWAY_MS)
+        raft = leader.raft
+        if raft.role is not RoleName.LEADER or raft.term != term or not raft.knows_commit:
+            raise Broken("CA9", f"{leader.name} of two does not lead on: {self._line(leader)}")
+        if raft.leads:
+            raise Broken("CA9", f"{leader.name} of two takes batches alone")
+        self._confirm(group)
+        self._world.network.cuts = set()
+        self._settle()
+
+    def _judge_history(self, group: "Group") -> None:
+        leader = self._leader(group)
+        group.clients.told.judge(_batches(group.judge), leader.log.log_start)
+
+    def _damage_in_turn(self) -> None:
+        """CA7."""
+        world = self._world
+        led = {self._leader(group).name for group in world.groups}
+        for node in [node for node in world.node_list if node.name not in led][:2]:
+            node.crash(CrashMode.LOSE_ALL)
+            world.faults.flip(node)
+            self._pass(1_000)
+            self._settle()
+        if self._rng.random() < 0.5:
+            for name in sorted({self._leader(group).name for group in world.groups}):
+                world.nodes[name].crash(CrashMode.KILL)
+            self._pass(1_000)
+            self._settle()
+
+    # -- bounds of time, where all clocks run alike
+
+    def _bring_back(self) -> None:
+        """CA5."""
+        world = self._world
+        led = {self._leader(group).name for group in world.groups}
+        away = self._rng.choice([name for name in world.nodes if name not in led] or [""])
+        judged = [group for group in world.groups if self._can_spare(group, away)]
+        terms = [(leader.name, leader.raft.term) for leader in map(self._leader, judged)]
+        world.network.split({away}, world.nodes)
+        self._pass(AWAY_MS)
+        world.network.cuts = set()
+        self._pass(AWAY_MS)
+        now = [(leader.name, leader.raft.term) for leader in map(self._leader, judged)]
+        if terms != now:
+            raise Broken("CA5", f"{away} came back and deposed a leader: {terms} {now}")
+
+    def _can_spare(self, group: "Group", name: str) -> bool:
+        voters = self._leader(group).raft.configuration.voters
+        return name not in voters or len(voters) >= 3
+
+    def _cut_leader_off(self) -> None:
+        """CA6."""
+        world = self._world
+        old = self._leader(world.groups[0])
+        voters = [r for r in self._members(old) if r.name in old.raft.configuration.voters]
+        if len(voters) <= 2:
+            return
+        term = old.raft.term
+        world.network.split({old.name}, world.nodes)
+        self._pass(2 * SETTINGS.election_max_ms)
+        if old.raft.role is RoleName.LEADER:
+            raise Broken("CA6", f"{old.name} leads without a majority")
+        self._pass(2 * SETTINGS.election_max_ms)
+        new = self._leader(world.groups[0])
+        if new is old or new.raft.term <= term or not new.raft.knows_commit:
+            raise Broken("CA6", f"nobody leads without {old.name}: {self._summary()}")
+        world.network.cuts = set()
+
+
+def _batches(judge: Judge) -> list[Batch]:
+    """Every batch that was ever committed."""
+    found: list[Batch] = []
+    for begin, seen in judge.committed.items():
+        if seen.kind is None:
+            head = assign(begin.offset, LeaderEpoch(seen.term), 16 + len(seen.content))
+            records = decode_records(head + seen.content)
+            found.append((begin.offset, [record.value or b"" for record in records]))
+    return found

@@ -1,0 +1,139 @@
+"""What a run of the raft world is like: drawn from its seed before anything happens.
+
+Owns sizes, faults and how often they come. Must not know how a fault is done.
+
+Invariants:
+    PN1 Equal seeds give equal plans.
+    PN2 Logs are damaged only in groups in which nobody is added or removed: a new voter that may
+        not vote yet would be one too many.
+
+Source: swarm testing (Groce et al., ISSTA 2012).
+"""
+
+import enum
+import random
+
+import msgspec
+
+from ringlog.replication.state import RaftSettings
+from ringlog.tools.simulator.raft.network import NetworkFaults
+
+SETTINGS = RaftSettings(
+    heartbeat_ms=150, quiet_heartbeat_ms=300, election_min_ms=600, election_max_ms=1_200,
+    append_bytes=400, in_flight_bytes=1_000,
+)  # fmt: skip
+NAMES = "abcdefg"
+
+
+class Fault(enum.StrEnum):
+    """What may go wrong at any time."""
+
+    CRASH = "crash"
+    STOP = "stop in order"
+    CUT = "cut"
+    BLOCK = "block"
+    PAUSE = "pause"
+    FLUSH = "failed flush"
+    FULL = "full disk"
+    SLOW = "slow disk"
+    WALL = "wall clock jump"
+    TRANSFER = "transfer"
+    CHANGE = "change of members"
+    SEEK = "seek leadership"
+    DAMAGE = "damage"
+
+
+WEIGHTS = {
+    "storm": {"crash": 6, "cut": 3, "transfer": 2, "change": 4, "pause": 1, "block": 1, "seek": 1},
+    "members": {"crash": 3, "cut": 3, "change": 9, "transfer": 1},
+    "disk": {"crash": 4, "flush": 3, "full": 3, "slow": 2, "stop": 2, "cut": 1, "change": 1},
+    "links": {"cut": 6, "block": 4, "crash": 1, "transfer": 1, "change": 1},
+    "clocks": {"pause": 5, "wall": 1, "slow": 2, "crash": 2, "cut": 2, "seek": 1},
+    "quiet": {"crash": 1, "stop": 1, "transfer": 1, "change": 1},
+    "damage": {"damage": 6, "block": 1, "crash": 1, "cut": 1, "transfer": 1},
+}
+"""How often each kind of fault comes, by profile."""
+
+PROFILES = (
+    "storm", "storm", "storm", "members", "members", "disk", "links", "clocks", "quiet", "damage",
+    "damage",
+)  # fmt: skip
+
+
+class Plan(msgspec.Struct, kw_only=True):
+    """What a run does."""
+
+    profile: str
+    names: list[str]
+    groups: list[list[str]]
+    """First voters of each group."""
+    weights: dict[Fault, int]
+    fault_ms: int
+    """Longest time between two faults."""
+    load_ms: int
+    look_ms: int
+    producers: int
+    crash_inside: float
+    """Chance that a crash comes inside a call of the disk."""
+    flips: bool
+    log_starts: bool
+    fewest_voters: int
+    """A change leaves no fewer."""
+    trouble: float
+    """Chance of each kind of trouble where something has just begun: a term, a reset, a change."""
+    rates: list[float]
+    """Of the monotonic clocks, by node."""
+    segment_bytes: int
+    retention_bytes: int
+    network: NetworkFaults
+    slow_disk: float
+
+    @property
+    def is_even(self) -> bool:
+        """Whether all clocks run alike, so that bounds of time can be judged."""
+        return len(set(self.rates)) == 1
+
+
+def draw(rng: random.Random, profile: str | None = None) -> Plan:
+    """Draw a plan; `profile` is one of `WEIGHTS`, or drawn too."""
+    profile = profile or rng.choice(PROFILES)
+    members = profile == "members"
+    voters = rng.choice((2, 3, 3, 4) if members else (3, 3, 3, 4, 5))
+    names = list(NAMES[: min(7, voters + rng.choice((1, 2) if members else (0, 1, 2)))])
+    groups = [names[:voters]]
+    groups += [
+        sorted(rng.sample(names, rng.choice((1, 2, 3) if members else (1, 2, 3, 3))))
+        for _ in range(rng.choice((0, 0, 0, 1, 2)))
+    ]
+    damage = profile == "damage"
+    flips = damage or (not members and rng.random() < 0.4)
+    weights = {
+        Fault[kind.upper()]: weight
+        for kind, weight in WEIGHTS[profile].items()
+        if not (flips and kind == "change")
+    }
+    even = rng.random() < (0.2 if profile == "clocks" else 0.6)
+    return Plan(
+        profile=profile,
+        names=names,
+        groups=groups,
+        weights={fault: w for fault, w in weights.items() if rng.random() < 0.85} or weights,
+        fault_ms=rng.choice((700, 1_500) if damage else (300, 700, 1_500)),
+        load_ms=rng.choice((10, 30) if damage else (30, 80, 250, 1_500)),
+        look_ms=rng.choice((100, 400)),
+        producers=rng.choice((1, 3, 5)),
+        crash_inside=rng.choice((0.0, 0.3, 0.6)),
+        flips=flips,
+        log_starts=rng.random() < 0.7,
+        fewest_voters=2 if members else 3,
+        trouble=rng.choice((0.3, 0.6) if members else (0.0, 0.3, 0.6)),
+        rates=[1.0 if even else rng.uniform(0.5, 2.0) for _ in names],
+        segment_bytes=rng.choice((400, 700, 2_000)),
+        retention_bytes=-1 if damage else rng.choice((-1, -1, 3_000)),
+        network=NetworkFaults(
+            loss=rng.choice((0.0, 0.05, 0.15)),
+            doubling=rng.choice((0.5, 1.0) if damage else (0.0, 0.1)),
+            slow=rng.choice((0.3, 0.6) if damage else (0.02, 0.15)),
+        ),
+        slow_disk=rng.choice((0.2, 0.5) if damage else (0.02, 0.2)),
+    )
