@@ -9,7 +9,11 @@ Invariants:
 
 import heapq
 from collections.abc import Callable
+from typing import Generic, TypeVarTuple
 
+MIN_SWEEP = 64
+
+Args = TypeVarTuple("Args")
 Call = Callable[[int], None]
 """Gets now_ms."""
 
@@ -17,23 +21,24 @@ Call = Callable[[int], None]
 class TimedCall:
     """One pending call."""
 
-    __slots__ = ("_timers", "call", "queued")
+    __slots__ = ("_timers", "call")
 
-    def __init__(self, timers: "Timers", call: Call) -> None:
+    def __init__(self, timers: "CallHeap[*Args]", call: Callable[[*Args], None]) -> None:
         self._timers = timers
-        self.call: Call | None = call
-        self.queued = True
+        self.call: Callable[..., None] | None = call
 
     def cancel(self) -> None:
         """Never call. Idempotent, also after the call."""
         if self.call is not None:
             self.call = None
-            if self.queued:
-                self._timers.note_cancelled()
+            self._timers.note_cancelled()
 
 
-class Timers:
-    """Calls by time; equal times in the order given."""
+class CallHeap(Generic[*Args]):
+    """The timer heap of both clients and brokers. `Args` are the arguments of each callback.
+
+    Calls run in order of their deadlines, and in order of registration if those are equal.
+    """
 
     __slots__ = ("_cancelled", "_count", "_heap")
 
@@ -42,7 +47,7 @@ class Timers:
         self._count = 0
         self._cancelled = 0
 
-    def at(self, when_ms: int, call: Call) -> TimedCall:
+    def at(self, when_ms: int, call: Callable[[*Args], None]) -> TimedCall:
         """Make `call` once the clock has reached `when_ms`."""
         timed = TimedCall(self, call)
         self._count += 1
@@ -57,23 +62,37 @@ class Timers:
             self._cancelled -= 1
         return heap[0][0] if heap else None
 
-    def run(self, now_ms: int) -> None:
+    def run_due(self, now_ms: int, *args: *Args) -> None:
         """Make every call that is due. Calls added meanwhile wait for the next run."""
-        due: list[TimedCall] = []
-        while (when := self.next_ms()) is not None and when <= now_ms:
-            timed = heapq.heappop(self._heap)[2]
-            timed.queued = False
-            due.append(timed)
-        for timed in due:
-            # An earlier call of this run may have cancelled it.
-            call, timed.call = timed.call, None
-            if call is not None:
-                call(now_ms)
+        last = self._count
+        later: list[tuple[int, int, TimedCall]] = []
+        while self._heap and self._heap[0][0] <= now_ms:
+            entry = heapq.heappop(self._heap)
+            call = entry[2].call
+            if call is None:
+                self._cancelled -= 1
+            elif entry[1] > last:
+                later.append(entry)
+            else:
+                entry[2].call = None
+                call(*args)
+        for entry in later:
+            heapq.heappush(self._heap, entry)
 
     def note_cancelled(self) -> None:
         """Count a cancelled call and sweep when there are too many."""
         self._cancelled += 1
-        if self._cancelled > 64 and self._cancelled > len(self._heap) // 2:
+        if self._cancelled > MIN_SWEEP and self._cancelled * 2 > len(self._heap):
             self._heap = [entry for entry in self._heap if entry[2].call is not None]
             heapq.heapify(self._heap)
             self._cancelled = 0
+
+
+class Timers(CallHeap[int]):
+    """A client's timers. Each callback receives the current time."""
+
+    __slots__ = ()
+
+    def run(self, now_ms: int) -> None:
+        """Make every call that is due, passing it `now_ms`."""
+        self.run_due(now_ms, now_ms)

@@ -1,6 +1,7 @@
 """The timer heap: order, cancelling, and that cancelled timers do not pile up."""
 
-from ringlog.broker.runtime.timers import MIN_SWEEP, TimerHeap
+from ringlog.broker.runtime.timers import TimerHeap
+from ringlog.client.runtime.timers import MIN_SWEEP
 
 
 def test_calls_come_in_order_of_time_then_of_registration() -> None:
@@ -56,7 +57,7 @@ def test_a_timer_can_cancel_another_that_is_due_in_the_same_run() -> None:
     heap.call_at(1, victim.cancel)
     heap.run_due(5)
     assert calls == []
-    assert len(heap) == 0
+    assert len(heap._heap) == 0
 
 
 def test_cancelled_timers_do_not_pile_up() -> None:
@@ -64,6 +65,6 @@ def test_cancelled_timers_do_not_pile_up() -> None:
     heap.call_at(1, lambda: calls.append(1))
     for _ in range(10_000):
         heap.call_at(1_000_000, lambda: calls.append(2)).cancel()
-    assert len(heap) <= 2 * MIN_SWEEP + 2
+    assert len(heap._heap) <= 2 * MIN_SWEEP + 2
     heap.run_due(2_000_000)
     assert calls == [1]
