@@ -53,9 +53,9 @@ from ringlog.broker.groups.state.lease_policy import (
 )
 from ringlog.broker.groups.state.ledger import Ledger
 from ringlog.broker.groups.state.poison_isolation import Lots
-from ringlog.broker.groups.state.ranges import RangeSet
 from ringlog.broker.runtime.interface import Reply, Timer
 from ringlog.client.errors import BrokerError, InvalidRequest
+from ringlog.client.group.offset_ranges import RangeSet
 from ringlog.client.protocol.groups import NO_OFFSET, Acquired, AcquireRequest, AcquireResponse, Gap
 
 TURN_MS = 1_000

@@ -11,8 +11,8 @@ from ringlog.broker.groups.state.commands import AnyLedgerCommand, decode_comman
 from ringlog.broker.groups.state.lease_policy import acquire, hold_alone
 from ringlog.broker.groups.state.ledger import CopyNumbers, Ledger
 from ringlog.broker.groups.state.poison_isolation import REASON, Held, lose
-from ringlog.broker.groups.state.ranges import RangeSet
 from ringlog.broker.groups.state.settings import Settings
+from ringlog.client.group.offset_ranges import RangeSet
 from ringlog.client.protocol.groups import NACK, REJECT, Failure
 from tests.property.ledger_twin import Again, LedgerTwin, Lent, Out
 

@@ -22,10 +22,10 @@ import msgspec
 
 from ringlog.broker.groups.state.commands import AnyLedgerCommand, ParkingStarted, Retried, Settled
 from ringlog.broker.groups.state.ledger import MAX_UNSETTLED, Ledger
-from ringlog.broker.groups.state.ranges import RangeSet
 from ringlog.broker.groups.state.settings import Settings
 from ringlog.client.errors import InvalidRequest
 from ringlog.client.group.failure_reasons import MAX_REASON_CHARACTERS
+from ringlog.client.group.offset_ranges import RangeSet, pairs
 from ringlog.client.protocol.groups import GIVEN_BACK, REJECT, Failure
 
 MAX_DELAY_MS = MAX_ATTEMPT = 2**31 - 1
@@ -130,7 +130,7 @@ def not_held(
     Raises InvalidRequest: as `settle`.
     """
     _checked_shape(acked, failed)
-    for start, end in _pairs(acked):
+    for start, end in pairs(acked):
         for first, last in ledger.unsettled(start, end):
             missing = _unleased(ledger, member_id, first, last)
             if missing is not None:
@@ -186,7 +186,7 @@ def _checked_shape(acked: Sequence[int], failed: Sequence[Failure]) -> list[Fail
 def _new_acks(ledger: Ledger, acked: Sequence[int], high_watermark: int) -> list[int]:
     """What of `acked` settles something. Settled parts within stay: they keep it in one piece."""
     taken: list[int] = []
-    for lowest, highest in _pairs(acked):
+    for lowest, highest in pairs(acked):
         start, end = max(lowest, ledger.committed), min(highest, high_watermark)
         if start < end:
             for first, last in ledger.parking.gaps(start, end):
@@ -239,7 +239,7 @@ def _within_limit(
     """
     head = ledger.committed
     kept: list[int] = []
-    for start, end in _pairs(taken):
+    for start, end in pairs(taken):
         if start <= head or ledger.settled.growth(start, end) <= 0:
             kept += (start, end)
         if start <= head:
@@ -261,7 +261,7 @@ def _failed(
         )
     if judge.settings.dead_letters:
         return _parking(ledger, ranges, failure.attempt, reason, member_id, judge)
-    count = sum(end - start for start, end in _pairs(ranges))
+    count = sum(end - start for start, end in pairs(ranges))
     return Settled(ledger.topic_uuid, ledger.partition, ranges, count, ledger.log_epoch)
 
 
@@ -292,7 +292,3 @@ def _parking(
     return ParkingStarted(
         ledger.topic_uuid, ledger.partition, ranges, attempts, reason, member_id, judge.now_ms
     )
-
-
-def _pairs(flat: Sequence[int]) -> Iterator[tuple[int, int]]:
-    return zip(flat[::2], flat[1::2], strict=True)

@@ -23,8 +23,8 @@ Invariants:
 
 from ringlog.broker.groups.state.commands import AnyLedgerCommand, CareEnded, Leased, LetGo
 from ringlog.broker.groups.state.ledger import MAX_UNSETTLED, Ledger
-from ringlog.broker.groups.state.ranges import RangeSet
 from ringlog.broker.groups.state.settings import Settings
+from ringlog.client.group.offset_ranges import RangeSet
 from ringlog.client.protocol.groups import USUAL_ATTEMPTS
 
 

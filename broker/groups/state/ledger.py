@@ -43,7 +43,7 @@ What a ledger keeps about records that are out, or on their way to the dead lett
 Owns these values. Must not know the ledger.
 """
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from heapq import heapify, heappop, heappush
 from itertools import chain, islice
 
@@ -64,8 +64,9 @@ from ringlog.broker.groups.state.commands import (
     Retried,
     Settled,
 )
-from ringlog.broker.groups.state.ranges import RangeSet, Spans
+from ringlog.broker.groups.state.spans import Spans
 from ringlog.client.errors import InvalidRequest
+from ringlog.client.group.offset_ranges import RangeSet, pairs
 from ringlog.client.protocol.groups import MAX_METADATA_BYTES, NO_OFFSET, LedgerView, Retry
 from ringlog.client.protocol.leader_epochs import NO_EPOCH
 
@@ -439,7 +440,7 @@ class Ledger:
         """Change what the command says: of this partition, decided against this very state."""
         match command:
             case Settled():
-                for start, end in _pairs(command.ranges):
+                for start, end in pairs(command.ranges):
                     self._settle(start, end)
                 self.rejected += command.rejected
                 self.log_epoch = command.log_epoch
@@ -511,7 +512,7 @@ class Ledger:
 
     def _retried(self, command: Retried) -> None:
         waiting = Waiting(command.attempt, command.not_before_ms, command.reason)
-        for start, end in _pairs(command.ranges):
+        for start, end in pairs(command.ranges):
             for first, last, lease in self.leases.within(start, end):
                 if lease.is_alone and command.attempt > lease.attempt:
                     self.harmless.add(first, last)  # where a loss counted it, `LetGo` follows
@@ -521,7 +522,7 @@ class Ledger:
 
     def _parking_started(self, command: ParkingStarted) -> None:
         why = Doomed(command.attempts, command.reason, command.member_id, command.started_ms)
-        for start, end in _pairs(command.ranges):
+        for start, end in pairs(command.ranges):
             self.parking.put(start, end, why)
             self._end(start, end)
 
@@ -603,12 +604,8 @@ def _check_offset(offset: int) -> None:
         raise InvalidRequest(f"{offset} is no offset", hint="offsets count from 0")
 
 
-def _pairs(flat: list[int]) -> Iterable[tuple[int, int]]:
-    return zip(flat[::2], flat[1::2], strict=True)
-
-
 def _from(flat: list[int], lowest: int) -> list[int]:
     """Flat ranges without what is below `lowest`."""
     return [
-        bound for start, end in _pairs(flat) if end > lowest for bound in (max(start, lowest), end)
+        bound for start, end in pairs(flat) if end > lowest for bound in (max(start, lowest), end)
     ]

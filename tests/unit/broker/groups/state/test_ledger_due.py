@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import pytest
 
 from ringlog.broker.groups.state.ledger import DueRetries, Waiting
-from ringlog.broker.groups.state.ranges import Spans
+from ringlog.broker.groups.state.spans import Spans
 from tests.unit.broker.groups.ledger_steps import Steps, nack
 
 

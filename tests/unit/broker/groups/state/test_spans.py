@@ -5,7 +5,7 @@ from itertools import pairwise
 
 import pytest
 
-from ringlog.broker.groups.state.ranges import Spans
+from ringlog.broker.groups.state.spans import Spans
 
 SIZE = 14
 

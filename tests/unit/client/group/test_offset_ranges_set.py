@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from ringlog.broker.groups.state.ranges import RangeSet
+from ringlog.client.group.offset_ranges import RangeSet
 
 SIZE = 14
 
