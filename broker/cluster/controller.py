@@ -28,10 +28,11 @@ Invariants:
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import TypeVar
 
 from ringlog.broker.cluster.replication_factor import fragility
 from ringlog.broker.cluster.topic_lifecycle import replication_factor_of
+from ringlog.broker.peers.gossip import Mesh
 from ringlog.broker.peers.replica_states import MADE, WHOLE_TOPIC, Holding, HoldingState
 from ringlog.broker.runtime.error_codes import once_begun
 from ringlog.broker.runtime.interface import Shell
@@ -57,19 +58,6 @@ SEEN_GRACE_MS = 2000
 RETRY_MS = 1000
 
 _log = logging.getLogger(__name__)
-
-
-class Mesh(Protocol):
-    """What brokers have announced, this one too."""
-
-    def is_connected(self, broker_id: int) -> bool:
-        """Whether its announcements are complete and come at once."""
-
-    def rows_of(self, topic_uuid: bytes) -> Mapping[int, Mapping[int, Holding]]:
-        """Rows of a topic, by partition and broker."""
-
-    def version_seen(self, broker_id: int) -> int:
-        """Version of the registry that a broker has followed; -1: not known."""
 
 
 class _Task:

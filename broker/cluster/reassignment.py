@@ -29,14 +29,15 @@ Invariants:
 """
 
 import logging
-from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Protocol, TypeVar
+from collections.abc import Callable, Mapping, Sequence
+from typing import TypeVar
 
 import msgspec
 
 from ringlog.broker.cluster.reassignment_status import MoveRoom, Progress
 from ringlog.broker.cluster.topic_lifecycle import settings_of
-from ringlog.broker.peers.replica_states import Holding, HoldingState, Key
+from ringlog.broker.peers.gossip import Mesh
+from ringlog.broker.peers.replica_states import HoldingState, Key
 from ringlog.broker.runtime.interface import Shell, Timer
 from ringlog.registry.errors import NeedsCluster, PlanRefused
 from ringlog.registry.interface import Membership, Registry
@@ -65,16 +66,6 @@ ROOM_HINT = (
 )
 
 _log = logging.getLogger(__name__)
-
-
-class Mesh(Protocol):
-    """What brokers have announced, this one too."""
-
-    def rows_of(self, topic_uuid: bytes) -> Mapping[int, Mapping[int, Holding]]:
-        """Rows of a topic, by partition and broker."""
-
-    def news(self) -> Collection[tuple[bytes, int]]:
-        """Partitions of which somebody has news of members."""
 
 
 _SOONER = {

@@ -38,19 +38,13 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
 from ringlog.broker.cluster.routing import Leader, Routing
+from ringlog.broker.peers.gossip import Mesh
 from ringlog.broker.peers.replica_states import Holding, Key
 from ringlog.broker.replicas.disk_space import NEW_PARTITION_BYTES
 from ringlog.client.errors import ErrorInfo
 from ringlog.registry.interface import Membership
 from ringlog.registry.model import Assignment, RegistryState, TopicInfo
 from ringlog.registry.plan import Move, MoveState
-
-
-class Mesh(Protocol):
-    """What brokers have announced, this one too."""
-
-    def rows_of(self, topic_uuid: bytes) -> Mapping[int, Mapping[int, Holding]]:
-        """Rows of a topic, by partition and broker."""
 
 
 class Space(Protocol):

@@ -26,6 +26,7 @@ Invariants:
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
+from ringlog.broker.peers.gossip import Mesh
 from ringlog.broker.peers.replica_states import Holding, HoldingState
 from ringlog.broker.replicas.disk_reports import no_space_on
 from ringlog.broker.replicas.manager import unknown_topic
@@ -65,20 +66,6 @@ class Leader(NamedTuple):
     broker_id: int
     leader_epoch: int
     error: BrokerError | None = None
-
-
-class Mesh(Protocol):
-    """What brokers have announced, this one too."""
-
-    def is_connected(self, broker_id: int) -> bool:
-        """Whether its announcements are complete and come at once."""
-
-    def rows_of(self, topic_uuid: bytes) -> Mapping[int, Mapping[int, Holding]]:
-        """Rows of a topic, by partition and broker."""
-
-    @property
-    def rows_version(self) -> int:
-        """While it is the same, so is what `rows_of` shows of any topic."""
 
 
 class Replica(Protocol):

@@ -44,10 +44,10 @@ Invariants:
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Protocol
 
 from ringlog.broker.cluster.hosted_topic import NO_EPOCH, TopicShare
 from ringlog.broker.config.topic import TopicSettings, parse_settings, weakness
+from ringlog.broker.peers.gossip import Mesh
 from ringlog.broker.peers.replica_states import WHOLE_TOPIC, Holding, HoldingState
 from ringlog.broker.replicas.loader import REOPEN_MS
 from ringlog.broker.replicas.manager import Partitions
@@ -66,20 +66,10 @@ from ringlog.storage.types import TopicPartition
 _log = logging.getLogger(__name__)
 
 
-class Announcer(Protocol):
-    """Who tells the other brokers what is held here."""
-
-    def hold(self, row: Holding) -> None:
-        """This is so now; replaces the row of the same partition."""
-
-    def release(self, topic_uuid: bytes, partition: int) -> None:
-        """Nothing is held of it any more."""
-
-
 class Departures:
     """Of one broker, on the reactor thread."""
 
-    def __init__(self, shell: Shell, partitions: Partitions, announcer: Announcer) -> None:
+    def __init__(self, shell: Shell, partitions: Partitions, announcer: Mesh) -> None:
         self._shell = shell
         self._partitions = partitions
         self._announcer = announcer
@@ -190,7 +180,7 @@ class Hosting:
         self,
         shell: Shell,
         partitions: Partitions,
-        announcer: Announcer,
+        announcer: Mesh,
         *,
         broker_id: int,
         voter: str,

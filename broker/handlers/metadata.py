@@ -32,6 +32,7 @@ from ringlog.broker.cluster.routing import Leader, Routing
 from ringlog.broker.cluster.topic_lifecycle import replication_factor_of, settings_of
 from ringlog.broker.config.topic import max_batch_bytes_of
 from ringlog.broker.groups.internal_topics import is_made_on_demand, owner_of
+from ringlog.broker.peers.gossip import Mesh
 from ringlog.broker.replicas.manager import Partitions
 from ringlog.broker.replicas.slots import Slot
 from ringlog.broker.runtime.error_codes import broker_error
@@ -284,18 +285,11 @@ Create = Callable[[str, Ended, int], None]
 """(name, ended, now_ms): see `handle_topics.TopicHandlers.auto_create`."""
 
 
-class Wishes(Protocol):
-    """The way to the controller."""
-
-    def wish(self, broker_id: int, names: Sequence[str]) -> bool:
-        """Ask a broker to create topics; False: it cannot be told now."""
-
-
 class AutoCreate:
     """One per broker, on the reactor thread."""
 
     def __init__(
-        self, shell: Shell, routing: Routing, wishes: Wishes, create: Create, *, allowed: bool
+        self, shell: Shell, routing: Routing, wishes: Mesh, create: Create, *, allowed: bool
     ) -> None:
         self._shell = shell
         self._routing = routing

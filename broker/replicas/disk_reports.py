@@ -21,8 +21,9 @@ Invariants:
 """
 
 from collections.abc import Collection, Mapping
-from typing import Final, Protocol
+from typing import Final
 
+from ringlog.broker.peers.gossip import Mesh
 from ringlog.broker.peers.replica_states import WHOLE_TOPIC, Holding, HoldingState, rounded_down
 from ringlog.broker.replicas.disk_space import DiskSpace
 from ringlog.client.errors import DiskFull, ErrorInfo
@@ -37,16 +38,6 @@ def no_space_on(brokers: Collection[int]) -> str:
     """Name brokers that have none."""
     names = ", ".join(map(str, sorted(brokers)))
     return f"no disk space on broker{'s' if len(brokers) > 1 else ''} {names}"
-
-
-class Mesh(Protocol):
-    """What brokers tell each other: `broker.peers.gossip`."""
-
-    def hold(self, row: Holding) -> None:
-        """This is so now."""
-
-    def rows_of(self, topic_uuid: bytes) -> Mapping[int, Mapping[int, Holding]]:
-        """Partition -> broker id -> row."""
 
 
 class SpaceNews:
