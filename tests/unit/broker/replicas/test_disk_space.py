@@ -19,7 +19,12 @@ def measured(space: DiskSpace, free_bytes: int, unstored_bytes: int = 0) -> None
 
 
 def test_unknown_space_passes() -> None:
-    DiskSpace(1 << 60).check(1)
+    space = DiskSpace(1 << 60)
+    space.check(1)
+    assert not is_full(space)
+    measured(space, 1 << 40)
+    with pytest.raises(DiskFull, match=f"keeps {1 << 60}"):
+        space.check(1)
 
 
 def test_the_reserve_is_kept_to_the_byte() -> None:
