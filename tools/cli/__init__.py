@@ -1,11 +1,8 @@
-"""cli: the `ringlog` command.
+"""The `ringlog` command line: the list of subcommands and their shared error handling.
 
-Owns the list of commands and the end of every one of them: exit code and error line. A command
-lives in the module of its name and is loaded when it is called.
-
-Invariants:
-    CL1 Only commands that exist are listed.
-    CL2 What a command writes leaves whole, or the command fails.
+Each subcommand lives in the module of the same name, which is imported on first use. `main` turns
+every error into an exit code and one line on standard error. A command fails if its output cannot
+be written completely.
 """
 
 import importlib
@@ -40,11 +37,11 @@ COMMANDS = {
     "simulate": "simulate",
     "soak": "soak",
 }
-"""Command name -> module of this package, which holds a click command named `command`."""
+"""Maps each subcommand to the module in this package that defines its click `command`."""
 
 
 class _Lazy(click.Group):
-    """A group whose commands are imported when asked for."""
+    """A click group that imports each subcommand on first use."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         del ctx
@@ -64,36 +61,37 @@ class _Lazy(click.Group):
 @click.version_option(__version__, prog_name="ringlog")
 @click.pass_context
 def cli(context: click.Context) -> None:
-    """A log-structured message broker: durable by default, replayable, honest."""
-    if context.invoked_subcommand != "broker":  # which has a log and signals of its own
+    """ringlog, a Kafka-like message broker that is durable by default."""
+    if context.invoked_subcommand != "broker":  # the broker sets up its own logging and signals
         show_warnings()
-        # Members leave, records are delivered, and what a command has started ends with it.
+        # Turn these signals into KeyboardInterrupt, so that consumers leave their group, pending
+        # records are delivered and child processes are stopped.
         context.with_resource(interrupted_by(signal.SIGINT, *ASKED_TO_END))
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run one command; gives its exit code. Console scripts pass it to `sys.exit`."""
+    """Run the `ringlog` command and return its exit code."""
     code = _run_to_its_end(arguments)
     return exit_code() if code == Exit.INTERRUPTED else code
 
 
 def _run_to_its_end(arguments: Sequence[str] | None) -> int:
-    if sys.stderr is None:  # closed by whoever started us: nobody wants to be told
-        sys.stderr = Path(os.devnull).open("w", encoding="utf-8")  # noqa: SIM115  open to the end
+    if sys.stderr is None:  # the parent process closed stderr, so discard messages
+        sys.stderr = Path(os.devnull).open("w", encoding="utf-8")  # noqa: SIM115  open until exit
     stdout = _buffer_stdout()
     code: int = Exit.DONE
     problem: BaseException | None = None
     try:
         code = _run(arguments)
-    # The end of every command: any error becomes one line and a code.
+    # Report any error as one line and an exit code.
     except (Exception, KeyboardInterrupt) as error:
         if os.environ.get("RINGLOG_DEBUG") and not isinstance(error, KeyboardInterrupt):
             raise
         problem = error
-    unwritten = _flush(stdout)  # first: what was written comes before the line on what failed
+    unwritten = _flush(stdout)  # flush first, so that output precedes the error message
     problem = problem or unwritten
     if problem is None or isinstance(problem, BrokenPipeError):
-        # The reader has seen enough (`| head`): nothing to report, nobody to report to.
+        # A broken pipe means that the reader exited early (`| head`), which is not an error.
         return code
     if isinstance(problem, ProcessFailed):
         sys.stderr.writelines(f"{visible(line)}\n" for line in problem.log.splitlines())
@@ -105,7 +103,7 @@ def _run_to_its_end(arguments: Sequence[str] | None) -> int:
 def _run(arguments: Sequence[str] | None) -> int:
     if sys.stdout is None:
         raise InvalidArgument(
-            "standard output is closed", hint="send it to a file, or to /dev/null"
+            "standard output is closed", hint="redirect it to a file or to /dev/null"
         )
     try:
         code = cli.main(args=arguments, prog_name="ringlog", standalone_mode=False)
@@ -115,27 +113,32 @@ def _run(arguments: Sequence[str] | None) -> int:
         error.show()
         return Exit.USAGE
     except SystemExit:
-        # So click ends when it meets a closed pipe.
+        # click calls sys.exit() when it writes to a closed pipe.
         raise BrokenPipeError from None
     return code if isinstance(code, int) else Exit.DONE
 
 
 def _buffer_stdout() -> TextIO | None:
-    """The process's standard output, with a buffer also under PYTHONUNBUFFERED (CL2).
+    """Return standard output, adding a buffer if PYTHONUNBUFFERED removed it.
 
-    Without one a write may take a part, and says so only by its count. Lines still leave at once.
+    An unbuffered write can be partial without raising an error, which would silently lose output.
+    The replacement stream is line-buffered, so lines still appear immediately.
     """
     given = sys.__stdout__
     if given is None or given is not sys.stdout or not isinstance(given.buffer, io.RawIOBase):
         return given
-    sys.stdout = open(  # noqa: SIM115  open to the end
+    sys.stdout = open(  # noqa: SIM115  open until exit
         given.fileno(), "w", 1, given.encoding, given.errors, closefd=False
     )
     return sys.stdout
 
 
 def _flush(stdout: TextIO | None) -> OSError | None:
-    """Write what waits. What cannot be written is dropped: the interpreter would try it again."""
+    """Flush standard output and return the error, if any.
+
+    After an error, standard output is redirected to /dev/null, because the interpreter would
+    otherwise retry the failed write at exit.
+    """
     if stdout is None:
         return None
     try:

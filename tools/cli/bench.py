@@ -1,7 +1,4 @@
-"""`ringlog bench`: how fast, beside a raw loop in the same run.
-
-Owns arguments and what is printed. The methods are in `tools.bench`.
-"""
+"""`ringlog bench`: options and output of the benchmarks, which are in `tools.bench`."""
 
 import os
 import sys
@@ -49,15 +46,15 @@ _data_dir = click.option(
     "--data-dir",
     type=click.Path(exists=True, file_okay=False, path_type=Path),
     callback=_with_caveat,
-    help="Where the data of the run goes, and is removed after it. Default: the temporary folder.",
+    help="Directory for temporary data. Default: the system's temp directory.",
 )
 
 _value_bytes = click.option(
     "--value-bytes",
-    type=click.IntRange(0, 1_000_000),  # one fits into a batch
+    type=click.IntRange(0, 1_000_000),  # a value must fit in one batch
     default=100,
     show_default=True,
-    help="Size of each value.",
+    help="Bytes per value.",
 )
 _batch_records = click.option(
     "--batch-records",
@@ -71,14 +68,14 @@ _runs = click.option(
     type=click.IntRange(min=1),
     default=5,
     show_default=True,
-    help="Runs of each side, in turns; medians count.",
+    help="Runs to take the median of.",
 )
 _replication_factor = click.option(
     "--replication-factor",
     type=click.IntRange(1, BROKERS),
     default=BROKERS,
     show_default=True,
-    help="Replicas of each partition.",
+    help="Replicas per partition.",
 )
 
 
@@ -88,18 +85,18 @@ def _records(default: int) -> Callable[[F], F]:
         type=click.IntRange(min=1),
         default=default,
         show_default=True,
-        help="Records per run; those that are sent are rounded to whole batches.",
+        help="Records per run, rounded to whole batches when producing.",
     )
 
 
 def _png_path(_: click.Context, __: click.Parameter, path: Path | None) -> Path | None:
-    """Refuse at once, not after minutes."""
+    """Validate `--png` before the benchmark spends minutes running."""
     if path is None:
         return None
     if not plot.is_installed():
         raise click.BadParameter(f"plotext and matplotlib are not installed: {plot.INSTALL}")
     if not path.exists() and not os.access(path.parent, os.W_OK | os.X_OK):
-        raise click.BadParameter(f"no file can be made in the folder {path.parent}")
+        raise click.BadParameter(f"cannot create a file in the directory {path.parent}")
     return path
 
 
@@ -107,12 +104,12 @@ _png = click.option(
     "--png",
     type=click.Path(dir_okay=False, writable=True, path_type=Path),
     callback=_png_path,
-    help="Draw it into this file too.",
+    help="Also save the chart to this file.",
 )
 
 
 def _sizes(function: F) -> F:
-    """The options of all that compare rates."""
+    """Add the options shared by the benchmarks that compare rates."""
     for option in (json_option, _data_dir, _runs, _value_bytes):
         function = cast("F", option(function))
     return function
@@ -120,13 +117,15 @@ def _sizes(function: F) -> F:
 
 @click.group(name="bench")
 def command() -> None:
-    """Measure beside a raw loop, in turns; quote the ratios, machines differ.
+    """Measure throughput, latency and resource use.
 
-    The raw loop is a bare program that moves the same records over the same kind of socket and
-    through the same file system, without topics, retries or recovery: what this machine can do.
-    A column such as `group / this` is the rate of the first row divided by that of each row: below
-    1 the first is slower. `by processor time` is that ratio for records per second of processor
-    time, of all processes of a row together; other work on the machine disturbs it less.
+    Most benchmarks run in alternation with a "raw loop": a minimal program that moves the same
+    records over the same kind of socket and file system, without topics, retries or recovery.
+    Compare ratios, because absolute rates depend on the machine.
+
+    A column such as `group / this` divides the first row's rate by each row's rate, so a value
+    below 1 means that the first row is slower. `by CPU time` is the same ratio for records per CPU
+    second of all processes, which depends less on other load.
     """
     show_steps("ringlog.tools.bench")
     click.get_current_context().with_resource(given_up_by(_give_up))
@@ -134,7 +133,7 @@ def command() -> None:
 
 
 def _give_up(failure: ProcessFailed) -> None:
-    if not is_interrupted():  # terminals and `timeout` send their signal to children, too
+    if not is_interrupted():  # terminals and `timeout` send their signal to child processes too
         end_at_once(lambda: say(f"ringlog: {one_line(failure)}"), code=exit_of(failure))
 
 
@@ -143,7 +142,10 @@ def _give_up(failure: ProcessFailed) -> None:
 @_batch_records
 @_sizes
 def produce(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:
-    """BatchProducer, deliveries kept, flushed before ack, beside asyncio and the raw loop."""
+    """Measure producer throughput, blocking and asyncio.
+
+    Records are flushed before they are acknowledged, and the producer keeps every `Delivery`.
+    """
     _show(produce_bench.measure(data_dir, **sizes), as_json=as_json)
 
 
@@ -152,7 +154,10 @@ def produce(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:
 @_batch_records
 @_sizes
 def consume(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:
-    """A group that acknowledges each record, beside readers without a group and the raw loop."""
+    """Measure consumer throughput, with and without a group.
+
+    Group members acknowledge each record individually.
+    """
     _show(consume_bench.measure(data_dir, **sizes), as_json=as_json)
 
 
@@ -161,7 +166,10 @@ def consume(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:
 @_batch_records
 @_sizes
 def replay(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:
-    """A cold log through the broker, beside reading and decoding its files in one process."""
+    """Measure how fast an uncached log is replayed.
+
+    The baseline reads and decodes the segment files directly.
+    """
     _show(replay_bench.measure(data_dir, **sizes), as_json=as_json)
 
 
@@ -171,9 +179,10 @@ def replay(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:
 @_replication_factor
 @_sizes
 def cluster(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:
-    """Three brokers, flushed on a majority before ack, beside the raw loop of as many processes.
+    """Measure producer throughput on a three-broker cluster.
 
-    Starts ZooKeeper and the brokers, and ends them.
+    Starts its own ZooKeeper and brokers. Records are flushed on a majority before they are
+    acknowledged. The raw loop is replicated too.
     """
     _show(cluster_bench.measure(data_dir, **sizes), as_json=as_json)
 
@@ -191,12 +200,14 @@ def cluster(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:
     type=click.IntRange(1, 1 << 20),
     default=64 << 10,
     show_default=True,
-    help="About how large each batch is.",
+    help="Approximate bytes per batch.",
 )
-@click.option("--flush/--no-flush", default=False, help="Flush before each ack, on both sides.")
+@click.option(
+    "--flush/--no-flush", default=False, help="Flush before each ack, in the raw loop too."
+)
 @_sizes
 def ingest(data_dir: Path | None, *, flush: bool, as_json: bool, **sizes: int) -> None:
-    """Ready batches into a broker, beside the same through the raw loop."""
+    """Measure how fast a broker accepts pre-encoded batches."""
     _show(ingest_bench.measure(data_dir, flush=flush, **sizes), as_json=as_json)
 
 
@@ -204,7 +215,7 @@ def ingest(data_dir: Path | None, *, flush: bool, as_json: bool, **sizes: int) -
 @_records(200_000)
 @_sizes
 def kinds(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:
-    """Mixed lengths, text, keys and headers, written and read beside bare values."""
+    """Measure throughput with mixed lengths, text, keys and headers."""
     found = kinds_bench.measure(data_dir, **sizes)
     if as_json:
         print_json({**_machine(), **msgspec.to_builtins(found)})
@@ -217,10 +228,13 @@ def kinds(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:
 @_records(200_000)
 @_sizes
 def peers(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:
-    """Redis Streams and NATS JetStream, flushed before they answer, in turns with ringlog."""
+    """Compare throughput with Redis Streams and NATS JetStream.
+
+    All three flush records before acknowledging them.
+    """
     absent = peers_bench.missing()
     for name, lacks in absent.items():
-        say(f"{name} is left out: {lacks}")
+        say(f"skipping {name}: {lacks}")
     figures = peers_bench.measure(data_dir, **sizes)
     if as_json:
         print_json({**_machine(), **msgspec.to_builtins(figures), "missing": absent})
@@ -234,7 +248,7 @@ def peers(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:
 @_sizes
 @_png
 def batches(data_dir: Path | None, png: Path | None, *, as_json: bool, **sizes: int) -> None:
-    """Throughput against the size of batches, beside the raw loop, as a picture."""
+    """Chart throughput against batch size."""
     found = batches_bench.measure(data_dir, **sizes)
     if as_json:
         rows = {size: msgspec.to_builtins(one) for size, one in found.items()}
@@ -251,18 +265,18 @@ def batches(data_dir: Path | None, png: Path | None, *, as_json: bool, **sizes: 
     type=click.IntRange(min=1),
     default=3,
     show_default=True,
-    help="How long each side sends at each rate, each time.",
+    help="Duration of each run at each rate.",
 )
 @_sizes
 @_png
 def load(data_dir: Path | None, png: Path | None, *, as_json: bool, **sizes: int) -> None:
-    """Latency percentiles against load, beside the raw loop, as a picture."""
+    """Chart latency percentiles against load."""
     found = load_bench.measure(data_dir, **sizes)
     if as_json:
         print_json({**_machine(), "rates": msgspec.to_builtins(found)})
     else:
         print_table(
-            ("records/s", "side", "reached", *(f"{name}, ms" for name in load_bench.SHARES)),
+            ("records/s", "sender", "achieved", *(f"{name}, ms" for name in load_bench.SHARES)),
             [
                 (
                     f"{row.rate:,}",
@@ -272,9 +286,7 @@ def load(data_dir: Path | None, png: Path | None, *, as_json: bool, **sizes: int
                 )
                 for row in found
             ],
-            title=machine.at_load(
-                "From the moment a record was due to its ack, medians of the runs"
-            ),
+            title=machine.at_load("Latency from scheduled send to ack, median of all runs"),
         )
     _draw(load_bench.chart(found), png, as_json=as_json)
 
@@ -285,12 +297,15 @@ def load(data_dir: Path | None, png: Path | None, *, as_json: bool, **sizes: int
     type=click.IntRange(min=1),
     default=10,
     show_default=True,
-    help="Blocks of each side, in turns.",
+    help="Blocks of records to measure.",
 )
 @_data_dir
 @json_option
 def latency(blocks: int, data_dir: Path | None, *, as_json: bool) -> None:
-    """A lone send().result(), flushed, beside a raw round trip plus fdatasync."""
+    """Measure the latency of a single send().result().
+
+    The baseline is a raw round trip plus one fdatasync.
+    """
     figures = latency_bench.measure(data_dir, blocks=blocks)
     if as_json:
         print_json({**_machine(), **msgspec.to_builtins(figures)})
@@ -302,10 +317,10 @@ def latency(blocks: int, data_dir: Path | None, *, as_json: bool) -> None:
             ("ringlog p99, us", *_whole(figures.p99)),
             ("raw round trip p50, us", *_whole(figures.round_trip_p50)),
             ("fdatasync p50, us", *_whole(figures.fdatasync_p50)),
-            ("ratio of p50 to the sum", *(f"{value:.2f}" for value in figures.ratio)),
+            ("p50 / (round trip + fdatasync)", *(f"{value:.2f}" for value in figures.ratio)),
         ],
         title=machine.at_load(
-            f"{figures.records} lone records, {counted(blocks, 'block')} of {latency_bench.BLOCK}"
+            f"{figures.records} single records, {counted(blocks, 'block')} of {latency_bench.BLOCK}"
         ),
     )
 
@@ -316,7 +331,7 @@ def latency(blocks: int, data_dir: Path | None, *, as_json: bool) -> None:
     type=click.IntRange(1, 100_000),
     default=1000,
     show_default=True,
-    help="Partitions of the topic.",
+    help="Number of partitions.",
 )
 @_replication_factor
 @click.option(
@@ -324,7 +339,7 @@ def latency(blocks: int, data_dir: Path | None, *, as_json: bool) -> None:
     type=click.IntRange(min=1),
     default=30,
     show_default=True,
-    help="How long to look.",
+    help="Duration of the measurement.",
 )
 @_data_dir
 @json_option
@@ -336,9 +351,9 @@ def idle(
     *,
     as_json: bool,
 ) -> None:
-    """Processor time and memory of three brokers that hold many partitions and do nothing.
+    """Measure the CPU and memory use of three idle brokers.
 
-    Starts ZooKeeper and the brokers, and ends them.
+    Starts its own ZooKeeper and brokers.
     """
     figures = idle_bench.measure(
         data_dir, partitions=partitions, replication_factor=replication_factor, seconds=seconds
@@ -347,15 +362,15 @@ def idle(
         print_json({**_machine(), **msgspec.to_builtins(figures)})
         return
     print_table(
-        ("broker", "of a core", "resident memory"),
+        ("broker", "CPU (one core)", "resident memory"),
         [
             (row.broker_id, f"{row.core_percent:.1f} %", f"{row.rss_bytes / 2**20:,.0f} MiB")
             for row in figures.brokers
         ],
         title=machine.at_load(
             f"{figures.partitions:,} partitions with replication factor "
-            f"{figures.replication_factor}, made in {figures.made_s:.1f} s, then left alone; "
-            f"{figures.seconds:.0f} s"
+            f"{figures.replication_factor}, created in {figures.made_s:.1f} s, then "
+            f"idle for {figures.seconds:.0f} s"
         ),
     )
 
@@ -366,28 +381,28 @@ def idle(
     type=click.IntRange(1, 100_000),
     default=100,
     show_default=True,
-    help="Partitions of the topic.",
+    help="Number of partitions.",
 )
 @click.option(
     "--megabytes",
     type=click.IntRange(min=1),
     default=10_000,
     show_default=True,
-    help="Size of all values together, at least one record in each partition.",
+    help="Total size of all values. Each partition gets at least one record.",
 )
 @click.option(
     "--value-bytes",
     type=click.IntRange(1, 1_000_000),
     default=1000,
     show_default=True,
-    help="Size of each value.",
+    help="Bytes per value.",
 )
 @click.option(
     "--runs",
     type=click.IntRange(min=1),
     default=3,
     show_default=True,
-    help="Starts after a stop and after a kill, in turns; medians count.",
+    help="Restarts of each kind to take the median of.",
 )
 @click.option("--cold", is_flag=True, help="Drop the data from the page cache before each start.")
 @_data_dir
@@ -402,7 +417,7 @@ def start(
     cold: bool,
     as_json: bool,
 ) -> None:
-    """How soon a broker with much data serves again, after a clean stop and after kill -9."""
+    """Measure broker start-up time after a clean stop and kill -9."""
     figures = start_bench.measure(
         data_dir,
         partitions=partitions,
@@ -418,9 +433,9 @@ def start(
         ("", "lowest", "median", "highest"),
         [
             ("start after a clean stop, s", *_hundredths(figures.after_stop)),
-            ("of it processor time", *_hundredths(figures.after_stop_cpu)),
+            ("of which CPU time", *_hundredths(figures.after_stop_cpu)),
             ("start after kill -9, s", *_hundredths(figures.after_kill)),
-            ("of it processor time", *_hundredths(figures.after_kill_cpu)),
+            ("of which CPU time", *_hundredths(figures.after_kill_cpu)),
             ("clean stop, s", *_hundredths(figures.stopped)),
         ],
         title=machine.at_load(
@@ -443,7 +458,7 @@ def _show(figures: Comparison, *, as_json: bool) -> None:
 def _print_comparison(figures: Comparison) -> None:
     first = figures.sides[0].name
     print_table(
-        ("records/s", "lowest", "median", "highest", f"{first} / this", "by processor time"),
+        ("records/s", "lowest", "median", "highest", f"{first} / this", "by CPU time"),
         [
             (
                 side.name,
@@ -460,23 +475,23 @@ def _print_comparison(figures: Comparison) -> None:
     for name, settings in figures.settings.items():
         say(f"{name}: {settings}")
     say(
-        f"{first} / this: the first row's rate divided by this row's, median (lowest to highest); "
-        "by processor time: the same for each second of processor time"
+        f"{first} / this: the first row's rate divided by this row's, median (lowest to "
+        "highest); by CPU time: the same ratio for records per CPU second"
     )
     if any(side.name == "raw loop" for side in figures.sides):
-        say("raw loop: a bare program that moves the same records, what this machine can do")
+        say("raw loop: a minimal program that moves the same records, as a baseline")
 
 
 def _draw(chart: Chart, png: Path | None, *, as_json: bool) -> None:
-    """Into the file that was asked for, and here for people."""
+    """Print the chart unless the output is JSON, and save it to `png` if given."""
     if not plot.is_installed():
-        say(f"no picture without plotext and matplotlib: {plot.INSTALL}")
+        say(f"charts need plotext and matplotlib: {plot.INSTALL}")
         return
     if not as_json:
         sys.stdout.write(plot.as_text(chart) + "\n")
     if png is not None:
         plot.write_png(chart, png)
-        say(f"drawn into {png}")
+        say(f"saved the chart to {png}")
 
 
 def _whole(values: Spread) -> tuple[str, ...]:

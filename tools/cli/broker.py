@@ -1,7 +1,4 @@
-"""`ringlog broker`: run one broker in this process.
-
-Owns the flags. Must not know what a setting means: `broker.config.broker` does.
-"""
+"""`ringlog broker`: run a broker in this process. The settings are in `broker.config.broker`."""
 
 import os
 from pathlib import Path
@@ -12,23 +9,25 @@ from ringlog.broker.config.broker import ConfigError
 from ringlog.broker.config.sources import build_config
 from ringlog.broker.server import run
 
-HELP = """Run a broker until SIGTERM or Ctrl-C: alone, or in a cluster beside ZooKeeper.
+HELP = """Run a broker, standalone or as part of a cluster.
 
-It stops in order as well when its terminal is closed; `nohup ringlog broker &` lets it stay.
+The broker shuts down cleanly on SIGTERM, on Ctrl-C or when its terminal closes. Use
+`nohup ringlog broker &` to keep it running.
 
-Alone:
+Run a standalone broker:
 
 \b
     ringlog broker --listen 127.0.0.1:5555 --data-dir ./ringlog-data
 
-Three brokers of one cluster on one machine; each takes the next port for the others:
+Run a three-broker cluster on one machine. Each broker also uses the port after its `--listen`
+port, for traffic between brokers:
 
 \b
     ringlog broker --id 1 --listen 127.0.0.1:5555 --data-dir ./b1 --zookeeper 127.0.0.1:2181
     ringlog broker --id 2 --listen 127.0.0.1:5565 --data-dir ./b2 --zookeeper 127.0.0.1:2181
     ringlog broker --id 3 --listen 127.0.0.1:5575 --data-dir ./b3 --zookeeper 127.0.0.1:2181
 
-One that stood alone becomes a broker of a cluster, and keeps its topics:
+Add a standalone broker to a cluster, keeping its topics:
 
 \b
     ringlog broker --id 1 --data-dir ./ringlog-data --zookeeper 127.0.0.1:2181 --adopt
@@ -36,48 +35,54 @@ One that stood alone becomes a broker of a cluster, and keeps its topics:
 
 
 @click.command(name="broker", help=HELP)
-@click.option("--listen", metavar="HOST:PORT", help="Address for clients. Default 127.0.0.1:5555.")
+@click.option("--listen", metavar="HOST:PORT", help="Address for clients. Default: 127.0.0.1:5555.")
 @click.option(
-    "--advertise", metavar="HOST:PORT", help="Address told to clients. Default: --listen."
+    "--advertise", metavar="HOST:PORT", help="Address advertised to clients. Default: --listen."
 )
-@click.option("--data-dir", metavar="DIR", help="All data. Default ./ringlog-data, made if absent.")
+@click.option(
+    "--data-dir", metavar="DIR", help="Data directory, created if missing. Default: ./ringlog-data."
+)
 @click.option(
     "--config",
     "config_file",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="TOML file of settings; docs/settings.md lists them. Environment and flags win over it.",
+    help="TOML settings file (see docs/settings.md). Environment variables and flags override it.",
 )
-@click.option("--id", "broker_id", type=int, metavar="N", help="Its number in the cluster.")
+@click.option("--id", "broker_id", type=int, metavar="N", help="Broker ID, unique in the cluster.")
 @click.option(
     "--zookeeper",
     metavar="HOSTS",
-    help="Join the cluster kept there: HOST:PORT,HOST:PORT[/CHROOT]. Without it: stand alone.",
+    help="Join the cluster at HOST:PORT,HOST:PORT[/CHROOT]. Default: run standalone.",
 )
 @click.option(
     "--peer-listen",
     metavar="HOST:PORT",
-    help="Address for other brokers. Default: host and next port of --listen.",
+    help="Address for other brokers. Default: --listen with its port plus 1.",
 )
 @click.option(
     "--peer-advertise",
     metavar="HOST:PORT",
-    help="Address told to brokers. Default: host of --advertise, port of --peer-listen.",
+    help="Address advertised to brokers. Default: host of --advertise, port of --peer-listen.",
 )
-@click.option("--rack", metavar="NAME", help="Failure domain. Default in a cluster: host name.")
+@click.option("--rack", metavar="NAME", help="Failure domain. Default in a cluster: the host name.")
 @click.option(
     "--adopt",
     is_flag=True,
-    help="Take a data directory that stood alone, with all in it, into the cluster, for good.",
+    help="Bring a standalone data directory into the cluster. Cannot be undone.",
 )
-@click.option("--insecure", is_flag=True, help="Allow a listener that other machines can reach.")
-@click.option("--ready-file", metavar="FILE", help="Gets HOST:PORT once requests are served.")
+@click.option(
+    "--insecure", is_flag=True, help="Allow listening on an address that other machines can reach."
+)
+@click.option(
+    "--ready-file", metavar="FILE", help="Write HOST:PORT to this file when the broker is ready."
+)
 def command(config_file: Path | None, *, insecure: bool, adopt: bool, **flags: object) -> int:
-    """Merge the sources of settings and run the broker until it is told to stop."""
+    """Merge the config file, environment and flags, and run the broker until it stops."""
     config = build_config(
         toml=_text_of(config_file) if config_file else "",
         toml_name=str(config_file),
         environment=os.environ,
-        # A flag that was not typed must not win over the environment.
+        # Pass None for a flag that was not given, so that it does not override the environment.
         flags={**flags, "insecure": insecure or None, "adopt": adopt or None},
     )
     return run(config)

@@ -1,7 +1,6 @@
-"""`ringlog cluster`: how the cluster is, its brokers, and its registry put right.
+"""`ringlog cluster`: the command group and its `status`, `brokers` and `republish` commands.
 
-Owns the commands' arguments and what they print; those of plans are in `tools.cli.plan`. Must not
-know the wire: `client.admin.sync` does.
+The other subcommands are in the modules `plan`, `replicas` and `recover`.
 """
 
 import click
@@ -18,12 +17,12 @@ from ringlog.tools.cli.output import counted, print_json, print_table, say, time
 from ringlog.tools.cli.recover import recover
 
 SHOWN_TROUBLES = 50
-"""Troubles in a table; `--json` has all that the broker tells."""
+"""Maximum rows in the table of problems. `--json` lists all that the broker reported."""
 
 
 @click.group(name="cluster")
 def command() -> None:
-    """Show the cluster and its brokers, move replicas, put its registry right."""
+    """Inspect the cluster, move replicas and recover from failures."""
 
 
 for _command in (
@@ -36,29 +35,30 @@ for _command in (
 ):
     command.add_command(_command)
 
-# -- how it is ---------------------------------------------------------------------------------
+# -- Status ------------------------------------------------------------------------------------
 
 
 @command.command()
 @bootstrap_option
 @json_option
 def status(bootstrap_servers: str | None, *, as_json: bool) -> int:
-    """Show how one broker sees the cluster: registry, controller, brokers, troubles, warnings.
+    """Show the cluster's health, as seen by one broker.
 
-    The first line is one of three. `healthy`. `healthy, with warnings`: everything works, and
-    something should be known, such as a broker that is away while others go on without it, a
-    replica without a vote, or a weak flush policy. `NOT healthy`: a partition has no leader, or
-    one to which this broker has no link, or takes no records, because a broker that its majority
-    needs has no disk space; a topic is being made or deleted; the registry has trouble; or there is
-    no controller.
+    The first line of the output is one of:
 
-    A plan that is carried out is shown with how far it is. Plans are kept in ZooKeeper: while that
-    is away, what moves is shown without them.
+    \b
+    - `healthy`
+    - `healthy, with warnings`: everything works, but for example a broker
+      is down, a replica cannot vote or a topic has a weak flush policy.
+    - `NOT healthy`: a partition has no reachable leader or rejects records
+      because a disk is full, a topic is being created or deleted, the
+      registry has a problem, or there is no controller.
 
-    Exit code 0: healthy, with warnings or without; 1: not healthy; 4: no broker answers.
+    Running plans are shown with their progress. While ZooKeeper is unavailable, only their
+    individual moves are shown. `ringlog cluster brokers --help` explains the broker states.
 
-    `ringlog cluster brokers --help` explains the state of a broker.
-    """
+    Exit codes: 0 healthy, with or without warnings; 1 not healthy; 4 no broker reachable.
+    """  # noqa: D301
     with admin_of(bootstrap_servers) as admin:
         found = admin.cluster_status()
         plans = _under_way(admin, found)
@@ -78,16 +78,19 @@ def status(bootstrap_servers: str | None, *, as_json: bool) -> int:
 @bootstrap_option
 @json_option
 def brokers(bootstrap_servers: str | None, *, as_json: bool) -> None:
-    """List the brokers of the cluster, and what each of them holds.
+    """List the brokers with their state and replica counts.
 
-    state, as the broker sees it that answers. `up`: registered, with a link. `NO LINK`:
-    registered, and cannot be reached from the broker that answers, or has just died. `NOT
-    REGISTERED`: reached, without a session in the registry (with the registry away, all are).
-    `AWAY`: neither; it is listed because it holds replicas.
+    `replicas` counts a broker's assigned replicas, `preferred` the partitions whose preferred
+    leader (first replica) it is, and `leading` those that it leads now. `state` is the view of the
+    broker that answered:
 
-    replicas: assigned to it. preferred: partitions of which it is the first replica, to which
-    leadership goes back by itself. leading: partitions that it leads now.
-    """
+    \b
+    - `up`: registered and connected.
+    - `NO LINK`: registered but unreachable. It may have just crashed.
+    - `NOT REGISTERED`: connected, but without a ZooKeeper session. All
+      brokers have this state while ZooKeeper is unavailable.
+    - `AWAY`: neither registered nor connected, but still holds replicas.
+    """  # noqa: D301
     with admin_of(bootstrap_servers) as admin:
         found = admin.cluster_status()
     if as_json:
@@ -98,22 +101,22 @@ def brokers(bootstrap_servers: str | None, *, as_json: bool) -> None:
 
 
 def _under_way(admin: Admin, found: ClusterStatus) -> list[Plan] | None:
-    """Plans that are carried out; None: nobody can tell."""
+    """Return the plans in progress, or None if the registry cannot be read."""
     if found.registry == "standalone":
         return []
     if not found.registry_connected:
-        say("plans are not known while the registry is away; what moves goes on")
+        say("cannot list plans while the registry is unavailable; moves in progress continue")
         return None
     try:
         return [plan for plan in admin.list_plans() if plan.is_under_way]
     except RinglogError as error:
-        say(f"plans are not known: {error}")
+        say(f"cannot list plans: {error}")
         return None
 
 
 def _print_status(found: ClusterStatus) -> None:
     health = _health(found)
-    controller = f"broker {found.controller}" if found.controller >= 0 else "none just now"
+    controller = f"broker {found.controller}" if found.controller >= 0 else "none"
     facts = [
         ("cluster", found.cluster_id),
         ("seen by", f"broker {found.broker_id}"),
@@ -125,12 +128,14 @@ def _print_status(found: ClusterStatus) -> None:
     ]
     if found.pending_deletions:
         waiting = counted(found.pending_deletions, "deleted topic")
-        facts.append(("deletions", f"not yet removed on absent brokers: {waiting}"))
+        facts.append(("deletions", f"{waiting} still to be removed from offline brokers"))
     facts += [("warning", warning) for warning in found.warnings]
     click.echo(f"{health}: {_why(found)}" if _why(found) else health)
     unlinked = [str(row.broker_id) for row in found.brokers if not row.connected]
     if unlinked:
-        click.echo(f"broker {found.broker_id} has no link to: {', '.join(unlinked)}")
+        click.echo(
+            f"broker {found.broker_id} has no connection to these brokers: {', '.join(unlinked)}"
+        )
     print_table(("", ""), facts)
     _print_brokers(found)
     if found.troubles:
@@ -138,7 +143,7 @@ def _print_status(found: ClusterStatus) -> None:
             (row.topic, "" if row.partition < 0 else row.partition, row.trouble)
             for row in found.troubles[:SHOWN_TROUBLES]
         ]
-        print_table(("topic", "partition", "trouble"), rows)
+        print_table(("topic", "partition", "problem"), rows)
         if len(found.troubles) > SHOWN_TROUBLES:
             say(f"and {len(found.troubles) - SHOWN_TROUBLES} more; --json shows them")
 
@@ -151,24 +156,24 @@ def _health(found: ClusterStatus) -> str:
 
 
 def _why(found: ClusterStatus) -> str:
-    """Each reason in a few words."""
+    """Summarize why the cluster is unhealthy, or return "" if it is healthy."""
     reasons = []
     if found.registry_trouble or not found.registry_connected:
-        reasons.append("the registry has trouble")
+        reasons.append("the registry has a problem")
     if found.controller < 0:
         reasons.append("there is no controller")
     if found.troubles:
-        reasons.append(f"{counted(len(found.troubles), 'trouble')} with topics")
+        reasons.append(f"{counted(len(found.troubles), 'problem')} with topics")
     return ", ".join(reasons)
 
 
 def _registry_state(found: ClusterStatus) -> str:
     if found.registry == "standalone":
-        return "a file of this broker's own"
+        return "stored in a local file"
     since = f"since {time_text(found.registry_since_ms)}"
     if found.registry_trouble:
         hint = f"; {found.registry_hint}" if found.registry_hint else ""
-        return f"TROUBLE {since}: {found.registry_trouble}{hint}"
+        return f"PROBLEM {since}: {found.registry_trouble}{hint}"
     return f"connected {since}" if found.registry_connected else f"NOT connected {since}"
 
 
@@ -192,7 +197,7 @@ def _print_brokers(found: ClusterStatus) -> None:
 
 def _print_addresses(found: ClusterStatus) -> None:
     print_table(
-        ("broker", "for other brokers", "weight", "version"),
+        ("broker", "peer address", "weight", "version"),
         [
             (row.broker_id, row.peer_endpoint, row.weight, row.software_version)
             for row in found.brokers
@@ -212,7 +217,7 @@ def _broker_state(*, registered: bool, connected: bool) -> str:
             return "AWAY"
 
 
-# -- the registry ------------------------------------------------------------------------------
+# -- Registry ----------------------------------------------------------------------------------
 
 
 @command.command()
@@ -220,19 +225,19 @@ def _broker_state(*, registered: bool, connected: bool) -> str:
     "--broker",
     required=True,
     metavar="ID|HOST:PORT",
-    help="Whose knowledge is written: choose one that saw the newest registry version.",
+    help="Broker whose cached metadata is written to the registry.",
 )
 @bootstrap_option
 def republish(broker: str, bootstrap_servers: str | None) -> None:
-    """Write what one broker knows into a registry that was wiped or put back.
+    """Rebuild a wiped or restored registry from a broker's cache.
 
-    Brokers never follow a registry that lost what they know: they serve on as they were, and
-    `cluster status` says so. This ends that state. Look at `cluster status -b` of each broker
-    first, and choose the one with the highest registry version. A registry of another cluster,
-    or one that is newer, is never written to.
+    If ZooKeeper loses metadata, brokers stop following it and keep serving from their cached copy,
+    and `cluster status` reports the problem. Run `cluster status -b` against each broker, and
+    republish from the one with the highest registry version. A registry that is newer or belongs to
+    another cluster is never overwritten.
 
     Example: ringlog cluster republish --broker 1
     """
     with admin_of(bootstrap_servers) as admin:
         admin.republish(int(broker) if broker.isascii() and broker.isdecimal() else broker)
-    say(f"broker {broker} has written what it knows; see ringlog cluster status")
+    say(f"broker {broker} republished its metadata; see ringlog cluster status")

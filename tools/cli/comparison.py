@@ -1,17 +1,14 @@
-"""Whether the replicas of a partition hold the same, and where not.
+"""Find the offset ranges in which the replicas of a partition differ.
 
-Owns the walk over a partition and what it says. Must not know who asks the brokers, or how.
+The comparison runs from the highest log start offset to the high watermark, because uncommitted
+records may legitimately differ. The first replica that responds digests a long range, and the
+others digest the same offsets. If the digests differ, the range is compared again in short steps.
 
-    bounds of every replica -> from the highest log start to the high watermark:
-    a long range of the first that answers, the same of the others; where one differs, short ranges
-
-Invariants:
-    CO1 Only what is committed is compared: behind that, replicas may differ.
-    CO2 A replica that does not answer, or has not caught up, is told; it is never taken for equal.
-    CO3 Neighbouring ranges in which the same replicas differ are one difference.
-    CO4 Records that are deleted meanwhile are passed over: brokers do so at different times.
-    CO5 Whoever stops answering, and whenever: the bounds that are told are of what each of the
-        others has digested, and a difference that was seen is told.
+- A replica that does not respond or catch up is reported as missing, never as equal.
+- Adjacent ranges in which the same replicas differ are merged into one difference.
+- Records deleted during the comparison are skipped, since brokers delete at different times.
+- If a replica stops responding partway, the reported bounds cover only what all remaining replicas
+  digested, and differences found so far are still reported.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -23,14 +20,14 @@ from ringlog.client.errors import RinglogError
 
 LONG_BYTES = 4 << 20
 SHORT_BYTES = 64 << 10
-"""Stretchs are named to so many bytes, or to a batch."""
+"""The precision with which a difference is located, unless a single batch is larger."""
 
 PAUSES = 20
-"""How often somebody who is behind is waited for."""
+"""Maximum number of pauses while waiting for a replica to catch up."""
 
 
 class Digest(Protocol):
-    """As `client.protocol.replicas.DigestReplicaResponse`."""
+    """The fields of `DigestReplicaResponse` that the comparison uses."""
 
     log_start: int
     high_watermark: int
@@ -41,46 +38,46 @@ class Digest(Protocol):
 
 
 Ask = Callable[[int, int, int, int], Digest]
-"""(broker id, offset, end offset, bytes at most) -> digest. Raises RinglogError."""
+"""(broker id, offset, end offset, max bytes) -> digest. Raises RinglogError."""
 
 
 class Stretch(msgspec.Struct, frozen=True):
-    """A range, and who holds what of it. `end_offset` is exclusive."""
+    """An offset range, with the brokers grouped by their content. `end_offset` is exclusive."""
 
     first_offset: int
     end_offset: int
     groups: tuple[tuple[int, ...], ...]
-    """Brokers that hold the same, the largest group first."""
+    """Groups of brokers with identical content, largest group first."""
 
     @property
     def differs(self) -> bool:
-        """Whether not all replicas hold the same."""
+        """True if the replicas differ in this range."""
         return len(self.groups) > 1
 
     @property
     def odd(self) -> tuple[int, ...]:
-        """Brokers that differ from most; empty: there is no majority."""
+        """The brokers that differ from the majority, or () if there is no majority."""
         most = self.groups[0]
         others = tuple(broker for group in self.groups[1:] for broker in group)
         return tuple(sorted(others)) if len(most) > len(others) else ()
 
 
 class Comparison:
-    """Of one partition.
+    """A comparison of the replicas of one partition.
 
     Attributes:
-        first_offset, end_offset: what was compared (end exclusive).
-        missing: replicas that could not be compared to the end, and why.
-        differences: in order.
+        first_offset, end_offset: The range that was compared. The end is exclusive.
+        missing: The reason for each broker whose replica could not be fully compared.
+        differences: The ranges that differ, in offset order.
     """
 
     def __init__(self, replicas: Sequence[int], ask: Ask, pause: Callable[[], None]) -> None:
-        """Ask nothing yet.
+        """Prepare the comparison without sending any request.
 
         Args:
-            replicas: broker ids, the leader first, if there is one: it is ahead of the others.
-            ask: for a digest.
-            pause: lets those who are behind catch up for a moment.
+            replicas: Broker IDs. The leader, if any, comes first because it is the most up to date.
+            ask: Requests a digest from a broker.
+            pause: Waits briefly so that lagging replicas can catch up.
         """
         self.missing: dict[int, str] = {}
         self.differences: list[Stretch] = []
@@ -90,7 +87,7 @@ class Comparison:
         self._pause = pause
 
     def run(self) -> Iterator[int]:
-        """Compare; yields how many offsets each step has passed."""
+        """Compare the replicas, yielding the number of offsets covered by each step."""
         end = self._find_bounds()
         passed = self.first_offset
         for found in self._walk(passed, end, LONG_BYTES):
@@ -101,16 +98,18 @@ class Comparison:
             passed = found.end_offset
 
     def _find_bounds(self) -> int:
-        """Find the log start; the highest high watermark that is told.
+        """Set `first_offset` and return the highest high watermark that any replica reports.
 
-        After a start a broker does not know what is committed: nobody may, and all have records.
+        A restarted broker does not know at first what is committed, so this waits for the high
+        watermark to reach the log end. If there are records but no broker knows any of them to be
+        committed, all replicas are reported as missing.
         """
         high_watermark = log_end = 0
         for _ in range(PAUSES):
             told = [row for one in self._replicas if (row := self._of(one, -1, 0, 1)) is not None]
             self.first_offset = max((row.log_start for row in told), default=0)
             high_watermark = max((row.high_watermark for row in told), default=0)
-            # Of the first look: what comes while it is compared is not waited for.
+            # Keep the log end from the first poll, so that newer records are not waited for.
             log_end = log_end or max((row.log_end for row in told), default=0)
             if high_watermark >= log_end:
                 break
@@ -122,7 +121,7 @@ class Comparison:
         return high_watermark
 
     def _walk(self, offset: int, end: int, max_bytes: int) -> Iterator[Stretch]:
-        """Each stretch of [offset, end), equal or not, for as long as two replicas answer."""
+        """Yield each range of [offset, end), equal or not, while at least two replicas respond."""
         while offset < end:
             found = self._range(offset, end, max_bytes)
             log_start = max((row.log_start for row in found.values()), default=0)
@@ -130,13 +129,17 @@ class Comparison:
                 self.first_offset = offset = min(log_start, end)
                 self.end_offset = max(self.end_offset, offset)
                 continue
-            if len(found) <= 1:  # one alone is equal to nobody
+            if len(found) <= 1:  # nothing to compare with
                 return
             first, offset = offset, max(row.next_offset for row in found.values())
             yield Stretch(first, offset, _groups(found))
 
     def _narrowed(self, found: Stretch) -> Sequence[Stretch]:
-        """Where in it replicas differ. All of it, where who differs is lost on the way (CO5)."""
+        """Return the short ranges within `found` in which the replicas differ.
+
+        If none is found because a replica stopped responding, return `found` itself so that the
+        difference is still reported.
+        """
         short = [
             one
             for one in self._walk(found.first_offset, found.end_offset, SHORT_BYTES)
@@ -146,7 +149,7 @@ class Comparison:
         return [found] if is_lost and not short else short
 
     def _note(self, new: Stretch) -> None:
-        """Keep a difference (CO3)."""
+        """Record a difference, merging it with an adjacent one that has the same broker groups."""
         last = self.differences[-1] if self.differences else None
         if last is not None and (last.end_offset, last.groups) == (new.first_offset, new.groups):
             self.differences[-1] = Stretch(last.first_offset, new.end_offset, new.groups)
@@ -154,7 +157,10 @@ class Comparison:
             self.differences.append(new)
 
     def _range(self, offset: int, end: int, max_bytes: int) -> Mapping[int, Digest]:
-        """Digests of what the first that answers holds in so many bytes, by broker."""
+        """Return each broker's digest of one range, starting at `offset`.
+
+        The first broker that responds determines where the range ends, within `max_bytes`.
+        """
         found: dict[int, Digest] = {}
         for broker in self._replicas:
             row = self._of_committed(broker, offset, end, max_bytes)
@@ -164,7 +170,7 @@ class Comparison:
                 if row.next_offset <= offset:
                     self.missing[broker] = f"its batch at offset {offset} reaches over offset {end}"
                     continue
-                # As many bytes again: one that holds more there has something else.
+                # Allow the others twice the bytes: a replica that needs more differs anyway.
                 end, max_bytes = row.next_offset, 2 * row.size_bytes
             found[broker] = row
             if row.log_start > offset:
@@ -172,7 +178,7 @@ class Comparison:
         return found
 
     def _of_committed(self, broker: int, offset: int, end: int, max_bytes: int) -> Digest | None:
-        """As `_of`, once it knows that all of the range is committed."""
+        """Request a digest, waiting until the broker knows that the whole range is committed."""
         row = self._of(broker, offset, end, max_bytes)
         for _ in range(PAUSES):
             if row is None or row.high_watermark >= end:
@@ -194,7 +200,7 @@ class Comparison:
 
 
 def _groups(found: Mapping[int, Digest]) -> tuple[tuple[int, ...], ...]:
-    """Brokers by what they hold, the largest group first."""
+    """Group the brokers by digest, largest group first."""
     groups: dict[tuple[int, int, int], list[int]] = {}
     for broker, row in found.items():
         groups.setdefault((row.next_offset, row.size_bytes, row.crc), []).append(broker)

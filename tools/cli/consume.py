@@ -1,13 +1,11 @@
-"""`ringlog consume`: records of a topic to standard output.
+"""`ringlog consume`: write the records of a topic to standard output.
 
-Owns where it starts, when it ends and how a record is printed. Must not know fetching.
+- `--format value` writes each value unchanged, followed by the delimiter. Control characters are
+  escaped only if standard output is a terminal.
+- `--until-end` stops when every partition reaches the end offset that it had at the start.
+- If one partition fails, the others are read to their end before its error is raised.
 
-Invariants:
-    CO1 Unless standard output is a terminal, `--format value` writes each value as it is and one
-        delimiter behind it.
-    CO2 `--until-end` ends when each partition's position reaches the log end it had at the
-        start; with nothing to read, at once.
-    CO3 A partition that cannot go on ends the command with its error, after what the others hold.
+Reading with `--group` is implemented in `consume_group`.
 """
 
 import sys
@@ -37,29 +35,35 @@ POLL_S = 0.5
 POLL_RECORDS = 500
 
 ONE_PARTITION = (BrokerError, CorruptRecord)
-"""What one partition may raise while the others go on."""
+"""Errors that affect a single partition, so that the others can still be read."""
 
 Write = Callable[[Record], bytes]
 
 
 @click.command(name="consume")
 @click.argument("topic")
-@click.option("--group", "group_id", metavar="ID", help="Be a member of this group, and ack.")
-@click.option("--from-beginning", is_flag=True, help="Start at the earliest offset, not the end.")
-@click.option("--partition", type=click.IntRange(min=0), help="Read this partition only.")
-@click.option("--offset", type=click.IntRange(min=0), help="Start there; needs --partition.")
-@click.option("--until-end", is_flag=True, help="End at the log end there was at the start.")
-@click.option("--max-records", type=click.IntRange(min=1), help="End after so many.")
-@click.option("--print-key", is_flag=True, help="Print the key and --key-separator before a value.")
-@click.option("--key-separator", default=":", show_default=True, help="Goes behind a key.")
-@click.option("--delimiter", default="\\n", show_default=True, help="What ends a record.")
+@click.option("--group", "group_id", metavar="ID", help="Consume as a member of this group.")
+@click.option(
+    "--from-beginning", is_flag=True, help="Start at the earliest offset instead of the end."
+)
+@click.option("--partition", type=click.IntRange(min=0), help="Read only this partition.")
+@click.option(
+    "--offset", type=click.IntRange(min=0), help="Start at this offset. Requires --partition."
+)
+@click.option("--until-end", is_flag=True, help="Exit after the records that existed at the start.")
+@click.option("--max-records", type=click.IntRange(min=1), help="Exit after this many records.")
+@click.option("--print-key", is_flag=True, help="Print the key before each value.")
+@click.option("--key-separator", default=":", show_default=True, help="Text between key and value.")
+@click.option(
+    "--delimiter", default="\\n", show_default=True, help="Text written after each record."
+)
 @click.option(
     "--format",
     "form",
     type=click.Choice(["value", "json"]),
     default="value",
     show_default=True,
-    help="Values as they are, or a JSON object a line.",
+    help="Print raw values, or one JSON object per line.",
 )
 @bootstrap_option
 def command(  # noqa: PLR0913  one parameter per option
@@ -77,17 +81,20 @@ def command(  # noqa: PLR0913  one parameter per option
     until_end: bool,
     print_key: bool,
 ) -> int:
-    """Write the records of TOPIC to standard output, bytes kept.
+    """Write the records of TOPIC to standard output.
 
-    When records are held up for three seconds one line on standard error says why; it goes on by
-    itself.
+    Bytes are written unchanged, except that control characters are escaped on a terminal. If
+    reading stalls for three seconds, the command prints the reason on standard error and keeps
+    trying.
 
-    With --group it reads its part of the partitions, from where the group stopped (a new group:
-    from the beginning), and acknowledges what it has written. --until-end is then reached when the
-    group has settled all that was there; what comes until then is written too. What a pipe takes
-    counts as written: for three records say --max-records 3, and not `| head -3`. A reader that is
-    slow, or stops, is waited for: no record fails by that. A new group that reads dead letters gets
-    none of its own.
+    With --group, it reads its assigned partitions from the group's committed offsets (a new group
+    starts at the beginning) and acknowledges each record after writing it. A slow reader never
+    causes a record to fail. Records written to a pipe are acknowledged even if they are never read,
+    so use --max-records 3 instead of `| head -3`.
+
+    With --group and --until-end, it keeps consuming until the whole group has processed the records
+    that existed at the start. A new group that reads a dead-letter topic gets no dead-letter topic
+    of its own.
 
     Example: ringlog consume orders --from-beginning --until-end > orders.log
     """
@@ -117,7 +124,10 @@ def command(  # noqa: PLR0913  one parameter per option
         with waits_told(lambda: _waits_at(consumer, steps), lambda: _why(consumer)):
             _copy(consumer, steps.write, max_records, bootstrap_servers, until_end=until_end)
     if until_end and not (from_beginning or steps.count) and offset is None:
-        say("nothing was read: it began at the end; add --from-beginning for what is there")
+        say(
+            "no records read: reading started at the end; add --from-beginning to read "
+            "existing records"
+        )
     return Exit.DONE
 
 
@@ -125,7 +135,7 @@ def _begin(consumer: Consumer, topic: str, partition: int | None, offset: int | 
     if partition is None:
         consumer.subscribe(topic)
         return
-    # Not by `subscribe`: a damaged partition beside it is no hindrance.
+    # Use `assign` instead of `subscribe`, so that damage in other partitions has no effect.
     consumer.assign([TopicPartition(topic, partition)])
     if offset is not None:
         consumer.seek(topic, partition, offset)
@@ -136,31 +146,34 @@ def _refuse_contradictions(
 ) -> None:
     if offset is not None and (partition is None or from_beginning):
         raise InvalidArgument(
-            "--offset needs --partition and excludes --from-beginning",
+            "--offset requires --partition and cannot be combined with --from-beginning",
             hint="for example --partition 0 --offset 100",
         )
     if group_id is not None and partition is not None:
         raise InvalidArgument(
-            "a group decides itself which partitions its members read",
-            hint="leave --partition out, or --group",
+            "--partition cannot be combined with --group, because the group assigns the partitions",
+            hint="omit one of the two options",
         )
 
 
 class _Steps:
-    """Counts the records that are written."""
+    """Wraps a record formatter and counts the records that it formats."""
 
     def __init__(self, write: Write) -> None:
         self._write = write
         self.count = 0
 
     def write(self, record: Record) -> bytes:
-        """Pass it on."""
+        """Count the record and return its formatted bytes."""
         self.count += 1
         return self._write(record)
 
 
 def _waits_at(consumer: Consumer, steps: _Steps) -> int | None:
-    """How many records there are so far, if more are held up; at the end of a log none are."""
+    """Return the progress token for `report_stalls`, or None if the consumer is healthy.
+
+    A consumer that is idle at the end of the log is healthy, so that is not reported as a stall.
+    """
     return None if consumer.health().state == "ok" else steps.count
 
 
@@ -171,7 +184,7 @@ def _why(consumer: Consumer) -> str:
 
 def _reset(offset: int | None, *, from_beginning: bool) -> OffsetReset:
     if offset is not None:
-        # Whoever names an offset means that one.
+        # An explicit offset that is out of range must fail instead of being reset.
         return "none"
     return "earliest" if from_beginning else "latest"
 
@@ -193,7 +206,7 @@ def _copy(
             _read_to_end(consumer, write, most, ends, trouble)
         if trouble:
             raise trouble[0]
-    except OffsetOutOfRange as error:  # of `poll` or of `position`, whichever came first
+    except OffsetOutOfRange as error:  # raised by either `poll` or `position`
         raise reworded(error, hint="give an --offset in that range, or --from-beginning") from None
 
 
@@ -206,9 +219,9 @@ def _read_to_end(
 ) -> None:
     left = sum(max(0, end - consumer.position(*one)) for one, end in ends.items())
     most = left if max_records is None else max_records
-    # A terminal shows the records themselves.
+    # Show no progress bar when the records themselves go to the terminal.
     with bar("reading", None if sys.stdout.isatty() else min(left, most)) as advance:
-        # An offset behind the end is an error that `poll` raises.
+        # Keep partitions whose position is past the end, so that `poll` raises the error.
         _drop_finished(consumer, ends, [one for one in ends if _is_within(consumer, one, ends)])
         while ends and (max_records is None or most > 0):
             written = 0
@@ -222,7 +235,7 @@ def _read_to_end(
             advance(written)
             most -= written
             read = {TopicPartition(record.topic, record.partition) for record in records}
-            # After a silence all are looked at: a log may have been cut below its end.
+            # After an empty poll, check all partitions: a log may have been truncated.
             _drop_finished(consumer, ends, list(read & ends.keys() if read else ends))
             for halted in consumer.health().halted if trouble else ():
                 ends.pop(halted, None)
@@ -231,7 +244,7 @@ def _read_to_end(
 def _follow(
     consumer: Consumer, write: Write, max_records: int | None, trouble: list[RinglogError]
 ) -> int:
-    """Write what comes until it is enough or a partition is in trouble; returns how many."""
+    """Write records until `max_records` is reached or a partition fails. Return the count."""
     written = 0
     while not trouble and (max_records is None or written < max_records):
         left = POLL_RECORDS if max_records is None else min(POLL_RECORDS, max_records - written)
@@ -242,7 +255,7 @@ def _follow(
 
 
 def _poll(consumer: Consumer, most: int, trouble: list[RinglogError]) -> list[Record]:
-    sys.stdout.buffer.flush()  # somebody watches: show what came before waiting for more
+    sys.stdout.buffer.flush()  # show the records written so far before waiting for more
     refuse_unread()
     try:
         return consumer.poll(POLL_S, most)
@@ -254,7 +267,10 @@ def _poll(consumer: Consumer, most: int, trouble: list[RinglogError]) -> list[Re
 def _ends(
     consumer: Consumer, bootstrap_servers: str | None, trouble: list[RinglogError]
 ) -> dict[TopicPartition, int]:
-    """The end of each partition that has one to tell; the next leader is waited for, if briefly."""
+    """Return the end offset of each assigned partition, waiting briefly for leader elections.
+
+    The errors of partitions whose end offset is unknown are appended to `errors`.
+    """
     partitions = consumer.assignment
     ends: dict[TopicPartition, int] = {}
     with Admin(bootstrap_servers, bootstrap_timeout_ms=BOOTSTRAP_TIMEOUT_MS) as admin:
@@ -279,7 +295,7 @@ def _is_within(
 def _drop_finished(
     consumer: Consumer, ends: dict[TopicPartition, int], looked_at: list[TopicPartition]
 ) -> None:
-    """Forget partitions that reached their end."""
+    """Pause the partitions that have reached their end offset and remove them from `ends`."""
     for partition in looked_at:
         if consumer.position(*partition) >= ends[partition]:
             consumer.pause(partition)

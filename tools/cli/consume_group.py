@@ -1,14 +1,10 @@
-"""`ringlog consume --group`: a member of a group that writes what it gets.
+"""`ringlog consume --group`: write records to standard output as a member of a consumer group.
 
-Owns its loop, and the question whether the group has come to an end. Must not know how a record is
-printed, nor the other ways to read a topic (`consume`).
-
-Invariants:
-    CG1 A record is acknowledged once it has left this process, and not before: if whoever reads
-        the output ends early, the group gets the rest another time. What a pipe has taken has left.
-    CG2 With an end to reach it goes on until all that was there is settled, by whichever member:
-        what waits for another attempt counts, too.
-    CG3 Output that is slow, stands still or fails is no failure of a record: no attempt counts.
+- A record is acknowledged only after it has been written, which includes being written to a pipe's
+  buffer. If the reader exits early, the unwritten records are redelivered to the group later.
+- `--until-end` runs until the whole group has processed every record that existed at the start,
+  including records that are waiting for a retry.
+- Slow, blocked or failed output never counts as a failed attempt of a record.
 """
 
 import sys
@@ -33,7 +29,7 @@ from ringlog.tools.cli.waiting import waits_told
 POLL_S = 0.25
 POLL_RECORDS = 500
 PIECE_BYTES = 4_096
-"""What a pipe takes whole or not at all: no record that has left waits for others to follow."""
+"""Largest write that is atomic on a pipe, so a written record's ack never waits for later ones."""
 
 
 def read_as_member(
@@ -46,7 +42,7 @@ def read_as_member(
     from_beginning: bool,
     until_end: bool,
 ) -> None:
-    """Join `group_id`, and write and acknowledge records until it is enough, or all are settled."""
+    """Join the group, then write and acknowledge records until `max_records` or the end."""
     with Admin(bootstrap_servers, bootstrap_timeout_ms=BOOTSTRAP_TIMEOUT_MS) as admin:
         if from_beginning:
             _refuse_known(admin, group_id, topic)
@@ -56,7 +52,9 @@ def read_as_member(
         ends = _ends(found) if until_end else {}
 
         def why_not() -> str:
-            return _unsettled(admin, group_id, topic, ends) if until_end else "no end is asked for"
+            return (
+                _unsettled(admin, group_id, topic, ends) if until_end else "waiting for new records"
+            )
 
         unwritten: OSError | None = None
         with Consumer(
@@ -85,8 +83,8 @@ def read_as_member(
                     try:
                         written += _write(consumer, records, write)
                     except OSError as error:
-                        unwritten = error  # CG3: who closes amid an error has failed
-                    is_due = time.monotonic() >= look_s  # producers may never pause
+                        unwritten = error  # raising inside `with Consumer` would count an attempt
+                    is_due = time.monotonic() >= look_s  # polls may never be empty
                     if (is_due or not records) and not why_not():
                         break
                     look_s = time.monotonic() + POLL_S if is_due else look_s
@@ -95,21 +93,29 @@ def read_as_member(
 
 
 def _refuse_own_letters(admin: Admin, group_id: str, topic: str) -> None:
-    """There are no dead letters of dead letters; the broker's hint is one for programs."""
+    """Reject a group that has its own dead-letter topic, since it may not read dead letters.
+
+    The broker rejects such a group too, but its hint is written for the Python API.
+    """
     with suppress(UnknownGroup):
         if admin.describe_group(group_id).settings["dead_letter_topic"]:
             raise InvalidGroup(
-                f"topic {topic!r} holds dead letters, and group {group_id!r} makes its own",
-                hint=f"name a new group, or: ringlog group alter {group_id} --config "
+                f"group {group_id!r} cannot read the dead-letter topic {topic!r}, "
+                "because it has dead-lettering enabled",
+                hint=f"use a new group, or run: ringlog group alter {group_id} --config "
                 "dead_letter_topic=off",
             )
 
 
 def _write(consumer: Consumer, records: list[Record], write: Callable[[Record], bytes]) -> int:
-    """CG1, CG3. Returns how many were written: not those that are another member's by now."""
+    """Write and acknowledge the records, and return how many were written.
+
+    Records that were reassigned to another member while a write blocked are skipped.
+    """
     pieces = []
-    # In a list time runs for the first record without a verdict, and that always begins a piece:
-    # it is acked last. All at once, for a partition may be lost while a write blocks.
+    # The processing deadline runs only for the first unacknowledged record of a poll. That is
+    # always the first record of a chunk, because each chunk is acked in reverse order. Extend all
+    # of these deadlines up front, since a partition may be revoked while a write blocks.
     for piece, data in _pieces(records, write):
         consumer.extend(piece[0], MAX_DELAY_MS)
         pieces.append((piece, data))
@@ -126,7 +132,7 @@ def _write(consumer: Consumer, records: list[Record], write: Callable[[Record], 
 def _pieces(
     records: list[Record], write: Callable[[Record], bytes]
 ) -> Iterator[tuple[list[Record], bytearray]]:
-    """Records of one partition that leave together, and their bytes."""
+    """Yield chunks of records from one partition, each with the bytes to write for it."""
     for _, run in groupby(records, attrgetter("partition")):
         piece: list[Record] = []
         data = bytearray()
@@ -141,7 +147,7 @@ def _pieces(
 
 
 def _ends(topic: TopicInfo) -> dict[int, int]:
-    """The end of each partition that holds records, exclusive; raises what one says without."""
+    """Return the end offset of each non-empty partition. Raise the error of any that has none."""
     rows = topic.partitions
     for row in rows:
         if (error := why_no_end(topic.name, row)) is not None:
@@ -150,23 +156,27 @@ def _ends(topic: TopicInfo) -> dict[int, int]:
 
 
 def _unsettled(admin: Admin, group_id: str, topic: str, ends: Mapping[int, int]) -> str:
-    """What is below `ends` and not settled, of the first partition with such; empty: nothing."""
+    """Describe the first partition that the group has not committed up to `ends`, or return ""."""
     rows = {row.partition: row for row in _progress(admin, group_id, topic)}
     for number, end in sorted(ends.items()):
         row = rows.get(number)
         if row is None or row.committed < end:
-            at = "not begun" if row is None or row.committed < 0 else f"settled to {row.committed}"
-            owner = f", held by member {row.owner}" if row is not None and row.owner else ""
-            retries = f"; retries to come: {row.retrying}" if row and row.retrying else ""
-            return f"{topic}-{number} is {at} of {end}{owner}{retries}"
+            at = (
+                "nothing committed"
+                if row is None or row.committed < 0
+                else f"committed offset {row.committed}"
+            )
+            owner = f", owned by member {row.owner}" if row is not None and row.owner else ""
+            retries = f"; pending retries: {row.retrying}" if row and row.retrying else ""
+            return f"{topic}-{number}: {at}, end offset {end}{owner}{retries}"
     return ""
 
 
 def _refuse_known(admin: Admin, group_id: str, topic: str) -> None:
     if any(row.committed >= 0 for row in _progress(admin, group_id, topic)):
         raise InvalidArgument(
-            f"group {group_id!r} has read {topic!r} before, and goes on where it stopped",
-            hint=f"to let it begin anew: ringlog group reset {group_id} {topic} --to earliest",
+            f"--from-beginning has no effect: group {group_id!r} already has offsets for {topic!r}",
+            hint=f"to start over, run: ringlog group reset {group_id} {topic} --to earliest",
         )
 
 

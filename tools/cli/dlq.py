@@ -1,7 +1,4 @@
-"""`ringlog dlq`: dead letters, shown, brought back and removed.
-
-Owns the commands' arguments and what they print. Must not know the wire: `client.admin.sync` does.
-"""
+"""`ringlog dlq`: list, show, redrive and purge dead letters."""
 
 import re
 from collections.abc import Callable
@@ -18,22 +15,22 @@ from ringlog.tools.cli.options import FiniteRange, admin_of, bootstrap_option, j
 from ringlog.tools.cli.output import bar, counted, is_confirmed, print_json, print_table, say
 
 _SHOWN_BYTES = 80
-"""Of a key or a value in a table; `--json` has all."""
+"""Maximum bytes of a key or value shown in a table. `--json` does not truncate."""
 
 
 @click.group(name="dlq")
 def command() -> None:
-    """Dead letters: records that a group could not process."""
+    """Manage dead letters: records that a group failed to process."""
 
 
 @command.command(name="list")
 @bootstrap_option
 @json_option
 def list_topics(bootstrap_servers: str | None, *, as_json: bool) -> None:
-    """List the topics that hold dead letters, whose these are, and their number.
+    """List the dead-letter topics and their record counts.
 
-    Letters that were brought back count until they are purged; `show --pending` has the rest.
-    The number is `?`, in JSON null, while a partition of that topic does not answer.
+    Redriven records are counted until they are purged; `dlq show --pending` omits them. The count
+    is `?` (null in JSON) while a partition is unavailable.
     """
     with admin_of(bootstrap_servers) as admin:
         topics = [admin.describe_topic(name) for name in admin.list_topics()]
@@ -50,10 +47,10 @@ def list_topics(bootstrap_servers: str | None, *, as_json: bool) -> None:
         print_json([dict(zip(keys, row, strict=True)) for row in rows])
         return
     if not rows:
-        say("no group has dead letters; the first one makes their topic")
+        say("no dead-letter topics; a group creates one for its first dead letter")
         return
     print_table(
-        ("dead-letter topic", "of topic", "group", "letters"),
+        ("dead-letter topic", "source topic", "group", "records"),
         [
             (name, source or "(deleted)", group, "?" if n is None else n)
             for name, source, group, n in rows
@@ -69,9 +66,9 @@ def list_topics(bootstrap_servers: str | None, *, as_json: bool) -> None:
     type=click.IntRange(min=1),
     default=100,
     show_default=True,
-    help="No more than so many.",
+    help="Maximum records to show.",
 )
-@click.option("--pending", is_flag=True, help="Only those that were not brought back.")
+@click.option("--pending", is_flag=True, help="Show only records that have not been redriven.")
 @bootstrap_option
 @json_option
 def show(
@@ -83,10 +80,10 @@ def show(
     pending: bool,
     as_json: bool,
 ) -> None:
-    """Show records of TOPIC that GROUP_ID could not process, the oldest first, and why.
+    """Show the dead letters of TOPIC and GROUP_ID, oldest first.
 
-    With --json each is an object on a line of its own; a key or value that is not UTF-8 is in
-    `key_base64` or `value_base64`.
+    --json prints one object per line. A key or value that is not UTF-8 appears as `key_base64` or
+    `value_base64`.
     """
     with admin_of(bootstrap_servers) as admin:
         letters = admin.list_dead_letters(topic, group_id, max_records, pending=pending)
@@ -99,16 +96,16 @@ def show(
     elif letters:
         _print_letters(letters)
     else:
-        which = " that were not brought back" if pending else ""
-        say(f"{group_id} has no dead letters of {topic}{which}")
+        which = " left to redrive" if pending else ""
+        say(f"group {group_id} has no dead letters from {topic}{which}")
     if count > len(letters):
-        rest = "" if pending else ", --pending only those that were not brought back"
-        say(f"{len(letters)} of {count} shown, the oldest; --max-records {count} shows all{rest}")
+        rest = "" if pending else ", --pending only those not yet redriven"
+        say(f"showing the oldest {len(letters)} of {count}; --max-records {count} shows all{rest}")
 
 
 def _print_letters(letters: list[DeadLetter]) -> None:
     print_table(
-        ("from", "attempts", "reason", "key", "value", "brought back"),
+        ("source", "attempts", "reason", "key", "value", "redriven"),
         [
             (
                 f"{row.topic}-{row.partition}@{row.offset}",
@@ -126,9 +123,9 @@ def _print_letters(letters: list[DeadLetter]) -> None:
 @command.command()
 @click.argument("topic")
 @click.argument("group_id")
-@click.option("--match", metavar="REGEX", help="Only letters whose reason matches.")
-@click.option("--rate", type=FiniteRange(min=0, min_open=True), help="Records a second.")
-@click.option("--dry-run", is_flag=True, help="Count only.")
+@click.option("--match", metavar="REGEX", help="Redrive only records whose failure reason matches.")
+@click.option("--rate", type=FiniteRange(min=0, min_open=True), help="Maximum records per second.")
+@click.option("--dry-run", is_flag=True, help="Count the records without sending them.")
 @bootstrap_option
 def redrive(
     topic: str,
@@ -139,10 +136,11 @@ def redrive(
     *,
     dry_run: bool,
 ) -> None:
-    """Send dead letters of TOPIC and GROUP_ID back to the topic, each of them once.
+    """Send the dead letters of GROUP_ID back to TOPIC.
 
-    Every group that reads the topic gets them. What is left out stays for another run.
-    Where a partition has no leader the others are done, and it is named: run it again later.
+    Each record is redriven only once, and every group that reads TOPIC receives it. Records that do
+    not match stay available for a later run. A partition without a leader is skipped and reported;
+    run the command again later.
     """
     chosen = _matching(match)
     with admin_of(bootstrap_servers) as admin:
@@ -151,18 +149,18 @@ def redrive(
             found = admin.redrive(
                 topic, group_id, match=chosen, rate=rate, dry_run=dry_run, on_progress=progress.at
             )
-        verb = "would go back" if dry_run else "went back"
+        verb = "would redrive" if dry_run else "redrove"
         say(
-            f"{counted(found.redriven, 'record')} {verb}; left out: {found.unmatched}, "
-            f"back before: {found.already}"
+            f"{verb} {counted(found.redriven, 'record')} ({found.unmatched} did not "
+            f"match, {found.already} already redriven)"
         )
         is_in_vain = found.unmatched and not (found.redriven or found.already or found.refused)
         if is_in_vain and match and re.escape(match) != match:
-            say("--match is a regular expression: to find ( ) [ ] ? themselves, put a \\ before")
+            say("--match is a regular expression: escape ( ) [ ] ? with \\ to match them literally")
         if found.redriven:
-            _tell_of_others(admin, topic, group_id, "would get" if dry_run else "get")
+            _tell_of_others(admin, topic, group_id, "would receive" if dry_run else "will receive")
     if found.refused:
-        say(f"{counted(found.refused, 'record')} cannot go back: {found.why}")
+        say(f"{counted(found.refused, 'record')} cannot be redriven: {found.why}")
     if found.stopped:
         say(f"stopped: {found.stopped}")
     if found.refused or found.stopped:
@@ -172,21 +170,21 @@ def redrive(
 @command.command()
 @click.argument("topic")
 @click.argument("group_id")
-@click.option("--yes", is_flag=True, help="Do not ask.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @bootstrap_option
 def purge(topic: str, group_id: str, bootstrap_servers: str | None, *, yes: bool) -> int:
-    """Remove all dead letters of TOPIC and GROUP_ID, brought back or not."""
-    if not (yes or is_confirmed(f"remove all dead letters of {topic} and {group_id}?")):
+    """Delete all dead letters of TOPIC and GROUP_ID, redriven or not."""
+    if not (yes or is_confirmed(f"Delete all dead letters of topic {topic} and group {group_id}?")):
         say("nothing was changed")
         return Exit.FAILED
     with admin_of(bootstrap_servers) as admin:
         count = admin.purge_dead_letters(topic, group_id)
-    say(f"removed {counted(count, 'record')}")
+    say(f"deleted {counted(count, 'record')}")
     return Exit.DONE
 
 
 class _Progress:
-    """A bar that begins when its length is known, and ends with `stack`."""
+    """A progress bar that starts once its total is known and closes with `stack`."""
 
     def __init__(self, stack: ExitStack) -> None:
         self._stack = stack
@@ -194,24 +192,30 @@ class _Progress:
         self._advance: Callable[[int], object] | None = None
 
     def at(self, done: int, total: int) -> None:
-        """So many letters were looked at."""
+        """Report that `done` of `total` dead letters have been examined."""
         if self._advance is None:
-            self._advance = self._stack.enter_context(bar("letters", total))
+            self._advance = self._stack.enter_context(bar("redriving", total))
         self._advance(done - self._done)
         self._done = done
 
 
 def _tell_of_others(admin: Admin, topic: str, group_id: str, verb: str) -> None:
-    """What goes back is a new record of the topic, also to groups that have processed it."""
+    """Warn that other groups reading the topic will receive the redriven records again."""
     try:
         groups = admin.list_groups()
     except RinglogError as error:
-        # The redrive is done: it is not to look failed.
-        say(f"warning: other groups that read {topic} {verb} them again; not known which: {error}")
+        # The redrive itself succeeded, so only warn.
+        say(
+            f"warning: any other groups that read {topic} {verb} these records again; "
+            f"cannot list the groups: {error}"
+        )
         return
     others = [row.group_id for row in groups if topic in row.topics and row.group_id != group_id]
     if others:
-        say(f"warning: other groups read {topic}, and {verb} them again: {', '.join(others)}")
+        say(
+            f"warning: other groups that read {topic} {verb} these records again: "
+            f"{', '.join(others)}"
+        )
 
 
 def _matching(pattern: str | None) -> Callable[[DeadLetter], object] | None:
@@ -220,7 +224,7 @@ def _matching(pattern: str | None) -> Callable[[DeadLetter], object] | None:
     try:
         found = re.compile(pattern)
     except (re.error, OverflowError, RecursionError) as error:
-        raise click.UsageError(f"--match is no regular expression: {error}") from error
+        raise click.UsageError(f"--match is not a valid regular expression: {error}") from error
     return lambda letter: found.search(letter.reason)
 
 

@@ -1,7 +1,4 @@
-"""`ringlog doctor`: dial every address there is and say what is wrong, and what to do.
-
-Owns the questions and the exit code. The judgements are in `doctor_checks`.
-"""
+"""`ringlog doctor`: query every broker and print the results of the checks in `doctor_checks`."""
 
 import os
 import time
@@ -32,12 +29,14 @@ from ringlog.tools.cli.output import print_json, print_table
 @bootstrap_option
 @json_option
 def command(bootstrap_servers: str | None, *, as_json: bool) -> int:
-    """Dial each broker and each advertised address; name what is wrong.
+    """Check every broker for problems and suggest fixes.
 
-    Looks at address, version, clock, free space, file limit, flush policy and damage that was
-    met, and at what each broker says of the cluster: brokers that are away or without a link,
-    partitions without a leader, warnings. It reads no log: `ringlog log verify` does. Exit code
-    0: nothing wrong; 1: something is; 4: nobody answers; 6: a partition is damaged.
+    Connects to the given and the advertised addresses. Checks each broker's version, clock, free
+    space, open-file limit, flush policy and known damage, and reports unreachable brokers,
+    leaderless partitions and cluster warnings. It does not read the logs; use `ringlog log verify`
+    for that.
+
+    Exit codes: 0 no problems; 1 problems found; 4 no broker reachable; 6 a partition is damaged.
 
     Example: ringlog doctor -b broker1:5555,broker2:5555
     """
@@ -46,7 +45,7 @@ def command(bootstrap_servers: str | None, *, as_json: bool) -> int:
     if as_json:
         print_json([check._asdict() for check in checks])
     else:
-        print_table(("address", "check", "", "found"), [tuple(check) for check in checks])
+        print_table(("address", "check", "status", "details"), [tuple(check) for check in checks])
     levels = {check.level for check in checks}
     if Level.DAMAGE in levels:
         return Exit.DAMAGED
@@ -56,7 +55,7 @@ def command(bootstrap_servers: str | None, *, as_json: bool) -> int:
 
 
 def _examine(addresses: Sequence[str]) -> list[Check]:
-    """Dial the given addresses, then those they tell clients to dial."""
+    """Query the given addresses and all addresses that they advertise, and run the checks."""
     asked: dict[str, Asked] = {}
     unreachable: dict[str, str] = {}
     advertised: dict[tuple[int, str], BrokerInfo] = {}
@@ -81,7 +80,7 @@ def _examine(addresses: Sequence[str]) -> list[Check]:
     checks += address_checks(list(asked.values()), list(advertised.values()), unreachable)
     seen: set[str] = set()
     for one in asked.values():
-        # Two addresses of one process are one broker.
+        # Check a broker only once, even if it is reachable at several addresses.
         identity = f"{one.answer.cluster_id}/{one.answer.broker_id}"
         if identity not in seen:
             seen.add(identity)

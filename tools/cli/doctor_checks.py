@@ -1,9 +1,6 @@
-"""What `ringlog doctor` makes of the facts: pure judgements, each with the next step.
+"""The checks of `ringlog doctor`, as pure functions of the brokers' responses.
 
-Owns the thresholds and the words. Must not know sockets: it is given what came back.
-
-Invariants:
-    DC1 A check that is not OK names its next step.
+A check that does not pass should say what the operator can do about it.
 """
 
 import enum
@@ -14,32 +11,32 @@ from ringlog.client.cluster_info import BrokerInfo, BrokerStatus, ClusterStatus
 from ringlog.client.protocol.messages import DescribeBrokerResponse
 
 MAX_SKEW_MS = 1_000
-"""Difference of clocks beyond what the round trip explains, from which on it is named."""
+"""Largest clock difference that is accepted, after allowing for the request's round trip."""
 
 LOW_SPACE_BYTES = 64 << 20
-"""Less free space than this is wrong, whatever the reserve."""
+"""Free space below this is a problem regardless of the configured reserve."""
 NO_SPACE_BYTES = 4096
-"""With less than a block no state file can be written."""
+"""One file system block. With less free space, not even a state file can be written."""
 
 FEW_OPEN_FILES = 4_096
-"""A limit on open files below this is named."""
+"""An open-file limit below this is reported as low."""
 
 SHOWN_TROUBLES = 20
-"""Partitions in trouble that are named; `ringlog cluster status` shows more."""
+"""Maximum number of topic and partition problems listed. `ringlog cluster status` shows more."""
 
 
 class Level(enum.StrEnum):
-    """How a check went."""
+    """The severity of a check's result."""
 
     OK = "ok"
     NOTE = "note"
-    """Works, and should be known."""
+    """Not a failure, but worth the operator's attention."""
     WRONG = "WRONG"
     DAMAGE = "DAMAGE"
 
 
 class Check(NamedTuple):
-    """One line of the report."""
+    """One row of the report."""
 
     where: str
     what: str
@@ -48,9 +45,9 @@ class Check(NamedTuple):
 
 
 class Asked(NamedTuple):
-    """An answer of one broker, with this machine's clock before and after, in ms since 1970.
+    """A broker's response, with the local time (Unix ms) before and after the request.
 
-    `view` is how a broker of the same cluster, mostly this one, sees it.
+    `view` is the cluster status reported by a broker of the same cluster, usually this one.
     """
 
     address: str
@@ -61,7 +58,7 @@ class Asked(NamedTuple):
 
 
 def broker_checks(asked: Asked, version: str) -> list[Check]:
-    """Judge what one broker says of itself. `version`: of this command."""
+    """Check one broker's own state. `version` is the version of this command."""
     judged = (
         _version(asked.answer, version),
         _clock(asked),
@@ -78,12 +75,12 @@ def broker_checks(asked: Asked, version: str) -> list[Check]:
 def address_checks(
     asked: Sequence[Asked], brokers: Sequence[BrokerInfo], unreachable: dict[str, str]
 ) -> list[Check]:
-    """Judge the addresses that brokers advertise, all of which were dialled.
+    """Check that each advertised address leads to the broker that advertises it.
 
     Args:
-        asked: who answered, and at which address.
-        brokers: from the metadata: what clients are told to dial.
-        unreachable: address -> why it could not be asked.
+        asked: The responses from all addresses that were reachable.
+        brokers: The brokers and their advertised addresses, from the cluster metadata.
+        unreachable: The reason for each address that was not reachable.
     """
     answered = {one.address: one.answer for one in asked}
     checks = []
@@ -109,7 +106,7 @@ def address_checks(
 
 
 def cluster_checks(asked: Sequence[Asked]) -> list[Check]:
-    """Whether all that answered belong together."""
+    """Check that all responding brokers belong to the same cluster."""
     clusters = sorted({one.answer.cluster_id for one in asked})
     if len(clusters) < 2:
         return []
@@ -118,7 +115,7 @@ def cluster_checks(asked: Sequence[Asked]) -> list[Check]:
 
 
 def view_checks(asked: Sequence[Asked]) -> list[Check]:
-    """What the brokers that were asked say of the cluster, each thing once."""
+    """Check the cluster status reported by each broker, listing each problem only once."""
     views = {(one.view.cluster_id, one.view.broker_id): one.view for one in asked}.values()
     known = {text for one in asked for text in one.answer.warnings}
     checks: dict[Check, None] = {}
@@ -155,7 +152,7 @@ def _registry(view: ClusterStatus) -> Iterator[Check]:
 
 
 def _away(views: Iterable[ClusterStatus]) -> list[BrokerStatus]:
-    """Brokers that are listed, and not there for anybody who was asked."""
+    """Return the brokers that no responding broker sees as registered or connected."""
     rows = [row for view in views for row in view.brokers]
     there = {row.broker_id for row in rows if row.registered or row.connected}
     return list({row.broker_id: row for row in rows if row.broker_id not in there}.values())
@@ -172,7 +169,7 @@ def _unlinked(view: ClusterStatus) -> Iterator[Check]:
 
 
 def _troubles(views: Iterable[ClusterStatus]) -> list[Check]:
-    """Topics and partitions that are not whole, in the words of the first that says so."""
+    """Return one check for each topic or partition with a problem, using its first report."""
     first: dict[tuple[str, int], str] = {}
     for view in views:
         for row in view.troubles:
@@ -237,7 +234,7 @@ def _space(answer: DescribeBrokerResponse) -> _Judged:
 
 
 def _inodes(answer: DescribeBrokerResponse) -> Iterator[_Judged]:
-    """Nothing of a file system that has no limit on them."""
+    """Check the free inodes, unless the file system has no inode limit."""
     free, reserve = answer.free_inodes, answer.reserve_inodes
     if free is None:
         return
@@ -278,7 +275,7 @@ def _damage(answer: DescribeBrokerResponse) -> list[_Judged]:
 
 
 def _disk(answer: DescribeBrokerResponse) -> Iterator[_Judged]:
-    """Damage of the last month, which other replicas may have made good."""
+    """Report damage found in the last 30 days, even if it has since been repaired."""
     met = answer.damage_met
     if not met:
         return
@@ -298,7 +295,7 @@ def _hours(answer: DescribeBrokerResponse, since_ms: int) -> str:
 
 
 def _checked(answer: DescribeBrokerResponse) -> str:
-    """What it is worth that no partition is damaged now."""
+    """Describe how much of an undamaged broker's data has actually been verified."""
     if answer.damage_met:
         return "none of them damaged now"
     if answer.checked_ms:

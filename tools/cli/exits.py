@@ -1,11 +1,8 @@
-"""Exit codes of `ringlog`, and the one mapping from errors to them.
+"""The exit codes of `ringlog`, and the mapping from errors to exit codes and messages.
 
-Owns the numbers programs may rely on. Must not know commands.
-
-Invariants:
-    X1  An error leaves as one line on standard error, with cause and hint, and one of these
-        codes; a traceback is a bug, shown only with RINGLOG_DEBUG. Above it stands the end of the
-        log of a process that the command had started, where that failed.
+Scripts may rely on these numbers. An error is reported as one line on standard error, with its
+cause and hint. If a child process failed, the end of its log is printed first. Tracebacks are shown
+only when RINGLOG_DEBUG is set.
 """
 
 import enum
@@ -35,19 +32,19 @@ from ringlog.tools.launch.errors import ProcessFailed
 
 
 class Exit(enum.IntEnum):
-    """Exit codes."""
+    """The exit codes of `ringlog`."""
 
     DONE = 0
     FAILED = 1
     USAGE = 2
     REFUSED = 3
-    """Not found, or refused."""
+    """Something was not found, or the request was rejected."""
     UNREACHABLE = 4
     UNKNOWN = 5
-    """The outcome is unknown: it may have happened."""
+    """The operation may or may not have taken effect."""
     DAMAGED = 6
     INTERRUPTED = 130
-    """By Ctrl-C; another signal ends `ringlog` with 128 and its number."""
+    """Interrupted by Ctrl-C. Other signals exit with 128 plus the signal number."""
 
 
 _BY_TYPE: tuple[tuple[type[BaseException], Exit], ...] = (
@@ -68,7 +65,7 @@ _BY_TYPE: tuple[tuple[type[BaseException], Exit], ...] = (
     (FileNotFoundError, Exit.REFUSED),
     (KeyboardInterrupt, Exit.INTERRUPTED),
 )
-"""First match counts; what is not here is Exit.FAILED."""
+"""Exit codes by error type. The first match wins, and the default is `Exit.FAILED`."""
 
 _BY_CODE = {
     ErrorCode.PARTITION_DAMAGED: Exit.DAMAGED,
@@ -76,11 +73,11 @@ _BY_CODE = {
     ErrorCode.STORAGE_FAILED: Exit.UNKNOWN,
     ErrorCode.INTERNAL: Exit.FAILED,
 }
-"""What a broker answered, where it is more than "refused" or "not now"."""
+"""Broker errors with a specific exit code. Others give FAILED if retriable, else REFUSED."""
 
 
 def exit_of(error: BaseException) -> Exit:
-    """The exit code for an error that ended a command."""
+    """Return the exit code for an error that ended a command."""
     if isinstance(error, BrokerError):
         usual = Exit.FAILED if error.retriable else Exit.REFUSED
         return _BY_CODE.get(error.error_code, usual)
@@ -91,7 +88,7 @@ def exit_of(error: BaseException) -> Exit:
 
 
 def one_line(error: BaseException) -> str:
-    """Cause and hint of an error in one line that is safe for a terminal."""
+    """Format an error's cause and hint as one line, with control characters escaped."""
     match error:
         case RinglogError():
             cause, hint = error.cause, error.hint
@@ -100,8 +97,8 @@ def one_line(error: BaseException) -> str:
         case OSError():
             cause, hint = f"{error.filename or ''}: {error.strerror or error}".lstrip(": "), ""
         case ProcessFailed():
-            cause, hint = error.cause, "its log ends as above" if error.log else error.hint
+            cause, hint = error.cause, "see the end of its log above" if error.log else error.hint
         case _:
-            cause, hint = f"{type(error).__name__}: {error}", "RINGLOG_DEBUG=1 shows where"
+            cause, hint = f"{type(error).__name__}: {error}", "set RINGLOG_DEBUG=1 for a traceback"
     text = f"{cause}; {hint}" if hint else cause
     return visible(" ".join(text.split()))

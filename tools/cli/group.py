@@ -1,7 +1,4 @@
-"""`ringlog group`: consumer groups, shown, moved, changed and deleted.
-
-Owns the commands' arguments and what they print. Must not know the wire: `client.admin.sync` does.
-"""
+"""`ringlog group`: list, describe, reset, alter and delete consumer groups."""
 
 import sys
 import time
@@ -42,15 +39,15 @@ from ringlog.tools.cli.output import (
 _WHOLE = ("earliest", "latest")
 _COLUMNS = ("partition", "owner", "committed", "end", "lag")
 _RARE = ("waiting", "retrying", "parking", "parked", "rejected", "lost", "rewound")
-"""Columns that are shown where one of their numbers is not 0: 80 columns hold the others."""
+"""Columns that are shown only if a value is non-zero, so that the usual table fits 80 columns."""
 
 _SHORT = 8
-"""Digits of a member's id that tell it from the others."""
+"""Number of leading characters of a member ID that are shown."""
 
 
 @click.group(name="group")
 def command() -> None:
-    """Consumer groups: who is in, how far they are, and where they go on."""
+    """Manage consumer groups and their offsets."""
 
 
 @command.command(name="list")
@@ -59,7 +56,7 @@ def command() -> None:
 def list_groups(bootstrap_servers: str | None, *, as_json: bool) -> None:
     """List all groups.
 
-    GROUP.redrive remembers which dead letters of GROUP were brought back.
+    A group named GROUP.redrive tracks which dead letters of GROUP have been redriven.
     """
     with admin_of(bootstrap_servers) as admin:
         groups = admin.list_groups()
@@ -77,25 +74,35 @@ def list_groups(bootstrap_servers: str | None, *, as_json: bool) -> None:
 
 @command.command()
 @click.argument("group_id")
-@click.option("--watch", type=FiniteRange(0.2, 86_400), metavar="SECONDS", help="Show it again.")
+@click.option(
+    "--watch",
+    type=FiniteRange(0.2, 86_400),
+    metavar="SECONDS",
+    help="Refresh at this interval until Ctrl-C.",
+)
 @bootstrap_option
 @json_option
 def describe(
     group_id: str, watch: float | None, bootstrap_servers: str | None, *, as_json: bool
 ) -> None:
-    """Show members, lag, settings and troubles of GROUP_ID.
+    """Show the members, lag, settings and problems of GROUP_ID.
 
-    `lag` counts the records that are left from the committed offset on. Where there are any,
-    `waiting` counts the settled ranges and retries behind an older record that is not settled,
-    `retrying` the records that wait for another attempt, `parking` those on their way to the dead
-    letters, `parked` all that ever got there, `rejected` those that were dropped because the group
-    has no dead letters, `lost` those that retention took first, `rewound` settled ones that their
-    log has lost: the group went back for those that took their offsets.
+    `lag` is the number of records from the committed offset to the end. These columns appear only
+    when they are non-zero:
 
-    `ok` says that nothing stops the group, not that its records succeed: those that fail, or get
-    no verdict in time, show as `retrying` and then `parked`. With --watch the partitions are shown
-    again and again, until Ctrl-C; with --json too, all of it as one line each time.
-    """
+    \b
+    - `waiting`: acked ranges and retries after an older unacked record.
+    - `retrying`: records waiting for another attempt.
+    - `parking`: records being copied to the dead-letter topic.
+    - `parked`: total records dead-lettered.
+    - `rejected`: records dropped because dead-lettering is off.
+    - `lost`: records deleted by retention before they were processed.
+    - `rewound`: processed records that the log later lost. The group went
+      back to read the new records at those offsets.
+
+    `ok` means that the group is not blocked, even if records fail or time out; those appear under
+    `retrying` and then `parked`. With --watch, --json prints one line per refresh.
+    """  # noqa: D301
     with admin_of(bootstrap_servers) as admin:
         if watch is not None:
             _watch(admin, group_id, watch, as_json=as_json)
@@ -108,13 +115,13 @@ def describe(
     if found.members:
         without = "shared" if found.settings.get("group_mode") == "shared" else "none"
         print_table(
-            ("member", "client", "partitions", "silent for"),
+            ("member", "client", "partitions", "last heartbeat"),
             [
                 (
                     row.member_id[:_SHORT],
                     row.client_id,
                     " ".join(map(str, row.partitions)) or without,
-                    f"{row.idle_ms / 1000:.1f} s",
+                    f"{row.idle_ms / 1000:.1f} s ago",
                 )
                 for row in found.members
             ],
@@ -128,13 +135,17 @@ def describe(
 @click.argument("group_id")
 @click.argument("topic")
 @click.option(
-    "--to", "place", metavar="PLACE", help="earliest, latest, or a time, as 2026-01-31T08:00."
+    "--to", "place", metavar="PLACE", help="earliest, latest, or a time such as 2026-01-31T08:00."
 )
 @click.option(
-    "--offset", "offsets", multiple=True, metavar="PARTITION=OFFSET", help="Exactly there."
+    "--offset",
+    "offsets",
+    multiple=True,
+    metavar="PARTITION=OFFSET",
+    help="Set one partition's offset. Repeatable.",
 )
-@click.option("--force", is_flag=True, help="Also while the group has members.")
-@click.option("--dry-run", is_flag=True, help="Only show where it would go on.")
+@click.option("--force", is_flag=True, help="Reset even if the group has members.")
+@click.option("--dry-run", is_flag=True, help="Show the new offsets without applying them.")
 @bootstrap_option
 def reset(
     group_id: str,
@@ -146,19 +157,19 @@ def reset(
     force: bool,
     dry_run: bool,
 ) -> None:
-    """Let GROUP_ID go on elsewhere in TOPIC.
+    """Reset the offsets of GROUP_ID for TOPIC.
 
-    A time is this machine's unless it names a zone (2026-01-31T08:00Z), or milliseconds since 1970.
-    Partitions that --offset leaves out stay where they are.
+    A time is local unless it includes a zone (2026-01-31T08:00Z). Unix milliseconds are also
+    accepted. With --offset, the other partitions keep their offsets.
 
     Example: ringlog group reset billing orders --to earliest
     """
     if (place is None) == (not offsets):
-        raise click.UsageError("say where: --to PLACE, or --offset PARTITION=OFFSET")
+        raise click.UsageError("give either --to PLACE or --offset PARTITION=OFFSET")
     target: ResetTarget
     if place is None:
         target = {
-            _partition(name, topic): _number(text, "an offset, as 1500")
+            _partition(name, topic): _number(text, "an offset, such as 1500")
             for name, text in settings_from(
                 offsets, "--offset", "PARTITION=OFFSET", "0=1500"
             ).items()
@@ -169,31 +180,41 @@ def reset(
         try:
             before = admin.describe_group(group_id)
         except UnknownGroup:
-            before = None  # the reset says it, and what to do
+            before = None  # `reset_group` reports an unknown group, with a hint
         moved = admin.reset_group(group_id, topic, target, force=force, dry_run=dry_run)
     rows = before.partitions if before else ()
     old = {
         row.partition: row.committed for row in rows if row.topic == topic and row.committed >= 0
     }
     print_table(
-        ("partition", "is at", "would go on at")
+        ("partition", "current offset", "new offset")
         if dry_run
-        else ("partition", "was at", "goes on at"),
+        else ("partition", "old offset", "new offset"),
         [(number, old.get(number, "-"), offset) for number, offset in sorted(moved.items())],
     )
     if dry_run:
         is_busy = before and before.members and not force
-        say("nothing was changed" + ("; stop its members first, or add --force" if is_busy else ""))
+        say(
+            "nothing was changed"
+            + ("; stop the group's members first, or add --force" if is_busy else "")
+        )
 
 
 @command.command()
 @click.argument("group_id")
 @click.option(
-    "--config", "pairs", multiple=True, required=True, metavar="NAME=VALUE", help="Set a setting."
+    "--config",
+    "pairs",
+    multiple=True,
+    required=True,
+    metavar="NAME=VALUE",
+    help="Setting to change. Repeatable.",
 )
 @bootstrap_option
 def alter(group_id: str, pairs: tuple[str, ...], bootstrap_servers: str | None) -> None:
-    """Change settings of GROUP_ID; `dead_letter_topic=off`, or `=none`, turns dead letters off.
+    """Change the settings of GROUP_ID.
+
+    `dead_letter_topic=off` (or `none`) disables dead-lettering.
 
     Example: ringlog group alter billing --config max_attempts=10
     """
@@ -203,7 +224,7 @@ def alter(group_id: str, pairs: tuple[str, ...], bootstrap_servers: str | None) 
     }
     if str(settings.get("dead_letter_topic", "")).lower() in WORDS_FOR_OFF:
         settings["dead_letter_topic"] = ""
-    group_settings(settings)  # first: as a keyword, a name such as `group_id` is a TypeError
+    group_settings(settings)  # validate first: a keyword like `group_id` would raise TypeError
     with admin_of(bootstrap_servers) as admin:
         admin.alter_group(group_id, **settings)
     say(f"altered {group_id}")
@@ -213,9 +234,9 @@ def alter(group_id: str, pairs: tuple[str, ...], bootstrap_servers: str | None) 
 @click.argument("group_id")
 @bootstrap_option
 def delete(group_id: str, bootstrap_servers: str | None) -> None:
-    """Forget GROUP_ID, which has no members, and its offsets. Topics stay.
+    """Delete GROUP_ID and its offsets.
 
-    So do its dead letters, and the group GROUP_ID.redrive, which notes those that went back.
+    The group must have no members. Its dead letters and the group GROUP_ID.redrive are kept.
     """
     with admin_of(bootstrap_servers) as admin:
         admin.delete_group(group_id)
@@ -226,16 +247,16 @@ def _watch(admin: Admin, group_id: str, seconds: float, *, as_json: bool) -> Non
     with _screen(as_json=as_json) as show:
         while True:
             show(admin.describe_group(group_id))
-            sys.stdout.flush()  # a pipe would get it only when the buffer is full
+            sys.stdout.flush()  # otherwise a pipe receives nothing until the buffer fills
             time.sleep(seconds)
 
 
 @contextmanager
 def _screen(*, as_json: bool) -> Iterator[Callable[[GroupInfo], None]]:
-    """What shows a group, again and again."""
+    """Yield the function that displays each refresh of `--watch`."""
     console = Console(highlight=False)
     if as_json or not console.is_terminal:
-        # Where nothing can be overwritten `Live` shows the last one only.
+        # Without a terminal, `Live` would print only the final refresh.
         yield _print_document if as_json else _print_progress
         return
     with Live(console=console, auto_refresh=False) as live:
@@ -243,7 +264,7 @@ def _screen(*, as_json: bool) -> Iterator[Callable[[GroupInfo], None]]:
 
 
 def _live_table(found: GroupInfo) -> Table:
-    """With its time: it stays on the screen while no broker answers."""
+    """Build the `--watch` table, with a timestamp because it goes stale if no broker responds."""
     table = table_of(*_progress(found), _title(found))
     lines = [f"as of {time_text(wall_ms())}", *_troubles(found)]
     table.caption, table.caption_justify = Text("\n".join(map(visible, lines))), "left"
@@ -265,7 +286,7 @@ def _title(found: GroupInfo) -> str:
 
 
 def _progress(found: GroupInfo) -> tuple[list[str], list[list[object]]]:
-    """Columns and rows of the partitions."""
+    """Return the column names and rows of the partition table."""
     rare = [_rare(row) for row in found.partitions]
     shown = [place for place in range(len(_RARE)) if any(numbers[place] for numbers in rare)]
     rows = [
@@ -309,21 +330,23 @@ def _time(text: str) -> int | datetime:
     if text.isdecimal():
         if is_too_early(int(text)):
             raise click.UsageError(
-                f"{text} ms is a time before 1974: give milliseconds since 1970, a date as "
-                "2026-01-31, or --offset"
+                f"{text} ms is a time before 1974: give Unix milliseconds, a date such "
+                "as 2026-01-31, or --offset"
             )
         return int(text)
     try:
         return datetime.fromisoformat(text).astimezone()
     except (ValueError, OverflowError) as error:
         raise click.UsageError(
-            f"{text!r} is not earliest, latest or a time, as 2026-01-31T08:00"
+            f"{text!r} is not earliest, latest or a time such as 2026-01-31T08:00"
         ) from error
 
 
 def _partition(text: str, topic: str) -> int:
-    """By its number, or by its name as `describe` prints it."""
-    return _number(text.removeprefix(f"{topic}-"), f"a partition of {topic}, as 0 or {topic}-0")
+    """Parse a partition given as a number (`0`) or as `describe` prints it (`orders-0`)."""
+    return _number(
+        text.removeprefix(f"{topic}-"), f"a partition of {topic}, such as 0 or {topic}-0"
+    )
 
 
 def _number(text: str, what: str) -> int:

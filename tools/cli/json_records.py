@@ -1,10 +1,6 @@
-"""A record as a JSON object, the same in every command.
+"""The JSON representation of a record, shared by all commands.
 
-Owns the names of its fields and what becomes of bytes that are no text. Must not know where a
-record comes from.
-
-Invariants:
-    JR1 Bytes survive: what is not UTF-8 is base64, under a name that says so.
+A key or value that is not valid UTF-8 is base64-encoded, and its field name ends in `_base64`.
 """
 
 import base64
@@ -17,7 +13,7 @@ def json_record(
     value: bytes | None,
     headers: Sequence[tuple[str, bytes | None]],
 ) -> dict[str, object]:
-    """What a record holds, without its place."""
+    """Return the JSON fields for a record's content, without its topic, partition or offset."""
     return {
         "timestamp": timestamp_ms,
         **_field("key", key),

@@ -1,10 +1,4 @@
-"""Where partitions end, for commands that cannot go on without: an election is waited for.
-
-Owns how long. Must not know what is done with the ends.
-
-Invariants:
-    WFL1 What passes by itself is no error before it has been seen for `ELECTION_S`.
-"""
+"""Look up the end offsets of partitions, waiting for leader elections in progress."""
 
 import time
 
@@ -14,13 +8,13 @@ from ringlog.client.topic_info import PartitionInfo, TopicInfo
 from ringlog.tools.cli.waiting import LOOK_EVERY_S
 
 ELECTION_S = 10.0
-"""How long a partition may be without a leader before it is an error of its own."""
+"""Seconds to wait for a partition to get a leader before its error is reported."""
 
 
 def topic_with_leaders(admin: Admin, name: str) -> TopicInfo:
-    """As `describe_topic`, once no row has an error that is retriable, or the time is up."""
+    """Describe a topic, retrying for up to `ELECTION_S` while a partition has a retriable error."""
     topic = admin.describe_topic(name)
-    until_s = time.monotonic() + ELECTION_S  # from here: a frozen leader makes one look that long
+    until_s = time.monotonic() + ELECTION_S  # start now: the first request may have been this slow
     while time.monotonic() < until_s and any(
         row.error is not None and row.error.retriable for row in topic.partitions
     ):
@@ -30,7 +24,7 @@ def topic_with_leaders(admin: Admin, name: str) -> TopicInfo:
 
 
 def why_no_end(topic: str, row: PartitionInfo) -> RinglogError | None:
-    """The error of a row, naming its partition; None: it has its numbers."""
+    """Return the error that makes a partition's end offset unknown, or None if it is known."""
     if row.error is None:
         return None
-    return reworded(row.error, about=f"the end of {topic}-{row.partition} is not known")
+    return reworded(row.error, about=f"cannot get the end offset of {topic}-{row.partition}")

@@ -1,11 +1,7 @@
-"""A stream cut into records at a delimiter, bytes kept, in bounded memory.
+"""Split a byte stream into records at a delimiter, using bounded memory.
 
-Owns the cutting. Must not know topics or clients.
-
-Invariants:
-    LN1 Joining the records with the delimiter gives the input back, plus one delimiter at the
-        end where the input lacks it.
-    LN2 No more is held than one chunk and one record of at most `max_record_bytes`.
+No bytes are changed: joining the records with the delimiter reproduces the input, apart from a
+final delimiter. At most one chunk and one record of `max_record_bytes` are held in memory.
 """
 
 from collections.abc import Callable, Iterator
@@ -22,17 +18,17 @@ def records_of(
     max_record_bytes: int,
     on_read: Callable[[int], object],
 ) -> Iterator[bytes]:
-    """Cut `stream` at each `delimiter`; a last piece without one is a record too.
+    """Yield the records in `stream`. The last record does not need a trailing delimiter.
 
-    `on_read` is told the bytes of each piece that was read.
+    `on_read` is called with the size in bytes of each chunk that is read.
 
     Raises:
-        RecordTooLarge: no delimiter within `max_record_bytes`; the text gives the record's number.
+        RecordTooLarge: No delimiter was found within `max_record_bytes`.
     """
     rest = bytearray()
     number = 0
     while chunk := _read_some(stream):
-        # Looked through once: a long record that comes in many pieces costs no more than it has.
+        # Search only the new bytes, so that a long record in many chunks takes linear time.
         looked_through = max(0, len(rest) - len(delimiter) + 1)
         on_read(len(chunk))
         rest += chunk
@@ -44,14 +40,14 @@ def records_of(
         if len(rest) > max_record_bytes:
             raise RecordTooLarge(
                 f"record {number + 1} of the input is longer than {max_record_bytes} bytes",
-                hint="set --delimiter to what separates your records",
+                hint="set --delimiter to the text that separates your records",
             )
     if rest:
         yield bytes(rest)
 
 
 def _read_some(stream: BinaryIO) -> bytes:
-    # `read1` hands over what a pipe holds now: a slow writer's lines are sent as they come.
+    # `read1` returns whatever a pipe has available, so a slow writer's lines are sent promptly.
     read1 = getattr(stream, "read1", None)
     data = stream.read(CHUNK_BYTES) if read1 is None else read1(CHUNK_BYTES)
     return bytes(data)

@@ -1,6 +1,6 @@
-"""`ringlog log`: look into log files, check a data directory, mend a damaged one.
+"""`ringlog log`: options and output of `dump` and `verify`.
 
-Owns arguments and what is printed. Must not know formats: `segment_dump` and `log_check` do.
+The work is done in `segment_dump` and `log_check`.
 """
 
 import os
@@ -21,18 +21,18 @@ from ringlog.tools.cli.output import print_json, progress, say, visible
 
 @click.group(name="log")
 def command() -> None:
-    """Look into log files, check a data directory, mend a damaged one."""
+    """Inspect, verify and repair log files."""
 
 
 @command.command()
 @click.argument("path", type=click.Path(path_type=Path))
-@click.option("--records", is_flag=True, help="Show records, not batches.")
+@click.option("--records", is_flag=True, help="Show records instead of batches.")
 @json_option
 def dump(path: Path, *, records: bool, as_json: bool) -> int:
-    """Show the batches of a segment, or of all segments of a partition or data directory.
+    """Print the batches or records stored at PATH.
 
-    Reads only; a broker may be running, then the last batch may be half written. With --json
-    one object per line.
+    PATH is a segment file, a partition directory or a data directory. Nothing is modified. If a
+    broker is running, the last batch may be incomplete. --json prints one object per line.
 
     Example: ringlog log dump ringlog-data/orders-0 --records
     """
@@ -41,7 +41,7 @@ def dump(path: Path, *, records: bool, as_json: bool) -> int:
         surplus = segment_dump.surplus_of(file)
         if surplus:
             sys.stdout.flush()
-            say(f"ringlog log dump: {file}: harmless: {surplus} bytes behind its sealed end")
+            say(f"ringlog log dump: {file}: harmless: {surplus} extra bytes after the sealed end")
         try:
             for line in _lines_of(file, surplus, records=records, as_json=as_json):
                 sys.stdout.write(f"{line}\n")
@@ -74,31 +74,32 @@ def _lines_of(file: Path, surplus: int, *, records: bool, as_json: bool) -> Iter
 
 @command.command()
 @click.argument("data_dir", type=click.Path(path_type=Path))
-@click.option("--repair", is_flag=True, help="Cut damaged partitions back to what is whole.")
+@click.option("--repair", is_flag=True, help="Truncate damaged partitions at the first damage.")
 @click.option(
-    "--dry-run", is_flag=True, help="With --repair: say what it would do, change nothing."
+    "--dry-run", is_flag=True, help="With --repair: show the plan without changing anything."
 )
 @click.option(
     "--replicated",
     is_flag=True,
-    help="With --repair: also partitions with replicas on other brokers, none of which is whole.",
+    help="With --repair: include replicated partitions. Use only if no replica is intact.",
 )
 @json_option
 def verify(data_dir: Path, *, repair: bool, dry_run: bool, replicated: bool, as_json: bool) -> int:
-    """Read every byte of a data directory that no broker has open, and say what is wrong.
+    """Check every byte of a stopped broker's data directory.
 
-    Bytes come from the disk, not from memory, as far as the kernel lets go of them.
+    Data is read from the disk instead of the page cache where the kernel allows it.
 
-    A repair keeps a partition up to its first damage and drops all behind it; what it drops is
-    copied first. It is for partitions with one replica. One with replicas on other brokers needs
-    none: what it needs is said. Only where no replica is whole repair one, with --replicated, and
-    go on from it with `ringlog cluster recover`. See docs/damage.md. Exit code 6: damage was found,
-    or is left.
+    --repair drops everything after the first damage in a partition, and saves a copy of the dropped
+    bytes. It is meant for partitions with one replica; for the others, the command prints what to
+    do. If no replica is intact, repair one with --replicated and then run `ringlog cluster
+    recover`. See docs/damage.md.
+
+    Exits with code 6 if damage was found and not repaired.
 
     Example: ringlog log verify ringlog-data --repair --dry-run
     """
     if (dry_run or replicated) and not repair:
-        raise click.UsageError("--dry-run and --replicated belong to --repair")
+        raise click.UsageError("--dry-run and --replicated require --repair")
     with log_check.claimed(data_dir) as root:
         root.forget_pages()
         verdicts = _verify_all(root)
@@ -119,7 +120,7 @@ def verify(data_dir: Path, *, repair: bool, dry_run: bool, replicated: bool, as_
 
 
 def _verify_all(root: Directory) -> list[PartitionVerdict]:
-    """Verdict on the directory itself, then one for each partition."""
+    """Return the report for the data directory itself, followed by one for each partition."""
     marks = log_check.open_marks(root)
     names, listed = log_check.partition_names(root), log_check.replicas_listed(root)
     return [
@@ -139,7 +140,10 @@ def _repair_all(
     replicated: bool,
     quiet: bool,
 ) -> list[dict[str, object]]:
-    """Plan, and unless it is a dry run mend; repaired partitions get their new verdict."""
+    """Plan the repair of each damaged partition, and apply it unless this is a dry run.
+
+    The reports of the repaired partitions and of the data directory are replaced in place.
+    """
     plans: list[dict[str, object]] = []
     marks = log_check.open_marks(root)
     for place, verdict in enumerate(verdicts[1:], start=1):
@@ -181,7 +185,7 @@ def _show(verdicts: list[PartitionVerdict]) -> None:
 
 
 def _place_of(verdict: PartitionVerdict, finding: Finding) -> str:
-    # A partition's mark is in a file beside its directory.
+    # Normalize `..`: a partition's durable mark is stored in the parent directory.
     path = os.path.normpath(f"{verdict.path}/{finding.path}")
     return f"{path}{_finding_text(finding)}"
 

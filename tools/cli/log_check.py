@@ -1,16 +1,14 @@
-"""Verifying and repairing a data directory that no broker has open.
+"""Verify and repair the data directory of a stopped broker.
 
-Owns the claim on the directory, what is checked beside the partitions, which partitions a repair
-touches, and the next step for those that it does not. Must not know how damage is found or mended:
-`storage.integrity.verify` and `storage.integrity.offline_repair` do.
+This module locks the directory, checks the files outside the partitions, and decides which
+partitions may be repaired. `storage.integrity.verify` and `storage.integrity.offline_repair` handle
+the individual partitions.
 
-Invariants:
-    LC1 Nothing is read before the lock is held, so no broker writes meanwhile.
-    LC2 Without `repair` no file but the lock is written.
-    LC3 What is reported after a repair was read anew.
-    LC4 A partition has other replicas if its own files say so, or what is kept of the registry.
-    LC5 The next step for a replica is what its broker does with it, and says itself
-        (`broker.replicas.damage`): a log is fetched anew, lost votes keep it out.
+- The directory is locked before any data is read, so no broker can write to it concurrently.
+- Only a repair writes to any file other than the lock. A repaired partition is verified again.
+- A partition counts as replicated if its own files or the stored registry say so.
+- The advice for a damaged replica must match what `broker.replicas.damage` does: the broker
+  re-replicates a damaged log, but keeps a replica offline if its Raft votes are lost.
 """
 
 import os
@@ -70,8 +68,8 @@ from ringlog.storage.types import TopicPartition
 T = TypeVar("T", bound=msgspec.Struct)
 
 ANEW = (
-    "start the broker; when it meets the damage it gives this one up and fetches it anew; there is "
-    "nothing to repair by hand"
+    "start the broker, which fetches the data from another replica when it finds the "
+    "damage; no manual repair is needed"
 )
 _VOTES = (RAFT_STATE_NAME, PARTITION_IDENTITY_NAME)
 _REFUSED = "cannot be judged"
@@ -79,25 +77,25 @@ _REFUSED = "cannot be judged"
 
 @contextmanager
 def claimed(path: Path) -> Iterator[RealDirectory]:
-    """Hold the lock of a data directory.
+    """Lock a data directory and yield it.
 
     Raises:
-        FileNotFoundError: there is no such path.
-        WrongDirectory: it is no data directory; nothing was made in it.
-        DirectoryInUse: a broker, or another command, has it open; the text names the process.
+        FileNotFoundError: The path does not exist.
+        WrongDirectory: The path is not a data directory. Nothing was created in it.
+        DirectoryInUse: Another process holds the lock. The message identifies that process.
     """
     path.stat()
     if not (path / IDENTITY_NAME).exists() and not (path / DURABLE_MARKS_NAME).exists():
         raise WrongDirectory(
-            f"{path} is no data directory: it holds no {IDENTITY_NAME}",
-            hint="name the directory that the broker's data_dir names",
+            f"{path} is not a data directory: it has no {IDENTITY_NAME}",
+            hint="give the path from the broker's data_dir setting",
         )
     root = RealDirectory(path)
     try:
         lock = root.lock()
     except DirectoryInUse as error:
         raise DirectoryInUse(
-            str(error), hint="stop that process first: only a log at rest can be judged"
+            str(error), hint="stop that process first: a log cannot be verified while it is in use"
         ) from error
     try:
         yield root
@@ -106,7 +104,7 @@ def claimed(path: Path) -> Iterator[RealDirectory]:
 
 
 def partition_names(root: Directory) -> list[str]:
-    """Names of the directories that say they are a partition."""
+    """Return the names of the subdirectories that contain a partition identity file."""
     return [name for name in root.names() if _says_partition(root, name)]
 
 
@@ -114,15 +112,16 @@ def _says_partition(root: Directory, name: str) -> bool:
     try:
         return root.subdirectory(name).exists(PARTITION_IDENTITY_NAME)
     except AccessRefused:
-        return False  # the verdict on the data directory names it
+        return False  # `verify_root` reports this directory
 
 
 def verdict_of(
     root: Directory, name: str, marks: DurableMarks | None, replicas: int = 1
 ) -> PartitionVerdict:
-    """Read one partition; what may not be read is damage of it alone. Raises ReadFailed.
+    """Verify one partition. A permission error is reported as damage to that partition only.
 
-    `replicas` is how many it has at least, as somebody else says.
+    `replicas` is the replica count from the registry. The report uses the partition's own count if
+    that is higher. Raises ReadFailed.
     """
     directory = root.subdirectory(name)
     try:
@@ -140,12 +139,12 @@ def _told(error: StorageError) -> str:
 
 
 def open_marks(root: Directory) -> DurableMarks | None:
-    """The durable marks, None when the file is gone. Raises WrongDirectory."""
+    """Open the durable marks, or return None if the file is missing. Raises WrongDirectory."""
     return DurableMarks.open(root, mend=False) if root.exists(DURABLE_MARKS_NAME) else None
 
 
 def verify_root(root: Directory) -> PartitionVerdict:
-    """Read what a data directory holds beside partitions, and ask for those that should be."""
+    """Verify the files outside the partitions, and that every expected partition exists."""
     verdict = PartitionVerdict(root.path, [])
     identity = _state(root, IDENTITY_NAME, DirectoryIdentity, IDENTITY_FORMAT, verdict)
     if not root.exists(DURABLE_MARKS_NAME):
@@ -178,12 +177,12 @@ def _compare(
     expected: Mapping[str, TopicInfo],
     verdict: PartitionVerdict,
 ) -> None:
-    """Whether a directory holds the partition that its name and the registry say."""
+    """Check that a directory's partition identity matches its name and the registry."""
     path = f"{name}/{PARTITION_IDENTITY_NAME}"
     try:
         found = load_partition_identity(root.subdirectory(name))
     except (AccessRefused, DamagedState, FileMissing, WrongDirectory):
-        return  # the verdict on the partition names it
+        return  # the partition's own report covers this
     holds = f"holds partition {found.partition} of topic {found.topic}"
     if name == deleted_name(found.topic_partition, found.topic_uuid):
         verdict.add(Severity.HARMLESS, name, "was deleted; the next start removes it")
@@ -213,32 +212,32 @@ def _compare(
 
 
 class _Listing(NamedTuple):
-    """What says which partitions should be here."""
+    """The stored registry, which says which partitions belong in this data directory."""
 
     file: str
     state: RegistryState | None
-    """None: it cannot be told."""
+    """None if the registry is missing or cannot be used."""
     broker_id: int | None
-    """Whose partitions of it; None: all."""
+    """This broker's ID, or None if every listed partition belongs here."""
 
     def places(self, assignment: Assignment) -> bool:
-        """Whether a partition is this broker's."""
+        """Return True if the partition is assigned to this broker."""
         return self.broker_id is None or self.broker_id in assignment.replicas
 
     def admits(self, assignment: Assignment) -> bool:
-        """Whether it is, or is on its way here."""
+        """Return True if the partition is assigned to this broker or is being moved to it."""
         return self.broker_id is None or self.broker_id in assignment.holders
 
 
 def _listing(
     root: Directory, identity: DirectoryIdentity | None, verdict: PartitionVerdict
 ) -> _Listing:
-    """`registry.json` where the broker stands alone; in a cluster what it kept of ZooKeeper."""
+    """Load `registry.json` of a standalone broker, or a cluster broker's cached registry."""
     if identity is None and root.exists(KEPT_NAME):
-        return _Listing(KEPT_NAME, None, None)  # whose partitions of it is not known
+        return _Listing(KEPT_NAME, None, None)  # the broker ID is unknown
     if identity is not None and identity.registry is RegistryKind.ZOOKEEPER:
         kept = None
-        if root.exists(KEPT_NAME):  # else the broker takes ZooKeeper's word
+        if root.exists(KEPT_NAME):  # optional: the broker can reload it from ZooKeeper
             kept = _state(root, KEPT_NAME, KeptRegistry, KEPT_FORMAT, verdict)
         return _Listing(KEPT_NAME, kept.state if kept else None, identity.broker_id)
     state = None
@@ -281,7 +280,7 @@ def _state(
 
 
 def _expected(listing: _Listing) -> dict[str, TopicInfo]:
-    """Directories of partitions that the registry says are whole and on disk, with their topic."""
+    """Map the name of each partition directory that must exist to its topic."""
     topics = listing.state.topics if listing.state is not None else {}
     return {
         str(TopicPartition(topic.name, number)): topic
@@ -293,8 +292,8 @@ def _expected(listing: _Listing) -> dict[str, TopicInfo]:
 
 
 def replicas_listed(root: Directory) -> dict[str, int]:
-    """Directory of each partition that the registry lists -> how many replicas it has there."""
-    unread = PartitionVerdict(root.path, [])  # what is wrong with the listing, `verify_root` tells
+    """Map the directory name of each partition in the registry to its replica count."""
+    unread = PartitionVerdict(root.path, [])  # findings are dropped: `verify_root` reports them
     identity = _state(root, IDENTITY_NAME, DirectoryIdentity, IDENTITY_FORMAT, unread)
     listing = _listing(root, identity, unread)
     topics = listing.state.topics if listing.state is not None else {}
@@ -306,13 +305,16 @@ def replicas_listed(root: Directory) -> dict[str, int]:
 
 
 def _lost(verdict: PartitionVerdict, names: Iterable[str]) -> list[str]:
-    """Those of `names` that are damaged."""
+    """Return the files among `names` that are damaged."""
     damaged = {one.path for one in verdict.findings if one.severity is Severity.DAMAGE}
     return [name for name in names if name in damaged]
 
 
 def next_step(verdict: PartitionVerdict) -> str:
-    """What to do about a partition that other brokers hold, too; empty: nothing, or it is said."""
+    """Return advice for a damaged replicated partition.
+
+    The result is "" if the partition is intact, or if its findings already include a hint.
+    """
     if not verdict.is_damaged or any(one.text.startswith(_REFUSED) for one in verdict.findings):
         return ""
     return LOST_REPLICA_HINT if _lost(verdict, _VOTES) else ANEW
@@ -325,15 +327,15 @@ def plan_of(
     *,
     replicated: bool = False,
 ) -> RepairPlan | None:
-    """What a repair of a partition would do; None when it is not damaged.
+    """Plan the repair of a partition, or return None if it is not damaged.
 
-    `replicated`: those with other replicas as well.
+    The plan is a refusal if the partition has other replicas and `replicated` is False.
     """
     has_others = verdict.replicas > 1
     if verdict.is_damaged and has_others and not replicated:
         return refuse(verdict, LOST_REPLICA_HINT if _lost(verdict, _VOTES) else REPLICATED)
     if has_others and (lost := _lost(verdict, (*_VOTES, START_STATE_NAME))):
-        # Nor from a backup: it would forget what was promised since.
+        # A backup cannot replace these files either: it would lack any later Raft votes.
         text = f"nothing can take the place of {' and '.join(lost)}"
         return refuse(verdict, f"{text}: repair the replica of another broker")
     directory = root.subdirectory(Path(verdict.path).name)
@@ -342,7 +344,7 @@ def plan_of(
 
 
 def other_way(verdict: PartitionVerdict, plan: RepairPlan) -> list[str]:
-    """A line on how to lose the oldest records instead of the newest; none where that cannot be."""
+    """Return advice on dropping the oldest records instead of the newest, or [] if impossible."""
     identity, edge = verdict.identity, plan.whole_from
     if identity is None or edge is None or identity.topic.startswith(INTERNAL_PREFIX):
         return []
@@ -356,25 +358,28 @@ def other_way(verdict: PartitionVerdict, plan: RepairPlan) -> list[str]:
 
 
 def repair(root: Directory, name: str, plan: RepairPlan) -> PartitionVerdict:
-    """Carry out a plan and read the partition anew. Raises StorageError as `apply_repair`."""
+    """Apply a repair plan and verify the partition again. Raises StorageError."""
     marks = DurableMarks.open(root)
     apply_repair(root.subdirectory(name), marks, plan)
     return verdict_of(root, name, marks)
 
 
 def check_owner(path: Path) -> None:
-    """Refuse to write files that the broker could not open afterwards. Raises WrongDirectory."""
+    """Raise WrongDirectory if another user owns the directory.
+
+    The broker might be unable to open the files that a repair by this user creates.
+    """
     identity = path / IDENTITY_NAME
     if identity.exists() and (owner := identity.stat().st_uid) != os.geteuid():
         raise WrongDirectory(
-            f"{path} belongs to user {owner}; files that a repair by user {os.geteuid()} makes "
-            f"would not open for its broker",
+            f"{path} belongs to user {owner}; its broker could not open files created "
+            f"by a repair as user {os.geteuid()}",
             hint=f"sudo -u '#{owner}' ringlog log verify --repair {path}",
         )
 
 
 def _no_marks() -> DurableMarks:
-    """Marks of a directory that lost them, without making the file (LC2)."""
+    """Return empty in-memory marks, so that planning does not create the missing marks file."""
     nowhere = MemoryDirectory()
     nowhere.create()
     return DurableMarks.open(nowhere)

@@ -1,7 +1,4 @@
-"""Options that many commands share.
-
-Owns their names, defaults and help texts. Must not know what a command does with them.
-"""
+"""Options and argument parsers shared by several commands."""
 
 import math
 import os
@@ -23,40 +20,40 @@ _ESCAPE = re.compile(r"(\\(?:x[0-9A-Fa-f]{2}|.|$))", re.DOTALL)
 _ESCAPES = {r"\n": b"\n", r"\r": b"\r", r"\t": b"\t", r"\0": b"\0", "\\\\": b"\\"}
 
 BOOTSTRAP_TIMEOUT_MS = 5_000
-"""How long a command looks for a broker before it says that there is none."""
+"""How long a command tries to reach a broker before it fails."""
 
 
 class FiniteRange(click.FloatRange):
-    """A range that takes neither `nan` nor `inf`."""
+    """A float range that rejects `nan` and `inf`."""
 
     def convert(
         self, value: float, param: click.Parameter | None, ctx: click.Context | None
     ) -> float:
-        """See `click.ParamType`."""
+        """Convert the value, and fail if it is not finite."""
         number = float(super().convert(value, param, ctx))
         if not math.isfinite(number):
-            self.fail(f"{value} is no finite number.", param, ctx)
+            self.fail(f"{value} is not a finite number.", param, ctx)
         return number
 
 
 def bootstrap_option(command: Callable[P, R]) -> Callable[P, R]:
-    """`-b/--bootstrap-servers`; without it the environment, then 127.0.0.1:5555."""
+    """Add the `-b/--bootstrap-servers` option."""
     return click.option(
         "-b",
         "--bootstrap-servers",
         metavar="HOST:PORT[,...]",
-        help="Brokers to ask first. Default: $RINGLOG_BOOTSTRAP_SERVERS, then 127.0.0.1:5555.",
+        help="Broker addresses. Default: $RINGLOG_BOOTSTRAP_SERVERS or 127.0.0.1:5555.",
     )(command)
 
 
 def json_option(command: Callable[P, R]) -> Callable[P, R]:
-    """`--json`."""
-    return click.option("--json", "as_json", is_flag=True, help="Print JSON for programs.")(command)
+    """Add the `--json` flag."""
+    return click.option("--json", "as_json", is_flag=True, help="Print JSON.")(command)
 
 
 def admin_of(bootstrap_servers: str | None) -> "Admin":
-    """An `Admin` for one command; the names of brokers are as `bootstrap_option` gives them."""
-    from ringlog.client import Admin  # not every command has brokers to ask
+    """Create an `Admin` client from the value of `--bootstrap-servers`."""
+    from ringlog.client import Admin  # imported late: some commands need no client
 
     return Admin(bootstrap_servers, bootstrap_timeout_ms=BOOTSTRAP_TIMEOUT_MS)
 
@@ -67,18 +64,18 @@ def settings_from(
     shape: str = "NAME=VALUE",
     example: str = "retention.ms=60000",
 ) -> dict[str, str]:
-    """`("retention.ms=1", ...)` as a mapping. Raises InvalidArgument, which names the option."""
+    """Parse `NAME=VALUE` arguments into a dict. Raises InvalidArgument, naming `option`."""
     settings: dict[str, str] = {}
     for pair in pairs:
         name, equals, value = pair.partition("=")
         if not equals or not name:
             raise InvalidArgument(
-                f"{option} {pair!r} is not {shape}",
+                f"{option} {pair!r} does not have the form {shape}",
                 hint=f"for example {option} {example}",
             )
         if name in settings:
             raise InvalidArgument(
-                f"{option} gives {name} twice: {settings[name]!r} and {value!r}",
+                f"{option} sets {name} twice: {settings[name]!r} and {value!r}",
                 hint="give each setting once",
             )
         settings[name] = value
@@ -86,13 +83,13 @@ def settings_from(
 
 
 def bytes_from(text: str, name: str = "--delimiter") -> bytes:
-    r"""Bytes of a separator typed by a person: `\n \r \t \0 \\ \xNN`, the rest as typed.
+    r"""Convert a separator argument to bytes, expanding `\n \r \t \0 \\ \xNN`.
 
     Raises:
-        InvalidArgument: nothing, or another escape.
+        InvalidArgument: The text is empty or contains any other escape sequence.
     """
     pieces = _ESCAPE.split(text)
-    # `split` gives plain text and escapes by turns; the shell's own bytes come back unchanged.
+    # `split` alternates between plain text and escapes. `fsencode` restores the original bytes.
     data = b"".join(
         _escaped(piece, name) if place % 2 else os.fsencode(piece)
         for place, piece in enumerate(pieces)
@@ -108,6 +105,6 @@ def _escaped(escape: str, name: str) -> bytes:
     if len(escape) == 4:
         return bytes.fromhex(escape[2:])
     raise InvalidArgument(
-        f"{name}: {escape!r} is no escape",
-        hint=r"known are \n \r \t \0 \xNN, and \\ for a backslash",
+        f"{name}: unknown escape sequence {escape!r}",
+        hint=r"valid escapes: \n \r \t \0 \xNN, and \\ for a backslash",
     )

@@ -1,11 +1,9 @@
-"""What commands print: tables for people, JSON for programs, messages and bars elsewhere.
+"""Output helpers for the commands: tables, JSON, messages and progress bars.
 
-Owns the one rule about untrusted text: control and ANSI bytes reach a terminal escaped, and
-anything else raw. Must not know brokers.
-
-Invariants:
-    O1  Standard output carries results only; progress, counts and errors go to standard error.
-    O2  With `--json` standard output is one JSON value (or one per line), nothing else.
+- Standard output carries only results. Progress, summaries and errors go to standard error.
+- With `--json`, standard output contains only JSON: one value, or one value per line.
+- Text from records or brokers is untrusted, so control characters and ANSI sequences are escaped
+  before they reach a terminal. Record bytes written to a file or pipe are left unchanged.
 """
 
 import json
@@ -25,44 +23,47 @@ from rich.text import Text
 T = TypeVar("T")
 
 STDOUT = 1
-"""Its file descriptor."""
+"""The file descriptor of standard output."""
 
 _FILE_COLUMNS = 10_000
-"""A file has no width: whoever searches it finds no name folded."""
+"""Table width for files and pipes. Names are never wrapped there, so they can be searched for."""
 
 
 def refuse_unread() -> None:
-    """Raise BrokenPipeError if nobody reads standard output any more (`| head`).
+    """Raise BrokenPipeError if the reader of standard output has exited (`| head`).
 
-    Else only who writes again is told, and there may be nothing to write for days.
+    Otherwise only the next write would detect this, and a quiet topic may not cause one for days.
     """
     poll = select.poll()
-    poll.register(STDOUT, 0)  # errors are always told
+    poll.register(STDOUT, 0)  # POLLERR is reported even with an empty event mask
     if any(events & select.POLLERR for _, events in poll.poll(0)):
         raise BrokenPipeError
 
 
 def print_json(value: object) -> None:
-    """One JSON value on standard output, as one line."""
+    """Print a value to standard output as one line of JSON."""
     sys.stdout.write(json_line(value))
 
 
 def json_line(value: object) -> str:
-    """`value` as a line. For a terminal in ASCII: JSON alone lets some control codes through."""
+    """Return `value` as one line of JSON.
+
+    The line is pure ASCII on a terminal, because JSON does not escape all control characters.
+    """
     return json.dumps(value, ensure_ascii=sys.stdout.isatty()) + "\n"
 
 
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]], title: str = "") -> None:
-    """A table on standard output, as wide as it is unless a terminal is narrower.
+    """Print a table to standard output, wrapping cells only to fit a terminal.
 
-    Cells are text, never markup.
+    Cells are treated as plain text, never as rich markup.
     """
     width = None if sys.stdout.isatty() else _FILE_COLUMNS
     Console(highlight=False, width=width).print(table_of(columns, rows, title))
 
 
 def table_of(columns: Sequence[str], rows: Iterable[Sequence[object]], title: str = "") -> Table:
-    """The table that `print_table` prints."""
+    """Build a table whose title and cells have their control characters escaped."""
     table = Table(title=Text(visible(title)) if title else None, title_justify="left")
     for column in columns:
         table.add_column(column, overflow="fold")
@@ -72,26 +73,26 @@ def table_of(columns: Sequence[str], rows: Iterable[Sequence[object]], title: st
 
 
 def counted(count: int, noun: str) -> str:
-    """`1 topic`, `2 topics`."""
+    """Return a count with its noun in the singular or plural: `1 topic`, `2 topics`."""
     return f"{count} {noun}{'' if count == 1 else 's'}"
 
 
 def time_text(ms: int) -> str:
-    """A moment, milliseconds since 1970, for people."""
+    """Format Unix milliseconds as a UTC date and time."""
     return datetime.fromtimestamp(ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
 
 
 def say(text: str) -> None:
-    """A line for people, on standard error."""
+    """Print a message to standard error, with control characters escaped."""
     sys.stderr.write(f"{visible(text)}\n")
     sys.stderr.flush()
 
 
 @contextmanager
 def bar(text: str, total: int | None) -> Iterator[Callable[[int], object]]:
-    """A bar on standard error where that is a terminal and `total` is known.
+    """Show a progress bar if standard error is a terminal and `total` is known.
 
-    Yields what is to be called with each step forward.
+    Yields a function that advances the bar by a given amount.
     """
     if total is None or not sys.stderr.isatty():
         yield _no_step
@@ -104,7 +105,7 @@ def bar(text: str, total: int | None) -> Iterator[Callable[[int], object]]:
 
 
 def progress(items: Sequence[T], text: str) -> Iterator[T]:
-    """Pass `items` on, with a bar."""
+    """Yield `items` while showing a progress bar."""
     with bar(text, len(items)) as advance:
         for item in items:
             yield item
@@ -112,11 +113,11 @@ def progress(items: Sequence[T], text: str) -> Iterator[T]:
 
 
 def _no_step(count: int) -> None:
-    """A step where no bar is shown."""
+    """Ignore a progress update when no bar is shown."""
 
 
 class _Lines(logging.Handler):
-    """Log records as lines for people."""
+    """Prints each log record as one line on standard error."""
 
     def emit(self, record: logging.LogRecord) -> None:
         say(f"ringlog: {' '.join(record.getMessage().split())}")
@@ -128,12 +129,12 @@ _lines_of_steps = _Lines(logging.INFO)
 
 
 def show_warnings() -> None:
-    """Let warnings of the client library reach people, one line each, escaped."""
-    _CLIENT.addHandler(_lines)  # a second time does nothing
+    """Print the client library's warnings to standard error."""
+    _CLIENT.addHandler(_lines)  # adding the same handler twice has no effect
 
 
 def show_steps(name: str) -> None:
-    """Let the steps that a logger tells of reach people, where standard error is a terminal."""
+    """Print the INFO messages of the logger `name` if standard error is a terminal."""
     if sys.stderr.isatty():
         logger = logging.getLogger(name)
         logger.setLevel(logging.INFO)
@@ -142,7 +143,7 @@ def show_steps(name: str) -> None:
 
 @contextmanager
 def without_warnings() -> Iterator[None]:
-    """Keep them back: the command itself says how each record ended."""
+    """Suppress the client library's warnings, for commands that report failures themselves."""
     before = _CLIENT.level
     _CLIENT.setLevel(logging.ERROR)
     try:
@@ -152,7 +153,7 @@ def without_warnings() -> Iterator[None]:
 
 
 def visible(text: str) -> str:
-    """`text` with control characters (ANSI sequences among them) spelled out."""
+    """Return `text` with control characters, including ANSI sequences, escaped."""
     if text.isprintable():
         return text
     return "".join(
@@ -161,7 +162,7 @@ def visible(text: str) -> str:
 
 
 def visible_bytes(data: bytes) -> bytes:
-    r"""Record bytes for a terminal: UTF-8 text with control characters spelled out."""
+    """Escape invalid UTF-8 and all control characters except tab, for display on a terminal."""
     text = data.decode("utf-8", "backslashreplace")
     return "".join(
         character if character.isprintable() or character == "\t" else repr(character)[1:-1]
@@ -170,10 +171,12 @@ def visible_bytes(data: bytes) -> bytes:
 
 
 def is_confirmed(question: str) -> bool:
-    """Ask on standard error. Raises click.UsageError where standard input ends unanswered."""
+    """Ask a yes/no question on standard error. Raises click.UsageError at end of input."""
     try:
         return click.confirm(question, err=True)
     except click.Abort as error:
         if isinstance(error.__context__, EOFError):
-            raise click.UsageError("standard input ended unanswered: say --yes") from None
+            raise click.UsageError(
+                "standard input ended without an answer; use --yes to confirm"
+            ) from None
         raise

@@ -1,7 +1,4 @@
-"""`ringlog cluster plan`, `apply` and `cancel`: what would move, what moves, and how far it is.
-
-Owns the commands' arguments and what they print. Must not know the wire: `client.admin.sync` does.
-"""
+"""`ringlog cluster plan`, `apply` and `cancel`: create, run and monitor replica reassignments."""
 
 import time
 from collections.abc import Sequence
@@ -17,29 +14,32 @@ from ringlog.tools.cli.options import admin_of, bootstrap_option, json_option
 from ringlog.tools.cli.output import bar, counted, print_json, print_table, say, time_text, visible
 
 SHOWN_MOVES = 20
-"""Moves of a plan in a table; `--json` has all."""
+"""Maximum rows in the table of moves. `--json` lists all of them."""
 
 LOOK_EVERY_S = 0.5
-"""Between two looks at a plan that is waited for."""
+"""Seconds between polls while `apply --wait` waits for a plan."""
 
 
 class NoSuchPlan(RinglogError):
-    """No plan that is kept has this id."""
+    """No stored plan has the given ID."""
 
     code = "NO_SUCH_PLAN"
 
 
 @click.group(name="plan")
 def group() -> None:
-    """Compute which replicas would move, and show it. `ringlog cluster apply` carries it out."""
+    """Plan replica moves between brokers.
+
+    A plan changes nothing until you run `ringlog cluster apply`.
+    """
 
 
 @group.command()
-@click.option("--broker", "broker_id", type=int, required=True, help="Id of who joins.")
+@click.option("--broker", "broker_id", type=int, required=True, help="ID of the new broker.")
 @bootstrap_option
 @json_option
 def join(broker_id: int, bootstrap_servers: str | None, *, as_json: bool) -> None:
-    """Plan what a broker that came to the cluster would take over.
+    """Plan moving replicas to a new broker.
 
     Example: ringlog cluster plan join --broker 4
     """
@@ -48,11 +48,11 @@ def join(broker_id: int, bootstrap_servers: str | None, *, as_json: bool) -> Non
 
 
 @group.command()
-@click.option("--broker", "broker_id", type=int, required=True, help="Id of who leaves.")
+@click.option("--broker", "broker_id", type=int, required=True, help="ID of the broker to remove.")
 @bootstrap_option
 @json_option
 def decommission(broker_id: int, bootstrap_servers: str | None, *, as_json: bool) -> None:
-    """Plan who would take over what a broker holds, so that it can leave.
+    """Plan moving all replicas off a broker.
 
     Example: ringlog cluster plan decommission --broker 2
     """
@@ -61,12 +61,12 @@ def decommission(broker_id: int, bootstrap_servers: str | None, *, as_json: bool
 
 
 @group.command()
-@click.option("--broker", "broker_id", type=int, required=True, help="Id of who is replaced.")
-@click.option("--by", type=int, required=True, help="Id of who takes over all it holds.")
+@click.option("--broker", "broker_id", type=int, required=True, help="ID of the broker to replace.")
+@click.option("--by", type=int, required=True, help="ID of the replacement broker.")
 @bootstrap_option
 @json_option
 def replace(broker_id: int, by: int, bootstrap_servers: str | None, *, as_json: bool) -> None:
-    """Plan to put one broker in the place of another.
+    """Plan moving all replicas of one broker to another.
 
     Example: ringlog cluster plan replace --broker 2 --by 5
     """
@@ -75,14 +75,16 @@ def replace(broker_id: int, by: int, bootstrap_servers: str | None, *, as_json: 
 
 
 @group.command()
-@click.option("--broker", "broker_id", type=int, required=True, help="Id of who is weighed anew.")
-@click.option("--weight", "new_weight", type=int, required=True, help="Its new share; 1 is usual.")
+@click.option("--broker", "broker_id", type=int, required=True, help="ID of the broker to change.")
+@click.option(
+    "--weight", "new_weight", type=int, required=True, help="New relative weight; 1 is normal."
+)
 @bootstrap_option
 @json_option
 def weight(
     broker_id: int, new_weight: int, bootstrap_servers: str | None, *, as_json: bool
 ) -> None:
-    """Plan what would move if a broker had another share of the replicas.
+    """Plan changing a broker's share of the replicas.
 
     Example: ringlog cluster plan weight --broker 1 --weight 2
     """
@@ -94,14 +96,14 @@ def weight(
 @bootstrap_option
 @json_option
 def list_plans(bootstrap_servers: str | None, *, as_json: bool) -> None:
-    """List the plans that are kept, the newest first."""
+    """List the stored plans, newest first."""
     with admin_of(bootstrap_servers) as admin:
         plans = admin.list_plans()
     if as_json:
         print_json(msgspec.to_builtins(plans))
         return
     print_table(
-        ("plan", "aim", "made", "moves", "state", "done"),
+        ("plan", "goal", "created", "moves", "state", "done"),
         [
             (one.plan_id, _aim(one), time_text(one.created_ms), _moves(one), one.state, _done(one))
             for one in plans
@@ -114,13 +116,13 @@ def list_plans(bootstrap_servers: str | None, *, as_json: bool) -> None:
 @bootstrap_option
 @json_option
 def show(plan_id: str, bootstrap_servers: str | None, *, as_json: bool) -> None:
-    """Show the plan PLAN_ID again."""
+    """Show a stored plan."""
     with admin_of(bootstrap_servers) as admin:
         plan = _kept(admin, plan_id)
     _show(plan, as_json=as_json)
 
 
-# -- carried out -------------------------------------------------------------------------------
+# -- Applying plans ----------------------------------------------------------------------------
 
 
 @click.command()
@@ -128,19 +130,22 @@ def show(plan_id: str, bootstrap_servers: str | None, *, as_json: bool) -> None:
 @click.option(
     "--max-bytes-per-second",
     type=click.IntRange(min=1),
-    help="Most that one broker sends to new replicas. Default: as that broker is set.",
+    help="Limit on each broker's copy rate. Default: its replica_copy_bytes_per_second.",
 )
-@click.option("--wait", is_flag=True, help="Return when it has ended. Ctrl-C ends only the wait.")
+@click.option(
+    "--wait", is_flag=True, help="Wait for the plan to finish. Ctrl-C stops only the wait."
+)
 @bootstrap_option
 def apply(
     plan_id: str, max_bytes_per_second: int | None, bootstrap_servers: str | None, *, wait: bool
 ) -> int:
-    """Carry the plan PLAN_ID out, while producers and consumers go on.
+    """Run a plan while the cluster keeps serving clients.
 
-    A partition gets its new replicas first; an old one goes when they hold all records. Whoever
-    dies meanwhile, it goes on. Again for a plan that runs or is being taken back: change its speed.
+    An old replica is removed only after the new ones have caught up. The plan continues after
+    broker failures. To change the rate of a plan that is running or being cancelled, apply it
+    again.
 
-    Exit code with --wait: 0: done; 1: somebody has cancelled it.
+    Exit codes with --wait: 0 done; 1 cancelled.
 
     Example: ringlog cluster apply 1f0c9a5b7d3e2468 --wait
     """
@@ -149,12 +154,11 @@ def apply(
         if wait:
             plan = _await_end(admin, plan)
     if plan.is_under_way:
-        state = "runs" if plan.state == "running" else f"is {plan.state}"
-        say(f"plan {plan_id} {state}; ringlog cluster status shows how far it is")
+        say(f"plan {plan_id} is {plan.state}; ringlog cluster status shows its progress")
         return Exit.DONE
     say(f"plan {plan_id} is {plan.state}")
     if plan.state == "done" and plan.kind in {"decommission", "replace"}:
-        say(f"stop broker {plan.broker_id} now: while it runs, new topics are placed on it")
+        say(f"stop broker {plan.broker_id} now, or new topics will be placed on it")
     return Exit.DONE if plan.state == "done" else Exit.FAILED
 
 
@@ -162,9 +166,10 @@ def apply(
 @click.argument("plan_id")
 @bootstrap_option
 def cancel(plan_id: str, bootstrap_servers: str | None) -> None:
-    """End the plan PLAN_ID.
+    """Cancel a plan.
 
-    What has been moved stays; what moves goes back, or on to its end where that is nearer.
+    Completed moves are kept. A move in progress is rolled back, unless it has already removed an
+    old replica, in which case it finishes.
     """
     with admin_of(bootstrap_servers) as admin:
         plan = admin.cancel_plan(plan_id)
@@ -174,9 +179,9 @@ def cancel(plan_id: str, bootstrap_servers: str | None) -> None:
 
 
 def _await_end(admin: Admin, plan: Plan) -> Plan:
-    """Wait until a plan has ended, with a bar; what keeps it from that is said once."""
+    """Wait for a plan to finish, showing a progress bar and printing each obstacle once."""
     said: set[str] = set()
-    with bar("moved", 100) as advance:
+    with bar("moving", 100) as advance:
         shown = 0
         while plan.is_under_way:
             time.sleep(LOOK_EVERY_S)
@@ -194,15 +199,15 @@ def _kept(admin: Admin, plan_id: str) -> Plan:
     for plan in admin.list_plans():
         if plan.plan_id == plan_id:
             return plan
-    raise NoSuchPlan(f"no plan {plan_id!r} is kept", hint="ringlog cluster plan list")
+    raise NoSuchPlan(f"plan {plan_id!r} not found", hint="see ringlog cluster plan list")
 
 
-# -- printed -----------------------------------------------------------------------------------
+# -- Output ------------------------------------------------------------------------------------
 
 
 def _show_new(plan: Plan, *, as_json: bool) -> None:
     _show(plan, as_json=as_json)
-    say(f"nothing moves yet; to carry it out: ringlog cluster apply {plan.plan_id}")
+    say(f"nothing has moved yet; to start, run: ringlog cluster apply {plan.plan_id}")
 
 
 def _show(plan: Plan, *, as_json: bool) -> None:
@@ -234,7 +239,7 @@ def _print_moves(moves: Sequence[PlanMove]) -> None:
 
 
 def print_progress(plan: Plan) -> None:
-    """How far a plan is that is carried out, and what moves just now."""
+    """Print the progress of a running plan and its active moves."""
     ended = sum(move.state in {"done", "dropped"} for move in plan.moves)
     click.echo(
         visible(
@@ -248,7 +253,7 @@ def print_progress(plan: Plan) -> None:
 
 
 def print_under_way(moves: Sequence[PlanMove]) -> None:
-    """What moves just now, and why something does not get on."""
+    """Print the active moves and the reason for each blocked move."""
     if moving := [move for move in moves if move.state == "moving"]:
         _print_moves(moving)
     for line in _obstacles(moves):
@@ -257,19 +262,19 @@ def print_under_way(moves: Sequence[PlanMove]) -> None:
 
 def _obstacles(moves: Sequence[PlanMove]) -> list[str]:
     return [
-        f"{move.topic}-{move.partition} does not get on: {move.obstacle}"
+        f"{move.topic}-{move.partition} is blocked: {move.obstacle}"
         for move in moves
         if move.obstacle
     ]
 
 
 def _held_up(plan: Plan) -> list[str]:
-    """Why a plan does not get on, and what helps."""
+    """Return one message for each reason that a plan is not making progress."""
     return _obstacles(plan.moves) + ([_waits(plan)] if plan.waits_because else [])
 
 
 def _waits(plan: Plan) -> str:
-    return f"it waits with the next partition: {plan.waits_because}"
+    return f"the next move is waiting: {plan.waits_because}"
 
 
 def _done(plan: Plan) -> str:
@@ -281,14 +286,14 @@ def _total(plan: Plan) -> str:
 
 
 def _moves(plan: Plan) -> int:
-    """Replicas that go to another broker."""
+    """Return the number of replicas that the plan moves to another broker."""
     return sum(len(set(move.after) - set(move.before)) for move in plan.moves)
 
 
 def _aim(plan: Plan) -> str:
     match plan.kind:
         case "replace":
-            return f"replace broker {plan.broker_id} by {plan.by}"
+            return f"replace broker {plan.broker_id} with broker {plan.by}"
         case "weight":
             return f"weight {plan.weight} for broker {plan.broker_id}"
         case _:

@@ -1,14 +1,10 @@
-"""`ringlog produce`: a file or standard input into a topic, one record per line.
+"""`ringlog produce`: send a file or standard input to a topic, one record per line.
 
-Owns the bookkeeping of what was stored, so that the end can say where to resume. Must not know
-batches: `BatchProducer` does.
-
-Invariants:
-    PR1 Exit 0 only when every record of the input was acknowledged (with --acks 0: taken).
-    PR2 When it ends early, the message gives the number of the first record that is not known
-        to be stored, whether it may be, and how many behind it are. So it does when a second
-        signal ends the wait for what was sent before the first.
-    PR3 A failure is noticed with the next record, not at the end of the input.
+- The exit code is 0 only if every record was acknowledged (with `--acks 0`: accepted).
+- If the command ends early, it reports the first record that is not known to be stored, whether
+  that record may have been stored, and how many later records were. It does so even if a second
+  signal interrupts the wait for in-flight records.
+- A failed delivery is noticed when the next record is sent, not only at the end of the input.
 """
 
 import os
@@ -36,35 +32,35 @@ from ringlog.tools.cli.waiting import waits_told
 from ringlog.tools.launch.signals import last_word
 
 WINDOW = 200_000
-"""Deliveries looked after at once."""
+"""Maximum number of deliveries tracked at once."""
 
 MAX_RECORD_BYTES = 64 << 20
 
 INTERRUPTED_TIMEOUT_S = 5.0
-"""Longest time that Ctrl-C leaves to what is on its way."""
+"""Seconds to wait for in-flight records after Ctrl-C."""
 
-_NOT_AWAITED = DeliveryUnknown("nobody waited for the answer")
+_NOT_AWAITED = DeliveryUnknown("stopped waiting for the acknowledgement")
 
 
 class Ledger:
-    """What became of the records, in input order."""
+    """Tracks delivery results in input order, so that a failed run can say where to resume."""
 
     def __init__(self, *, is_confirmed: bool = True) -> None:
         self.is_confirmed = is_confirmed
-        """False: with --acks 0, where "stored" means that the leader has taken them."""
+        """False with `--acks 0`, where "stored" means only that the leader accepted a record."""
         self.sent = 0
         self.stored = 0
-        """Records at the begin of the input that are known to be stored, without a gap."""
+        """Number of consecutive records at the start of the input that are known to be stored."""
         self.stored_behind = 0
-        """Records behind the first that failed, known to be stored; complete after `finish`."""
+        """Number of stored records after the first failure. Final once `finish` has returned."""
         self.failed: RinglogError | None = None
-        """What became of the first record that failed."""
+        """The error of the first record that failed."""
         self.unknown = False
-        """Whether a record that is not counted as stored may be."""
+        """True if a record that is not counted as stored may have been stored anyway."""
         self._open: deque[Delivery] = deque()
 
     def add(self, delivery: Delivery) -> None:
-        """One more record was taken; account for those that ended, so that a failure shows."""
+        """Track a new delivery and count the completed ones, so that failures show up early."""
         self.sent += 1
         waiting = self._open
         waiting.append(delivery)
@@ -73,20 +69,20 @@ class Ledger:
             waiting.popleft()
 
     def waits_for(self) -> Delivery | None:
-        """The oldest delivery that has not ended; None: there is none. Any thread."""
-        with suppress(IndexError):  # it has just gone
+        """Return the oldest tracked delivery if it is still pending, else None. Thread-safe."""
+        with suppress(IndexError):  # the queue is empty
             oldest = self._open[0]
             return None if oldest.done() else oldest
         return None
 
     def finish(self) -> None:
-        """Wait for all that is open. May be called again after an interrupt."""
+        """Wait for all pending deliveries. Safe to call again after an interrupt."""
         while self._open:
             self._account(self._open[0].exception())
             self._open.popleft()
 
     def give_up(self) -> None:
-        """Account for all that is open without a wait: what has not ended may be stored."""
+        """Count the remaining deliveries without waiting. Pending ones have an unknown outcome."""
         while self._open:
             delivery = self._open.popleft()
             self._account(delivery.exception() if delivery.done() else _NOT_AWAITED)
@@ -108,34 +104,42 @@ ACKS: dict[str, Acks] = {"all": "all", "1": 1, "0": 0}
 
 @click.command(name="produce")
 @click.argument("topic")
-@click.option("--file", "path", type=click.Path(path_type=Path), help="Default: standard input.")
-@click.option("--delimiter", default="\\n", show_default=True, help="What ends a record.")
-@click.option("--key-separator", help="The key of a line ends at the first one.")
+@click.option(
+    "--file", "path", type=click.Path(path_type=Path), help="File to read. Default: standard input."
+)
+@click.option("--delimiter", default="\\n", show_default=True, help="Text that separates records.")
+@click.option(
+    "--key-separator",
+    help="Split each line into key and value at the first occurrence of this text.",
+)
 @click.option(
     "--compression",
     type=click.Choice(["none", "lz4"]),
     default="none",
     show_default=True,
-    help="How batches travel and are stored.",
+    help="Compression codec for batches.",
 )
 @click.option(
     "--partitioner",
     type=click.Choice(["crc32", "murmur2", "md5"]),
     default="crc32",
     show_default=True,
-    help="How a key chooses its partition: as librdkafka, as Java, or by MD5.",
+    help="Key hash. crc32 matches librdkafka, and murmur2 the Java client.",
 )
 @click.option(
-    "--partition", type=click.IntRange(min=0), help="Default: by key, without one by batch."
+    "--partition",
+    type=click.IntRange(min=0),
+    help="Partition to write to. Default: chosen by key, or per batch without one.",
 )
 @click.option(
     "--acks",
     type=click.Choice(list(ACKS)),
     default="all",
     show_default=True,
-    help="Acknowledged when: flushed on a majority, flushed on the leader, taken by it.",
+    help="Wait for a flush on a majority (all), a flush on the leader (1), or receipt by "
+    "the leader (0).",
 )
-@click.option("--quiet", is_flag=True, help="Print errors only.")
+@click.option("--quiet", is_flag=True, help="Print only errors.")
 @bootstrap_option
 def command(  # noqa: PLR0913  one parameter per option
     topic: str,
@@ -150,10 +154,10 @@ def command(  # noqa: PLR0913  one parameter per option
     *,
     quiet: bool,
 ) -> int:
-    """Send each line of a file or of standard input as one record; bytes are kept.
+    """Send each line of a file or standard input to TOPIC.
 
-    When nothing is acknowledged for three seconds one line on standard error says what holds the
-    records up; it goes on by itself.
+    Bytes are sent unchanged. If nothing is acknowledged for three seconds, the command prints the
+    reason on standard error and keeps trying.
 
     Example: ringlog produce orders --file orders.log --key-separator :
     """
@@ -193,7 +197,7 @@ def command(  # noqa: PLR0913  one parameter per option
 
 
 def _end_soon(producer: BatchProducer, ledger: Ledger, *, quiet: bool) -> None:
-    """Wait a moment for what is on its way, unless somebody insists."""
+    """Wait briefly for in-flight records after an interrupt. A second signal exits at once."""
 
     def break_off() -> None:
         ledger.give_up()
@@ -202,8 +206,11 @@ def _end_soon(producer: BatchProducer, ledger: Ledger, *, quiet: bool) -> None:
     if not quiet and ledger.waits_for() is not None:
         why = producer.health().why
         held_up = f" ({why})" if why else ""
-        say(f"interrupted: waiting for what is on its way{held_up}; again to end at once")
-    # What could not be sent in time has ended then, too: with an error.
+        say(
+            f"interrupted: waiting for in-flight records{held_up}; interrupt again to exit "
+            "immediately"
+        )
+    # `close` fails any record not sent by the deadline, so `finish` below cannot block.
     with last_word(break_off), suppress(DeadlineExceeded):
         producer.close(INTERRUPTED_TIMEOUT_S)
     ledger.finish()
@@ -211,7 +218,7 @@ def _end_soon(producer: BatchProducer, ledger: Ledger, *, quiet: bool) -> None:
 
 def _why(producer: BatchProducer) -> str:
     health = producer.health()
-    why = health.why or "nothing was acknowledged for some seconds"
+    why = health.why or "no acknowledgement for several seconds"
     return f"{why}; {health.hint}" if health.hint else why
 
 
@@ -220,7 +227,7 @@ def _opened(path: Path | None) -> Iterator[BinaryIO]:
     if path is None:
         if sys.stdin is None:
             raise InvalidArgument(
-                "standard input is closed", hint="name a file, or pipe records in"
+                "standard input is closed", hint="use --file, or pipe records to the command"
             )
         yield sys.stdin.buffer
         return
@@ -229,7 +236,7 @@ def _opened(path: Path | None) -> Iterator[BinaryIO]:
 
 
 def _size_of(stream: BinaryIO) -> int | None:
-    """Bytes of a regular file, None for a pipe or a terminal."""
+    """Return the size of a regular file in bytes, or None for a pipe or terminal."""
     status = os.fstat(stream.fileno())
     return status.st_size if stat.S_ISREG(status.st_mode) else None
 
@@ -240,8 +247,8 @@ def _split(line: bytes, separator: bytes | None, number: int) -> tuple[bytes | N
     key, found, value = line.partition(separator)
     if not found:
         raise InvalidArgument(
-            f"record {number} of the input has no {separator!r}",
-            hint="every record needs a key with --key-separator",
+            f"record {number} of the input does not contain {separator!r}",
+            hint="with --key-separator, every record needs a key",
         )
     return key, value
 
@@ -260,7 +267,7 @@ def _report(
         if not quiet:
             rate = ledger.stored / seconds if seconds else 0.0
             records = counted(ledger.stored, "record")
-            say(f"{records} to {topic} in {seconds:.2f} s ({rate:,.0f}/s)")
+            say(f"sent {records} to {topic} in {seconds:.2f} s ({rate:,.0f}/s)")
         return Exit.DONE
     if not ledger.sent and not interrupted:
         raise error
@@ -271,11 +278,11 @@ def _report(
 
 
 def _say_end(why: str, ledger: Ledger) -> None:
-    """Why it ended early, where to resume, and what would be stored twice then (PR2)."""
-    are = "are stored" if ledger.is_confirmed else "were taken by a broker"
+    """Report why the command ended early, where to resume and what would be duplicated."""
+    are = "are stored" if ledger.is_confirmed else "were accepted by a broker"
     text = f"the first {ledger.stored} records {are}; resume at record {ledger.stored + 1}"
     if ledger.unknown:
-        text += ", which may be stored already, as may those behind it"
+        text += "; that record and later ones may already be stored"
     if ledger.stored_behind:
-        text += f"; {ledger.stored_behind} behind it {are} too and would be stored again"
+        text += f"; {ledger.stored_behind} of the later records {are} too and would be duplicated"
     say(f"ringlog produce: {why}; {text}")

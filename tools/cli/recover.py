@@ -1,13 +1,12 @@
-"""`ringlog cluster recover`: partitions whose majority is lost for good go on from what is left.
+"""`ringlog cluster recover`: unsafe recovery of partitions that have lost their majority.
 
-Owns which replica is proposed, the price that is told, and the question. Must not know how it is
-done: the broker that holds the replica does it, and looks once more.
+This module picks the most up-to-date remaining replica and asks for confirmation. The broker that
+holds that replica checks the situation again and performs the recovery.
 
-Invariants:
-    RV1 Without --unsafe nothing is changed, and without a yes neither.
-    RV2 A partition that has a leader is not touched, and that all have one is only said of leaders
-        that answer and have a majority with them: who has just died is still told of for seconds.
-    RV3 The price is told before the question, for each partition.
+- Nothing changes without both `--unsafe` and a confirmation, and the possible data loss of each
+  partition is printed first.
+- A partition that has a leader is never touched. Metadata can list a dead leader for several
+  seconds, so a leader is only trusted if it responds and a majority of the replicas is up.
 """
 
 import time
@@ -27,7 +26,7 @@ from ringlog.tools.cli.output import counted, is_confirmed, say, visible
 from ringlog.tools.cli.replicas import chosen_partitions
 
 ANSWER_MS = 10_000
-"""A broker that is lost for good is not waited for longer than that."""
+"""Request timeout, which limits the wait for a broker that is permanently lost."""
 
 AT_ONCE = 32
 NOBODY = -1
@@ -35,45 +34,49 @@ NOBODY = -1
 LOOK_EVERY_S = 1.0
 MOST_LOOKS = 30
 STEADY_LOOKS = 6
-"""Looks that have to agree once a partition is in trouble: who dies or hangs takes others with it,
-which are noticed seconds later."""
+"""Consecutive polls that must agree after a problem is seen.
+
+A dead or hung broker can affect further partitions, which only shows several seconds later.
+"""
 
 
 _NOTHING_LEFT = (
-    "nothing is left to go on from: a damaged replica can be cut back to what is whole (stop its "
-    "broker, then ringlog log verify --repair --replicated); else restore a data directory"
+    "no usable replica is left: truncate a damaged one (stop its broker, then run "
+    "ringlog log verify --repair --replicated), or restore a data directory"
 )
 _STOP_CLIENTS = (
-    "before a recovery, stop the producers and consumers of these topics (for __groups: the "
-    "members of all groups): one that lives through it may stand still, or pass over records"
+    "before recovering, stop the producers and consumers of these topics (for "
+    "__groups, the members of all groups): a client that keeps running may stall or "
+    "skip records"
 )
 _OFFSETS_AGAIN = (
-    "offsets from a recovered end on go to new records: groups that had read further go back by "
-    "themselves (ringlog group describe GROUP shows it as rewound); offsets that programs keep for "
-    "themselves have to be lowered to that end"
+    "new records will reuse offsets from the recovered end offset onwards: groups that "
+    "had read further rewind automatically (shown as rewound in ringlog group "
+    "describe); applications that store their own offsets must lower them to that "
+    "offset"
 )
 
 
 class Left(msgspec.Struct):
-    """What is left of a partition without a leader."""
+    """The remaining replicas of a partition that has no leader."""
 
     topic: str
     partition: int
     replicas: dict[int, DigestReplicaResponse]
-    """By broker id: those that answer."""
+    """The digest from each broker that responded."""
     silent: dict[int, str]
-    """The others, and why."""
+    """The error for each broker that did not return a digest."""
     adding: tuple[int, ...] = ()
-    """Brokers that only a plan names."""
+    """Brokers that a plan is adding, which are not yet in the partition's assignment."""
 
     @property
     def best(self) -> int:
-        """Broker with the newest log, -1: nobody has any."""
+        """The broker with the most up-to-date log, or -1 if no broker has a log."""
         held = {b: (r.last_epoch, r.log_end) for b, r in self.replicas.items() if r.last_epoch}
         return max(held, key=lambda broker: (held[broker], -broker), default=NOBODY)
 
     def lines(self) -> list[str]:
-        """Who has what, and what going on from there costs."""
+        """Describe each replica and the data that a recovery could lose."""
         name = f"{self.topic}-{self.partition}"
         lines = [f"{name} has no leader"]
         for broker, row in sorted(self.replicas.items()):
@@ -84,17 +87,18 @@ class Left(msgspec.Struct):
             return [*lines, f"  {_NOTHING_LEFT}"]
         end = self.replicas[self.best].log_end
         price = (
-            f"  to go on from broker {self.best} LOSES every record from offset {end} on, also "
-            "acknowledged ones, if the others had any; nobody can tell"
+            f"  recovering from broker {self.best} LOSES any records that the other "
+            f"replicas held from offset {end} onwards, even acknowledged ones; it is "
+            "unknown whether they held any"
         )
         return [*lines, price]
 
 
 @click.command()
 @click.argument("topic", required=False)
-@click.option("--partition", type=int, help="Only this one of TOPIC; all without it.")
-@click.option("--unsafe", is_flag=True, help="Do it, after a question.")
-@click.option("--yes", is_flag=True, help="Do not ask; with --unsafe.")
+@click.option("--partition", type=int, help="Recover only this partition of TOPIC.")
+@click.option("--unsafe", is_flag=True, help="Perform the recovery, after confirmation.")
+@click.option("--yes", is_flag=True, help="With --unsafe: do not ask for confirmation.")
 @bootstrap_option
 def recover(
     topic: str | None,
@@ -104,31 +108,33 @@ def recover(
     unsafe: bool,
     yes: bool,
 ) -> int:
-    """Let partitions go on whose majority of replicas is lost for good. THIS MAY LOSE RECORDS.
+    """Recover partitions that lost a majority (MAY LOSE RECORDS).
 
-    Bring back whatever broker still has its disk, first: with a majority there, a partition goes on
-    by itself and loses nothing. What is left is for partitions that never can: of the replicas that
-    still answer, the newest goes on alone. Records that only the lost ones had are gone, also
-    acknowledged ones. Then start the lost brokers with empty data directories, never with the old
-    ones: they are filled anew.
+    First start every broker that still has its disk: if that restores a majority, the partition
+    recovers automatically and loses nothing. Otherwise this command continues from the most
+    up-to-date reachable replica. Records that only the lost replicas held are gone, even if they
+    were acknowledged. Afterwards, start the lost brokers with empty data directories, never with
+    their old ones.
 
-    Without --unsafe it only says which partitions have no leader, what is left of them, and what
-    going on would cost. What was done is in the log of the broker, and in a file `recovered-...` of
-    its data directory. Exit code 0: nothing is to be recovered, or all is; 1: something is left.
+    Without --unsafe, the command only lists the leaderless partitions, their remaining replicas and
+    the possible loss. A broker records each recovery in its log and in a `recovered-...` file in
+    its data directory.
+
+    Exit codes: 0 everything was recovered or nothing needed recovery; 1 otherwise.
 
     Example: ringlog cluster recover orders --unsafe
     """
     if partition is not None and topic is None:
-        raise click.UsageError("--partition belongs to a TOPIC")
+        raise click.UsageError("--partition requires a TOPIC")
     if yes and not unsafe:
-        raise click.UsageError("--yes belongs to --unsafe")
+        raise click.UsageError("--yes requires --unsafe")
     with Admin(
         bootstrap_servers,
         bootstrap_timeout_ms=BOOTSTRAP_TIMEOUT_MS,
         request_timeout_ms=ANSWER_MS,
     ) as admin:
         rows, unsure = _look(admin, topic, partition)
-        with ThreadPoolExecutor(AT_ONCE) as pool:  # who does not answer is waited for
+        with ThreadPoolExecutor(AT_ONCE) as pool:  # in parallel, since requests may time out
             found = list(pool.map(partial(_left, admin, {}), rows))
         _print(found, unsure)
         able = [one for one in found if one.best != NOBODY]
@@ -139,10 +145,13 @@ def recover(
         if able:
             say(_STOP_CLIENTS)
         if not unsafe:
-            go_on = "; ringlog cluster recover --unsafe goes on from what is left" if able else ""
+            go_on = "; add --unsafe to recover from the remaining replicas" if able else ""
             say(f"nothing was changed{go_on}")
             return Exit.FAILED
-        question = f"Give up what only the others have, in {counted(len(able), 'partition')}?"
+        question = (
+            f"Recover {counted(len(able), 'partition')} and lose any records that only the "
+            "other replicas hold?"
+        )
         if not able or not (yes or is_confirmed(question)):
             say("nothing was changed")
             return Exit.FAILED
@@ -161,7 +170,11 @@ def _print(found: list[Left], unsure: list[str]) -> None:
 def _look(
     admin: Admin, topic: str | None, partition: int | None
 ) -> tuple[list[tuple[str, PartitionInfo]], list[str]]:
-    """Partitions that nobody leads, with their topics; and a line for each that is not certain."""
+    """Poll until the set of leaderless partitions is stable.
+
+    Returns the leaderless partitions with their topics, and a warning for anything that is still
+    uncertain.
+    """
     seen: list[list[tuple[str, int]]] = []
     while True:
         names, cuts = _names(admin) if topic is None else ([topic], [])
@@ -180,11 +193,16 @@ def _look(
 
 
 def _names(admin: Admin) -> tuple[list[str], list[str]]:
-    """All topics, and internal ones that are in trouble; and a line if those may not be all."""
+    """Return the topics to check, and a warning if that list may be incomplete.
+
+    `list_topics` omits internal topics, so those are taken from the problems in the cluster status,
+    which the broker may have truncated.
+    """
     status = admin.cluster_status()
     troubled = (one.topic for one in status.troubles if one.partition >= 0)
     cuts = [
-        f"{text}: internal topics may be missing here; run it again when these are recovered"
+        f"{text}: internal topics may be missing from this list; run the command again "
+        "after recovering these partitions"
         for text in status.warnings
         if text.endswith(" troubles are told")
     ]
@@ -192,19 +210,25 @@ def _names(admin: Admin) -> tuple[list[str], list[str]]:
 
 
 def _doubt(row: PartitionInfo) -> str:
-    """Why the leader that is told of may be none; empty: it is one, or there is none."""
+    """Explain why the reported leader may be stale, or return "" if it is sound or absent."""
     if row.leader == NOBODY:
         return ""
     if row.error is not None:
-        return f"broker {row.leader} is said to lead it, and does not answer: {row.error}"
+        return f"broker {row.leader} is listed as the leader but does not respond: {row.error}"
     there = sum(one in {"leading", "following", FETCHED_ANEW, NO_SPACE} for one in row.conditions)
     if row.conditions and 2 * there <= len(row.replicas):
-        return f"broker {row.leader} leads it, with {there} of {len(row.replicas)} replicas"
+        return (
+            f"broker {row.leader} is the leader, but has only {there} of "
+            f"{len(row.replicas)} replicas"
+        )
     return ""
 
 
 def _left(admin: Admin, away: dict[int, str], one: tuple[str, PartitionInfo]) -> Left:
-    """Ask every replica, also those that a plan adds; who is `away` is not asked again."""
+    """Request a digest from every replica, including those that a plan is adding.
+
+    Unreachable brokers are recorded in `unreachable` and skipped for later partitions.
+    """
     topic, row = one
     found = Left(topic, row.partition, {}, {}, row.adding_replicas)
     for broker in (*row.replicas, *row.adding_replicas):
@@ -215,14 +239,14 @@ def _left(admin: Admin, away: dict[int, str], one: tuple[str, PartitionInfo]) ->
             found.replicas[broker] = admin.digest_replica(topic, row.partition, broker)
         except RinglogError as error:
             found.silent[broker] = str(error)
-            is_there = isinstance(error.__cause__, BrokerError)  # its replica is of no use, it says
+            is_there = isinstance(error.__cause__, BrokerError)  # only this replica is unusable
             if isinstance(error, DeadlineExceeded | NoBrokerReachable) and not is_there:
                 away[broker] = str(error)
     return found
 
 
 def _force_all(admin: Admin, able: list[Left]) -> bool:
-    with ThreadPoolExecutor(AT_ONCE) as pool:  # a broker watches a partition for some seconds
+    with ThreadPoolExecutor(AT_ONCE) as pool:  # in parallel, since each takes a few seconds
         done = list(pool.map(partial(_force, admin), able))
     if any(done):
         say(_OFFSETS_AGAIN)
@@ -235,15 +259,16 @@ def _force(admin: Admin, one: Left) -> bool:
     try:
         done = admin.force_replica(one.topic, one.partition, best, one.replicas[best], reason)
     except RinglogError as error:
-        say(f"{name} is NOT known to be recovered: {error}")
+        say(f"recovery of {name} was NOT confirmed: {error}")
         return False
     say(
-        f"{name} goes on from broker {best}, from epoch {done.leader_epoch} on; "
-        f"its recovered end is offset {one.replicas[best].log_end}"
+        f"recovered {name} from broker {best} in leader epoch {done.leader_epoch}; the "
+        f"recovered end offset is {one.replicas[best].log_end}"
     )
     if best in one.adding:
         say(
-            f"start no client of {name} and no old disk before ringlog topic describe names broker "
-            f"{best} among the replicas: until then old ones may take the partition back"
+            f"do not start clients of {name} or brokers with old disks until ringlog "
+            f"topic describe lists broker {best} as a replica: until then, the old "
+            "replicas could take the partition back"
         )
     return True

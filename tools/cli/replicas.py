@@ -1,7 +1,6 @@
-"""`ringlog cluster compare` and `refetch`: whether replicas hold the same, and one fetched anew.
+"""`ringlog cluster compare` and `refetch`: find replicas that differ, and re-replicate them.
 
-Owns the commands' arguments and what they print. Must not know how replicas are compared
-(`tools.cli.comparison`).
+The comparison algorithm is in `comparison`.
 """
 
 import time
@@ -20,26 +19,25 @@ from ringlog.tools.cli.output import bar, print_json, say, visible
 
 PAUSE_S = 0.25
 SHOWN = 20
-"""Stretchs of a partition that are printed; `--json` has all."""
+"""Maximum differences printed per partition. `--json` lists all of them."""
 
 
 @click.command()
 @click.argument("topic")
-@click.option("--partition", type=int, help="Only this one; all without it.")
+@click.option("--partition", type=int, help="Compare only this partition.")
 @bootstrap_option
 @json_option
 def compare(
     topic: str, partition: int | None, bootstrap_servers: str | None, *, as_json: bool
 ) -> int:
-    """Compare the replicas of TOPIC, batch by batch, while they serve.
+    """Compare the replicas of TOPIC on a running cluster.
 
-    Each broker reads what it holds up to the high watermark, and checksums are compared: ranges in
-    which replicas differ are named, with the brokers that differ from most. Damage that a broker
-    meets meanwhile is mended as always. Reads may be answered from memory: whether a disk still
-    gives every byte back is looked after by the brokers themselves (scrub_interval_ms), or by
-    `ringlog log verify` of a stopped one.
+    Compares checksums up to the high watermark, and reports the offset ranges and brokers that
+    differ from the majority. Brokers repair any damage that they find while reading. Reads may come
+    from the page cache, so this does not test the disks; the scrubber (scrub_interval_ms) and
+    `ringlog log verify` do.
 
-    Exit code 0: all replicas hold the same; 1: some could not be compared; 6: they differ.
+    Exit codes: 0 all replicas are equal; 1 some could not be compared; 6 replicas differ.
 
     Example: ringlog cluster compare orders --partition 3
     """
@@ -57,7 +55,7 @@ def compare(
 
 
 def chosen_partitions(topic: TopicInfo, partition: int | None) -> Sequence[PartitionInfo]:
-    """The one that was asked for, or all. Raises InvalidArgument: the topic has no such one."""
+    """Return the given partition, or all if it is None. Raises InvalidArgument if out of range."""
     rows = topic.partitions
     if partition is None:
         return rows
@@ -75,7 +73,7 @@ def _compare(admin: Admin, topic: str, row: PartitionInfo) -> Comparison:
     leader_first = sorted(row.replicas, key=lambda broker: broker != row.leader)
     found = Comparison(leader_first, ask, lambda: time.sleep(PAUSE_S))
     for broker, condition in zip(row.replicas, row.conditions, strict=False):
-        if condition == NOT_THERE:  # nobody waits for an answer of it
+        if condition == NOT_THERE:  # do not wait for a broker that is known to be down
             found.missing[broker] = "its broker is not there"
     records = max(row.high_watermark - row.log_start, 0)
     with bar(f"comparing {topic}-{row.partition}", records) as advance:
@@ -92,25 +90,27 @@ def _show(topic: str, row: PartitionInfo, found: Comparison) -> None:
         span = f"offsets {found.first_offset} to {found.end_offset} (exclusive)"
         click.echo(visible(f"{name}: equal on brokers {', '.join(compared)}: {span}"))
     elif len(row.replicas) == 1 and not found.missing:
-        click.echo(visible(f"{name}: has one replica, and nothing to be compared with"))
+        click.echo(visible(f"{name}: only one replica, so there is nothing to compare"))
     elif not found.missing and is_empty:
-        click.echo(visible(f"{name}: has no records to compare"))
+        click.echo(visible(f"{name}: no records to compare"))
     for broker, why in sorted(found.missing.items()):
-        click.echo(visible(f"{name}: broker {broker} is not compared: {why}"))
+        click.echo(visible(f"{name}: broker {broker} was not compared: {why}"))
     for one in found.differences[:SHOWN]:
         click.echo(visible(f"{name}: {_text(one)}"))
     if len(found.differences) > SHOWN:
         say(f"and {len(found.differences) - SHOWN} more; --json shows them")
     odd = {broker for one in found.differences for broker in one.odd}
     for broker in sorted(odd):
-        say(f"to fetch it anew: ringlog cluster refetch {topic} {row.partition} {broker}")
+        say(
+            f"to replace the replica, run: ringlog cluster refetch {topic} {row.partition} {broker}"
+        )
 
 
 def _text(one: Stretch) -> str:
     span = f"offsets {one.first_offset} to {one.end_offset} (exclusive) DIFFER"
     if one.odd:
         most = ", ".join(map(str, one.groups[0]))
-        return f"{span}: broker {', '.join(map(str, one.odd))} from brokers {most}"
+        return f"{span}: broker {', '.join(map(str, one.odd))} disagrees with brokers {most}"
     groups = " / ".join(", ".join(map(str, group)) for group in one.groups)
     return f"{span}, and no majority agrees: brokers {groups}"
 
@@ -132,15 +132,14 @@ def _as_json(topic: str, row: PartitionInfo, found: Comparison) -> dict[str, obj
 @click.argument("broker", type=int)
 @bootstrap_option
 def refetch(topic: str, partition: int, broker: int, bootstrap_servers: str | None) -> None:
-    """Let BROKER give up its replica of one PARTITION of TOPIC, and fetch it from the leader.
+    """Discard BROKER's replica and copy it again from the leader.
 
-    For a replica that differs from the others. It does not vote until it has caught up. The leader
-    refuses it unless a majority holds all acknowledged records without this replica: one broker at
-    a time, and never while others are away. Who leads is refused too: hand over first, with
-    `ringlog topic transfer`.
+    Use this for a replica that differs from the others. It cannot vote until it has caught up, so
+    the command is refused unless a majority is up and holds all acknowledged records without it. To
+    refetch the leader, first move leadership with `ringlog topic transfer`.
 
     Example: ringlog cluster refetch orders 3 2
     """
     with admin_of(bootstrap_servers) as admin:
         admin.refetch_replica(topic, partition, broker)
-    say(f"broker {broker} fetches {topic}-{partition} anew; see ringlog topic describe {topic}")
+    say(f"broker {broker} is refetching {topic}-{partition}; see ringlog topic describe {topic}")

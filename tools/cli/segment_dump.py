@@ -1,14 +1,12 @@
-"""The batches and records of segment files, as lines for people or JSON.
+"""Read segment files and format their batches and records for `ringlog log dump`.
 
-Owns finding the files below a path and walking one of them. Must not know a broker: it reads
-files that anybody may have copied anywhere, and writes nothing.
+The files are only read, and may have been copied out of their data directory.
 
-Invariants:
-    SD1 A batch is shown only after its CRC and its place in the chain of offsets were checked.
-    SD2 Memory is bounded by one batch; a length is compared with the file before it is read.
-    SD3 What the bytes say reaches the output escaped or as JSON, one line each.
-    SD4 A closed segment ends where it was sealed, if it is whole up to there: as for a broker, and
-        for `storage.integrity.verify_segments` (VS3).
+- A batch is shown only after its CRC and base offset have been checked.
+- Memory use is bounded by one batch. Its length is checked against the file size before reading.
+- Each batch or record is printed as one line, either escaped or as JSON.
+- Bytes after the sealed end of an intact closed segment are ignored, as they are by the broker and
+  by `storage.integrity.verify_segments`.
 """
 
 import json
@@ -37,7 +35,7 @@ BATCH_TITLE = (
 
 
 class Batch(NamedTuple):
-    """One good batch of a file. `position` is the byte at which it begins."""
+    """A valid batch and its byte position in the file."""
 
     position: int
     header: BatchHeader
@@ -45,11 +43,11 @@ class Batch(NamedTuple):
 
 
 def segment_files(path: Path) -> list[Path]:
-    """A file itself, or the segments below a partition's or a data directory, in order.
+    """Return the segments of a partition or data directory in order, or `path` if it is a file.
 
     Raises:
-        FileNotFoundError: there is no such path.
-        FileMissing: a directory without a segment.
+        FileNotFoundError: The path does not exist.
+        FileMissing: The directory contains no segments.
     """
     if not path.is_dir():
         path.stat()
@@ -60,8 +58,8 @@ def segment_files(path: Path) -> list[Path]:
             found += _segments_in(directory)
     if not found:
         raise FileMissing(
-            f"{path} holds no segment (*.log)",
-            hint="name a segment, a partition's directory or a data directory",
+            f"{path} contains no segment files (*.log)",
+            hint="give a segment file, a partition directory or a data directory",
         )
     return found
 
@@ -71,7 +69,7 @@ def _segments_in(directory: Path) -> list[Path]:
 
 
 def surplus_of(path: Path) -> int:
-    """How many bytes lie behind the end of a closed segment that is whole (SD4)."""
+    """Return the number of extra bytes after the sealed end of an intact closed segment, or 0."""
     base = segment_base(path.name)
     if base is None:
         return 0
@@ -97,10 +95,10 @@ def _cache(path: Path, suffix: str) -> bytes:
 
 
 def batches_of(path: Path, surplus: int = 0) -> Iterator[Batch]:
-    """Yield the batches of one file from its begin on, but for its last `surplus` bytes.
+    """Yield the batches of a segment file, ignoring its last `surplus` bytes.
 
     Raises:
-        CorruptBatch: the chain of good batches ends before the file; `position` is where.
+        CorruptBatch: A batch is invalid. The error's `position` is its byte position.
     """
     expected = segment_base(path.name)
     with path.open("rb") as file:
@@ -109,7 +107,7 @@ def batches_of(path: Path, surplus: int = 0) -> Iterator[Batch]:
             try:
                 header = read_header(head := file.read(HEADER_SIZE))
                 if header.size_bytes > left:
-                    text = f"the batch states {header.size_bytes} bytes, {left} are left"
+                    text = f"the batch length is {header.size_bytes} bytes, but only {left} remain"
                     raise CorruptBatch(text)
                 data = head + file.read(header.size_bytes - HEADER_SIZE)
                 check_batch(data, max_bytes=len(data))
@@ -127,7 +125,7 @@ def batches_of(path: Path, surplus: int = 0) -> Iterator[Batch]:
 
 
 def batch_line(batch: Batch) -> str:
-    """A row below `BATCH_TITLE`."""
+    """Format a batch as a row under `BATCH_TITLE`."""
     header = batch.header
     producer = "-"
     if header.producer_id != NO_PRODUCER_ID:
@@ -140,7 +138,7 @@ def batch_line(batch: Batch) -> str:
 
 
 def batch_json(path: Path, batch: Batch) -> str:
-    """Everything the header says, and where it stands."""
+    """Format a batch's header, file and position as JSON."""
     header = batch.header
     return json.dumps(
         {
@@ -163,7 +161,7 @@ def batch_json(path: Path, batch: Batch) -> str:
 
 
 def records_of_batch(batch: Batch) -> list[Record]:
-    """Open a batch. Raises StorageError with the byte at which the batch begins."""
+    """Decode the records of a batch. Raises StorageError with the batch's byte position."""
     try:
         return decode_records(batch.data, 0, batch.header)
     except CorruptBatch as error:
@@ -175,14 +173,14 @@ def records_of_batch(batch: Batch) -> list[Record]:
 
 
 def record_line(record: Record) -> str:
-    """Offset, time, key, value and headers, parted by tabs; `-` for a key or value not there."""
+    """Format a record's offset, time, key, value and headers, separated by tabs. Null is `-`."""
     fields = [str(record.offset), _time(record.timestamp), _text(record.key), _text(record.value)]
     fields += [f"{_text(name.encode())}={_text(content)}" for name, content in record.headers]
     return "\t".join(fields)
 
 
 def record_json(path: Path, record: Record) -> str:
-    """The record and its place."""
+    """Format a record with its file and offset as JSON."""
     content = json_record(record.timestamp, record.key, record.value, record.headers)
     row = {"file": str(path), "offset": record.offset, **content}
     return json_line(row).rstrip()

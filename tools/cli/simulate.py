@@ -1,7 +1,4 @@
-"""`ringlog simulate`: whole brokers under virtual time, with a hostile network, disk and clock.
-
-Owns arguments and what is printed. The cluster is in `tools.simulator`.
-"""
+"""`ringlog simulate`: options and output of the simulations in `tools.simulator`."""
 
 import sys
 import time
@@ -15,27 +12,33 @@ from ringlog.tools.simulator.cluster.runs import Result, run_seed, shrink
 
 
 @click.command(name="simulate")
-@click.option("--seed", type=click.IntRange(min=0), default=0, show_default=True, help="The run.")
+@click.option(
+    "--seed", type=click.IntRange(min=0), default=0, show_default=True, help="First seed to run."
+)
 @click.option(
     "--steps",
     type=click.IntRange(min=1),
     default=5_000,
     show_default=True,
-    help="Events with trouble; then calm follows, in which everything has to come to rest.",
+    help="Events to run with faults. The cluster must then recover without faults.",
 )
 @click.option(
-    "--count", type=click.IntRange(min=1), default=1, show_default=True, help="Seeds from there on."
+    "--count",
+    type=click.IntRange(min=1),
+    default=1,
+    show_default=True,
+    help="Number of consecutive seeds.",
 )
-@click.option("--twice", is_flag=True, help="Run each seed again and compare the checksums.")
-@click.option("--trace", is_flag=True, help="Print each event and what it sends.")
+@click.option("--twice", is_flag=True, help="Run each seed twice to check determinism.")
+@click.option("--trace", is_flag=True, help="Print each event and the messages that it sends.")
 @click.option(
     "--without",
     type=click.Choice(TROUBLES),
     multiple=True,
-    help="Leave a kind of trouble out; the others stay as they are.",
+    help="Disable one kind of fault without changing the others. Repeatable.",
 )
-@click.option("--shrink", "is_shrunk", is_flag=True, help="Make a run that fails smaller.")
-@click.option("--quiet", is_flag=True, help="Print only what fails, and the sum.")
+@click.option("--shrink", "is_shrunk", is_flag=True, help="Minimize a failing run.")
+@click.option("--quiet", is_flag=True, help="Print only failures and the summary.")
 def command(
     *,
     seed: int,
@@ -47,11 +50,13 @@ def command(
     is_shrunk: bool,
     quiet: bool,
 ) -> int:
-    """Run clusters that exist only here, and judge every event.
+    """Run deterministic fault simulations.
 
-    Brokers and clients are the real ones; time, network, disks and registry are simulated, from
-    a seed alone. What fails is repeated by the command that is printed. Exit code 0: nothing
-    failed; 1: something did.
+    Runs the real broker and client code on a simulated clock, network, disks and registry, and
+    checks invariants after every event. The seed determines the whole run, and each failure prints
+    a command that reproduces it.
+
+    Exit codes: 0 all runs passed; 1 a run failed.
 
     Example: ringlog simulate --seed 7 --steps 20000 --twice
     """
@@ -72,8 +77,8 @@ def command(
             print(_line(result))
     seconds = max(1e-9, time.process_time() - started_s)
     print(
-        f"{counted(count, 'seed')}, {counted(events, 'event')}, {events / seconds:.0f} events in a "
-        f"second of processor time, {failed} failed"
+        f"{counted(count, 'seed')}, {counted(events, 'event')}, {events / seconds:.0f} "
+        f"events per CPU second, {failed} failed"
     )
     return Exit.FAILED if failed else Exit.DONE
 
@@ -93,7 +98,7 @@ def _report(result: Result) -> None:
     print(f"options: {result.options}")
     print(f"counts: {result.counts}")
     print(result.details)
-    print(f"again: {result.command}")
+    print(f"to reproduce: {result.command}")
 
 
 def _tell(text: str) -> None:

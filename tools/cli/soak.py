@@ -1,7 +1,6 @@
-"""`ringlog soak`: records that can be verified, against the cluster of whoever calls it.
+"""`ringlog soak`: options and report of the soak test.
 
-Owns the options and the report. Must not know how clients work (`tools.soak`), nor what may be true
-(`tools.history`).
+`tools.soak` generates the load, and `tools.history` checks the results.
 """
 
 from pathlib import Path
@@ -17,15 +16,16 @@ from ringlog.tools.soak.hooks import Hooks
 from ringlog.tools.soak.load import Load
 from ringlog.tools.soak.run import Plan, Report, run
 
-HELP = """Send records that can be verified to TOPIC (default "soak") and read them, for a while.
+HELP = """Soak-test a cluster by producing and consuming numbered records.
 
-With --check every record is judged at the end: exit code 6 when one was lost, invented, doubled,
-reordered, changed or passed over, 1 when none was judged or no --fault command ended well, 0 when
-all is well. Nobody else may write to the topic. It is made if it is absent, and removed again when
-all is well. docs/soak.md has more.
+Nothing else may write to TOPIC (default "soak"). If the topic is missing, it is created and then
+deleted after a successful run. See docs/soak.md.
 
-Trouble is yours: --fault COMMAND runs every --fault-every seconds while records flow, several in
-turns.
+Exit codes with --check: 0 passed; 1 no record was checked, no --fault command succeeded or the
+clients did not catch up; 6 a record was lost, duplicated, reordered, changed, skipped or never
+sent.
+
+To inject faults, give one or more --fault commands, which run in rotation:
 
 \b
     ringlog soak --check --duration 600 --fault 'ssh broker2 systemctl restart ringlog'
@@ -34,7 +34,7 @@ _SECONDS = FiniteRange(min=0.1)
 
 
 class _Options(msgspec.Struct):
-    """The options as click gives them."""
+    """The parsed command-line options."""
 
     topic: str
     check: bool
@@ -59,96 +59,117 @@ class _Options(msgspec.Struct):
 
 @click.command(name="soak", help=HELP)
 @click.argument("topic", default="soak")
-@click.option("--check", is_flag=True, help="Judge what clients were told.")
-@click.option("--duration", type=_SECONDS, default=60.0, show_default=True, help="Seconds.")
+@click.option("--check", is_flag=True, help="Verify every record at the end.")
+@click.option("--duration", type=_SECONDS, default=60.0, show_default=True, help="Seconds to run.")
 @click.option(
     "--rate",
     type=click.IntRange(min=1),
     default=1_000,
     show_default=True,
-    help="Records a second, of all producers together.",
+    help="Total records per second.",
 )
 @click.option(
-    "--producers", type=click.IntRange(1, 100), default=2, show_default=True, help="How many send."
+    "--producers",
+    type=click.IntRange(1, 100),
+    default=2,
+    show_default=True,
+    help="Number of producers.",
 )
 @click.option(
     "--readers",
     type=click.IntRange(0, 100),
     default=1,
     show_default=True,
-    help="Consumers that each read everything.",
+    help="Independent consumers, each reading all records.",
 )
 @click.option(
     "--members",
     type=click.IntRange(0, 100),
     default=2,
     show_default=True,
-    help="Consumers of one group; 0: no group.",
+    help="Members of the consumer group, or 0 for no group.",
 )
 @click.option(
     "--value-bytes",
     type=click.IntRange(1, 1_000_000),
     default=100,
     show_default=True,
-    help="Least size of a value.",
+    help="Minimum bytes per value.",
 )
 @click.option(
     "--partitions",
     type=click.IntRange(min=1),
     default=3,
     show_default=True,
-    help="Of the topic, if it is made.",
+    help="Partitions, if the topic is created.",
 )
-@click.option("--replication-factor", type=int, help="The same. Default: as `topic create`.")
+@click.option(
+    "--replication-factor",
+    type=int,
+    help="Replicas, if the topic is created. Default: as in `topic create`.",
+)
 @click.option(
     "--rest-every",
     type=_SECONDS,
     default=60.0,
     show_default=True,
-    help="Seconds after which the load pauses and all records since the last pause are read back.",
+    help="Seconds between pauses, in which the new records are read back.",
 )
 @click.option(
     "--patience",
     type=_SECONDS,
     default=120.0,
     show_default=True,
-    help="Seconds in which the cluster must come to rest then.",
+    help="Seconds allowed for clients to catch up in a pause.",
 )
-@click.option("--fault", "faults", multiple=True, metavar="COMMAND", help="Run it by the shell.")
+@click.option(
+    "--fault",
+    "faults",
+    multiple=True,
+    metavar="COMMAND",
+    help="Shell command that injects a fault.",
+)
 @click.option(
     "--fault-every",
     type=_SECONDS,
     default=20.0,
     show_default=True,
-    help="Seconds between the end of one fault and the next.",
+    help="Seconds from the end of one fault to the next.",
 )
 @click.option(
-    "--heal", default="", metavar="COMMAND", help="Undoes a fault; also before each pause."
+    "--heal",
+    default="",
+    metavar="COMMAND",
+    help="Shell command that undoes a fault. Also runs before each pause.",
 )
 @click.option(
-    "--heal-after", type=_SECONDS, default=10.0, show_default=True, help="Seconds behind a fault."
+    "--heal-after",
+    type=_SECONDS,
+    default=10.0,
+    show_default=True,
+    help="Seconds from a fault to --heal.",
 )
 @click.option(
     "--deletions",
     is_flag=True,
-    help="Somebody deletes records of the topic meanwhile: those that are gone are not judged.",
+    help="Allow records to be deleted during the run, and do not check those.",
 )
 @click.option(
     "--history",
     "path",
     type=click.Path(dir_okay=False),
-    help="Keep what clients were told in this file. Default: kept only when something is wrong.",
+    help="Save the client history to this file. Default: kept only on failure.",
 )
 @click.option(
     "--judge",
     "judged",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="Judge the history of an earlier run, and talk to no broker.",
+    help="Check a saved history offline instead of running a test.",
 )
 @bootstrap_option
 @json_option
 def command(*, judged: Path | None, as_json: bool, **options: object) -> int:
-    """See HELP."""
+    """Run a soak test or check a saved history, and print the report."""
     if judged is not None:
         report = Report(judge_file(judged), str(judged))
     else:
@@ -161,21 +182,21 @@ def command(*, judged: Path | None, as_json: bool, **options: object) -> int:
         return Exit.DAMAGED
     in_vain = _why_in_vain(report, has_faults=judged is None and bool(options["faults"]))
     if in_vain:
-        say(f"this proves nothing: {in_vain}")
+        say(f"inconclusive: {in_vain}")
     return Exit.FAILED if report.trouble or in_vain else Exit.DONE
 
 
 def _why_in_vain(report: Report, *, has_faults: bool) -> str:
-    """Why a verdict without anomalies says nothing; empty: it does, or none was asked for."""
+    """Explain why a check without anomalies is inconclusive, or return "" if it is not."""
     if report.verdict is None:
         return ""
     if not report.verdict.judged:
-        return "no record was judged"
+        return "no record was checked"
     if not has_faults or report.failed_faults < report.faults:
         return ""
     if report.faults:
         return "every --fault command failed"
-    return "no --fault command ran; --fault-every has to be less than --duration and --rest-every"
+    return "no --fault command ran; --fault-every must be less than --duration and --rest-every"
 
 
 def _plan(options: _Options) -> Plan:
@@ -203,14 +224,13 @@ def _plan(options: _Options) -> Plan:
 
 
 def _print(report: Report) -> None:
-    """For people."""
     rows: list[tuple[str, object]] = []
     verdict = report.verdict
     if verdict is None:
         rows.append(("acknowledged", f"{report.acknowledged:,}"))
     else:
         rows += [
-            (name.replace("_", " "), f"{getattr(verdict, name):,}")
+            (name.replace("_", " ").replace("judged", "checked"), f"{getattr(verdict, name):,}")
             for name in (
                 "sent",
                 "acknowledged",
@@ -226,11 +246,11 @@ def _print(report: Report) -> None:
         rows.append(("slowest acknowledgement", f"{report.slowest_ms:,} ms"))
     if report.faults:
         rows.append(("faults", report.faults))
-    rows += [("did not end well", each) for each in report.failed_commands]
+    rows += [("failed command", each) for each in report.failed_commands]
     if report.history:
         rows.append(("history", report.history))
     if report.trouble:
-        rows.append(("did not come to rest", report.trouble))
+        rows.append(("did not catch up", report.trouble))
     print_table(("records", ""), rows)
     if verdict is not None:
         _print_anomalies(verdict)
@@ -239,13 +259,13 @@ def _print(report: Report) -> None:
 def _print_anomalies(verdict: Verdict) -> None:
     if verdict.deleted:
         click.echo(
-            f"Not judged: {verdict.deleted:,} acknowledged below the log start, where retention or "
-            "somebody may delete records."
+            f"Not checked: {verdict.deleted:,} acknowledged records below the log start "
+            "offset, which retention or delete-records may have removed."
         )
     if not verdict.anomalies:
         if verdict.judged:
-            click.echo(f"All {verdict.judged:,} records are as clients were told.")
+            click.echo(f"All {verdict.judged:,} records passed the check.")
         return
-    print_table(("wrong", "times"), sorted(verdict.anomalies.items()))
+    print_table(("violation", "count"), sorted(verdict.anomalies.items()))
     for example in verdict.examples:
         click.echo(visible(example))

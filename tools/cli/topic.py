@@ -1,7 +1,4 @@
-"""`ringlog topic`: make, show, change and delete topics.
-
-Owns the commands' arguments and what they print. Must not know the wire: `client.admin.sync` does.
-"""
+"""`ringlog topic`: create, describe, alter and delete topics."""
 
 from collections.abc import Iterator
 
@@ -16,20 +13,21 @@ from ringlog.tools.cli.output import counted, print_json, print_table, say, visi
 
 @click.group(name="topic")
 def command() -> None:
-    """Make, show, change and delete topics."""
+    """Create, describe, alter and delete topics."""
 
 
 @command.command()
 @click.argument("name")
-@click.option("--partitions", type=int, default=1, show_default=True, help="How many logs.")
+@click.option("--partitions", type=int, default=1, show_default=True, help="Number of partitions.")
 @click.option(
     "--replication-factor",
     type=int,
-    help="Replicas of each partition, each on its own broker.  [default: 3, or all brokers where "
-    "fewer are known, also those that are away just now; 1 with storage=memory or a weak "
-    "flush.policy]",
+    help="Replicas per partition. Default: 3, or the number of known brokers (even if down) "
+    "if that is lower; 1 with storage=memory or a weak flush.policy.",
 )
-@click.option("--config", "pairs", multiple=True, metavar="NAME=VALUE", help="A topic setting.")
+@click.option(
+    "--config", "pairs", multiple=True, metavar="NAME=VALUE", help="Topic setting. Repeatable."
+)
 @bootstrap_option
 def create(
     name: str,
@@ -38,7 +36,7 @@ def create(
     pairs: tuple[str, ...],
     bootstrap_servers: str | None,
 ) -> None:
-    """Create the topic NAME; returns once it is online.
+    """Create a topic and wait until it is online.
 
     Example: ringlog topic create orders --partitions 6 --config retention.ms=86400000
     """
@@ -50,8 +48,9 @@ def create(
         say(f"warning: {text}")
     if name.endswith(DEAD_LETTER_SUFFIX):
         say(
-            "warning: a group makes its dead-letter topic itself, and refuses one that was made by "
-            f"hand; if this was meant to be one: ringlog topic delete {name}"
+            "warning: groups create their own dead-letter topics and refuse to use one "
+            "created manually; if you meant to create one, run: ringlog topic delete "
+            f"{name}"
         )
 
 
@@ -59,7 +58,7 @@ def create(
 @bootstrap_option
 @json_option
 def list_topics(bootstrap_servers: str | None, *, as_json: bool) -> None:
-    """List all topics but internal ones."""
+    """List all topics except internal ones."""
     with admin_of(bootstrap_servers) as admin:
         names = admin.list_topics()
     if as_json:
@@ -74,16 +73,22 @@ def list_topics(bootstrap_servers: str | None, *, as_json: bool) -> None:
 @bootstrap_option
 @json_option
 def describe(name: str, bootstrap_servers: str | None, *, as_json: bool) -> None:
-    """Show partitions and settings of the topic NAME.
+    """Show the partitions and settings of a topic.
 
-    Each partition's numbers are told by its leader; ? is what nobody told. `following` lists the
-    replicas that follow the leader; each of the others is in a second table, with the reason:
-    `waiting` (nobody leads), `no link` (the broker that tells cannot reach it), `not there`,
-    `starting`, `does not serve` (with the error), `gives no vote` (nobody leads, and its log was
-    lost), `being fetched anew` (its log was lost, and the leader fills it), or `learner, does not
-    vote` (its data directory is a new one: it is filled, and counts for no majority).
-    How many records a replica is behind is not told in this version.
-    """
+    Offsets and sizes come from each partition's leader, and are `?` if unknown. Replica lag is not
+    shown. `following` lists the healthy followers, and a second table gives the state of the other
+    replicas:
+
+    \b
+    - `waiting`: the partition has no leader.
+    - `no link`: the reporting broker cannot reach the replica's broker.
+    - `not there`: the replica's broker is down.
+    - `starting`: the replica is not open yet.
+    - `does not serve`: the replica failed with the error shown.
+    - `being fetched anew`: its log was lost and is being copied again.
+    - `learner, does not vote`: it has a new data directory, and does not
+      count towards a majority until it has caught up.
+    """  # noqa: D301
     with admin_of(bootstrap_servers) as admin:
         topic = admin.describe_topic(name)
     if as_json:
@@ -108,7 +113,7 @@ def describe(name: str, bootstrap_servers: str | None, *, as_json: bool) -> None
         say(f"warning: {text}")
     troubles = [trouble for row in topic.partitions for trouble in _troubles(row)]
     if troubles:
-        print_table(("#", "trouble"), troubles)
+        print_table(("#", "problem"), troubles)
     print_table(
         ("setting", "value", "from"),
         [
@@ -120,13 +125,21 @@ def describe(name: str, bootstrap_servers: str | None, *, as_json: bool) -> None
 
 @command.command()
 @click.argument("name")
-@click.option("--config", "pairs", multiple=True, metavar="NAME=VALUE", help="Set a setting.")
-@click.option("--default", "defaults", multiple=True, metavar="NAME", help="Back to its default.")
+@click.option(
+    "--config", "pairs", multiple=True, metavar="NAME=VALUE", help="Setting to change. Repeatable."
+)
+@click.option(
+    "--default",
+    "defaults",
+    multiple=True,
+    metavar="NAME",
+    help="Setting to reset to its default. Repeatable.",
+)
 @bootstrap_option
 def alter(
     name: str, pairs: tuple[str, ...], defaults: tuple[str, ...], bootstrap_servers: str | None
 ) -> None:
-    """Change settings of the topic NAME.
+    """Change the settings of a topic.
 
     Example: ringlog topic alter orders --config retention.ms=60000 --default retention.bytes
     """
@@ -146,7 +159,7 @@ def alter(
 @click.argument("name")
 @bootstrap_option
 def delete(name: str, bootstrap_servers: str | None) -> None:
-    """Delete the topic NAME and all its records."""
+    """Delete a topic and all its records."""
     with admin_of(bootstrap_servers) as admin:
         admin.delete_topic(name)
     say(f"deleted {name}")
@@ -157,21 +170,29 @@ def delete(name: str, bootstrap_servers: str | None) -> None:
 @click.argument("total", type=int)
 @bootstrap_option
 def add_partitions(name: str, total: int, bootstrap_servers: str | None) -> None:
-    """Give the topic NAME partitions up to TOTAL. Keys may then map to other partitions."""
+    """Increase a topic's partition count to TOTAL.
+
+    Existing keys may then map to different partitions.
+    """
     with admin_of(bootstrap_servers) as admin:
         admin.add_partitions(name, total)
-    say(f"{name} has {total} partitions")
+    say(f"{name} now has {total} partitions")
 
 
 @command.command(name="delete-records")
 @click.argument("name")
-@click.option("--partition", type=int, required=True, help="Number of the partition.")
-@click.option("--before-offset", type=int, required=True, help="Exclusive; -1: all there is.")
+@click.option("--partition", type=int, required=True, help="Partition to delete from.")
+@click.option(
+    "--before-offset",
+    type=int,
+    required=True,
+    help="First offset to keep, or -1 to delete all records.",
+)
 @bootstrap_option
 def delete_records(
     name: str, partition: int, before_offset: int, bootstrap_servers: str | None
 ) -> None:
-    """Delete the records of one partition below an offset."""
+    """Delete a partition's records before an offset."""
     with admin_of(bootstrap_servers) as admin:
         log_start = admin.delete_records(name, partition, before_offset)
     say(f"{name}-{partition} now starts at offset {log_start}")
@@ -183,26 +204,27 @@ def delete_records(
 @click.argument("broker", type=int)
 @bootstrap_option
 def transfer(name: str, partition: int, broker: int, bootstrap_servers: str | None) -> None:
-    """Let BROKER lead one PARTITION of the topic NAME; it must hold a replica of it.
+    """Make BROKER the leader of a partition.
 
-    Leadership goes back to the first of the replicas by and by.
+    BROKER must hold a replica of the partition. Leadership eventually returns to the preferred
+    leader, which is the first replica.
 
     Example: ringlog topic transfer orders 3 2
     """
     with admin_of(bootstrap_servers) as admin:
         admin.transfer_leader(name, partition, broker)
-    say(f"{name}-{partition} is led by broker {broker}")
+    say(f"broker {broker} is now the leader of {name}-{partition}")
 
 
 def _partitions(count: int, replication_factor: int) -> str:
     told = counted(count, "partition")
     if replication_factor > 1:
-        told += f" of {replication_factor} replicas"
+        told += f" and replication factor {replication_factor}"
     return told
 
 
 def _numbers(row: PartitionInfo) -> tuple[object, ...]:
-    """What its leader alone knows."""
+    """Return the log start offset, high watermark and size, or `?` if no leader reported them."""
     if row.log_start < 0:
         return ("?", "?", "?")
     return row.log_start, row.high_watermark, row.size_bytes

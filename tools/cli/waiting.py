@@ -1,12 +1,8 @@
-"""What a command says while it waits: one line when nothing moves, and why.
+"""Report on standard error why a command has stalled.
 
-Owns how long is long and how often it is said. Must not know what is waited for: whoever waits
-gives a token that changes with each step forward, and a reason.
-
-Invariants:
-    WA1 A line is said once per reason, until there is progress. One whose numbers alone have
-        changed, such as the bytes that are free, is the same.
-    WA2 While there is nothing to wait for, nothing is said and no reason is asked for.
+The command supplies a token that changes whenever it makes progress, and a function that returns
+the reason for a stall. Each reason is printed once until there is progress again. Reasons that
+differ only in their numbers, such as a count of free bytes, are treated as the same.
 """
 
 import re
@@ -18,14 +14,14 @@ from contextlib import contextmanager
 from ringlog.tools.cli.output import say
 
 QUIET_S = 3.0
-"""So long nothing is said."""
+"""Seconds without progress before a stall is reported."""
 
 LOOK_EVERY_S = 0.5
 _NUMBER = re.compile(r"\d+")
 
 
 class Patience:
-    """Decides what to say. Told the time."""
+    """Decides when to report a stall. The caller supplies the time."""
 
     def __init__(self) -> None:
         self._token: object = None
@@ -33,12 +29,12 @@ class Patience:
         self._told = ""
 
     def look(self, token: object, reason: Callable[[], str], now_s: float) -> str:
-        """The line that is due, without its end; empty: none.
+        """Return the message to print now, or "" if there is none.
 
         Args:
-            token: changes with each step forward; None: nothing is waited for.
-            reason: why nothing moves, asked only when that is worth saying; empty: not known.
-            now_s: monotonic seconds.
+            token: A value that changes with each step of progress, or None if nothing is pending.
+            reason: Returns the reason for the stall, or "" if unknown. Called only during a stall.
+            now_s: Monotonic time in seconds.
         """
         if token is None or token != self._token:
             self._token, self._since_s, self._told = token, now_s, ""
@@ -55,7 +51,7 @@ class Patience:
 
 @contextmanager
 def waits_told(token: Callable[[], object], reason: Callable[[], str]) -> Iterator[None]:
-    """Run the block, and say on standard error why it waits. Both are called in another thread."""
+    """Report stalls while the block runs. `token` and `reason` are called on another thread."""
     ended = threading.Event()
 
     def watch() -> None:
@@ -70,5 +66,5 @@ def waits_told(token: Callable[[], object], reason: Callable[[], str]) -> Iterat
     try:
         yield
     finally:
-        # Not joined: it may be asking a broker that does not answer.
+        # Do not join the thread: it may be blocked on an unresponsive broker.
         ended.set()

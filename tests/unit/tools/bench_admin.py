@@ -1,4 +1,4 @@
-"""`Admin` of the commands about replicas, over brokers of a bench: no socket, no thread."""
+"""A fake `Admin` that sends the replica commands' requests to in-process test brokers."""
 
 from typing import ClassVar, Self
 
@@ -20,12 +20,12 @@ from tests.unit.tools.launch.test_cluster_command import HEALTHY
 
 
 class BenchAdmin:
-    """Takes the place of the real one; asks `brokers`, or the one that is `alone`."""
+    """A fake `Admin` that queries `alone` if it is set, and `brokers` otherwise."""
 
     brokers: ClassVar[Replicated]
     alone: ClassVar[Bench | None] = None
     asked: ClassVar[list[int]] = []
-    """Brokers that were asked for a digest."""
+    """The brokers that received a digest request."""
 
     def __init__(self, _servers: str | None = None, **_settings: object) -> None:
         pass

@@ -1,4 +1,4 @@
-"""A data directory as a broker leaves it: one partition `orders-0`, or as many as asked for."""
+"""Helpers that build and modify the data directory of a stopped broker with a topic `orders`."""
 
 import random
 from pathlib import Path
@@ -20,13 +20,13 @@ SMALL_SEGMENTS = LogConfig(retention_ms=-1, segment_size_bytes=1024)
 
 
 def identity(data_dir: Path) -> None:
-    """Give a directory its `broker.json`."""
+    """Write the directory's `broker.json`."""
     root = RealDirectory(data_dir)
     open_data_directory(root, cluster_id=None, broker_id=BrokerId(0), rng=random.Random(1)).close()
 
 
 def registry(data_dir: Path, partitions: int = 1, **config: str) -> None:
-    """Give a directory a `registry.json` with the topic `orders`."""
+    """Write a `registry.json` that lists the topic `orders`."""
     topic = TopicInfo(
         "orders",
         bytes(15) + b"\1",
@@ -40,7 +40,7 @@ def registry(data_dir: Path, partitions: int = 1, **config: str) -> None:
 
 
 def join_cluster(data_dir: Path, *replicas: tuple[int, ...]) -> None:
-    """Make it broker 7 of a cluster, in which `orders` has these replicas."""
+    """Convert the directory to broker 7 of a cluster in which `orders` has the given replicas."""
     root = RealDirectory(data_dir)
     state = read_state(root, FILE_NAME, RegistryState, format=FORMAT)
     opened = open_data_directory(root, cluster_id=None, broker_id=BrokerId(0), rng=random.Random(1))
@@ -54,7 +54,7 @@ def join_cluster(data_dir: Path, *replicas: tuple[int, ...]) -> None:
 
 
 def stopped(data_dir: Path, batches: int = 4, *, partitions: int = 1) -> Path:
-    """Fill partitions with batches of three records of 200 bytes; gives the first's directory."""
+    """Create partitions with batches of three 200-byte records. Return the path of the first."""
     identity(data_dir)
     for number in range(partitions):
         partition = PartitionOnDisk(data_dir, partition=number, config=SMALL_SEGMENTS)
@@ -66,14 +66,14 @@ def stopped(data_dir: Path, batches: int = 4, *, partitions: int = 1) -> Path:
 
 
 def flip(path: Path, position: int) -> None:
-    """Change one byte."""
+    """Flip one bit of the byte at `position`."""
     data = bytearray(path.read_bytes())
     data[position] ^= 0x40
     path.write_bytes(data)
 
 
 def contents(data_dir: Path) -> dict[str, bytes]:
-    """All files and what is in them, but the lock."""
+    """Return the contents of every file except the lock, by relative path."""
     return {
         str(path.relative_to(data_dir)): path.read_bytes()
         for path in sorted(data_dir.rglob("*"))

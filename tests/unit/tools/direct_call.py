@@ -1,4 +1,4 @@
-"""One command of `ringlog` without `main` around it: its result and its error come as they are."""
+"""Invoke a `ringlog` subcommand without `main`, to get its raw result or exception."""
 
 from collections.abc import Sequence
 
@@ -9,5 +9,8 @@ from ringlog.tools.cli import cli
 
 
 def invoke(command: click.Command, arguments: Sequence[str]) -> Result:
-    """With what it inherits from `ringlog`: click keeps the help option of its first call."""
+    """Invoke a subcommand with the context settings that it would inherit from `ringlog`.
+
+    This matters because click caches a command's help option on its first invocation.
+    """
     return CliRunner().invoke(command, arguments, standalone_mode=False, **cli.context_settings)

@@ -1,4 +1,4 @@
-"""The yardsticks are small and know nothing of ringlog but the record codec and their runner."""
+"""The benchmark baselines must stay small and import only the record codec and their runner."""
 
 import ast
 import inspect
@@ -18,7 +18,7 @@ ALLOWED = {
 
 
 @pytest.mark.parametrize("module", [baseline_write, baseline_cluster, baseline_read])
-def test_a_raw_loop_is_one_small_file_beside_the_codec(module: ModuleType) -> None:
+def test_raw_loop_is_small_and_imports_only_the_codec(module: ModuleType) -> None:
     source = inspect.getsource(module)
     assert len(source.splitlines()) <= MOST_LINES
     imported = set()

@@ -1,4 +1,4 @@
-"""`tools/read_segment` against our codec: the documented format is the one we write."""
+"""Check `tools/read_segment`, which follows the documented format, against ringlog's codec."""
 
 import ast
 import random
@@ -16,7 +16,7 @@ SCRIPT = Path(__file__).parents[3] / "tools/read_segment"
 
 
 def read_segment(*files: Path) -> subprocess.CompletedProcess[str]:
-    # isolated and without site-packages: the standard library must do
+    # Run in isolated mode without site-packages: the script may use only the standard library.
     command = [sys.executable, "-I", "-S", str(SCRIPT), *map(str, files)]
     return subprocess.run(command, capture_output=True, text=True, check=False)
 
@@ -44,7 +44,7 @@ def batches() -> list[bytes]:
         encode_batch(
             [b"a" * n for n in (1, 14, 15, 16, 270, 271, 5000)], compression="lz4", base_offset=4
         ),
-        # blocks that shrink and blocks that are stored as they are
+        # Cover both compressed and uncompressed LZ4 blocks.
         encode_batch([bytes(200_000), noise, b"abc" * 90_000], compression="lz4", base_offset=11),
         encode_batch(
             [b"%d" % rng.randrange(10 ** rng.randrange(1, 9)) for _ in range(3000)],
@@ -56,7 +56,7 @@ def batches() -> list[bytes]:
     ]
 
 
-def test_it_prints_what_our_codec_reads(tmp_path: Path) -> None:
+def test_output_matches_the_codec(tmp_path: Path) -> None:
     file = tmp_path / "00000000000000000000.log"
     file.write_bytes(b"".join(batches()))
     expected = [line(record) for batch in batches() for record in decode_records(batch)]
@@ -68,7 +68,7 @@ def test_it_prints_what_our_codec_reads(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("place", [8, 16, 17, 21, 60, 70, 90])
-def test_a_flipped_byte_is_named_with_its_place(tmp_path: Path, place: int) -> None:
+def test_flipped_byte_is_reported_with_its_position(tmp_path: Path, place: int) -> None:
     good, bad = batches()[0], bytearray(batches()[1])
     bad[place] ^= 4
     file = tmp_path / "flipped.log"
@@ -80,7 +80,7 @@ def test_a_flipped_byte_is_named_with_its_place(tmp_path: Path, place: int) -> N
     assert f"before byte {len(good + bad)}" in done.stderr
 
 
-def test_a_torn_tail_is_damage_and_not_an_end(tmp_path: Path) -> None:
+def test_torn_tail_is_reported_as_damage(tmp_path: Path) -> None:
     file = tmp_path / "torn.log"
     for size in (1, 11, 12, 60, 61, 62, len(batches()[0]) - 1):
         file.write_bytes(batches()[0][:size])
@@ -91,7 +91,7 @@ def test_a_torn_tail_is_damage_and_not_an_end(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("codec", [2, 4, 7])
-def test_a_codec_it_does_not_read_is_no_damage(tmp_path: Path, codec: int) -> None:
+def test_unsupported_codec_is_not_damage(tmp_path: Path, codec: int) -> None:
     batch = bytearray(batches()[0])
     batch[22] = codec
     batch[17:21] = crc32c.crc32c(bytes(batch[21:])).to_bytes(4, "big")
@@ -103,7 +103,7 @@ def test_a_codec_it_does_not_read_is_no_damage(tmp_path: Path, codec: int) -> No
     assert "damaged" not in done.stderr
 
 
-def test_a_file_that_is_not_there_is_one_line(tmp_path: Path) -> None:
+def test_missing_file_gives_a_one_line_error(tmp_path: Path) -> None:
     for path in (tmp_path / "nothing.log", tmp_path):
         done = read_segment(path)
         assert (done.returncode, done.stdout) == (1, "")
@@ -111,7 +111,7 @@ def test_a_file_that_is_not_there_is_one_line(tmp_path: Path) -> None:
         assert str(path) in done.stderr
 
 
-def test_a_reader_that_has_seen_enough_ends_it_quietly(tmp_path: Path) -> None:
+def test_closed_pipe_exits_quietly(tmp_path: Path) -> None:
     file = tmp_path / "many.log"
     file.write_bytes(b"".join(batches()))
     with subprocess.Popen(
@@ -126,13 +126,13 @@ def test_a_reader_that_has_seen_enough_ends_it_quietly(tmp_path: Path) -> None:
         assert reading.stderr.read() == b""
 
 
-def test_without_a_file_it_says_what_it_is() -> None:
+def test_no_arguments_prints_usage() -> None:
     done = read_segment()
     assert done.returncode == 1
     assert "Usage: read_segment FILE" in done.stderr
 
 
-def test_it_stays_short_and_needs_only_the_standard_library() -> None:
+def test_script_is_short_and_uses_only_the_standard_library() -> None:
     text = SCRIPT.read_text()
     assert len(text.splitlines()) <= 60
     names = set()

@@ -1,4 +1,4 @@
-"""`ringlog broker`: flags, file and environment become one configuration, or a named error."""
+"""Tests for how `ringlog broker` builds its configuration from flags, environment and file."""
 
 from pathlib import Path
 
@@ -11,7 +11,7 @@ from ringlog.tools.cli.exits import Exit
 
 @pytest.fixture
 def started(monkeypatch: pytest.MonkeyPatch) -> list[BrokerConfig]:
-    """Configurations that a broker was started with; its exit code is 7."""
+    """Replace the broker with a stub that records its configuration and exits with code 7."""
     found: list[BrokerConfig] = []
 
     def run(config: BrokerConfig) -> int:
@@ -24,12 +24,12 @@ def started(monkeypatch: pytest.MonkeyPatch) -> list[BrokerConfig]:
     return found
 
 
-def test_without_options_it_is_the_default(started: list[BrokerConfig]) -> None:
+def test_no_options_give_the_default_config(started: list[BrokerConfig]) -> None:
     assert main(["broker"]) == 7
     assert started == [BrokerConfig()]
 
 
-def test_flags_win_over_the_environment_which_wins_over_the_file(
+def test_flags_override_environment_and_environment_overrides_file(
     started: list[BrokerConfig], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     path = tmp_path / "broker.toml"
@@ -41,7 +41,7 @@ def test_flags_win_over_the_environment_which_wins_over_the_file(
     assert (config.listen, config.data_dir, config.rack) == ("127.0.0.1:3", "environment", "r")
 
 
-def test_a_listener_beyond_this_machine_needs_insecure_and_a_wildcard_advertise(
+def test_public_listener_needs_insecure_and_wildcard_needs_advertise(
     started: list[BrokerConfig], capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["broker", "--listen", "192.0.2.1:5555"]) == Exit.REFUSED
@@ -62,7 +62,7 @@ def test_a_listener_beyond_this_machine_needs_insecure_and_a_wildcard_advertise(
         ("rack = '\xff'", "is not UTF-8"),
     ],
 )
-def test_a_file_that_is_wrong_is_one_line(
+def test_invalid_config_file_gives_a_one_line_error(
     started: list[BrokerConfig],
     tmp_path: Path,
     capsys: pytest.CaptureFixture[str],
@@ -79,7 +79,7 @@ def test_a_file_that_is_wrong_is_one_line(
     assert started == []
 
 
-def test_a_file_that_is_not_there_is_bad_usage(
+def test_missing_config_file_is_a_usage_error(
     started: list[BrokerConfig], capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["broker", "--config", "/nowhere"]) == Exit.USAGE
@@ -87,7 +87,7 @@ def test_a_file_that_is_not_there_is_bad_usage(
     assert started == []
 
 
-def test_three_brokers_start_as_the_help_says(
+def test_cluster_example_in_the_help_works(
     started: list[BrokerConfig], capsys: pytest.CaptureFixture[str]
 ) -> None:
     main(["broker", "--help"])
@@ -108,7 +108,7 @@ def test_three_brokers_start_as_the_help_says(
     assert adopting.data_dir == alone.data_dir
 
 
-def test_every_flag_of_a_cluster_reaches_its_setting(started: list[BrokerConfig]) -> None:
+def test_each_cluster_flag_sets_its_setting(started: list[BrokerConfig]) -> None:
     flags = {
         "--id": "7",
         "--zookeeper": "127.0.0.1:2181/a",
@@ -129,7 +129,7 @@ def test_every_flag_of_a_cluster_reaches_its_setting(started: list[BrokerConfig]
     ]
 
 
-def test_flags_that_were_not_typed_leave_the_environment_alone(
+def test_omitted_flags_do_not_override_the_environment(
     started: list[BrokerConfig], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("RINGLOG_ZOOKEEPER", "127.0.0.1:2181")
@@ -149,7 +149,7 @@ def test_flags_that_were_not_typed_leave_the_environment_alone(
         (["--id", "1", "--zookeeper", "z:1", "--peer-listen", "10.0.0.1:1"], "can be reached"),
     ],
 )
-def test_flags_of_a_cluster_that_cannot_be_are_one_line(
+def test_invalid_cluster_flags_give_a_one_line_error(
     started: list[BrokerConfig],
     capsys: pytest.CaptureFixture[str],
     flags: list[str],

@@ -1,4 +1,4 @@
-"""The `ringlog` command as such: help, loading, ends."""
+"""Tests for the `ringlog` entry point: help, lazy loading, errors and exit codes."""
 
 import logging
 import os
@@ -18,7 +18,7 @@ ROOT = Path(__file__).resolve().parents[4]
 PROGRAM = "import sys; from ringlog.tools.cli import main; sys.exit(main())"
 
 
-def test_help_lists_each_command_and_all_load(capsys: pytest.CaptureFixture[str]) -> None:
+def test_help_loads_and_lists_every_command(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--help"]) == Exit.DONE
     out = capsys.readouterr().out
     for name in COMMANDS:
@@ -27,14 +27,14 @@ def test_help_lists_each_command_and_all_load(capsys: pytest.CaptureFixture[str]
     assert "Example" in capsys.readouterr().out
 
 
-def test_the_version(capsys: pytest.CaptureFixture[str]) -> None:
+def test_version_is_printed(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--version"]) == Exit.DONE
     assert __version__ in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("arguments", [["nothing"], ["topic", "nothing"], ["topic", "create"],
                                        ["topic", "list", "--nothing"]])  # fmt: skip
-def test_bad_usage_is_exit_2_and_named(
+def test_usage_error_is_reported_with_exit_2(
     arguments: list[str], capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(arguments) == Exit.USAGE
@@ -44,7 +44,7 @@ def test_bad_usage_is_exit_2_and_named(
 
 
 @pytest.mark.parametrize("name", ["nothing", "group_id", "self"])
-def test_a_setting_that_is_named_as_a_parameter_is_as_unknown_as_any(
+def test_setting_named_like_a_parameter_is_reported_as_unknown(
     name: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["group", "alter", "billing", "--config", f"{name}=3"]) == Exit.USAGE
@@ -52,7 +52,7 @@ def test_a_setting_that_is_named_as_a_parameter_is_as_unknown_as_any(
 
 
 def ending(monkeypatch: pytest.MonkeyPatch, error: BaseException | None, result: object) -> None:
-    """Make `ringlog doctor` end so."""
+    """Replace `ringlog doctor` with a command that has the given outcome."""
 
     @click.command(name="doctor")
     def command() -> object:
@@ -74,7 +74,7 @@ def ending(monkeypatch: pytest.MonkeyPatch, error: BaseException | None, result:
         (ZeroDivisionError("a\nb\x1b"), None, Exit.FAILED),
     ],
 )
-def test_how_a_command_ends_is_how_ringlog_ends(
+def test_command_outcome_determines_the_exit_code(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
     error: BaseException | None,
@@ -86,12 +86,12 @@ def test_how_a_command_ends_is_how_ringlog_ends(
     assert main(["doctor"]) == code
     err = capsys.readouterr().err
     if isinstance(error, ZeroDivisionError):
-        assert err == "ringlog: ZeroDivisionError: a b\\x1b; RINGLOG_DEBUG=1 shows where\n"
+        assert err == "ringlog: ZeroDivisionError: a b\\x1b; set RINGLOG_DEBUG=1 for a traceback\n"
     else:
         assert err.strip() == ""
 
 
-def test_a_traceback_is_shown_for_debugging_only(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_traceback_is_shown_only_in_debug_mode(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RINGLOG_DEBUG", "1")
     ending(monkeypatch, ZeroDivisionError(), None)
     with pytest.raises(ZeroDivisionError):
@@ -103,7 +103,7 @@ BUFFERING = pytest.mark.parametrize("shell", [BUFFERED, {**BUFFERED, "PYTHONUNBU
 
 
 def run_into(stdout: int, shell: dict[str, str], *arguments: str) -> tuple[int, bytes]:
-    """Run `ringlog` with its output going there: exit code and standard error."""
+    """Run `ringlog` with its output redirected, and return its exit code and standard error."""
     process = subprocess.run(
         [sys.executable, "-c", PROGRAM, *arguments],
         stdout=stdout, stderr=subprocess.PIPE, check=False, cwd=ROOT, timeout=60, env=shell,
@@ -112,7 +112,7 @@ def run_into(stdout: int, shell: dict[str, str], *arguments: str) -> tuple[int, 
 
 
 @BUFFERING
-def test_a_reader_that_has_gone_is_no_failure(tmp_path: Path, shell: dict[str, str]) -> None:
+def test_closed_pipe_is_not_an_error(tmp_path: Path, shell: dict[str, str]) -> None:
     (tmp_path / ("0" * 20 + ".log")).write_bytes(b"")
     reading, writing = os.pipe()
     os.close(reading)
@@ -124,9 +124,7 @@ def test_a_reader_that_has_gone_is_no_failure(tmp_path: Path, shell: dict[str, s
 
 
 @BUFFERING
-def test_a_full_disk_behind_standard_output_is_a_failure(
-    tmp_path: Path, shell: dict[str, str]
-) -> None:
+def test_output_to_a_full_disk_is_an_error(tmp_path: Path, shell: dict[str, str]) -> None:
     (tmp_path / ("0" * 20 + ".log")).write_bytes(b"")
     full = os.open("/dev/full", os.O_WRONLY)
     try:
@@ -138,7 +136,7 @@ def test_a_full_disk_behind_standard_output_is_a_failure(
 
 
 @BUFFERING
-def test_output_comes_before_the_line_on_what_failed(tmp_path: Path, shell: dict[str, str]) -> None:
+def test_output_precedes_the_error_message(tmp_path: Path, shell: dict[str, str]) -> None:
     path = tmp_path / "both"
     program = (
         "import sys, click; from ringlog.tools import cli\n"
@@ -156,7 +154,7 @@ def test_output_comes_before_the_line_on_what_failed(tmp_path: Path, shell: dict
     assert path.read_text().startswith("output\nringlog: ValueError: why")
 
 
-def test_commands_are_loaded_when_called_only() -> None:
+def test_commands_are_imported_lazily() -> None:
     code = "import sys, ringlog.tools.cli; print('ringlog.broker' in str(sorted(sys.modules)))"
     found = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, check=True, cwd=ROOT
@@ -165,7 +163,7 @@ def test_commands_are_loaded_when_called_only() -> None:
     assert cli.cli.list_commands(click.Context(cli.cli)) == list(COMMANDS)
 
 
-def test_a_warning_of_the_client_reaches_people(
+def test_client_warnings_are_printed(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     client = logging.getLogger("ringlog.client")

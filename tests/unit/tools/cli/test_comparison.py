@@ -1,4 +1,4 @@
-"""Replicas that differ are found, and where; who cannot be asked is never taken for equal."""
+"""Tests for locating differences between replicas, including when replicas stop responding."""
 
 import itertools
 from collections.abc import Callable
@@ -25,7 +25,7 @@ def brokers() -> Brokers:
 
 
 def asker(brokers: Brokers) -> Ask:
-    """Asks brokers that run."""
+    """Return a function that requests digests from the running brokers."""
 
     def ask(broker: int, offset: int, end: int, max_bytes: int) -> DigestReplicaResponse:
         if broker not in brokers.brokers:
@@ -37,20 +37,20 @@ def asker(brokers: Brokers) -> Ask:
 
 
 def compared(brokers: Brokers, pause: Callable[[], None] = lambda: None) -> Comparison:
-    """A comparison that is over."""
+    """Run a comparison to completion and return it."""
     found = Comparison((1, 2, 3), asker(brokers), pause)
     passed = sum(found.run())
     assert passed == found.end_offset - found.first_offset or found.missing
     return found
 
 
-def test_equal_replicas_are_equal_up_to_the_high_watermark(brokers: Brokers) -> None:
+def test_equal_replicas_are_compared_up_to_the_high_watermark(brokers: Brokers) -> None:
     found = compared(brokers)
     assert (found.first_offset, found.end_offset) == (0, END)
     assert (found.missing, found.differences) == ({}, [])
 
 
-def test_a_batch_that_differs_is_named_with_the_broker_that_has_it(brokers: Brokers) -> None:
+def test_differing_batch_is_reported_with_its_broker(brokers: Brokers) -> None:
     brokers.differ(3, b"!")
     (one,) = compared(brokers).differences
     assert one.odd == (3,)
@@ -58,7 +58,7 @@ def test_a_batch_that_differs_is_named_with_the_broker_that_has_it(brokers: Brok
     assert one.first_offset <= 6 < one.end_offset
 
 
-def test_without_a_majority_nobody_is_odd(brokers: Brokers) -> None:
+def test_no_outlier_without_a_majority(brokers: Brokers) -> None:
     brokers.differ(3, b"!")
     brokers.differ(2, b"?")
     (one,) = compared(brokers).differences
@@ -66,7 +66,7 @@ def test_without_a_majority_nobody_is_odd(brokers: Brokers) -> None:
     assert sorted(one.groups) == [(1,), (2,), (3,)]
 
 
-def test_who_is_not_there_is_told_and_the_others_are_compared(brokers: Brokers) -> None:
+def test_offline_broker_is_reported_and_the_others_are_compared(brokers: Brokers) -> None:
     brokers.kill(2)
     found = compared(brokers)
     assert found.missing == {2: "nobody is there"}
@@ -74,18 +74,18 @@ def test_who_is_not_there_is_told_and_the_others_are_compared(brokers: Brokers) 
     brokers.kill(1)
     found = compared(brokers)
     assert found.missing == dict.fromkeys((1, 2), "nobody is there")
-    assert found.end_offset == 0, "one alone is compared with nobody"
+    assert found.end_offset == 0, "a single replica cannot be compared"
 
 
 class OneFallsSilent:
-    """Asks `brokers`, of which one answers so many questions and no more."""
+    """Requests digests from `brokers`, one of which stops responding after a set number."""
 
     def __init__(self, brokers: Brokers, silent: int, answers: int) -> None:
         self._ask = asker(brokers)
         self._silent = silent
         self._left = answers
         self.digested: dict[int, set[int]] = {1: set(), 2: set(), 3: set()}
-        """Offsets by broker."""
+        """The offsets digested by each broker."""
 
     def __call__(self, broker: int, offset: int, end: int, max_bytes: int) -> Digest:
         if broker == self._silent:
@@ -98,7 +98,7 @@ class OneFallsSilent:
 
 
 @pytest.mark.parametrize("odd", [None, 1, 3])
-def test_equal_is_what_each_has_digested_whoever_falls_silent_and_whenever(
+def test_range_reported_equal_was_digested_by_all_remaining_replicas(
     brokers: Brokers, monkeypatch: pytest.MonkeyPatch, odd: int | None
 ) -> None:
     monkeypatch.setattr("ringlog.tools.cli.comparison.LONG_BYTES", 3 * len(VALUES[0]))
@@ -121,7 +121,7 @@ def test_equal_is_what_each_has_digested_whoever_falls_silent_and_whenever(
                 break
 
 
-def test_of_two_replicas_what_both_have_digested_is_what_was_compared(
+def test_two_replicas_are_compared_as_far_as_both_responded(
     brokers: Brokers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("ringlog.tools.cli.comparison.LONG_BYTES", 1)
@@ -129,18 +129,18 @@ def test_of_two_replicas_what_both_have_digested_is_what_was_compared(
     assert sum(found.run()) == found.end_offset == 2
 
 
-def test_a_difference_that_was_seen_is_told_though_who_differs_falls_silent(
+def test_difference_is_reported_even_if_its_broker_stops_responding(
     brokers: Brokers,
 ) -> None:
     brokers.differ(3, b"!")
-    # It answers for its bounds, for the long range, and for none of the short ones.
+    # The broker responds for its bounds and the long range, but not for any short range.
     found = Comparison((1, 2, 3), OneFallsSilent(brokers, 3, 2), lambda: None)
     sum(found.run())
     assert found.missing == {3: "it has just died"}
     assert found.differences == [Stretch(0, END, ((1, 2), (3,)))]
 
 
-def test_who_is_restarted_meanwhile_is_waited_for_also_if_it_led(
+def test_waits_for_a_restarted_broker_even_if_it_was_the_leader(
     brokers: Brokers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("ringlog.tools.cli.comparison.LONG_BYTES", 1)
@@ -156,7 +156,7 @@ def test_who_is_restarted_meanwhile_is_waited_for_also_if_it_led(
         return ask(broker, offset, end, max_bytes)
 
     def pause() -> None:
-        assert not brokers.is_whole(1), "it does not know yet what is committed"
+        assert not brokers.is_whole(1), "the broker should not know the commit position yet"
         for other in others:
             brokers.join(1, other)
         brokers.until(lambda: brokers.is_whole(1))
@@ -167,7 +167,7 @@ def test_who_is_restarted_meanwhile_is_waited_for_also_if_it_led(
     assert (found.missing, found.differences, found.end_offset) == ({}, [], END)
 
 
-def test_brokers_that_do_not_know_what_is_committed_are_equal_in_nothing(brokers: Brokers) -> None:
+def test_replicas_with_unknown_high_watermark_are_not_reported_equal(brokers: Brokers) -> None:
     for number in (1, 2, 3):
         brokers.kill(number)
     for number in (1, 2, 3):
@@ -179,7 +179,7 @@ def test_brokers_that_do_not_know_what_is_committed_are_equal_in_nothing(brokers
     assert (found.missing, found.differences, found.end_offset) == ({}, [], END)
 
 
-def test_who_is_behind_is_waited_for(brokers: Brokers) -> None:
+def test_waits_for_a_lagging_replica(brokers: Brokers) -> None:
     brokers.bench(3).hold_calls = True
     brokers.produce(b"more")
     brokers.bench(3).hold_calls = False
@@ -187,8 +187,8 @@ def test_who_is_behind_is_waited_for(brokers: Brokers) -> None:
     assert (found.missing, found.differences, found.end_offset) == ({}, [], END + 1)
 
 
-def test_who_stays_behind_is_told(brokers: Brokers) -> None:
-    # It stores what it is sent, and never hears that it is committed.
+def test_replica_that_never_catches_up_is_reported(brokers: Brokers) -> None:
+    # The replica stores the records but never learns that they are committed.
     brokers.part(1, 3)
     brokers.part(2, 3)
     assert brokers.send(batch(b"more")) == [END]
@@ -197,10 +197,10 @@ def test_who_stays_behind_is_told(brokers: Brokers) -> None:
     assert found.differences == []
 
 
-def test_who_is_fetched_anew_is_waited_for_and_not_accused(brokers: Brokers) -> None:
+def test_replica_being_refetched_is_awaited_and_not_reported_as_different(brokers: Brokers) -> None:
     brokers.bench(3).hold_flushes = True
     brokers.refetch(3)
-    # It has heard of every commit, and holds nothing yet.
+    # The replica knows the commit position but has no records yet.
     brokers.until(lambda: brokers.is_whole(3))
     found = compared(brokers)
     assert found.missing == {3: "it has only caught up to offset 0"}
@@ -214,11 +214,11 @@ def test_who_is_fetched_anew_is_waited_for_and_not_accused(brokers: Brokers) -> 
     assert (found.missing, found.differences, found.end_offset) == ({}, [], END)
 
 
-def test_batches_that_end_elsewhere_differ(
+def test_different_batch_boundaries_are_a_difference(
     brokers: Brokers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # One batch where the others have two of the same size together: what the leader holds ends
-    # inside it.
+    # One replica has a single batch where the others have two of the same total size, so the
+    # leader's range ends inside that batch.
     monkeypatch.setattr("ringlog.tools.cli.comparison.LONG_BYTES", 1)
     brokers.kill(3)
     epoch = read_header(brokers.file(3, LAST)).leader_epoch
@@ -231,7 +231,7 @@ def test_batches_that_end_elsewhere_differ(
     assert compared(brokers).differences == [Stretch(6, END, ((1, 2), (3,)))]
 
 
-def test_who_has_no_batch_that_ends_in_time_is_told_and_not_asked_for_ever() -> None:
+def test_batch_crossing_the_range_end_is_reported_instead_of_retried_forever() -> None:
     def ask(broker: int, offset: int, end: int, _max_bytes: int) -> Digest:
         stop = offset if broker == 1 else min(end, 2)
         return DigestReplicaResponse(0, 2, max(stop, 0), 100, 7, 2, 1)
@@ -241,7 +241,7 @@ def test_who_has_no_batch_that_ends_in_time_is_told_and_not_asked_for_ever() -> 
     assert found.missing == {1: "its batch at offset 0 reaches over offset 2"}
 
 
-def test_what_is_deleted_meanwhile_is_passed_over(brokers: Brokers) -> None:
+def test_records_deleted_during_the_comparison_are_skipped(brokers: Brokers) -> None:
     def ask(broker: int, offset: int, end: int, max_bytes: int) -> DigestReplicaResponse:
         if broker == 3 and offset == 0:
             brokers.part_of(1).delete_records(Offset(4), Waiter())
@@ -255,7 +255,7 @@ def test_what_is_deleted_meanwhile_is_passed_over(brokers: Brokers) -> None:
     assert (found.first_offset, found.end_offset) == (4, END)
 
 
-def test_neighbouring_ranges_are_one_difference() -> None:
+def test_adjacent_differences_are_merged() -> None:
     found = Comparison((1, 2), lambda *_: pytest.fail("not asked"), lambda: None)
     for first, end, groups in ((0, 5, ((1,), (2,))), (5, 9, ((1,), (2,))), (12, 13, ((1,), (2,)))):
         found._note(Stretch(first, end, groups))

@@ -1,4 +1,4 @@
-"""What consume writes, where it begins and when it ends."""
+"""Tests for the output, start position and stop conditions of `ringlog consume`."""
 
 import io
 import json
@@ -23,7 +23,7 @@ from ringlog.tools.cli.exits import Exit
 
 
 class Output(io.TextIOWrapper):
-    """A standard output that is a terminal, or not."""
+    """A fake standard output that can pretend to be a terminal."""
 
     def __init__(self, *, terminal: bool) -> None:
         self.raw_bytes = io.BytesIO()
@@ -43,16 +43,16 @@ def record(
 
 
 class Log:
-    """Takes the place of `Consumer`: partitions in memory; some records come late."""
+    """A fake `Consumer` with in-memory partitions."""
 
     made: ClassVar[list["Log"]] = []
     partitions: ClassVar[dict[int, list[Record]]] = {}
     late: ClassVar[list[Record]] = []
-    """Appended to their partitions once the ends were asked for."""
+    """Records that are appended after the end offsets have been requested."""
     leaderless: ClassVar[set[int]] = set()
-    """Partitions that nobody leads."""
+    """Partitions without a leader."""
     error: ClassVar[RinglogError | None] = None
-    """Raised by the first poll that finds nothing."""
+    """The error raised by the first empty poll."""
 
     def __init__(self, **settings: object) -> None:
         self.settings = settings
@@ -90,7 +90,7 @@ class Log:
     def poll(self, timeout: float, max_records: int) -> list[Record]:
         assert max_records >= 1
         self.polls += 1
-        assert self.polls < 100, "it does not end"
+        assert self.polls < 100, "the command did not stop polling"
         found: list[Record] = []
         for one, begin in self.at.items():
             if one not in self.paused:
@@ -103,7 +103,7 @@ class Log:
 
 
 class Described:
-    """Takes the place of `Admin`: tells the ends of the partitions of `Log`."""
+    """A fake `Admin` that reports the end offsets of the fake consumer's partitions."""
 
     def __init__(self, *_servers: object, **_settings: object) -> None:
         pass
@@ -143,7 +143,7 @@ def log(monkeypatch: pytest.MonkeyPatch) -> type[Log]:
 
 
 class Captured:
-    """Standard output so far, in bytes."""
+    """Gives access to the bytes written to standard output so far."""
 
     def __init__(self, capsysbinary: pytest.CaptureFixture[bytes]) -> None:
         self._capsys = capsysbinary
@@ -163,7 +163,7 @@ def output(capsysbinary: pytest.CaptureFixture[bytes]) -> Captured:
 ALL = ("consume", "t", "--from-beginning", "--until-end")
 
 
-def test_a_partition_between_two_leaders_is_waited_for(
+def test_waits_for_a_leader_election(
     log: type[Log], output: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     log.leaderless = {0, 2}
@@ -175,7 +175,7 @@ def test_a_partition_between_two_leaders_is_waited_for(
 
 
 @pytest.mark.parametrize("typed", [ALL, ALL[:-1]])
-def test_what_came_has_left_before_more_is_waited_for(
+def test_output_is_flushed_before_each_poll(
     log: type[Log], monkeypatch: pytest.MonkeyPatch, typed: tuple[str, ...]
 ) -> None:
     left, poll = io.BytesIO(), log.poll
@@ -191,13 +191,13 @@ def test_what_came_has_left_before_more_is_waited_for(
     assert lines_at_polls == [0, 1, 2]
 
 
-def test_until_end_is_the_end_there_was_at_the_start(log: type[Log], output: Captured) -> None:
+def test_until_end_uses_the_end_offsets_from_the_start(log: type[Log], output: Captured) -> None:
     log.late = [record(5, b"late"), record(0, b"late", 1), record(3, b"late", 2)]
     assert main(ALL) == Exit.DONE
     assert output.written == b"a0\na1\na2\na3\na4\nc0\nc1\nc2\n"
 
 
-def test_a_partition_that_nobody_leads_is_named_after_what_the_others_hold(
+def test_leaderless_partition_is_reported_after_the_others_are_read(
     log: type[Log], output: Captured
 ) -> None:
     log.leaderless = {0}
@@ -205,7 +205,7 @@ def test_a_partition_that_nobody_leads_is_named_after_what_the_others_hold(
     assert output.written == b"c0\nc1\nc2\n"
 
 
-def test_a_partition_at_its_end_is_paused_so_that_late_records_hold_nobody_up(
+def test_finished_partition_is_paused(
     log: type[Log], output: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(consume, "POLL_RECORDS", 1)
@@ -216,7 +216,7 @@ def test_a_partition_at_its_end_is_paused_so_that_late_records_hold_nobody_up(
     assert len(log.made[0].paused) == 3
 
 
-def test_who_begins_at_the_end_and_ends_there_is_told(
+def test_until_end_without_from_beginning_prints_a_hint(
     log: type[Log], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     said: list[str] = []
@@ -227,7 +227,7 @@ def test_who_begins_at_the_end_and_ends_there_is_told(
     assert "add --from-beginning" in said[0]
 
 
-def test_nothing_to_read_ends_at_once(log: type[Log], output: Captured) -> None:
+def test_exits_immediately_with_nothing_to_read(log: type[Log], output: Captured) -> None:
     log.partitions = {0: [], 1: []}
     assert main(ALL) == Exit.DONE
     assert main(("consume", "t", "--until-end")) == Exit.DONE
@@ -243,14 +243,14 @@ def test_max_records_with_until_end(
     assert output.written.count(b"\n") == count
 
 
-def test_max_records_without_end_and_ctrl_c(log: type[Log], output: Captured) -> None:
+def test_max_records_and_ctrl_c_without_until_end(log: type[Log], output: Captured) -> None:
     assert main(("consume", "t", "--from-beginning", "--max-records", "7")) == Exit.DONE
     assert output.written.count(b"\n") == 7
     assert main(("consume", "t", "--from-beginning")) == Exit.INTERRUPTED
     assert output.written.count(b"\n") == 7 + 8
 
 
-def test_it_ends_with_its_reader(log: type[Log], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_exits_when_the_pipe_is_closed(log: type[Log], monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse_unread() -> None:
         if log.made[-1].polls == 1:
             raise BrokenPipeError
@@ -259,26 +259,26 @@ def test_it_ends_with_its_reader(log: type[Log], monkeypatch: pytest.MonkeyPatch
     assert main(("consume", "t", "--from-beginning")) == Exit.DONE
 
 
-def test_it_starts_at_the_end_unless_told_otherwise(log: type[Log], output: Captured) -> None:
+def test_starts_at_the_end_by_default(log: type[Log], output: Captured) -> None:
     assert main(("consume", "t")) == Exit.INTERRUPTED
     assert main(("consume", "t", "--partition", "2", "--offset", "1", "--until-end")) == Exit.DONE
     assert main((*ALL, "--partition", "0")) == Exit.DONE
     assert output.written == b"c1\nc2\na0\na1\na2\na3\na4\n"
 
 
-def test_what_was_read_before_an_error_is_written(log: type[Log], output: Captured) -> None:
+def test_records_read_before_an_error_are_written(log: type[Log], output: Captured) -> None:
     log.error = PartitionDamaged("t-0 is damaged", hint="verify it")
     assert main(("consume", "t", "--from-beginning")) == Exit.DAMAGED
     assert output.written.count(b"\n") == 8
 
 
-def test_keys_and_delimiters_as_asked_for(log: type[Log], output: Captured) -> None:
+def test_key_and_delimiter_options(log: type[Log], output: Captured) -> None:
     log.partitions = {0: [record(0, b"v\n", key=b"k"), record(1, None), record(2, b"", key=b"")]}
     assert main((*ALL, "--delimiter", r"\0", "--print-key", "--key-separator", "=")) == Exit.DONE
     assert output.written == b"k=v\n\0=\0=\0"
 
 
-def test_bytes_are_raw_unless_it_is_a_terminal(
+def test_bytes_are_escaped_only_on_a_terminal(
     log: type[Log], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     log.partitions = {0: [record(0, b"\x1b[2J\xff\n", key=b"\x07")]}
@@ -292,7 +292,7 @@ def test_bytes_are_raw_unless_it_is_a_terminal(
         assert stream.raw_bytes.getvalue() == expected
 
 
-def test_json_is_an_object_per_line(log: type[Log], output: Captured) -> None:
+def test_json_prints_one_object_per_line(log: type[Log], output: Captured) -> None:
     log.partitions = {0: [record(0, b"\xff", key=b"k"), record(1, b"a\nb")]}
     assert main((*ALL, "--format", "json")) == Exit.DONE
     first, second = map(json.loads, output.written.splitlines())
@@ -304,8 +304,11 @@ def test_json_is_an_object_per_line(log: type[Log], output: Captured) -> None:
 @pytest.mark.parametrize(
     ("options", "text"),
     [
-        (("--offset", "5"), "--offset needs --partition"),
-        (("--offset", "5", "--partition", "0", "--from-beginning"), "excludes --from-beginning"),
+        (("--offset", "5"), "--offset requires --partition"),
+        (
+            ("--offset", "5", "--partition", "0", "--from-beginning"),
+            "cannot be combined with --from-beginning",
+        ),
         (("--offset", "-1", "--partition", "0"), "Invalid value for '--offset'"),
         (("--partition", "-1"), "Invalid value for '--partition'"),
         (("--max-records", "0"), "Invalid value for '--max-records'"),
@@ -314,7 +317,7 @@ def test_json_is_an_object_per_line(log: type[Log], output: Captured) -> None:
         (("--print-key", "--key-separator", r"\q"), "--key-separator: "),
     ],
 )
-def test_usage(
+def test_invalid_arguments_are_usage_errors(
     log: type[Log], options: tuple[str, ...], text: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(("consume", "t", *options)) == Exit.USAGE
@@ -323,7 +326,7 @@ def test_usage(
 
 
 class Held:
-    """A consumer as far as its health goes."""
+    """A fake consumer that only reports its health."""
 
     def __init__(self, state: str) -> None:
         self.state = state
@@ -332,7 +335,7 @@ class Held:
         return Health(self.state, 0, "t-0: nobody leads", "start a broker")
 
 
-def test_what_holds_records_up_is_told_by_the_consumer_and_the_end_of_a_log_is_no_wait() -> None:
+def test_stall_reason_comes_from_consumer_health_and_idling_is_not_a_stall() -> None:
     steps = consume._Steps(lambda found: found.value or b"")
     assert steps.write(record(0, b"a")) == b"a"
     assert consume._waits_at(cast("Consumer", Held("waiting")), steps) == 1
@@ -341,7 +344,7 @@ def test_what_holds_records_up_is_told_by_the_consumer_and_the_end_of_a_log_is_n
     assert consume._why(cast("Consumer", Held("waiting"))) == "t-0: nobody leads; start a broker"
 
 
-def test_an_offset_that_is_not_there_gets_a_hint_for_the_command_line(
+def test_offset_out_of_range_gets_a_command_line_hint(
     log: type[Log], capsys: pytest.CaptureFixture[str]
 ) -> None:
     log.error = OffsetOutOfRange("offset 9 of t-1 is outside [0, 0]", hint="seek")
@@ -350,7 +353,7 @@ def test_an_offset_that_is_not_there_gets_a_hint_for_the_command_line(
     assert "t-1 is outside [0, 0]; give an --offset in that range" in capsys.readouterr().err
 
 
-def test_the_hint_is_the_same_where_the_position_is_first_to_fail(
+def test_offset_out_of_range_from_position_gets_the_same_hint(
     log: type[Log], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def position(*_: object) -> int:

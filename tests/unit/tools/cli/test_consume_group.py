@@ -1,4 +1,4 @@
-"""`ringlog consume --group` as typed: what is written, acked and refused, and when it ends."""
+"""Tests for the output, acknowledgements and stop conditions of `ringlog consume --group`."""
 
 import io
 import sys
@@ -22,18 +22,18 @@ from tests.unit.client.group.group_world import joined
 
 
 class World:
-    """One group, one topic of two partitions: 0 holds three records, 1 is another member's."""
+    """A group on a two-partition topic. Partition 0 has three records; another member owns 1."""
 
     log: ClassVar[list[Record]] = []
     acked: ClassVar[list[int]] = []
     elsewhere: ClassVar[list[int]] = []
-    """Committed offsets of partition 1, as they are asked for: the other member gets on."""
+    """Successive committed offsets of partition 1, which simulate the other member's progress."""
     is_known = False
     error: ClassVar[RinglogError | None] = None
 
 
 class Consumer:
-    """Takes the place of the real one."""
+    """A fake `Consumer`."""
 
     def __init__(self, topic: str, *, group_id: str, **_settings: object) -> None:
         assert (topic, group_id) == ("t", "g")
@@ -48,7 +48,7 @@ class Consumer:
     def poll(self, timeout: float, max_records: int) -> list[Record]:
         del timeout
         self._polls += 1
-        assert self._polls < 100, "it does not end"
+        assert self._polls < 100, "the command did not stop polling"
         found = World.log[self._at : self._at + max_records]
         self._at += len(found)
         return found
@@ -65,7 +65,7 @@ class Consumer:
 
 
 class Admin:
-    """Takes the place of the real one."""
+    """A fake `Admin`."""
 
     def __init__(self, *_servers: object, **_settings: object) -> None:
         pass
@@ -108,23 +108,23 @@ def world(monkeypatch: pytest.MonkeyPatch) -> type[World]:
     return World
 
 
-def test_the_end_is_reached_when_the_whole_group_has_settled_what_was_there(
+def test_until_end_waits_for_the_whole_group(
     world: type[World], capsysbinary: pytest.CaptureFixture[bytes]
 ) -> None:
     world.elsewhere = [4, 8, 9]
     assert main(["consume", "t", "--group", "g", "--until-end"]) == Exit.DONE
     assert capsysbinary.readouterr().out == b"0\n1\n2\n"
     assert world.acked == [0, 1, 2]
-    assert world.elsewhere == [], "it ended before the other member had"
+    assert world.elsewhere == [], "the command exited before the other member finished"
 
 
-def test_a_wait_for_retries_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pending_retries_are_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     row = GroupProgress("t", 0, "m", 1, 0, 4, 2, 1, 0, 0, 0, "", "", "")
     monkeypatch.setattr(consume_group, "_progress", lambda *_: [row])
-    assert consume_group._unsettled(Mock(), "g", "t", {0: 4}).endswith("retries to come: 1")
+    assert consume_group._unsettled(Mock(), "g", "t", {0: 4}).endswith("pending retries: 1")
 
 
-def test_no_more_is_taken_than_asked_for(
+def test_polls_no_more_than_max_records(
     world: type[World], capsysbinary: pytest.CaptureFixture[bytes]
 ) -> None:
     assert main(["consume", "t", "--group", "g", "--max-records", "2"]) == Exit.DONE
@@ -132,11 +132,11 @@ def test_no_more_is_taken_than_asked_for(
     assert world.acked == [0, 1]
 
 
-def test_what_could_not_be_written_is_not_acked(
+def test_unwritten_records_are_not_acked(
     world: type[World], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class Gone(io.BytesIO):
-        """The reader of the pipe has ended."""
+        """A pipe whose reader has exited."""
 
         def flush(self) -> None:
             raise BrokenPipeError
@@ -149,7 +149,7 @@ def test_what_could_not_be_written_is_not_acked(
     assert world.acked == []
 
 
-def test_it_ends_with_its_reader_also_where_nothing_more_comes(
+def test_exits_when_the_pipe_is_closed_even_if_idle(
     world: type[World], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse_unread() -> None:
@@ -161,7 +161,7 @@ def test_it_ends_with_its_reader_also_where_nothing_more_comes(
     assert world.acked == [0, 1, 2]
 
 
-def test_a_group_that_has_begun_does_not_begin_again_unnoticed(
+def test_from_beginning_is_rejected_for_a_group_with_offsets(
     world: type[World], capsys: pytest.CaptureFixture[str]
 ) -> None:
     typed = ["consume", "t", "--group", "g", "--from-beginning", "--max-records", "1"]
@@ -171,15 +171,13 @@ def test_a_group_that_has_begun_does_not_begin_again_unnoticed(
     assert "ringlog group reset g t --to earliest" in capsys.readouterr().err
 
 
-def test_an_end_that_nobody_knows_is_named_before_anything_is_read(world: type[World]) -> None:
+def test_unknown_end_offset_fails_before_reading(world: type[World]) -> None:
     world.error = LeaderNotAvailable("nobody leads partition t-1")
     assert main(["consume", "t", "--group", "g", "--until-end"]) == Exit.FAILED
     assert world.acked == []
 
 
-def test_a_partition_between_two_leaders_is_waited_for(
-    world: type[World], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_waits_for_a_leader_election(world: type[World], monkeypatch: pytest.MonkeyPatch) -> None:
     world.error, world.elsewhere = LeaderNotAvailable("its leader does not answer"), [9]
     monkeypatch.setattr(leaders, "ELECTION_S", 60.0)
     monkeypatch.setattr(time, "sleep", lambda _seconds: setattr(world, "error", None))
@@ -187,12 +185,12 @@ def test_a_partition_between_two_leaders_is_waited_for(
     assert world.acked == [0, 1, 2]
 
 
-def test_partitions_are_not_chosen_in_a_group() -> None:
+def test_partition_cannot_be_combined_with_group() -> None:
     assert main(["consume", "t", "--group", "g", "--partition", "0"]) == Exit.USAGE
 
 
 class Slow(Consumer):
-    """A real core, with a list of 20 records of each of two partitions, before a slow pipe."""
+    """A real group member with 20 polled records from each of two partitions, and a slow pipe."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, on_flush: Callable[[], None]) -> None:
         self.world, self.client = joined(20, 2, ack_timeout_ms=200, max_processing_ms=200)
@@ -206,7 +204,7 @@ class Slow(Consumer):
 
     def poll(self, timeout: float, max_records: int) -> list[Record]:
         del timeout
-        assert not self.lines, "there is one list"
+        assert not self.lines, "expected only one poll"
         self.client.core.held.listing = Listing(self.world.now_ms)
         return self.client.take(max_records)
 
@@ -217,7 +215,7 @@ class Slow(Consumer):
         return self.client.core.held.extend(record, self.world.now_ms, time_ms)
 
     def copy(self, count: int) -> None:
-        """Four records fill a piece."""
+        """Write the polled records, four per chunk."""
 
         def line(record: Record) -> bytes:
             return (b"%d:%d" % (record.partition, record.offset)).ljust(1_000)
@@ -227,7 +225,7 @@ class Slow(Consumer):
         )
 
 
-def test_a_slow_reader_fails_no_record_and_what_it_has_is_acked_meanwhile(
+def test_slow_reader_fails_no_record_and_written_records_are_acked(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     stored: list[int] = []
@@ -243,7 +241,7 @@ def test_a_slow_reader_fails_no_record_and_what_it_has_is_acked_meanwhile(
     assert not any(one.reasons for one in slow.world.coordinator.ledgers.values())
 
 
-def test_what_became_another_members_while_the_reader_stood_is_not_written(
+def test_records_reassigned_during_a_blocked_write_are_skipped(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def on_flush() -> None:
@@ -253,13 +251,13 @@ def test_what_became_another_members_while_the_reader_stood_is_not_written(
             slow.world.run(6_000)
 
     slow = Slow(monkeypatch, on_flush)
-    with pytest.raises(AssertionError, match="one list"):
+    with pytest.raises(AssertionError, match="only one poll"):
         slow.copy(40)
     assert len(slow.lines) == 4 + 20
     assert not any(one.reasons for one in slow.world.coordinator.ledgers.values())
 
 
-def test_the_end_is_reached_though_no_poll_is_ever_empty(
+def test_until_end_finishes_even_if_no_poll_is_empty(
     world: type[World], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(consume_group, "POLL_S", 0)

@@ -1,4 +1,4 @@
-"""`ringlog dlq` as it is typed: what reaches `Admin`, what is printed, how it ends."""
+"""Tests for the `Admin` calls, output and exit codes of `ringlog dlq`."""
 
 import io
 import json
@@ -21,7 +21,7 @@ LETTER = DeadLetter(RECORD, "orders", 0, 17, 55, "billing", "m", 4, "boom", 99)
 
 
 class Admin:
-    """Takes the place of the real one."""
+    """A fake `Admin`."""
 
     calls: ClassVar[list[tuple[object, ...]]] = []
     stopped: ClassVar[str] = ""
@@ -95,7 +95,7 @@ def admin(monkeypatch: pytest.MonkeyPatch) -> type[Admin]:
     return Admin
 
 
-def test_topics_of_dead_letters_are_listed_with_what_to_ask_for(
+def test_list_shows_source_topic_and_group(
     admin: type[Admin], capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert main(["dlq", "list", "--json"]) == Exit.DONE
@@ -110,7 +110,7 @@ def test_topics_of_dead_letters_are_listed_with_what_to_ask_for(
     ]
 
 
-def test_letters_are_not_counted_without_a_partition(
+def test_count_is_unknown_while_a_partition_is_unavailable(
     admin: type[Admin], capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(admin, "silence", Busy("no leader"))
@@ -118,7 +118,7 @@ def test_letters_are_not_counted_without_a_partition(
     assert json.loads(capsys.readouterr().out)[0]["letters"] is None
 
 
-def test_where_nothing_ever_failed_it_says_so(
+def test_no_dead_letters_prints_a_message(
     admin: type[Admin], capsys: pytest.CaptureFixture[str]
 ) -> None:
     admin.letters = []
@@ -127,14 +127,14 @@ def test_where_nothing_ever_failed_it_says_so(
     out, err = capsys.readouterr()
     assert out == ""
     assert err.splitlines() == [
-        "no group has dead letters; the first one makes their topic",
-        "billing has no dead letters of orders",
+        "no dead-letter topics; a group creates one for its first dead letter",
+        "group billing has no dead letters from orders",
     ]
     assert main(["dlq", "list", "--json"]) == Exit.DONE
     assert json.loads(capsys.readouterr().out) == []
 
 
-def test_letters_are_shown_with_where_they_failed_and_why(
+def test_show_prints_source_and_reason(
     admin: type[Admin], capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["dlq", "show", "orders", "billing", "--max-records", "7"]) == Exit.DONE
@@ -148,18 +148,18 @@ def test_letters_are_shown_with_where_they_failed_and_why(
     assert found["headers"] == [{"name": "h", "value": "x"}]
 
 
-def test_a_redrive_says_what_went_back(
-    admin: type[Admin], capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_redrive_prints_its_counts(admin: type[Admin], capsys: pytest.CaptureFixture[str]) -> None:
     typed = ["--match", "^bo+m$", "--rate", "10", "--dry-run"]
     assert main(["dlq", "redrive", "orders", "billing", *typed]) == Exit.DONE
     assert admin.calls == [("redrive", "orders", "billing", True, 10.0, True)]
-    assert capsys.readouterr().err == ("1 record would go back; left out: 2, back before: 3\n")
+    assert capsys.readouterr().err == (
+        "would redrive 1 record (2 did not match, 3 already redriven)\n"
+    )
     assert main(["dlq", "redrive", "orders", "billing"]) == Exit.DONE
     assert admin.calls[-1] == ("redrive", "orders", "billing", None, None, False)
 
 
-def test_a_reason_that_was_copied_into_match_gets_a_hint(
+def test_unescaped_match_pattern_gets_a_hint(
     admin: type[Admin], capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     none = RedriveResult(redriven=0, unmatched=2, already=0, strange=0)
@@ -169,10 +169,12 @@ def test_a_reason_that_was_copied_into_match_gets_a_hint(
         assert ("regular expression" in capsys.readouterr().err) == is_hinted
     none = msgspec.structs.replace(none, already=1)
     assert main(["dlq", "redrive", "orders", "billing", "--match", "a|b"]) == Exit.DONE
-    assert "regular expression" not in capsys.readouterr().err, "it may have found that one"
+    assert "regular expression" not in capsys.readouterr().err, (
+        "no hint if the pattern may have matched"
+    )
 
 
-def test_a_redrive_that_had_to_stop_fails_and_says_why(
+def test_stopped_redrive_fails_with_the_reason(
     admin: type[Admin], capsys: pytest.CaptureFixture[str]
 ) -> None:
     admin.stopped = "too many were left out"
@@ -180,30 +182,32 @@ def test_a_redrive_that_had_to_stop_fails_and_says_why(
     assert "too many were left out" in capsys.readouterr().err
 
 
-def test_a_redrive_says_what_the_topic_cannot_take(
+def test_redrive_reports_records_that_the_topic_rejects(
     admin: type[Admin], capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(admin, "refused", 2)
     assert main(["dlq", "redrive", "orders", "billing"]) == Exit.FAILED
-    assert "2 records cannot go back: too large; make room\n" in capsys.readouterr().err
+    assert "2 records cannot be redriven: too large; make room\n" in capsys.readouterr().err
 
 
-def test_a_pattern_that_is_none_is_usage(admin: type[Admin]) -> None:
+def test_invalid_pattern_is_a_usage_error(admin: type[Admin]) -> None:
     for pattern in ("(", "a{99999999999}"):
         assert main(["dlq", "redrive", "orders", "billing", "--match", pattern]) == Exit.USAGE
     assert admin.calls == []
 
 
-def test_a_purge_wants_a_yes(admin: type[Admin], capsys: pytest.CaptureFixture[str]) -> None:
+def test_purge_requires_confirmation(
+    admin: type[Admin], capsys: pytest.CaptureFixture[str]
+) -> None:
     assert main(["dlq", "purge", "orders", "billing"]) != Exit.DONE
     assert admin.calls == []
     assert main(["dlq", "purge", "orders", "billing", "--yes"]) == Exit.DONE
     assert admin.calls == [("purge", "orders", "billing")]
-    assert capsys.readouterr().err.endswith("removed 5 records\n")
+    assert capsys.readouterr().err.endswith("deleted 5 records\n")
 
 
 @pytest.mark.parametrize(("typed", "code"), [("", Exit.USAGE), ("n\n", Exit.FAILED)])
-def test_a_question_without_a_yes_is_no_interrupt(
+def test_unconfirmed_purge_is_not_reported_as_an_interrupt(
     monkeypatch: pytest.MonkeyPatch, typed: str, code: int
 ) -> None:
     monkeypatch.setattr("sys.stdin", io.StringIO(typed))
@@ -211,20 +215,20 @@ def test_a_question_without_a_yes_is_no_interrupt(
 
 
 @pytest.mark.parametrize("form", [[], ["--json"]])
-def test_a_listing_that_is_cut_says_so_and_how_to_see_the_rest(
+def test_truncated_listing_explains_how_to_see_the_rest(
     admin: type[Admin], capsys: pytest.CaptureFixture[str], form: list[str]
 ) -> None:
     admin.letters = [*[msgspec.structs.replace(LETTER, redriven=True, reason="old")] * 2, LETTER]
     typed = ["dlq", "show", "orders", "billing", "--max-records", "1", *form]
     assert main(typed) == Exit.DONE
-    said = "1 of 3 shown, the oldest; --max-records 3 shows all, --pending only those"
+    said = "showing the oldest 1 of 3; --max-records 3 shows all, --pending only those"
     assert capsys.readouterr().err.startswith(said)
     assert main([*typed, "--pending"]) == Exit.DONE
     out, err = capsys.readouterr()
     assert ("boom" in out, err) == (True, "")
 
 
-def test_a_value_that_is_cut_says_so(
+def test_truncated_value_shows_its_size(
     admin: type[Admin], capsys: pytest.CaptureFixture[str]
 ) -> None:
     record = Record("orders.billing.dlq", 0, 3, 99, b"k" * 81, None, ADDED)
@@ -233,17 +237,17 @@ def test_a_value_that_is_cut_says_so(
     assert "k... (81 bytes)" in capsys.readouterr().out
 
 
-def test_a_redrive_names_the_other_groups_that_get_the_records(
+def test_redrive_warns_about_other_groups(
     admin: type[Admin], capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(admin, "groups", [*admin.groups, ("audit", "orders"), ("mail", "orders")])
-    for typed, verb in (([], "get"), (["--dry-run"], "would get")):
+    for typed, verb in (([], "will receive"), (["--dry-run"], "would receive")):
         assert main(["dlq", "redrive", "orders", "billing", *typed]) == Exit.DONE
-        assert capsys.readouterr().err.endswith(f"and {verb} them again: audit, mail\n")
+        assert capsys.readouterr().err.endswith(f"orders {verb} these records again: audit, mail\n")
 
     def refuse(_self: object) -> None:
         raise Busy("no coordinator")
 
     monkeypatch.setattr(admin, "list_groups", refuse)
     assert main(["dlq", "redrive", "orders", "billing"]) == Exit.DONE
-    assert "not known which: no coordinator" in capsys.readouterr().err
+    assert "cannot list the groups: no coordinator" in capsys.readouterr().err

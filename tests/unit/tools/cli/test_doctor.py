@@ -1,4 +1,4 @@
-"""`ringlog doctor`: whom it dials, and its exit code."""
+"""Tests for the addresses that `ringlog doctor` queries, and for its exit codes."""
 
 import json
 from collections.abc import Sequence
@@ -16,7 +16,7 @@ from tests.unit.tools.cli.test_doctor_checks import HEALTHY, VIEW
 
 
 class Cluster:
-    """Brokers by address; `ask` takes the place of the network."""
+    """Fake brokers by address, queried without a network."""
 
     def __init__(self) -> None:
         self.brokers: dict[str, tuple[int, dict[str, object]]] = {}
@@ -49,7 +49,7 @@ def examine(capsys: pytest.CaptureFixture[str], servers: str) -> tuple[int, list
     return code, [list(row.values()) for row in json.loads(out)]
 
 
-def test_given_and_advertised_addresses_are_each_dialled_once(
+def test_each_given_and_advertised_address_is_queried_once(
     cluster: Cluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     cluster.brokers = {"h:1": (0, {}), "h:2": (1, {}), "h:3": (2, {})}
@@ -64,7 +64,7 @@ def test_given_and_advertised_addresses_are_each_dialled_once(
     ]
 
 
-def test_a_broker_behind_two_addresses_is_judged_once(
+def test_broker_with_two_addresses_is_checked_once(
     cluster: Cluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     cluster.brokers = {"h:1": (0, {}), "i:1": (0, {})}
@@ -74,7 +74,7 @@ def test_a_broker_behind_two_addresses_is_judged_once(
     assert cluster.dialled == ["i:1", "h:1"]
 
 
-def test_nobody_there_is_exit_4_with_the_reason(
+def test_no_reachable_broker_exits_4_with_the_reason(
     cluster: Cluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     code, rows = examine(capsys, "h:1,h:2")
@@ -85,7 +85,9 @@ def test_nobody_there_is_exit_4_with_the_reason(
     ]
 
 
-def test_one_of_two_silent_is_exit_1(cluster: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
+def test_one_unreachable_broker_exits_1(
+    cluster: Cluster, capsys: pytest.CaptureFixture[str]
+) -> None:
     cluster.brokers = {"h:1": (0, {})}
     cluster.advertised = [BrokerInfo(0, "h:1", "")]
     code, rows = examine(capsys, "h:1,h:2")
@@ -93,7 +95,7 @@ def test_one_of_two_silent_is_exit_1(cluster: Cluster, capsys: pytest.CaptureFix
     assert ["h:2", "dial", "WRONG", "connection refused"] in rows
 
 
-def test_an_advertised_address_that_nobody_answers_is_exit_1(
+def test_unreachable_advertised_address_exits_1(
     cluster: Cluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     cluster.brokers = {"h:1": (0, {})}
@@ -105,7 +107,7 @@ def test_an_advertised_address_that_nobody_answers_is_exit_1(
     assert "connection refused" in row[3]
 
 
-def test_damage_is_exit_6_whatever_else_is_wrong(
+def test_damage_exits_6_regardless_of_other_problems(
     cluster: Cluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     cluster.brokers = {"h:1": (0, {"damaged": ["t-0: bad"], "free_bytes": 0})}
@@ -113,13 +115,13 @@ def test_damage_is_exit_6_whatever_else_is_wrong(
     assert examine(capsys, "h:1")[0] == Exit.DAMAGED
 
 
-def test_notes_alone_are_exit_0(cluster: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
+def test_notes_alone_exit_0(cluster: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
     cluster.brokers = {"h:1": (0, {"warnings": ["t: flush.policy=os"]})}
     cluster.advertised = [BrokerInfo(0, "h:1", "")]
     assert examine(capsys, "h:1")[0] == Exit.DONE
 
 
-def test_what_a_broker_says_of_the_others_is_in_the_report(
+def test_report_includes_the_cluster_status(
     cluster: Cluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     cluster.brokers = {"h:1": (0, {})}
@@ -131,7 +133,7 @@ def test_what_a_broker_says_of_the_others_is_in_the_report(
     assert rows[-1] == ["t-3", "topics", "WRONG", "nobody leads partition t-3"]
 
 
-def test_for_people_it_is_a_table(cluster: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
+def test_default_output_is_a_table(cluster: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
     cluster.brokers = {"h:1": (0, {"damaged": ["t-0: \x1b[31mbad"]})}
     assert main(["doctor", "-b", "h:1"]) == Exit.DAMAGED
     out = capsys.readouterr().out
@@ -139,6 +141,6 @@ def test_for_people_it_is_a_table(cluster: Cluster, capsys: pytest.CaptureFixtur
     assert "\x1b" not in out
 
 
-def test_an_address_that_is_none_is_bad_usage(capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_address_is_a_usage_error(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["doctor", "-b", "nowhere"]) == Exit.USAGE
     assert "it has no port; write nowhere:5555" in capsys.readouterr().err

@@ -1,4 +1,4 @@
-"""What doctor makes of facts: levels at their edges, and a next step for all that is wrong."""
+"""Tests for the thresholds and advice of the `ringlog doctor` checks."""
 
 import msgspec
 import pytest
@@ -73,7 +73,7 @@ def asked(**changes: object) -> Asked:
 
 
 def seen(*changes: dict[str, object], **of_broker: object) -> list[Check]:
-    """What is said of views that differ from a healthy one."""
+    """Run the cluster checks on a healthy status with each set of changes applied."""
     views = [msgspec.structs.replace(VIEW, **change) for change in changes]
     return view_checks([asked(**of_broker)._replace(view=view) for view in views])
 
@@ -86,7 +86,7 @@ def checks(**changes: object) -> dict[str, list[Check]]:
     return found
 
 
-def test_a_healthy_broker_is_ok_in_every_respect() -> None:
+def test_healthy_broker_passes_every_check() -> None:
     found = checks()
     assert list(found) == ["version", "clock", "space", "files", "flush", "partitions"]
     assert {check.level for rows in found.values() for check in rows} == {Level.OK}
@@ -121,7 +121,7 @@ def test_a_healthy_broker_is_ok_in_every_respect() -> None:
         ("flush", {"warnings": ["t: flush.policy=os"]}, Level.NOTE, "t: flush.policy=os; "),
     ],
 )
-def test_each_respect_at_its_edge(
+def test_each_check_at_its_threshold(
     what: str, changes: dict[str, object], level: Level, text: str
 ) -> None:
     (check,) = checks(**changes)[what]
@@ -129,14 +129,14 @@ def test_each_respect_at_its_edge(
     assert text in check.text
 
 
-def test_each_damaged_partition_has_its_line_and_the_command_for_it() -> None:
+def test_each_damaged_partition_gets_a_row_with_the_verify_command() -> None:
     rows = checks(damaged=["a-0: bad", "b-1: bad"])["partitions"]
     assert [row.level for row in rows] == [Level.DAMAGE, Level.DAMAGE]
     assert [row.text.split(";")[0] for row in rows] == ["a-0: bad", "b-1: bad"]
     assert all("ringlog log verify /data" in row.text for row in rows)
 
 
-def test_advertised_addresses_are_judged_by_who_answers_there() -> None:
+def test_advertised_address_must_lead_to_its_broker() -> None:
     brokers = [BrokerInfo(3, "h:1", ""), BrokerInfo(4, "h:2", ""), BrokerInfo(5, "h:1", "")]
     good, silent, taken = address_checks([asked()], brokers, {"h:2": "connection refused"})
     assert (good.where, good.level) == ("h:1", Level.OK)
@@ -146,18 +146,18 @@ def test_advertised_addresses_are_judged_by_who_answers_there() -> None:
     assert "but broker 3 answers there; correct advertise of broker 5" in taken.text
 
 
-def test_addresses_of_two_clusters_are_named() -> None:
+def test_addresses_from_two_clusters_are_reported() -> None:
     assert cluster_checks([asked(), asked()]) == []
     (check,) = cluster_checks([asked(), asked(cluster_id="d")])
     assert check.level is Level.WRONG
     assert "2 clusters (c, d)" in check.text
 
 
-def test_of_a_healthy_cluster_nothing_more_is_said() -> None:
+def test_healthy_cluster_adds_no_rows() -> None:
     assert seen({}, {"broker_id": 2}) == []
 
 
-def test_a_known_broker_that_nobody_reaches_is_named_once() -> None:
+def test_offline_broker_is_reported_once() -> None:
     away = msgspec.structs.replace(THREE, registered=False, connected=False)
     views: list[dict[str, object]] = [
         {"brokers": (ONE, TWO, away)},
@@ -165,18 +165,18 @@ def test_a_known_broker_that_nobody_reaches_is_named_once() -> None:
     ]
     told = Check("h3:1", "broker", Level.WRONG, "broker 3 is away and holds 4 replicas; start it")
     assert seen(*views) == [told]
-    views[1]["brokers"] = (ONE, TWO, THREE)  # this one still reaches it
+    views[1]["brokers"] = (ONE, TWO, THREE)  # the second broker can still reach broker 3
     assert seen(*views) == []
 
 
-def test_a_missing_link_is_named_with_both_ends() -> None:
+def test_missing_connection_names_both_brokers() -> None:
     unlinked = msgspec.structs.replace(TWO, connected=False)
     (told,) = seen({"brokers": (ONE, unlinked, THREE)})
     assert (told.where, told.what, told.level) == ("h2:2", "link", Level.WRONG)
     assert told.text.startswith("broker 1 has no link to broker 2, which is registered; it has")
 
 
-def test_partitions_without_a_leader_are_named_once_and_not_without_end() -> None:
+def test_leaderless_partitions_are_deduplicated_and_truncated() -> None:
     rows = tuple(TopicTrouble("t", number, "nobody leads") for number in range(23))
     told = seen({"troubles": rows}, {"broker_id": 2, "troubles": rows})
     assert told[0] == Check("t-0", "topics", Level.WRONG, "nobody leads")
@@ -186,7 +186,7 @@ def test_partitions_without_a_leader_are_named_once_and_not_without_end() -> Non
     assert row.where == "t"
 
 
-def test_warnings_are_notes_each_told_once() -> None:
+def test_each_warning_becomes_one_note() -> None:
     warnings = ("broker 3 holds 3 partitions without a vote", "t: flush.policy=os")
     views: list[dict[str, object]] = [
         {"warnings": warnings},
@@ -216,13 +216,11 @@ def test_warnings_are_notes_each_told_once() -> None:
         ),
     ],
 )
-def test_trouble_with_the_registry_is_wrong(
-    change: dict[str, object], what: str, text: str
-) -> None:
+def test_registry_problems_fail_the_check(change: dict[str, object], what: str, text: str) -> None:
     assert seen(change) == [Check("zk:2181", what, Level.WRONG, text)]
 
 
-def test_that_no_damage_was_met_is_not_said_to_be_a_look() -> None:
+def test_unscrubbed_data_is_reported_as_unchecked() -> None:
     (row,) = checks()["partitions"]
     assert row.text == (
         "7 here, no damage met; bytes that nobody has read are not checked yet: the broker does so "
@@ -230,12 +228,12 @@ def test_that_no_damage_was_met_is_not_said_to_be_a_look() -> None:
     )
 
 
-def test_once_all_segments_were_read_it_is_said_since_when() -> None:
+def test_completed_scrub_is_reported_with_its_age() -> None:
     (row,) = checks(now_ms=10 * 3_600_000, checked_ms=7 * 3_600_000)["partitions"]
     assert row.text == "7 here, no damage found: all segments closed 3 h ago were read since"
 
 
-def test_damage_that_others_made_good_is_told_and_a_second_time_is_wrong() -> None:
+def test_repaired_damage_is_a_note_once_and_a_failure_twice() -> None:
     hour_ms = 3_600_000
     first = DamageMet(hour_ms, "t-0", "t-0/0.log at byte 7: bad CRC")
     found = checks(now_ms=10 * hour_ms, checked_ms=9 * hour_ms, damage_met=(first,))

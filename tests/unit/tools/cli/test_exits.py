@@ -1,4 +1,4 @@
-"""Exit codes and error lines."""
+"""Tests for exit codes and one-line error messages."""
 
 import errno
 import os
@@ -51,11 +51,11 @@ CASES: list[tuple[BaseException, Exit]] = [
 
 
 @pytest.mark.parametrize(("error", "code"), CASES, ids=lambda case: type(case).__name__)
-def test_the_code_of_an_error(error: BaseException, code: Exit) -> None:
+def test_errors_map_to_exit_codes(error: BaseException, code: Exit) -> None:
     assert exit_of(error) is code
 
 
-def test_the_numbers_programs_rely_on() -> None:
+def test_exit_code_numbers_are_stable() -> None:
     assert [int(code) for code in Exit] == [0, 1, 2, 3, 4, 5, 6, 130]
 
 
@@ -67,9 +67,9 @@ def test_the_numbers_programs_rely_on() -> None:
         (storage.DirectoryInUse("in use", hint="stop it"), "in use; stop it"),
         (PermissionError(errno.EACCES, "Permission denied", "f"), "f: Permission denied"),
         (OSError(errno.ENOSPC, "No space left on device"), "No space left on device"),
-        (ZeroDivisionError("x"), "ZeroDivisionError: x; RINGLOG_DEBUG=1 shows where"),
+        (ZeroDivisionError("x"), "ZeroDivisionError: x; set RINGLOG_DEBUG=1 for a traceback"),
         (client.UnknownTopic("\x1b[31m\x9b"), r"\x1b[31m\x9b"),
     ],
 )
-def test_one_line_names_cause_and_next_step(error: BaseException, line: str) -> None:
+def test_error_line_has_cause_and_hint(error: BaseException, line: str) -> None:
     assert one_line(error) == line

@@ -1,4 +1,4 @@
-"""`ringlog group` as it is typed: what reaches `Admin`, what is printed, how it ends."""
+"""Tests for the `Admin` calls, output and exit codes of `ringlog group`."""
 
 import io
 import json
@@ -31,7 +31,7 @@ FOUND = GroupInfo(
 
 
 class Admin:
-    """Takes the place of the real one."""
+    """A fake `Admin`."""
 
     calls: ClassVar[list[tuple[object, ...]]] = []
     error: ClassVar[Exception | None] = None
@@ -86,7 +86,7 @@ def test_groups_are_listed(capsys: pytest.CaptureFixture[str]) -> None:
     assert (row["group_id"], row["topics"]) == ("billing", ["orders"])
 
 
-def test_a_group_is_shown_with_its_lag_and_its_troubles(
+def test_describe_shows_lag_and_problems(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     assert main(["group", "describe", "billing"]) == Exit.DONE
@@ -100,7 +100,7 @@ def test_a_group_is_shown_with_its_lag_and_its_troubles(
     assert json.loads(capsys.readouterr().out)["lag"] == 6
 
 
-def test_a_lag_that_lacks_a_partition_is_told_as_the_least_it_is(
+def test_lag_is_a_lower_bound_if_a_partition_is_unknown(
     admin: type[Admin], capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert main(["group", "describe", "billing"]) == Exit.DONE
@@ -111,7 +111,7 @@ def test_a_lag_that_lacks_a_partition_is_told_as_the_least_it_is(
     assert "lag 6, stuck" in capsys.readouterr().out
 
 
-def test_what_is_0_everywhere_is_left_out_and_80_columns_hold_the_rest(
+def test_all_zero_columns_are_hidden_to_fit_80_columns(
     admin: type[Admin], capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     calm = msgspec.structs.replace(ROW, owner="0123456789abcdef" * 2, unsettled=0, retrying=0)
@@ -126,7 +126,7 @@ def test_what_is_0_everywhere_is_left_out_and_80_columns_hold_the_rest(
     assert "01234567 " in lines[4]
 
 
-def test_what_was_rejected_and_what_is_on_its_way_is_shown(
+def test_describe_shows_rejected_and_parking_counts(
     admin: type[Admin], capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     row = msgspec.structs.replace(ROW, unsettled=0, retrying=0, parking=5, rejected=7)
@@ -152,7 +152,7 @@ def test_what_was_rejected_and_what_is_on_its_way_is_shown(
         ("--offset orders-3=1", {3: 1}),
     ],
 )
-def test_a_reset_says_where(admin: type[Admin], typed: str, to: object) -> None:
+def test_reset_passes_its_target_to_admin(admin: type[Admin], typed: str, to: object) -> None:
     assert main(["group", "reset", "billing", "orders", *typed.split()]) == Exit.DONE
     assert main(["group", "reset", "billing", "orders", *typed.split(), "--force"]) == Exit.DONE
     assert admin.calls[1::2] == [
@@ -164,13 +164,13 @@ def test_a_reset_says_where(admin: type[Admin], typed: str, to: object) -> None:
     "typed",
     ["", "--to soon", "--to earliest --offset 0=1", "--offset x-0=1", "--offset 0=-1"],
 )
-def test_a_reset_to_nowhere_is_usage(admin: type[Admin], typed: str) -> None:
+def test_invalid_reset_target_is_a_usage_error(admin: type[Admin], typed: str) -> None:
     assert main(["group", "reset", "billing", "orders", *typed.split()]) == Exit.USAGE
     assert admin.calls == []
 
 
 @pytest.mark.parametrize("off", ["", "None", "off", "null"])
-def test_settings_are_altered_and_groups_deleted(admin: type[Admin], off: str) -> None:
+def test_alter_and_delete_call_admin(admin: type[Admin], off: str) -> None:
     typed = ["--config", "max_attempts=9", "--config", f"dead_letter_topic={off}"]
     assert main(["group", "alter", "billing", *typed]) == Exit.DONE
     assert main(["group", "delete", "billing"]) == Exit.DONE
@@ -181,7 +181,7 @@ def test_settings_are_altered_and_groups_deleted(admin: type[Admin], off: str) -
 
 
 @pytest.mark.parametrize("error", [UnknownGroup("none"), GroupNotEmpty("1 member")])
-def test_what_is_refused_is_one_line_and_exit_3(
+def test_rejected_request_prints_one_line_and_exits_3(
     admin: type[Admin], capsys: pytest.CaptureFixture[str], error: Exception
 ) -> None:
     admin.error = error
@@ -190,19 +190,21 @@ def test_what_is_refused_is_one_line_and_exit_3(
 
 
 @pytest.mark.parametrize("typed", ["--to 20270131", "--to 1798198191", "--offset 0=²"])
-def test_a_date_or_seconds_are_not_taken_for_a_time_in_1970(admin: type[Admin], typed: str) -> None:
+def test_dates_and_unix_seconds_are_not_read_as_milliseconds(
+    admin: type[Admin], typed: str
+) -> None:
     assert main(["group", "reset", "billing", "orders", *typed.split()]) == Exit.USAGE
     assert admin.calls == []
 
 
 @pytest.mark.parametrize("seconds", ["nan", "inf", "0.19", "86401"])
-def test_watching_takes_pauses_up_to_a_day_only(admin: type[Admin], seconds: str) -> None:
+def test_watch_interval_must_be_in_range(admin: type[Admin], seconds: str) -> None:
     admin.error = UnknownGroup("a watch that has begun ends with this")
     assert main(["group", "describe", "billing", "--watch", seconds]) == Exit.USAGE
 
 
 def watched(monkeypatch: pytest.MonkeyPatch, *options: str) -> list[bytes]:
-    """What a pipe has got at each of three pauses."""
+    """Run `--watch` into a pipe and return its contents at each of three sleeps."""
     pipe = io.BytesIO()
     seen: list[bytes] = []
 
@@ -218,7 +220,7 @@ def watched(monkeypatch: pytest.MonkeyPatch, *options: str) -> list[bytes]:
     return seen
 
 
-def test_watching_as_json_gives_a_line_each_time_and_at_once(
+def test_watch_with_json_flushes_one_line_per_refresh(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     seen = watched(monkeypatch, "--json")
@@ -226,13 +228,13 @@ def test_watching_as_json_gives_a_line_each_time_and_at_once(
     assert [json.loads(line)["lag"] for line in seen[-1].splitlines()] == [6] * 3
 
 
-def test_watching_into_a_pipe_gives_a_table_each_time_and_at_once(
+def test_watch_into_a_pipe_flushes_one_table_per_refresh(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     assert [one.count(b"billing") for one in watched(monkeypatch)] == [1, 2, 3]
 
 
-def test_watching_on_a_terminal_overwrites_the_table(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_watch_on_a_terminal_redraws_the_table(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("FORCE_COLOR", "1")
     monkeypatch.setenv("TERM", "xterm")
     line_up = b"\x1b[1A"
@@ -243,7 +245,7 @@ def test_watching_on_a_terminal_overwrites_the_table(monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.parametrize(("typed", "call"), [([], "reset"), (["--dry-run"], "look")])
-def test_a_reset_shows_where_the_group_was(
+def test_reset_shows_old_and_new_offsets(
     admin: type[Admin], capsys: pytest.CaptureFixture[str], typed: list[str], call: str
 ) -> None:
     assert main(["group", "reset", "billing", "orders", "--to", "latest", *typed]) == Exit.DONE
@@ -251,11 +253,11 @@ def test_a_reset_shows_where_the_group_was(
     rows = [[cell.strip() for cell in line.split("│")[1:-1]] for line in out.splitlines()]
     assert [row for row in rows if row] == [["0", "4", "7"], ["1", "-", "8"]]
     assert [one[0] for one in admin.calls] == ["describe", call]
-    assert ("nothing was changed; stop its members first" in err) == bool(typed)
+    assert ("nothing was changed; stop the group's members first" in err) == bool(typed)
 
 
 @pytest.mark.parametrize(("mode", "shown"), [("ordered", "none"), ("shared", "shared")])
-def test_a_member_without_partitions_shares_only_in_that_mode(
+def test_member_without_partitions_shows_shared_only_in_shared_mode(
     admin: type[Admin],
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,

@@ -1,4 +1,4 @@
-"""A record as JSON loses no byte."""
+"""Tests for the lossless JSON representation of records."""
 
 import base64
 import json
@@ -6,7 +6,7 @@ import json
 from ringlog.tools.cli.json_records import json_record
 
 
-def test_text_is_text_and_other_bytes_are_base64() -> None:
+def test_utf8_is_text_and_other_bytes_are_base64() -> None:
     row = json_record(5, b"k", bytes(range(256)), [("h", b"\xff"), ("n", None), ("t", b"x")])
     assert json.loads(json.dumps(row)) == {
         "timestamp": 5,
@@ -20,6 +20,6 @@ def test_text_is_text_and_other_bytes_are_base64() -> None:
     }
 
 
-def test_what_is_not_there_is_null_and_what_is_empty_is_empty() -> None:
+def test_null_and_empty_values_stay_distinct() -> None:
     row = json_record(-1, None, b"", [])
     assert row == {"timestamp": -1, "key": None, "value": "", "headers": []}

@@ -1,4 +1,4 @@
-"""How long a leader is waited for, by a clock that looks and pauses move."""
+"""Tests for waiting for leader elections, on a fake clock."""
 
 import time
 from typing import cast
@@ -18,7 +18,7 @@ def row(error: RinglogError | None) -> PartitionInfo:
 
 
 class Slow:
-    """Each look takes longer than an election may."""
+    """A fake `Admin` whose requests each take longer than the election timeout."""
 
     def __init__(self, errors: list[RinglogError | None]) -> None:
         self.errors = errors
@@ -32,7 +32,7 @@ class Slow:
 @pytest.mark.parametrize(
     "errors", [[None], [SILENT, None], [SILENT, SILENT], [PartitionDamaged("for good")]]
 )
-def test_what_may_pass_is_looked_at_again_however_long_the_first_look_took(
+def test_retriable_error_is_retried_even_after_a_slow_first_request(
     monkeypatch: pytest.MonkeyPatch, errors: list[RinglogError | None]
 ) -> None:
     admin = Slow(list(errors))
@@ -42,8 +42,8 @@ def test_what_may_pass_is_looked_at_again_however_long_the_first_look_took(
     assert admin.errors == []
 
 
-def test_an_error_names_its_partition() -> None:
+def test_error_names_its_partition() -> None:
     assert why_no_end("t", row(None)) is None
     error = why_no_end("t", row(SILENT))
     assert isinstance(error, LeaderNotAvailable)
-    assert str(error) == "the end of t-3 is not known: its leader does not answer (look at it)"
+    assert str(error) == "cannot get the end offset of t-3: its leader does not answer (look at it)"

@@ -1,4 +1,4 @@
-"""A stream cut into records: nothing lost, whatever the pieces it comes in."""
+"""Tests for splitting a stream into records, for any chunk size."""
 
 import io
 import tracemalloc
@@ -12,7 +12,7 @@ from ringlog.tools.cli.lines import records_of
 
 
 class InPieces(io.RawIOBase):
-    """A stream that gives `size` bytes at a time, as a pipe may."""
+    """A stream that returns `size` bytes per read, like a pipe."""
 
     def __init__(self, content: bytes, size: int) -> None:
         self._pieces = [content[i : i + size] for i in range(0, len(content), size)]
@@ -42,9 +42,7 @@ CONTENTS = [
 
 @pytest.mark.parametrize("delimiter", [b"\n", b"a", b"aa", b"ab", b"aba", b"\r\n", b"\0"])
 @pytest.mark.parametrize("content", CONTENTS)
-def test_records_are_those_of_one_split_in_pieces_of_any_size(
-    content: bytes, delimiter: bytes
-) -> None:
+def test_records_do_not_depend_on_the_chunk_size(content: bytes, delimiter: bytes) -> None:
     expected = content.split(delimiter)
     if not expected[-1]:
         expected.pop()
@@ -55,12 +53,12 @@ def test_records_are_those_of_one_split_in_pieces_of_any_size(
         assert joined in {content, content + delimiter}
 
 
-def test_a_record_over_the_limit_is_named_by_its_number() -> None:
+def test_oversized_record_is_reported_by_number() -> None:
     with pytest.raises(RecordTooLarge, match="record 3 of the input is longer than 10 bytes"):
         cut(b"a\nb\n" + b"x" * 30, b"\n", 4, 10)
 
 
-def test_a_long_record_in_small_pieces_costs_no_more_than_a_few_times_its_size() -> None:
+def test_long_record_in_small_chunks_uses_bounded_memory() -> None:
     content = b"x" * 1_000_000
     tracemalloc.start()
     try:
@@ -70,7 +68,7 @@ def test_a_long_record_in_small_pieces_costs_no_more_than_a_few_times_its_size()
         tracemalloc.stop()
 
 
-def test_each_piece_is_looked_through_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_each_chunk_is_searched_once(monkeypatch: pytest.MonkeyPatch) -> None:
     seen: list[int] = []
 
     class Counting(bytearray):
@@ -83,7 +81,7 @@ def test_each_piece_is_looked_through_once(monkeypatch: pytest.MonkeyPatch) -> N
     assert sum(seen) <= 1000 + 100 * 2
 
 
-def test_records_come_as_soon_as_their_delimiter_did() -> None:
+def test_record_is_yielded_as_soon_as_its_delimiter_arrives() -> None:
     class Slow(InPieces):
         def read1(self, size: int) -> bytes:
             log.append("read")

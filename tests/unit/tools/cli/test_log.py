@@ -1,4 +1,4 @@
-"""`ringlog log` as it is typed: output and exit codes."""
+"""Tests for the output and exit codes of `ringlog log`."""
 
 import json
 import re
@@ -15,7 +15,7 @@ from tests.unit.tools.direct_call import invoke
 
 
 def run(*arguments: object) -> tuple[int, Result]:
-    """Exit code and output of `ringlog log` with `arguments`."""
+    """Run `ringlog log` and return its exit code and output."""
     result = invoke(command, [str(one) for one in arguments])
     if result.exception is not None:
         raise result.exception
@@ -51,7 +51,7 @@ def test_dump_shows_records_in_offset_order(data_dir: Path) -> None:
 @pytest.mark.parametrize(
     ("options", "key", "count"), [((), "base_offset", 4), (("--records",), "offset", 12)]
 )
-def test_dump_as_json_is_an_object_per_line(
+def test_dump_as_json_prints_one_object_per_line(
     data_dir: Path, options: tuple[str, ...], key: str, count: int
 ) -> None:
     code, result = run("dump", "--json", *options, data_dir / "orders-0")
@@ -61,7 +61,7 @@ def test_dump_as_json_is_an_object_per_line(
     assert all(key in row and row["file"].endswith(".log") for row in rows)
 
 
-def test_dump_names_damage_and_goes_on_with_the_next_file(data_dir: Path) -> None:
+def test_dump_reports_damage_and_continues_with_the_next_file(data_dir: Path) -> None:
     first, *rest = segments(data_dir)
     flip(first, 100)
     code, result = run("dump", data_dir / "orders-0")
@@ -71,23 +71,23 @@ def test_dump_names_damage_and_goes_on_with_the_next_file(data_dir: Path) -> Non
 
 
 @pytest.mark.parametrize("case", ["whole", "no seal", "flipped", "last"])
-def test_dump_and_verify_agree_on_bytes_behind_a_segment(data_dir: Path, case: str) -> None:
+def test_dump_and_verify_agree_on_bytes_after_a_sealed_end(data_dir: Path, case: str) -> None:
     whole = run("dump", data_dir)[1].stdout
     path = segments(data_dir)[-1 if case == "last" else 1]
     path.write_bytes(path.read_bytes() + b"junk" * 100)
     if case == "no seal":
         path.with_suffix(".seal").unlink()
     elif case == "flipped":
-        flip(path, 13)  # the leader epoch: only the CRC of the file tells
+        flip(path, 13)  # the leader epoch, which only the segment's CRC covers
     code, result = run("dump", data_dir)
     is_harmless = case in {"whole", "no seal"}
     assert code == (Exit.DONE if is_harmless else Exit.DAMAGED)
-    assert ("harmless: 400 bytes behind" in result.stderr) == is_harmless
+    assert ("harmless: 400 extra bytes after" in result.stderr) == is_harmless
     assert ("400 bytes behind" in run("verify", data_dir)[1].stdout) == is_harmless
     assert case == "flipped" or result.stdout == whole
 
 
-def test_verify_of_a_whole_directory(data_dir: Path) -> None:
+def test_verify_passes_an_intact_directory(data_dir: Path) -> None:
     before = contents(data_dir)
     code, result = run("verify", data_dir)
     assert code == Exit.DONE
@@ -97,7 +97,7 @@ def test_verify_of_a_whole_directory(data_dir: Path) -> None:
     assert contents(data_dir) == before
 
 
-def test_verify_names_file_byte_and_offsets_of_damage(data_dir: Path) -> None:
+def test_verify_reports_file_position_and_offsets_of_damage(data_dir: Path) -> None:
     path = segments(data_dir)[1]
     flip(path, 100)
     before = contents(data_dir)
@@ -126,7 +126,7 @@ def test_verify_as_json(data_dir: Path) -> None:
     assert (damage[0]["first_offset"], damage[0]["end_offset"]) == (3, 6)
 
 
-def test_a_dry_run_says_what_it_would_drop_and_changes_nothing(data_dir: Path) -> None:
+def test_dry_run_shows_the_loss_and_changes_nothing(data_dir: Path) -> None:
     flip(segments(data_dir)[1], 100)
     before = contents(data_dir)
     code, result = run("verify", "--repair", "--dry-run", data_dir)
@@ -136,7 +136,7 @@ def test_a_dry_run_says_what_it_would_drop_and_changes_nothing(data_dir: Path) -
     assert contents(data_dir) == before
 
 
-def test_a_repair_cuts_keeps_a_copy_and_leaves_no_damage(data_dir: Path) -> None:
+def test_repair_truncates_keeps_a_copy_and_leaves_no_damage(data_dir: Path) -> None:
     path = segments(data_dir)[1]
     flip(path, 100)
     damaged = path.read_bytes()
@@ -153,7 +153,7 @@ def test_a_repair_cuts_keeps_a_copy_and_leaves_no_damage(data_dir: Path) -> None
     assert [line.split("\t")[0] for line in result.stdout.splitlines()[1:]] == ["0", "1", "2"]
 
 
-def test_a_repair_as_json_says_what_was_done(data_dir: Path) -> None:
+def test_repair_as_json_reports_its_actions(data_dir: Path) -> None:
     flip(segments(data_dir)[1], 100)
     code, result = run("verify", "--repair", "--json", data_dir)
     assert code == Exit.DONE
@@ -164,7 +164,7 @@ def test_a_repair_as_json_says_what_was_done(data_dir: Path) -> None:
     assert any("LOSES offsets 3 to 12" in line for line in repair["plan"])
 
 
-def test_lost_marks_are_made_again_by_a_repair(data_dir: Path) -> None:
+def test_repair_recreates_lost_durable_marks(data_dir: Path) -> None:
     (data_dir / "durable-marks").unlink()
     code, result = run("verify", data_dir)
     assert code == Exit.DAMAGED
@@ -173,7 +173,7 @@ def test_lost_marks_are_made_again_by_a_repair(data_dir: Path) -> None:
     assert run("verify", data_dir)[0] == Exit.DONE
 
 
-def test_what_no_repair_can_bring_back_stays_damage(data_dir: Path) -> None:
+def test_unrepairable_damage_is_still_reported(data_dir: Path) -> None:
     (data_dir / "orders-0" / "start-state").write_bytes(b"gone")
     registry(data_dir, partitions=3)
     code, result = run("verify", "--repair", data_dir)
@@ -182,15 +182,15 @@ def test_what_no_repair_can_bring_back_stays_damage(data_dir: Path) -> None:
     assert f"{data_dir}/orders-2: is missing" in result.stdout
 
 
-def test_dry_run_without_repair_is_bad_usage(
+def test_dry_run_without_repair_is_a_usage_error(
     data_dir: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["log", "verify", "--dry-run", str(data_dir)]) == Exit.USAGE
-    assert "belong to --repair" in capsys.readouterr().err
+    assert "require --repair" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("name", ["dump", "verify"])
-def test_no_such_path_is_one_line_and_exit_3(
+def test_missing_path_prints_one_line_and_exits_3(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], name: str
 ) -> None:
     assert main(["log", name, str(tmp_path / "nowhere")]) == Exit.REFUSED
@@ -199,7 +199,7 @@ def test_no_such_path_is_one_line_and_exit_3(
     assert err == f"ringlog: {tmp_path / 'nowhere'}: No such file or directory\n"
 
 
-def test_damage_with_replicas_elsewhere_is_left_to_the_broker(data_dir: Path) -> None:
+def test_replicated_partition_is_not_repaired_by_default(data_dir: Path) -> None:
     join_cluster(data_dir, (7, 8), (7,))
     flip(segments(data_dir)[1], 100)
     before = contents(data_dir)
@@ -215,7 +215,7 @@ def test_damage_with_replicas_elsewhere_is_left_to_the_broker(data_dir: Path) ->
     assert repair["done"] is False
 
 
-def test_where_no_replica_is_whole_one_is_repaired_when_that_is_said(data_dir: Path) -> None:
+def test_replicated_flag_repairs_a_replicated_partition(data_dir: Path) -> None:
     join_cluster(data_dir, (7, 8), (7,))
     flip(segments(data_dir)[1], 100)
     code, result = run("verify", "--repair", "--replicated", data_dir)

@@ -1,4 +1,4 @@
-"""What is checked beside the partitions, and the claim on a data directory."""
+"""Tests for locking a data directory and checking the files outside its partitions."""
 
 import contextlib
 import errno
@@ -38,11 +38,11 @@ def data_dir(tmp_path: Path) -> Path:
     return tmp_path / "data"
 
 
-def test_a_whole_directory_has_no_findings(data_dir: Path) -> None:
+def test_intact_directory_has_no_findings(data_dir: Path) -> None:
     assert root_findings(data_dir) == []
 
 
-def test_one_holder_at_a_time_and_the_other_one_learns_who(data_dir: Path) -> None:
+def test_lock_is_exclusive_and_the_error_names_its_holder(data_dir: Path) -> None:
     with log_check.claimed(data_dir):
         with pytest.raises(DirectoryInUse, match=f"process {os.getpid()} ") as caught:
             log_check.claimed(data_dir).__enter__()
@@ -51,9 +51,9 @@ def test_one_holder_at_a_time_and_the_other_one_learns_who(data_dir: Path) -> No
         pass
 
 
-def test_a_directory_that_is_none_of_ours_stays_as_it_is(tmp_path: Path) -> None:
+def test_unrelated_directory_is_left_unchanged(tmp_path: Path) -> None:
     (tmp_path / "notes").write_text("mine")
-    with pytest.raises(WrongDirectory, match="is no data directory"):
+    with pytest.raises(WrongDirectory, match="is not a data directory"):
         log_check.claimed(tmp_path).__enter__()
     assert [path.name for path in tmp_path.iterdir()] == ["notes"]
     with pytest.raises(FileNotFoundError):
@@ -63,13 +63,13 @@ def test_a_directory_that_is_none_of_ours_stays_as_it_is(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("name", ["broker.json", "durable-marks", "registry.json"])
-def test_a_missing_file_is_damage(data_dir: Path, name: str) -> None:
+def test_missing_file_is_damage(data_dir: Path, name: str) -> None:
     (data_dir / name).unlink()
     assert root_findings(data_dir) == [(Severity.DAMAGE, name)]
 
 
 @pytest.mark.parametrize("name", ["broker.json", "registry.json"])
-def test_one_copy_damaged_is_harmless_both_are_damage(data_dir: Path, name: str) -> None:
+def test_state_file_is_damaged_only_if_both_copies_are(data_dir: Path, name: str) -> None:
     path = data_dir / name
     one, other, *_ = path.read_bytes().split(b"\n")
     path.write_bytes(one + b"\n" + other[:-5] + b"\n")
@@ -78,7 +78,7 @@ def test_one_copy_damaged_is_harmless_both_are_damage(data_dir: Path, name: str)
     assert root_findings(data_dir) == [(Severity.DAMAGE, name)]
 
 
-def test_a_partition_that_the_registry_lists_must_be_there(data_dir: Path) -> None:
+def test_partition_in_the_registry_must_exist(data_dir: Path) -> None:
     registry(data_dir, partitions=2)
     assert root_findings(data_dir) == [(Severity.DAMAGE, "orders-1")]
     (data_dir / "orders-1").mkdir()
@@ -109,7 +109,7 @@ def _swap(one: Path, other: Path) -> None:
     aside.rename(other)
 
 
-def test_a_partition_of_another_topic_of_that_name_is_damage(data_dir: Path) -> None:
+def test_partition_with_a_different_topic_uuid_is_damage(data_dir: Path) -> None:
     path = data_dir / "registry.json"
     state = read_state(RealDirectory(data_dir), path.name, RegistryState, format=FORMAT)
     again = msgspec.structs.replace(state.topics["orders"], topic_uuid=b"n" * 16)
@@ -118,21 +118,21 @@ def test_a_partition_of_another_topic_of_that_name_is_damage(data_dir: Path) -> 
     assert root_findings(data_dir) == [(Severity.DAMAGE, "orders-0/partition.json")]
 
 
-def test_a_partition_that_the_registry_does_not_list_is_named(data_dir: Path) -> None:
+def test_partition_not_in_the_registry_is_reported(data_dir: Path) -> None:
     write_state(RealDirectory(data_dir), "registry.json", RegistryState(), format=FORMAT)
     assert root_findings(data_dir) == [(Severity.HARMLESS, "orders-0")]
     (data_dir / "orders-0").rename(data_dir / f"orders-0.{UUID(int=1).hex}.deleted")
     assert root_findings(data_dir) == [(Severity.HARMLESS, f"orders-0.{UUID(int=1).hex}.deleted")]
 
 
-def test_what_a_replica_that_left_had_promised_is_no_damage(data_dir: Path) -> None:
+def test_votes_kept_from_a_moved_replica_are_not_damage(data_dir: Path) -> None:
     write_state(RealDirectory(data_dir), "registry.json", RegistryState(), format=FORMAT)
     name = f"orders-0.{UUID(int=1).hex}.left"
     (data_dir / "orders-0").rename(data_dir / name)
     assert root_findings(data_dir) == [(Severity.HARMLESS, name)]
 
 
-def test_a_partition_on_its_way_here_is_listed(data_dir: Path) -> None:
+def test_partition_being_moved_here_counts_as_listed(data_dir: Path) -> None:
     join_cluster(data_dir, (1, 2))
     assert root_findings(data_dir) == [(Severity.HARMLESS, "orders-0")]
     root = RealDirectory(data_dir)
@@ -148,7 +148,7 @@ def test_a_partition_on_its_way_here_is_listed(data_dir: Path) -> None:
     assert log_check.replicas_listed(root) == {"orders-0": 3}
 
 
-def test_what_may_not_be_read_is_named_with_the_cause(
+def test_permission_error_is_reported_with_its_cause(
     data_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     deny(monkeypatch, "lstat", data_dir / "orders-0")
@@ -159,7 +159,7 @@ def test_what_may_not_be_read_is_named_with_the_cause(
 
 
 def deny(monkeypatch: pytest.MonkeyPatch, call: str, below: Path) -> None:
-    """Refuse a call on what is in a directory, also to a user who may do all."""
+    """Simulate a permission error for the contents of a directory, even when running as root."""
     original = getattr(os, call)
 
     def refuse(path: str, *args: int, **named: object) -> object:
@@ -171,9 +171,7 @@ def deny(monkeypatch: pytest.MonkeyPatch, call: str, below: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["partition.json", "raft-log", "00000000000000000000.log"])
-def test_a_directory_in_the_place_of_a_file_costs_its_partition_alone(
-    data_dir: Path, name: str
-) -> None:
+def test_directory_in_place_of_a_file_affects_only_its_partition(data_dir: Path, name: str) -> None:
     path = data_dir / "orders-0" / name
     path.unlink()
     path.mkdir()
@@ -184,19 +182,19 @@ def test_a_directory_in_the_place_of_a_file_costs_its_partition_alone(
     assert "move that directory away" in verdict.findings[0].text
 
 
-def test_names_of_partitions_are_those_with_an_identity(data_dir: Path) -> None:
+def test_only_directories_with_an_identity_file_are_partitions(data_dir: Path) -> None:
     (data_dir / "lost+found").mkdir()
     assert log_check.partition_names(RealDirectory(data_dir)) == ["orders-0"]
 
 
-def test_a_mark_is_named_where_it_is(data_dir: Path) -> None:
+def test_durable_mark_finding_has_the_right_path(data_dir: Path) -> None:
     verdict = PartitionVerdict(str(data_dir / "orders-0"), [])
     verdict.add(Severity.DAMAGE, "../durable-marks", "holds no mark of this partition")
     place = log_command._place_of(verdict, verdict.findings[0])
     assert place == f"{data_dir}/durable-marks: holds no mark of this partition"
 
 
-def test_a_plan_without_marks_makes_no_file(data_dir: Path) -> None:
+def test_planning_does_not_create_the_marks_file(data_dir: Path) -> None:
     (data_dir / "durable-marks").unlink()
     before = contents(data_dir)
     root = RealDirectory(data_dir)
@@ -207,7 +205,7 @@ def test_a_plan_without_marks_makes_no_file(data_dir: Path) -> None:
     assert contents(data_dir) == before
 
 
-def test_files_are_made_by_the_directory_s_owner_only(
+def test_only_the_directory_owner_may_repair(
     data_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     log_check.check_owner(data_dir)
@@ -218,16 +216,16 @@ def test_files_are_made_by_the_directory_s_owner_only(
     assert f"sudo -u '#{owner}'" in caught.value.hint
 
 
-def test_a_cluster_s_directory_is_held_against_what_it_kept_of_the_registry(
+def test_cluster_directory_is_checked_against_the_cached_registry(
     data_dir: Path,
 ) -> None:
-    join_cluster(data_dir, (7, 8), (8,))  # the other partition is another broker's
+    join_cluster(data_dir, (7, 8), (8,))  # partition 1 belongs to another broker
     assert root_findings(data_dir) == []
     path = data_dir / "cluster.json"
     good = path.read_bytes()
     path.write_bytes(b"X" * 300)
     assert root_findings(data_dir) == [(Severity.DAMAGE, "cluster.json")]
-    path.unlink()  # the next start asks ZooKeeper
+    path.unlink()  # the broker reloads it from ZooKeeper
     assert root_findings(data_dir) == []
     path.write_bytes(good)
     (data_dir / "orders-0").rename(data_dir / "gone")
@@ -237,7 +235,7 @@ def test_a_cluster_s_directory_is_held_against_what_it_kept_of_the_registry(
     assert "cluster.json lists this partition" in finding.text
 
 
-def test_how_many_replicas_a_partition_has_is_known_from_what_is_kept_of_the_registry(
+def test_replica_count_comes_from_the_cached_registry(
     data_dir: Path,
 ) -> None:
     root = RealDirectory(data_dir)
@@ -248,7 +246,7 @@ def test_how_many_replicas_a_partition_has_is_known_from_what_is_kept_of_the_reg
     assert log_check.replicas_listed(root) == {}
 
 
-def test_a_partition_that_the_registry_lists_with_others_is_not_to_be_repaired(
+def test_repair_is_refused_if_the_registry_lists_other_replicas(
     data_dir: Path,
 ) -> None:
     root = RealDirectory(data_dir)
@@ -264,10 +262,8 @@ def test_a_partition_that_the_registry_lists_with_others_is_not_to_be_repaired(
 
 
 @pytest.mark.parametrize("name", [*STATE, *IDENTITY])
-def test_the_next_step_is_what_the_broker_does_with_such_a_replica(
-    data_dir: Path, name: str
-) -> None:
-    """The two lists are those by which `tests.faults` holds the broker to it."""
+def test_advice_matches_how_the_broker_handles_the_damage(data_dir: Path, name: str) -> None:
+    """`tests.faults` checks the broker's behaviour against the same two lists of files."""
     root, path = RealDirectory(data_dir), data_dir / "orders-0" / name
     path.write_bytes(bytes(path.stat().st_size))
     marks = log_check.open_marks(root)
@@ -281,11 +277,11 @@ def test_the_next_step_is_what_the_broker_does_with_such_a_replica(
     assert ("move its data directory away" in plan.refusal) is stays_out
     plan = log_check.plan_of(root, verdict, marks, replicated=True)
     assert plan is not None
-    is_made_up = name == "raft-log"  # cut to what is whole
+    is_made_up = name == "raft-log"  # repaired by truncation
     assert ("repair the replica of another broker" in plan.refusal) is not is_made_up
 
 
-def test_what_may_not_be_read_has_its_own_next_step(data_dir: Path) -> None:
+def test_permission_error_has_its_own_advice(data_dir: Path) -> None:
     path = data_dir / "orders-0" / "raft-log"
     path.unlink()
     path.mkdir()
@@ -295,7 +291,7 @@ def test_what_may_not_be_read_has_its_own_next_step(data_dir: Path) -> None:
 
 
 @pytest.mark.parametrize("lost", ["", "partition.json"])
-def test_a_lost_replica_has_the_next_step_of_lost_votes(data_dir: Path, lost: str) -> None:
+def test_missing_replica_gets_the_advice_for_lost_votes(data_dir: Path, lost: str) -> None:
     join_cluster(data_dir, (7, 8))
     if lost:
         (data_dir / "orders-0" / lost).unlink()
@@ -306,7 +302,7 @@ def test_a_lost_replica_has_the_next_step_of_lost_votes(data_dir: Path, lost: st
     assert "move its data directory away" in finding.text
 
 
-def test_a_partition_of_another_broker_of_the_cluster_is_named(data_dir: Path) -> None:
+def test_partition_assigned_to_another_broker_is_reported(data_dir: Path) -> None:
     join_cluster(data_dir, (8,))
     (finding,) = log_check.verify_root(RealDirectory(data_dir)).findings
     assert (finding.severity, finding.path) == (Severity.HARMLESS, "orders-0")

@@ -1,4 +1,4 @@
-"""What people type becomes bytes and settings, or a named error."""
+"""Tests for parsing separator and `NAME=VALUE` arguments."""
 
 import pytest
 
@@ -20,36 +20,38 @@ from ringlog.tools.cli.options import bytes_from, settings_from
         ("--", b"--"),
         ("é€", "é€".encode()),
         (r"€\n", "€\n".encode()),
-        ("\udcff", b"\xff"),  # a byte that is no UTF-8, as the interpreter hands it over
+        ("\udcff", b"\xff"),  # how Python decodes a non-UTF-8 byte in an argument
         ("\n", b"\n"),
     ],
 )
-def test_escapes_and_everything_else_as_typed(typed: str, data: bytes) -> None:
+def test_escapes_are_expanded_and_other_text_is_kept(typed: str, data: bytes) -> None:
     assert bytes_from(typed) == data
 
 
 @pytest.mark.parametrize("typed", ["\\", r"\q", r"\x", r"\x1", r"\xzz", r"\u0041", "a\\"])
-def test_another_escape_is_refused_and_those_there_are_are_named(typed: str) -> None:
-    with pytest.raises(InvalidArgument, match=r"--key-separator: .* is no escape") as caught:
+def test_unknown_escape_is_rejected_with_the_valid_ones(typed: str) -> None:
+    with pytest.raises(
+        InvalidArgument, match=r"--key-separator: unknown escape sequence"
+    ) as caught:
         bytes_from(typed, "--key-separator")
     assert r"\xNN" in caught.value.hint
 
 
-def test_nothing_is_no_delimiter() -> None:
+def test_empty_delimiter_is_rejected() -> None:
     with pytest.raises(InvalidArgument, match="--delimiter is empty"):
         bytes_from("")
 
 
-def test_settings_may_hold_equals_signs_and_be_empty() -> None:
+def test_setting_value_may_be_empty_or_contain_equals_signs() -> None:
     assert settings_from(("a=1", "b=x=y", "c=")) == {"a": "1", "b": "x=y", "c": ""}
 
 
 @pytest.mark.parametrize("pair", ["retention.ms", "=5", ""])
-def test_a_setting_without_name_or_value_is_refused(pair: str) -> None:
-    with pytest.raises(InvalidArgument, match="is not NAME=VALUE"):
+def test_setting_without_name_or_value_is_rejected(pair: str) -> None:
+    with pytest.raises(InvalidArgument, match="does not have the form NAME=VALUE"):
         settings_from((pair,))
 
 
-def test_a_setting_given_twice_is_refused() -> None:
-    with pytest.raises(InvalidArgument, match=r"gives a twice: '1' and '2'.*each setting once"):
+def test_duplicate_setting_is_rejected() -> None:
+    with pytest.raises(InvalidArgument, match=r"sets a twice: '1' and '2'.*each setting once"):
         settings_from(("a=1", "b=1", "a=2"))

@@ -1,4 +1,4 @@
-"""What reaches a terminal: no control code of somebody else."""
+"""Tests for the output helpers, especially the escaping of untrusted text."""
 
 import io
 import json
@@ -14,13 +14,13 @@ EVIL = "a\x1b[31mred\x07\r\x9b1m\u202eb"
 
 
 class Terminal(io.StringIO):
-    """A stream that says it is a terminal."""
+    """A stream that pretends to be a terminal."""
 
     def isatty(self) -> bool:
         return True
 
 
-def test_a_pipe_that_nobody_reads_any_more_is_noticed_without_writing(
+def test_closed_pipe_is_detected_without_writing(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     reader, writer = os.pipe()
@@ -35,16 +35,16 @@ def test_a_pipe_that_nobody_reads_any_more_is_noticed_without_writing(
 
 
 @pytest.mark.parametrize("text", ["plain", "grüße €", "tab inside", ""])
-def test_printable_text_stays(text: str) -> None:
+def test_printable_text_is_unchanged(text: str) -> None:
     assert output.visible(text) == text
 
 
-def test_control_and_direction_characters_are_spelled_out() -> None:
+def test_control_and_bidi_characters_are_escaped() -> None:
     assert output.visible(EVIL) == r"a\x1b[31mred\x07\r\x9b1m\u202eb"
     assert output.visible("a\nb\tc") == r"a\nb\tc"
 
 
-def test_record_bytes_for_a_terminal_keep_tabs_and_utf8_only() -> None:
+def test_escaped_record_bytes_keep_tabs_and_valid_utf8() -> None:
     assert output.visible_bytes("ü\t1".encode()) == "ü\t1".encode()
     assert output.visible_bytes(b"\xff\x1b[2J\n") == rb"\xff\x1b[2J\n"
     assert output.visible_bytes(EVIL.encode()).isascii()
@@ -62,7 +62,7 @@ def test_messages_tables_and_titles_are_escaped(
     assert "[bold]no markup[/bold]" in out
 
 
-def test_json_for_a_program_is_utf8_and_for_a_terminal_ascii(
+def test_json_is_utf8_in_a_pipe_and_ascii_on_a_terminal(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     value = {"name": f"ü{EVIL}"}
@@ -74,7 +74,7 @@ def test_json_for_a_program_is_utf8_and_for_a_terminal_ascii(
         assert stream.getvalue().isascii() is ascii_only
 
 
-def test_a_bar_is_shown_on_a_terminal_only(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_progress_bar_is_shown_only_on_a_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     for stream, total, shown in (
         (io.StringIO(), 3, False),
         (Terminal(), None, False),
@@ -86,13 +86,13 @@ def test_a_bar_is_shown_on_a_terminal_only(monkeypatch: pytest.MonkeyPatch) -> N
         assert ("reading" in stream.getvalue()) is shown
 
 
-def test_progress_passes_everything_on(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_progress_yields_every_item(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "stderr", Terminal())
     assert list(output.progress([3, 1, 2], "reading")) == [3, 1, 2]
     assert list(output.progress([], "reading")) == []
 
 
-def test_steps_are_told_where_somebody_looks(
+def test_info_messages_are_shown_only_on_a_terminal(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     log = logging.getLogger("steps.of.a.test")
@@ -106,7 +106,7 @@ def test_steps_are_told_where_somebody_looks(
     assert capsys.readouterr().err == ""
 
 
-def test_warnings_of_the_client_are_lines_and_can_be_kept_back(
+def test_client_warnings_are_printed_and_can_be_suppressed(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     log = logging.getLogger("ringlog.client")

@@ -1,4 +1,4 @@
-"""What produce says of what was stored, and with which exit code."""
+"""Tests for the delivery tracking, messages and exit codes of `ringlog produce`."""
 
 import contextlib
 import io
@@ -23,14 +23,14 @@ from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.produce import Ledger
 
 Send = Callable[..., tuple[int, str]]
-"""(content, *options) -> exit code and standard error."""
+"""(content, *options) -> (exit code, standard error)."""
 
 FULL = DiskFull("the disk is full")
 UNKNOWN = DeliveryUnknown("no answer")
 
 
 class Outcome:
-    """A delivery that ends when it is told to, or when somebody waits for it."""
+    """A fake delivery that completes on demand or when it is waited for."""
 
     def __init__(self, error: RinglogError | None = None, *, ended: bool = True) -> None:
         self.error = error
@@ -52,7 +52,7 @@ def ledger_of(*outcomes: Outcome) -> Ledger:
     return ledger
 
 
-def test_what_ended_is_counted_with_the_next_record_and_nothing_is_waited_for() -> None:
+def test_add_counts_completed_deliveries_without_waiting() -> None:
     outcomes = [Outcome(), Outcome(), Outcome(ended=False), Outcome()]
     ledger = ledger_of(*outcomes)
     assert (ledger.sent, ledger.stored) == (4, 2)
@@ -62,31 +62,34 @@ def test_what_ended_is_counted_with_the_next_record_and_nothing_is_waited_for() 
     assert ledger.failed is None
 
 
-def test_what_is_waited_for_is_the_oldest_that_has_not_ended() -> None:
+def test_oldest_pending_delivery_is_the_progress_token() -> None:
     assert Ledger().waits_for() is None
     second = Outcome(ended=False)
     ledger = ledger_of(Outcome(), second, Outcome(ended=False))
     assert ledger.waits_for() is cast("Delivery", second)
     second.ended = True
-    assert ledger.waits_for() is None, "it has ended, though nobody has counted it yet"
+    assert ledger.waits_for() is None, "a completed delivery is not pending, even if uncounted"
 
 
-def test_why_it_waits_is_what_holds_the_producer_up() -> None:
+def test_stall_reason_comes_from_producer_health() -> None:
     made = Producer("h:1")
-    assert produce._why(cast("BatchProducer", made)) == "nothing was acknowledged for some seconds"
+    assert produce._why(cast("BatchProducer", made)) == "no acknowledgement for several seconds"
     made.state = Health("waiting", 0, "t-0: the disk is full", "free some space")
     assert produce._why(cast("BatchProducer", made)) == "t-0: the disk is full; free some space"
 
 
-def test_who_interrupts_it_hears_what_holds_it_up(capsys: pytest.CaptureFixture[str]) -> None:
+def test_interrupt_message_includes_the_stall_reason(capsys: pytest.CaptureFixture[str]) -> None:
     made = Producer("h:1")
     made.state = Health("waiting", 0, "t-0: the disk is full", "free some space")
     ledger = ledger_of(Outcome(FULL, ended=False))
     produce._end_soon(cast("BatchProducer", made), ledger, quiet=False)
-    assert "on its way (t-0: the disk is full); again to end at once" in capsys.readouterr().err
+    assert (
+        "in-flight records (t-0: the disk is full); interrupt again to exit immediately"
+        in capsys.readouterr().err
+    )
 
 
-def test_a_failure_shows_with_the_next_record() -> None:
+def test_failure_is_noticed_with_the_next_record() -> None:
     first = Outcome(FULL, ended=False)
     ledger = ledger_of(Outcome(), first)
     first.ended = True
@@ -95,7 +98,7 @@ def test_a_failure_shows_with_the_next_record() -> None:
     assert ledger.stored == 1
 
 
-def test_stored_counts_without_a_gap_and_the_rest_apart() -> None:
+def test_records_stored_after_a_failure_are_counted_separately() -> None:
     ledger = ledger_of(Outcome(), Outcome(FULL), Outcome(), Outcome(FULL), Outcome())
     ledger.finish()
     assert (ledger.stored, ledger.stored_behind) == (1, 2)
@@ -104,21 +107,23 @@ def test_stored_counts_without_a_gap_and_the_rest_apart() -> None:
 
 
 @pytest.mark.parametrize("outcomes", [(UNKNOWN, None), (UNKNOWN, FULL), (FULL, None, UNKNOWN)])
-def test_one_unknown_outcome_leaves_doubt(outcomes: tuple[RinglogError | None, ...]) -> None:
+def test_one_unknown_outcome_sets_the_unknown_flag(
+    outcomes: tuple[RinglogError | None, ...],
+) -> None:
     ledger = ledger_of(Outcome(), *map(Outcome, outcomes))
     ledger.finish()
     assert ledger.unknown is True
     assert ledger.failed is outcomes[0]
 
 
-def test_a_window_bounds_what_is_looked_after(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_window_limits_the_tracked_deliveries(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(produce, "WINDOW", 3)
     outcomes = [Outcome(ended=False) for _ in range(5)]
     ledger_of(*outcomes)
     assert [outcome.waited for outcome in outcomes] == [True, True, True, False, False]
 
 
-def test_an_interrupt_while_waiting_loses_no_count() -> None:
+def test_interrupt_while_waiting_keeps_the_counts() -> None:
     class Interrupted(Outcome):
         def exception(self) -> RinglogError | None:
             if not self.waited:
@@ -133,7 +138,7 @@ def test_an_interrupt_while_waiting_loses_no_count() -> None:
     assert ledger.stored == 2
 
 
-def test_what_has_not_ended_may_be_stored_when_nobody_waits() -> None:
+def test_abandoned_deliveries_have_an_unknown_outcome() -> None:
     outcomes = [Outcome(ended=False) for _ in range(4)]
     ledger = ledger_of(*outcomes)
     outcomes[0].ended = outcomes[2].ended = True
@@ -143,7 +148,7 @@ def test_what_has_not_ended_may_be_stored_when_nobody_waits() -> None:
 
 
 class Producer:
-    """Takes the place of `BatchProducer`: outcomes by record, errors raised by `send`."""
+    """A fake `BatchProducer` with scripted delivery results and `send` errors."""
 
     made: ClassVar[list["Producer"]] = []
     outcomes: ClassVar[dict[bytes, RinglogError | None]] = {}
@@ -204,7 +209,7 @@ def send(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Send:
 def test_lines_become_records(producer: type[Producer], send: Send) -> None:
     code, err = send(b"a\nb\r\n\nc")
     assert code == Exit.DONE
-    assert err.startswith("4 records to orders in ")
+    assert err.startswith("sent 4 records to orders in ")
     (made,) = producer.made
     assert made.sent == [("orders", value, None, None) for value in (b"a", b"b\r", b"", b"c")]
     assert made.settings["acks"] == "all"
@@ -221,12 +226,12 @@ def test_options_reach_the_producer(producer: type[Producer], send: Send) -> Non
     assert chosen == {"acks": 1, "compression": "lz4", "partitioner": "murmur2"}
 
 
-def test_without_acks_nothing_is_said_to_be_stored(producer: type[Producer], send: Send) -> None:
+def test_acks_0_never_claims_that_records_are_stored(producer: type[Producer], send: Send) -> None:
     producer.outcomes = {b"b": FULL}
-    assert "the first 1 records were taken by a broker;" in send(b"a\nb\n", "--acks", "0")[1]
+    assert "the first 1 records were accepted by a broker;" in send(b"a\nb\n", "--acks", "0")[1]
 
 
-def test_a_failure_ends_it_at_once_and_says_where_to_resume(
+def test_failure_stops_immediately_and_reports_where_to_resume(
     producer: type[Producer], send: Send
 ) -> None:
     producer.outcomes = {b"b": FULL}
@@ -237,56 +242,52 @@ def test_a_failure_ends_it_at_once_and_says_where_to_resume(
     )
 
 
-def test_what_is_stored_behind_a_failure_would_come_twice(
+def test_records_stored_after_a_failure_are_reported_as_duplicates(
     producer: type[Producer], send: Send
 ) -> None:
     producer.outcomes, producer.ended = {b"b": FULL}, False
     code, err = send(b"a\nb\nc\nd\n")
     assert code == Exit.FAILED
     assert err.endswith(
-        "resume at record 2; 2 behind it are stored too and would be stored again\n"
+        "resume at record 2; 2 of the later records are stored too and would be duplicated\n"
     )
 
 
-def test_an_unknown_outcome_is_exit_5(producer: type[Producer], send: Send) -> None:
+def test_unknown_outcome_exits_5(producer: type[Producer], send: Send) -> None:
     producer.outcomes = {b"b": UNKNOWN}
     code, err = send(b"a\nb\n")
     assert code == Exit.UNKNOWN
-    assert "resume at record 2, which may be stored already" in err
+    assert "resume at record 2; that record and later ones may already be stored" in err
 
 
-def test_a_failure_with_unknown_outcomes_behind_it_is_exit_5(
-    producer: type[Producer], send: Send
-) -> None:
+def test_failure_followed_by_unknown_outcomes_exits_5(producer: type[Producer], send: Send) -> None:
     producer.outcomes, producer.ended = {b"b": FULL, b"c": UNKNOWN}, False
     code, err = send(b"a\nb\nc\n")
     assert code == Exit.UNKNOWN
     assert "the disk is full" in err
-    assert "resume at record 2, which may be stored already, as may those behind it" in err
+    assert "resume at record 2; that record and later ones may already be stored" in err
 
 
-def test_a_line_without_key_is_named(producer: type[Producer], send: Send) -> None:
+def test_line_without_a_key_is_reported(producer: type[Producer], send: Send) -> None:
     code, err = send(b"k:v\nnone\nk:w\n", "--key-separator", ":")
     assert code == Exit.USAGE
-    assert "record 2 of the input has no b':'" in err
+    assert "record 2 of the input does not contain b':'" in err
     assert "the first 1 records are stored; resume at record 2" in err
 
 
-def test_an_error_of_send_ends_it_and_what_was_sent_is_counted(
-    producer: type[Producer], send: Send
-) -> None:
+def test_send_error_stops_and_counts_the_records_sent(producer: type[Producer], send: Send) -> None:
     producer.raises = {b"c": NoBrokerReachable("nobody")}
     code, err = send(b"a\nb\nc\n")
     assert code == Exit.UNREACHABLE
     assert "nobody; the first 2 records are stored; resume at record 3" in err
 
 
-def test_nothing_sent_is_a_plain_error(producer: type[Producer], send: Send) -> None:
+def test_error_before_any_send_has_no_resume_hint(producer: type[Producer], send: Send) -> None:
     producer.raises = {b"a": UnknownTopic("no topic 'orders'", hint="make it")}
     assert send(b"a\n") == (Exit.REFUSED, "ringlog: no topic 'orders'; make it\n")
 
 
-def test_ctrl_c_gives_what_is_on_its_way_a_moment_and_says_where_to_resume(
+def test_ctrl_c_waits_for_in_flight_records_and_reports_where_to_resume(
     producer: type[Producer], send: Send
 ) -> None:
     producer.raises = {b"c": KeyboardInterrupt()}
@@ -298,10 +299,10 @@ def test_ctrl_c_gives_what_is_on_its_way_a_moment_and_says_where_to_resume(
     assert producer.made[0].closed_within[0] == produce.INTERRUPTED_TIMEOUT_S
 
 
-def test_ctrl_c_says_where_to_resume_after_an_error_too(
+def test_ctrl_c_after_an_error_reports_where_to_resume(
     producer: type[Producer], send: Send, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The command waits for what was sent before the line that has no key."""
+    """The interrupt arrives while the command waits for records sent before the invalid line."""
     finish, interrupts = Ledger.finish, [KeyboardInterrupt()]
 
     def interrupted(ledger: Ledger) -> None:
@@ -318,7 +319,7 @@ def test_ctrl_c_says_where_to_resume_after_an_error_too(
     )
 
 
-def test_standard_input_is_read_without_a_file(
+def test_reads_standard_input_by_default(
     producer: type[Producer], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     path = tmp_path / "input"
@@ -338,11 +339,11 @@ def test_standard_input_is_read_without_a_file(
         (("t", "--partition", "-1"), Exit.USAGE, "Invalid value for '--partition'"),
         (("t", "--compression", "zip"), Exit.USAGE, "Invalid value for '--compression'"),
         (("t", "--delimiter", ""), Exit.USAGE, "--delimiter is empty"),
-        (("t", "--delimiter", r"\q"), Exit.USAGE, "is no escape"),
+        (("t", "--delimiter", r"\q"), Exit.USAGE, "unknown escape sequence"),
         (("t", "--file", "/nowhere/at/all"), Exit.REFUSED, "/nowhere/at/all: No such file"),
     ],
 )
-def test_usage(
+def test_invalid_arguments_are_usage_errors(
     options: tuple[str, ...], code: Exit, text: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["produce", *options]) == code

@@ -1,4 +1,4 @@
-"""`ringlog cluster recover`: what it proposes, what it says, and when it does it."""
+"""Tests for the replica choice, messages and confirmation of `ringlog cluster recover`."""
 
 import time
 
@@ -21,7 +21,7 @@ END = len(VALUES)
 
 @pytest.fixture
 def brokers(monkeypatch: pytest.MonkeyPatch) -> Brokers:
-    """Five replicas would be better told apart; of three, broker 2 is behind and 1 is lost."""
+    """Three replicas, of which broker 2 is one record behind, and one spare broker."""
     made = Brokers(spare=1)
     made.part(1, 2)
     made.part(2, 3)
@@ -42,7 +42,7 @@ def run(*arguments: str) -> int:
     return main(["cluster", "recover", *arguments])
 
 
-def test_with_a_leader_there_is_nothing_to_do(
+def test_partition_with_a_leader_needs_no_recovery(
     brokers: Brokers, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run("t", "--unsafe") == Exit.DONE
@@ -51,7 +51,7 @@ def test_with_a_leader_there_is_nothing_to_do(
     assert brokers.leader == 1
 
 
-def test_without_unsafe_it_says_what_is_left_and_what_it_costs(
+def test_without_unsafe_only_reports_replicas_and_possible_loss(
     brokers: Brokers, capsys: pytest.CaptureFixture[str]
 ) -> None:
     lose_the_majority(brokers)
@@ -63,7 +63,7 @@ def test_without_unsafe_it_says_what_is_left_and_what_it_costs(
         "broker 1: it does not answer",
         f"broker 2: offsets 0 to {END} (exclusive)",
         f"broker 3: offsets 0 to {END + 1} (exclusive)",
-        f"go on from broker 3 LOSES every record from offset {END + 1} on",
+        f"from broker 3 LOSES any records that the other replicas held from offset {END + 1} on",
     ):
         assert line in out
     assert "nothing was changed" in err
@@ -71,10 +71,10 @@ def test_without_unsafe_it_says_what_is_left_and_what_it_costs(
     assert brokers.leaders() == []
 
 
-def test_right_behind_a_death_it_waits_until_it_is_known_who_leads(
+def test_waits_for_leadership_to_stabilize_after_a_crash(
     brokers: Brokers, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """A leader without its majority goes on believing in itself for a while."""
+    """A leader that has lost its majority takes a while to step down."""
     brokers.kill(3)
     brokers.kill(2)
     brokers.advance(100)
@@ -83,7 +83,7 @@ def test_right_behind_a_death_it_waits_until_it_is_known_who_leads(
     assert "t-0 has no leader" in capsys.readouterr().out
 
 
-def test_what_stays_uncertain_is_told_and_not_touched(
+def test_uncertain_partition_is_reported_but_not_recovered(
     brokers: Brokers, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     brokers.kill(3)
@@ -92,12 +92,12 @@ def test_what_stays_uncertain_is_told_and_not_touched(
     monkeypatch.setattr(time, "sleep", lambda _seconds: None)
     assert run("--unsafe", "--yes") == Exit.FAILED
     out, err = capsys.readouterr()
-    assert "t-0: broker 1 leads it, with 1 of 3 replicas" in err
+    assert "t-0: broker 1 is the leader, but has only 1 of 3 replicas" in err
     assert "nothing to recover" not in out
     assert BenchAdmin.asked == []
 
 
-def test_it_asks_and_takes_no_for_an_answer(
+def test_declined_confirmation_changes_nothing(
     brokers: Brokers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lose_the_majority(brokers)
@@ -107,17 +107,17 @@ def test_it_asks_and_takes_no_for_an_answer(
     assert brokers.leaders() == []
 
 
-def test_it_goes_on_from_the_newest_replica(
+def test_recovers_from_the_most_up_to_date_replica(
     brokers: Brokers, capsys: pytest.CaptureFixture[str]
 ) -> None:
     lose_the_majority(brokers)
     assert run("t", "--unsafe", "--yes") == Exit.DONE
-    assert "t-0 goes on from broker 3" in capsys.readouterr().err
+    assert "recovered t-0 from broker 3" in capsys.readouterr().err
     brokers.until(lambda: brokers.leaders() == [3])
     assert brokers.count_served(3) == END + 1
 
 
-def test_a_replica_that_a_plan_has_filled_may_be_the_newest(
+def test_can_recover_from_a_replica_that_a_plan_is_adding(
     brokers: Brokers, capsys: pytest.CaptureFixture[str]
 ) -> None:
     apply(brokers, plan(brokers, "replace", 3, 4))
@@ -127,13 +127,13 @@ def test_a_replica_that_a_plan_has_filled_may_be_the_newest(
     brokers.advance(1_500)
     lose_the_majority(brokers)
     assert run("t", "--unsafe", "--yes") == Exit.DONE
-    assert "names broker 4 among the replicas" in capsys.readouterr().err
+    assert "lists broker 4 as a replica" in capsys.readouterr().err
     brokers.until(brokers.leaders)
     assert brokers.count_served(brokers.leader) == END + 1
 
 
 @pytest.mark.parametrize("partition", ["1", "-1"])
-def test_a_partition_that_the_topic_has_not_is_refused(
+def test_unknown_partition_is_rejected(
     brokers: Brokers, capsys: pytest.CaptureFixture[str], partition: str
 ) -> None:
     assert brokers.leader == 1
@@ -142,12 +142,12 @@ def test_a_partition_that_the_topic_has_not_is_refused(
 
 
 @pytest.mark.parametrize("arguments", [("--partition", "0"), ("t", "--yes")])
-def test_options_that_mean_nothing_are_refused(arguments: tuple[str, ...]) -> None:
+def test_incomplete_option_combinations_are_rejected(arguments: tuple[str, ...]) -> None:
     assert run(*arguments) == Exit.USAGE
 
 
-def test_a_broker_whose_replica_is_damaged_is_asked_about_the_others() -> None:
-    """It was passed over, and a recovery went on from an older replica."""
+def test_broker_with_a_damaged_replica_is_still_queried_for_other_partitions() -> None:
+    """Skipping that broker could make the recovery choose an older replica."""
     asked: list[tuple[str, int]] = []
 
     class Damaged:
@@ -161,11 +161,11 @@ def test_a_broker_whose_replica_is_damaged_is_asked_about_the_others() -> None:
     away: dict[int, str] = {}
     for topic in ("a", "b"):
         row = PartitionInfo(0, -1, 1, (1, 2), 0, 0, 0, 0)
-        recover._left(Damaged(), away, (topic, row))  # type: ignore[arg-type]  # all it calls
+        recover._left(Damaged(), away, (topic, row))  # type: ignore[arg-type]  # partial fake
     assert asked == [("a", 1), ("a", 2), ("b", 2)]
 
 
-def test_what_to_do_about_clients_is_told_before_and_after(
+def test_advice_about_clients_is_printed_before_and_after(
     brokers: Brokers, capsys: pytest.CaptureFixture[str]
 ) -> None:
     lose_the_majority(brokers)
@@ -173,16 +173,16 @@ def test_what_to_do_about_clients_is_told_before_and_after(
     assert "stop the producers and consumers" in capsys.readouterr().err
     run("t", "--unsafe", "--yes")
     told = capsys.readouterr().err
-    assert f"its recovered end is offset {END + 1}" in told
-    assert "offsets that programs keep for themselves have to be lowered" in told
+    assert f"the recovered end offset is {END + 1}" in told
+    assert "applications that store their own offsets must lower them" in told
 
 
-def test_it_waits_longer_than_a_broker_takes_to_answer() -> None:
+def test_request_timeout_exceeds_the_brokers_recovery_time() -> None:
     assert recover.ANSWER_MS > WATCH_MS + DURABLE_MS + 2 * RECOVERY_POLL_MS
 
 
 @pytest.mark.usefixtures("brokers")
-def test_it_says_where_it_may_have_overlooked_an_internal_topic(
+def test_warns_if_internal_topics_may_be_missing(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run() == Exit.DONE

@@ -1,4 +1,4 @@
-"""`ringlog cluster compare` and `refetch` as they are typed: what is printed, and exit codes."""
+"""Tests for the output and exit codes of `ringlog cluster compare` and `refetch`."""
 
 import json
 
@@ -26,7 +26,7 @@ def brokers(monkeypatch: pytest.MonkeyPatch) -> Brokers:
     return made
 
 
-def test_equal_replicas_are_said_to_be_so(
+def test_equal_replicas_are_reported_as_equal(
     brokers: Brokers, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["cluster", "compare", "t"]) == Exit.DONE
@@ -35,22 +35,22 @@ def test_equal_replicas_are_said_to_be_so(
     assert brokers.leader == 1
 
 
-def test_of_no_records_nothing_is_said_to_be_equal(
+def test_empty_partition_is_not_reported_as_equal(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("ringlog.client.Admin", BenchAdmin)
     BenchAdmin.brokers, BenchAdmin.alone = Replicated(), None
     assert main(["cluster", "compare", "t"]) == Exit.DONE
-    assert capsys.readouterr() == ("t-0: has no records to compare\n", "")
+    assert capsys.readouterr() == ("t-0: no records to compare\n", "")
 
 
-def test_a_difference_is_exit_6_with_the_next_step_which_mends_it(
+def test_difference_exits_6_and_the_suggested_refetch_fixes_it(
     brokers: Brokers, capsys: pytest.CaptureFixture[str]
 ) -> None:
     brokers.differ(3, b"!")
     assert main(["cluster", "compare", "t"]) == Exit.DAMAGED
     out, err = capsys.readouterr()
-    assert "DIFFER: broker 3 from brokers 1, 2" in out
+    assert "DIFFER: broker 3 disagrees with brokers 1, 2" in out
     assert "ringlog cluster refetch t 0 3" in err
     assert main(["cluster", "compare", "t", "--json"]) == Exit.DAMAGED
     (row,) = json.loads(capsys.readouterr().out)
@@ -60,30 +60,30 @@ def test_a_difference_is_exit_6_with_the_next_step_which_mends_it(
     assert main(["cluster", "compare", "t"]) == Exit.DONE
 
 
-def test_a_disk_that_errs_is_found_out_though_its_broker_leads(
+def test_corruption_on_the_leader_is_detected(
     brokers: Brokers, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Advice by majority would name whoever has the only good copy, once another was filled."""
+    """If the bad copy spread to another replica, the majority vote would blame the good one."""
     misdirect(brokers, 1)
     assert main(["cluster", "compare", "t"]) == Exit.FAILED
     out, err = capsys.readouterr()
-    assert "t-0: broker 1 is not compared: what was asked for of partition t-0 is damaged" in out
+    assert "t-0: broker 1 was not compared: what was asked for of partition t-0 is damaged" in out
     assert "refetch" not in err
     brokers.until(lambda: brokers.mended(1) == 1)
     assert main(["cluster", "compare", "t"]) == Exit.DONE
 
 
-def test_who_is_away_is_exit_1_and_named(
+def test_offline_broker_is_reported_with_exit_1(
     brokers: Brokers, capsys: pytest.CaptureFixture[str]
 ) -> None:
     brokers.kill(2)
     assert main(["cluster", "compare", "t", "--partition", "0"]) == Exit.FAILED
     out = capsys.readouterr().out
     assert "t-0: equal on brokers 1, 3" in out
-    assert "t-0: broker 2 is not compared: it does not answer" in out
+    assert "t-0: broker 2 was not compared: it does not answer" in out
 
 
-def test_without_a_leader_the_others_are_compared(
+def test_replicas_are_compared_without_a_leader(
     brokers: Brokers, capsys: pytest.CaptureFixture[str]
 ) -> None:
     brokers.part(2, 3)
@@ -93,10 +93,10 @@ def test_without_a_leader_the_others_are_compared(
     assert main(["cluster", "compare", "t"]) == Exit.FAILED
     out = capsys.readouterr().out
     assert f"t-0: equal on brokers 2, 3: offsets 0 to {END} (exclusive)" in out
-    assert "t-0: broker 1 is not compared: its broker is not there" in out
+    assert "t-0: broker 1 was not compared: its broker is not there" in out
 
 
-def test_nobody_waits_for_a_broker_that_is_known_to_be_away(
+def test_broker_known_to_be_offline_is_not_queried(
     brokers: Brokers, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert brokers.leader == 1
@@ -114,10 +114,10 @@ def test_nobody_waits_for_a_broker_that_is_known_to_be_away(
     monkeypatch.setattr(BenchAdmin, "asked", [])
     assert main(["cluster", "compare", "t"]) == Exit.FAILED
     assert set(BenchAdmin.asked) == {1, 3}
-    assert "t-0: broker 2 is not compared: its broker is not there" in capsys.readouterr().out
+    assert "t-0: broker 2 was not compared: its broker is not there" in capsys.readouterr().out
 
 
-def test_one_replica_has_nothing_to_be_compared_with(
+def test_single_replica_has_nothing_to_compare(
     brokers: Brokers, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert brokers.leader == 1
@@ -125,10 +125,10 @@ def test_one_replica_has_nothing_to_be_compared_with(
     alone.create()
     alone.produce(batch())
     assert main(["cluster", "compare", "t"]) == Exit.DONE
-    assert "has one replica" in capsys.readouterr().out
+    assert "only one replica" in capsys.readouterr().out
 
 
-def test_what_is_not_there_is_refused(brokers: Brokers) -> None:
+def test_unknown_partition_and_refetch_of_the_leader_are_rejected(brokers: Brokers) -> None:
     assert brokers.leader == 1
     assert main(["cluster", "compare", "t", "--partition", "7"]) == Exit.USAGE
     with pytest.raises(InvalidRequest):

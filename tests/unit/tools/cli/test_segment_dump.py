@@ -1,4 +1,4 @@
-"""Batches and records of files, shown; damage named by its byte."""
+"""Tests for reading and formatting segment files, including damaged ones."""
 
 import json
 from pathlib import Path
@@ -17,7 +17,7 @@ NAME = "00000000000000000000.log"
 
 
 def write(path: Path, *batches: bytes, first: int = 0) -> Path:
-    """Batches as a segment, offsets assigned."""
+    """Write the batches to a segment file, assigning their offsets."""
     offset, data = first, b""
     for batch in batches:
         data += assign(Offset(offset), LeaderEpoch(7), len(batch)) + batch[16:]
@@ -26,7 +26,7 @@ def write(path: Path, *batches: bytes, first: int = 0) -> Path:
     return path
 
 
-def test_every_batch_with_its_place(tmp_path: Path) -> None:
+def test_each_batch_is_shown_with_its_position(tmp_path: Path) -> None:
     first = encode_batch([b"a", b"b"], timestamps=5)
     second = encode_batch([b"c" * 1000], timestamps=6, compression="lz4")
     path = write(tmp_path / NAME, first, second)
@@ -52,7 +52,7 @@ def test_every_batch_with_its_place(tmp_path: Path) -> None:
     ]
 
 
-def test_records_one_per_line_with_control_codes_spelled_out(tmp_path: Path) -> None:
+def test_records_are_one_per_line_with_control_characters_escaped(tmp_path: Path) -> None:
     batch = encode_batch(
         [b"a\tb\nc\x1b[2J", None, b""],
         timestamps=[0, -1, MAX_TIMESTAMP],
@@ -68,18 +68,18 @@ def test_records_one_per_line_with_control_codes_spelled_out(tmp_path: Path) -> 
     ]
 
 
-def test_a_record_as_json_has_its_file_and_offset(tmp_path: Path) -> None:
+def test_record_json_includes_file_and_offset(tmp_path: Path) -> None:
     record = Record(Offset(3), 9, b"k", b"\xff", ())
     row = json.loads(segment_dump.record_json(tmp_path, record))
     assert row == {"file": str(tmp_path), "offset": 3, "timestamp": 9, "key": "k",
                    "value_base64": "/w==", "headers": []}  # fmt: skip
 
 
-def test_every_flip_and_every_cut_ends_the_chain_at_its_batch(tmp_path: Path) -> None:
+def test_any_flipped_byte_or_truncation_is_reported_at_its_batch(tmp_path: Path) -> None:
     batch = encode_batch([b"a", b"b"], timestamps=5)
     path = write(tmp_path / NAME, batch, batch, batch)
     whole, size = path.read_bytes(), len(batch)
-    outside_crc = range(12, 16)  # the leader epoch: the Raft log knows it, a lone file does not
+    outside_crc = range(12, 16)  # the leader epoch, which only the Raft log can verify
     for position in range(size, 2 * size):
         if position - size in outside_crc:
             continue
@@ -94,7 +94,7 @@ def test_every_flip_and_every_cut_ends_the_chain_at_its_batch(tmp_path: Path) ->
 
 
 def broken_at(path: Path) -> tuple[int, int | None]:
-    """Good batches, and the byte at which the chain breaks, if it does."""
+    """Return the valid batches and the byte position of the first invalid one, if any."""
     count = 0
     try:
         for _ in segment_dump.batches_of(path):
@@ -104,16 +104,16 @@ def broken_at(path: Path) -> tuple[int, int | None]:
     return count, None
 
 
-def test_a_batch_that_states_more_than_the_file_has_is_not_read(tmp_path: Path) -> None:
+def test_batch_longer_than_the_file_is_not_read(tmp_path: Path) -> None:
     path = write(tmp_path / NAME, encode_batch([b"a"], timestamps=5))
     data = bytearray(path.read_bytes())
     data[8:12] = (2**31 - 20).to_bytes(4, "big")
     path.write_bytes(data)
-    with pytest.raises(CorruptBatch, match=r"states \d+ bytes, \d+ are left"):
+    with pytest.raises(CorruptBatch, match=r"length is \d+ bytes, but only \d+ remain"):
         list(segment_dump.batches_of(path))
 
 
-def test_the_name_of_a_segment_says_its_first_offset_and_another_name_nothing(
+def test_first_offset_is_checked_only_if_the_file_has_a_segment_name(
     tmp_path: Path,
 ) -> None:
     batch = encode_batch([b"a"], timestamps=5)
@@ -123,7 +123,7 @@ def test_the_name_of_a_segment_says_its_first_offset_and_another_name_nothing(
     assert len(list(segment_dump.batches_of(copy))) == 1
 
 
-def test_records_that_cannot_be_opened_are_named_with_their_batch(tmp_path: Path) -> None:
+def test_decoding_error_reports_the_batch_position(tmp_path: Path) -> None:
     (batch,) = segment_dump.batches_of(write(tmp_path / NAME, encode_batch([b"a"], timestamps=5)))
     broken = batch._replace(data=batch.data[:HEADER_SIZE] + bytes(len(batch.data) - HEADER_SIZE))
     with pytest.raises(CorruptBatch) as caught:
@@ -134,7 +134,7 @@ def test_records_that_cannot_be_opened_are_named_with_their_batch(tmp_path: Path
         segment_dump.records_of_batch(batch._replace(header=snappy))
 
 
-def test_segments_of_a_file_a_partition_and_a_data_directory(tmp_path: Path) -> None:
+def test_finds_segments_of_a_file_partition_or_data_directory(tmp_path: Path) -> None:
     data_dir = tmp_path / "data"
     partition = stopped(data_dir, partitions=2)
     segments = segment_dump.segment_files(partition)
@@ -145,8 +145,8 @@ def test_segments_of_a_file_a_partition_and_a_data_directory(tmp_path: Path) -> 
     assert both == segments + sorted((data_dir / "orders-1").glob("*.log"))
 
 
-def test_no_such_path_and_no_segment_are_said(tmp_path: Path) -> None:
+def test_missing_path_and_directory_without_segments_are_errors(tmp_path: Path) -> None:
     with pytest.raises(FileNotFoundError):
         segment_dump.segment_files(tmp_path / "nowhere")
-    with pytest.raises(FileMissing, match="holds no segment"):
+    with pytest.raises(FileMissing, match="contains no segment"):
         segment_dump.segment_files(tmp_path)

@@ -1,4 +1,4 @@
-"""`ringlog simulate`: what it prints, and its exit codes."""
+"""Tests for the output and exit codes of `ringlog simulate`."""
 
 from unittest import mock
 
@@ -13,7 +13,7 @@ def run(*arguments: str) -> tuple[int, str]:
     return result.return_value, result.output
 
 
-def test_a_good_seed_names_its_events_and_checksum() -> None:
+def test_passing_seed_prints_event_count_and_checksum() -> None:
     code, output = run("--seed", "2", "--steps", "300", "--twice")
     assert code == 0
     assert output.startswith("seed 2: ")
@@ -24,32 +24,32 @@ def test_a_good_seed_names_its_events_and_checksum() -> None:
     assert "0 failed" in output
 
 
-def test_quiet_prints_the_sum_alone() -> None:
+def test_quiet_prints_only_the_summary() -> None:
     _, output = run("--seed", "2", "--steps", "200", "--count", "2", "--quiet")
     assert len(output.splitlines()) == 1
     assert output.startswith("2 seeds, ")
 
 
-def test_a_trace_has_a_line_for_each_event() -> None:
+def test_trace_prints_a_line_per_event() -> None:
     _, output = run("--seed", "2", "--steps", "200", "--trace")
     assert sum(" b1 " in line for line in output.splitlines()) > 20
 
 
-def test_a_trouble_left_out_does_not_come() -> None:
+def test_disabled_fault_is_not_injected() -> None:
     _, plain = run("--seed", "0", "--steps", "300")
     _, less = run("--seed", "0", "--steps", "300", "--without", "churn")
     assert plain.splitlines()[0].split("crc")[0]
     assert "0 failed" in less
 
 
-def test_a_failure_prints_seed_options_and_the_command_that_repeats_it() -> None:
+def test_failure_prints_seed_options_and_a_command_to_reproduce_it() -> None:
     with mock.patch.object(Driver, "stored", property(lambda self: self._log.end)):
         code, output = run("--seed", "0", "--steps", "3000")
         assert code == 1
         assert "FAILED: GO2" in output
         assert "Options(" in output
-        assert "again: ringlog simulate --seed 0 --steps 3000" in output
+        assert "to reproduce: ringlog simulate --seed 0 --steps 3000" in output
         again, _ = run("--seed", "0", "--steps", "3000")
         assert again == 1
         _, small = run("--seed", "0", "--steps", "3000", "--shrink")
-    assert "again: ringlog simulate --seed 0 --steps" in small
+    assert "to reproduce: ringlog simulate --seed 0 --steps" in small

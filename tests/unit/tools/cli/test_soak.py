@@ -1,4 +1,4 @@
-"""What `ringlog soak` says of a history, and with which exit code."""
+"""Tests for the report and exit codes of `ringlog soak`."""
 
 import json
 from pathlib import Path
@@ -13,7 +13,7 @@ from ringlog.tools.soak.run import Report
 
 
 def written(path: Path, *, end: int) -> str:
-    """Two records acknowledged, and a log that ends at `end`."""
+    """Write a history with two acknowledged records and a log that ends at `end`."""
     with Journal(path, "t", lambda: 0) as journal:
         journal.add("send", "p1", 0, 0, 2)
         journal.add("stored", "p1", 0, 0, 2, 0)
@@ -23,13 +23,15 @@ def written(path: Path, *, end: int) -> str:
     return str(path)
 
 
-def test_a_clean_history_is_exit_0(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_clean_history_exits_0(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path = written(tmp_path / "h", end=2)
     assert main(["soak", "--judge", path]) == Exit.DONE
-    assert "All 2 records are as clients were told." in capsys.readouterr().out
+    assert "All 2 records passed the check." in capsys.readouterr().out
 
 
-def test_a_loss_is_exit_6_and_told(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_lost_record_is_reported_with_exit_6(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     path = written(tmp_path / "h", end=1)
     assert main(["soak", "--judge", path]) == Exit.DAMAGED
     assert "lost: p1/0/1, acknowledged at t-0@1" in capsys.readouterr().out
@@ -38,7 +40,7 @@ def test_a_loss_is_exit_6_and_told(tmp_path: Path, capsys: pytest.CaptureFixture
     assert (verdict["judged"], verdict["anomalies"]) == (2, {"lost": 1})
 
 
-def test_what_is_no_history_is_a_wrong_use(
+def test_invalid_history_file_is_a_usage_error(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "h").write_text("no\n")
@@ -46,19 +48,21 @@ def test_what_is_no_history_is_a_wrong_use(
     assert "no history" in capsys.readouterr().err
 
 
-def test_nothing_judged_is_no_success(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_run_without_checked_records_fails(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     with Journal(tmp_path / "h", "t", lambda: 0) as journal:
         journal.add("send", "p1", 0, 0, 2)
     assert main(["soak", "--judge", str(tmp_path / "h")]) == Exit.FAILED
     told = capsys.readouterr()
-    assert "no record was judged" in told.err
-    assert "as clients were told" not in told.out
+    assert "no record was checked" in told.err
+    assert "passed the check" not in told.out
 
 
 @pytest.mark.parametrize(
     ("begun", "failed", "code"), [(2, 2, Exit.FAILED), (0, 0, Exit.FAILED), (2, 1, Exit.DONE)]
 )
-def test_trouble_that_was_asked_for_has_to_be_made(
+def test_run_fails_unless_a_requested_fault_was_injected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, begun: int, failed: int, code: Exit
 ) -> None:
     verdict = judge_file(Path(written(tmp_path / "h", end=2)))

@@ -1,4 +1,4 @@
-"""`ringlog topic` as it is typed: what reaches `Admin`, what is printed."""
+"""Tests for the `Admin` calls and output of `ringlog topic`."""
 
 import json
 from typing import ClassVar, Self
@@ -26,14 +26,14 @@ ORDERS = TopicInfo(
             PartitionDamaged("orders-1 is damaged"),
             ("does not serve: orders-1 is damaged",),
         ),
-        PartitionInfo(2, 2, 3, (2, 0), 5, 10, 10, 2000),  # told by an older broker
+        PartitionInfo(2, 2, 3, (2, 0), 5, 10, 10, 2000),  # older brokers send no conditions
     ),
     ("it is fragile",),
 )
 
 
 class Admin:
-    """Takes the place of the real one: keeps calls, knows one topic."""
+    """A fake `Admin` that records its calls and has one topic."""
 
     calls: ClassVar[list[tuple[object, ...]]] = []
     created = CreatedTopic("o", bytes(16), 6)
@@ -103,7 +103,7 @@ def admin(monkeypatch: pytest.MonkeyPatch) -> type[Admin]:
             "altered orders",
         ),
         ("delete orders", ("delete_topic", "orders"), "deleted orders"),
-        ("add-partitions orders 8", ("add_partitions", "orders", 8), "orders has 8 partitions"),
+        ("add-partitions orders 8", ("add_partitions", "orders", 8), "orders now has 8 partitions"),
         (
             "delete-records orders --partition 1 --before-offset -1",
             ("delete_records", "orders", 1, -1),
@@ -112,11 +112,11 @@ def admin(monkeypatch: pytest.MonkeyPatch) -> type[Admin]:
         (
             "transfer orders 3 2",
             ("transfer_leader", "orders", 3, 2),
-            "orders-3 is led by broker 2",
+            "broker 2 is now the leader of orders-3",
         ),
     ],
 )
-def test_a_change_reaches_admin_and_is_confirmed_on_standard_error(
+def test_change_calls_admin_and_is_confirmed_on_standard_error(
     admin: type[Admin],
     capsys: pytest.CaptureFixture[str],
     typed: str,
@@ -128,31 +128,31 @@ def test_a_change_reaches_admin_and_is_confirmed_on_standard_error(
     assert capsys.readouterr() == ("", f"{said}\n")
 
 
-def test_what_is_worth_knowing_of_a_new_topic_is_said(
+def test_create_prints_warnings(
     admin: type[Admin], capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     made = CreatedTopic("o", bytes(16), 1, 2, ("it is fragile",))
     monkeypatch.setattr(admin, "created", made)
     assert main(["topic", "create", "o", "--replication-factor", "2"]) == Exit.DONE
-    said = "created o with 1 partition of 2 replicas\nwarning: it is fragile\n"
+    said = "created o with 1 partition and replication factor 2\nwarning: it is fragile\n"
     assert capsys.readouterr() == ("", said)
 
 
-def test_a_name_like_that_of_dead_letters_is_warned_of(capsys: pytest.CaptureFixture[str]) -> None:
+def test_create_warns_about_a_dead_letter_topic_name(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["topic", "create", "o.g.dlq"]) == Exit.DONE
     warning = capsys.readouterr().err.splitlines()[-1]
     assert warning.startswith("warning: ")
     assert warning.endswith("ringlog topic delete o.g.dlq")
 
 
-def test_list_is_a_name_per_line_or_json(capsys: pytest.CaptureFixture[str]) -> None:
+def test_list_prints_one_name_per_line_or_json(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["topic", "list"]) == Exit.DONE
     assert capsys.readouterr().out == "a\norders\n"
     assert main(["topic", "list", "--json"]) == Exit.DONE
     assert json.loads(capsys.readouterr().out) == ["a", "orders"]
 
 
-def test_describe_shows_partitions_trouble_and_settings(
+def test_describe_shows_partitions_problems_and_settings(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     assert main(["topic", "describe", "orders"]) == Exit.DONE
@@ -183,7 +183,7 @@ def test_describe_as_json(capsys: pytest.CaptureFixture[str]) -> None:
     assert found["partitions"][0]["high_watermark"] == 10
 
 
-def test_an_unknown_topic_is_one_line_and_exit_3(capsys: pytest.CaptureFixture[str]) -> None:
+def test_unknown_topic_prints_one_line_and_exits_3(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["topic", "describe", "x"]) == Exit.REFUSED
     assert capsys.readouterr() == ("", "ringlog: no topic 'x'; ringlog topic create x\n")
 
@@ -193,14 +193,14 @@ def test_an_unknown_topic_is_one_line_and_exit_3(capsys: pytest.CaptureFixture[s
     [
         ("create", "Missing argument 'NAME'"),
         ("create orders --partitions many", "Invalid value for '--partitions'"),
-        ("create orders --config nothing", "is not NAME=VALUE"),
+        ("create orders --config nothing", "does not have the form NAME=VALUE"),
         ("alter orders", "nothing to change"),
         ("add-partitions orders", "Missing argument 'TOTAL'"),
         ("delete-records orders", "Missing option '--partition'"),
         ("transfer orders 3", "Missing argument 'BROKER'"),
     ],
 )
-def test_usage(
+def test_invalid_arguments_are_usage_errors(
     admin: type[Admin], capsys: pytest.CaptureFixture[str], typed: str, text: str
 ) -> None:
     assert main(["topic", *typed.split()]) == Exit.USAGE

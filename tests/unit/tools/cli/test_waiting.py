@@ -1,4 +1,4 @@
-"""When a command says that it waits: after a while, and once per reason."""
+"""Tests for reporting stalls: only after a delay, and once per reason."""
 
 import itertools
 import threading
@@ -10,23 +10,23 @@ from ringlog.tools.cli.waiting import QUIET_S, Patience, waits_told
 
 
 def never() -> str:
-    raise AssertionError("no reason is wanted")
+    raise AssertionError("the reason should not be requested")
 
 
-def test_nothing_is_said_before_its_time_nor_while_there_is_progress() -> None:
+def test_no_report_before_the_delay_or_during_progress() -> None:
     patience = Patience()
     for step in range(100):
         assert patience.look(step, never, step * QUIET_S) == ""
     assert patience.look(99, never, 99 * QUIET_S + QUIET_S - 0.1) == ""
 
 
-def test_nothing_is_said_while_nothing_is_waited_for() -> None:
+def test_no_report_while_nothing_is_pending() -> None:
     patience = Patience()
     for step in range(100):
         assert patience.look(None, never, step * QUIET_S) == ""
 
 
-def test_a_reason_is_said_once_until_it_changes_or_there_was_progress() -> None:
+def test_reason_is_repeated_only_after_a_change_or_progress() -> None:
     patience = Patience()
     now_s = itertools.count(0, QUIET_S)
 
@@ -44,7 +44,7 @@ def test_a_reason_is_said_once_until_it_changes_or_there_was_progress() -> None:
     assert look(2, "no broker answers") == "waiting: no broker answers"
 
 
-def test_a_command_that_waits_says_so_on_standard_error_and_a_reason_may_take_its_time(
+def test_stall_is_reported_on_standard_error_and_a_slow_reason_does_not_block(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(waiting, "QUIET_S", 0.0)
@@ -56,7 +56,7 @@ def test_a_command_that_waits_says_so_on_standard_error_and_a_reason_may_take_it
         text = next(reasons)
         if text == "later":
             asked.set()
-            hold.wait(60)  # a broker that does not answer holds up nobody
+            hold.wait(60)  # an unresponsive broker must not block the command
         return text
 
     with waits_told(lambda: 1, reason):
