@@ -116,7 +116,7 @@ class Comparison:
             self._pause()
         self.end_offset = self.first_offset
         if high_watermark <= self.first_offset < log_end:
-            unsure = dict.fromkeys(self._replicas, "it does not know yet what is committed")
+            unsure = dict.fromkeys(self._replicas, "it does not know the high watermark yet")
             self.missing = unsure | self.missing
         return high_watermark
 
@@ -168,7 +168,7 @@ class Comparison:
                 continue
             if not found and row.log_start <= offset:
                 if row.next_offset <= offset:
-                    self.missing[broker] = f"its batch at offset {offset} reaches over offset {end}"
+                    self.missing[broker] = f"its batch at offset {offset} extends past offset {end}"
                     continue
                 # Allow the others twice the bytes: a replica that needs more differs anyway.
                 end, max_bytes = row.next_offset, 2 * row.size_bytes

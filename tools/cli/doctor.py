@@ -74,7 +74,7 @@ def _examine(addresses: Sequence[str]) -> list[Check]:
     checks = [
         Check(address, "dial", Level.WRONG, unreachable[address])
         if address in unreachable
-        else Check(address, "dial", Level.OK, f"broker {asked[address].answer.broker_id} answers")
+        else Check(address, "dial", Level.OK, f"broker {asked[address].answer.broker_id} responds")
         for address in addresses
     ]
     checks += address_checks(list(asked.values()), list(advertised.values()), unreachable)

@@ -88,20 +88,21 @@ def address_checks(
         where, answer = broker.endpoint, answered.get(broker.endpoint)
         name = f"broker {broker.broker_id}"
         if answer is None:
-            reason = unreachable.get(where, "not asked")
+            reason = unreachable.get(where, "not queried")
             text = (
-                f"{name} tells clients to dial it: {reason}; start it, or set advertise to an "
-                f"address that clients reach"
+                f"{name} advertises this address, but it is unreachable: {reason}; "
+                "start the broker, or set advertise to an address that clients can "
+                "reach"
             )
             checks.append(Check(where, "advertised", Level.WRONG, text))
         elif answer.broker_id != broker.broker_id:
             text = (
-                f"{name} tells clients to dial it, but broker {answer.broker_id} answers there; "
-                f"correct advertise of broker {broker.broker_id}"
+                f"{name} advertises this address, but broker {answer.broker_id} "
+                f"responds there; fix the advertise setting of broker {broker.broker_id}"
             )
             checks.append(Check(where, "advertised", Level.WRONG, text))
         else:
-            checks.append(Check(where, "advertised", Level.OK, f"{name} answers"))
+            checks.append(Check(where, "advertised", Level.OK, f"{name} responds"))
     return checks
 
 
@@ -110,7 +111,10 @@ def cluster_checks(asked: Sequence[Asked]) -> list[Check]:
     clusters = sorted({one.answer.cluster_id for one in asked})
     if len(clusters) < 2:
         return []
-    text = f"the addresses lead to {len(clusters)} clusters ({', '.join(clusters)}); name one only"
+    text = (
+        f"the addresses belong to {len(clusters)} clusters ({', '.join(clusters)}); give "
+        "the addresses of one cluster only"
+    )
     return [Check("", "cluster", Level.WRONG, text)]
 
 
@@ -123,7 +127,7 @@ def view_checks(asked: Sequence[Asked]) -> list[Check]:
         checks.update(dict.fromkeys(_registry(view)))
     for row in _away(views):
         text = (
-            f"broker {row.broker_id} is away and holds {row.replicas} "
+            f"broker {row.broker_id} is down and holds {row.replicas} "
             f"replica{'s' if row.replicas != 1 else ''}; start it"
         )
         checks[Check(row.endpoint, "broker", Level.WRONG, text)] = None
@@ -147,7 +151,7 @@ def _registry(view: ClusterStatus) -> Iterator[Check]:
         hint = view.registry_hint or "see ringlog cluster status"
         yield Check(view.registry, "registry", Level.WRONG, f"{where}: {cause}; {hint}")
     elif view.controller < 0:
-        text = "nobody administers topics just now; ask again in a few seconds"
+        text = "there is no controller; retry in a few seconds"
         yield Check(view.registry, "controller", Level.WRONG, f"{where}: {text}")
 
 
@@ -162,8 +166,9 @@ def _unlinked(view: ClusterStatus) -> Iterator[Check]:
     for row in view.brokers:
         if row.registered and not row.connected:
             text = (
-                f"broker {view.broker_id} has no link to broker {row.broker_id}, which is "
-                f"registered; it has just died, or peer_advertise of it cannot be reached"
+                f"broker {view.broker_id} has no connection to registered broker "
+                f"{row.broker_id}; either that broker just crashed, or its "
+                "peer_advertise address is unreachable"
             )
             yield Check(row.peer_endpoint, "link", Level.WRONG, text)
 
@@ -197,11 +202,11 @@ def _clock(asked: Asked) -> _Judged:
     else:
         skew_ms = max(0, now_ms - asked.after_ms)
     if abs(skew_ms) <= MAX_SKEW_MS:
-        return "clock", Level.OK, f"within {MAX_SKEW_MS} ms of this machine's"
+        return "clock", Level.OK, f"within {MAX_SKEW_MS} ms of this machine's clock"
     side = "ahead of" if skew_ms > 0 else "behind"
     text = (
-        f"{abs(skew_ms)} ms {side} this machine's; set both by NTP: records carry the client's "
-        f"time, and the broker refuses those from its future"
+        f"{abs(skew_ms)} ms {side} this machine's clock; synchronize both with NTP, "
+        "because the broker rejects records with timestamps too far in the future"
     )
     return "clock", Level.WRONG, text
 
@@ -211,25 +216,34 @@ def _space(answer: DescribeBrokerResponse) -> _Judged:
     text = f"{free} free in {answer.data_directory}, reserve {reserve}"
     if answer.free_bytes < NO_SPACE_BYTES:
         text += (
-            ": full; nothing can be deleted, and after a start nothing read from here; remove "
-            "other programs' files or enlarge the disk, and keep disk_reserve_bytes above 0"
+            ": the disk is full, so nothing can be deleted, and nothing can be read "
+            "after a restart; remove other programs' files or enlarge the disk, and "
+            "keep disk_reserve_bytes above 0"
         )
         return "space", Level.WRONG, text
     if 2 * answer.free_bytes < answer.reserve_bytes:
         text += (
-            ": produce is refused, and replicas fall behind; remove other programs' files, delete "
-            "a topic, or lower disk_reserve_bytes; retention and delete-records help too, but not "
-            "where a majority needs a replica here that is behind"
+            ": produce requests are rejected and replicas fall behind; remove other "
+            "programs' files, delete a topic or lower disk_reserve_bytes; retention "
+            "and delete-records also help, unless the majority needs a lagging replica "
+            "on this broker"
         )
         return "space", Level.WRONG, text
     if answer.free_bytes < answer.reserve_bytes:
-        text += ": produce is refused; free space, or lower retention.ms or retention.bytes"
+        text += (
+            ": produce requests are rejected; free some space, or lower retention.ms or "
+            "retention.bytes"
+        )
         return "space", Level.WRONG, text
     if answer.free_bytes < LOW_SPACE_BYTES:
-        text += ": almost full; free space, and keep disk_reserve_bytes above 0"
+        text += ": almost full; free some space, and keep disk_reserve_bytes above 0"
         return "space", Level.WRONG, text
     if answer.free_bytes < max(2 * answer.reserve_bytes, 2 * LOW_SPACE_BYTES):
-        return "space", Level.NOTE, f"{text}: produce is refused soon; free space"
+        return (
+            "space",
+            Level.NOTE,
+            f"{text}: produce requests may soon be rejected; free some space",
+        )
     return "space", Level.OK, text
 
 
@@ -241,9 +255,9 @@ def _inodes(answer: DescribeBrokerResponse) -> Iterator[_Judged]:
     text = f"{free:,} free in {answer.data_directory}, reserve {reserve:,}"
     step = "remove files there, delete topics or records, or raise segment.bytes"
     if free < max(reserve, 1):
-        yield "inodes", Level.WRONG, f"{text}: produce is refused; {step}"
+        yield "inodes", Level.WRONG, f"{text}: produce requests are rejected; {step}"
     elif free < 2 * reserve:
-        yield "inodes", Level.NOTE, f"{text}: produce is refused soon; {step}"
+        yield "inodes", Level.NOTE, f"{text}: produce requests may soon be rejected; {step}"
     else:
         yield "inodes", Level.OK, text
 
@@ -254,23 +268,35 @@ def _files(answer: DescribeBrokerResponse) -> _Judged:
     if limit < 0:
         return "files", Level.OK, f"{used} open, no limit"
     if used > 0.9 * limit:
-        return "files", Level.WRONG, f"{text}; raise the limit (ulimit -n) and start again"
+        return "files", Level.WRONG, f"{text}; raise the limit (ulimit -n) and restart the broker"
     if limit < FEW_OPEN_FILES:
-        return "files", Level.NOTE, f"{text}: few; raise the limit (ulimit -n {FEW_OPEN_FILES})"
+        return (
+            "files",
+            Level.NOTE,
+            f"{text}: the limit is low; raise it (ulimit -n {FEW_OPEN_FILES})",
+        )
     return "files", Level.OK, text
 
 
 def _policy(answer: DescribeBrokerResponse) -> _Judged:
     if not answer.warnings:
-        return "flush", Level.OK, f"{answer.flush_policy}: flushed before it is acknowledged"
+        return (
+            "flush",
+            Level.OK,
+            f"{answer.flush_policy}: records are flushed before they are acknowledged",
+        )
     text = "; ".join(answer.warnings)
-    return "flush", Level.NOTE, f"{text}; flush.policy=majority and storage=wal if that is no wish"
+    return (
+        "flush",
+        Level.NOTE,
+        f"{text}; if that is not intended, set flush.policy=majority and storage=wal",
+    )
 
 
 def _damage(answer: DescribeBrokerResponse) -> list[_Judged]:
     if not answer.damaged:
-        return [("partitions", Level.OK, f"{answer.partitions} here, {_checked(answer)}")]
-    hint = f"stop the broker, then ringlog log verify {answer.data_directory}"
+        return [("partitions", Level.OK, f"{answer.partitions} on this broker, {_checked(answer)}")]
+    hint = f"stop the broker, then run ringlog log verify {answer.data_directory}"
     return [("partitions", Level.DAMAGE, f"{text}; {hint}") for text in answer.damaged]
 
 
@@ -281,13 +307,13 @@ def _disk(answer: DescribeBrokerResponse) -> Iterator[_Judged]:
         return
     last = met[-1]
     text = (
-        f"damage met {len(met)} time{'s' if len(met) != 1 else ''} in 30 days, the last one "
-        f"{_hours(answer, last.time_ms)} ago in {last.partition}: {last.cause}"
+        f"damage found {len(met)} time{'s' if len(met) != 1 else ''} in 30 days, most "
+        f"recently {_hours(answer, last.time_ms)} ago in {last.partition}: {last.cause}"
     )
     if len(met) == 1:
-        yield "disk", Level.NOTE, f"{text}; a disk that errs again has to be replaced"
+        yield "disk", Level.NOTE, f"{text}; replace the disk if it happens again"
     else:
-        yield "disk", Level.WRONG, f"{text}; look at the disk of {answer.data_directory}"
+        yield "disk", Level.WRONG, f"{text}; check the disk that holds {answer.data_directory}"
 
 
 def _hours(answer: DescribeBrokerResponse, since_ms: int) -> str:
@@ -300,10 +326,10 @@ def _checked(answer: DescribeBrokerResponse) -> str:
         return "none of them damaged now"
     if answer.checked_ms:
         since = _hours(answer, answer.checked_ms)
-        return f"no damage found: all segments closed {since} ago were read since"
+        return f"no damage found: all segments closed more than {since} ago have been verified"
     return (
-        f"no damage met; bytes that nobody has read are not checked yet: the broker does so by and "
-        f"by, ringlog log verify {answer.data_directory} at once on a stopped one"
+        "no damage found so far; the first scrub has not finished; to check all data "
+        f"now, stop the broker and run ringlog log verify {answer.data_directory}"
     )
 
 

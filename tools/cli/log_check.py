@@ -72,7 +72,7 @@ ANEW = (
     "damage; no manual repair is needed"
 )
 _VOTES = (RAFT_STATE_NAME, PARTITION_IDENTITY_NAME)
-_REFUSED = "cannot be judged"
+_REFUSED = "cannot be verified"
 
 
 @contextmanager
@@ -187,14 +187,14 @@ def _compare(
     if name == deleted_name(found.topic_partition, found.topic_uuid):
         verdict.add(Severity.HARMLESS, name, "was deleted; the next start removes it")
     elif name == left_name(found.topic_partition, found.topic_uuid):
-        text = "went to other brokers; the votes that it gave here are kept, and belong here"
+        text = "was moved to other brokers; only its Raft votes remain, and they must be kept"
         verdict.add(Severity.HARMLESS, name, text)
     elif name != str(found.topic_partition):
         verdict.add(
             Severity.DAMAGE,
             path,
-            f"{holds}; no broker opens it here: give the directory (or this file) back the place "
-            f"it had, {found.topic_partition}, or move it out of the data directory",
+            f"{holds}, so the broker will not open it here; move the directory (or this "
+            f"file) back to {found.topic_partition}, or out of the data directory",
         )
     elif name in expected and expected[name].topic_uuid != found.topic_uuid.bytes:
         verdict.add(
@@ -207,7 +207,7 @@ def _compare(
         verdict.add(
             Severity.HARMLESS,
             name,
-            f"{listing.file} does not list it; the broker leaves it alone, and nobody reads it",
+            f"{listing.file} does not list it, so the broker ignores it",
         )
 
 
@@ -336,7 +336,7 @@ def plan_of(
         return refuse(verdict, LOST_REPLICA_HINT if _lost(verdict, _VOTES) else REPLICATED)
     if has_others and (lost := _lost(verdict, (*_VOTES, START_STATE_NAME))):
         # A backup cannot replace these files either: it would lack any later Raft votes.
-        text = f"nothing can take the place of {' and '.join(lost)}"
+        text = f"{' and '.join(lost)} cannot be recreated"
         return refuse(verdict, f"{text}: repair the replica of another broker")
     directory = root.subdirectory(Path(verdict.path).name)
     marks = marks if marks is not None else _no_marks()
@@ -349,10 +349,10 @@ def other_way(verdict: PartitionVerdict, plan: RepairPlan) -> list[str]:
     if identity is None or edge is None or identity.topic.startswith(INTERNAL_PREFIX):
         return []
     line = (
-        f"OR keep offsets from {edge} on, and lose the {max(0, edge - verdict.log_start)} records "
-        "before them: repair nothing, start the broker, and before any consumer reads: ringlog "
-        f"topic delete-records {identity.topic} --partition {identity.partition} "
-        f"--before-offset {edge}"
+        f"OR keep offsets from {edge} on, and lose the "
+        f"{max(0, edge - verdict.log_start)} records before them: do not repair; start "
+        "the broker and, before any consumer reads, run: ringlog topic delete-records "
+        f"{identity.topic} --partition {identity.partition} --before-offset {edge}"
     )
     return [line]
 

@@ -174,7 +174,7 @@ def test_replicas_with_unknown_high_watermark_are_not_reported_equal(brokers: Br
         brokers.start(number)
     brokers.settle()
     found = compared(brokers)
-    assert found.missing == dict.fromkeys((1, 2, 3), "it does not know yet what is committed")
+    assert found.missing == dict.fromkeys((1, 2, 3), "it does not know the high watermark yet")
     found = compared(brokers, lambda: brokers.advance(1_000))
     assert (found.missing, found.differences, found.end_offset) == ({}, [], END)
 
@@ -238,7 +238,7 @@ def test_batch_crossing_the_range_end_is_reported_instead_of_retried_forever() -
 
     found = Comparison((1, 2, 3), ask, lambda: None)
     assert sum(found.run()) == 2
-    assert found.missing == {1: "its batch at offset 0 reaches over offset 2"}
+    assert found.missing == {1: "its batch at offset 0 extends past offset 2"}
 
 
 def test_records_deleted_during_the_comparison_are_skipped(brokers: Brokers) -> None:

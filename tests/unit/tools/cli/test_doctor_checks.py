@@ -100,19 +100,19 @@ def test_healthy_broker_passes_every_check() -> None:
         ("clock", {"now_ms": NOW_MS + 11 + MAX_SKEW_MS}, Level.WRONG, "1001 ms ahead of"),
         ("clock", {"now_ms": NOW_MS - 10 - MAX_SKEW_MS}, Level.OK, "within"),
         ("clock", {"now_ms": NOW_MS - 11 - MAX_SKEW_MS}, Level.WRONG, "1001 ms behind"),
-        ("space", {"free_bytes": 512 << 20}, Level.NOTE, "refused soon"),
-        ("space", {"free_bytes": (512 << 20) - 1}, Level.WRONG, "produce is refused"),
-        ("space", {"free_bytes": 256 << 20}, Level.WRONG, "free space, or lower retention.ms"),
-        ("space", {"free_bytes": (256 << 20) - 1}, Level.WRONG, "a replica here that is behind"),
+        ("space", {"free_bytes": 512 << 20}, Level.NOTE, "may soon be rejected"),
+        ("space", {"free_bytes": (512 << 20) - 1}, Level.WRONG, "produce requests are rejected"),
+        ("space", {"free_bytes": 256 << 20}, Level.WRONG, "free some space, or lower retention.ms"),
+        ("space", {"free_bytes": (256 << 20) - 1}, Level.WRONG, "a lagging replica on this broker"),
         ("space", {"free_bytes": 0}, Level.WRONG, "nothing can be deleted"),
         ("space", {"free_bytes": 0, "reserve_bytes": 0}, Level.WRONG, "remove other programs"),
         ("space", {"free_bytes": 1024 << 20}, Level.OK, "1,024 MiB free in /data"),
         ("space", {"free_bytes": (64 << 20) - 1, "reserve_bytes": 0}, Level.WRONG, "almost full"),
-        ("space", {"free_bytes": 64 << 20, "reserve_bytes": 0}, Level.NOTE, "refused soon"),
+        ("space", {"free_bytes": 64 << 20, "reserve_bytes": 0}, Level.NOTE, "may soon be rejected"),
         ("space", {"free_bytes": 128 << 20, "reserve_bytes": 0}, Level.OK, "128 MiB free"),
-        ("inodes", {"free_inodes": 99, "reserve_inodes": 100}, Level.WRONG, "is refused; remove"),
-        ("inodes", {"free_inodes": 0}, Level.WRONG, "is refused; remove"),
-        ("inodes", {"free_inodes": 100, "reserve_inodes": 100}, Level.NOTE, "refused soon"),
+        ("inodes", {"free_inodes": 99, "reserve_inodes": 100}, Level.WRONG, "are rejected; remove"),
+        ("inodes", {"free_inodes": 0}, Level.WRONG, "are rejected; remove"),
+        ("inodes", {"free_inodes": 100, "reserve_inodes": 100}, Level.NOTE, "may soon be rejected"),
         ("inodes", {"free_inodes": 200, "reserve_inodes": 100}, Level.OK, "200 free in /data"),
         ("files", {"open_files": 3687}, Level.WRONG, "ulimit -n"),
         ("files", {"open_files": 3686}, Level.OK, "3686 open of 4096"),
@@ -141,9 +141,9 @@ def test_advertised_address_must_lead_to_its_broker() -> None:
     good, silent, taken = address_checks([asked()], brokers, {"h:2": "connection refused"})
     assert (good.where, good.level) == ("h:1", Level.OK)
     assert (silent.where, silent.level) == ("h:2", Level.WRONG)
-    assert "connection refused; start it, or set advertise" in silent.text
+    assert "connection refused; start the broker, or set advertise" in silent.text
     assert taken.level is Level.WRONG
-    assert "but broker 3 answers there; correct advertise of broker 5" in taken.text
+    assert "but broker 3 responds there; fix the advertise setting of broker 5" in taken.text
 
 
 def test_addresses_from_two_clusters_are_reported() -> None:
@@ -163,7 +163,7 @@ def test_offline_broker_is_reported_once() -> None:
         {"brokers": (ONE, TWO, away)},
         {"broker_id": 2, "brokers": (ONE, TWO, away)},
     ]
-    told = Check("h3:1", "broker", Level.WRONG, "broker 3 is away and holds 4 replicas; start it")
+    told = Check("h3:1", "broker", Level.WRONG, "broker 3 is down and holds 4 replicas; start it")
     assert seen(*views) == [told]
     views[1]["brokers"] = (ONE, TWO, THREE)  # the second broker can still reach broker 3
     assert seen(*views) == []
@@ -173,7 +173,7 @@ def test_missing_connection_names_both_brokers() -> None:
     unlinked = msgspec.structs.replace(TWO, connected=False)
     (told,) = seen({"brokers": (ONE, unlinked, THREE)})
     assert (told.where, told.what, told.level) == ("h2:2", "link", Level.WRONG)
-    assert told.text.startswith("broker 1 has no link to broker 2, which is registered; it has")
+    assert told.text.startswith("broker 1 has no connection to registered broker 2; either")
 
 
 def test_leaderless_partitions_are_deduplicated_and_truncated() -> None:
@@ -212,7 +212,7 @@ def test_each_warning_becomes_one_note() -> None:
         (
             {"controller": -1},
             "controller",
-            "broker 1: nobody administers topics just now; ask again in a few seconds",
+            "broker 1: there is no controller; retry in a few seconds",
         ),
     ],
 )
@@ -223,14 +223,17 @@ def test_registry_problems_fail_the_check(change: dict[str, object], what: str, 
 def test_unscrubbed_data_is_reported_as_unchecked() -> None:
     (row,) = checks()["partitions"]
     assert row.text == (
-        "7 here, no damage met; bytes that nobody has read are not checked yet: the broker does so "
-        "by and by, ringlog log verify /data at once on a stopped one"
+        "7 on this broker, no damage found so far; the first scrub has not finished; "
+        "to check all data now, stop the broker and run ringlog log verify /data"
     )
 
 
 def test_completed_scrub_is_reported_with_its_age() -> None:
     (row,) = checks(now_ms=10 * 3_600_000, checked_ms=7 * 3_600_000)["partitions"]
-    assert row.text == "7 here, no damage found: all segments closed 3 h ago were read since"
+    assert row.text == (
+        "7 on this broker, no damage found: "
+        "all segments closed more than 3 h ago have been verified"
+    )
 
 
 def test_repaired_damage_is_a_note_once_and_a_failure_twice() -> None:
@@ -240,12 +243,12 @@ def test_repaired_damage_is_a_note_once_and_a_failure_twice() -> None:
     (row,) = found["disk"]
     assert (row.level, found["partitions"][0].text) == (
         Level.NOTE,
-        "7 here, none of them damaged now",
+        "7 on this broker, none of them damaged now",
     )
-    assert "met 1 time in 30 days, the last one 9 h ago in t-0: t-0/0.log at byte 7" in row.text
+    assert "found 1 time in 30 days, most recently 9 h ago in t-0: t-0/0.log at byte 7" in row.text
     second = DamageMet(8 * hour_ms, "u-3", "u-3/0.log: cannot be read")
     (row,) = checks(now_ms=10 * hour_ms, damage_met=(first, second))["disk"]
     assert row.level is Level.WRONG
-    assert "met 2 times in 30 days, the last one 2 h ago in u-3" in row.text
-    assert "look at the disk of /data" in row.text
+    assert "found 2 times in 30 days, most recently 2 h ago in u-3" in row.text
+    assert "check the disk that holds /data" in row.text
     assert "disk" not in checks()

@@ -93,7 +93,7 @@ def test_replicas_are_compared_without_a_leader(
     assert main(["cluster", "compare", "t"]) == Exit.FAILED
     out = capsys.readouterr().out
     assert f"t-0: equal on brokers 2, 3: offsets 0 to {END} (exclusive)" in out
-    assert "t-0: broker 1 was not compared: its broker is not there" in out
+    assert "t-0: broker 1 was not compared: the broker is down" in out
 
 
 def test_broker_known_to_be_offline_is_not_queried(
@@ -114,7 +114,7 @@ def test_broker_known_to_be_offline_is_not_queried(
     monkeypatch.setattr(BenchAdmin, "asked", [])
     assert main(["cluster", "compare", "t"]) == Exit.FAILED
     assert set(BenchAdmin.asked) == {1, 3}
-    assert "t-0: broker 2 was not compared: its broker is not there" in capsys.readouterr().out
+    assert "t-0: broker 2 was not compared: the broker is down" in capsys.readouterr().out
 
 
 def test_single_replica_has_nothing_to_compare(
