@@ -1,4 +1,4 @@
-"""The part of kazoo.retry that registry/zookeeper.py uses."""
+"""Type stubs for the parts of kazoo.retry that registry/zookeeper/ uses."""
 
 class KazooRetry:
     def __init__(

@@ -1,6 +1,5 @@
-"""The part of kazoo.security that registry/zookeeper.py and tests use."""
+"""Type stubs for the parts of kazoo.security that registry/zookeeper/ uses."""
 
-from collections.abc import Sequence
 from typing import NamedTuple
 
 class Permissions:
@@ -15,7 +14,5 @@ class Id(NamedTuple):
 class ACL(NamedTuple):
     perms: int
     id: Id
-
-OPEN_ACL_UNSAFE: Sequence[ACL]
 
 def make_digest_acl(username: str, password: str, all: bool = ...) -> ACL: ...

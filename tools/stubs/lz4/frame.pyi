@@ -1,6 +1,4 @@
-"""The part of python-lz4 that storage/compression.py uses."""
-
-BLOCKSIZE_MAX4MB: int
+"""Type stubs for the parts of python-lz4 that storage/records/compression.py uses."""
 
 def compress(
     data: bytes,
@@ -11,7 +9,6 @@ def compress(
     block_linked: bool = ...,
     store_size: bool = ...,
 ) -> bytes: ...
-def get_frame_info(frame: bytes) -> dict[str, int | bool]: ...
 
 class LZ4FrameDecompressor:
     eof: bool

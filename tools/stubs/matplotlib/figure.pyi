@@ -1,4 +1,4 @@
-"""The part of matplotlib that tools/bench/plot.py uses."""
+"""Type stubs for the parts of matplotlib that tools/bench/plot.py uses."""
 
 from collections.abc import Sequence
 from pathlib import Path

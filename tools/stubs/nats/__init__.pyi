@@ -1,4 +1,4 @@
-"""The part of nats-py that tools/bench/nats_peer.py uses."""
+"""Type stubs for the parts of nats-py that tools/bench/nats_peer.py uses."""
 
 from collections.abc import Awaitable, Callable
 

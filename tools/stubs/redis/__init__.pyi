@@ -1,4 +1,4 @@
-"""The part of redis-py that tools/bench/redis_peer.py uses."""
+"""Type stubs for the parts of redis-py that tools/bench/redis_peer.py uses."""
 
 from collections.abc import Mapping
 

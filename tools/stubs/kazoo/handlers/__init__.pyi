@@ -1,1 +1,1 @@
-"""The part of kazoo that registry/zookeeper.py uses."""
+"""Type stubs for the parts of kazoo that registry/zookeeper/ uses."""

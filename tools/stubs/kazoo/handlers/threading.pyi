@@ -1,4 +1,4 @@
-"""The part of kazoo.handlers.threading that the registry uses."""
+"""Type stubs for the parts of kazoo.handlers.threading that registry/zookeeper/ uses."""
 
 import socket
 import threading

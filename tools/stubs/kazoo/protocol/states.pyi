@@ -1,4 +1,4 @@
-"""The part of kazoo.protocol.states that registry/zookeeper.py uses."""
+"""Type stubs for the parts of kazoo.protocol.states that registry/zookeeper/ uses."""
 
 from typing import NamedTuple
 
@@ -6,10 +6,6 @@ class KazooState:
     SUSPENDED: str
     CONNECTED: str
     LOST: str
-
-class KeeperState:
-    AUTH_FAILED: str
-    CLOSED: str
 
 class EventType:
     NONE: str
