@@ -1,4 +1,4 @@
-"""pages: the pages under docs/ that are made from the code, so that they cannot drift from it.
+"""Generators of the reference pages in docs/.
 
-`tools/generate_pages` writes them; a test fails when one is stale.
+`tools/generate_pages` writes the pages, and a test fails if one is out of date.
 """

@@ -1,4 +1,4 @@
-"""Write every generated page; run by `tools/generate_pages`."""
+"""Write all generated pages. `tools/generate_pages` runs this module."""
 
 import sys
 from pathlib import Path
@@ -7,7 +7,7 @@ from ringlog.tools.pages.catalogue import pages
 
 
 def main(root: Path) -> int:
-    """Write the pages below `root`, the clone; says which ones changed."""
+    """Write the pages into the repository at `root`, and print those that changed."""
     for name, text in pages().items():
         path = root / name
         if not path.exists() or path.read_text(encoding="utf-8") != text:

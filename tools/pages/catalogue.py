@@ -1,7 +1,4 @@
-"""Which pages are generated, and what each is made of.
-
-Owns the list. Must not know how a page is laid out, except that settings are two tables.
-"""
+"""The list of generated pages."""
 
 from ringlog.broker.config.topic import settings_table
 from ringlog.tools.pages.client_page import client_page
@@ -11,7 +8,7 @@ from ringlog.tools.pages.settings_page import settings_page
 
 
 def pages() -> dict[str, str]:
-    """Text of each generated page by its path in the repository."""
+    """Return the text of each generated page, keyed by its path in the repository."""
     return {
         "docs/client.md": client_page(),
         "docs/commands.md": commands_page(),

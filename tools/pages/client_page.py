@@ -1,7 +1,6 @@
-"""`docs/client.md`: the Python API, from the classes, settings and errors themselves.
+"""Generate docs/client.md from the client's classes, settings and errors.
 
-Owns the layout of the page and its few words on what a signature cannot say. Must not know what
-a call does: that is in its docstring.
+The introduction and the list of public names are written here. The rest comes from docstrings.
 """
 
 import ast
@@ -33,46 +32,37 @@ _HEAD = """# The Python client
 from ringlog.client import Admin, BatchProducer, Consumer, TopicPartition
 ```
 
-The errors below come from the same place. All three classes are thread-safe, are context managers,
-and take `bootstrap_servers` (`"host:port"`, several with commas or as a list); without it they use
-the variable `RINGLOG_BOOTSTRAP_SERVERS`, then 127.0.0.1:5555.
+`Admin`, `BatchProducer` and `Consumer` are thread-safe and can be used as context managers. Each
+has an [asyncio version](#asyncio). The [errors](#errors) are also imported from `ringlog.client`.
 
-## What to know first
+Every client takes `bootstrap_servers`: one `"host:port"`, several separated by commas, or a list.
+The default is the environment variable `RINGLOG_BOOTSTRAP_SERVERS` if it is set, and otherwise
+127.0.0.1:5555.
 
-- **A consumer without a group starts at the end.** `auto_offset_reset` is `"latest"` then: records
-  sent before are not read. Give `"earliest"` to begin with the oldest record.
-- **With a `group_id`** a consumer shares the work with the other members of its group and begins
-  where the group stands (a new group: at the earliest record), and every record wants a verdict:
-  `ack`, `nack` or `reject`. Without one it reads all partitions of its topics and commits nothing.
-- **Headers** go in as a mapping or as (name, value) pairs, values text, bytes or None. They come
-  out as a tuple of (`str`, `bytes`) pairs in the order sent (None stays None);
-  `dict(record.headers)` serves when no name repeats.
-- **Times are milliseconds** since 1970, and arguments in `_ms` are milliseconds; only `timeout` is
-  in seconds.
-- **`send` returns before the record is stored.** `Delivery.result` waits and raises; a loop that
-  asks for each result before the next `send` gets no batches. Send first, then `flush`, then look.
-- **A producer's `with`** waits for what is open. Whatever cuts it short (`sys.exit`, a generator
-  that is left, a cancellation), records have 30 seconds, and 5 after Ctrl-C. A cancelled block
-  waits for the first second only: the rest passes in the background, as for what nobody closed.
-  In asyncio take signals by `loop.add_signal_handler`, and Ctrl-C by `asyncio.run`: a handler of
-  `signal.signal` that raises can make asyncio forget a task, and hang. A producer that it strikes
-  connects anew and goes on; any other client ends with `ClientClosed`, a member as in a crash.
-- **What nobody closed** delivers what was sent at the end of the program, for 30 seconds at most,
-  and leaves its group; so it is in children of `multiprocessing`, and at the end of `asyncio.run`.
-  Producers are closed in no certain order there: if callbacks of one send through another, close
-  the first yourself, or those sends may raise `ClientClosed`.
-  A function given to `atexit` has to close the clients that it makes; a `__del__` at the end of
-  the program comes too late for any call but `close`.
-  An event loop that is closed by hand, or never, loses what is open, and the log says how much;
-  a member of a group ends there as in a crash.
-  A process that ends by `os._exit` or a signal can do nothing: workers of a `multiprocessing.Pool`
-  that is left by `with` (`close` and `join` it before), and those of Celery (close clients at its
-  `worker_process_shutdown`).
-- **A topic that may be there already**: `create_topic` raises `TopicExists`; catch it, and look
-  with `describe_topic` whether its partitions and settings are those you want. If another
-  program is making it just then, `send` and `subscribe` wait for that.
+## Basics
 
-A consumer that goes on where the last run ended, shares its work and retries what fails:
+- **`send` returns before the record is stored.** `Delivery.result` waits for the acknowledgement
+  and raises an error if the delivery failed. Waiting for each result before the next `send`
+  prevents batching, so send all records first, then call `flush`, and then check the results.
+- **A consumer without a group starts at the end of the log**, because its `auto_offset_reset`
+  defaults to `"latest"`. Pass `"earliest"` to start at the oldest record. It reads all partitions
+  of its topics and commits no offsets.
+- **A consumer with a `group_id` shares the records** with the other members of its group. It
+  resumes from the group's committed offsets, and a new group starts at the oldest record. Every
+  record must be acknowledged with `ack`, `nack` or `reject`. See [Consumer groups](groups.md).
+- **Headers** are sent as a mapping or as (name, value) pairs, with `str`, `bytes` or `None` values.
+  They are received as a tuple of (`str`, `bytes` or `None`) pairs in their original order. Use
+  `dict(record.headers)` if no name repeats.
+- **Timestamps** are milliseconds since the Unix epoch. Arguments that end in `_ms` are in
+  milliseconds, but `timeout` is in seconds.
+- **`create_topic` raises `TopicExists` if the topic already exists.** Catch the error, and check
+  the topic's partitions and settings with `describe_topic`. If another program is still creating
+  the topic, `send` and `subscribe` wait for it.
+
+## Examples
+
+This group consumer resumes where the last run stopped, shares the records with other members, and
+retries the records for which `work` raises an exception:
 
 ```python
 def work(record):
@@ -82,17 +72,15 @@ with Consumer("orders", group_id="billing") as consumer:
     consumer.run(work, concurrency=4)
 ```
 
-With asyncio some calls are awaited and others are not: [which](#asyncio).
-
-Without a group, a consumer that goes on where the last run ended. Offsets are written after the
-work, so that a crash repeats records and loses none:
+A consumer without a group has to store its own offsets. This one saves them after processing, so a
+crash can repeat records but cannot skip any:
 
 ```python
 import json
 from pathlib import Path
 
-kept = Path("orders.offsets")
-offsets = json.loads(kept.read_text()) if kept.exists() else {}
+offsets_file = Path("orders.offsets")
+offsets = json.loads(offsets_file.read_text()) if offsets_file.exists() else {}
 with Consumer("orders", auto_offset_reset="earliest") as consumer:
     for partition, offset in offsets.items():
         consumer.seek("orders", int(partition), offset)
@@ -100,8 +88,56 @@ with Consumer("orders", auto_offset_reset="earliest") as consumer:
         for record in consumer.poll(timeout=1.0):
             work(record)
         offsets = {p: consumer.position("orders", p) for _, p in consumer.assignment}
-        kept.write_text(json.dumps(offsets))
+        offsets_file.write_text(json.dumps(offsets))
 ```
+
+## Closing clients
+
+**Leaving a producer's `with` block** waits for all outstanding records. If the block is cut short
+by `sys.exit`, a closed generator or a cancellation, the records get 30 seconds to be delivered.
+After Ctrl-C they get 5 seconds. A cancelled block waits for only the first second, and delivery
+then continues in the background.
+
+**Clients that are still open at exit** are closed automatically. Consumers leave their groups, and
+producers get up to 30 seconds to deliver their records. This also happens in `multiprocessing`
+children and at the end of `asyncio.run`. It has these limits:
+
+- Producers are closed in no particular order. If the callbacks of one producer send through
+  another, close the first one yourself, or those sends may raise `ClientClosed`.
+- An `atexit` function must close any client that it creates. In a `__del__` method that runs at
+  interpreter shutdown, only `close` still works.
+- If you close an event loop yourself, or never close it, its producers lose their outstanding
+  records and log how many. Its group members stop as if they had crashed.
+- Nothing is closed when a process ends through `os._exit` or is killed by a signal. This affects
+  the workers of a `multiprocessing.Pool`, unless you call `close` and `join` before leaving its
+  `with` block. It also affects Celery workers, so close their clients in `worker_process_shutdown`.
+
+## Public API
+
+The following names are public, and later releases keep them working. **All other modules and names
+are internal** and may change or move in any release.
+
+1. Every name in `ringlog.client.__all__`: the blocking and asyncio clients, `Delivery`,
+   `AsyncDelivery`, `RecordMetadata`, `Record`, `TopicPartition`, `Health` and the error classes.
+2. The other types that this page names, imported from the module given in their section. Three
+   return types have no section: `ringlog.client.messages.DescribeBrokerResponse`, and
+   `DigestReplicaResponse` and `ForceReplicaResponse` from `ringlog.client.replica_messages`.
+3. `cli` and `main` from `ringlog.tools.cli`.
+4. The classes, functions and constants that the modules below defined in release 0.1.0, except
+   names that start with an underscore. `tests/compat/api_0_1_0.json` lists every one.
+
+| package | supported modules |
+|---|---|
+| `ringlog.client` | `admin`, `consumer`, `producer`, `delivery`, `record`, `errors`, `health` |
+| `ringlog.client` | `cluster_info`, `group_info`, `topic_info` |
+| `ringlog.client.aio` | `admin`, `consumer`, `producer`, `delivery` |
+| `ringlog.broker` | `config`, `server` |
+| `ringlog.registry` | `ring`, `zookeeper` |
+| `ringlog.storage` | `log`, `record_batch`, `types` |
+| `ringlog.tools` | `broker_process`, `local_cluster` |
+
+Some of these modules are now packages. Their submodules, such as `ringlog.client.producer.sync`,
+are internal, even if a traceback or a class's `__module__` shows them.
 """
 
 _RESULTS: dict[str, tuple[type, ...]] = {
@@ -126,15 +162,27 @@ _RESULTS: dict[str, tuple[type, ...]] = {
     "BatchProducer": (delivery.Delivery, delivery.RecordMetadata),
     "Consumer": (record.Record, types.TopicPartition, fetcher.Lost, health.Health),
 }
-"""What the methods of each class give, in the order of the page."""
+"""The result types of each client class, in page order."""
+
+_PUBLIC_MODULES: dict[type, str] = {fetcher.Lost: "ringlog.client.fetcher"}
+"""The public import path of each result type that is defined in an internal module."""
 
 _ASYNCIO = """## Asyncio
 
-The asyncio classes have the same names with `Async` before them, the same arguments, and
-`async with` and `async for` in the place of `with` and `for`. Calls that may wait are awaited; the
-others are plain calls, and `await consumer.ack(record)` is a `TypeError`.
-`delivery = await producer.send(...)` waits for room only, `await delivery` gives the metadata.
-`replay` is for `async for`. [An example with a group](groups.md#asyncio).
+`AsyncAdmin`, `AsyncBatchProducer` and `AsyncConsumer` take the same arguments as the blocking
+classes. Use them with `async with`, and iterate over a consumer or its `replay` with `async for`.
+[Consumer groups](groups.md#asyncio) has an example.
+
+`delivery = await producer.send(...)` waits until the record is in the producer's buffer, and
+`await delivery` waits for the acknowledgement and returns the `RecordMetadata`.
+
+Handle signals with `loop.add_signal_handler`, and leave Ctrl-C to `asyncio.run`. A `signal.signal`
+handler that raises an exception can make asyncio lose a task and hang. If the exception interrupts
+a producer, the producer reconnects and continues. Any other client fails with `ClientClosed`, and
+a group member stops as if it had crashed.
+
+Methods that may wait are coroutines. The others are plain methods, so `await consumer.ack(record)`
+raises `TypeError`.
 
 | class | awaited | plain calls |
 |---|---|---|"""
@@ -144,23 +192,23 @@ _UNITS = {
     "buffer_memory": "bytes",
     "max_in_flight": "batches",
 }
-"""Settings whose unit is not in their name."""
+"""Units of the settings whose names do not include one."""
 
 _ARGUMENTS = {"bootstrap": "bootstrap_servers", "group": "group_id"}
-"""Fields whose argument has another name."""
+"""Config field -> constructor argument, where the names differ."""
 
 _OF_CONNECTIONS = {
     "retry_backoff_ms": "reconnect_backoff_ms",
     "retry_backoff_max_ms": "reconnect_backoff_max_ms",
 }
-"""The same, of `Consumer` alone: there the names are those of its group's settings."""
+"""Config field -> `Consumer` argument. `Consumer` uses `retry_backoff_*` for record retries."""
 
 _INTERNAL = {"on_forked", "of"}
-"""Public by name, for the module's own use."""
+"""Methods that are internal although their names have no leading underscore."""
 
 
 def client_page() -> str:
-    """The page as text."""
+    """Return the page as Markdown."""
     lines = [_HEAD]
     for cls in (admin.Admin, producer.BatchProducer, consumer.Consumer):
         lines += [f"## {cls.__name__}", "", *_class(cls)]
@@ -175,7 +223,7 @@ def client_page() -> str:
         "",
         *_settings(consumer_config.ConsumerConfig, consumer.Consumer),
         *_group_settings(),
-        "## Settings of all three",
+        "## Settings of all clients",
         "",
         *_settings(config.ClientConfig, admin.Admin, producer.BatchProducer, consumer.Consumer),
         *_errors(),
@@ -187,7 +235,7 @@ def client_page() -> str:
 
 
 def _class(cls: type) -> list[str]:
-    """A class: its docstring, then each public method as its source has it, without the body."""
+    """Render a class's docstring and the signature and docstring of each public method."""
     return ["```python", *_docstring_lines(cls), "```", "", *_methods(cls)]
 
 
@@ -216,7 +264,7 @@ def _is_public(node: ast.FunctionDef) -> bool:
 
 
 def _signature(source: str, node: ast.FunctionDef) -> str:
-    """Decorators, signature and docstring, in the source's own layout."""
+    """Return a method's decorators, signature and docstring, formatted as in the source."""
     first = min([node.lineno, *(one.lineno for one in node.decorator_list)])
     last = node.body[0]
     if ast.get_docstring(node) is None:
@@ -226,14 +274,16 @@ def _signature(source: str, node: ast.FunctionDef) -> str:
 
 
 def _origin(cls: type) -> list[str]:
-    """Where to import a class from that the package itself does not offer."""
-    return [] if cls.__name__ in client.__all__ else [f"From `{cls.__module__}`.", ""]
+    """Render the import path of a class that `ringlog.client` does not export."""
+    if cls.__name__ in client.__all__:
+        return []
+    return [f"Import from `{_PUBLIC_MODULES.get(cls, cls.__module__)}`.", ""]
 
 
 def _result(cls: type) -> list[str]:
-    """What a method gives: its docstring, fields, and methods where it has some."""
+    """Render a result type's docstring, fields and methods."""
     node = _node(cls)
-    if cls is delivery.Delivery:  # its fields are nobody's business
+    if cls is delivery.Delivery:  # its fields are internal
         return _class(cls)
     lines = [" ".join((ast.get_docstring(node) or "").split()), ""]
     lines += ["| field | type | meaning |", "|---|---|---|"]
@@ -244,7 +294,7 @@ def _result(cls: type) -> list[str]:
 
 
 def _asyncio() -> list[str]:
-    """Which calls of the asyncio classes are awaited."""
+    """Render the asyncio section, with a table of which methods are coroutines."""
     lines = [_ASYNCIO]
     for cls in (
         client.AsyncAdmin,
@@ -265,7 +315,7 @@ def _asyncio() -> list[str]:
 
 
 def _settings(settings: type, *owners: Callable[..., object]) -> list[str]:
-    """A table of the fields of `settings`, each with its default in every owner."""
+    """Render the fields of `settings` as a table, with their default in each client class."""
     lines = [" ".join((ast.get_docstring(_node(settings)) or "").split()), ""]
     names = ["default"] if len(owners) == 1 else [f"in {one.__name__}" for one in owners]
     lines.append(f"| setting | {' | '.join(names)} | unit | meaning |")
@@ -279,13 +329,13 @@ def _settings(settings: type, *owners: Callable[..., object]) -> list[str]:
 
 
 def _group_settings() -> list[str]:
-    """A table of what all members of a group have in common, and of what is each one's own."""
+    """Render the table of the group-wide settings and the per-member `ack_policy`."""
     lines = [
         "## Settings of a group",
         "",
-        "Arguments of `Consumer` that need a `group_id`. They belong to the group: those of its",
-        "first member stand, `Admin.alter_group` changes them, and a member that names another",
-        "value is refused. Only `ack_policy` is each member's own.",
+        "These `Consumer` arguments require a `group_id`. The first consumer to join sets them for",
+        "the whole group, and a consumer that passes a different value is rejected. Change them",
+        "with `Admin.alter_group`. Only `ack_policy` may differ between members.",
         "",
         "| setting | default | values | unit | meaning |",
         "|---|---|---|---|---|",
@@ -322,7 +372,7 @@ def _shown(value: object) -> str:
 
 
 def unit_of(name: str) -> str:
-    """What a setting of that name counts; empty when it is no quantity."""
+    """Return the unit of the named setting, or an empty string if it has none."""
     if name.endswith("_ms"):
         return "ms"
     return "bytes" if name.endswith("_bytes") else _UNITS.get(name, "")
@@ -335,8 +385,9 @@ def _errors() -> list[str]:
     lines = [
         "## Errors",
         "",
-        "`code`, `retriable` (the same call may succeed later, unchanged), `cause` and `hint` are",
-        "attributes of each. A dot stands for one level of inheritance.",
+        "Every error has the attributes `code`, `retriable`, `cause` and `hint`. `retriable` means",
+        "that the same call may succeed later. In the table, each dot marks one level of",
+        "inheritance.",
         "",
         "| error | code | retriable | meaning |",
         "|---|---|---|---|",
@@ -361,18 +412,18 @@ def _tree(
             yield from _tree(subclass, depth + 1)
 
 
-# -- reading --------------------------------------------------------------------------------
+# -- source parsing -------------------------------------------------------------------------
 
 
 def _node(cls: type) -> ast.ClassDef:
     (node,) = ast.parse(textwrap.dedent(inspect.getsource(cls))).body
     if not isinstance(node, ast.ClassDef):
-        raise TypeError(f"{cls} is no class")
+        raise TypeError(f"{cls} is not a class")
     return node
 
 
 def _fields(node: ast.ClassDef) -> Iterator[tuple[ast.AnnAssign, str]]:
-    """Annotated fields, each with the string below it, which is its meaning."""
+    """Yield each annotated field of a class with its docstring."""
     for index, field in enumerate(node.body):
         if isinstance(field, ast.AnnAssign):
             follows = node.body[index + 1] if index + 1 < len(node.body) else None

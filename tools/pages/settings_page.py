@@ -1,10 +1,4 @@
-"""`docs/settings.md`: every setting of the broker, made from their declarations.
-
-Owns the words and columns of the page. Must not know what a setting does.
-
-Invariants:
-    SG1 Every field of `BrokerConfig` has its row, in the order of declaration.
-"""
+"""Generate the broker section of docs/settings.md from the fields of `BrokerConfig`."""
 
 import dataclasses
 from typing import Any
@@ -13,17 +7,19 @@ from ringlog.broker.config.broker import BrokerConfig
 
 
 def settings_page() -> str:
-    """`docs/settings.md`: every setting with default, limits and meaning."""
+    """Return the broker settings as Markdown, with one row per setting in declaration order."""
     lines = [
         "# Broker settings",
         "",
         "<!-- Generated from broker/config/broker.py; a test fails when this page is stale. -->",
         "",
-        "A TOML file (`--config FILE`), then the environment, then flags; the last one wins.",
-        "In the environment a setting is called `RINGLOG_` and its name in capitals",
-        "(`RINGLOG_DATA_DIR`). A name that is not in this table is refused. Sizes are bytes,",
-        "times milliseconds. `adopt` to `digest_interval_ms` are without effect while",
-        "`zookeeper` is empty (`adopt` is refused then).",
+        "The broker reads its settings from a TOML file (`--config FILE`), then from environment",
+        "variables, then from command-line flags. Later sources override earlier ones. A setting's",
+        "variable is `RINGLOG_` followed by its name in upper case, such as `RINGLOG_DATA_DIR`.",
+        "Unknown setting names are rejected. Sizes are in bytes and times in milliseconds.",
+        "",
+        "The settings from `peer_listen` to `digest_interval_ms` have no effect unless `zookeeper`",
+        "is set, and `adopt` is rejected without it.",
         "",
         "| setting | default | limits | meaning |",
         "|---|---|---|---|",

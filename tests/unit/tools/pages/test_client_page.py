@@ -1,6 +1,7 @@
-"""The page of the Python API names everything public, and its example does what it says."""
+"""Tests that docs/client.md covers the whole public API and that its example works."""
 
 import dataclasses
+import importlib
 import json
 import os
 import re
@@ -16,13 +17,15 @@ from ringlog.client.producer.config import ProducerConfig
 from ringlog.client.protocol.groups import GroupSettings
 from ringlog.client.runtime.config import ClientConfig
 from ringlog.tools.pages import client_page
+from tests.compat.snapshot import SINGLE_NAMES
+from tests.repo.source_tree import ROOT
 from tests.unit.client.scripted_broker import ScriptedBroker
 
 PAGE = client_page.client_page()
 
 
 @pytest.mark.parametrize("name", ["Admin", "BatchProducer", "Consumer", "Delivery"])
-def test_each_public_method_has_its_signature(name: str) -> None:
+def test_every_public_method_has_a_signature(name: str) -> None:
     cls = getattr(client, name)
     section = PAGE.partition(f"class {name}:")[2]
     for method, value in vars(cls).items():
@@ -31,7 +34,7 @@ def test_each_public_method_has_its_signature(name: str) -> None:
 
 
 @pytest.mark.parametrize("settings", [ProducerConfig, ConsumerConfig, ClientConfig])
-def test_each_setting_has_its_default_and_its_meaning(settings: type) -> None:
+def test_every_setting_has_a_default_and_a_description(settings: type) -> None:
     assert dataclasses.is_dataclass(settings)
     tables = PAGE.partition("## Settings of BatchProducer")[2]
     for field in dataclasses.fields(settings):
@@ -42,7 +45,7 @@ def test_each_setting_has_its_default_and_its_meaning(settings: type) -> None:
         assert row[2].endswith((".", ")")), name
 
 
-def test_each_setting_of_a_group_has_its_values_and_its_meaning() -> None:
+def test_every_group_setting_has_values_and_a_description() -> None:
     table = PAGE.partition("## Settings of a group")[2].partition("\n## ")[0]
     for name in (*GroupSettings.__struct_fields__, "ack_policy"):
         row = re.search(rf"^\| `{name}` \| (\S+) \| (.*) \|.*\| (.+\.) \|$", table, re.MULTILINE)
@@ -51,7 +54,7 @@ def test_each_setting_of_a_group_has_its_values_and_its_meaning() -> None:
     assert "| `max_attempts` | 4 | 1 to 1,000 |" in table
 
 
-def test_each_error_of_the_package_has_a_row() -> None:
+def test_every_exported_error_has_a_row() -> None:
     for name in client.__all__:
         value = getattr(client, name)
         if issubclass(value, client.RinglogError):
@@ -67,9 +70,7 @@ def test_each_error_of_the_package_has_a_row() -> None:
         ("AsyncDelivery", {"result"}, {"done"}),
     ],
 )
-def test_the_page_says_which_calls_are_awaited(
-    name: str, awaited: set[str], plain: set[str]
-) -> None:
+def test_page_lists_which_calls_are_awaited(name: str, awaited: set[str], plain: set[str]) -> None:
     row = re.search(rf"^\| `{name}` \| (.*) \| (.*) \|$", PAGE, re.MULTILINE)
     assert row is not None
     columns = [set(re.findall(r"`(\w+)`", column)) for column in row.groups()]
@@ -78,9 +79,33 @@ def test_the_page_says_which_calls_are_awaited(
     assert not columns[0] & columns[1]
 
 
-def test_a_unit_is_taken_from_the_name_or_from_the_list() -> None:
+def test_unit_comes_from_the_name_suffix_or_the_table() -> None:
     names = ("linger_ms", "batch_bytes", "batch_size", "acks")
     assert [client_page.unit_of(name) for name in names] == ["ms", "bytes", "records", ""]
+
+
+def test_public_api_section_lists_the_modules_of_the_release_snapshot():
+    snapshot = json.loads((ROOT / "tests/compat/api_0_1_0.json").read_text())
+    section = PAGE.partition("## Public API")[2].partition("\n## ")[0]
+    listed = {
+        f"{package}.{module}"
+        for package, modules in re.findall(r"^\| `([\w.]+)` \| (.*) \|$", section, re.MULTILINE)
+        for module in re.findall(r"`(\w+)`", modules)
+    }
+    supported = {path for path in snapshot if path.startswith("ringlog.")}
+    assert listed == supported - SINGLE_NAMES.keys()
+    for path, names in SINGLE_NAMES.items():
+        assert f"`{path}" in PAGE
+        assert all(name in PAGE for name in names)
+
+
+def test_result_types_are_shown_with_a_public_import_path():
+    snapshot = json.loads((ROOT / "tests/compat/api_0_1_0.json").read_text())
+    paths = dict(re.findall(r"^### (\w+)\n\nImport from `([\w.]+)`", PAGE, re.MULTILINE))
+    assert paths["Lost"] == "ringlog.client.fetcher"
+    for name, path in paths.items():
+        assert path in snapshot
+        assert hasattr(importlib.import_module(path), name)
 
 
 BEFORE = """
@@ -93,13 +118,13 @@ def work(record):
 """
 
 
-def test_the_example_goes_on_where_the_last_run_ended(tmp_path: Path) -> None:
-    _, _, example = PAGE.partition("loses none:\n\n```python\n")
+def test_offset_file_example_resumes_where_the_last_run_stopped(tmp_path: Path) -> None:
+    _, _, example = PAGE.partition("cannot skip any:\n\n```python\n")
     code = BEFORE + example.partition("```")[0]
     runs: list[list[int]] = []
     kept: list[int] = []
     with ScriptedBroker({"orders": 1}) as broker:
-        # More than one poll gives: the first is kept when the last record ends the run.
+        # More than one poll returns, so some offsets are saved before the last record ends the run.
         broker.fill("orders", 0, 600)
         for _run in range(2):
             done = subprocess.run(

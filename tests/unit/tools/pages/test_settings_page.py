@@ -1,10 +1,10 @@
-"""The page of all settings."""
+"""Tests of the generator of docs/settings.md."""
 
 from ringlog.broker.config.broker import setting_types
 from ringlog.tools.pages.settings_page import settings_page
 
 
-def test_the_page_has_every_setting_with_default_and_limits() -> None:
+def test_page_lists_every_setting_with_default_and_limits() -> None:
     page = settings_page()
     for name in setting_types():
         assert f"| `{name}` |" in page
