@@ -1,4 +1,4 @@
-"""`python -m ringlog`: the `ringlog` command, for where its script is not on the path."""
+"""Run the `ringlog` command as `python -m ringlog`, for when its script is not on PATH."""
 
 import sys
 

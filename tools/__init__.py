@@ -1,1 +1,1 @@
-"""tools: command line, benchmarks and scripts for operators and developers."""
+"""The `ringlog` command, benchmarks, and other tools for operators and developers."""

@@ -1,13 +1,13 @@
-# environment.bash: the Python environment that tools/test and tools/quickstart run in.
+# Shell functions that set up the Python environment for the scripts in tools/.
 #
-# Owns: finding a Python, making and filling the virtual environment, system packages, and the
-# folders for caches. Sourced by bash with `set -euo pipefail`; runs nothing by itself. Must not
-# know what is tested or shown.
+# They find a Python, create the virtual environment, install ringlog and system packages, and
+# choose cache directories. Source this file from bash with `set -euo pipefail`, after setting ROOT
+# to the absolute path of the clone. Sourcing it runs nothing.
 #
-# After `prepare_environment KIND` these are set:
-#   ROOT     the clone (absolute)      VENV     the virtual environment, ringlog installed in it
-#   SCRATCH  a folder for caches and logs that belongs to this user
-# The caller may name RINGLOG_PYTHON (an interpreter) and RINGLOG_VENV (an environment to use).
+# `prepare_environment KIND` sets:
+#   VENV     the virtual environment, with ringlog installed
+#   SCRATCH  a directory for caches and logs, owned by the current user
+# The user may set RINGLOG_PYTHON to choose the interpreter, and RINGLOG_VENV the environment.
 
 MINIMUM_PYTHON="3.11"
 NETWORK_ATTEMPTS=3
@@ -19,14 +19,14 @@ fail() {
     exit 1
 }
 
-# A folder this user owns and can write, made if absent. Succeeds only then: a folder under /tmp
-# that somebody else made first is not used.
-own_folder() {
+# Create a directory if necessary, and succeed only if this user owns it and can write to it. This
+# rejects a directory under /tmp that another user created first.
+own_directory() {
     mkdir -p "$1" 2>/dev/null && [ -O "$1" ] && [ -w "$1" ] && [ -x "$1" ]
 }
 
-# Where caches go: with an empty environment there is no HOME, and a service user's home may be
-# missing or not writable; pip, git and mypy all want one.
+# Set SCRATCH, and make sure that HOME is writable, because pip, git and mypy need it. HOME may be
+# unset, and a service user's home directory may be missing or read-only.
 choose_scratch() {
     local user entry
     user="$(id -u)"
@@ -40,15 +40,15 @@ choose_scratch() {
     for candidate in "${XDG_CACHE_HOME:-}" "${HOME:-/nonexistent}/.cache" \
         "${TMPDIR:-/tmp}/ringlog-cache-$user"; do
         [ -n "$candidate" ] || continue
-        if own_folder "$candidate" && own_folder "$candidate/ringlog/$id"; then
+        if own_directory "$candidate" && own_directory "$candidate/ringlog/$id"; then
             SCRATCH="$candidate/ringlog/$id"
             break
         fi
     done
-    [ -n "${SCRATCH:-}" ] || fail "no folder for caches can be written" \
-        "set XDG_CACHE_HOME to a folder that you own"
+    [ -n "${SCRATCH:-}" ] || fail "found no writable cache directory" \
+        "set XDG_CACHE_HOME to a directory that you own"
     if ! { [ -d "${HOME:-}" ] && [ -w "${HOME:-}" ]; }; then
-        own_folder "$SCRATCH/home"
+        own_directory "$SCRATCH/home"
         HOME="$SCRATCH/home"
     fi
     export HOME
@@ -56,7 +56,7 @@ choose_scratch() {
 
 # ---- system packages ------------------------------------------------------------------------
 
-# run_with_retries COMMAND...: a network hiccup is not a failure yet.
+# run_with_retries COMMAND...: retry a command that may fail because of the network.
 run_with_retries() {
     local attempt
     for ((attempt = 1; attempt <= NETWORK_ATTEMPTS; attempt++)); do
@@ -69,24 +69,24 @@ run_with_retries() {
     return 1
 }
 
-# install_packages PACKAGE...: installs with apt-get as root, else names the command that would.
+# install_packages PACKAGE...: install with apt-get, or print the command if not run as root.
 install_packages() {
     local hint="sudo apt-get install -y $*"
     command -v apt-get >/dev/null || fail "missing: $*" "install these packages: $*"
     [ "$(id -u)" -eq 0 ] || fail "missing system packages: $*" "$hint"
     say "installing system packages: $*"
     export DEBIAN_FRONTEND=noninteractive
-    run_with_retries apt-get -qq update >&2 || say "apt-get update failed; trying with the old lists"
+    run_with_retries apt-get -qq update >&2 || say "apt-get update failed; continuing with the old package lists"
     run_with_retries apt-get -qq install -y --no-install-recommends "$@" >&2 ||
         fail "apt-get could not install: $*" "$hint"
 }
 
-# need_packages PACKAGE=COMMAND|/PATH...: installs each package whose command or file is absent.
+# need_packages PACKAGE=COMMAND|/PATH...: install each package whose command or file is missing.
 need_packages() {
     local pair missing=()
     for pair in "$@"; do
         case "${pair#*=}" in
-        /*) [ -e "${pair#*=}" ] ;; # a jar is no command
+        /*) [ -e "${pair#*=}" ] ;; # a file, such as a jar
         *) command -v "${pair#*=}" >/dev/null ;;
         esac || missing+=("${pair%%=*}")
     done
@@ -100,13 +100,13 @@ python_is_new_enough() {
         >/dev/null 2>&1
 }
 
-# can_make_environments PYTHON: Debian's python3 comes without ensurepip until python3-venv is in.
+# can_make_environments PYTHON: Debian's python3 lacks ensurepip unless python3-venv is installed.
 can_make_environments() {
     "$1" -c 'import ensurepip, venv' >/dev/null 2>&1 || "$1" -m virtualenv --version >/dev/null 2>&1
 }
 
-# Sets PYTHON to the first interpreter that is new enough and can make an environment, or to the
-# first that is new enough. Empty when there is none.
+# Set PYTHON to the first interpreter that is new enough, preferring one that can create a virtual
+# environment. PYTHON is empty if there is none.
 look_for_python() {
     local candidate first=""
     PYTHON=""
@@ -128,7 +128,7 @@ find_python() {
         look_for_python
     }
     [ -n "$PYTHON" ] || fail "no Python $MINIMUM_PYTHON or newer on PATH ($PATH)" \
-        "install one and name it: RINGLOG_PYTHON=/path/to/python3.11 $0"
+        "install it, or give its path: RINGLOG_PYTHON=/path/to/python3.11 $0"
     can_make_environments "$PYTHON" || {
         local version
         version="$("$PYTHON" -c 'import sys; print("%d.%d" % sys.version_info[:2])')"
@@ -136,7 +136,7 @@ find_python() {
     }
 }
 
-# An environment left by an older Python, or copied from elsewhere, does not count.
+# Fail for an environment that uses an older Python or was copied from another location.
 environment_works() {
     [ -x "$1/bin/python" ] && [ -w "$1" ] && python_is_new_enough "$1/bin/python" &&
         [ "$("$1/bin/python" -c 'import sys; print(sys.prefix)' 2>/dev/null)" -ef "$1" ] &&
@@ -152,60 +152,60 @@ has_files() (
 make_environment() {
     VENV="${RINGLOG_VENV:-$ROOT/.venv}"
     [[ "$VENV" == /* ]] || VENV="$PWD/$VENV"
-    # A clone that this user cannot write, or an environment that another user made in it.
+    # Fall back to SCRATCH if this user cannot write to the clone or to its existing .venv.
     if [ -z "${RINGLOG_VENV:-}" ]; then
         if [ -e "$VENV" ]; then [ -w "$VENV" ]; else [ -w "$ROOT" ]; fi || VENV="$SCRATCH/venv"
     fi
     environment_works "$VENV" && return 0
-    # Making one empties the folder: only ours may have something in it.
+    # Creating an environment clears its directory, so a directory chosen by the user must be empty.
     if [ "$VENV" != "$ROOT/.venv" ] && [ "$VENV" != "$SCRATCH/venv" ] && has_files "$VENV"; then
-        fail "RINGLOG_VENV: $VENV is not empty, and no environment that you can write, of Python $MINIMUM_PYTHON or newer with pip" \
-            "name a folder that is not there yet, or remove this one"
+        fail "RINGLOG_VENV: $VENV is not empty, and is not a writable virtual environment with pip and Python $MINIMUM_PYTHON or newer" \
+            "choose a directory that does not exist yet, or remove this one"
     fi
     find_python
-    say "making a virtual environment in $VENV with $PYTHON"
+    say "creating a virtual environment in $VENV with $PYTHON"
     rm -f "$VENV/ringlog-installed"
     if "$PYTHON" -c 'import ensurepip, venv' >/dev/null 2>&1; then
         "$PYTHON" -m venv --clear "$VENV" >&2
     else
         "$PYTHON" -m virtualenv --quiet --clear "$VENV" >&2
-    fi || fail "$PYTHON cannot make a virtual environment in $VENV" "sudo apt-get install -y python3-venv"
+    fi || fail "$PYTHON cannot create a virtual environment in $VENV" "sudo apt-get install -y python3-venv"
 }
 
 # ---- ringlog in the environment -------------------------------------------------------------
 
 pip_install() {
     run_with_retries "$VENV/bin/python" -m pip --disable-pip-version-check install -q "$@" >&2 ||
-        fail "pip could not install: $*" "check the network, or set PIP_INDEX_URL to an index you reach"
+        fail "pip could not install: $*" "check the network, or set PIP_INDEX_URL to a reachable package index"
 }
 
-# What an installation depends on besides the Python sources: a change of it installs anew.
+# Print a fingerprint of the packaging configuration. If it changes, ringlog is reinstalled.
 installation_stamp() {
     printf '%s %s %s\n' "$1" "$ROOT" "$(cat "$ROOT/setup.cfg" "$ROOT/pyproject.toml" | cksum)"
 }
 
-# What an installation is made of, as a tar stream. Anything else may lie beside it, and change
-# meanwhile: the data of a broker that runs there, under whatever name.
+# Write the files needed for an installation as a tar stream. They are listed explicitly, because
+# the clone may also hold files that change during the copy, such as a running broker's data.
 pack_sources() {
     tar -C "$ROOT" --exclude=__pycache__ -cf - pyproject.toml setup.cfg README.md LICENSE \
         ringlog broker client registry replication storage tools
 }
 
-# Installs from a copy of the sources: pip writes build/ and egg-info beside what it builds, and
-# a stale build/ would ship deleted modules (or the clone may not be ours to write).
+# Install from a copy of the sources, because pip writes build/ and egg-info next to them. The clone
+# may be read-only, and a stale build/ would install modules that have been deleted.
 install_copy() {
     local copy="$SCRATCH/source"
     rm -rf "$copy"
     mkdir -p "$copy"
     pack_sources | tar -C "$copy" -xf -
     pip_install "$copy$1"
-    # The version does not change with each edit; pip would keep the old files without this.
+    # Force a reinstall, because edits do not change the version and pip would keep the old files.
     pip_install --no-deps --force-reinstall "$copy"
     rm -rf "$copy"
 }
 
-# prepare_environment KIND: KIND is `test` (what the tests need, sources used in place) or `plain`
-# (what a user gets). An up-to-date `test` environment serves for `plain` too.
+# prepare_environment KIND: `test` is an editable install with the test dependencies, and `plain` is
+# a normal install. An up-to-date `test` environment also satisfies `plain`.
 prepare_environment() {
     local kind="$1" stamp copied
     [ -d "$ROOT/ringlog/storage" ] || fail "$ROOT was cloned or copied without symbolic links" \
@@ -213,9 +213,9 @@ prepare_environment() {
     choose_scratch
     make_environment
     local named="${RINGLOG_VENV:-}"
-    # They are meant for this script, not for what it starts.
+    # Do not pass these variables on to child processes.
     unset RINGLOG_VENV RINGLOG_PYTHON
-    # An environment that the caller names and that has ringlog already is used as it is.
+    # If RINGLOG_VENV already contains ringlog, use it unchanged.
     [ -z "$named" ] || [ ! -x "$VENV/bin/ringlog" ] || return 0
     stamp="$VENV/ringlog-installed"
     copied="$(installation_stamp "$kind copy") $(pack_sources | cksum)"
@@ -235,14 +235,14 @@ prepare_environment() {
     printf '%s\n' "$copied" >"$stamp"
 }
 
-# What the tools write outside the clone, so that `git status` stays clean and an unwritable
-# clone works.
+# Keep tool caches outside the clone, so that `git status` stays clean and a read-only clone works.
 export_cache_folders() {
-    own_folder "$SCRATCH/hypothesis" && export HYPOTHESIS_STORAGE_DIRECTORY="$SCRATCH/hypothesis"
-    own_folder "$SCRATCH/mypy" && export MYPY_CACHE_DIR="$SCRATCH/mypy"
-    own_folder "$SCRATCH/ruff" && export RUFF_CACHE_DIR="$SCRATCH/ruff"
-    own_folder "$SCRATCH/pytest" && PYTEST_CACHE="$SCRATCH/pytest"
-    # Where an image forbids it, each of some hundred processes would compile all modules anew.
+    own_directory "$SCRATCH/hypothesis" && export HYPOTHESIS_STORAGE_DIRECTORY="$SCRATCH/hypothesis"
+    own_directory "$SCRATCH/mypy" && export MYPY_CACHE_DIR="$SCRATCH/mypy"
+    own_directory "$SCRATCH/ruff" && export RUFF_CACHE_DIR="$SCRATCH/ruff"
+    own_directory "$SCRATCH/pytest" && PYTEST_CACHE="$SCRATCH/pytest"
+    # Some container images disable bytecode caching. Hundreds of test processes would then each
+    # recompile all modules.
     unset PYTHONDONTWRITEBYTECODE
-    own_folder "$SCRATCH/bytecode" && export PYTHONPYCACHEPREFIX="$SCRATCH/bytecode"
+    own_directory "$SCRATCH/bytecode" && export PYTHONPYCACHEPREFIX="$SCRATCH/bytecode"
 }

@@ -1,6 +1,7 @@
-"""Prints the figures of docs/cluster.md: balance, moves and time of placement and plans.
+"""Print the balance, move counts and running times of replica placement and reassignment plans.
 
-`python -m ringlog.tools.placement_figures`. All but the times are the same on every machine.
+Run `python -m ringlog.tools.placement_figures`. The output consists of Markdown tables. Everything
+except the times is deterministic.
 """
 
 import time
@@ -21,13 +22,13 @@ SCENES = (
     (100, 0, 1, 100_000),
     (100, 10, 1, 100_000),
 )
-"""(Brokers, racks, topics, partitions of each); racks 0: each broker is one by itself."""
+"""(brokers, racks, topics, partitions per topic). With 0 racks, each broker has its own rack."""
 
 FACTOR = 3
 
 
 def main() -> int:
-    """Print both tables."""
+    """Print the placement table and the reassignment table."""
     print(
         "| brokers | racks | topics x partitions | replicas max / mean | "
         "leaders max / mean | time |"
@@ -38,7 +39,7 @@ def main() -> int:
         row = _balance(_rows(state), count)
         print(f"| {count} | {racks or count} | {topics} x {partitions} | {row} | {seconds:.2f} s |")
     print()
-    print("| brokers | racks | topics x partitions | plan | moves | of the even share | "
+    print("| brokers | racks | topics x partitions | plan | moves | moves / even share | "
           "replicas max / mean | leaders max / mean | time |")  # fmt: skip
     print("|---|---|---|---|---|---|---|---|---|")
     for scene, state, _ in made:
@@ -72,7 +73,7 @@ def _placed(count: int, racks: int, topics: int, partitions: int) -> tuple[Regis
 
 
 def _plan_row(kind: PlanKind, scene: tuple[int, int, int, int], state: RegistryState) -> str:
-    """A join by a further broker, or the leave of broker 1."""
+    """Return the table row for adding one broker or for decommissioning broker 1."""
     before, racks, topics, partitions = scene
     head = f"| {before} | {racks or before} | {topics} x {partitions} | {kind} |"
     if kind is PlanKind.DECOMMISSION and before <= FACTOR:

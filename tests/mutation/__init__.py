@@ -1,1 +1,1 @@
-"""Do the tests notice when a line of the product is wrong?"""
+"""Mutation testing: check that the tests fail when a line of the product is changed."""

@@ -1,14 +1,11 @@
-"""Break lines one at a time and see whether the tests turn red.
+"""Mutate randomly chosen source lines, one at a time, and report which mutations survive.
 
     python -m tests.mutation --seed 1 --lines 40
 
-Owns the copy of the repository, the order of the checks and the report. What can be broken is in
-`breaks`. No cluster tests run: a line counts as noticed when types, unit tests, property tests or
-100 short simulations fail within the time. A line not noticed in time has survived.
+A mutation is detected if the type check, the unit tests, the property tests or 100 short
+simulations fail within the time limit. Otherwise it has survived. Cluster tests are not run.
 
-Invariants:
-1. The repository itself is never changed: a copy is broken.
-2. All checks pass to their end in that copy first, or nothing is said.
+Only a copy of the repository is mutated. All checks must first pass in the unmodified copy.
 """
 
 import os
@@ -39,7 +36,7 @@ def _verdicts(checks: Checks, order: Order, deadline_s: float) -> Iterator[Verdi
 
 
 def _judge(checks: Checks, order: Order, limit_s: float) -> Verdict:
-    """The first check that is red; passed only when each one has."""
+    """Run the checks and return the first failure. The result is PASSED only if all pass."""
     result = Verdict(Outcome.PASSED)
     for verdict in _verdicts(checks, order, time.monotonic() + limit_s):
         if verdict.outcome is Outcome.RED:
@@ -59,8 +56,8 @@ def _try_each(drawn: Sequence[Break], scratch: Path, limit_s: float) -> Iterator
     began_s = time.monotonic()
     outcome, detail = _judge(checks, Order([], [], nearness.files), BASELINE_S)
     if outcome is not Outcome.PASSED:
-        raise click.ClickException(f"without any change: {outcome.value}: {detail}")
-    click.echo(f"without any change: all passed after {time.monotonic() - began_s:.0f} s")
+        raise click.ClickException(f"unmodified source: {outcome.value}: {detail}")
+    click.echo(f"unmodified source: all passed after {time.monotonic() - began_s:.0f} s")
     seconds = dict(checks.seconds)
     for broken in drawn:
         path = copy / broken.path
@@ -69,7 +66,7 @@ def _try_each(drawn: Sequence[Break], scratch: Path, limit_s: float) -> Iterator
         began_s = time.monotonic()
         outcome, detail = _judge(checks, nearness.order(broken.path, seconds), limit_s)
         rewrite(path, source)
-        word = "red" if outcome is Outcome.RED else f"SURVIVED ({outcome.value})"
+        word = "detected" if outcome is Outcome.RED else f"SURVIVED ({outcome.value})"
         click.echo(f"{word} after {time.monotonic() - began_s:.0f} s: {broken.describe(source)}")
         if detail:
             click.echo(f"    {detail}")
@@ -77,12 +74,19 @@ def _try_each(drawn: Sequence[Break], scratch: Path, limit_s: float) -> Iterator
 
 
 @click.command()
-@click.option("--seed", type=int, required=True, help="Draws the lines.")
+@click.option("--seed", type=int, required=True, help="Seed for choosing the lines.")
 @click.option("--lines", type=click.IntRange(min=1), default=40, show_default=True)
-@click.option("--limit", "limit_s", type=float, default=180.0, show_default=True, help="s per line")
-@click.option("--list", "is_listed", is_flag=True, help="Only print the lines drawn.")
+@click.option(
+    "--limit",
+    "limit_s",
+    type=float,
+    default=180.0,
+    show_default=True,
+    help="Seconds allowed per line.",
+)
+@click.option("--list", "is_listed", is_flag=True, help="Only list the chosen mutations.")
 def main(*, seed: int, lines: int, limit_s: float, is_listed: bool) -> None:
-    """Break lines of the product one at a time, and list those that no test notices."""
+    """Mutate source lines one at a time, and list the mutations that no test detects."""
     found = [
         each for path in source_files(ROOT) for each in breaks_of(path, (ROOT / path).read_bytes())
     ]
@@ -95,7 +99,7 @@ def main(*, seed: int, lines: int, limit_s: float, is_listed: bool) -> None:
         counts = Counter(_try_each(drawn, Path(scratch).resolve(), limit_s))
     red = counts.pop(Outcome.RED, 0)
     others = "".join(f"; {outcome.value}: {count}" for outcome, count in counts.items())
-    click.echo(f"seed {seed}: {red} of {lines} noticed{others}")
+    click.echo(f"seed {seed}: {red} of {lines} detected{others}")
 
 
 if __name__ == "__main__":

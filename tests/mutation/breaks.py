@@ -1,11 +1,8 @@
-"""Every way to break a line: a turned comparison, another constant, a statement taken out.
+"""Generate source mutations: change a comparison, change a constant, or remove a statement.
 
-Owns where a source file can be broken and how. Must not know which tests run.
-
-Invariants:
-1. Breaks are drawn by line, not by place: a line with five constants is as likely as one with one.
-2. Equal sources and seeds give equal breaks.
-3. What no behaviour hangs on is not broken: docstrings, annotations, texts, and `assert`.
+Sampling picks lines, so a line with five constants is no more likely than a line with one. The same
+sources and seed always give the same mutations. Docstrings, annotations, strings and `assert`
+statements are not mutated.
 """
 
 import ast
@@ -33,7 +30,7 @@ _REMOVABLE = (ast.Expr, ast.Assign, ast.AugAssign, ast.Raise, ast.Return, ast.Co
 
 @dataclass(frozen=True, slots=True)
 class Break:
-    """One change to one file. `start` and `end` are byte offsets, end exclusive."""
+    """A mutation that replaces the bytes [start, end) of one file with `new`."""
 
     path: Path
     line: int
@@ -43,17 +40,17 @@ class Break:
     kind: str
 
     def apply(self, source: bytes) -> bytes:
-        """The source of the file with this change."""
+        """Return `source` with this mutation applied."""
         return source[: self.start] + self.new.encode() + source[self.end :]
 
     def describe(self, source: bytes) -> str:
-        """One line for the report: the place, the kind, and the old and new text."""
+        """Return a report line with the location, the kind, and the old and new code."""
         old = " ".join(source[self.start : self.end].decode().split())
         return f"{self.path}:{self.line}: {self.kind}: `{old}` became `{self.new}`"
 
 
 class _Places(ast.NodeVisitor):
-    """Collects the breaks of one file."""
+    """Collects the possible mutations of one file."""
 
     def __init__(self, path: Path, source: bytes) -> None:
         self.found: list[Break] = []
@@ -74,7 +71,7 @@ class _Places(ast.NodeVisitor):
         self.found.append(Break(self._path, node.lineno, start, end, new, kind))
 
     def visit_Compare(self, node: ast.Compare) -> None:
-        """`a < b` becomes `(a) <= (b)`; a chain is left alone."""
+        """Change the operator, for example from `<` to `<=`. Skip chained comparisons."""
         if len(node.ops) == 1:
             left, right = (ast.unparse(part) for part in (node.left, node.comparators[0]))
             turned = f"(({left}) {_TURNED[type(node.ops[0])]} ({right}))"
@@ -82,28 +79,28 @@ class _Places(ast.NodeVisitor):
         self.generic_visit(node)
 
     def visit_Constant(self, node: ast.Constant) -> None:
-        """A truth value is turned; a number is one more."""
+        """Negate a boolean, or add one to an integer."""
         if isinstance(node.value, bool):
             self._add(node, str(not node.value), "constant")
         elif isinstance(node.value, int):
             self._add(node, str(node.value + 1), "constant")
 
     def visit_JoinedStr(self, node: ast.JoinedStr) -> None:
-        """Texts are for people."""
+        """Skip f-strings, which only build messages."""
 
     def visit_Assert(self, node: ast.Assert) -> None:
-        """An assertion is a check, not behaviour."""
+        """Skip assertions, which do not affect behaviour."""
 
     def visit_AnnAssign(self, node: ast.AnnAssign) -> None:
-        """Only the value: an annotation does nothing."""
+        """Visit the value but not the annotation."""
         if node.value is not None:
             self.visit(node.value)
 
     def visit_arg(self, node: ast.arg) -> None:
-        """Parameters have annotations only."""
+        """Skip parameters, which contain only annotations."""
 
     def generic_visit(self, node: ast.AST) -> None:
-        """Statements are taken out; what is inside them may be broken too."""
+        """Replace a simple statement with `pass`, and look for more mutations inside it."""
         is_text = isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)
         if isinstance(node, _REMOVABLE) and not is_text:
             self._add(node, "pass", "statement")
@@ -113,21 +110,21 @@ class _Places(ast.NodeVisitor):
 
 
 def breaks_of(path: Path, source: bytes) -> list[Break]:
-    """All breaks of one file, in the order of the syntax tree."""
+    """Return all possible mutations of one file, in syntax tree order."""
     places = _Places(path, source)
     places.visit(ast.parse(source))
     return places.found
 
 
 def source_files(root: Path) -> Iterator[Path]:
-    """The files of the product that are broken, relative to `root`, sorted."""
+    """Yield the source files to mutate, relative to `root`, in a fixed order."""
     for folder in FOLDERS:
         for path in sorted((root / folder).rglob("*.py")):
             yield path.relative_to(root)
 
 
 def draw(found: Iterable[Break], count: int, seed: int) -> Sequence[Break]:
-    """`count` breaks on as many different lines. Raises ValueError when there are fewer lines."""
+    """Sample `count` mutations on distinct lines. Raise ValueError if there are too few lines."""
     by_line: dict[tuple[str, int], list[Break]] = {}
     for each in found:
         by_line.setdefault((str(each.path), each.line), []).append(each)

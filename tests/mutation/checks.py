@@ -1,11 +1,8 @@
-"""Types, tests and simulations in a copy of the repository, and what came of each.
+"""Run mypy, pytest and simulations in a copy of the repository, and classify the results.
 
-Owns the processes. Must not know what is broken.
-
-Invariants:
-1. Red is a type error, a test or seed that failed, or a product that the tests cannot import. No
-   other exit code is, nor is the end of the time.
-2. Caches of bytecode and types stay, and never stand for another text.
+A check fails only on a type error, a failed test or simulation, or an import error in conftest.
+Other non-zero exit codes and timeouts are inconclusive. Bytecode and mypy caches are kept between
+runs, and `rewrite` makes sure that they are never stale.
 """
 
 import contextlib
@@ -32,50 +29,50 @@ SIMULATIONS = (*PROGRAM[1:], "simulate", "--count", "100", "--steps", "400", "--
 
 
 class Outcome(enum.Enum):
-    RED = "red"
+    RED = "failed"
     PASSED = "all passed"
-    TIME_OVER = "time over"
-    UNCLEAR = "no verdict"
+    TIME_OVER = "timed out"
+    UNCLEAR = "inconclusive"
 
 
 class Verdict(NamedTuple):
-    """`detail` says what went red, or what did not come to its end."""
+    """The result of a check. `detail` names what failed or did not finish."""
 
     outcome: Outcome
     detail: str = ""
 
 
 def rewrite(path: Path, source: bytes) -> None:
-    """Change a file, to a second that it never had: caches go by size and whole seconds."""
+    """Overwrite a file and advance its mtime, because caches compare size and whole seconds."""
     later_s = path.stat().st_mtime + 2
     path.write_bytes(source)
     os.utime(path, (later_s, later_s))
 
 
 def _kill_family(leader: int) -> None:
-    """End a process group and its descendants: brokers of tests have sessions of their own."""
+    """Kill a process group and all its descendants, including brokers in their own sessions."""
     children = defaultdict(list)
     for pid in (int(one.name) for one in Path("/proc").iterdir() if one.name.isdecimal()):
-        with contextlib.suppress(OSError, IndexError):  # it has just ended
+        with contextlib.suppress(OSError, IndexError):  # the process has just exited
             parent = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[1]
             children[int(parent)].append(pid)
     left = [leader]
     while left:
         pid = left.pop()
         left += children[pid]
-        with contextlib.suppress(ProcessLookupError):  # it leads no group, and ends with its own
+        with contextlib.suppress(ProcessLookupError):  # not a group leader; killed with its group
             os.killpg(pid, signal.SIGKILL)
 
 
 class Checks:
-    """Runs in `copy`, keeps its files in `scratch`. Deadlines are of `time.monotonic`."""
+    """Runs checks in `copy`, with working files in `scratch`. Deadlines use `time.monotonic`."""
 
     def __init__(self, copy: Path, scratch: Path) -> None:
         self._copy = copy
         self._scratch = scratch
         self._journal = scratch / "journal"
         self.seconds: dict[str, float] = defaultdict(float)
-        """What each test file has taken so far."""
+        """Accumulated running time of each test file, in seconds."""
 
     def types(self, deadline_s: float) -> Verdict:
         return self._run("types", ("-m", "mypy"), r"^\S+:\d+: error: .*", deadline_s)
@@ -84,16 +81,16 @@ class Checks:
         return self._run("simulations", SIMULATIONS, r"^FAILED: .*", deadline_s)
 
     def confirmed(self, verdict: Verdict, deadline_s: float) -> Verdict:
-        """A test that failed among others counts if its file fails alone, too."""
+        """Rerun a failed test's file alone. If it passes, treat the failure as inconclusive."""
         file, is_test, _ = verdict.detail.partition("::")
         if verdict.outcome is not Outcome.RED or not is_test:
             return verdict
         again = self.tests([file], 1, deadline_s)
         is_red = again.outcome is Outcome.RED
-        return again if is_red else Verdict(Outcome.UNCLEAR, f"{verdict.detail} failed once only")
+        return again if is_red else Verdict(Outcome.UNCLEAR, f"{verdict.detail} passed on rerun")
 
     def tests(self, files: Sequence[str], cores: int, deadline_s: float) -> Verdict:
-        """Run `files` in their order, up to the first failure."""
+        """Run the test files in the given order, and stop at the first failure."""
         if not files:
             return Verdict(Outcome.PASSED)
         listed = self._scratch / "files"
@@ -105,7 +102,10 @@ class Checks:
         return self._run("tests", arguments, "^ImportError while loading conftest", deadline_s)
 
     def _run(self, name: str, arguments: Sequence[str], red: str, deadline_s: float) -> Verdict:
-        """`red` matches the output of a process that has found something."""
+        """Run one check.
+
+        `failure_pattern` is a regular expression that matches a failure's output.
+        """
         environment = {**os.environ, "PYTHONPATH": str(self._copy), "PYTHONUNBUFFERED": "1"}
         for inherited in ("PYTHONDONTWRITEBYTECODE", "PYTHONPYCACHEPREFIX", "MYPY_CACHE_DIR"):
             environment.pop(inherited, None)
@@ -136,10 +136,10 @@ class Checks:
             return Verdict(Outcome.RED, f"{name}: {found[0]}")
         if code is None:
             return Verdict(Outcome.TIME_OVER, " ".join([name, *re.findall(r"\d+%", said)[-1:]]))
-        return Verdict(Outcome.UNCLEAR, f"{name} ended with {code}: {said[-200:]!r}")
+        return Verdict(Outcome.UNCLEAR, f"{name} exited with {code}: {said[-200:]!r}")
 
     def _first_failure(self, process: "subprocess.Popen[bytes]", deadline_s: float) -> str | None:
-        """Wait for a test that fails, the end of the process or that of the time."""
+        """Wait for a test failure, process exit or the deadline. Return the failed test, if any."""
         begun = ""
         with self._journal.open() as journal:
             while process.returncode is None and time.monotonic() < deadline_s:

@@ -1,6 +1,6 @@
-"""Which test files judge a broken line, and which of them first.
+"""Order the test files so that those most likely to detect a mutation run first.
 
-Owns the order only: every file is in it, whatever is broken. Must not know how tests are run.
+Every test file is included, whichever module was mutated.
 """
 
 import ast
@@ -11,16 +11,16 @@ from typing import NamedTuple
 from tests.mutation.breaks import source_files
 
 FOLDERS = ("unit", "property", "crash", "faults", "interop", "features", "complaints")
-"""Those of the stages unit and property of `tools/test`, but for `repo`: it reads the text."""
+"""Test directories of the unit and property stages of `tools/test`, except `repo` and `compat`."""
 
 NEAR_S = 30.0
-"""What the near files may take together, on one core."""
+"""Time budget for all closely related test files together, in seconds on one core."""
 
 _FARTHEST = 4
 
 
 class Order(NamedTuple):
-    """Test files: those named after a module, those that come next, and all others."""
+    """Test files in three groups: named after the module, closely related, and all others."""
 
     own: list[str]
     near: list[str]
@@ -28,7 +28,7 @@ class Order(NamedTuple):
 
 
 def _imported(source: bytes) -> Iterator[str]:
-    """Paths that a file's imports may mean."""
+    """Yield the file paths that the imports in `source` could refer to."""
     for node in ast.walk(ast.parse(source)):
         names = []
         if isinstance(node, ast.Import):
@@ -41,7 +41,7 @@ def _imported(source: bytes) -> Iterator[str]:
 
 
 class Nearness:
-    """Who imports whom in a repository."""
+    """The import graph of the repository, used to find the tests closest to a module."""
 
     def __init__(self, root: Path) -> None:
         tests = [
@@ -56,7 +56,7 @@ class Nearness:
         }
 
     def order(self, module: Path, seconds: Mapping[str, float]) -> Order:
-        """The files of `seconds`, which says what each takes: the near and the quick first."""
+        """Order the test files by import distance from `module` and by their time in `seconds`."""
         steps = self._steps_to(str(module))
         folder = f"tests/unit/{module.parent}/"
         mirror = f"{folder}test_{module.stem}"

@@ -1,6 +1,7 @@
-"""A pytest plugin: runs the files of a list in its order, and tells of each test at once.
+"""A pytest plugin that runs test files in a given order and reports each result immediately.
 
-At once, since broken code often keeps pytest from ending after a test has failed.
+Results cannot wait for the end of the session, because mutated code often makes pytest hang after a
+test has failed.
 """
 
 import json
@@ -10,14 +11,14 @@ import pytest
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--file-list", type=Path, help="Test files below the root, one a line.")
-    parser.addoption("--journal", type=Path, help="Gets lines of [test, has failed, seconds].")
+    parser.addoption("--file-list", type=Path, help="File that lists one test file per line.")
+    parser.addoption("--journal", type=Path, help="Output file of [test, failed, seconds] lines.")
 
 
 def pytest_configure(config: pytest.Config) -> None:
     names = config.getoption("--file-list").read_text().splitlines()
     config.pluginmanager.register(_Order([config.rootpath / name for name in names]))
-    if not hasattr(config, "workerinput"):  # xdist hands all reports to the first process
+    if not hasattr(config, "workerinput"):  # xdist sends all reports to the controller process
         config.pluginmanager.register(_Journal(config.getoption("--journal")))
 
 

@@ -1,7 +1,7 @@
-"""Who may import whom, and which library and which system call has its one home.
+"""Architecture rules: allowed imports, and where libraries and system calls may be used.
 
-Each rule is a function from one `Source` to the violations in it, as sentences that name line
-and remedy. `test_layers.py` runs them over the repository and over planted violations.
+Each rule takes one `Source` and returns a message for each violation. `test_layers.py` runs the
+rules on the repository and on deliberately wrong examples. The layers are:
 
     tools, tests -> broker -> { client, registry, replication } -> storage
 """
@@ -61,7 +61,7 @@ LIBRARY_HOMES = {
 
 FILE_HOMES = ("storage/fs/interface.py", "storage/fs/local.py", "storage/fs/descriptors.py")
 STREAM_HOME = "broker/runtime/stdio.py"
-"""Writes standard output and error, which are not the broker's files; it opens none."""
+"""The module that writes to stdout and stderr. It uses file calls but opens no files."""
 FILE_MODULES = {"pathlib", "shutil", "tempfile", "mmap", "fcntl", "glob", "io", "fileinput"}
 FILE_CALLS = {
     *("open", "read", "write", "pread", "preadv", "pwrite", "pwritev", "lseek"),
@@ -71,105 +71,105 @@ FILE_CALLS = {
     *("fstatvfs", "access", "link", "symlink", "readlink", "chmod", "chown", "utime", "path"),
     *("sendfile", "copy_file_range", "mkfifo", "mknod"),
 }
-"""Names of `os` that reach files. Environment, process ids and eventfd are none."""
+"""Names in `os` that access the file system. Environment, pid and eventfd calls are not listed."""
 
 SHELL_MODULES = {
     *("time", "threading", "_thread", "socket", "select", "selectors", "asyncio", "signal"),
     *("subprocess", "multiprocessing", "concurrent", "logging", "secrets", "queue", "ctypes"),
 }
-"""Modules that read a clock, wait, run a thread or log: only shells may."""
+"""Modules for clocks, waiting, threads and logging. Only the files in `IO_MODULES` may use them."""
 
 LOGGING_LAYERS = {"broker", "client"}
-"""Where any module may write log lines: they tell people, and decide nothing."""
+"""Layers in which every module may log, since logging does not affect behaviour."""
 
 RANDOM_TYPE = {"random.Random"}
 CHANCE = {"os.urandom", "os.getrandom", "uuid.uuid1", "uuid.uuid4"}
 CLOCKS = {"datetime.now", "datetime.utcnow", "date.today"}
 
 SHELLS: dict[str, tuple[str, str]] = {
-    "storage/fs/local.py": ("*", "the file seam's real side"),
-    "storage/fs/descriptors.py": ("*", "the real side's table of open files, shared by threads"),
-    "storage/fs/libc.py": ("ctypes", "calls that a Python was built without"),
-    "storage/fs/memory.py": ("threading", "the file seam in memory, as thread-safe"),
+    "storage/fs/local.py": ("*", "implements the file interface on the local disk"),
+    "storage/fs/descriptors.py": ("*", "cache of open files, shared between threads"),
+    "storage/fs/libc.py": ("ctypes", "system calls that some Python builds lack"),
+    "storage/fs/memory.py": ("threading", "thread-safe in-memory file interface"),
     "storage/state/durable_marks.py": (
         "threading",
-        "flush workers put marks, the reactor reads them",
+        "flush threads write the marks and the reactor reads them",
     ),
     "storage/segments/segment.py": (
         "threading",
-        "workers that open the same file at once do it once",
+        "concurrent workers open a file only once",
     ),
     "storage/segments/checksum.py": (
         "threading",
-        "workers that compare the same file at once do it once",
+        "concurrent workers verify a file only once",
     ),
-    "registry/standalone.py": ("threading", "workers store the file while the reactor reads"),
-    "registry/zookeeper/connection.py": ("*", "owns the connection to ZooKeeper and its threads"),
-    "registry/zookeeper/kazoo_handler.py": ("*", "the threads and sockets that kazoo is given"),
-    "registry/zookeeper/thread.py": ("*", "the one thread that talks to ZooKeeper, and its clock"),
-    "registry/zookeeper/topic_watcher.py": ("logging", "says which node it cannot read, once"),
-    "registry/zookeeper/membership.py": ("logging", "says which broker's node it cannot read"),
-    "registry/zookeeper/registry.py": ("queue", "a first start waits for ZooKeeper's word"),
+    "registry/standalone.py": ("threading", "workers write the file while the reactor reads"),
+    "registry/zookeeper/connection.py": ("*", "the ZooKeeper connection and its threads"),
+    "registry/zookeeper/kazoo_handler.py": ("*", "creates kazoo's threads and sockets"),
+    "registry/zookeeper/thread.py": ("*", "the thread that makes all ZooKeeper calls"),
+    "registry/zookeeper/topic_watcher.py": ("logging", "logs unreadable topic znodes"),
+    "registry/zookeeper/membership.py": ("logging", "logs unreadable broker znodes"),
+    "registry/zookeeper/registry.py": ("queue", "the first start blocks until ZooKeeper responds"),
     "client/network/shutdown.py": (
         "*",
-        "the end of the program, and threads that close what was left",
+        "closes abandoned clients at exit or on background threads",
     ),
     "client/runtime/interpreter.py": (
         "queue select threading",
-        "looks whether they have been patched",
+        "detects monkey-patching of these modules",
     ),
-    "client/runtime/io_log.py": ("*", "a thread that writes what IO threads have to tell"),
-    "client/producer/accumulator.py": ("threading", "any thread of the application adds records"),
+    "client/runtime/io_log.py": ("*", "a thread that logs on behalf of the I/O threads"),
+    "client/producer/accumulator.py": ("threading", "any application thread may add records"),
     "client/runtime/signal_safe.py": (
         "_thread threading time",
         "locks and waits that are safe in signal handlers",
     ),
     "client/consumer/poll_liveness.py": (
         "threading",
-        "looks whether the thread that polled still lives",
+        "checks whether the polling thread is still alive",
     ),
     "client/consumer/worker_threads.py": ("queue threading", "the threads of `Consumer.run`"),
-    "client/runtime/future.py": ("threading", "callers wait for an outcome"),
-    "client/network/io_thread.py": ("*", "owns the thread that waits for the sockets"),
-    "client/network/engine.py": ("time", "the clock of both shells that drive it"),
-    "client/network/dial.py": ("select socket time", "dials within a time: zmq does not say why"),
+    "client/runtime/future.py": ("threading", "callers block until a result is set"),
+    "client/network/io_thread.py": ("*", "the thread that polls the sockets"),
+    "client/network/engine.py": ("time", "the clock of the blocking and asyncio runtimes"),
+    "client/network/dial.py": ("select socket time", "diagnoses failed connects, which zmq hides"),
     "client/aio/shutdown.py": (
         "asyncio threading",
-        "the end of a loop, and tasks that close what was left",
+        "closes abandoned clients when an event loop ends",
     ),
-    "client/aio/io_loop.py": ("*", "waits for the sockets in an asyncio loop"),
-    "client/aio/producer.py": ("asyncio", "façade: waits in the loop up to a deadline"),
+    "client/aio/io_loop.py": ("*", "polls the sockets in an asyncio loop"),
+    "client/aio/producer.py": ("asyncio", "public API that awaits with a timeout"),
     "client/aio/waiting.py": (
         "asyncio concurrent threading time",
-        "tasks wait and take turns by the clock, and threads for what may block",
+        "timed waits, yielding to the loop, and threads for blocking calls",
     ),
-    "client/aio/consumer.py": ("asyncio", "façade: waits in the loop up to a deadline"),
-    "client/aio/worker_tasks.py": ("asyncio", "tasks that handle records, as threads do elsewhere"),
-    "client/producer/sync.py": ("*", "façade: blocks the caller up to a deadline"),
-    "client/consumer/sync.py": ("*", "façade: blocks the caller up to a deadline"),
-    "client/consumer/poller.py": ("threading", "one thread at a time takes records out"),
-    "client/admin/sync.py": ("*", "façade: blocks the caller up to a deadline"),
+    "client/aio/consumer.py": ("asyncio", "public API that awaits with a timeout"),
+    "client/aio/worker_tasks.py": ("asyncio", "the tasks of `AsyncConsumer.run`"),
+    "client/producer/sync.py": ("*", "public API that blocks with a timeout"),
+    "client/consumer/sync.py": ("*", "public API that blocks with a timeout"),
+    "client/consumer/poller.py": ("threading", "only one thread may poll at a time"),
+    "client/admin/sync.py": ("*", "public API that blocks with a timeout"),
     "client/network/zmq_transport.py": (
         "socket threading",
-        "sees that files and threads are free for libzmq",
+        "checks that libzmq can get descriptors and threads",
     ),
     "broker/network/reactor.py": ("*", "the event loop"),
-    "broker/peers/link.py": ("*", "dials another broker; names resolve on a thread of their own"),
-    "broker/network/connections.py": ("*", "ends TCP connections that ZeroMQ cannot end"),
+    "broker/peers/link.py": ("*", "connects to a peer, with DNS on a separate thread"),
+    "broker/network/connections.py": ("*", "closes TCP connections that ZeroMQ cannot close"),
     "broker/runtime/process_limits.py": (
         "signal socket threading",
-        "hears signals and ends the process",
+        "handles signals and exits the process",
     ),
     "broker/runtime/stdio.py": (
         "select threading time",
-        "threads that wait for who reads the output",
+        "writer threads, so that a slow reader cannot block the broker",
     ),
     "broker/server.py": ("*", "composition root and life cycle"),
-    "broker/runtime/flusher.py": ("*", "groups flushes on a thread"),
-    "broker/runtime/workers.py": ("*", "threads for what may wait for a disk"),
-    "broker/runtime/completions.py": ("threading", "where other threads hand over to the reactor"),
+    "broker/runtime/flusher.py": ("*", "group commit on a dedicated thread"),
+    "broker/runtime/workers.py": ("*", "threads for calls that may block on the disk"),
+    "broker/runtime/completions.py": ("threading", "passes results from threads to the reactor"),
 }
-"""Modules outside the pure core: (which modules they may import or `*`, why)."""
+"""Files outside the I/O-free core: path -> (the modules it may import or `*`, the reason)."""
 
 FORBIDDEN_MODULES = {"pickle", "marshal", "shelve", "dill", "cloudpickle"}
 FORBIDDEN_CALLS = {
@@ -177,11 +177,11 @@ FORBIDDEN_CALLS = {
     *("yaml.load", "importlib.import_module"),
 }
 IMPORTS_BY_NAME = ("tools/cli/__init__.py", "client/__init__.py", "ringlog/_moved.py")
-"""Where `importlib.import_module` may be called: with names of a table in the code."""
+"""Files that may call `importlib.import_module`, because their module names come from a table."""
 
 
 def _imported(node: ast.AST) -> Iterator[str]:
-    """Dotted names that an import statement may bring in: `from a import b` gives `a.b`."""
+    """Yield the dotted names that an import statement loads. `from a import b` yields `a.b`."""
     if isinstance(node, ast.Import):
         for alias in node.names:
             yield alias.name
@@ -197,7 +197,7 @@ def _imports(source: Source) -> Iterator[tuple[int, str]]:
 
 
 def _uses(source: Source) -> Iterator[tuple[int, str]]:
-    """(line, dotted name) of each attribute of a bare name, and of each bare name called."""
+    """Yield (line, name) for each `name.attribute` expression and each call of a plain name."""
     for node in source.nodes:
         if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name):
             yield node.lineno, f"{node.value.id}.{node.attr}"
@@ -206,8 +206,8 @@ def _uses(source: Source) -> Iterator[tuple[int, str]]:
 
 
 def layer_violations(source: Source) -> list[str]:
-    """Imports that point upward or sideways."""
-    # The import root loads nothing; only `python -m ringlog` runs that file.
+    """Find imports of a higher or sibling layer, and imports without the `ringlog.` prefix."""
+    # `__main__.py` may import tools, because only `python -m ringlog` runs it.
     folder = "tools" if source.path == "ringlog/__main__.py" else source.folder
     allowed = MAY_IMPORT.get(folder, set())
     found = []
@@ -222,7 +222,7 @@ def layer_violations(source: Source) -> list[str]:
 
 
 def package_violations(source: Source) -> list[str]:
-    """Imports of a higher package of the same layer."""
+    """Find imports of a higher package of the same layer."""
     order = PACKAGE_ORDER.get(source.folder, ())
 
     def rank(name: str) -> int | None:
@@ -238,7 +238,7 @@ def package_violations(source: Source) -> list[str]:
 
 
 def library_violations(source: Source) -> list[str]:
-    """Imports of a library outside its home."""
+    """Find imports of a third-party library outside the paths that may use it."""
     return [
         f"{source.path}:{line}: {name} may be imported only in {', '.join(LIBRARY_HOMES[library])}"
         for line, name in _imports(source)
@@ -248,7 +248,7 @@ def library_violations(source: Source) -> list[str]:
 
 
 def file_violations(source: Source) -> list[str]:
-    """File calls in a product layer outside the file seam."""
+    """Find file system access in a product layer that bypasses `storage/fs`."""
     if source.folder not in LAYERS or source.path in {*FILE_HOMES, STREAM_HOME}:
         return []
     calls = {"open", *(f"os.{name}" for name in FILE_CALLS)}
@@ -256,18 +256,18 @@ def file_violations(source: Source) -> list[str]:
     found += [(line, name) for line, name in _imports(source) if name in calls]
     found += [(line, name) for line, name in _uses(source) if name in calls]
     return [
-        f"{source.path}:{line}: {name}: files are touched only in {' and '.join(FILE_HOMES)}"
+        f"{source.path}:{line}: {name}: files may be accessed only in {' and '.join(FILE_HOMES)}"
         for line, name in found
     ]
 
 
 def _is_chance(name: str) -> bool:
-    """Whether a dotted name draws from a generator that nobody passed in."""
+    """Return True if the name is a source of randomness other than a `random.Random` instance."""
     return name in CHANCE or (name.startswith("random.") and name not in RANDOM_TYPE)
 
 
 def shell_violations(source: Source) -> list[str]:
-    """Clock, chance, threads, sockets or logging inside the sans-IO core."""
+    """Find uses of clocks, randomness, threads, sockets or logging in the I/O-free core."""
     granted = set(SHELLS.get(source.path, ("", ""))[0].split())
     if source.folder not in LAYERS or "*" in granted:
         return []
@@ -276,13 +276,13 @@ def shell_violations(source: Source) -> list[str]:
     found += [(line, name) for line, name in _imports(source) if _is_chance(name)]
     found += [(line, name) for line, name in _uses(source) if _is_chance(name) or name in CLOCKS]
     return [
-        f"{source.path}:{line}: {name}: clock, chance and threads enter the core as arguments"
+        f"{source.path}:{line}: {name}: pass clocks, randomness and threads in as arguments"
         for line, name in found
     ]
 
 
 def forbidden_violations(source: Source) -> list[str]:
-    """Ways for data to become code."""
+    """Find imports and calls that could execute data as code, such as `pickle` and `eval`."""
     found = [
         (line, name) for line, name in _imports(source) if name.split(".")[0] in FORBIDDEN_MODULES
     ]
@@ -290,7 +290,7 @@ def forbidden_violations(source: Source) -> list[str]:
     calls = FORBIDDEN_CALLS - ({"importlib.import_module"} if by_name else set())
     if source.folder != "tests":
         found += [(line, name) for line, name in _uses(source) if name in calls]
-    return [f"{source.path}:{line}: {name}: data never becomes code" for line, name in found]
+    return [f"{source.path}:{line}: {name}: could execute data as code" for line, name in found]
 
 
 RULES = (

@@ -1,7 +1,7 @@
-"""The files of the repository as git sees them, parsed.
+"""List and parse the files of the repository.
 
-Owns the listing: tracked files, and new ones that git does not ignore, so that a rule holds
-before the commit too. Symbolic links are left out: each file counts once, under its folder.
+The list includes untracked files that git does not ignore, so the rules also apply before a commit.
+Symbolic links are skipped, so each file appears once.
 """
 
 import ast
@@ -15,17 +15,17 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 LAYERS = ("storage", "client", "registry", "replication", "broker")
-"""The product layers; tools and tests stand above them."""
+"""The product layers. `tools` and `tests` sit above them."""
 
 
 class Source(NamedTuple):
-    """One Python file: its path below the root, with slashes, and its syntax tree."""
+    """A parsed Python file. `path` is relative to the repository root and uses slashes."""
 
     path: str
     text: str
     tree: ast.Module
     nodes: tuple[ast.AST, ...]
-    """All of the tree, walked once for all rules."""
+    """All nodes of the tree, collected once and shared by all rules."""
 
     @property
     def folder(self) -> str:
@@ -34,20 +34,20 @@ class Source(NamedTuple):
 
 
 def parse(path: str, text: str) -> Source:
-    """Make a `Source` from a made-up or real file."""
+    """Parse `text` into a `Source`. `path` need not exist."""
     tree = ast.parse(text, path)
     return Source(path, text, tree, tuple(ast.walk(tree)))
 
 
 def git_lines(*arguments: str) -> list[str]:
-    """Run git on the repository, whoever owns the clone; its output as lines."""
+    """Run git in the repository, even if another user owns it, and return the output lines."""
     command = ["git", "-c", "safe.directory=*", "-C", str(ROOT), *arguments]
     return subprocess.run(command, check=True, capture_output=True, text=True).stdout.splitlines()
 
 
 @cache
 def files() -> tuple[str, ...]:
-    """Paths of all files that are there: no links, nothing ignored, no virtual environment."""
+    """Return the paths of all files, except symlinks, ignored files and virtual environments."""
     listed = git_lines("ls-files", "--cached", "--others", "--exclude-standard")
     environments = tuple(
         name.removesuffix("pyvenv.cfg") for name in listed if name.endswith("/pyvenv.cfg")
@@ -59,9 +59,9 @@ def files() -> tuple[str, ...]:
 
 @cache
 def sources() -> tuple[Source, ...]:
-    """All Python files."""
+    """Return all Python files, parsed."""
     names = (name for name in files() if name.endswith(".py"))
-    gc.disable()  # a million nodes, and all of them stay: looking for rubbish takes four fifths
+    gc.disable()  # collecting while a million live nodes are created takes 80 % of the time
     try:
         return tuple(parse(name, (ROOT / name).read_text(encoding="utf-8")) for name in names)
     finally:
@@ -71,11 +71,11 @@ def sources() -> tuple[Source, ...]:
 
 @cache
 def product_sources() -> tuple[Source, ...]:
-    """The Python files of the product layers."""
+    """Return the parsed Python files of the product layers."""
     return tuple(source for source in sources() if source.folder in LAYERS)
 
 
 def assert_none(violations: list[str]) -> None:
-    """Fail with one violation a line; pytest would cut a long list."""
+    """Fail with one violation per line, because pytest would truncate a long list."""
     if violations:
         pytest.fail("\n".join(["", *violations]), pytrace=False)

@@ -1,4 +1,4 @@
-"""The breaks of `tests/mutation` change what they say, and only that."""
+"""Tests of the source mutations that `tests/mutation` generates."""
 
 import ast
 from pathlib import Path
@@ -23,7 +23,7 @@ def _texts(kind: str) -> list[tuple[int, str, str]]:
     return [(each.line, SOURCE[each.start : each.end].decode(), each.new) for each in found]
 
 
-def test_comparisons_are_turned() -> None:
+def test_comparison_operators_are_changed() -> None:
     assert _texts("comparison") == [
         (6, "a < total", "((a) <= (total))"),
         (7, 'b"x" in b"xy"', "((b'x') not in (b'xy'))"),
@@ -31,11 +31,11 @@ def test_comparisons_are_turned() -> None:
     ]
 
 
-def test_numbers_and_truth_values_change_but_no_texts() -> None:
+def test_integers_and_booleans_are_changed_but_not_strings() -> None:
     assert _texts("constant") == [(3, "True", "False"), (5, "7", "8"), (7, "2", "3")]
 
 
-def test_statements_are_taken_out_but_no_docstrings_and_assertions() -> None:
+def test_statements_are_removed_but_not_docstrings_or_asserts() -> None:
     assert [(line, new) for line, _, new in _texts("statement")] == [
         (5, "pass"),
         (7, "pass"),
@@ -43,7 +43,7 @@ def test_statements_are_taken_out_but_no_docstrings_and_assertions() -> None:
     ]
 
 
-def test_each_break_leaves_a_program() -> None:
+def test_every_mutation_is_valid_python() -> None:
     for each in breaks_of(Path("a.py"), SOURCE):
         broken = each.apply(SOURCE)
         assert broken != SOURCE
@@ -54,7 +54,7 @@ def _at(line: int, start: int) -> Break:
     return Break(Path("a.py"), line, start, start + 1, "x", "constant")
 
 
-def test_lines_are_drawn_once_and_by_seed_alone() -> None:
+def test_sampling_picks_distinct_lines_and_is_deterministic() -> None:
     found = [_at(1, start) for start in range(50)] + [_at(line, 0) for line in range(2, 6)]
     drawn = draw(found, 5, seed=3)
     assert sorted(each.line for each in drawn) == [1, 2, 3, 4, 5]

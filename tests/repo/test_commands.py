@@ -1,4 +1,4 @@
-"""Every command and option of `ringlog` says what it does."""
+"""Tests that every `ringlog` command and option has a help text."""
 
 from collections.abc import Iterator
 
@@ -12,7 +12,7 @@ from ringlog.tools.cli import cli
 def commands(
     command: click.Command, path: tuple[str, ...] = ()
 ) -> Iterator[tuple[tuple[str, ...], click.Command]]:
-    """Every command below `command`, groups included, with the words that call it."""
+    """Yield `command` and all its subcommands, each with its command-line path."""
     yield path, command
     if isinstance(command, click.Group):
         context = click.Context(command)
@@ -26,7 +26,7 @@ ALL = dict(commands(cli))
 
 
 @pytest.mark.parametrize("path", ALL, ids=" ".join)
-def test_help_ends_well_and_says_what_the_command_does(path: tuple[str, ...]) -> None:
+def test_every_command_has_help(path: tuple[str, ...]) -> None:
     shown = CliRunner().invoke(cli, [*path, "--help"])
     assert shown.exit_code == 0, shown.output
     assert "Usage:" in shown.output
@@ -35,7 +35,7 @@ def test_help_ends_well_and_says_what_the_command_does(path: tuple[str, ...]) ->
 
 
 @pytest.mark.parametrize("path", ALL, ids=" ".join)
-def test_every_option_says_what_it_does(path: tuple[str, ...]) -> None:
+def test_every_option_has_help(path: tuple[str, ...]) -> None:
     silent = [
         option.opts[0]
         for option in ALL[path].params
@@ -44,7 +44,7 @@ def test_every_option_says_what_it_does(path: tuple[str, ...]) -> None:
     assert silent == []
 
 
-def test_whoever_talks_to_a_broker_takes_its_address() -> None:
+def test_client_commands_accept_bootstrap_servers() -> None:
     for path in [("topic", "list"), ("topic", "create"), ("produce",), ("consume",)]:
         options = {name for option in ALL[path].params for name in option.opts}
         assert {"-b", "--bootstrap-servers"} <= options, path

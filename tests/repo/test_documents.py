@@ -1,4 +1,4 @@
-"""The documents: decisions in order, no path of one machine, nothing but the project itself."""
+"""Tests of the documentation: decision record format, links, and the paths that it mentions."""
 
 import re
 from pathlib import Path
@@ -11,7 +11,7 @@ DECISION_NAME = re.compile(r"^(\d{4})-[a-z0-9]+(-[a-z0-9]+)*\.md$")
 DECISION_PARTS = ("## Context", "## Decision", "## Rejected", "## Consequence")
 MAX_DECISION_LINES = 70
 
-# Spelled in pieces, so that this file does not break its own rule.
+# The patterns are split up so that this file does not match them.
 MACHINE_PATHS = re.compile(
     "|".join([r"/work" + r"/[a-z.]", r"/ro" + r"ot/", r"/ho" + r"me/[a-z]", r"/tmp/" + r"team"])
 )
@@ -19,7 +19,7 @@ TEXT_ENDINGS = {".py", ".md", ".cfg", ".toml", ".bash", ".pyi", ".txt", ""}
 
 
 def decision_violations(names: list[str], texts: dict[str, str]) -> list[str]:
-    """What is wrong with the numbering and the parts of the decision records."""
+    """Find decision records with a wrong number, title, set of sections or length."""
     found = []
     for expected, name in enumerate(sorted(names), 1):
         match = DECISION_NAME.match(name)
@@ -30,13 +30,13 @@ def decision_violations(names: list[str], texts: dict[str, str]) -> list[str]:
         if not lines or not re.match(rf"# {match[1]}: \S", lines[0]):
             found.append(f"{name}: the first line is not '# {match[1]}: title'")
         if [line for line in lines if line.startswith("## ")] != list(DECISION_PARTS):
-            found.append(f"{name}: its parts are not {', '.join(DECISION_PARTS)}")
+            found.append(f"{name}: its sections must be {', '.join(DECISION_PARTS)}")
         if len(lines) > MAX_DECISION_LINES:
-            found.append(f"{name}: {len(lines)} lines; a record is one page")
+            found.append(f"{name}: {len(lines)} lines, at most {MAX_DECISION_LINES}")
     return found
 
 
-def test_decisions_are_numbered_without_a_gap_and_have_their_parts() -> None:
+def test_decision_records_are_numbered_consecutively_and_well_formed() -> None:
     folder = ROOT / "docs/decisions"
     texts = {path.name: path.read_text() for path in folder.iterdir()}
     assert len(texts) >= 5
@@ -58,16 +58,16 @@ GOOD_DECISION = "# 0001: A title\n\n## Context\n\n## Decision\n\n## Rejected\n\n
         ("0001-too-long.md", GOOD_DECISION + "x\n" * 80),
     ],
 )
-def test_a_decision_out_of_order_is_found(name: str, text: str) -> None:
+def test_malformed_decision_record_is_detected(name: str, text: str) -> None:
     assert decision_violations([name], {name: text}) != []
 
 
-def test_a_good_decision_passes() -> None:
+def test_well_formed_decision_record_passes() -> None:
     assert decision_violations(["0001-a-title.md"], {"0001-a-title.md": GOOD_DECISION}) == []
 
 
 def machine_paths(name: str, text: str) -> list[str]:
-    """Lines that name a folder of one machine."""
+    """Find lines that contain a machine-specific path."""
     return [
         f"{name}:{number}: {line.strip()[:80]}"
         for number, line in enumerate(text.splitlines(), 1)
@@ -75,7 +75,7 @@ def machine_paths(name: str, text: str) -> list[str]:
     ]
 
 
-def test_no_file_names_a_path_of_one_machine() -> None:
+def test_no_file_contains_a_machine_specific_path() -> None:
     found = []
     for name in files():
         if Path(name).suffix in TEXT_ENDINGS and name != "LICENSE":
@@ -86,7 +86,7 @@ def test_no_file_names_a_path_of_one_machine() -> None:
 @pytest.mark.parametrize(
     "folder", ["wo" + "rk/x", "ro" + "ot/x", "ho" + "me/someone", "tmp/" + "team"]
 )
-def test_a_path_of_one_machine_is_found(folder: str) -> None:
+def test_machine_specific_path_is_detected(folder: str) -> None:
     assert machine_paths("x.py", f"open('/{folder}')") != []
 
 
@@ -94,7 +94,7 @@ LINK = re.compile(r"\]\(([^)#:]+)(#[^)]*)?\)")
 
 
 def broken_links(name: str, text: str) -> list[str]:
-    """Relative links of a document that lead nowhere."""
+    """Find relative links whose target file does not exist."""
     return [
         f"{name}: {target[0]}"
         for target in LINK.findall(text)
@@ -102,7 +102,7 @@ def broken_links(name: str, text: str) -> list[str]:
     ]
 
 
-def test_each_link_of_each_document_leads_somewhere() -> None:
+def test_no_document_has_a_broken_link() -> None:
     documents = [name for name in files() if name.endswith(".md")]
     assert {"README.md", "CHANGELOG.md", "docs/ARCHITECTURE.md"} <= set(documents)
     assert_none(
@@ -110,7 +110,7 @@ def test_each_link_of_each_document_leads_somewhere() -> None:
     )
 
 
-def test_a_link_to_nowhere_is_found() -> None:
+def test_broken_link_is_detected() -> None:
     assert broken_links("README.md", "[x](docs/nowhere.md)") == ["README.md: docs/nowhere.md"]
 
 
@@ -120,16 +120,16 @@ NAMED_PATH = re.compile(
 
 
 def missing_paths(name: str, text: str) -> list[str]:
-    """Files and folders of this repository that a document names and that do not exist."""
+    """Find repository paths that a document mentions but that do not exist."""
     return [f"{name}: {path}" for path in NAMED_PATH.findall(text) if not (ROOT / path).exists()]
 
 
 @pytest.mark.parametrize("name", [name for name in files() if name.endswith(".md")])
-def test_each_path_named_in_the_guides_exists(name: str) -> None:
+def test_paths_mentioned_in_documents_exist(name: str) -> None:
     assert_none(missing_paths(name, (ROOT / name).read_text()))
 
 
-def test_a_missing_path_is_found() -> None:
+def test_missing_path_is_detected() -> None:
     assert missing_paths("README.md", "see `storage/ghost.py`") == ["README.md: storage/ghost.py"]
 
 
@@ -137,7 +137,7 @@ NAMED_DOCUMENT = re.compile(r"(?<![\w/.-])(?:docs/)?([A-Za-z][\w-]*\.md)\b")
 
 
 def missing_documents(name: str, text: str) -> list[str]:
-    """Documents that a source names and that are neither under docs/ nor at the root."""
+    """Find Markdown files that a source mentions but that are not in docs/ or at the root."""
     return [
         f"{name}: {document}"
         for document in NAMED_DOCUMENT.findall(text)
@@ -145,7 +145,7 @@ def missing_documents(name: str, text: str) -> list[str]:
     ]
 
 
-def test_each_document_that_a_source_names_exists() -> None:
+def test_documents_mentioned_in_sources_exist() -> None:
     own = "tests/repo/"
     found = [
         line
@@ -156,7 +156,7 @@ def test_each_document_that_a_source_names_exists() -> None:
     assert_none(found)
 
 
-def test_a_missing_document_is_found() -> None:
+def test_missing_document_is_detected() -> None:
     text = "see ghost.md, docs/ghost.md, docs/client.md and README.md"
     assert (
         missing_documents("storage/log/partition_log.py", text)

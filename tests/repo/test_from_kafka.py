@@ -1,4 +1,4 @@
-"""Every name, keyword and value that the table of docs/from-kafka.md gives as ringlog's is one."""
+"""Tests that every ringlog name, keyword and value in the table of docs/from-kafka.md exists."""
 
 import ast
 import inspect
@@ -22,11 +22,11 @@ PRODUCER = inspect.signature(BatchProducer).parameters
 SETTINGS = {*PRODUCER, *inspect.signature(Consumer).parameters, *dir(BrokerConfig())}
 VALUES = {*get_args(OffsetReset), *get_args(PartitionerName), *get_args(Compression)}
 CALLBACKS = {"f", "g"}
-"""The reader's own."""
+"""Placeholder names that the page uses for the reader's own functions."""
 
 
 def named(node: ast.expr) -> object:
-    """What that stands for. Raises AttributeError or TypeError where it is nothing of ours."""
+    """Resolve an expression in ringlog's API. Raise AttributeError or TypeError if invalid."""
     match node:
         case ast.Name("record"):
             return Record
@@ -47,14 +47,14 @@ def named(node: ast.expr) -> object:
 
 
 def is_ours(code: str) -> bool:
-    """Whether a command, a setting, a value, a name or a call can be used as it is written."""
+    """Return True if `code` is a valid ringlog command, setting, value, name or call."""
     if code.startswith("ringlog "):
         return tuple(code.split()[1:]) in ALL
     try:
         match ast.parse(code.replace("…", "...").replace("send(...)", "send(t, v)")).body:
             case [ast.Assign([ast.Name(name)], ast.Constant(choice))] if name in CHOICES:
                 in_group({name: choice}).close()
-                return choice in CHOICES[name]  # brokers judge these
+                return choice in CHOICES[name]  # only the broker validates these values
             case [ast.Assign([ast.Name(name)], value)]:
                 setting = {name: ast.literal_eval(value)}
                 made = BatchProducer(**setting) if name in PRODUCER else in_group(setting)
@@ -75,11 +75,11 @@ def is_ours(code: str) -> bool:
 
 
 def in_group(setting: dict[str, Any]) -> Consumer:
-    """Without topics it asks no broker."""
+    """Create a group consumer. It has no topics, so it does not contact a broker."""
     return Consumer(group_id="g", **setting)
 
 
-def test_the_table_speaks_of_what_there_is() -> None:
+def test_table_mentions_only_existing_names() -> None:
     lines = (ROOT / "docs/from-kafka.md").read_text(encoding="utf-8").splitlines()
     ours = "".join(line.split("|")[2] for line in lines if line.startswith("| "))
     written = re.findall(r"`(.+?)`", ours)
@@ -93,5 +93,5 @@ def test_the_table_speaks_of_what_there_is() -> None:
      "poll(timeout_ms=…)", "ack()", "compression_type", '"zstd"', 'group_mode="share"',
      'partitioner="murmur"', 'enable_auto_commit=True'],
 )  # fmt: skip
-def test_what_there_is_not_is_noticed(code: str) -> None:
+def test_nonexistent_name_is_detected(code: str) -> None:
     assert not is_ours(code)

@@ -1,4 +1,4 @@
-"""The pages under docs/ that are made from the code are those that the code makes now."""
+"""Tests that the generated pages in docs/ are up to date."""
 
 import pytest
 
@@ -9,7 +9,7 @@ PAGES = pages()
 
 
 @pytest.mark.parametrize("name", PAGES)
-def test_the_page_is_fresh(name: str) -> None:
+def test_generated_page_is_up_to_date(name: str) -> None:
     path = ROOT / name
     written = path.read_text(encoding="utf-8") if path.exists() else ""
     stale = [] if written == PAGES[name] else [f"{name} is stale: run tools/generate_pages"]

@@ -1,6 +1,6 @@
-"""The layers, library homes and the sans-IO rule, over every source file.
+"""Run the architecture rules of `layer_rules.py` on every source file.
 
-Each rule is also shown code that breaks it: a rule that cannot fail proves nothing.
+Each rule is also run on code that violates it, to show that the rule can fail.
 """
 
 from collections.abc import Callable
@@ -22,23 +22,23 @@ Rule = Callable[[Source], list[str]]
 
 
 @pytest.mark.parametrize("rule", layer_rules.RULES, ids=lambda rule: rule.__name__)
-def test_no_source_breaks_the_rule(rule: Rule) -> None:
+def test_no_source_violates_the_rule(rule: Rule) -> None:
     assert_none([line for source in sources() for line in rule(source)])
 
 
-def test_the_rules_see_the_product() -> None:
+def test_product_sources_are_found() -> None:
     folders = {source.folder for source in product_sources()}
     assert {"storage", "client", "broker"} <= folders
 
 
-def test_each_shell_names_a_reason_and_a_layer() -> None:
+def test_io_module_entries_are_well_formed() -> None:
     for path, (granted, reason) in layer_rules.SHELLS.items():
         assert path.split("/")[0] in LAYERS
         assert set(granted.split()) <= {"*", *layer_rules.SHELL_MODULES}
         assert len(reason) > 5
 
 
-def test_each_shell_exists() -> None:
+def test_listed_io_modules_exist() -> None:
     assert_none([path for path in layer_rules.SHELLS if path not in files()])
 
 
@@ -130,7 +130,7 @@ PLANTED = [
 @pytest.mark.parametrize(
     ("rule", "path", "text"), PLANTED, ids=lambda value: value if isinstance(value, str) else ""
 )
-def test_a_planted_violation_is_found(rule: Rule, path: str, text: str) -> None:
+def test_deliberate_violation_is_detected(rule: Rule, path: str, text: str) -> None:
     assert rule(parse(path, text)) != []
 
 
@@ -157,5 +157,5 @@ ALLOWED = [
 
 
 @pytest.mark.parametrize(("path", "text"), ALLOWED)
-def test_what_is_allowed_passes(path: str, text: str) -> None:
+def test_allowed_code_passes(path: str, text: str) -> None:
     assert [line for rule in layer_rules.RULES for line in rule(parse(path, text))] == []

@@ -1,4 +1,4 @@
-"""The licence is the one that the package metadata names."""
+"""Tests that the LICENSE file matches the package metadata."""
 
 import configparser
 from pathlib import Path
@@ -6,7 +6,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def test_licence_text_is_the_one_named_in_the_metadata() -> None:
+def test_licence_text_matches_the_metadata() -> None:
     settings = configparser.ConfigParser()
     settings.read(ROOT / "setup.cfg")
     assert settings["metadata"]["license"] == "Apache-2.0"

@@ -1,4 +1,4 @@
-"""What `tests/mutation` takes for red, and in which order it asks."""
+"""Tests of how `tests/mutation` classifies check results and orders test files."""
 
 import fcntl
 import math
@@ -44,21 +44,19 @@ def checks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Checks:
 
 
 @pytest.mark.timeout(30)
-def test_the_first_failure_is_named_though_pytest_never_ends(
-    checks: Checks, tmp_path: Path
-) -> None:
+def test_first_failure_is_reported_even_if_pytest_hangs(checks: Checks, tmp_path: Path) -> None:
     verdict = checks.tests(["test_b.py", "test_a.py"], 1, math.inf)
     assert verdict == Verdict(Outcome.RED, "test_b.py::test_it")
     with (tmp_path / "copy/held").open() as held:
-        fcntl.flock(held, fcntl.LOCK_EX)  # once all that the test started has ended
+        fcntl.flock(held, fcntl.LOCK_EX)  # blocks until the test's child processes have exited
 
 
-def test_no_test_and_no_time_are_neither_red_nor_passed(checks: Checks) -> None:
+def test_empty_run_and_timeout_neither_fail_nor_pass(checks: Checks) -> None:
     assert checks.tests(["test_none.py"], 1, math.inf).outcome is Outcome.UNCLEAR
     assert checks.tests(["test_a.py"], 1, 0).outcome is Outcome.TIME_OVER
 
 
-def test_no_two_texts_of_a_file_have_the_same_second(tmp_path: Path) -> None:
+def test_rewrite_gives_each_version_a_distinct_mtime(tmp_path: Path) -> None:
     path, seconds = tmp_path / "a.py", set()
     path.touch()
     for text in (b"x = 0", b"x = 1", b"x = 0"):
@@ -67,7 +65,7 @@ def test_no_two_texts_of_a_file_have_the_same_second(tmp_path: Path) -> None:
     assert len(seconds) == 3
 
 
-def test_near_and_quick_files_come_first_and_none_is_left_out(tmp_path: Path) -> None:
+def test_related_and_fast_files_come_first_and_none_is_omitted(tmp_path: Path) -> None:
     far, second, first, slow, own = names = [
         f"tests/unit/storage/test_{name}.py" for name in ("logic", "b", "c", "d", "log")
     ]
@@ -78,13 +76,13 @@ def test_near_and_quick_files_come_first_and_none_is_left_out(tmp_path: Path) ->
     assert order == Order([own], [first, second, far], [slow])
 
 
-def test_the_folders_are_those_of_the_unit_and_property_stages() -> None:
+def test_directories_match_the_unit_and_property_stages() -> None:
     stages = (ROOT / "tools/test").read_text().partition("run_unit()")[2]
     named = re.findall(r"tests/(\w+)", stages.partition("run_simulation()")[0])
     assert set(named) == {*FOLDERS, "repo", "compat"}
 
 
-def test_a_failure_that_does_not_come_again_is_no_verdict(checks: Checks, tmp_path: Path) -> None:
+def test_unreproducible_failure_is_inconclusive(checks: Checks, tmp_path: Path) -> None:
     failed = Verdict(Outcome.RED, "test_a.py::test_it")
     assert checks.confirmed(failed, math.inf) == failed
     rewrite(tmp_path / "copy/test_a.py", b"def test_it(): pass")

@@ -1,4 +1,4 @@
-"""What pip installs is what git holds, and it is installable only when it is whole."""
+"""Tests of packaging: the wheel's contents, the symbolic links and the import time."""
 
 import importlib.util
 import shutil
@@ -15,7 +15,7 @@ LINKS = ("broker", "client", "registry", "replication", "storage", "tools")
 
 
 def copy_tree(target: Path) -> Path:
-    """A copy of what git holds, symbolic links kept, as a fresh clone has it."""
+    """Copy the repository's files and symbolic links to `target`, like a fresh clone."""
     for name in files():
         (target / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy2(ROOT / name, target / name)
@@ -25,14 +25,14 @@ def copy_tree(target: Path) -> Path:
 
 
 def run_python(*arguments: str, cwd: Path) -> subprocess.CompletedProcess[str]:
-    """Run this Python away from the repository; the result with its output as text."""
+    """Run the current interpreter in `cwd` and capture its output as text."""
     return subprocess.run(
         [sys.executable, *arguments], cwd=cwd, capture_output=True, text=True, check=False
     )
 
 
 def build_wheel(source: Path, target: Path) -> set[str]:
-    """Names of the files in the wheel of `source`, its metadata left out."""
+    """Build a wheel from `source` and return its file names, excluding the metadata."""
     pip = ("-m", "pip", "--disable-pip-version-check", "wheel", "--no-deps", "--no-build-isolation")
     built = run_python(*pip, "--quiet", "--wheel-dir", str(target), str(source), cwd=target)
     assert built.returncode == 0, built.stderr
@@ -42,7 +42,7 @@ def build_wheel(source: Path, target: Path) -> set[str]:
 
 
 def expected_in_wheel() -> set[str]:
-    """Python files of the six folders below ringlog/, and the files of the import root."""
+    """Return the file names that the wheel should contain."""
     modules = {
         f"ringlog/{name}"
         for name in files()
@@ -51,19 +51,19 @@ def expected_in_wheel() -> set[str]:
     return modules | {name for name in files() if name.startswith("ringlog/")}
 
 
-def test_the_links_are_relative_and_in_git() -> None:
+def test_package_symlinks_are_relative() -> None:
     for link in LINKS:
         path = ROOT / "ringlog" / link
         assert path.is_symlink()
         assert str(path.readlink()) == f"../{link}"
 
 
-def test_the_wheel_holds_what_git_holds(tmp_path: Path) -> None:
+def test_wheel_contains_exactly_the_source_files(tmp_path: Path) -> None:
     source = copy_tree(tmp_path / "source")
     assert build_wheel(source, tmp_path) == expected_in_wheel()
 
 
-def test_a_module_left_in_build_is_seen(tmp_path: Path) -> None:
+def test_stale_module_in_build_directory_is_detected(tmp_path: Path) -> None:
     source = copy_tree(tmp_path / "source")
     ghost = source / "build/lib/ringlog/storage/ghost.py"
     ghost.parent.mkdir(parents=True)
@@ -72,10 +72,10 @@ def test_a_module_left_in_build_is_seen(tmp_path: Path) -> None:
     assert extra == {"ringlog/storage/ghost.py"}
 
 
-def test_the_scripts_install_the_sources_and_leave_out_what_lies_beside_them(
+def test_install_scripts_copy_only_the_sources(
     tmp_path: Path,
 ) -> None:
-    """As the data of a broker that runs there: it changes while it is copied."""
+    """A broker's data directory inside the clone could change while it is being copied."""
     source, copy = copy_tree(tmp_path / "source"), tmp_path / "copy"
     (source / "solo/orders-0").mkdir(parents=True)
     copy.mkdir()
@@ -85,21 +85,21 @@ def test_the_scripts_install_the_sources_and_leave_out_what_lies_beside_them(
     assert build_wheel(copy, tmp_path) == expected_in_wheel()
 
 
-def test_the_wheel_of_the_sdist_holds_the_same(tmp_path: Path) -> None:
+def test_wheel_built_from_the_sdist_has_the_same_files(tmp_path: Path) -> None:
     source = copy_tree(tmp_path / "source")
     (tmp_path / "dist").mkdir()
     options = ("-m", "build", "--sdist", "--no-isolation", "--outdir", str(tmp_path / "dist"))
     built = run_python(*options, str(source), cwd=tmp_path)
     assert built.returncode == 0, built.stdout + built.stderr
     (archive,) = (tmp_path / "dist").glob("ringlog-*.tar.gz")
-    # tarfile's safe filter came with Python 3.11.4 only.
+    # Use tar, because tarfile's extraction filter needs Python 3.11.4.
     (tmp_path / "unpacked").mkdir()
     subprocess.run(["tar", "-C", str(tmp_path / "unpacked"), "-xzf", str(archive)], check=True)
     (unpacked,) = (tmp_path / "unpacked").iterdir()
     assert build_wheel(unpacked, tmp_path) == expected_in_wheel()
 
 
-def test_a_clone_without_symbolic_links_is_refused_with_a_clear_word(tmp_path: Path) -> None:
+def test_clone_without_symlinks_fails_with_a_clear_error(tmp_path: Path) -> None:
     source = copy_tree(tmp_path / "source")
     for link in LINKS:
         (source / "ringlog" / link).unlink()
@@ -115,7 +115,7 @@ def test_a_clone_without_symbolic_links_is_refused_with_a_clear_word(tmp_path: P
     assert "without symbolic links" in script.stderr
 
 
-def test_the_package_runs_as_the_command_with_its_exit_code() -> None:
+def test_python_dash_m_runs_the_command_and_returns_its_exit_code() -> None:
     ended = run_python("-m", "ringlog", "nothing", cwd=ROOT)
     assert ended.returncode == 2
     assert ended.stderr.startswith("Usage: ringlog ")
@@ -134,20 +134,20 @@ print(f"{alone:.3f} {time.process_time() - began:.3f}", *sorted(unwanted & set(s
 """
 
 
-def test_importing_the_client_is_quick_and_loads_nothing_of_the_server() -> None:
-    # Only what is installed can be loaded by mistake.
+def test_client_import_is_fast_and_loads_no_server_modules() -> None:
+    # kazoo must be installed, or this test could not detect an accidental import.
     assert importlib.util.find_spec("kazoo") is not None
     probe = run_python("-c", PROBE, cwd=ROOT)
     assert probe.returncode == 0, probe.stderr
     alone_s, all_names_s, *unwanted = probe.stdout.split()
     assert unwanted == []
-    # Processor time, with room for a slow machine; here it is 1 ms and 100 ms.
+    # CPU time, with a margin for slow machines. Typical values are 1 ms and 100 ms.
     assert float(alone_s) < 0.2
     assert float(all_names_s) < 1.0
 
 
 @pytest.mark.parametrize("name", LINKS)
-def test_no_bare_package_is_installed(name: str) -> None:
+def test_layers_are_not_installed_as_top_level_packages(name: str) -> None:
     probe = run_python("-c", f"import {name}", cwd=Path(sys.prefix))
     assert probe.returncode == 1
     assert "ModuleNotFoundError" in probe.stderr

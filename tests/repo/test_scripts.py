@@ -1,6 +1,6 @@
-"""The shell scripts name what is missing and the command that would mend it.
+"""Tests that the shell scripts report missing prerequisites and how to install them.
 
-The scripts run with a PATH of our own, in which Python, apt-get or root can be missing.
+The scripts run with a private PATH, which can simulate a machine without Python, apt-get or root.
 """
 
 import os
@@ -23,7 +23,7 @@ exec {python} "$@"
 
 
 class Machine:
-    """A made-up machine: its commands, its user, and what apt-get was asked for."""
+    """A fake machine with its own PATH and user id, which records calls to apt-get."""
 
     def __init__(self, folder: Path, *, root: bool) -> None:
         self.folder = folder
@@ -36,18 +36,18 @@ class Machine:
         self.command("id", f"#!/bin/bash\necho {0 if root else 1000}\n")
 
     def command(self, name: str, text: str) -> None:
-        """Put a script of that name on PATH."""
+        """Put a script with the given name on PATH."""
         path = self.bin / name
         path.unlink(missing_ok=True)
         path.write_text(text)
         path.chmod(0o755)
 
     def with_apt(self) -> None:
-        """Put an apt-get on PATH that notes its arguments and installs nothing."""
+        """Put a fake apt-get on PATH that records its arguments and installs nothing."""
         self.command("apt-get", f'#!/bin/bash\necho "$*" >>{self.folder}/apt\n')
 
     def run(self, script: str, *arguments: str) -> subprocess.CompletedProcess[str]:
-        """Run a script of the repository there, with next to no environment."""
+        """Run one of the repository's scripts on this machine, with a minimal environment."""
         environment = {
             "PATH": str(self.bin),
             "XDG_CACHE_HOME": str(self.folder / "cache"),
@@ -64,13 +64,13 @@ class Machine:
 
     @property
     def apt_calls(self) -> str:
-        """What apt-get was asked for, a call a line."""
+        """The arguments of each apt-get call, one call per line."""
         noted = self.folder / "apt"
         return noted.read_text() if noted.exists() else ""
 
 
 @pytest.mark.parametrize("script", ["tools/test unit", "tools/quickstart", "tools/cluster"])
-def test_without_python_a_user_is_told_what_to_install(script: str, tmp_path: Path) -> None:
+def test_non_root_user_without_python_gets_the_install_command(script: str, tmp_path: Path) -> None:
     machine = Machine(tmp_path, root=False)
     machine.with_apt()
     done = machine.run(*script.split())
@@ -79,7 +79,7 @@ def test_without_python_a_user_is_told_what_to_install(script: str, tmp_path: Pa
     assert machine.apt_calls == ""
 
 
-def test_zookeepers_script_installs_nothing_and_names_what_is_missing(tmp_path: Path) -> None:
+def test_zookeeper_script_reports_missing_software_without_installing_it(tmp_path: Path) -> None:
     machine = Machine(tmp_path, root=True)
     machine.with_apt()
     help_text = machine.run("tools/zookeeper", "--help")
@@ -99,7 +99,7 @@ def test_zookeepers_script_installs_nothing_and_names_what_is_missing(tmp_path: 
     assert not (tmp_path / "zookeeper").exists()
 
 
-def test_without_python_root_installs_it_and_says_when_that_did_not_help(tmp_path: Path) -> None:
+def test_root_installs_python_and_reports_if_it_is_still_missing(tmp_path: Path) -> None:
     machine = Machine(tmp_path, root=True)
     machine.with_apt()
     done = machine.run("tools/test", "unit")
@@ -110,13 +110,13 @@ def test_without_python_root_installs_it_and_says_when_that_did_not_help(tmp_pat
     assert "RINGLOG_PYTHON=" in done.stderr
 
 
-def test_without_apt_the_packages_are_named(tmp_path: Path) -> None:
+def test_missing_packages_are_listed_when_there_is_no_apt(tmp_path: Path) -> None:
     done = Machine(tmp_path, root=True).run("tools/test", "unit")
     assert done.returncode == 1
     assert "install these packages: python3 python3-venv" in done.stderr
 
 
-def test_a_python_that_is_too_old_does_not_count(tmp_path: Path) -> None:
+def test_outdated_python_is_not_used(tmp_path: Path) -> None:
     machine = Machine(tmp_path, root=False)
     machine.with_apt()
     machine.command("python3", "#!/bin/bash\nexit 1\n")
@@ -125,7 +125,7 @@ def test_a_python_that_is_too_old_does_not_count(tmp_path: Path) -> None:
     assert "sudo apt-get install -y python3 python3-venv" in done.stderr
 
 
-def test_a_python_without_ensurepip_asks_for_its_venv_package(tmp_path: Path) -> None:
+def test_python_without_ensurepip_needs_the_venv_package(tmp_path: Path) -> None:
     version = f"{sys.version_info[0]}.{sys.version_info[1]}"
     machine = Machine(tmp_path, root=False)
     machine.with_apt()
@@ -135,7 +135,7 @@ def test_a_python_without_ensurepip_asks_for_its_venv_package(tmp_path: Path) ->
     assert f"sudo apt-get install -y python{version}-venv" in done.stderr
 
 
-def test_a_missing_system_package_is_named_with_its_command(tmp_path: Path) -> None:
+def test_missing_system_package_error_shows_the_install_command(tmp_path: Path) -> None:
     machine = Machine(tmp_path, root=False)
     machine.with_apt()
     (machine.bin / "git").unlink()
@@ -144,10 +144,10 @@ def test_a_missing_system_package_is_named_with_its_command(tmp_path: Path) -> N
     assert "sudo apt-get install -y git" in done.stderr
 
 
-def test_a_missing_file_asks_for_its_package_and_only_the_cluster_stage_wants_it(
+def test_packages_are_detected_by_file_and_only_the_cluster_stage_needs_java(
     tmp_path: Path,
 ) -> None:
-    """ZooKeeper has no command on PATH: its jar is what must be there."""
+    """ZooKeeper has no command on PATH, so the script looks for its jar."""
     machine = Machine(tmp_path, root=False)
     machine.with_apt()
     probe = f'source "{ROOT}/tools/environment.bash"; need_packages present={ROOT}/setup.cfg'
@@ -161,7 +161,7 @@ def test_a_missing_file_asks_for_its_package_and_only_the_cluster_stage_wants_it
     assert "default-jre-headless" not in machine.run("tools/test", "unit").stderr
 
 
-def test_the_tests_keep_compiled_modules_where_the_environment_forbids_it(tmp_path: Path) -> None:
+def test_bytecode_is_cached_despite_pythondontwritebytecode(tmp_path: Path) -> None:
     steps = "choose_scratch; export_cache_folders"
     look = "import sys; print(sys.dont_write_bytecode, sys.pycache_prefix)"
     script = f'ROOT={ROOT}; source "{ROOT}/tools/environment.bash"; {steps}; "$1" -c "$2"'
@@ -178,7 +178,7 @@ def test_the_tests_keep_compiled_modules_where_the_environment_forbids_it(tmp_pa
 
 
 @pytest.mark.parametrize("script", ["tools/test", "tools/quickstart", "tools/cluster"])
-def test_help_names_every_option_and_installs_nothing(script: str, tmp_path: Path) -> None:
+def test_help_lists_every_option_and_installs_nothing(script: str, tmp_path: Path) -> None:
     done = Machine(tmp_path, root=False).run(script, "--help")
     assert done.returncode == 0
     options = {
@@ -201,9 +201,7 @@ def test_help_names_every_option_and_installs_nothing(script: str, tmp_path: Pat
         ("tools/quickstart", "no-such-file"),
     ],
 )
-def test_an_argument_that_means_nothing_is_refused(
-    script: str, argument: str, tmp_path: Path
-) -> None:
+def test_invalid_argument_is_rejected(script: str, argument: str, tmp_path: Path) -> None:
     done = Machine(tmp_path, root=False).run(script, argument)
     assert done.returncode == 1
     assert "error: " in done.stderr
@@ -224,25 +222,23 @@ def make_environment(named: str, folder: Path, **more: str) -> subprocess.Comple
 
 
 @pytest.mark.parametrize("named", ["mine/", "./mine/../mine"])
-def test_an_environment_that_is_named_is_used_however_it_is_spelled(
-    named: str, tmp_path: Path
-) -> None:
+def test_ringlog_venv_accepts_unnormalized_paths(named: str, tmp_path: Path) -> None:
     venv.create(tmp_path / "mine", symlinks=True)
     (packages,) = (tmp_path / "mine").glob("lib/*/site-packages")
-    (packages / "pip.py").touch()  # that it runs is all that is asked
+    (packages / "pip.py").touch()  # the script only checks that pip runs
     done = make_environment(named, tmp_path)
     assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_an_environment_is_made_where_it_is_named_also_below_new_folders(tmp_path: Path) -> None:
+def test_ringlog_venv_may_be_inside_a_new_directory(tmp_path: Path) -> None:
     python = tmp_path / "python"
-    python.write_text('#!/bin/bash\n[ "$1" != -m ] || echo "$*"\n')  # says what it would make
+    python.write_text('#!/bin/bash\n[ "$1" != -m ] || echo "$*"\n')  # prints -m commands
     python.chmod(0o755)
     done = make_environment("new/env", tmp_path, RINGLOG_PYTHON=str(python))
     assert f"{tmp_path}/new/env" in done.stderr
 
 
-def test_a_folder_that_is_named_and_no_environment_is_not_emptied(tmp_path: Path) -> None:
+def test_ringlog_venv_never_clears_an_unrelated_directory(tmp_path: Path) -> None:
     (tmp_path / ".precious").touch()
     done = make_environment(str(tmp_path), tmp_path)
     assert done.returncode == 1
@@ -250,7 +246,7 @@ def test_a_folder_that_is_named_and_no_environment_is_not_emptied(tmp_path: Path
     assert (tmp_path / ".precious").exists()
 
 
-def test_every_script_is_executable_has_no_ending_and_no_folder_of_its_name() -> None:
+def test_scripts_are_executable_and_have_a_shebang() -> None:
     scripts = [path for path in (ROOT / "tools").iterdir() if path.is_file() and not path.suffix]
     assert {path.name for path in scripts} >= {
         *("test", "quickstart", "generate_pages", "zookeeper", "cluster"),

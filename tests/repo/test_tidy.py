@@ -1,4 +1,4 @@
-"""Size, documentation and naming rules, over every source file and over planted violations."""
+"""Run the rules of `tidy_rules.py` on every source file and on deliberate violations."""
 
 from collections import Counter
 from collections.abc import Callable
@@ -12,11 +12,11 @@ Rule = Callable[[Source], list[str]]
 
 
 @pytest.mark.parametrize("rule", tidy_rules.RULES, ids=lambda rule: rule.__name__)
-def test_no_source_breaks_the_rule(rule: Rule) -> None:
+def test_no_source_violates_the_rule(rule: Rule) -> None:
     assert_none([line for source in sources() for line in rule(source)])
 
 
-def test_no_source_folder_has_too_many_modules():
+def test_no_source_directory_has_too_many_modules():
     folders = Counter(one.path.rpartition("/")[0] for one in sources() if one.folder != "tests")
     limit = tidy_rules.MAX_FOLDER_MODULES
     assert_none([f"{name}: {count} modules" for name, count in folders.items() if count > limit])
@@ -43,7 +43,7 @@ PLANTED = [
 
 
 @pytest.mark.parametrize(("rule", "path", "text"), PLANTED)
-def test_a_planted_violation_is_found(rule: Rule, path: str, text: str) -> None:
+def test_deliberate_violation_is_detected(rule: Rule, path: str, text: str) -> None:
     assert rule(parse(path, text)) != []
 
 
@@ -54,5 +54,5 @@ ALLOWED = [
 
 
 @pytest.mark.parametrize(("path", "text"), ALLOWED)
-def test_what_is_allowed_passes(path: str, text: str) -> None:
+def test_allowed_code_passes(path: str, text: str) -> None:
     assert [line for rule in tidy_rules.RULES for line in rule(parse(path, text))] == []

@@ -1,7 +1,7 @@
-"""Size, documentation and naming rules that the linter cannot see.
+"""Size, documentation and naming rules that ruff does not check.
 
-Each rule is a function from one `Source` to the violations in it. `test_tidy.py` runs them over
-the repository and over planted violations.
+Each rule takes one `Source` and returns a message for each violation. `test_tidy.py` runs the rules
+on the repository and on deliberately wrong examples.
 """
 
 import ast
@@ -23,11 +23,11 @@ FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 
 
 def size_violations(source: Source) -> list[str]:
-    """Modules and functions over their bound."""
+    """Find modules and functions that are too long."""
     lines = source.text.count("\n")
     found = []
     if lines > MAX_MODULE_LINES:
-        found.append(f"{source.path}: {lines} lines, at most {MAX_MODULE_LINES}: split it by idea")
+        found.append(f"{source.path}: {lines} lines, at most {MAX_MODULE_LINES}: split the module")
     for node in source.nodes:
         if isinstance(node, FUNCTIONS):
             length = (node.end_lineno or node.lineno) - node.lineno + 1
@@ -40,26 +40,26 @@ def size_violations(source: Source) -> list[str]:
 
 
 def name_violations(source: Source) -> list[str]:
-    """Modules and folders named after nothing."""
+    """Find modules and directories with vague names, such as `utils`."""
     parts = PurePosixPath(source.path).with_suffix("").parts
     return [
-        f"{source.path}: {part!r} says nothing about what it owns"
+        f"{source.path}: {part!r} is too vague; name it after its contents"
         for part in parts
         if part in VAGUE_NAMES
     ]
 
 
 def docstring_violations(source: Source) -> list[str]:
-    """Modules without a docstring, except empty `__init__.py` files."""
+    """Find modules without a docstring, except empty `__init__.py` files."""
     if source.text.strip() and ast.get_docstring(source.tree) is None:
         return [f"{source.path}: no module docstring"]
     return []
 
 
 def silenced_check_violations(source: Source) -> list[str]:
-    """Comments that silence ruff or mypy without naming the code and the reason.
+    """Find comments that silence ruff or mypy without giving an error code and a reason.
 
-    The reason stands behind the code, or is a comment on the line above.
+    The reason must follow the code, or be a comment on the line above.
     """
     found = []
     lines = source.text.splitlines()
@@ -70,7 +70,9 @@ def silenced_check_violations(source: Source) -> list[str]:
         above = lines[number - 2].strip() if number > 1 else ""
         reasoned = silenced["reason"].strip(" #-:") or above.startswith("# ")
         if not (silenced["code"] and reasoned):
-            found.append(f"{source.path}:{number}: name the code and the reason of {silenced[0]!r}")
+            found.append(
+                f"{source.path}:{number}: add an error code and a reason to {silenced[0]!r}"
+            )
     return found
 
 

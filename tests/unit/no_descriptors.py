@@ -1,4 +1,4 @@
-"""A process that can get no descriptor, whatever it closes: as if a listener took each at once."""
+"""Simulate a process that has run out of file descriptors, even if it closes some."""
 
 import contextlib
 import resource
@@ -7,13 +7,13 @@ from collections.abc import Callable, Iterator
 
 @contextlib.contextmanager
 def no_descriptors() -> Iterator[Callable[[], None]]:
-    """The kernel answers EMFILE until the end, or until what this gives is called."""
+    """Make opening a descriptor fail with EMFILE. Yield a function that lifts the limit early."""
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
 
     def relent() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, limits)
 
-    resource.setrlimit(resource.RLIMIT_NOFILE, (1, limits[1]))  # standard input has that one
+    resource.setrlimit(resource.RLIMIT_NOFILE, (1, limits[1]))  # only fd 0, which stdin uses
     try:
         yield relent
     finally:

@@ -1,4 +1,4 @@
-"""Who goes by the tables of docs/ is understood as they say: limits, defaults and codes."""
+"""Tests that the code matches the limits, defaults and codes in the tables of docs/."""
 
 import re
 from pathlib import Path
@@ -26,30 +26,30 @@ def refusal(settings: dict[str, Any], kind: type = BrokerConfig) -> str:
     return ""
 
 
-def test_a_broker_takes_each_number_up_to_its_limits_and_no_further() -> None:
+def test_broker_settings_match_documented_defaults_and_limits() -> None:
     table = rows("settings.md", r"^\| `(\w+)` \| `(\d+)` \| (\d+) to (\d+) \|")
     for name, default, least, most in table:
         assert getattr(BrokerConfig(), name) == int(default), name
         for limit, step in ((int(least), -1), (int(most), 1)):
-            # At a limit it may contradict another setting, which is said in other words.
+            # A value at the limit may conflict with another setting, which gives a different error.
             assert f"{least} to {most}" not in refusal({name: limit}), name
             assert f"{least} to {most}" in refusal({name: limit + step}), name
 
 
-def test_each_code_on_the_wire_becomes_the_error_that_is_listed() -> None:
+def test_error_codes_match_the_documented_errors() -> None:
     for number, name, again in rows("protocol.md", r"^\| ([1-9]\d*) \| ([A-Z_]+) \| (yes|no|) ?\|"):
         error = error_from(ErrorInfo(int(number), "cause"))
         assert (error.code, error.retriable) == (name, again == "yes")
 
 
-def test_each_key_on_the_wire_has_the_bodies_that_are_listed() -> None:
+def test_api_keys_match_the_documented_messages() -> None:
     pattern = r"^\| (\d+) \| [A-Z_]+ \| \d+ to \d+ \| \[(\w+)\]\S+ \| \[(\w+)\]"
     for number, request, response in rows("protocol.md", pattern):
         api = APIS[ApiKey(int(number))]
         assert (api.request.__name__, api.response.__name__) == (request, response)
 
 
-def test_a_group_takes_each_number_up_to_its_limits_and_no_further() -> None:
+def test_group_settings_match_documented_defaults_and_limits() -> None:
     for name, *texts in rows("client.md", r"^\| `(\w+)` \| ([\d,]+) \| ([\d,]+) to ([\d,]+) \|"):
         default, least, most = (int(text.replace(",", "")) for text in texts)
         assert getattr(Settings(), name) == default, name

@@ -1,4 +1,4 @@
-"""Values are shared between threads, logs and replies without a copy: none can be changed."""
+"""Tests that value types are immutable, since threads, logs and responses share them uncopied."""
 
 import dataclasses
 import importlib
@@ -13,7 +13,7 @@ CHANGED_IN_PLACE = {
     "AsyncDelivery", "CoreMetrics", "Delivery", "Drops", "FoundSegments", "Member",
     "PartitionVerdict", "RecoveryReport",
 }  # fmt: skip
-"""Public structs that are state and no values. Bodies of the protocol are not frozen either."""
+"""Public structs that hold mutable state. Protocol messages are also exempt."""
 
 
 def public_classes() -> Iterator[type]:
@@ -25,13 +25,13 @@ def public_classes() -> Iterator[type]:
                     yield value
 
 
-def test_a_public_struct_is_frozen_unless_it_is_known_as_state() -> None:
+def test_public_structs_are_frozen_unless_listed_as_mutable() -> None:
     structs = [one for one in public_classes() if issubclass(one, msgspec.Struct)]
     thawed = [one for one in structs if not one.__struct_config__.frozen]
     assert {one.__name__ for one in thawed if not issubclass(one, Message)} == CHANGED_IN_PLACE
 
 
-def test_a_public_dataclass_is_frozen_and_slotted() -> None:
+def test_public_dataclasses_are_frozen_and_slotted() -> None:
     found = [one for one in public_classes() if dataclasses.is_dataclass(one)]
     assert found
     for one in found:

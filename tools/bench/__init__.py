@@ -1,1 +1,6 @@
-"""bench: measured beside a raw loop in the same run."""
+"""The benchmarks behind `ringlog bench`.
+
+Most benchmarks compare ringlog with a *raw loop*: a minimal program that moves the same records
+over the same sockets and files, without topics, retries or recovery. Each compared program is
+called a *side*. docs/benchmarks.md describes the method.
+"""

@@ -1,11 +1,8 @@
-"""The raw loop of several processes: what this machine can do with the same records on a majority.
+"""Minimal replicated log (a "raw loop") that is the baseline of `ringlog bench cluster`.
 
-Owns the yardstick of `ringlog bench cluster`: leader and followers over loopback TCP, each with
-CRC, write and fdatasync; the client is `raw_loop`'s. Imports the record codec; at most 80 lines.
-
-Invariants:
-    RC1  A batch is acknowledged only after an fdatasync that covers it on a majority.
-    RC2  Batches that wait together share one write and one fdatasync, in each process.
+A leader and its followers run as separate processes on loopback TCP. Each checks the CRC of its
+pending batches and stores them with one write and one fdatasync. A batch is acknowledged once a
+majority has flushed it. The client is `baseline_write.produce`. Keep this file within 80 lines.
 """
 
 import os
@@ -24,15 +21,15 @@ Socket = zmq.Socket[bytes]
 
 
 def serve(up: str, downs: list[str], path: str) -> None:
-    """Store what comes from `up`, until it is killed; lead whoever connects to `downs`."""
+    """Store batches from address `up` and replicate them to the followers at `downs`, forever."""
     router: Socket = zmq.Context.instance().socket(zmq.ROUTER)
     router.connect(up)
     followers: list[Socket] = [zmq.Context.instance().socket(zmq.DEALER) for _ in downs]
     for follower, address in zip(followers, downs, strict=True):
         follower.bind(address)
     file = os.open(path, os.O_CREAT | os.O_WRONLY | os.O_APPEND, 0o600)
-    waiting: list[tuple[int, bytes]] = []  # end offset, exclusive, and who is told
-    flushed = [0] * (1 + len(followers))  # end offset of each process, its own first
+    waiting: list[tuple[int, bytes]] = []  # (exclusive end offset, identity of the sender)
+    flushed = [0] * (1 + len(followers))  # flushed end offsets, this process first
     end = 0
     while True:
         ready = zmq.select([router, *followers], [], [])[0]
@@ -59,15 +56,15 @@ def serve(up: str, downs: list[str], path: str) -> None:
 
 @contextmanager
 def running(folder: Path, *, replicas: int) -> Iterator[Socket]:
-    """Start a process for each replica; yield a loopback TCP socket to the leader."""
+    """Start one process per replica, and yield a socket connected to the leader."""
     dealer: Socket
     with zmq.Context.instance().socket(zmq.DEALER) as dealer:
-        dealer.setsockopt(zmq.RCVTIMEO, 60_000)  # a process that died must not hang the run
+        dealer.setsockopt(zmq.RCVTIMEO, 60_000)  # do not hang if a server process dies
         dealer.setsockopt(zmq.SNDTIMEO, 60_000)
         dealer.setsockopt(zmq.LINGER, 0)
         up, *downs = (f"{HOST}:{dealer.bind_to_random_port(HOST)}" for _ in range(replicas))
         for address in downs:
-            dealer.unbind(address)  # the leader takes it
+            dealer.unbind(address)  # free the port for the leader to bind
         places = [(up, downs, f"{folder}/raw-leader.log")]
         places += [(each, [], f"{folder}/raw-{place}.log") for place, each in enumerate(downs)]
         with serving(serve, *places):

@@ -1,11 +1,7 @@
-"""Processes that serve a yardstick.
+"""Run the server processes of the benchmark baselines (the "raw loops").
 
-Owns their start and their end. Must not know what they serve.
-
-Invariants:
-    YP1 They end with the block, however that ends; Ctrl-C, which a terminal sends to all of its
-        processes, is not for them.
-    YP2 They are watched as long as it runs (`watch`).
+The processes ignore Ctrl-C and are killed when the `with` block ends. If one exits early, the
+benchmark fails.
 """
 
 import multiprocessing
@@ -24,11 +20,11 @@ _STDERR = 2
 
 @contextmanager
 def serving(serve: Callable[..., None], *arguments: Sequence[object]) -> Iterator[None]:
-    """Run `serve` in a process of its own for each of `arguments`, as long as the block runs."""
+    """Run `serve(*args)` in a separate process for each item of `arguments`, during the block."""
     spawn = multiprocessing.get_context("spawn").Process
     with temporary_folder() as folder, ExitStack() as stack:
-        # They inherit what is blocked here; a Ctrl-C that comes meanwhile is heard behind it.
-        resource_tracker.ensure_running()  # its start, else with the first process, would unblock
+        # The children inherit the blocked SIGINT. This process receives it once it is unblocked.
+        resource_tracker.ensure_running()  # if started later, it would unblock SIGINT
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
         try:
             for number, each in enumerate(arguments, 1):

@@ -1,7 +1,7 @@
-"""The raw loop of readers: the same files, read, checked and decoded, and nothing else.
+"""Minimal log reader (a "raw loop") that is the baseline of `bench consume` and `bench replay`.
 
-Owns the yardstick of `ringlog bench consume` and `replay`: whole batches out of segment files,
-in this process or from another over loopback TCP. Imports the record codec; at most 80 lines.
+It reads whole batches from segment files, checks their CRC and decodes them. The files are read
+either in this process or by a server process over loopback TCP. Keep this file within 80 lines.
 """
 
 import os
@@ -18,11 +18,11 @@ from ringlog.tools.bench.baseline_process import serving
 CHUNK_BYTES = 1 << 20
 Socket = zmq.Socket[bytes]
 AHEAD = 16
-"""Most chunks on their way."""
+"""Maximum number of chunks queued on each socket."""
 
 
 def chunks(files: list[Path]) -> Iterator[bytes]:
-    """Whole batches of `files`, about a mebibyte at a time."""
+    """Yield the contents of `files` in chunks of whole batches, about 1 MiB each."""
     for path in files:
         file, position = os.open(path, os.O_RDONLY), 0
         while data := os.pread(file, CHUNK_BYTES, position):
@@ -33,19 +33,19 @@ def chunks(files: list[Path]) -> Iterator[bytes]:
 
 
 def decoded(data: bytes) -> Iterator[list[Record]]:
-    """The records of each batch of a chunk, its CRC checked."""
+    """Check the CRC of each batch in a chunk, and yield its records."""
     for position, _ in iter_batches(data):
         header = check_batch(data, position, max_bytes=1 << 26)
         yield decode_records(data, position, header)
 
 
 def read(files: list[Path]) -> int:
-    """Read and decode `files` here; gives how many records there were."""
+    """Read and decode `files` in this process. Return the number of records."""
     return sum(len(records) for data in chunks(files) for records in decoded(data))
 
 
 def serve(address: str, files: list[Path]) -> None:
-    """Send all chunks, then an empty one, for each frame that comes, until it is killed."""
+    """Answer each request with all chunks of `files` and then an empty frame, forever."""
     socket: Socket = zmq.Context.instance().socket(zmq.DEALER)
     socket.setsockopt(zmq.SNDHWM, AHEAD)
     socket.connect(address)
@@ -58,10 +58,10 @@ def serve(address: str, files: list[Path]) -> None:
 
 @contextmanager
 def running(files: list[Path]) -> Iterator[Socket]:
-    """Start the server in a process of its own; yield a loopback TCP socket to it."""
+    """Start the server process, and yield a socket connected to it."""
     dealer: Socket
     with zmq.Context.instance().socket(zmq.DEALER) as dealer:
-        dealer.setsockopt(zmq.RCVTIMEO, 60_000)  # a server that died must not hang the run
+        dealer.setsockopt(zmq.RCVTIMEO, 60_000)  # do not hang if the server process dies
         dealer.setsockopt(zmq.SNDTIMEO, 60_000)
         dealer.setsockopt(zmq.RCVHWM, AHEAD)
         dealer.setsockopt(zmq.LINGER, 0)
@@ -71,7 +71,7 @@ def running(files: list[Path]) -> Iterator[Socket]:
 
 
 def fetch(dealer: Socket) -> int:
-    """Have the files sent, and decode them; gives how many records there were."""
+    """Request the files from the server and decode them. Return the number of records."""
     dealer.send(b"all")
     count = 0
     while data := dealer.recv():

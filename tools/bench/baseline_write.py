@@ -1,11 +1,9 @@
-"""The raw loop: what this machine can do with the same records and nothing else.
+"""Minimal log writer (a "raw loop") that is the baseline of the produce benchmarks.
 
-Owns the yardstick of `ringlog bench`: encode, ROUTER/DEALER, CRC, write and fdatasync before
-each ack. Imports the record codec, at most 80 lines. The ratio to it prices what it leaves out.
-
-Invariants:
-    RL1  A batch is acknowledged only after the fdatasync that covers it.
-    RL2  Batches that wait together share one write and one fdatasync, as in the broker.
+The client encodes batches and sends them over a ZeroMQ DEALER socket. The server checks their CRC,
+writes them and calls fdatasync before it acknowledges them. As in the broker, pending batches share
+one write and one fdatasync. Comparing ringlog with this program shows the cost of everything else
+that ringlog does. Keep this file within 80 lines.
 """
 
 import os
@@ -26,7 +24,7 @@ IN_FLIGHT = 16
 
 
 def serve(address: str, path: str, flush: bool) -> None:  # noqa: FBT001  # a process target
-    """Answer batches from `address`, until it is killed; write them to `path`."""
+    """Append the batches received from `address` to `path` and acknowledge them, forever."""
     router: Socket = zmq.Context.instance().socket(zmq.ROUTER)
     router.connect(address)
     offset, file = 0, os.open(path, os.O_CREAT | os.O_WRONLY | os.O_APPEND, 0o600)
@@ -49,10 +47,10 @@ def serve(address: str, path: str, flush: bool) -> None:  # noqa: FBT001  # a pr
 
 @contextmanager
 def running(folder: Path, *, flush: bool = True) -> Iterator[Socket]:
-    """Start the server in a process of its own; yield a loopback TCP socket to it."""
+    """Start the server process, and yield a socket connected to it."""
     dealer: Socket
     with zmq.Context.instance().socket(zmq.DEALER) as dealer:
-        dealer.setsockopt(zmq.RCVTIMEO, 60_000)  # a server that died must not hang the run
+        dealer.setsockopt(zmq.RCVTIMEO, 60_000)  # do not hang if the server process dies
         dealer.setsockopt(zmq.SNDTIMEO, 60_000)
         dealer.setsockopt(zmq.LINGER, 0)
         address = f"tcp://127.0.0.1:{dealer.bind_to_random_port('tcp://127.0.0.1')}"
@@ -61,7 +59,10 @@ def running(folder: Path, *, flush: bool = True) -> Iterator[Socket]:
 
 
 def produce(dealer: Socket, values: list[bytes] | bytes, batches: int) -> float:
-    """Send `values`, or a ready batch, so many times over, each acknowledged; return seconds."""
+    """Send `batches` batches and return the seconds until all are acknowledged.
+
+    `values` is either a list of values to encode for each batch, or an already encoded batch.
+    """
     waiting, start = 0, time.perf_counter()
     for _ in range(batches):
         if waiting == IN_FLIGHT:

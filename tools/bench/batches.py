@@ -1,8 +1,4 @@
-"""`ringlog bench batches`: throughput against the size of batches.
-
-Owns which sizes, and how much is sent at each; what is compared is what `ringlog bench produce`
-compares.
-"""
+"""`ringlog bench batches`: run the produce benchmark at a range of batch sizes."""
 
 from pathlib import Path
 
@@ -12,19 +8,19 @@ from ringlog.tools.bench.plot import Chart, Line
 from ringlog.tools.bench.workdir import check_room
 
 SIZES = (1, 4, 16, 64, 256, 1024, 4096, 16_384)
-"""Records per batch, as far as they fit."""
+"""Batch sizes to measure, in records. They are capped at what fits into a producer batch."""
 
 BATCHES = 1000
-"""Most batches a run, so that small ones do not take minutes."""
+"""Maximum number of batches per run, so that small batch sizes do not take minutes."""
 
 
 def measure(
     folder: Path | None, *, records: int, value_bytes: int, runs: int
 ) -> dict[int, Comparison]:
-    """`ringlog bench produce` at each of `SIZES`; `records` a run at most."""
+    """Run the produce benchmark at each of `SIZES`, with at most `records` records per run."""
     sizes = sorted({produce.fitting(size, value_bytes) for size in SIZES})
     most = max(max(1, min(records // size, BATCHES)) * size for size in sizes)
-    check_room(folder, produce.written_bytes(most, value_bytes, runs))  # not after the small ones
+    check_room(folder, produce.written_bytes(most, value_bytes, runs))  # fail before any run
     return {
         size: produce.measure(
             folder,
@@ -38,7 +34,7 @@ def measure(
 
 
 def chart(found: dict[int, Comparison]) -> Chart:
-    """A line for each side."""
+    """Return a chart of throughput by batch size, with one line per compared program."""
     names = [side.name for side in next(iter(found.values())).sides]
     return Chart(
         "Throughput against batch size, flushed before ack",

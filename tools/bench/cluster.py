@@ -1,8 +1,8 @@
-"""`ringlog bench cluster`: three brokers beside the raw loop of as many processes, in turns.
+"""`ringlog bench cluster`: compare three brokers with a minimal replicated log.
 
-Owns the method: one partition with several replicas, `BatchProducer`, values of equal size
-without key, deliveries created and kept, everything flushed on a majority before it is
-acknowledged; both sides write to the same file system.
+A `BatchProducer` sends values of equal size, without keys, to one replicated partition and keeps
+every `Delivery`. Both programs use the same file system and acknowledge a batch only after a
+majority has flushed it.
 """
 
 from pathlib import Path
@@ -24,7 +24,7 @@ def measure(
     runs: int,
     replication_factor: int,
 ) -> Comparison:
-    """Both sides `runs` times in turns."""
+    """Measure the cluster and the baseline alternately, `runs` times each."""
     value = b"x" * value_bytes
     batch_records = fitting(batch_records, value_bytes)
     batches = max(1, records // batch_records)

@@ -1,11 +1,7 @@
-"""A broker or a cluster in processes of its own, for benchmarks.
+"""Run a broker or a three-broker cluster as child processes for a benchmark.
 
-Owns start and stop of ZooKeeper and the brokers, and when they count as ready. Must not know what
-is measured.
-
-Invariants:
-    BC1 The processes this module started have ended before the context ends.
-    BC2 They are watched as long as they are needed (`watch`).
+The processes have exited by the time the `with` block ends. If one exits early, the benchmark
+fails.
 """
 
 import time
@@ -27,13 +23,13 @@ _POLL_S = 0.2
 
 
 def needed(broker: BrokerProcess) -> AbstractContextManager[None]:
-    """A block in which a broker that has been started must not end."""
+    """Return a context manager that fails if the running `broker` exits during the block."""
     return watched(broker.name.replace("-", " "), broker.pid, broker.log_path)
 
 
 @contextmanager
 def running_broker(folder: Path) -> Iterator[str]:
-    """A broker with its data in `folder`, for as long as the block runs: its address."""
+    """Run a broker with its data in `folder` during the block, and yield its address."""
     broker = BrokerProcess(folder)
     try:
         broker.start()
@@ -46,7 +42,7 @@ def running_broker(folder: Path) -> Iterator[str]:
 
 @contextmanager
 def running_cluster(folder: Path) -> Iterator[LocalCluster]:
-    """Start ZooKeeper and three brokers with their data in `folder`; each knows all of them."""
+    """Run ZooKeeper and three brokers in `folder`. Yield once all brokers see each other."""
     zookeeper = ZooKeeperServer(folder / "zookeeper", port=free_port())
     zookeeper.folder.mkdir()
     try:
@@ -68,13 +64,13 @@ def running_cluster(folder: Path) -> Iterator[LocalCluster]:
 def make_led_topic(
     cluster: LocalCluster, name: str, *, partitions: int, replication_factor: int
 ) -> float:
-    """Create a topic and wait until each partition has a leader; gives the seconds it took."""
+    """Create a topic and wait until every partition has a leader. Return the elapsed seconds."""
     began_s = time.monotonic()
     with cluster.admin(request_timeout_ms=TOPIC_TIMEOUT_MS) as admin:
         admin.create_topic(name, partitions, replication_factor)
         while any(row.leader < 0 for row in admin.describe_topic(name).partitions):
             if time.monotonic() - began_s > TOPIC_TIMEOUT_MS / 1000:
-                raise RuntimeError(f"not every partition of {name} has a leader")
+                raise RuntimeError(f"timed out waiting for a leader for every partition of {name}")
             time.sleep(_POLL_S)
     return time.monotonic() - began_s
 
@@ -87,5 +83,8 @@ def _wait_until_settled(address: str) -> None:
             if len(seen.brokers) == BROKERS and seen.controller >= 0:
                 return
             if time.monotonic() > deadline_s:
-                raise RuntimeError(f"the broker at {address} does not know all {BROKERS} brokers")
+                raise RuntimeError(
+                    f"timed out waiting for the broker at {address} to see a controller and "
+                    f"all {BROKERS} brokers"
+                )
             time.sleep(_POLL_S)

@@ -1,13 +1,11 @@
-"""Several ways to move the same records, run in turns and compared pair by pair.
+"""Compare the throughput of several programs ("sides") that move the same records.
 
-Owns the turns, the warm-up and the figures. Must not know what a side does.
+Every side runs once per round, and the starting side rotates, so that drift in the machine's speed
+affects all sides equally. Ratios are computed within a round. The first round is a warm-up and is
+discarded.
 
-Invariants:
-    CT1 Every side runs once a round, and who begins changes from round to round, so that a
-        machine whose speed drifts troubles all of them alike.
-    CT2 A ratio is taken within one round; the first round counts for nobody.
-    CT3 Processor time is that of this process and of all that it started: other load lengthens
-        it a little, and all sides alike.
+CPU time is measured for this process and all its descendants. It is less sensitive than wall-clock
+time to other load on the machine.
 """
 
 import logging
@@ -24,39 +22,39 @@ _log = logging.getLogger(__name__)
 
 
 class Side(NamedTuple):
-    """One way to do it."""
+    """One of the programs being compared."""
 
     name: str
     run: Callable[[], float]
-    """Do it once; gives records per second."""
+    """Function that performs one run and returns its rate in records per second."""
     part: float = 1
-    """It moves one record for so many of the others."""
+    """Factor applied to the CPU time of a side that moves only 1/N of the records."""
 
 
 class SideFigures(msgspec.Struct):
-    """What one side reached."""
+    """The results of one compared program."""
 
     name: str
     rates: Spread
     """Records per second."""
     ratio: Spread
-    """The first side's rate / this one's, round by round."""
+    """The first side's rate divided by this side's rate, computed per round."""
     cpu_ratio: float
-    """The first side's records per second of processor time / this one's, over all rounds."""
+    """The first side's records per CPU second divided by this side's, over all rounds."""
 
 
 class Comparison(msgspec.Struct):
-    """All sides; the first is what the others are the yardstick of."""
+    """The results of a comparison. All ratios compare the first side with the others."""
 
     what: str
     records: int
     value_bytes: int
     runs: int
     load_average: float
-    """Of the last minute, when it ended: this benchmark and whatever else ran."""
+    """The machine's one-minute load average at the end, including the benchmark's own load."""
     sides: list[SideFigures]
     settings: dict[str, str] = {}
-    """Of each side, by name, where it has any that matter."""
+    """Notable settings of the compared programs, by side name."""
 
 
 def compare(
@@ -68,7 +66,7 @@ def compare(
     value_bytes: int,
     settings: dict[str, str] | None = None,
 ) -> Comparison:
-    """Run every side `runs` times in turns, after a warm-up of each."""
+    """Run one warm-up round and `runs` measured rounds of all sides, and return the results."""
     rates: dict[str, list[float]] = {side.name: [] for side in sides}
     cpu_s = dict.fromkeys(rates, 0.0)
     for number in range(runs + 1):

@@ -1,8 +1,8 @@
-"""`ringlog bench consume`: `Consumer` beside the raw loop of readers, in turns.
+"""`ringlog bench consume`: compare ringlog's consumers with a minimal log reader.
 
-Owns the method: one partition that was written before; the sides read all of it, as objects,
-from the first record to the last. In a group every record is acknowledged by itself, and a run
-ends when the coordinator has stored that; each run is a new group.
+Each program reads a pre-filled partition from start to end and builds an object for every record.
+Group consumers use a new group in each run and ack each record individually. Their run ends when
+the coordinator has stored all acks.
 """
 
 import asyncio
@@ -27,7 +27,7 @@ HEADERS = {"trace_id": "4bf92f3577b34da6"}
 def measure(
     folder: Path | None, *, records: int, value_bytes: int, batch_records: int, runs: int
 ) -> Comparison:
-    """Read `records` on each side; groups have one member."""
+    """Read `records` records with each kind of consumer. Each group has one member."""
     batch_records = fitting(batch_records, value_bytes)
     with (
         folder_with_room(folder, 2 * records * value_bytes) as place,
@@ -70,7 +70,7 @@ def fill(
     key: bytes | None = None,
     headers: Mapping[str, str] | None = None,
 ) -> None:
-    """Make a topic and write the records that will be read, all alike."""
+    """Create a topic and write `records` identical records to it."""
     with Admin(address) as admin:
         admin.create_topic(topic)
     value = b"x" * value_bytes
@@ -83,34 +83,34 @@ def fill(
 
 
 def segments(folder: Path) -> list[Path]:
-    """Segment files of the partition that `fill` made, in order."""
+    """Return the segment files of the benchmark partition, in offset order."""
     found = sorted(folder.glob(f"*/{TOPIC}-0/*.log"))
     assert found, f"the broker in {folder} has no partition {TOPIC}-0"
     return found
 
 
 def rate_of(read: Callable[[], int]) -> float:
-    """Records per second of a call that tells how many it read."""
+    """Time `read`, which returns a record count, and return records per second."""
     start = time.perf_counter()
     return read() / (time.perf_counter() - start)
 
 
 def read_all(consumer: Consumer, records: int) -> float:
-    """Poll from the beginning to the last record."""
+    """Poll `records` records from the start of the partition. Return records per second."""
     consumer.seek_to_beginning()
     left = records
     start = time.perf_counter()
     while left > 0:
         got = len(consumer.poll(POLL_S))
-        assert got, "the broker does not answer"
+        assert got, "poll timed out without records"
         left -= got
     return records / (time.perf_counter() - start)
 
 
 def read_in_group(address: str, topic: str, records: int, *, group_mode: str = "ordered") -> float:
-    """Iterate as the only member of a new group, acknowledge each record, and commit.
+    """Consume, ack and commit as the only member of a new group. Return records per second.
 
-    The clock starts at the first record: how long a join takes is no matter of rate.
+    Timing starts at the first record, so that joining the group is not measured.
     """
     group_id = f"{group_mode}-{time.monotonic_ns()}"
     with Consumer(
@@ -120,7 +120,7 @@ def read_in_group(address: str, topic: str, records: int, *, group_mode: str = "
         found = iter(consumer)
         ack(next(found))
         start = time.perf_counter()
-        # The range comes first: the one that ends the loop must not take a record.
+        # The range comes first, so that zip stops without waiting for one more record.
         for _, record in zip(range(records - 1), found, strict=False):
             ack(record)
         consumer.commit()
@@ -129,7 +129,7 @@ def read_in_group(address: str, topic: str, records: int, *, group_mode: str = "
 
 @contextmanager
 def reading_async(address: str) -> Iterator[Callable[[int], float]]:
-    """Yield `read_all` of an `AsyncConsumer` in a loop of its own."""
+    """Yield a function like `read_all` that runs an `AsyncConsumer` in its own event loop."""
     with asyncio.Runner() as loop:
         consumer = AsyncConsumer(TOPIC, bootstrap_servers=address)
         try:
@@ -144,6 +144,6 @@ async def _read_all(consumer: AsyncConsumer, records: int) -> float:
     start = time.perf_counter()
     while left > 0:
         got = len(await consumer.poll(POLL_S))
-        assert got, "the broker does not answer"
+        assert got, "poll timed out without records"
         left -= got
     return records / (time.perf_counter() - start)

@@ -1,8 +1,8 @@
-"""`ringlog bench idle`: what three brokers use while nobody asks anything of them.
+"""`ringlog bench idle`: measure the CPU and memory use of three idle brokers.
 
-Owns the method: a topic of many partitions, each with its leader; a pause until what creating it
-left behind is done; then processor time of each broker's process over a window, and its memory at
-the end of that. There is no raw side: the yardstick is a core.
+The benchmark creates a topic with many partitions, waits for their leaders, and pauses until the
+remaining start-up work is done. It then measures each broker's CPU time over an interval, and its
+resident memory at the end. There is no baseline program.
 """
 
 import logging
@@ -22,30 +22,30 @@ SETTLE_S = 15.0
 
 
 class BrokerIdle(msgspec.Struct):
-    """One broker over the window."""
+    """One broker's resource use during the measured interval."""
 
     broker_id: int
     core_percent: float
-    """Processor time in percent of the window: 100 is one core."""
+    """CPU use, where 100 is one full core."""
     rss_bytes: int
 
 
 class IdleFigures(msgspec.Struct):
-    """All brokers."""
+    """The results of the idle benchmark."""
 
     partitions: int
     replication_factor: int
     seconds: float
-    """Length of the window, as it was."""
+    """Actual length of the measured interval."""
     made_s: float
-    """From the request to create the topic until each partition had a leader."""
+    """Seconds from the create-topic request until every partition had a leader."""
     brokers: list[BrokerIdle]
 
 
 def measure(
     folder: Path | None, *, partitions: int, replication_factor: int, seconds: int
 ) -> IdleFigures:
-    """Start, let it come to rest, and look twice, `seconds` apart."""
+    """Start a cluster, let it become idle, and measure its resource use for `seconds`."""
     with (
         folder_with_room(folder) as place,
         running_cluster(place) as cluster,
@@ -54,7 +54,7 @@ def measure(
         made_s = make_led_topic(
             cluster, TOPIC, partitions=partitions, replication_factor=replication_factor
         )
-        _log.info("leaving them alone for %d s", SETTLE_S + seconds)
+        _log.info("leaving the brokers idle for %d s", SETTLE_S + seconds)
         time.sleep(SETTLE_S)
         pids = [broker.pid for broker in cluster.brokers]
         began_s = time.monotonic()
@@ -75,6 +75,6 @@ def measure(
 
 
 def broker_idle(broker_id: int, before: Usage, after: Usage, window_s: float) -> BrokerIdle:
-    """What one broker used between two looks that lie `window_s` apart."""
+    """Compute one broker's resource use from two samples taken `window_s` seconds apart."""
     used_s = after.cpu_s - before.cpu_s
     return BrokerIdle(broker_id, 100 * used_s / window_s, after.rss_bytes)

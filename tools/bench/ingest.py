@@ -1,8 +1,8 @@
-"""`ringlog bench ingest`: ready batches into a broker, beside the raw loop, in turns.
+"""`ringlog bench ingest`: compare a broker with a minimal log writer on pre-encoded batches.
 
-Owns the method: the same encoded batch over and over, from a client that does nothing but send
-and count answers, so that the broker is what is measured. Sixteen are on their way at a time.
-With `flush` both sides flush before they acknowledge, else both leave that to the kernel.
+The client only sends one encoded batch repeatedly, with 16 requests in flight, so the result
+reflects the server's cost. With `flush`, both servers flush before they acknowledge. Otherwise both
+leave flushing to the kernel.
 """
 
 import time
@@ -40,7 +40,7 @@ _results = msgspec.msgpack.Decoder(ProduceResponse)
 def measure(
     folder: Path | None, *, batches: int, batch_bytes: int, value_bytes: int, runs: int, flush: bool
 ) -> Comparison:
-    """Both sides `runs` times in turns; a batch is as large as fits `batch_bytes`."""
+    """Measure the broker and the baseline alternately, with batches of about `batch_bytes`."""
     values = [b"x" * value_bytes] * max(1, batch_bytes // (value_bytes + 8))
     batch = encode_batch(values, timestamps=time.time_ns() // 1_000_000)
     records = batches * len(values)
@@ -72,7 +72,7 @@ def measure(
 def send_all(
     socket: baseline_write.Socket, body: ProduceRequest, batch: bytes, batches: int
 ) -> float:
-    """Send `batch` so many times, each acknowledged; gives seconds."""
+    """Send `batch` `batches` times and return the seconds until all are acknowledged."""
     version = APIS[ApiKey.PRODUCE].max_version
     start = time.perf_counter()
     for number in range(batches):
@@ -94,14 +94,14 @@ def _check_answer(socket: baseline_write.Socket) -> None:
 
 @contextmanager
 def connected(address: str) -> Iterator[baseline_write.Socket]:
-    """Connect to a broker and greet it."""
+    """Connect to a broker, perform the protocol handshake, and yield the socket."""
     socket: baseline_write.Socket = zmq.Context.instance().socket(zmq.DEALER)
     try:
         socket.setsockopt(zmq.RCVTIMEO, TIMEOUT_MS)
         socket.setsockopt(zmq.SNDTIMEO, TIMEOUT_MS)
         socket.connect(f"tcp://{address}")
         socket.send(Link(address).greeting("ringlog-bench", __version__))
-        assert decode_response(socket.recv()).error is None, "the broker is of this version"
+        assert decode_response(socket.recv()).error is None, "the broker rejected the handshake"
         yield socket
     finally:
         socket.close(0)

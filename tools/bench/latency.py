@@ -1,8 +1,8 @@
-"""`ringlog bench latency`: a lone `send().result()` beside a raw round trip and a flush.
+"""`ringlog bench latency`: measure the latency of a single `send().result()`.
 
-Owns the method: one record at a time, each waited for; the raw side is the same record through
-the raw loop without a flush (round trip, its write to the page cache included) and an fdatasync
-of one more such record in this process; all three take turns.
+The baseline is the sum of two separate measurements: a round trip of the same record through the
+minimal log writer without a flush, and an fdatasync of one record in this process. The three
+measurements alternate in blocks.
 """
 
 import os
@@ -20,11 +20,11 @@ from ringlog.tools.bench.workdir import folder_with_room
 TOPIC = "bench"
 RESULT_TIMEOUT_S = 30
 BLOCK = 100
-"""Records of one side before the next has its turn."""
+"""Number of records in one block of measurements."""
 
 
 class LatencyFigures(msgspec.Struct):
-    """Microseconds; each a spread over blocks of `BLOCK` records."""
+    """Latencies in microseconds, each as the spread over all blocks of `BLOCK` records."""
 
     records: int
     p50: Spread
@@ -32,11 +32,11 @@ class LatencyFigures(msgspec.Struct):
     round_trip_p50: Spread
     fdatasync_p50: Spread
     ratio: Spread
-    """p50 / (raw round trip p50 + fdatasync p50), block by block."""
+    """ringlog's p50 divided by (round-trip p50 + fdatasync p50), computed per block."""
 
 
 def measure(folder: Path | None, *, blocks: int) -> LatencyFigures:
-    """Measure `blocks` blocks after one of warm-up."""
+    """Run one warm-up block and `blocks` measured blocks."""
     value = b"x" * 100
     rows: list[tuple[float, float, float, float]] = []
     with (

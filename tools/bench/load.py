@@ -1,9 +1,11 @@
-"""`ringlog bench load`: how long a record takes while so many others are sent each second.
+"""`ringlog bench load`: measure produce latency at a range of steady send rates.
 
-Owns the method: records fall due at a steady rate, whatever became of those before; one of each
-millisecond is timed, from the moment it was due to its acknowledgement, so that a stall counts for
-all who waited behind it. The raw side sends what is due as one batch through the raw loop, flushed
-before it is acknowledged as well. Both sides take turns at each rate.
+Records are scheduled at a fixed rate, regardless of earlier acknowledgements. One record per
+millisecond is timed from its scheduled send time to its acknowledgement, so a stall also counts
+against the records that it delays (no coordinated omission).
+
+The baseline sends the records of each millisecond as one batch to the minimal log writer, which
+also flushes before it acknowledges. The two programs alternate at each rate.
 """
 
 import logging
@@ -28,7 +30,7 @@ from ringlog.tools.bench.workdir import folder_with_room
 _log = logging.getLogger(__name__)
 
 RATES = (100, 1_000, 10_000, 50_000, 100_000, 200_000, 400_000, 800_000)
-"""Records per second."""
+"""Send rates to measure, in records per second."""
 
 SHARES = {"p50": 0.5, "p99": 0.99, "p99.9": 0.999}
 TICK_S = 0.001
@@ -36,26 +38,26 @@ WARM_UP_S = 0.2
 
 
 class LoadFigures(msgspec.Struct):
-    """One side at one rate; milliseconds."""
+    """The results of one program at one send rate."""
 
     side: str
     rate: int
-    """Records per second that were asked for."""
+    """Target rate in records per second."""
     reached: float
-    """Records per second, median."""
+    """Median achieved rate in records per second."""
     latency: dict[str, Spread]
-    """By the name of the percentile, over all runs."""
+    """Latency in milliseconds over all runs, by percentile name."""
 
 
 class Sent(msgspec.Struct):
-    """One run of one side."""
+    """The achieved rate and the latency samples of a single run."""
 
     reached: float
     latencies_s: list[float]
 
 
 def measure(folder: Path | None, *, value_bytes: int, seconds: int, runs: int) -> list[LoadFigures]:
-    """Both sides at each of `RATES`, `runs` times in turns for `seconds` each."""
+    """Measure ringlog and the baseline at each of `RATES`, in `runs` runs of `seconds` each."""
     value = b"x" * value_bytes
     found = []
     data_bytes = round(2 * sum(RATES) * (WARM_UP_S + runs * seconds) * value_bytes)
@@ -72,7 +74,7 @@ def measure(folder: Path | None, *, value_bytes: int, seconds: int, runs: int) -
             "raw loop": lambda rate, length_s: raw_at(socket, value, rate, length_s),
         }
         for rate in RATES:
-            _log.info("%s records/s, for %s s in each of %d runs", f"{rate:,}", seconds, runs)
+            _log.info("%s records/s for %s s, %d runs", f"{rate:,}", seconds, runs)
             for run in sides.values():
                 run(rate, WARM_UP_S)
             turns = [{side: run(rate, seconds) for side, run in sides.items()} for _ in range(runs)]
@@ -81,7 +83,7 @@ def measure(folder: Path | None, *, value_bytes: int, seconds: int, runs: int) -
 
 
 def figures(side: str, rate: int, sent: list[Sent]) -> LoadFigures:
-    """Percentiles of each run, and how those spread."""
+    """Compute the latency percentiles of each run and their spread across runs."""
     return LoadFigures(
         side=side,
         rate=rate,
@@ -94,7 +96,7 @@ def figures(side: str, rate: int, sent: list[Sent]) -> LoadFigures:
 
 
 def chart(found: list[LoadFigures]) -> Chart:
-    """A line for each side and percentile."""
+    """Return a chart of latency by send rate, with one line per program and percentile."""
     lines = []
     for side in dict.fromkeys(row.side for row in found):
         rows = [row for row in found if row.side == side]
@@ -107,7 +109,7 @@ def chart(found: list[LoadFigures]) -> Chart:
 
 
 def due(rate: int, length_s: float) -> Iterator[tuple[float, int]]:
-    """When records fall due, and how many: at least a millisecond apart, evenly."""
+    """Yield (scheduled time, record count) at even intervals of at least one millisecond."""
     start_s = time.perf_counter()
     step_s = max(TICK_S, 1 / rate)
     sent = 0
@@ -118,7 +120,11 @@ def due(rate: int, length_s: float) -> Iterator[tuple[float, int]]:
 
 
 def send_at(producer: BatchProducer, value: bytes, rate: int, length_s: float) -> Sent:
-    """Send at `rate`, wait for all. Raises RinglogError: a delivery failed."""
+    """Send at `rate` for `length_s` seconds and wait for all acknowledgements.
+
+    Raises:
+        RinglogError: A delivery failed.
+    """
     first: Delivery | None = None
     last: Delivery | None = None
     errors: list[RinglogError] = []
@@ -145,19 +151,19 @@ def send_at(producer: BatchProducer, value: bytes, rate: int, length_s: float) -
     if errors:
         raise errors[0]
     if first is not None and last is not None:
-        check_stored(first.result(0), last.result(0), records)  # those not timed, too
+        check_stored(first.result(0), last.result(0), records)  # includes untimed records
     return Sent(reached, latencies_s)
 
 
 def raw_at(socket: baseline_write.Socket, value: bytes, rate: int, length_s: float) -> Sent:
-    """The same through the raw loop; answers are taken while the next records fall due."""
+    """Like `send_at`, but for the baseline. Receives acks while waiting for the next send."""
     latencies_s: list[float] = []
     waiting: list[float] = []
     now = time.perf_counter
 
     def take(until_s: float) -> None:
         while waiting and (left_s := until_s - now()) > 0:
-            # Asked first: the descriptor tells of each change once.
+            # Poll before select, because a ZeroMQ file descriptor is edge-triggered.
             if socket.poll(0):
                 socket.recv()
                 latencies_s.append(now() - waiting.pop(0))
@@ -174,5 +180,5 @@ def raw_at(socket: baseline_write.Socket, value: bytes, rate: int, length_s: flo
         waiting.append(due_s)
         records += count
     take(now() + FLUSH_TIMEOUT_S)
-    assert not waiting, "the raw loop does not answer"
+    assert not waiting, "timed out waiting for acknowledgements from the raw loop"
     return Sent(records / (now() - start_s), latencies_s)

@@ -1,6 +1,4 @@
-"""What a figure depends on beside ringlog: versions, the load, and the file system of the run.
-
-Owns how they are found out and named. Must not know what is measured.
+"""Describe the environment of a benchmark run: software versions, load and file system.
 
 Source: proc_pid_mountinfo(5).
 """
@@ -19,7 +17,7 @@ IN_MEMORY = ("tmpfs", "ramfs")
 
 
 def facts(folder: Path | None) -> dict[str, object]:
-    """For `--json`, of a run in `folder` (None: the temporary one) that has just ended."""
+    """Return the environment fields of `--json` for a run in `folder` (None: the temp dir)."""
     return {
         "ringlog_version": __version__,
         "python": platform.python_version(),
@@ -31,22 +29,23 @@ def facts(folder: Path | None) -> dict[str, object]:
 
 
 def at_load(title: str) -> str:
-    """`title` with the load of the last minute."""
+    """Return `title` with the one-minute load average appended."""
     return f"{title}; load average {os.getloadavg()[0]:.1f}"
 
 
 def caveat(folder: Path | None) -> str | None:
-    """Why the figures of a run in `folder` are not what their titles say; None: they are."""
+    """Return a warning if `folder` is on an in-memory file system, else None."""
     if (kind := file_system(folder)) not in IN_MEMORY:
         return None
     return (
-        f"{folder or tempfile.gettempdir()} is in memory ({kind}): a flush does nothing there, "
-        "and no read is cold (for figures of a disk name a folder on one: --data-dir)"
+        f"{folder or tempfile.gettempdir()} is in memory ({kind}), so flushes do "
+        "nothing and all reads are cached; use --data-dir to choose a directory on a "
+        "disk"
     )
 
 
 def file_system(folder: Path | None) -> str | None:
-    """Its type, as `ext4`; None where no mount has the device of `folder`."""
+    """Return the file system type of `folder`, such as `ext4`, or None if it is unknown."""
     try:
         device = (folder or Path(tempfile.gettempdir())).stat().st_dev
         mounts = MOUNTS.read_text(errors="replace").splitlines()

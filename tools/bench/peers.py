@@ -1,8 +1,8 @@
-"""`ringlog bench peers`: other brokers that flush before they answer, in the same turns.
+"""`ringlog bench peers`: compare ringlog with other brokers that flush before they acknowledge.
 
-Owns the method: records of equal size into one partition or stream, then out of it by a group of
-one member that acknowledges each record. Every side writes to the same file system, through the
-Python client that its makers give, in the quickest way it has.
+Records of equal size are written to one partition or stream. A group with one member then reads
+them and acks each record. All brokers use the same file system, and each is driven by its official
+Python client in the fastest way that the client offers.
 """
 
 import importlib.util
@@ -27,43 +27,43 @@ BATCH_RECORDS = 1024
 
 
 class Connection(Protocol):
-    """To a running peer."""
+    """A client connection to one of the other brokers."""
 
     def produce(self, value: bytes, records: int) -> float:
-        """Send; records per second."""
+        """Send `records` records. Return records per second."""
 
     def consume(self, records: int) -> float:
-        """Read from the first one as a new group, acknowledge each; records per second."""
+        """Read and ack `records` records with a new group. Return records per second."""
 
 
 class Peer(Protocol):
-    """What a module of a peer has."""
+    """The interface of an adapter module for another broker, such as `redis_peer`."""
 
     NAME: str
     SETTINGS: str
     SERVER: str
     MODULES: tuple[str, ...]
     INSTALL: str
-    """The command that installs `SERVER`; `MODULES` come with the extra `bench`."""
+    """The command that installs `SERVER`. The `bench` extra installs `MODULES`."""
     PART: int
-    """It moves one record for so many of the others."""
+    """N, if this broker is given only 1/N of the records in each run."""
 
     def running(self, folder: Path) -> AbstractContextManager[Connection]:
-        """Start it with its files in `folder`."""
+        """Start the server with its files in `folder`, and yield a connection."""
 
 
 PEERS: tuple[Peer, ...] = (redis_peer, nats_peer)
 
 
 class PeersFigures(msgspec.Struct):
-    """Both ways."""
+    """The results of the produce and consume comparisons."""
 
     produce: Comparison
     consume: Comparison
 
 
 def missing() -> dict[str, str]:
-    """Peers that cannot run here, each with what it lacks and the command that brings that."""
+    """Return the brokers that are not installed, each with instructions to install it."""
     found = {}
     for peer in PEERS:
         lacks = [] if find(peer.SERVER) else [f"no {peer.SERVER} ({peer.INSTALL})"]
@@ -75,7 +75,7 @@ def missing() -> dict[str, str]:
 
 
 def measure(folder: Path | None, *, records: int, value_bytes: int, runs: int) -> PeersFigures:
-    """ringlog, the peers that are installed, and the raw loops: first in, then out."""
+    """Measure produce and then consume for ringlog, the installed brokers and the baseline."""
     batch_records = fitting(BATCH_RECORDS, value_bytes)
     batches = max(1, records // batch_records)
     return PeersFigures(
@@ -129,14 +129,14 @@ def _measure_out(folder: Path | None, batch: list[bytes], batches: int, runs: in
 
 
 class _World(NamedTuple):
-    """A broker and its peers, with their files in one folder."""
+    """A running ringlog broker and the other brokers, with their files in one directory."""
 
     folder: Path
     address: str
     peers: list[tuple[Peer, Connection]]
 
     def sides(self, run: Callable[[Connection, int], float], records: int) -> list[Side]:
-        """One for each peer, with its part of `records`."""
+        """Return a `Side` for each of the other brokers, with its fraction of `records`."""
         counts = [max(1, records // peer.PART) for peer, _ in self.peers]
         return [
             Side(peer.NAME, partial(run, connection, count), records / count)
@@ -149,7 +149,7 @@ class _World(NamedTuple):
 
 @contextmanager
 def _running(folder: Path | None, data_bytes: int) -> Iterator[_World]:
-    """`data_bytes` are without those of the peers, which may compress theirs."""
+    """Start all brokers. `data_bytes` excludes the other brokers, which may compress data."""
     with ExitStack() as stack:
         place = stack.enter_context(folder_with_room(folder, data_bytes))
         address = stack.enter_context(running_broker(place))

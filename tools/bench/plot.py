@@ -1,7 +1,6 @@
-"""Lines over a logarithmic scale, as a PNG file and in a terminal.
+"""Draw log-log line charts as PNG files and as terminal text.
 
-Owns how they are drawn; both libraries belong to the extra `bench` and are loaded here alone. Must
-not know what was measured.
+matplotlib and plotext come with the `bench` extra, so they are imported only when needed.
 """
 
 import importlib.util
@@ -13,14 +12,14 @@ from typing import NamedTuple
 
 INSTALL = "pip install '.[bench]' in ringlog's checkout"
 WIDTH, HEIGHT = 90, 22
-"""Of a terminal's picture, in characters."""
+"""Size of a terminal chart, in characters."""
 
 MARKERS = "*o+x#@"
-"""One for each line of it."""
+"""Characters that distinguish the lines of a terminal chart."""
 
 
 class Line(NamedTuple):
-    """One line: values over places, both above 0."""
+    """One data series. All coordinates must be positive."""
 
     name: str
     places: Sequence[float]
@@ -28,23 +27,23 @@ class Line(NamedTuple):
 
 
 class Chart(NamedTuple):
-    """Lines over one scale."""
+    """A chart of several data series on shared axes."""
 
     title: str
     across: str
-    """What the places are, with their unit."""
+    """Label of the x axis, with its unit."""
     up: str
-    """What the values are, with their unit."""
+    """Label of the y axis, with its unit."""
     lines: Sequence[Line]
 
 
 def is_installed() -> bool:
-    """Whether both libraries are there."""
+    """Return True if both matplotlib and plotext are installed."""
     return all(importlib.util.find_spec(name) for name in ("matplotlib", "plotext"))
 
 
 def write_png(chart: Chart, path: Path) -> None:
-    """Draw `chart` into a file. Raises ModuleNotFoundError, OSError."""
+    """Write `chart` to a PNG file. Raises ModuleNotFoundError if matplotlib is missing."""
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
 
@@ -64,7 +63,7 @@ def write_png(chart: Chart, path: Path) -> None:
 
 
 def as_text(chart: Chart) -> str:
-    """Draw `chart` in characters, without colours. Raises ModuleNotFoundError."""
+    """Render `chart` as uncoloured text. Raises ModuleNotFoundError if plotext is missing."""
     import plotext
 
     plotext.clear_figure()
@@ -85,6 +84,6 @@ def as_text(chart: Chart) -> str:
 
 
 def decades(values: Sequence[float]) -> list[float]:
-    """Powers of ten that lie among `values`, which are above 0."""
+    """Return the powers of ten between the smallest and largest of the positive `values`."""
     lowest, highest = (math.log10(end) for end in (min(values), max(values)))
     return [10.0**power for power in range(math.ceil(lowest), math.floor(highest) + 1)]

@@ -1,6 +1,4 @@
-"""What a process has used of the machine, as Linux tells.
-
-Owns how those texts are read, and the clock of a process. Must not know which processes they are.
+"""Read the CPU time, memory use and open files of a process on Linux.
 
 Source: proc(5), clock_getcpuclockid(3).
 """
@@ -17,22 +15,21 @@ _libc = ctypes.CDLL(None)
 
 
 class Usage(NamedTuple):
-    """Of one process at one moment."""
+    """A sample of one process's resource use."""
 
     cpu_s: float
-    """Processor time since its start, user and system, all its threads."""
+    """User and system CPU seconds of all threads since the process started."""
     rss_bytes: int
-    """Memory that is resident."""
 
 
 def usage_of(pid: int) -> Usage:
-    """Look at a running process. Raises OSError: there is none."""
+    """Sample the resource use of a process. Raises OSError if the process does not exist."""
     pages = resident_pages((_PROC / str(pid) / "statm").read_text())
     return Usage(_cpu_s(pid), pages * os.sysconf("SC_PAGE_SIZE"))
 
 
 def _cpu_s(pid: int) -> float:
-    """By the clock of the process: the ticks of `/proc` are 10 ms, longer than some runs."""
+    """Read the process's CPU clock. The 10 ms ticks in `/proc` are too coarse for short runs."""
     clock = ctypes.c_int()
     if problem := _libc.clock_getcpuclockid(pid, ctypes.byref(clock)):
         raise OSError(problem, os.strerror(problem))
@@ -40,20 +37,20 @@ def _cpu_s(pid: int) -> float:
 
 
 def open_files_of(pid: int) -> int:
-    """Descriptors a process has open. Raises OSError: there is none, or it is another user's."""
+    """Count a process's open file descriptors. Raises OSError if they cannot be listed."""
     return sum(1 for _ in (_PROC / str(pid) / "fd").iterdir())
 
 
 def resident_pages(statm: str) -> int:
-    """Resident pages of `/proc/PID/statm`."""
+    """Parse the resident page count from the contents of `/proc/PID/statm`."""
     return int(statm.split()[1])
 
 
 def tree_cpu_s(pid: int) -> float:
-    """Processor time of a running process and of its children that run, theirs included."""
+    """Return the CPU seconds used by a process and all its running descendants."""
     children: set[int] = set()
     for thread in (_PROC / str(pid) / "task").iterdir():
-        with suppress(OSError):  # it has ended since
+        with suppress(OSError):  # the thread has just exited
             children.update(map(int, (thread / "children").read_text().split()))
     total_s = usage_of(pid).cpu_s
     for child in children:

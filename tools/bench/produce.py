@@ -1,8 +1,7 @@
-"""`ringlog bench produce`: `BatchProducer` beside the raw loop, in turns.
+"""`ringlog bench produce`: compare ringlog's producers with a minimal log writer.
 
-Owns the method: one partition, values of equal size without key, deliveries created and kept,
-everything flushed on the broker before it is acknowledged; both sides write to the same file
-system.
+The producer sends values of equal size, without keys, to one partition and keeps every `Delivery`.
+Both servers use the same file system and flush before they acknowledge.
 """
 
 import asyncio
@@ -33,7 +32,7 @@ def measure(
     batch_records: int,
     runs: int,
 ) -> Comparison:
-    """`BatchProducer` beside its asyncio twin and the raw loop."""
+    """Measure `BatchProducer`, `AsyncBatchProducer` and the baseline alternately."""
     value = b"x" * value_bytes
     batch_records = fitting(batch_records, value_bytes)
     batches = max(1, records // batch_records)
@@ -61,21 +60,21 @@ def measure(
 
 
 def written_bytes(records: int, value_bytes: int, runs: int) -> int:
-    """The values of `measure`: of three sides, each with a warm-up."""
+    """Return the total value bytes that `measure` writes for its three programs and the warm-up."""
     return 3 * (runs + 1) * records * value_bytes
 
 
 def fitting(batch_records: int, value_bytes: int) -> int:
-    """How many of `batch_records` fit into a batch of `BatchProducer`, which bytes fill too.
+    """Cap `batch_records` at the number of values that fit into the producer's `batch_bytes`.
 
-    A raw loop that was given more would be compared with smaller batches, or refuse its own.
+    Without the cap, the baseline would send larger batches than the producer, or reject its own.
     """
     fit = ProducerConfig().batch_bytes // (value_bytes + SLOT_OVERHEAD_BYTES)
     return max(1, min(batch_records, fit))
 
 
 def send_all(producer: BatchProducer, value: bytes, records: int) -> float:
-    """Send, keep every delivery, wait until all are acknowledged; records per second."""
+    """Send `records` records, keeping each `Delivery`, and flush. Return records per second."""
     kept: list[Delivery] = []
     keep = kept.append
     send = producer.send
@@ -89,25 +88,25 @@ def send_all(producer: BatchProducer, value: bytes, records: int) -> float:
 
 
 def check_stored(first: RecordMetadata, last: RecordMetadata, records: int) -> None:
-    """Raise RinglogError unless all that were sent from `first` to `last` are in their partition.
+    """Raise RinglogError unless the offsets from `first` to `last` cover `records` records.
 
-    By offsets: to ask each delivery would add to the processor time that is compared.
+    Checking every `Delivery` instead would add to the CPU time being measured.
     """
     if (lost := records - (last.offset - first.offset + 1)) > 0:
         raise RinglogError(
-            f"{lost:,} of {records:,} records were not stored, so the run does not count",
-            hint="run it again",
+            f"{lost:,} of {records:,} records were not stored, so the result is invalid",
+            hint="run the benchmark again",
         )
 
 
 def raw_rate(socket: baseline_write.Socket, values: list[bytes], batches: int) -> float:
-    """The same through a raw loop."""
+    """Send `batches` batches of `values` to the baseline server. Return records per second."""
     return batches * len(values) / baseline_write.produce(socket, values, batches)
 
 
 @contextmanager
 def sending_async(address: str, batch_records: int) -> Iterator[Callable[[bytes, int], float]]:
-    """Yield `send_all` of an `AsyncBatchProducer` in a loop of its own."""
+    """Yield a function like `send_all` that runs an `AsyncBatchProducer` in its own event loop."""
     with asyncio.Runner() as loop:
         producer = AsyncBatchProducer(address, batch_size=batch_records)
         try:

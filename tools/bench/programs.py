@@ -1,7 +1,4 @@
-"""Where the server of a peer is installed.
-
-Owns where to look. Must not know what is looked for.
-"""
+"""Find the executables of the other brokers that `ringlog bench peers` runs."""
 
 import os
 import shutil
@@ -10,7 +7,7 @@ from pathlib import Path
 
 
 def find(name: str) -> str | None:
-    """A program of this Python's own environment, activated or not, else one on the path."""
-    # Not resolved: the Python of a virtual environment is a link that leads out of it.
+    """Find a program in this interpreter's environment (activated or not), and then on PATH."""
+    # Do not resolve symlinks: a virtual environment's Python links to a file outside it.
     own = str(Path(sys.executable).parent)
     return shutil.which(name, path=os.pathsep.join([own, *os.get_exec_path()]))

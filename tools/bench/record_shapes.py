@@ -1,8 +1,8 @@
-"""`ringlog bench kinds`: records as applications have them, beside bare values of one length.
+"""`ringlog bench kinds`: measure throughput with keys, headers, text and mixed value lengths.
 
-Owns the kinds and the method: a topic of one partition for each; `BatchProducer` writes it, every
-delivery kept, then a group reads it and acknowledges each record. The other benchmarks use the
-first kind, which is the cheapest: this one says what the others cost.
+Each kind of record gets a topic with one partition. A `BatchProducer` fills it and keeps every
+`Delivery`, and then a group reads it and acks each record. The other benchmarks use the first kind,
+fixed-length values without keys or headers, which is the cheapest.
 """
 
 import random
@@ -22,13 +22,16 @@ from ringlog.tools.bench.produce import FLUSH_TIMEOUT_S, TOPIC, check_stored
 from ringlog.tools.bench.workdir import folder_with_room
 
 SAMPLE_BYTES = 1 << 20
-"""About so much is made of each kind, and sent over and over."""
+"""Approximate size of the sample that is generated for each kind and sent repeatedly."""
 
 _Row = tuple[bytes | str, bytes | None, dict[str, str] | None]
 
 
 class Kind(NamedTuple):
-    """`is_mixed`: values have 0.5 to 1.5 times the size, and keys differ in length too."""
+    """A kind of record.
+
+    With `is_mixed`, values range from 0.5 to 1.5 times the nominal size, and key lengths vary too.
+    """
 
     is_mixed: bool = False
     is_text: bool = False
@@ -49,7 +52,7 @@ KINDS = {
 def measure(
     folder: Path | None, *, records: int, value_bytes: int, runs: int
 ) -> dict[str, Comparison]:
-    """All kinds in turns: under "produce" their writing, under "consume" their reading."""
+    """Measure all kinds of records, and return a "produce" and a "consume" comparison."""
     in_turns = partial(compare, runs=runs, records=records, value_bytes=value_bytes)
     samples = {name: list(_sample(kind, value_bytes)) for name, kind in KINDS.items()}
     mean_bytes = sum(fmean(len(row[0]) for row in sample) for sample in samples.values())

@@ -1,7 +1,9 @@
-"""Redis Streams as a peer: flushed before each answer, asked through redis-py.
+"""Redis Streams adapter for `ringlog bench peers`.
 
-Owns the server and the quickest way to use it: 1,000 records a round trip. Must not know what it is
-compared with. Source: Redis 7 configuration; commands XADD, XREADGROUP, XACK.
+The server flushes before each reply. The client is redis-py, used in its fastest way: 1,000 records
+per round trip.
+
+Source: Redis 7 configuration; commands XADD, XREADGROUP, XACK.
 """
 
 import subprocess
@@ -27,19 +29,19 @@ INSTALL = "sudo apt-get install -y redis-server"
 PART = 1
 STREAM = "bench"
 TOGETHER = 1000
-"""Records a round trip."""
+"""Records per round trip."""
 
 START_TIMEOUT_S = 60.0
 
 
 class Peer:
-    """A connection to the server."""
+    """A connection to the Redis server."""
 
     def __init__(self, client: "Redis") -> None:
         self._client = client
 
     def produce(self, value: bytes, records: int) -> float:
-        """Add `records`, each answered after its flush; records per second."""
+        """Add `records` records and wait for the replies. Return records per second."""
         start = time.perf_counter()
         for begin in range(0, records, TOGETHER):
             pipeline = self._client.pipeline(transaction=False)
@@ -49,7 +51,7 @@ class Peer:
         return records / (time.perf_counter() - start)
 
     def consume(self, records: int) -> float:
-        """Read from the first one as a new group, acknowledge each; records per second."""
+        """Read and ack `records` records with a new group. Return records per second."""
         group = f"group-{time.monotonic_ns()}"
         self._client.xgroup_create(STREAM, group, id="0")
         start = time.perf_counter()
@@ -65,7 +67,7 @@ class Peer:
 
 @contextmanager
 def running(folder: Path) -> Iterator[Peer]:
-    """Start a server with its files in `folder`; yield a connection."""
+    """Start a server with its files in `folder`, and yield a connection."""
     import redis
 
     port = free_port()
@@ -78,7 +80,7 @@ def running(folder: Path) -> Iterator[Peer]:
             ],
             stdout=log,
             stderr=log,
-            preexec_fn=tie(),  # noqa: PLW1509 it takes no lock
+            preexec_fn=tie(),  # noqa: PLW1509 the function takes no locks
         )
     client = redis.Redis(HOST, port, protocol=2)
     try:

@@ -1,8 +1,8 @@
-"""`ringlog bench replay`: a cold log through the broker, beside reading and decoding its files.
+"""`ringlog bench replay`: compare `Consumer.replay` with reading the segment files directly.
 
-Owns the method: the page cache is told to forget the segments before every run of either side;
-`Consumer.replay` from the first record to the last, as objects, beside one process that does
-nothing but read, check and decode the same files.
+The segments are evicted from the page cache before every run. Both programs read the whole log and
+build an object for every record. The baseline is a single process that only reads the files, checks
+their CRCs and decodes them.
 """
 
 import os
@@ -21,7 +21,7 @@ from ringlog.tools.bench.workdir import folder_with_room
 def measure(
     folder: Path | None, *, records: int, value_bytes: int, batch_records: int, runs: int
 ) -> Comparison:
-    """Both sides `runs` times in turns."""
+    """Measure the replay and the baseline alternately, `runs` times each."""
     batch_records = fitting(batch_records, value_bytes)
     with (
         folder_with_room(folder, records * value_bytes) as place,
@@ -51,16 +51,16 @@ def measure(
 
 
 def count(consumer: Consumer) -> int:
-    """Replay everything; gives how many records there were."""
+    """Replay the whole topic and return the number of records."""
     return sum(1 for _ in consumer.replay(TOPIC))
 
 
 def forget(files: Iterable[Path]) -> None:
-    """Flush `files`, and have the page cache drop what it holds of them."""
+    """Flush `files` and evict them from the page cache."""
     for path in files:
         file = os.open(path, os.O_RDONLY)
         try:
-            os.fsync(file)  # what is not on the disk stays
+            os.fsync(file)  # dirty pages cannot be evicted
             os.posix_fadvise(file, 0, 0, os.POSIX_FADV_DONTNEED)
         finally:
             os.close(file)

@@ -1,10 +1,11 @@
-"""`ringlog bench start`: how soon a broker serves again that holds much, after a stop and a kill.
+"""`ringlog bench start`: measure how fast a broker with a lot of data restarts.
 
-Owns the method: one broker is filled through the wire, every partition alike; then it is ended in
-order and started, and killed and started, in turns. A start lasts from the new process to the
-moment it announces that it serves; each partition has got a record more before its end. With
-`cold` the data is dropped from the page cache before each start, as after a power cut. There is no
-raw side: the yardstick is a clock.
+A producer fills all partitions of one broker equally. The broker is then restarted alternately
+after a clean stop and after `kill -9`, with one more record written to each partition beforehand.
+Start-up time runs from spawning the process until the broker reports that it is ready.
+
+With `cold`, the data is evicted from the page cache before each start, as after a power failure.
+There is no baseline program.
 """
 
 import logging
@@ -28,37 +29,37 @@ from ringlog.tools.launch.broker_process import BrokerProcess
 _log = logging.getLogger(__name__)
 
 LONGEST_MS = 600_000
-"""Longest time one step may take."""
+"""Timeout of each step of the benchmark."""
 
 RUN_OF_RECORDS = 1000
-"""Records for one partition before the next has its turn."""
+"""Number of consecutive records sent to one partition before moving on to the next."""
 
 
 class StartFigures(msgspec.Struct):
-    """Seconds, but for sizes."""
+    """The results of the start-up benchmark. Times are in seconds."""
 
     partitions: int
     data_bytes: int
-    """Of all segments, when filled."""
+    """Total size of the segment files after filling."""
     value_bytes: int
     runs: int
     cold: bool
     made_s: float
-    """The topic is created."""
+    """Time taken to create the topic."""
     filled_s: float
     stopped: Spread
-    """From SIGTERM to the end of the process."""
+    """Time from SIGTERM until the process exited."""
     after_stop: Spread
     after_kill: Spread
     after_stop_cpu: Spread
-    """Processor time of the same starts, which other load on the machine does not lengthen."""
+    """CPU time of the starts after a clean stop. Other load on the machine barely affects it."""
     after_kill_cpu: Spread
     filled_rss_bytes: int
-    """Resident memory of the broker that was filled."""
+    """The broker's resident memory after filling."""
     filled_files: int
-    """Its open descriptors, sockets among them."""
+    """The broker's open file descriptors after filling, including sockets."""
     started_rss_bytes: int
-    """That of the last one, as soon as it served."""
+    """The broker's resident memory right after the last restart."""
 
 
 class _Restart(NamedTuple):
@@ -68,7 +69,7 @@ class _Restart(NamedTuple):
 
 
 class _Filled:
-    """One broker with much in it, which ends and starts again."""
+    """The broker process that the benchmark fills and restarts."""
 
     def __init__(self, folder: Path, partitions: int, *, cold: bool) -> None:
         settings = {
@@ -85,8 +86,8 @@ class _Filled:
             admin.create_topic(TOPIC, self._partitions)
 
     def send(self, records: int, value: bytes) -> None:
-        """Send so many records to each partition, in runs, and wait until they are flushed."""
-        ends: dict[int, list[Delivery]] = {}  # the first and the last of each partition
+        """Send `records` records to each partition and wait until they are flushed."""
+        ends: dict[int, list[Delivery]] = {}  # first and last delivery, by partition
         with BatchProducer(
             self.broker.address, delivery_timeout_ms=LONGEST_MS, max_block_ms=LONGEST_MS
         ) as producer:
@@ -119,9 +120,10 @@ def measure(
     runs: int,
     cold: bool,
 ) -> StartFigures:
-    """Fill a broker with `megabytes` (of 1,000,000 bytes), then end and start it in turns.
+    """Fill a broker with `megabytes` (of 1,000,000 bytes) and time its restarts.
 
-    Raises RinglogError: there is no room for it; nothing was written.
+    Raises:
+        RinglogError: The disk has too little free space. Nothing was written.
     """
     value = os.urandom(value_bytes)
     records = max(1, megabytes * 1_000_000 // (value_bytes * partitions))
@@ -132,14 +134,14 @@ def measure(
             with needed(broker):
                 _log.info("creating %s partitions", f"{partitions:,}")
                 made_s = _seconds(filled.create)
-                _log.info("sending %s records to each", f"{records:,}")
+                _log.info("sending %s records to each partition", f"{records:,}")
                 filled_s = _seconds(lambda: filled.send(records, value))
                 filled_rss_bytes = usage_of(broker.pid).rss_bytes
                 filled_files = open_files_of(broker.pid)
             data_bytes = sum(path.stat().st_size for path in broker.data.glob("*/*.log"))
             stops, kills = [], []
             for number in range(runs):
-                _log.info("ending and starting it, run %d of %d", number + 1, runs)
+                _log.info("restarting the broker, run %d of %d", number + 1, runs)
                 stops.append(filled.restart(lambda: broker.stop(LONGEST_MS / 1000)))
                 kills.append(filled.restart(broker.kill))
             return StartFigures(

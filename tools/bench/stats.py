@@ -1,7 +1,4 @@
-"""Medians and spreads of interleaved runs.
-
-Owns the arithmetic. Must not know what was measured.
-"""
+"""Summary statistics for benchmark results."""
 
 import math
 import statistics
@@ -18,16 +15,16 @@ class Spread(NamedTuple):
 
 
 def spread(values: Sequence[float]) -> Spread:
-    """Minimum, median and maximum. `values` is not empty."""
+    """Return the minimum, median and maximum of the non-empty `values`."""
     return Spread(min(values), statistics.median(values), max(values))
 
 
 def percentile(values: Sequence[float], share: float) -> float:
-    """The least value that at least `share` (0 to 1) of all values do not exceed (nearest rank)."""
+    """Return the nearest-rank percentile of `values`. `share` is between 0 and 1."""
     ordered = sorted(values)
     return ordered[max(0, math.ceil(share * len(ordered)) - 1)]
 
 
 def ratios(ours: Sequence[float], theirs: Sequence[float]) -> list[float]:
-    """Pair by pair: run i of one beside run i of the other, taken one after the other."""
+    """Divide each value of `ours` by the value of `theirs` from the same round."""
     return [mine / other for mine, other in zip(ours, theirs, strict=True)]

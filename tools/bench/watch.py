@@ -1,13 +1,11 @@
-"""A process that a benchmark needs, and that ends before its time.
+"""Fail a benchmark when a process that it depends on exits early.
 
-Owns that this is noticed, and what is told of it. Must not know what the process does, nor how it
-is started and ended.
+A watcher thread blocks in `waitid`, so it uses no CPU time during the measurement. If the process
+exits, the `with` block raises ProcessFailed in place of any secondary error, such as a lost
+connection, which would not name the process. KeyboardInterrupt is never replaced.
 
-Invariants:
-    BW1 While the process lives, watching it takes no processor time: a thread sleeps in the kernel.
-    BW2 A block that is left behind its end raises ProcessFailed, in the place of whatever error
-        came of it, which would not name it. An interrupt stays one.
-    BW3 A block that is not left soon waits for the dead, in any library: it is given up.
+The block may also hang while it waits for the dead process. If it does not end within `GRACE_S`,
+the handler registered with `abort_handler` is called.
 """
 
 import os
@@ -20,16 +18,17 @@ from pathlib import Path
 from ringlog.tools.launch.errors import ProcessFailed
 
 SOON_S = 0.5
-"""Time for what comes with an end: an error of its sockets, a signal that was sent to all."""
+"""Seconds to wait for events related to a process exit, such as socket errors or a group signal."""
 
 _give_up: list[Callable[[ProcessFailed], object]] = []
 
 
 @contextmanager
 def given_up_by(end: Callable[[ProcessFailed], object]) -> Iterator[None]:
-    """Call `end`, in another thread, for a block that waits for the dead (BW3).
+    """Register `handler` to abort the program when a watched block hangs after a failure.
 
-    That block is not left meanwhile. Without this it waits as long as its own deadlines say.
+    The handler runs on the watcher thread, and the watched block cannot end while it runs. Without
+    a handler, the block keeps waiting until its own timeouts expire.
     """
     _give_up.append(end)
     try:
@@ -40,12 +39,12 @@ def given_up_by(end: Callable[[ProcessFailed], object]) -> Iterator[None]:
 
 @contextmanager
 def watched(name: str, pid: int, log: Path) -> Iterator[None]:
-    """Run a block that needs the child process `pid`, which writes to `log`."""
+    """Raise ProcessFailed if child process `pid` exits during the block. `log` is its log file."""
 
     def until_ended(_left: threading.Event) -> ProcessFailed | None:
         try:
-            how = os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)  # its owner reaps it
-        except ChildProcessError:  # and has
+            how = os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)  # the owner reaps it
+        except ChildProcessError:  # already reaped
             return None
         assert how is not None
         return _failure(name, how, log)
@@ -56,7 +55,10 @@ def watched(name: str, pid: int, log: Path) -> Iterator[None]:
 
 @contextmanager
 def watching(name: str, wait: Callable[[threading.Event], ProcessFailed | None]) -> Iterator[None]:
-    """Run a block that fails with what `wait` gives, which is told when the block is left."""
+    """Run `wait` on a thread during the block, and raise the failure that it returns, if any.
+
+    `wait` receives an event that is set when the block ends.
+    """
     failures: list[ProcessFailed] = []
     ended, left, leaving = threading.Event(), threading.Event(), threading.Lock()
 
@@ -73,11 +75,11 @@ def watching(name: str, wait: Callable[[threading.Event], ProcessFailed | None])
             if _give_up and not left.is_set():
                 _give_up[-1](failures[0])
 
-    threading.Thread(target=watch, name=f"watch of {name}", daemon=True).start()
+    threading.Thread(target=watch, name=f"watcher of {name}", daemon=True).start()
     try:
         yield
     except Exception as error:
-        if ended.wait(SOON_S):  # its sockets close before it has ended
+        if ended.wait(SOON_S):  # a dying process closes its sockets before waitid returns
             raise failures[0] from error
         raise
     finally:
@@ -88,16 +90,16 @@ def watching(name: str, wait: Callable[[threading.Event], ProcessFailed | None])
 
 
 def _failure(name: str, how: os.waitid_result, log: Path) -> ProcessFailed:
-    """With the last words in it: the log is removed with the data of the run."""
+    """Build the error. It quotes the last log line, because the log is deleted after the run."""
     if how.si_code == os.CLD_EXITED:
-        end = f"ended with exit code {how.si_status}"
+        end = f"exited with code {how.si_status}"
     else:
-        end = f"was ended by signal {how.si_status} ({signal.strsignal(how.si_status)})"
+        end = f"was killed by signal {how.si_status} ({signal.strsignal(how.si_status)})"
     try:
         last = log.read_text(errors="replace").strip().rpartition("\n")[2]
-    except FileNotFoundError:  # who gives up ends the others, and removes their logs
+    except FileNotFoundError:  # a forced exit has already removed the logs
         last = ""
     return ProcessFailed(
         f"{name} (process {how.si_pid}) {end}",
-        hint=f"its last words: {last}" if last else "it wrote nothing",
+        hint=f"last log line: {last}" if last else "its log is empty",
     )

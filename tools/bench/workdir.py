@@ -1,12 +1,8 @@
-"""The folder of a benchmark, and whether its disk has room.
+"""Create a benchmark's working directory and check that its disk has enough free space.
 
-Owns the refusal before a run, the look at the disk during it, and what is told of both. Must not
-know what is written.
-
-Invariants:
-    BR1 A run is refused only if its values alone do not fit beside what a broker leaves free.
-    BR2 A disk that fills anyway fails the run as a process that ends does (`watch`): producers
-        would try again for minutes, and then speak of a broker that the user never started.
+A run is rejected in advance only if its record values alone would not fit next to the broker's disk
+reserve. If the disk fills up anyway, the run fails at once (see `watch`). Otherwise producers would
+retry for minutes and then report errors about a broker that the user never started.
 """
 
 import shutil
@@ -23,31 +19,37 @@ from ringlog.tools.launch.errors import ProcessFailed
 from ringlog.tools.launch.signals import temporary_folder
 
 KEPT_BYTES = BrokerConfig().disk_reserve_bytes + (4 << 20)
-"""A broker refuses the batch that would touch its reserve, so a full disk stays a little above."""
+"""Free bytes below which the disk counts as full.
+
+A broker rejects a batch that would reach into its reserve, so free space stays slightly above it.
+"""
 
 LOOK_S = SOON_S / 2
-"""An error that comes of a full disk is held back for `SOON_S`: there is a look in that time."""
+"""Seconds between free-space checks. Shorter than `GRACE_S`, so a check explains a write error."""
 
-_HINT = "name another folder (--data-dir), or ask for a smaller run (--help has the sizes)"
+_HINT = "choose another directory with --data-dir, or a smaller run (see --help)"
 
 
 def check_room(parent: Path | None, data_bytes: int) -> None:
-    """Raise RinglogError unless so much fits beside what a broker leaves free."""
+    """Raise RinglogError unless `data_bytes` fit on the disk next to the broker's reserve."""
     place = parent or Path(tempfile.gettempdir())
     free_bytes = shutil.disk_usage(place).free
     if free_bytes < data_bytes + KEPT_BYTES:
         raise RinglogError(
             f"{place} has {_size(free_bytes)} free, and the run needs at least "
-            f"{_size(data_bytes + KEPT_BYTES)}, of which a broker leaves {_size(KEPT_BYTES)} free",
+            f"{_size(data_bytes + KEPT_BYTES)}, including the broker's reserve of "
+            f"{_size(KEPT_BYTES)}",
             hint=_HINT,
         )
 
 
 @contextmanager
 def folder_with_room(parent: Path | None, data_bytes: int = 0) -> Iterator[Path]:
-    """A temporary folder for a run that writes at least `data_bytes`, all sides together.
+    """Yield a temporary directory for a run that writes at least `data_bytes` in total.
 
-    Raises RinglogError: there is no room, nothing was written. ProcessFailed: the disk has filled.
+    Raises:
+        RinglogError: The disk has too little free space. Nothing was written.
+        ProcessFailed: The disk filled up during the run.
     """
     check_room(parent, data_bytes)
     with temporary_folder(parent) as place:
@@ -56,8 +58,9 @@ def folder_with_room(parent: Path | None, data_bytes: int = 0) -> Iterator[Path]
             while not left.wait(LOOK_S):
                 if (free_bytes := shutil.disk_usage(place.parent).free) < KEPT_BYTES:
                     return ProcessFailed(
-                        f"the disk of {place.parent} has filled during the run: "
-                        f"{_size(free_bytes)} were free, and a broker leaves {_size(KEPT_BYTES)}",
+                        f"the disk of {place.parent} has filled up during the run: "
+                        f"{_size(free_bytes)} are free, and the broker reserves "
+                        f"{_size(KEPT_BYTES)}",
                         hint=_HINT,
                     )
             return None

@@ -1,1 +1,1 @@
-"""history: what clients of a run were told, kept in a file, and whether it can be true."""
+"""Record what clients observed during a test run, and check that history for anomalies."""

@@ -1,19 +1,19 @@
-"""What clients were told, and whether all of it can be true.
+"""Check a history of client operations for consistency anomalies.
 
-Owns the record of each write and read, and the verdict. Must not know brokers: the same checker
-judges simulated clusters and real ones.
+The checker sees only what clients observed, so it works for both simulated and real clusters. It
+reports these kinds of anomaly:
 
-    lost          acknowledged, and not there, though nobody was to delete it
-    deleted       a log begins later than anybody asked for, or retention explains
-    phantom       read, although its write has definitely failed or was never made
-    duplicate     one record at two offsets
-    reorder       one producer's records of one partition out of order
-    inconsistent  two records at one offset, at different times or of different readers
-    skip          a reader passed over records that were there
-    backwards     a reader was sent back, or the log ended before what it had read
-    dirty         read, or told as the end, before it was committed (where somebody knows that)
-    stale         the end of a log was told to be below what was acknowledged before the question
-    missed        a consumer group settled a record that none of its members was given
+    lost          an acknowledged record is missing, and no deletion explains it
+    deleted       the log start offset advanced without a delete request or retention
+    phantom       a record was read although it was never sent or its send definitely failed
+    duplicate     one record is stored at two offsets
+    reorder       one producer's records are out of order within a partition
+    inconsistent  different records were seen at the same offset
+    skip          a reader skipped existing records
+    backwards     a reader moved back, or the log ended before the reader's position
+    dirty         a read or an end offset exposed uncommitted records (needs `committed_end`)
+    stale         a reported end offset was lower than one known before the request
+    missed        no member of the consumer group received a record
 
 Source: the checker of jepsen.tests.kafka.
 """
@@ -28,11 +28,11 @@ from ringlog.storage.types import TopicPartition
 OPEN, STORED, FAILED, UNKNOWN = "open", "stored", "failed", "unknown"
 
 NO_LIMIT = 1 << 62
-"""An offset above all others."""
+"""An offset higher than any real one."""
 
 
 class Write(msgspec.Struct, gc=False):
-    """One record that a producer was asked to send. `number` is the order of the producer."""
+    """One record passed to a producer. `number` is its position in the producer's send order."""
 
     producer: str
     number: int
@@ -42,7 +42,7 @@ class Write(msgspec.Struct, gc=False):
 
 
 class Final(NamedTuple):
-    """One partition after everything has come to rest, as a client reads it."""
+    """The final contents of one partition, as read by a client after the workload has stopped."""
 
     log_start: int
     end: int
@@ -50,42 +50,44 @@ class Final(NamedTuple):
 
 
 class History:
-    """Of one run.
+    """The client operations of one run, and the anomalies found in them.
 
     Attributes:
-        writes: by value; no value is written twice.
-        anomalies: what cannot be true, in words that begin with the kind.
+        writes: All writes, by record value. Values are unique.
+        anomalies: Descriptions of the anomalies, each starting with its kind and a colon.
     """
 
     def __init__(self) -> None:
         self.writes: dict[bytes, Write] = {}
         self.anomalies: list[str] = []
         self.weak: set[str] = set()
-        """Topics where an acknowledgement promises less than a majority."""
+        """Topics whose acks do not guarantee a majority flush, and which may therefore lose
+        records.
+        """
         self._seen: dict[TopicPartition, dict[int, bytes]] = {}
         self._next: dict[tuple[str, TopicPartition], int] = {}
         self._given: dict[TopicPartition, set[int]] | None = None
-        """Offsets that members of the group were given; None: there is no group."""
+        """Offsets delivered to group members, by partition. None if the run has no group."""
         self.committed_end: Callable[[TopicPartition], int] = _unknown
-        """What is committed now, as one who sees everything knows it."""
+        """Returns a partition's true committed end offset. The simulator knows this and sets it."""
         self._ends: dict[TopicPartition, int] = {}
         self._deletable: dict[TopicPartition, int] = {}
         self.excused = 0
-        """Writes that were acknowledged and cannot be judged, since they may be deleted."""
+        """Number of acknowledged writes that were not checked because they were validly deleted."""
         self.reads = 0
         self.open = 0
-        """Writes that have not ended."""
+        """Number of writes that have no outcome yet."""
 
-    # -- told by clients ---------------------------------------------------------------------
+    # -- client events -----------------------------------------------------------------------
 
     def invoke(self, value: bytes, producer: str, number: int, partition: TopicPartition) -> None:
-        """A record is given to a producer."""
+        """Record that a value was passed to a producer."""
         assert value not in self.writes, "values are unique"
         self.writes[value] = Write(producer, number, partition)
         self.open += 1
 
     def stored(self, value: bytes, offset: int) -> None:
-        """It was acknowledged; `offset` is -1 where nobody says."""
+        """Record that a write was acknowledged. `offset` is -1 if the ack did not include one."""
         write = self.writes[value]
         write.state, write.offset = STORED, offset
         if write.partition.topic not in self.weak:
@@ -93,12 +95,12 @@ class History:
         self.open -= 1
 
     def failed(self, value: bytes, *, is_known: bool) -> None:
-        """It was not; `is_known`: it is sure that it is nowhere."""
+        """Record that a write failed. `is_known` means that it was definitely not stored."""
         self.writes[value].state = FAILED if is_known else UNKNOWN
         self.open -= 1
 
     def read(self, reader: str, partition: TopicPartition, offset: int, value: bytes) -> None:
-        """A reader was given a record."""
+        """Record that a reader received a record, and check its offset and value."""
         self.reads += 1
         if offset >= self.committed_end(partition):
             self._accuse(f"dirty: {reader} read {partition}@{offset}, which is not committed")
@@ -113,12 +115,12 @@ class History:
         self._see(reader, partition, offset, value)
 
     def join(self) -> None:
-        """A consumer group has to be given every record that is there at the end."""
+        """Require that a consumer group receives every record in the final contents."""
         self._given = {}
 
     def given(self, member: str, partition: TopicPartition, offset: int, value: bytes) -> None:
-        """A member of the group was given a record: at least once, in any order."""
-        assert self._given is not None, "join() comes first"
+        """Record a delivery to a group member. Deliveries may repeat and arrive in any order."""
+        assert self._given is not None, "call expect_group() first"
         self._given.setdefault(partition, set()).add(offset)
         self._see(member, partition, offset, value)
 
@@ -129,20 +131,20 @@ class History:
                          f"read {_show(value)}")  # fmt: skip
 
     def deleted(self, reader: str, partition: TopicPartition, begin: int, end: int) -> None:
-        """A reader was told that [begin, end) is gone, and goes on at `end`."""
+        """Record that a reader found offsets [begin, end) deleted and continues at `end`."""
         del begin
         self._next[reader, partition] = end
 
     def sent_back(self, reader: str, partition: TopicPartition, offset: int, end: int) -> None:
-        """A reader stood at `offset`, and was told that the log ends at `end`."""
+        """Report that a reader at `offset` found the log ending at the lower offset `end`."""
         self._accuse(f"backwards: {reader} stood at {partition}@{offset}, the end is {end}")
 
     def end(self, partition: TopicPartition) -> int:
-        """Where the log ends at least, by what clients were told so far."""
+        """Return a lower bound on the log's end offset, based on what clients have observed."""
         return self._ends.get(partition, 0)
 
     def told_end(self, partition: TopicPartition, known: int, end: int) -> None:
-        """Somebody asked for the end when it was at least `known`, and was told `end`."""
+        """Check a reported end offset. `known` is the lower bound from before the request."""
         if end < known:
             self._accuse(f"stale: {partition} was said to end at {end}, {known} was known before")
         if end > self.committed_end(partition):
@@ -150,11 +152,11 @@ class History:
         self._reach(partition, end)
 
     def may_delete(self, partition: TopicPartition, before: int) -> None:
-        """What lies below `before` may go from now on: somebody asked for it, or retention may."""
+        """Allow records below offset `before` to be removed by a request or by retention."""
         self._deletable[partition] = max(before, self._deletable.get(partition, 0))
 
     def told_start(self, partition: TopicPartition, log_start: int) -> None:
-        """Somebody asked where the log begins."""
+        """Check that a reported log start offset is explained by allowed deletions."""
         explained = self._deletable.get(partition, 0)
         if log_start > explained:
             self._accuse(f"deleted: {partition} begins at {log_start}, and nothing explains more "
@@ -164,10 +166,10 @@ class History:
         if end > self._ends.get(partition, 0):
             self._ends[partition] = end
 
-    # -- the verdict -------------------------------------------------------------------------
+    # -- final check -------------------------------------------------------------------------
 
     def judge(self, final: Mapping[TopicPartition, Final]) -> list[str]:
-        """Everything that cannot be true, given what is there at the end."""
+        """Check the history against the final partition contents, and return all anomalies."""
         places: dict[bytes, tuple[TopicPartition, int]] = {}
         for partition, found in final.items():
             for offset in range(found.log_start, found.end):
@@ -201,7 +203,7 @@ class History:
             self._accuse(f"phantom: {_show(value)} at {partition}@{offset} has failed")
 
     def _judge_seen(self, final: Mapping[TopicPartition, Final]) -> None:
-        """What was read at any time is there, or may be deleted."""
+        """Check that every record read earlier is still present, unless it was validly deleted."""
         for partition, seen in self._seen.items():
             found = final.get(partition)
             if found is None:
@@ -237,7 +239,7 @@ class History:
                              f"is at {where[1]}")  # fmt: skip
 
     def _deleted_end(self, partition: TopicPartition, found: Final) -> int:
-        """End of what is gone and may be."""
+        """Return the offset below which records are both gone and allowed to be deleted."""
         return min(found.log_start, self._deletable.get(partition, 0))
 
     def _judge_order(self, places: Mapping[bytes, tuple[TopicPartition, int]]) -> None:

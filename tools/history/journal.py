@@ -1,35 +1,33 @@
-"""The history file: what clients of one run did and were told, one event a line.
+"""The format and the writer of history files, which record one client event per line.
 
-Owns the format and its writer. Must not know what may be true (`checker`) or who judges it
-(`verdict`).
+The first line is a JSON object: `{"history": 1, "topic": NAME, ...}`. Its `keeps_ms` is the time
+from the start of the run during which no record may be deleted. If it is -1 or absent, records may
+never be deleted.
 
-The first line is an object: `{"history": 1, "topic": NAME, ...}`. Its `keeps_ms` says for how long
-after the begin of the run no record may be deleted; -1, or absent: for ever. Each other line is an
-array: milliseconds since the run began, the kind, and what stands below. A record is named by who
-sent it, its partition, and its number there; `count` says that the line stands for as many records,
-of consecutive numbers at consecutive offsets.
+Every other line is a JSON array: the milliseconds since the start of the run, the event kind, and
+the fields listed below. A record is identified by its producer, its partition and its sequence
+number there. One line covers `count` records with consecutive numbers and offsets.
 
-    send     producer partition number count            given to a producer
-    stored   producer partition number count offset     acknowledged; -1: nobody says where
+    send     producer partition number count            passed to a producer
+    stored   producer partition number count offset     acknowledged; offset -1 if not reported
     failed   producer partition number count            definitely not stored
-    unknown  producer partition number count            may be stored
-    read     reader partition offset producer number count      given to a reader, in order
-    given    member partition offset producer number count      given to a member of the group
-    gone     reader partition begin end                 told that [begin, end) was deleted
-    back     reader partition offset end                stood at `offset`, told that the log ends
-    start    partition offset                           where the log begins: first and at each rest
-    there    partition offset producer number count     what the last reading found
-    rest     partition begin end                        it found [begin, end), and nothing moves
-    judge                                               everything so far can be judged
-    note     text                                       for people
+    unknown  producer partition number count            may or may not be stored
+    read     reader partition offset producer number count      received by a reader, in order
+    given    member partition offset producer number count      received by a group member
+    gone     reader partition begin end                 the reader found [begin, end) deleted
+    back     reader partition offset end                the log ended before the reader's offset
+    start    partition offset                           log start, at first and after each phase
+    there    partition offset producer number count     found by the read-back after a phase
+    rest     partition begin end                        the read-back covered [begin, end)
+    judge                                               check all events up to here
+    note     text                                       a comment, ignored by the checker
 
-A record that no producer of the run can have sent has its text for the producer and -1 for the
-number.
+If a record cannot have come from any producer of the run, `producer` holds the start of its value
+and `number` is -1.
 
-Invariants:
-    JO1 Lines are in an order in which things can have happened: `send` comes before the record is
-        sent, the others after their answer came.
-    JO2 A line is written whole. A run that was killed leaves at most one torn line, the last.
+Lines are in causal order: `send` is written before the record is sent, and other events after the
+response has arrived. Lines are never interleaved, so a killed run leaves at most its last line
+incomplete.
 
 Source: the histories of Jepsen.
 """
@@ -43,14 +41,14 @@ from typing import NamedTuple, Self
 
 VERSION = 1
 STRANGER = -1
-"""The number of a record that nobody of the run sent."""
+"""The sequence number given to a record that no producer of the run sent."""
 
 FOR_EVER = -1
-"""`keeps_ms` where nothing may be deleted."""
+"""The `keeps_ms` value that forbids all deletion."""
 
 
 class Sent(NamedTuple):
-    """Which record: the `number`th, from 0 on, of a producer for a partition."""
+    """The identity of a record: its producer, its partition and its zero-based number there."""
 
     producer: str
     partition: int
@@ -58,13 +56,13 @@ class Sent(NamedTuple):
 
 
 def value_of(record: Sent, size_bytes: int) -> bytes:
-    """What the record holds: its name, repeated up to that size and never cut."""
+    """Return the record's value: its identity repeated to fill `size_bytes`, at least once."""
     name = b"%s/%d/%d|" % (record.producer.encode(), record.partition, record.number)
     return (name * (size_bytes // len(name) + 1))[: max(size_bytes, len(name))]
 
 
 def sent_as(value: bytes | None, partition: int) -> Sent:
-    """Which record has this value; a stranger's when any byte is not as it was sent."""
+    """Parse a record's identity from its value. A corrupt value gets the number `FOREIGN`."""
     data = value or b""
     name = data.partition(b"|")[0].split(b"/")
     if len(name) == 3 and name[1].isdigit() and name[2].isdigit():
@@ -75,12 +73,12 @@ def sent_as(value: bytes | None, partition: int) -> Sent:
 
 
 class Journal:
-    """Writes one history, from any thread. Use it in a `with`."""
+    """A thread-safe writer of one history file. Use it as a context manager."""
 
     def __init__(
         self, path: Path, topic: str, now_ms: Callable[[], int], **more: str | int
     ) -> None:
-        """Begins the file anew; `more` goes into its first line."""
+        """Create or truncate the file, and write its header. `more` holds extra header fields."""
         self.path = path
         self._now_ms = now_ms
         self._began_ms = now_ms()
@@ -101,20 +99,20 @@ class Journal:
             self._file.close()
 
     def add(self, kind: str, *what: str | int) -> None:
-        """One event."""
+        """Append one event."""
         line = json.dumps([self._now_ms() - self._began_ms, kind, *what]) + "\n"
         with self._lock:
             self._file.write(line)
 
     def flush(self) -> None:
-        """Let readers of the file see every line so far."""
+        """Flush buffered events, so that readers of the file can see them."""
         with self._lock:
             self._file.flush()
 
     def add_read(self, kind: str, who: str, rows: Iterable[tuple[int, int, Sent]]) -> None:
-        """`read`, `given` or `there`: (partition, offset, record) in the order they came.
+        """Append `read`, `given` or `there` events for rows of (partition, offset, record).
 
-        Lines of consecutive records become one. `who` is empty for `there`.
+        Consecutive records are merged into one line. `client` is empty for `there` events.
         """
         begin: tuple[int, int, Sent] | None = None
         count = 0

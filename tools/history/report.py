@@ -1,15 +1,11 @@
-"""The verdict on a history file.
+"""Run the checker on a history file and summarize the result.
 
-Owns the way from lines to the checker, and the counts. Must not know brokers, nor how the file
-came to be.
-
-Invariants:
-    VE1 An outcome that is not known is held against nobody.
-    VE2 What is held in memory is bounded by the records between two `judge` lines, and those whose
-        outcome is not known: one that was on its way may be stored behind the line.
-    VE3 What follows the last `judge` line was never read back: it is counted as not judged.
-    VE4 A log begins where it began when the run did, unless records may be deleted: then those that
-        are gone are counted as deleted, and not judged.
+- A write with an unknown outcome may be present or absent. It may also appear in a later phase,
+  since it could still have been in flight at the `judge` event that ended its own.
+- Memory use is bounded by the records of one phase, plus the writes with unknown outcomes.
+- Records sent after the last `judge` event were never read back, and count as `not_judged`.
+- The log start offset must not advance unless deletion is allowed. If it is allowed, missing
+  records below the log start count as `deleted` and are not checked.
 """
 
 import json
@@ -26,42 +22,43 @@ from ringlog.tools.history.checker import UNKNOWN, Final, History, Write
 from ringlog.tools.history.journal import FOR_EVER, STRANGER, VERSION, Sent
 
 SHOWN = 20
-"""Anomalies that are kept in words; the others are counted."""
+"""Maximum number of anomaly descriptions to keep. Further anomalies are only counted."""
 
 Json = str | int
 
 
 class Verdict(msgspec.Struct):
-    """What was judged, and what cannot be true."""
+    """The record counts and anomalies from checking a history."""
 
     topic: str = ""
     sent: int = 0
     acknowledged: int = 0
     failed: int = 0
-    """Definitely not stored."""
+    """Records that were definitely not stored."""
     unknown: int = 0
-    """No answer came: each may be stored or not."""
+    """Records without a definite outcome. Each may or may not be stored."""
     judged: int = 0
-    """Sent, and compared with what is there."""
+    """Sent records that were checked against the topic's contents."""
     not_judged: int = 0
-    """Sent, and never read back: the run ended before."""
+    """Sent records that were never read back, because the run ended first."""
     deleted: int = 0
-    """Acknowledged, and not judged: below a log start that retention, or somebody, may move."""
+    """Acknowledged records that were not checked, because they were validly deleted."""
     read: int = 0
-    """Records that readers and members of the group were given."""
+    """Records received by readers and group members."""
     found: int = 0
-    """Records that the last reading found."""
+    """Records found by the read-backs."""
     anomalies: dict[str, int] = {}
-    """How many of each kind."""
+    """Number of anomalies of each kind."""
     examples: list[str] = []
 
 
 def judge_file(path: Path, on_line: Callable[[int], object] = lambda _: None) -> Verdict:
-    """Read a history and judge it. `on_line` is told the bytes of each line.
+    """Check a history file. `on_line` is called with the size in bytes of each line read.
 
     Raises:
-        InvalidArgument: it is no history, or one of a newer version; the text names the line.
-        OSError: it cannot be read.
+        InvalidArgument: The file is not a history, has an unsupported version, or has an invalid
+            line. The message names the line.
+        OSError: The file cannot be read.
     """
     judge = _Judge()
     with path.open("rb") as lines:
@@ -71,14 +68,14 @@ def judge_file(path: Path, on_line: Callable[[int], object] = lambda _: None) ->
         for number, line in enumerate(lines, start=2):
             on_line(len(line))
             if not line.endswith(b"\n"):
-                break  # the run was killed while it wrote
+                break  # incomplete last line of a killed run
             try:
                 at_ms, kind, *what = json.loads(line)
                 judge.take(int(at_ms), kind, what)
             except (ValueError, TypeError, KeyError, AssertionError) as error:
                 raise InvalidArgument(
-                    f"{path}:{number} is no line of a history: {error}",
-                    hint="`ringlog soak --history FILE` writes such files",
+                    f"{path}:{number} is not a valid history event: {error}",
+                    hint="use a file written by `ringlog soak --history FILE`",
                 ) from error
     return judge.end()
 
@@ -89,16 +86,16 @@ def _header(path: Path, line: bytes) -> dict[str, Json]:
         header = dict(json.loads(line))
     version = header.get("history")
     if version != VERSION:
-        found = "no history" if version is None else f"a history of version {version}"
+        found = "not a history file" if version is None else f"a history of version {version}"
         raise InvalidArgument(
-            f"{path} is {found}; version {VERSION} is known",
-            hint="`ringlog soak --history FILE` writes such files",
+            f"{path} is {found}; only version {VERSION} histories are supported",
+            hint="use a file written by `ringlog soak --history FILE`",
         )
     return header
 
 
 class _Judge:
-    """Feeds one checker for each part of the history that ends with `judge`."""
+    """Feeds history events to a `History`, and starts a new one after each `judge` event."""
 
     def __init__(self) -> None:
         self._verdict = Verdict(anomalies={}, examples=[])
@@ -119,13 +116,13 @@ class _Judge:
         if self._has_group:
             self._history.join()
         for place, log_start in self._log_starts.items():
-            self._history.may_delete(place, log_start)  # it was told then if it should not
+            self._history.may_delete(place, log_start)  # an earlier phase checked this start
         self._there: dict[TopicPartition, dict[int, bytes]] = {}
         self._final: dict[TopicPartition, Final] = {}
         self._open_part = 0
 
     def end(self) -> Verdict:
-        """The verdict, with what was seen behind the last `judge`."""
+        """Return the result, including anomalies seen after the last `judge` event."""
         self._keep(self._history.anomalies)
         verdict = self._verdict
         verdict.not_judged = self._open_part
@@ -135,7 +132,7 @@ class _Judge:
         return verdict
 
     def take(self, at_ms: int, kind: str, what: list[Json]) -> None:
-        """One line, written so long after the run began."""
+        """Process one event, written `at_ms` after the start of the run."""
         match kind, what:
             case "send" | "stored" | "failed" | "unknown", _:
                 self._write(kind, what)
@@ -163,14 +160,14 @@ class _Judge:
                 raise ValueError(f"unknown event {kind!r} with {what}")
 
     def _look_at_start(self, place: TopicPartition, log_start: int, at_ms: int) -> None:
-        """VE4."""
+        """Check a log start offset. Any value is valid at first, or once `keeps_ms` has passed."""
         if place not in self._log_starts or 0 <= self._keeps_ms <= at_ms:
             self._history.may_delete(place, log_start)
         self._history.told_start(place, log_start)
         self._log_starts[place] = log_start
 
     def _still_unknown(self) -> dict[bytes, Write]:
-        """Writes that may be stored from here on (VE2)."""
+        """Return the writes with unknown outcomes that may still appear in a later phase."""
         found = {value for records in self._there.values() for value in records.values()}
         return {
             value: write
@@ -230,7 +227,7 @@ class _Judge:
 
 
 def _name(record: Sent) -> bytes:
-    """How the checker, and a person who reads its words, knows a record."""
+    """Return the name that identifies a record in the checker and in anomaly descriptions."""
     if record.number == STRANGER:
         return f"a stranger, {record.producer!r}".encode()
     return f"{record.producer}/{record.partition}/{record.number}".encode()

@@ -1,10 +1,7 @@
-"""One `ringlog broker` in a process of its own, which may be ended or killed and started again.
+"""Run `ringlog broker` as a child process that can be stopped, killed and restarted.
 
-Owns the process, its log and its ready file. Must not know what the broker holds, nor of others
-(`tools.launch.local_cluster`).
-
-Invariants:
-    BP1 Data, log and address are the same over all starts.
+The data directory, log file and listen address stay the same across restarts. For several brokers,
+see `local_cluster`.
 """
 
 import os
@@ -30,15 +27,15 @@ PROGRAM = (
     "-c",
     "import sys; from ringlog.tools.cli import main; sys.exit(main())",
 )
-"""Runs `ringlog` with the words behind it."""
+"""Command prefix that runs `ringlog` with the current interpreter."""
 
 
 class BrokerFailed(ProcessFailed):
-    """A broker did not start, or did not end in order."""
+    """A broker failed to start or did not shut down cleanly."""
 
 
 class BrokerProcess:
-    """One broker. Its data is in `folder`/`name`, beside that its log and its ready file."""
+    """A broker process. Its data is in `folder/name`, next to its log file and ready file."""
 
     def __init__(
         self,
@@ -50,74 +47,78 @@ class BrokerProcess:
         settings: Mapping[str, str] | None = None,
         program: Sequence[str] = PROGRAM,
     ) -> None:
-        """Nothing is started yet.
+        """Configure the broker without starting it.
 
         Args:
-            folder: made if absent.
-            options: behind those of the places.
-            name: tells it from others in the folder.
-            address: where it listens; with port 0 at a free one, and there again later.
-            settings: by name of the environment (`RINGLOG_...`).
-            program: what runs `ringlog`.
+            folder: Parent directory of the broker's files. Created if missing.
+            options: Extra arguments for `ringlog broker`.
+            name: Base name of the broker's files, unique within `folder`.
+            address: Listen address. Port 0 picks a free port, which restarts then reuse.
+            settings: Broker settings as environment variables (`RINGLOG_...`).
+            program: Command prefix that runs `ringlog`.
         """
         self.folder = folder
         self.name = name
         self.data = folder / name
         self.log_path = folder / f"{name}.log"
-        """All it wrote to its two outputs, over all starts."""
+        """File that collects the broker's stdout and stderr across all restarts."""
         self.ready_path = folder / f"{name}.ready"
-        """Exists while it serves."""
+        """File that exists while the broker is serving."""
         self.address = address
         self.settings = settings or {}
         self._options = options
         self._program = program
         self._process: subprocess.Popen[bytes] | None = None
         self._log_begin = 0
-        """Byte of the log file at which this run's lines begin."""
+        """Byte position in the log file where the current run's output starts."""
         self._asked = False
-        """Told to end: a second SIGTERM would end it at once, in no order."""
+        """True once SIGTERM was sent. A second SIGTERM would abort the clean shutdown."""
 
     @property
     def pid(self) -> int:
-        """Its process id. It must have been started."""
+        """The process id. The broker must have been started."""
         assert self._process is not None, "not started"
         return self._process.pid
 
     @property
     def is_running(self) -> bool:
-        """Whether the process is there; a paused one is."""
+        """True if the process is alive, even if it is paused."""
         return self._process is not None and self._process.poll() is None
 
     @property
     def exit_code(self) -> int | None:
-        """How it ended by itself; None while it runs, or when it was stopped or killed here."""
+        """The exit code, or None while the process runs and after `stop` or `kill`."""
         return None if self._process is None else self._process.poll()
 
     def words(self) -> list[str]:
-        """What `ringlog` is given to run it."""
+        """Return the arguments that `ringlog` needs to run this broker."""
         return [
             *("broker", "--listen", self.address, "--data-dir", str(self.data)),
             *("--ready-file", str(self.ready_path), *self._options),
         ]
 
     def command_line(self) -> str:
-        """What a person types to run it again."""
+        """Return the shell command that starts this broker manually."""
         return shlex.join(["ringlog", *self.words()])
 
     def start(self, deadline_s: float = START_DEADLINE_S) -> None:
-        """Run it until it serves. Raises BrokerFailed: it does not, and is no more."""
+        """Start the broker and wait until it is ready.
+
+        Raises:
+            BrokerFailed: The broker did not become ready. Its process is no longer running.
+        """
         self.spawn()
         try:
             self.wait_until_ready(deadline_s)
-        except BaseException:  # an interrupt too: nobody else knows of it yet
+        except BaseException:  # includes KeyboardInterrupt, which would leak the process
             self.kill()
             raise
 
     def spawn(self) -> None:
-        """Start the process and do not wait."""
-        assert not self.is_running, f"{self.name} runs already"
+        """Start the process without waiting for the broker to become ready."""
+        assert not self.is_running, f"{self.name} is already running"
         self.folder.mkdir(parents=True, exist_ok=True)
-        self.ready_path.unlink(missing_ok=True)  # left by one that was killed
+        self.ready_path.unlink(missing_ok=True)  # a killed broker leaves its ready file
         kept = {name: text for name, text in os.environ.items() if not name.startswith(PREFIX)}
         self._asked = False
         with self.log_path.open("ab") as log:
@@ -128,30 +129,30 @@ class BrokerProcess:
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
-                # Ctrl-C in a terminal goes to the whole group: whoever started this ends it.
+                # Keep the terminal's Ctrl-C away from the child, so that the parent can stop it.
                 start_new_session=True,
-                preexec_fn=tie(),  # noqa: PLW1509 it takes no lock
+                preexec_fn=tie(),  # noqa: PLW1509 the function takes no locks
             )
 
     def wait_until_ready(self, deadline_s: float = START_DEADLINE_S) -> None:
-        """Wait until it serves; from then on `address` is where.
+        """Wait until the broker is ready, and replace port 0 in `address` with the real port.
 
         Raises:
-            BrokerFailed: it ended, or it does not serve in time (it is killed then).
+            BrokerFailed: The broker exited, or it missed the deadline and was killed.
         """
         deadline = time.monotonic() + deadline_s
         while time.monotonic() < deadline:
-            if self.ready_path.exists():  # whole as soon as it is there
+            if self.ready_path.exists():  # the broker writes this file atomically
                 if self.address.endswith(":0"):
                     self.address = self.ready_path.read_text().strip()
                 return
             if self.wait(_POLL_S):
-                raise self.failed(f"ended with exit code {self.exit_code}")
+                raise self.failed(f"exited with code {self.exit_code}")
         self.kill()
-        raise self.failed(f"did not serve within {deadline_s:.0f} s")
+        raise self.failed(f"was not ready within {deadline_s:.0f} s")
 
     def wait(self, timeout_s: float | None = None) -> bool:
-        """Wait for its end; whether it has ended."""
+        """Wait for the process to exit. Return False on timeout."""
         if self._process is None:
             return True
         try:
@@ -161,49 +162,49 @@ class BrokerProcess:
         return True
 
     def signal(self, number: int) -> None:
-        """Send a signal. No-op when it has ended."""
+        """Send a signal to the process, unless it has exited."""
         if self._process is not None and self.is_running:
             self._process.send_signal(number)
 
     def ask_to_stop(self) -> None:
-        """Tell it to end in order (SIGTERM), and do not wait."""
+        """Request a clean shutdown with SIGTERM, without waiting for it."""
         if not self._asked:
             self._asked = True
             self.signal(signal.SIGTERM)
             self.signal(signal.SIGCONT)
 
     def stop(self, deadline_s: float = STOP_DEADLINE_S) -> None:
-        """End it in order (SIGTERM). No-op when it has been stopped or killed here.
+        """Shut the broker down with SIGTERM. Do nothing if it was already stopped or killed.
 
         Raises:
-            BrokerFailed: it did not end in time (it is killed then), or not with exit code 0.
+            BrokerFailed: The exit code was not 0, or the broker missed the deadline and was killed.
         """
         self.ask_to_stop()
         in_time = self.wait(deadline_s)
         code = self.exit_code
         self.kill()
         if not in_time:
-            raise self.failed(f"did not end within {deadline_s:.0f} s and was killed")
+            raise self.failed(f"did not stop within {deadline_s:.0f} s and was killed")
         if code:
-            raise self.failed(f"ended with exit code {code}")
+            raise self.failed(f"exited with code {code}")
 
     def kill(self) -> None:
-        """Kill it at once (SIGKILL) and wait for its end. No-op when it has ended."""
+        """Send SIGKILL if the process is running, and wait for it to exit."""
         self.signal(signal.SIGKILL)
         self.wait()
         self._process = None
 
     def log(self) -> str:
-        """What it has written since its last start."""
+        """Return the broker's output since its last start."""
         if not self.log_path.exists():
             return ""
         return self.log_path.read_bytes()[self._log_begin :].decode(errors="replace").rstrip("\n")
 
     def log_end(self) -> str:
-        """The last lines of that."""
+        """Return the last lines of the broker's output since its last start."""
         return "\n".join(self.log().splitlines()[-SHOWN_LOG_LINES:])
 
     def failed(self, what: str) -> BrokerFailed:
-        """The error that says so, with the end of the log."""
+        """Build an error that names this broker, says `what` happened and includes the log tail."""
         who = self.name.replace("-", " ")
         return BrokerFailed(f"{who} {what}", hint=f"read {self.log_path}", log=self.log_end())

@@ -1,8 +1,4 @@
-"""`tools/cluster`: ZooKeeper and brokers in the foreground, for a user who tries a cluster.
-
-Owns the options, the table and the reports. Must not know how a server is started
-(`tools.launch.zookeeper_server`, `tools.launch.local_cluster`).
-"""
+"""The `tools/cluster` command, which runs ZooKeeper and several brokers in the foreground."""
 
 import argparse
 import sys
@@ -21,7 +17,7 @@ _LOOK_EVERY_S = 0.25
 
 
 class ClusterFailed(Exception):
-    """The cluster cannot be started as asked; `hint` names what to do."""
+    """The cluster cannot start with the given options. `hint` suggests a fix."""
 
     def __init__(self, message: str, *, hint: str) -> None:
         super().__init__(message)
@@ -29,9 +25,10 @@ class ClusterFailed(Exception):
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run it until a signal comes; the exit code, 1 when something failed or died by itself.
+    """Run the cluster until a signal arrives, and return the exit code.
 
-    A broker that somebody ended in order (SIGTERM) is no failure.
+    The code is 1 if a server failed to start, crashed or did not stop cleanly. A broker that the
+    user shuts down with SIGTERM does not count as a failure.
     """
     options = _parser().parse_args(arguments)
     run = ClusterRun(options.data_dir.absolute(), options.brokers, options.base_port)
@@ -45,7 +42,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 class ClusterRun:
-    """One run of `tools/cluster`."""
+    """Starts, monitors and stops the servers of one `tools/cluster` invocation."""
 
     def __init__(self, folder: Path, brokers: int, base_port: int) -> None:
         self._folder = folder
@@ -53,17 +50,19 @@ class ClusterRun:
         self._base_port = base_port
         self._zookeeper: ZooKeeperServer | None = None
         self._reported: set[int] = set()
-        """Process ids of what ended by itself and has been told."""
+        """Process ids of the servers whose exit has already been reported."""
         self.has_losses = False
-        """Whether a server died by itself; ending in order is none."""
+        """True if a server exited unexpectedly. A broker's clean shutdown does not count."""
 
     def run(self, zookeeper: str | None) -> None:
-        """Start all, show the table, and watch until a signal comes; ends all it started.
+        """Start the servers, print their addresses, and monitor them until interrupted.
+
+        All servers started here are stopped before this method returns.
 
         Raises:
-            ClusterFailed: a port is taken, or the ports do not fit.
+            ClusterFailed: A port is in use or above 65535.
             ZooKeeperFailed: ZooKeeper did not start.
-            BrokerFailed: a broker did not start, or not all ended in order.
+            BrokerFailed: A broker did not start or did not stop cleanly.
         """
         if self._own_port() > 65_535:
             raise ClusterFailed(
@@ -81,7 +80,8 @@ class ClusterRun:
         taken = cluster.taken_ports()
         if taken:
             raise ClusterFailed(
-                f"{', '.join(taken)} taken", hint="choose other ports with --base-port"
+                f"address already in use: {', '.join(taken)}",
+                hint="choose other ports with --base-port",
             )
         try:
             if self._zookeeper is not None:
@@ -93,7 +93,7 @@ class ClusterRun:
             self._end(cluster)
 
     def _own_port(self) -> int:
-        """ZooKeeper's port: behind the brokers', so that the same options give the same again."""
+        """Return ZooKeeper's port, which follows the brokers' ports and is stable across runs."""
         return self._base_port + PORTS_PER_BROKER * self._brokers
 
     def _show(self, cluster: LocalCluster, hosts: str) -> None:
@@ -114,14 +114,14 @@ class ClusterRun:
         lines.append(f"ZooKeeper {hosts}")
         lines.append(f"logs {self._folder}/broker-N.log")
         lines.append(f"export RINGLOG_BOOTSTRAP_SERVERS={cluster.bootstrap_servers}")
-        lines.append("Ctrl-C ends it.")
+        lines.append("Press Ctrl-C to stop.")
         print("\n".join(lines), flush=True)
 
     def _watch(self, cluster: LocalCluster) -> None:
-        """Report who ends, until there is nothing left to be used (or a signal ends this)."""
+        """Report servers that exit. Return when no part of the cluster is left running."""
         is_told = False
         while True:
-            # Asked before the report: one that dies between the two is told in the next round.
+            # Check before reporting, so that the loop never returns with an exit unreported.
             anybody_runs = any(broker.is_running for broker in cluster.brokers)
             for broker in cluster.died():
                 self._report(broker)
@@ -129,27 +129,27 @@ class ClusterRun:
             if not anybody_runs:
                 stays_for = self._stays_for(cluster)
                 if not stays_for:
-                    _say("no broker of this cluster runs any more: tools/cluster ends")
+                    _say("no broker is running any more; exiting")
                     return
                 if not is_told:
-                    _say(f"no broker started here runs any more; {stays_for}; Ctrl-C ends it")
+                    _say(f"all brokers started here have exited; {stays_for}; press Ctrl-C to stop")
                     is_told = True
             time.sleep(_LOOK_EVERY_S)
 
     def _stays_for(self, cluster: LocalCluster) -> str:
-        """What is left although all brokers have ended; empty: nothing."""
+        """Describe what still runs after all brokers have exited, or return an empty string."""
         if self._zookeeper is not None and self._zookeeper.is_running:
-            return "ZooKeeper stays for those that you start by hand"
+            return "ZooKeeper keeps running so that you can restart them"
         taken = cluster.taken_ports()
-        return f"somebody serves at {', '.join(taken)}" if taken else ""
+        return f"another process is listening on {', '.join(taken)}" if taken else ""
 
     def _report(self, broker: LocalBroker) -> None:
         if broker.pid in self._reported:
             return
         self._reported.add(broker.pid)
-        again = f"start it again: {broker.command_line()}"
+        again = f"restart it with: {broker.command_line()}"
         if broker.exit_code == 0:
-            _say(f"broker {broker.place.broker_id} ended in order; {again}")
+            _say(f"broker {broker.place.broker_id} stopped cleanly; {again}")
             return
         self.has_losses = True
         failure = broker.failed(f"died: {_cause(broker.exit_code)}")
@@ -162,13 +162,12 @@ class ClusterRun:
         self._reported.add(server.pid)
         self.has_losses = True
         _say(
-            f"error: ZooKeeper died; its log ends:\n{server.log()}\n"
-            f"hint: start it again: tools/zookeeper --port {server.port} "
-            f"--data-dir {server.folder}"
+            f"error: ZooKeeper died; last log lines:\n{server.log()}\nhint: restart it "
+            f"with: tools/zookeeper --port {server.port} --data-dir {server.folder}"
         )
 
     def _end(self, cluster: LocalCluster) -> None:
-        for broker in cluster.died():  # told already; it is not to be told as a failure to stop
+        for broker in cluster.died():  # already reported, so `stop` must not report it again
             broker.kill()
         try:
             cluster.stop()
@@ -188,7 +187,7 @@ def _cause(code: int | None) -> str:
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
-        prog="tools/cluster", description="A cluster on 127.0.0.1.", allow_abbrev=False
+        prog="tools/cluster", description="Run a cluster on 127.0.0.1.", allow_abbrev=False
     )
     parser.add_argument("--brokers", type=_count, default=3, metavar="N", help="default 3")
     parser.add_argument(
@@ -197,21 +196,23 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--data-dir", type=Path, default=Path(DEFAULT_FOLDER), help="default ./%(default)s"
     )
-    parser.add_argument("--zookeeper", metavar="HOST:PORT", help="default: one is started")
+    parser.add_argument("--zookeeper", metavar="HOST:PORT", help="default: start a new ZooKeeper")
     return parser
 
 
 def _count(text: str) -> int:
     count = int(text)
     if not 1 <= count <= 100:
-        raise argparse.ArgumentTypeError(f"{text} brokers: 1 to 100 are possible")
+        raise argparse.ArgumentTypeError(
+            f"the number of brokers must be between 1 and 100, got {text}"
+        )
     return count
 
 
 def _port(text: str) -> int:
     port = int(text)
     if not 1 <= port <= 65_535:
-        raise argparse.ArgumentTypeError(f"{text} is no port: 1 to 65535")
+        raise argparse.ArgumentTypeError(f"the port must be between 1 and 65535, got {text}")
     return port
 
 

@@ -1,16 +1,16 @@
-"""A program that a tool has started, and that does not run as it should.
+"""The error for a child process that failed.
 
-Owns what is told of it: what happened, what to do next, and the end of its log. Needs nothing but
-the standard library. Must not know which program it is.
+This module uses only the standard library, because `tools/zookeeper` imports it without installing
+ringlog's dependencies.
 """
 
 
 class ProcessFailed(Exception):
-    """As text it holds the end of the log, too."""
+    """A child process failed. The error message includes the last lines of its log."""
 
     def __init__(self, cause: str, *, hint: str, log: str = "") -> None:
-        """`cause` is a sentence, `hint` the next step, `log` its last lines, if it wrote any."""
-        super().__init__(f"{cause}; its log ends:\n{log}" if log else cause)
+        """Store what happened, the suggested next step, and the last log lines (if any)."""
+        super().__init__(f"{cause}; last log lines:\n{log}" if log else cause)
         self.cause = cause
         self.hint = hint
         self.log = log

@@ -1,8 +1,6 @@
-"""Brokers of one cluster as child processes on loopback, each of which may be killed and come back.
+"""Run a cluster's brokers as child processes on loopback, for `tools/cluster` and the tests.
 
-Owns who is in the cluster, and where. Serves `tools/cluster` and the tests. Must not know what the
-brokers hold, how a process is run (`tools.launch.broker_process`), nor how ZooKeeper is
-(`tools.launch.zookeeper_server`).
+Each broker can be stopped, killed, paused and restarted. The caller provides ZooKeeper:
 
     with LocalCluster(folder, zookeeper.hosts) as cluster:
         cluster.kill_broker(2)
@@ -26,28 +24,28 @@ PORTS_PER_BROKER = 10
 
 @dataclass(frozen=True)
 class BrokerPlace:
-    """Where one broker is; the same over all its starts."""
+    """The id, addresses and directory of one broker. They stay the same across restarts."""
 
     broker_id: int
     address: str
     peer_address: str
     folder: Path
     zookeeper: str
-    """Addresses of ZooKeeper as this broker sees them: a test may put a proxy between."""
+    """This broker's ZooKeeper connection string. A test may point it at a proxy."""
 
     @property
     def name(self) -> str:
-        """Of its files in the folder."""
+        """The base name of the broker's data directory, log file and ready file."""
         return f"broker-{self.broker_id}"
 
     @property
     def data(self) -> Path:
-        """Its data directory."""
+        """The broker's data directory."""
         return self.folder / self.name
 
 
 class LocalBroker(BrokerProcess):
-    """One broker's process."""
+    """A broker process that belongs to a `LocalCluster`."""
 
     def __init__(
         self,
@@ -56,7 +54,7 @@ class LocalBroker(BrokerProcess):
         options: Sequence[str],
         program: Sequence[str] = PROGRAM,
     ) -> None:
-        """`settings` by name of the environment, `options` behind those of the place."""
+        """Configure the broker. `settings`, `options` and `program` are as in `BrokerProcess`."""
         self.place = place
         super().__init__(
             place.folder,
@@ -72,7 +70,10 @@ class LocalBroker(BrokerProcess):
 
 
 class LocalCluster:
-    """Brokers 1 to N in `folder`, running inside a `with`; ports and data survive their deaths."""
+    """A cluster of brokers with ids 1 to N that runs for the duration of a `with` block.
+
+    Each broker keeps its ports and data across restarts.
+    """
 
     def __init__(
         self,
@@ -87,19 +88,20 @@ class LocalCluster:
         settings: Mapping[str, str] | None = None,
         options: Sequence[str] = (),
     ) -> None:
-        """Nothing is started yet.
+        """Configure the cluster without starting it.
 
         Args:
-            folder: gets `broker-N` (data), `broker-N.log` and `broker-N.ready`; made if absent.
-            zookeeper: what `--zookeeper` takes.
-            brokers: how many, at least 1.
-            base_port: port of broker 1, for brokers the next; the others 10 behind it each.
-                None takes free ones.
-            zookeeper_of: other addresses of ZooKeeper for some brokers, by broker id.
-            hosts: other addresses than 127.0.0.1 to listen at, by broker id.
-            programs: by broker id, what runs `ringlog` in the place of `PROGRAM`.
-            settings: of all brokers, by environment variable (`RINGLOG_...`).
-            options: of all brokers, behind `ringlog broker` and its places.
+            folder: Directory for `broker-N` (data), `broker-N.log` and `broker-N.ready`. Created if
+                missing.
+            zookeeper: The value of `--zookeeper`.
+            brokers: Number of brokers, at least 1.
+            base_port: Client port of broker 1. Each further broker adds 10, and a broker's peer
+                port is its client port plus 1. None picks free ports.
+            zookeeper_of: Overrides of `zookeeper`, by broker id.
+            hosts: Listen hosts other than 127.0.0.1, by broker id.
+            programs: Overrides of `PROGRAM`, by broker id.
+            settings: Settings for all brokers, as environment variables (`RINGLOG_...`).
+            options: Extra `ringlog broker` arguments for all brokers.
         """
         self.folder = folder
         own = zookeeper_of or {}
@@ -135,39 +137,41 @@ class LocalCluster:
             self.stop()
             return
         for broker in self.brokers:
-            error.add_note(f"log of broker {broker.place.broker_id} ends:\n{broker.log_end()}")
+            error.add_note(
+                f"last log lines of broker {broker.place.broker_id}:\n{broker.log_end()}"
+            )
         self.kill()
 
     @property
     def brokers(self) -> list[LocalBroker]:
-        """All of them, by id."""
+        """All brokers, ordered by id."""
         return list(self._brokers.values())
 
     @property
     def addresses(self) -> list[str]:
-        """`HOST:PORT` of each broker for clients, by id, also of those that are down."""
+        """The client address (`HOST:PORT`) of every broker, running or not, ordered by id."""
         return [broker.address for broker in self.brokers]
 
     @property
     def bootstrap_servers(self) -> str:
-        """All addresses as clients take them."""
+        """The client addresses as a comma-separated string."""
         return ",".join(self.addresses)
 
     def broker(self, broker_id: int) -> LocalBroker:
-        """The broker with that id."""
+        """Return the broker with the given id."""
         return self._brokers[broker_id]
 
     def taken_ports(self) -> list[str]:
-        """Addresses of brokers at which somebody listens already."""
+        """Return the addresses of stopped brokers whose ports another process is using."""
         places = [broker.place for broker in self.brokers if not broker.is_running]
         wanted = [each for place in places for each in (place.address, place.peer_address)]
         return [each for each in wanted if not is_free(int(each.rpartition(":")[2]))]
 
     def start(self) -> None:
-        """Start all brokers that do not run, at once, and wait until each serves.
+        """Start all stopped brokers in parallel and wait until they are ready.
 
         Raises:
-            BrokerFailed: one did not start. The others are left as they are.
+            BrokerFailed: A broker did not start. The others keep running.
         """
         starting = [broker for broker in self.brokers if not broker.is_running]
         for broker in starting:
@@ -176,53 +180,53 @@ class LocalCluster:
             broker.wait_until_ready()
 
     def start_broker(self, broker_id: int) -> None:
-        """Start one and wait until it serves.
+        """Start one broker and wait until it is ready.
 
         Raises:
-            BrokerFailed: it did not start.
+            BrokerFailed: The broker did not start.
         """
         self.broker(broker_id).start()
 
     def stop_broker(self, broker_id: int) -> None:
-        """End one in order.
+        """Shut one broker down cleanly.
 
         Raises:
-            BrokerFailed: it did not end in order, or had ended badly before.
+            BrokerFailed: The broker did not stop cleanly, or it had already crashed.
         """
         self.broker(broker_id).stop()
 
     def kill_broker(self, broker_id: int) -> None:
-        """Kill -9."""
+        """Kill one broker with SIGKILL."""
         self.broker(broker_id).kill()
 
     def restart_broker(self, broker_id: int) -> None:
-        """End one in order and start it again.
+        """Shut one broker down cleanly and start it again.
 
         Raises:
-            BrokerFailed: it did not end in order or did not start.
+            BrokerFailed: The broker did not stop cleanly or did not start.
         """
         self.stop_broker(broker_id)
         self.start_broker(broker_id)
 
     def pause_broker(self, broker_id: int) -> None:
-        """Let it run no further (SIGSTOP) until it is resumed; it stands still on return."""
+        """Pause one broker with SIGSTOP, and wait until the signal has taken effect."""
         broker = self.broker(broker_id)
         broker.signal(signal.SIGSTOP)
         os.waitid(os.P_PID, broker.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
 
     def resume_broker(self, broker_id: int) -> None:
-        """Let a paused one go on."""
+        """Resume a paused broker with SIGCONT."""
         self.broker(broker_id).signal(signal.SIGCONT)
 
     def died(self) -> list[LocalBroker]:
-        """Brokers that ended by themselves since they were started."""
+        """Return the brokers that have exited without a call to `stop` or `kill`."""
         return [broker for broker in self.brokers if broker.exit_code is not None]
 
     def stop(self) -> None:
-        """End all in order: all are asked first, so that the ends overlap.
+        """Shut all brokers down cleanly, in parallel.
 
         Raises:
-            BrokerFailed: the first that did not end in order; all have ended.
+            BrokerFailed: The first failure, raised after all brokers have exited.
         """
         for broker in self.brokers:
             broker.ask_to_stop()
@@ -236,17 +240,17 @@ class LocalCluster:
             raise failures[0]
 
     def kill(self) -> None:
-        """Kill -9 of all."""
+        """Kill all brokers with SIGKILL."""
         for broker in self.brokers:
             broker.kill()
 
     def admin(self, *, request_timeout_ms: int = 30_000) -> Admin:
-        """An administrator's client of this cluster; close it, or use `with`."""
+        """Return a new `Admin` client for this cluster. The caller must close it."""
         return Admin(self.addresses, request_timeout_ms=request_timeout_ms)
 
 
 def _ports(broker_id: int, base_port: int | None) -> tuple[int, int]:
-    """(for clients, for brokers)."""
+    """Return a broker's client port and peer port."""
     if base_port is None:
         return free_port(), free_port()
     first = base_port + PORTS_PER_BROKER * (broker_id - 1)

@@ -1,7 +1,4 @@
-"""Free TCP ports on loopback for servers that are killed and come back to the same port.
-
-Owns: the choice of such a port. Must not know what listens there.
-"""
+"""Find free loopback TCP ports for servers that must restart on the same port."""
 
 import random
 import socket
@@ -13,14 +10,14 @@ _LOWEST = 10_000
 _ATTEMPTS = 1_000
 
 _given: set[int] = set()
-"""What this process was given: a server may not have got round to listening there yet."""
+"""Ports already returned by `free_port`. Their servers may not be listening yet."""
 
 _share = (0, 1)
-"""(number, of how many): the part of the range that this process takes ports from."""
+"""(index, count): this process takes ports from one of `count` equal shares of the range."""
 
 
 def first_ephemeral_port() -> int:
-    """The lowest port that the system gives to outgoing connections."""
+    """Return the lowest port that the kernel assigns to outgoing connections."""
     try:
         return int(_RANGE.read_text().split()[0])
     except (OSError, ValueError):
@@ -28,27 +25,28 @@ def first_ephemeral_port() -> int:
 
 
 def keep_to_share(number: int, count: int) -> None:
-    """Give ports of one of `count` equal parts of the range from here on; the first is 0.
+    """Make `free_port` use only share `number` (counted from 0) of `count` equal port ranges.
 
-    Processes that look for ports at the same time take none of each other's then: between the look
-    and the server that listens there is a while.
+    A port stays unbound between `free_port` and the start of its server. Giving each concurrent
+    process its own share keeps them from choosing the same port during that time.
     """
-    global _share  # noqa: PLW0603  one for the process, as `_given` is
+    global _share  # noqa: PLW0603  process-wide state
     assert 0 <= number < count
     _share = (number, count)
 
 
 def free_port() -> int:
-    """A port on which nothing listens, outside the range of outgoing connections.
+    """Return an unused port outside the ephemeral port range.
 
-    Inside that range, a client that dials the port while its server is away may be given the
-    same port for its own end: it then talks to itself, and the server finds the port taken.
+    An ephemeral port is unsafe for a server that restarts. While the server is down, a reconnecting
+    client can be assigned that port as its source port. The client then connects to itself, and the
+    server can no longer bind.
 
     Raises:
-        OSError: no free port was found.
+        OSError: No free port was found.
     """
     highest = first_ephemeral_port() - 1
-    if highest - _LOWEST < 1_000:  # a machine that gives nearly all ports to connections
+    if highest - _LOWEST < 1_000:  # nearly all ports are ephemeral on this machine
         highest = 65_535
     number, count = _share
     size = (highest - _LOWEST + 1) // count
@@ -63,7 +61,7 @@ def free_port() -> int:
 
 
 def is_free(port: int, host: str = HOST) -> bool:
-    """Whether a server could listen there now; what old connections left does not count."""
+    """Return True if a server could bind the port now. Connections in TIME_WAIT are ignored."""
     try:
         with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

@@ -1,20 +1,17 @@
-"""Signals that end a program which has started others, or made data that it removes.
+"""Signal handling for commands that start child processes or create temporary data.
 
-Owns: that Ctrl-C, SIGTERM, and SIGHUP of a terminal that is closed, end it in order: as a
-KeyboardInterrupt, or as whoever asks for them wants to hear of them. Must not know what runs.
-
-Invariants:
-    FG1 The first signal interrupts. What `timeout` and terminals send with it is the same one, and
-        ignored: the end is under way.
-    FG2 A signal that whoever started the program has it ignore, as `nohup` does, stays ignored.
-    FG3 One that comes later is from somebody who does not want to wait: the program ends at once,
-        with all that it has started, and without the folders that were to be removed. That needs
-        no main thread, which may be in a call that does not end, nor an exception, which a library
-        may swallow.
-    FG4 A main thread that began to wait as the signal came, and has not heard it, is woken. One
-        that was where nothing can be raised, as in a `__del__`, is interrupted again.
-    FG5 What has to be known of a block that is ended so is told first, if that can be done soon.
-    FG6 What is started with `tie` within `children_tied` does not outlive even a `kill -9`.
+- The first SIGINT, SIGTERM or SIGHUP raises KeyboardInterrupt, or calls a custom handler, so that
+  the command can clean up. Signals that follow within `DUPLICATE_WINDOW_S` are ignored, because
+  `timeout` and terminals send several at once.
+- A later signal forces an exit: all descendant processes are killed and temporary directories are
+  removed. A watcher thread does this, because the main thread may be blocked and a library may
+  swallow an exception. Callbacks registered with `on_forced_exit` get a short time to print
+  results.
+- A signal that the parent process set to be ignored, as `nohup` does, stays ignored.
+- The first signal is sent again if the main thread missed it. That happens when the thread was just
+  entering a blocking call, or was running a `__del__` method, which discards exceptions.
+- Children started with `child_preexec_fn` inside `children_tied` do not outlive this process, even
+  after `kill -9`.
 """
 
 import os
@@ -36,50 +33,54 @@ from types import FrameType
 ASKED_TO_END = (signal.SIGTERM, signal.SIGHUP)
 
 SAME_S = 0.3
-"""Signals that come within that time are one."""
+"""Signals that arrive within this many seconds of the first one count as duplicates."""
 
 WAKE_S = 0.1
 
 LAST_WORD_S = 1.0
-"""Longest time that a last word takes: perhaps nobody reads it."""
+"""Seconds to wait for each forced-exit callback, which may block on a pipe that nobody reads."""
 
 _SHOW_CURSOR = b"\x1b[?25h"
 
 _PR_SET_PDEATHSIG = 1
 
 _tying: list[int] = []
-"""Threads within `children_tied`. Only they tie: the kernel kills at the end of the thread."""
+"""Ids of the threads inside `children_tied`. The kernel kills a child when its thread ends."""
 
 _removed_at_end: set[str] = set()
 
 _last_words: list[Callable[[], object]] = []
 
 _ending = threading.Lock()
-"""Held, and never given back, by who ends the process at once."""
+"""Acquired by `force_exit` and never released."""
 
 _heard: signal.Signals | None = None
-"""Which signal has interrupted."""
+"""The signal that interrupted the program, if any."""
 
 _is_lost = False
-"""Whether that came to nothing, and is to be repeated (FG4)."""
+"""True if the KeyboardInterrupt was discarded and must be raised again."""
 
 
 def _raise() -> None:
-    """In an event loop between two callbacks: amid one it would leave a client half way."""
-    # It may come between the call of a coroutine function and what was to run that.
+    """Raise KeyboardInterrupt.
+
+    If an asyncio loop is running, raise it between two callbacks. Interrupting a callback could
+    leave a client in an inconsistent state.
+    """
+    # The interrupt may arrive after a coroutine was created but before it was scheduled.
     warnings.filterwarnings("ignore", "coroutine .* was never awaited", RuntimeWarning)
-    asyncio = sys.modules.get("asyncio")  # most commands never load it
+    asyncio = sys.modules.get("asyncio")  # avoid importing asyncio; most commands do not need it
     try:
         loop = None if asyncio is None else asyncio.get_running_loop()
-    except (RuntimeError, AttributeError):  # none runs; it is being loaded
+    except (RuntimeError, AttributeError):  # no loop is running, or asyncio is half imported
         loop = None
     if asyncio is None or loop is None:
         raise KeyboardInterrupt
 
     def stop() -> None:
-        global _is_lost  # noqa: PLW0603 a process has one set of signals
+        global _is_lost  # noqa: PLW0603 signal state is process-wide
         tasks = asyncio.all_tasks(loop)
-        if not tasks:  # the loop is about to stop; cut short, it would do so amid its next run
+        if not tasks:  # the loop is about to stop; raising now would abort its next run
             _is_lost = True
             return
         for task in tasks:
@@ -91,9 +92,10 @@ def _raise() -> None:
 
 @contextmanager
 def interrupted_by(*numbers: signal.Signals, hear: Callable[[], object] = _raise) -> Iterator[None]:
-    """Run the block until it ends, or the first of these signals raises KeyboardInterrupt in it.
+    """Raise KeyboardInterrupt in the block when the first of the given signals arrives.
 
-    `hear` is called in the place of that, between any two steps of the main thread.
+    If `on_signal` is given, it is called instead. It runs as a signal handler, at an arbitrary
+    point in the main thread.
     """
     global _heard, _is_lost
     _heard, _is_lost, is_heard = None, False, False
@@ -117,11 +119,11 @@ def interrupted_by(*numbers: signal.Signals, hear: Callable[[], object] = _raise
 
 @contextmanager
 def _losses_noted() -> Iterator[None]:
-    """Learn of an interrupt that Python drops, as it does all that a finalizer raises."""
+    """Detect a KeyboardInterrupt that Python discards because it was raised in a finalizer."""
     before = sys.unraisablehook
 
     def dropped(what: "sys.UnraisableHookArgs") -> None:
-        global _is_lost  # noqa: PLW0603 as above
+        global _is_lost  # noqa: PLW0603 signal state is process-wide
         if _heard is not None and isinstance(what.exc_value, KeyboardInterrupt):
             _is_lost = True
         else:
@@ -136,7 +138,7 @@ def _losses_noted() -> Iterator[None]:
 
 @contextmanager
 def _watched(numbers: Sequence[int], is_heard: Callable[[], bool]) -> Iterator[None]:
-    """Learn of signals in another thread, too (FG3, FG4)."""
+    """Run a thread that resends a missed first signal and forces an exit on a later signal."""
     main, (here, there) = threading.get_ident(), socket.socketpair()
 
     def watch() -> None:
@@ -147,7 +149,7 @@ def _watched(numbers: Sequence[int], is_heard: Callable[[], bool]) -> Iterator[N
                 told = here.recv(1)
             except TimeoutError:
                 if not is_woken and not is_heard():
-                    is_woken = True  # which is told, too
+                    is_woken = True  # the resent signal also reaches the wakeup socket
                     signal.pthread_kill(main, first)
                 continue
             if not told:
@@ -159,7 +161,7 @@ def _watched(numbers: Sequence[int], is_heard: Callable[[], bool]) -> Iterator[N
             elif told[0] in numbers and time.monotonic() - first_s > SAME_S:
                 end_at_once()
 
-    there.settimeout(0)  # a signal waits for nobody
+    there.settimeout(0)  # set_wakeup_fd requires a non-blocking socket
     before = signal.set_wakeup_fd(there.fileno(), warn_on_full_buffer=False)
     watcher = threading.Thread(target=watch, name="signals", daemon=True)
     watcher.start()
@@ -174,7 +176,7 @@ def _watched(numbers: Sequence[int], is_heard: Callable[[], bool]) -> Iterator[N
 
 @contextmanager
 def interruptible() -> Iterator[None]:
-    """Run servers until the block ends or a signal comes, Ctrl-C too: that is no failure of it."""
+    """Treat SIGINT, SIGTERM and SIGHUP as a normal way to leave the block."""
     with interrupted_by(signal.SIGINT, *ASKED_TO_END):
         try:
             yield
@@ -184,7 +186,7 @@ def interruptible() -> Iterator[None]:
 
 @contextmanager
 def temporary_folder(parent: Path | None = None) -> Iterator[Path]:
-    """A folder that is gone behind the block, and after `end_at_once`."""
+    """Create a temporary directory that is removed after the block, or by `force_exit`."""
     with tempfile.TemporaryDirectory(dir=parent, prefix="ringlog-") as name:
         _removed_at_end.add(name)
         try:
@@ -195,7 +197,10 @@ def temporary_folder(parent: Path | None = None) -> Iterator[Path]:
 
 @contextmanager
 def last_word(tell: Callable[[], object]) -> Iterator[None]:
-    """Call `tell`, in another thread, if the block is ended at once; it is not left meanwhile."""
+    """Call `callback` on another thread if `force_exit` runs during the block.
+
+    Once a forced exit has begun, the calling thread cannot leave the block.
+    """
     _last_words.append(tell)
     try:
         yield
@@ -206,7 +211,7 @@ def last_word(tell: Callable[[], object]) -> Iterator[None]:
 
 @contextmanager
 def children_tied() -> Iterator[None]:
-    """Processes that this thread starts in the block are of no use without it (FG6)."""
+    """Make children that this thread starts with `child_preexec_fn` die when the thread ends."""
     _tying.append(threading.get_ident())
     try:
         yield
@@ -215,23 +220,23 @@ def children_tied() -> Iterator[None]:
 
 
 def tie() -> Callable[[], None] | None:
-    """The `preexec_fn` of a child; None outside `children_tied`."""
+    """Return the `preexec_fn` for `subprocess.Popen`, or None outside `children_tied`."""
     if threading.get_ident() not in _tying:
         return None
-    _prctl()  # here: between fork and exec nothing may be loaded
+    _prctl()  # load libc now, because importing between fork and exec is unsafe
     return partial(end_with, os.getpid())
 
 
 def end_with(parent: int) -> None:
-    """Have this process killed when the thread of `parent` that started it ends."""
+    """Ask the kernel to kill this process when the thread of `parent` that started it ends."""
     _prctl()(_PR_SET_PDEATHSIG, signal.SIGKILL)
-    if os.getppid() != parent:  # it has ended already
+    if os.getppid() != parent:  # the parent exited before the prctl call
         os._exit(1)
 
 
 @cache
 def _prctl() -> Callable[[int, int], object]:
-    import ctypes  # most commands never load it
+    import ctypes  # imported lazily; most commands do not need it
 
     prctl = ctypes.CDLL(None).prctl
     prctl.argtypes = ctypes.c_int, ctypes.c_ulong
@@ -239,20 +244,24 @@ def _prctl() -> Callable[[int, int], object]:
 
 
 def exit_code() -> int:
-    """Of a program that a signal has interrupted, as shells tell it: 130 for Ctrl-C."""
+    """Return the shell's exit code for the signal that was received, such as 130 for Ctrl-C."""
     return 128 + (_heard or signal.SIGINT)
 
 
 def is_interrupted() -> bool:
-    """Whether a signal has been heard: the end is under way."""
+    """Return True if a signal has been received and the program is shutting down."""
     return _heard is not None
 
 
 def end_at_once(*more_words: Callable[[], object], code: int | None = None) -> None:
-    """End this process and all that it has started (FG3), with `code` or that of the signal."""
+    """Kill all descendant processes, remove temporary directories, and exit immediately.
+
+    The registered forced-exit callbacks and `callbacks` run just before the exit. The exit code is
+    `code`, or that of the received signal.
+    """
     _ending.acquire()
     started: set[int] = set()
-    # What stands still starts nothing more, so that nobody is overlooked.
+    # Stop the processes first, so that none can start a child that would escape the kill.
     while new := _descendants(os.getpid()) - started:
         for process in new:
             _send(process, signal.SIGSTOP)
@@ -261,7 +270,7 @@ def end_at_once(*more_words: Callable[[], object], code: int | None = None) -> N
         _send(process, signal.SIGKILL)
     for name in _removed_at_end:
         shutil.rmtree(name, ignore_errors=True)
-    if sys.stderr.isatty():  # a bar may have hidden it
+    if sys.stderr.isatty():  # a progress bar may have hidden the cursor
         os.write(sys.stderr.fileno(), _SHOW_CURSOR)
     for tell in (*_last_words, *more_words):
         speaker = threading.Thread(target=tell, daemon=True)
@@ -273,17 +282,17 @@ def end_at_once(*more_words: Callable[[], object], code: int | None = None) -> N
 def _send(process: int, number: signal.Signals) -> None:
     try:
         os.kill(process, number)
-    except (ProcessLookupError, PermissionError):  # it has ended, or is another user's now
+    except (ProcessLookupError, PermissionError):  # already exited, or runs as another user
         return
 
 
 def _descendants(ancestor: int) -> set[int]:
-    """Processes that it has started, and those that they have."""
+    """Return the process ids of all descendants of `ancestor`."""
     children: dict[int, list[int]] = defaultdict(list)
     for path in Path("/proc").glob("[0-9]*/stat"):
         try:
             parent = path.read_text(errors="replace").rpartition(")")[2].split()[1]
-        except OSError:  # it has ended since
+        except OSError:  # the process has just exited
             continue
         children[int(parent)].append(int(path.parent.name))
     found: set[int] = set()

@@ -1,7 +1,6 @@
-"""`tools/zookeeper`: one ZooKeeper in the foreground, for a user who tries a cluster.
+"""The `tools/zookeeper` command, which runs one ZooKeeper server in the foreground.
 
-Owns the options and what is printed. Must not know how the server is found and started
-(`tools.launch.zookeeper_server`). Needs nothing but the standard library.
+It uses only the standard library, so it works before ringlog's dependencies are installed.
 """
 
 import argparse
@@ -17,7 +16,7 @@ DEFAULT_FOLDER = "ringlog-data.zookeeper"
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run it until a signal comes; the exit code, 1 when it could not be kept running."""
+    """Run ZooKeeper until a signal arrives. Return 1 if it failed to start or exited, else 0."""
     options = _parser().parse_args(arguments)
     folder = options.data_dir.absolute()
     server = ZooKeeperServer(folder, port=options.port)
@@ -33,19 +32,21 @@ def main(arguments: Sequence[str] | None = None) -> int:
 def _run(server: ZooKeeperServer) -> None:
     try:
         server.start()
-        print(f"ZooKeeper serves on {server.address}, process {server.pid}")
+        print(f"ZooKeeper is listening on {server.address}, process {server.pid}")
         print(f"data in {server.data}, log in {server.log_path}")
-        print(f"a broker joins with: ringlog broker --id N --zookeeper {server.address}")
-        print("Ctrl-C ends it.", flush=True)
+        print(f"start a broker with: ringlog broker --id N --zookeeper {server.address}")
+        print("Press Ctrl-C to stop.", flush=True)
         server.wait()
-        raise server.failed("ZooKeeper ended by itself")
+        raise server.failed("ZooKeeper exited unexpectedly")
     finally:
         server.stop()
 
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
-        prog="tools/zookeeper", description="One ZooKeeper on 127.0.0.1.", allow_abbrev=False
+        prog="tools/zookeeper",
+        description="Run one ZooKeeper server on 127.0.0.1.",
+        allow_abbrev=False,
     )
     parser.add_argument("--port", type=_port, default=DEFAULT_PORT, help="default %(default)s")
     parser.add_argument(
@@ -57,7 +58,7 @@ def _parser() -> argparse.ArgumentParser:
 def _port(text: str) -> int:
     port = int(text)
     if not 1 <= port <= 65_535:
-        raise argparse.ArgumentTypeError(f"{text} is no port: 1 to 65535")
+        raise argparse.ArgumentTypeError(f"the port must be between 1 and 65535, got {text}")
     return port
 
 

@@ -1,9 +1,7 @@
-"""One ZooKeeper server as a child process: found, configured, started, asked, ended.
+"""Find Java and the ZooKeeper jars, and run one ZooKeeper server as a child process.
 
-Owns: where Java and ZooKeeper's jars are, the class path, the configuration file, the four-letter
-words. Serves `tools/zookeeper` (in the foreground, for a user), `tools/cluster` and the tests.
-Needs nothing but the standard library, so that it runs before anything is installed. Must not
-know what is kept in ZooKeeper.
+`tools/zookeeper`, `tools/cluster`, the benchmarks and the tests use this module. It needs only the
+standard library, so it works before ringlog's dependencies are installed.
 
 Source: ZooKeeper administrator's guide 3.8 (configuration, four letter words, TLS).
 """
@@ -35,8 +33,8 @@ _POLL_S = 0.02
 _ANSWER_DEADLINE_S = 5.0
 _PROBE_DEADLINE_S = 0.5
 
-# Debian's zookeeper.jar names in its manifest what a server without TLS needs. Netty's codec,
-# resolver and shared parts are behind TLS; slf4j-simple makes it write its log.
+# The manifest of Debian's zookeeper.jar lists only the jars that a server without TLS needs. TLS
+# also needs these Netty jars, and the server logs nothing without slf4j-simple.
 _DEBIAN_EXTRA = (
     *("netty-codec", "netty-resolver", "netty-transport-native-unix-common"),
     "slf4j-simple",
@@ -44,42 +42,42 @@ _DEBIAN_EXTRA = (
 
 
 class ZooKeeperFailed(ProcessFailed):
-    """ZooKeeper cannot be started, or ended by itself."""
+    """ZooKeeper failed to start or exited unexpectedly."""
 
 
 @dataclass(frozen=True)
 class Tls:
-    """The TLS side of a server; every file is PEM."""
+    """The TLS configuration of a server. All files are in PEM format."""
 
     key_and_certificate: Path
     authorities: Path
-    """Who may have signed a client's certificate; `four_letter` trusts the same."""
+    """CA certificates. The server verifies clients with them, and `four_letter` the server."""
     client_certificate: Path
-    """Key and certificate with which `four_letter` shows itself."""
+    """The client key and certificate that `four_letter` presents."""
     asks_clients: bool = True
 
 
 @dataclass(frozen=True)
 class Settings:
-    """What the configuration file says; sessions last between 2 and 20 ticks unless given."""
+    """The server's configuration. By default, session timeouts range from 2 to 20 ticks."""
 
     tick_ms: int = 2_000
     max_session_ms: int | None = None
     connections_per_host: int = 0
-    """0: no bound. Many brokers and tools of one host share an address."""
+    """0 means unlimited, because many local brokers and tools share one IP address."""
     words: str = "ruok,srvr,stat,mntr"
-    """Four-letter words it answers; `*` is all."""
+    """The enabled four-letter commands, or `*` for all."""
     heap: str = "256m"
     tls: Tls | None = None
     more: Mapping[str, str] = field(default_factory=dict)
-    """Lines of the configuration as they are."""
+    """Extra zoo.cfg entries, written verbatim."""
 
 
 def find_java(environment: Mapping[str, str] = os.environ) -> str:
-    """Path of `java`: of JAVA_HOME if that is set, else on PATH.
+    """Return the path of `java`, from JAVA_HOME if that is set and from PATH otherwise.
 
     Raises:
-        ZooKeeperFailed: there is none.
+        ZooKeeperFailed: Java was not found.
     """
     home = environment.get("JAVA_HOME")
     search = str(Path(home) / "bin") if home else environment.get("PATH", os.defpath)
@@ -95,13 +93,13 @@ def find_java(environment: Mapping[str, str] = os.environ) -> str:
 def find_class_path(
     environment: Mapping[str, str] = os.environ, debian: Path = DEBIAN_JARS
 ) -> list[str]:
-    """Class path of the server: of ZOOKEEPER_HOME if that is set, else of Debian's packages.
+    """Return the server's class path, from ZOOKEEPER_HOME if set, else from Debian's packages.
 
-    ZOOKEEPER_HOME is the folder of an unpacked release (jars in it and in `lib`), or any folder
-    with the jars. ZOOCFGDIR may name a folder with a configuration of the logging.
+    ZOOKEEPER_HOME is an unpacked release, or any directory with the jars in it or in its `lib`.
+    ZOOCFGDIR may name a directory with a logging configuration.
 
     Raises:
-        ZooKeeperFailed: no jar of ZooKeeper is there.
+        ZooKeeperFailed: No ZooKeeper jar was found.
     """
     named = environment.get(HOME_VARIABLE)
     settings = environment.get(CONFIG_VARIABLE)
@@ -111,21 +109,22 @@ def find_class_path(
         if not [*home.glob("zookeeper*.jar"), *home.glob("lib/zookeeper*.jar")]:
             raise ZooKeeperFailed(
                 f"no zookeeper*.jar in {home} or {home / 'lib'}",
-                hint=f"set {HOME_VARIABLE} to the folder of an unpacked ZooKeeper release",
+                hint=f"set {HOME_VARIABLE} to the directory of an unpacked ZooKeeper release",
             )
         logging = [str(home / "conf")] if not front and (home / "conf").is_dir() else []
         return [*front, *logging, str(home / "*"), str(home / "lib" / "*")]
     if not (debian / "zookeeper.jar").exists():
         raise ZooKeeperFailed(
             f"ZooKeeper is not installed: no {debian / 'zookeeper.jar'}",
-            hint=f"{INSTALL} (elsewhere unpack a release and set {HOME_VARIABLE} to its folder)",
+            hint=f"{INSTALL} (on other systems, unpack a release and set {HOME_VARIABLE} to "
+            "its directory)",
         )
     extra = [debian / f"{name}.jar" for name in _DEBIAN_EXTRA]
     return [*front, str(debian / "zookeeper.jar"), *(str(jar) for jar in extra if jar.exists())]
 
 
 def config_text(data: Path, host: str, port: int, settings: Settings) -> str:
-    """The configuration file of a server of one."""
+    """Return the contents of zoo.cfg for a standalone server."""
     secure = settings.tls is not None
     values = {
         "tickTime": str(settings.tick_ms),
@@ -153,12 +152,12 @@ def config_text(data: Path, host: str, port: int, settings: Settings) -> str:
 
 
 class ZooKeeperServer:
-    """A server on one folder, which holds its data, configuration and log."""
+    """A ZooKeeper process that keeps its data, configuration and log in one directory."""
 
     def __init__(
         self, folder: Path, *, port: int, host: str = HOST, settings: Settings | None = None
     ) -> None:
-        """Nothing is started or written yet."""
+        """Configure the server without starting it or writing any files."""
         self.folder = folder
         self.host = host
         self.port = port
@@ -167,41 +166,44 @@ class ZooKeeperServer:
 
     @property
     def address(self) -> str:
-        """`HOST:PORT` for clients."""
+        """The client address, as `HOST:PORT`."""
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
     @property
     def data(self) -> Path:
-        """Folder of its snapshots and transaction logs."""
+        """The directory of the server's snapshots and transaction logs."""
         return self.folder / "data"
 
     @property
     def log_path(self) -> Path:
-        """The file with all that it wrote to its two outputs, over all starts."""
+        """The file that collects the server's stdout and stderr across all restarts."""
         return self.folder / "zookeeper.log"
 
     @property
     def pid(self) -> int:
-        """Its process id. It must be running."""
+        """The process id. The server must have been started."""
         assert self._process is not None, "not started"
         return self._process.pid
 
     @property
     def is_running(self) -> bool:
-        """Whether the process is there; a paused one is."""
+        """True if the process is alive, even if it is paused."""
         return self._process is not None and self._process.poll() is None
 
     def start(self, deadline_s: float = START_DEADLINE_S) -> None:
-        """Start it and wait until it serves.
+        """Start the server and wait until it is ready.
 
         Raises:
-            ZooKeeperFailed: Java or a jar is missing, the port is taken, it ended, or it is late.
+            ZooKeeperFailed: Java or a jar is missing, the port is in use, or the server exited or
+                missed the deadline.
         """
-        assert not self.is_running, "it runs already"
+        assert not self.is_running, "ZooKeeper is already running"
         command = self._command()
         if not is_free(self.port, self.host):
-            # Else whoever is there would answer in the place of ours.
-            raise ZooKeeperFailed(f"{self.address} is taken", hint="choose another port")
+            # Otherwise another server on this port would answer the readiness probe.
+            raise ZooKeeperFailed(
+                f"address already in use: {self.address}", hint="choose another port"
+            )
         self.data.mkdir(parents=True, exist_ok=True)
         config = self.folder / "zoo.cfg"
         config.write_text(config_text(self.data, self.host, self.port, self.settings))
@@ -211,21 +213,21 @@ class ZooKeeperServer:
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
-                # Ctrl-C in a terminal goes to the whole group: whoever started this ends it.
+                # Keep the terminal's Ctrl-C away from the child, so that the parent can stop it.
                 start_new_session=True,
-                preexec_fn=tie(),  # noqa: PLW1509 it takes no lock
+                preexec_fn=tie(),  # noqa: PLW1509 the function takes no locks
             )
         deadline = time.monotonic() + deadline_s
         while time.monotonic() < deadline:
             if self.serves():
                 return
             if self.wait(_POLL_S):
-                raise self.failed(f"ZooKeeper ended with exit code {self._process.returncode}")
+                raise self.failed(f"ZooKeeper exited with code {self._process.returncode}")
         self.kill()
-        raise self.failed(f"ZooKeeper did not serve on {self.address} in {deadline_s:.0f} s")
+        raise self.failed(f"ZooKeeper was not ready on {self.address} within {deadline_s:.0f} s")
 
     def wait(self, timeout_s: float | None = None) -> bool:
-        """Wait for its end; whether it has ended."""
+        """Wait for the process to exit. Return False on timeout."""
         if self._process is None:
             return True
         try:
@@ -235,28 +237,31 @@ class ZooKeeperServer:
         return True
 
     def stop(self) -> None:
-        """End it in order (SIGTERM); kill it if that takes more than 10 s. No-op when ended."""
+        """Send SIGTERM if the process is running, and kill it if it has not exited after 10 s."""
         self._signal(signal.SIGTERM)
         if not self.wait(STOP_DEADLINE_S):
             self.kill()
 
     def kill(self) -> None:
-        """Kill it at once (SIGKILL) and wait for its end. No-op when ended."""
+        """Send SIGKILL if the process is running, and wait for it to exit."""
         self._signal(signal.SIGKILL)
         self.wait()
 
     def serves(self) -> bool:
-        """Whether it answers clients. `ruok` is no sign: it is answered before the data is read."""
+        """Return True if the server is ready for clients.
+
+        The probe uses `srvr`, because ZooKeeper answers `ruok` before it has loaded its data.
+        """
         try:
             return "\nMode: " in self.four_letter("srvr", _PROBE_DEADLINE_S)
         except (OSError, ValueError):
             return False
 
     def four_letter(self, word: str, deadline_s: float = _ANSWER_DEADLINE_S) -> str:
-        """Answer to a four-letter word.
+        """Send a four-letter command and return the response.
 
         Raises:
-            OSError: it cannot be reached, does not answer in time, or trusts us not (TLS).
+            OSError: The server is unreachable, timed out, or rejected the TLS client certificate.
         """
         with socket.create_connection((self.host, self.port), deadline_s) as plain:
             if self.settings.tls is None:
@@ -265,7 +270,7 @@ class ZooKeeperServer:
                 return _ask(connection, word)
 
     def log(self) -> str:
-        """The last lines of its log."""
+        """Return the last lines of the server's log."""
         if not self.log_path.exists():
             return ""
         lines = self.log_path.read_text(errors="replace").splitlines()
@@ -276,13 +281,14 @@ class ZooKeeperServer:
         return [
             java,
             f"-Xmx{self.settings.heap}",
-            # Starts in a third of the time of the usual compiler and collector.
+            # With this collector and compiler, the JVM starts in a third of the default time.
             "-XX:+UseSerialGC",
             "-XX:TieredStopAtLevel=1",
-            # Else it keeps statistics in a mapped file of /tmp, and a busy disk stops all its
-            # threads for as long as the page takes to be written.
+            # Otherwise the JVM writes statistics to a memory-mapped file in /tmp, and a busy disk
+            # pauses all its threads until the page is written.
             "-XX:+PerfDisableSharedMem",
-            # It stays in the current directory, which paths that somebody typed begin at.
+            # Set an explicit path for crash reports. The JVM keeps our working directory, so that
+            # relative paths from the user stay valid.
             f"-XX:ErrorFile={self.folder / 'java-error-%p.log'}",
             "-Dorg.slf4j.simpleLogger.showDateTime=true",
             "-Dorg.slf4j.simpleLogger.dateTimeFormat=HH:mm:ss.SSS",
@@ -298,7 +304,7 @@ class ZooKeeperServer:
             self._process.send_signal(number)
 
     def failed(self, message: str) -> ZooKeeperFailed:
-        """The error that says so, with the end of the log."""
+        """Build an error with `message` and the last lines of the log."""
         return ZooKeeperFailed(message, hint=f"read {self.log_path}", log=self.log())
 
 
@@ -312,6 +318,6 @@ def _ask(connection: socket.socket, word: str) -> str:
 
 def _trust(tls: Tls) -> ssl.SSLContext:
     context = ssl.create_default_context(cafile=str(tls.authorities))
-    context.check_hostname = False  # the port on loopback is the name
+    context.check_hostname = False  # the server is addressed by loopback IP and port
     context.load_cert_chain(str(tls.client_certificate))
     return context

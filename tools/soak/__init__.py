@@ -1,1 +1,1 @@
-"""soak: clients whose records can be verified, against a cluster that somebody troubles."""
+"""The soak test behind `ringlog soak`: run verifiable clients while faults are injected."""

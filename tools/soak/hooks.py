@@ -1,10 +1,8 @@
-"""Commands of the user that trouble the cluster while records flow.
+"""Run the user's `--fault` and `--heal` shell commands during a soak test.
 
-Owns when they run, and that none outlives the run. Must not know what they do.
-
-Invariants:
-    SH1 One command runs at a time, and each is in the journal with how it ended.
-    SH2 Behind the `with` no command runs, and `heal` was the last, if anything was begun.
+Commands run one at a time, and the journal records each one with its exit status. When the `with`
+block ends, no command is running and the last fault has been followed by the heal command, if there
+is one.
 """
 
 import itertools
@@ -20,29 +18,29 @@ from typing import Self
 from ringlog.tools.history.journal import Journal
 
 LONGEST_S = 120.0
-"""A command that has not ended then is killed, with all that it started."""
+"""Seconds after which a command is killed, together with its process group."""
 
 QUIET_S = 1.0
-"""So long the end of one is waited for without a word."""
+"""Seconds to wait for a running command at the end before telling the user about the delay."""
 
 
 @dataclass(frozen=True)
 class Hooks:
-    """What to run, through the shell. Times in seconds."""
+    """The fault and heal shell commands and their timing, in seconds."""
 
     faults: Sequence[str]
-    """In turns."""
+    """Fault commands, run in rotation."""
     every_s: float
     heal: str = ""
-    """Undoes a fault, and is harmless without one."""
+    """Command that undoes a fault. It must be harmless when no fault is active."""
     heal_after_s: float = 0.0
 
 
 class Troubler:
-    """Runs hooks inside each `with`, on a thread: wait, fault, wait, heal, and again."""
+    """Injects faults from a thread during each `with` block: wait, fault, wait, heal, repeat."""
 
     def __init__(self, hooks: Hooks, journal: Journal, tell: Callable[[str], object]) -> None:
-        """Nothing runs yet. `tell` gets a line for people when the end has to wait."""
+        """Set up without running anything. `notify` receives progress messages for the user."""
         self._hooks = hooks
         self._journal = journal
         self._tell = tell
@@ -51,11 +49,11 @@ class Troubler:
         self._stop = threading.Event()
         self._thread: threading.Thread | None = None
         self.faults = 0
-        """How many were begun."""
+        """Number of fault commands started."""
         self.failed_faults = 0
-        """How many of them did not end with 0."""
+        """Number of fault commands with a non-zero exit status."""
         self.failures: list[str] = []
-        """Commands that did not end with 0, and how they ended."""
+        """Each failed fault or heal command, with its exit status."""
 
     def __enter__(self) -> Self:
         if self._hooks.faults:
@@ -74,7 +72,9 @@ class Troubler:
         if self._thread is not None:
             self._thread.join(QUIET_S)
             if self._thread.is_alive():
-                self._tell(f"waiting, {LONGEST_S:.0f} s at most, for the end of: {self._running}")
+                self._tell(
+                    f"waiting up to {LONGEST_S:.0f} s for this command to finish: {self._running}"
+                )
             self._thread.join()
 
     def _run(self) -> None:
@@ -92,7 +92,7 @@ class Troubler:
     def _execute(self, kind: str, command: str) -> int:
         self._journal.add("note", f"{kind}: {command}")
         self._running = command
-        # The shell is what the user asked for: the command is theirs, as typed.
+        # The command comes from the user's own command line and is meant for a shell.
         process = subprocess.Popen(  # noqa: S602  see above
             command,
             shell=True,

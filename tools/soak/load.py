@@ -1,7 +1,4 @@
-"""What a soak puts on a cluster, and where its clients write down what they are told.
-
-Owns the numbers and their defaults. Must not know how clients work.
-"""
+"""The workload parameters of a soak test."""
 
 import uuid
 from dataclasses import dataclass, field
@@ -15,34 +12,33 @@ def _new_run() -> str:
 
 @dataclass(frozen=True)
 class Load:
-    """Of one run; rates are of all producers together."""
+    """The workload of one soak run. `records_per_second` is the total over all producers."""
 
     topic: str
     bootstrap_servers: str | tuple[str, ...] | None = None
-    """As clients take them."""
     producers: int = 2
     readers: int = 1
-    """Each reads every partition, in order."""
+    """Number of consumers without a group. Each reads every partition in order."""
     members: int = 0
-    """Of one consumer group, which has to be given every record."""
+    """Number of members in the consumer group, which must receive every record."""
     records_per_second: int = 1_000
     value_bytes: int = 100
     delivery_timeout_ms: int = 30_000
-    """After that the fate of a record that nobody answered for is unknown."""
+    """Time after which an unacknowledged record's outcome is recorded as unknown."""
     patience_s: float = 120.0
-    """How long the cluster may take to come to rest."""
+    """Seconds that the cluster gets to recover, and consumers to catch up, before a check."""
     run: str = field(default_factory=_new_run)
-    """Part of the names of its clients: what an earlier run left is no record of this one."""
+    """Unique run id. It is part of the client names, to tell this run's records from older ones."""
 
     @property
     def group(self) -> str:
-        """Name of the consumer group; empty: there is none."""
+        """The consumer group's id, or an empty string if the workload has no group."""
         return f"soak-{self.run}" if self.members else ""
 
 
 @dataclass(frozen=True)
 class Client:
-    """What a client of the load is given."""
+    """The name, workload and journal of one soak client."""
 
     name: str
     load: Load

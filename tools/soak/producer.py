@@ -1,11 +1,8 @@
-"""A producer whose records can be verified.
+"""A producer that sends numbered records at a steady rate and journals their outcomes.
 
-Owns numbering, pace, and the lines that say how each record ended. Must not know readers.
-
-Invariants:
-    SP1 A record is in the journal before it is sent, and its end after its answer came.
-    SP2 Only an error that says "definitely not stored" makes a record `failed`.
-    SP3 What waits for an answer is bounded: a cluster that does not answer is sent no more.
+Each record is journaled before it is sent, and its outcome after the response has arrived. A record
+counts as `failed` only if the error guarantees that it was not stored. The number of unacknowledged
+records is limited, so sending pauses while the cluster does not respond.
 """
 
 import itertools
@@ -22,18 +19,18 @@ from ringlog.tools.soak.worker import Worker
 
 TICK_S = 0.02
 OPEN_S = 5
-"""So many seconds' worth of records may wait for their answers."""
+"""Limit on unacknowledged records, in seconds of sending at the configured rate."""
 
 
 class Outcome(NamedTuple):
-    """How a record ended: `kind` is that of the journal."""
+    """The outcome of one send. `kind` is the journal event: stored, failed or unknown."""
 
     kind: str
     offset: int = -1
 
 
 class Burst(NamedTuple):
-    """Records that were sent one after the other to one partition."""
+    """Consecutively numbered records that were sent together to one partition."""
 
     partition: int
     first: int
@@ -42,7 +39,7 @@ class Burst(NamedTuple):
 
 
 def outcome_of(delivery: Delivery) -> Outcome:
-    """How a delivery that is done has ended (SP2)."""
+    """Return the outcome of a completed delivery."""
     error = delivery.exception(0)
     if error is None:
         return Outcome("stored", delivery.result(0).offset)
@@ -50,7 +47,7 @@ def outcome_of(delivery: Delivery) -> Outcome:
 
 
 def runs_of(outcomes: Sequence[Outcome]) -> list[tuple[int, int, Outcome]]:
-    """(first, count, outcome of the first) of neighbours that are told in one line."""
+    """Group consecutive matching outcomes into runs of (first index, count, first outcome)."""
     runs: list[tuple[int, int, Outcome]] = []
     for place, outcome in enumerate(outcomes):
         if runs:
@@ -64,10 +61,9 @@ def runs_of(outcomes: Sequence[Outcome]) -> list[tuple[int, int, Outcome]]:
 
 
 class VerifiableProducer(Worker):
-    """Sends at its pace until it is stopped; then it waits until every delivery has ended."""
+    """Sends records at a steady rate until stopped, then waits for all outstanding deliveries."""
 
     def __init__(self, client: Client) -> None:
-        """Nothing is sent yet."""
         super().__init__(client)
         load = client.load
         self._rate = load.records_per_second / load.producers
@@ -75,11 +71,11 @@ class VerifiableProducer(Worker):
         self._open: list[deque[Burst]] = [deque() for _ in range(client.partitions)]
         self._waiting = 0
         self.acknowledged = 0
-        """Records so far."""
+        """Number of records acknowledged so far."""
         self.served_s = [0.0] * client.partitions
-        """By partition, when the newest record that is acknowledged was sent, monotonic."""
+        """Monotonic send time of the newest acknowledged record, by partition."""
         self.slowest_s = 0.0
-        """The longest time from sending a record to its acknowledgement."""
+        """Longest time in seconds from a send to its acknowledgement."""
 
     def _run(self) -> None:
         load = self.client.load
@@ -94,7 +90,7 @@ class VerifiableProducer(Worker):
             due, last_s = 0.0, time.monotonic()
             while not self._stop.wait(TICK_S):
                 now_s = time.monotonic()
-                # A cluster that did not take them for a while is not sent all of them at once.
+                # Cap the backlog at one second of records, to avoid a flood after an outage.
                 due = min(due + (now_s - last_s) * self._rate, max(1.0, self._rate))
                 last_s = now_s
                 if self._waiting < max(1.0, OPEN_S * self._rate) and due >= 1:
@@ -113,7 +109,7 @@ class VerifiableProducer(Worker):
             for number in range(first, first + count):
                 value = value_of(Sent(client.name, partition, number), client.load.value_bytes)
                 deliveries.append(producer.send(client.load.topic, value, partition=partition))
-        except RinglogError as error:  # `send` raises: the record was not taken
+        except RinglogError as error:  # the producer did not accept the record
             taken = len(deliveries)
             client.journal.add("note", f"{client.name}: {error}")
             client.journal.add("failed", client.name, partition, first + taken, count - taken)
@@ -122,7 +118,7 @@ class VerifiableProducer(Worker):
             self._open[partition].append(Burst(partition, first, deliveries, time.monotonic()))
 
     def _settle(self, *, wait: bool) -> None:
-        """Write down how records ended; `wait`: until all have."""
+        """Journal the outcomes of completed deliveries. With `wait`, wait for all of them."""
         for waiting in self._open:
             while waiting and (wait or all(one.done() for one in waiting[0].deliveries)):
                 burst = waiting.popleft()

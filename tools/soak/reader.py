@@ -1,11 +1,8 @@
-"""Readers that write down what they are given: alone, or as members of a group.
+"""Consumers, with and without a group, that journal every record they receive.
 
-Owns who reads from where, and which lines come of it. Must not know what may be true.
-
-Invariants:
-    SR1 A reader that meets an error it cannot get over begins anew, from the begin of this part of
-        the history, under another name: what it was given before is compared, not continued.
-    SR2 A member acks what it was given after that is in the journal.
+After an error, a consumer restarts under a new name, so the checker treats it as a separate client.
+One without a group then reads again from the start of the current phase. A group member acks a
+record only after journaling it.
 """
 
 from collections.abc import Sequence
@@ -25,23 +22,23 @@ BATCH = 2_000
 
 
 def row_of(record: Record) -> tuple[int, int, Sent]:
-    """A record as the journal takes it."""
+    """Convert a record to the (partition, offset, identity) row that the journal expects."""
     return record.partition, record.offset, sent_as(record.value, record.partition)
 
 
 class VerifiableReader(Worker):
-    """Reads every partition from `begins` on."""
+    """A consumer without a group that reads every partition from the given offsets."""
 
     def __init__(self, client: Client, begins: Sequence[int]) -> None:
-        """Nothing is read yet. `begins` has the first offset of each partition."""
+        """Set up without reading anything. `begins` holds the start offset of each partition."""
         super().__init__(client)
         self._begins = tuple(begins)
         self._life = 1
         self.positions = list(begins)
-        """By partition, the offset of the next record."""
+        """Offset of the next record to read, by partition."""
 
     def has(self, ends: Sequence[int]) -> bool:
-        """Whether it was given everything below `ends`."""
+        """Return True if this reader has received every record below the offsets in `ends`."""
         return all(mine >= end for mine, end in zip(self.positions, ends, strict=True))
 
     def _run(self) -> None:
@@ -91,13 +88,12 @@ class VerifiableReader(Worker):
 
 
 class VerifiableMember(VerifiableReader):
-    """A member of the load's consumer group. It may be given anything again, in any order."""
+    """A member of the soak test's group. It may receive records repeatedly and in any order."""
 
     def __init__(self, client: Client, begins: Sequence[int]) -> None:
-        """It has not joined yet."""
         super().__init__(client, begins)
         self.given: list[set[int]] = [set() for _ in begins]
-        """Offsets by partition, of this part of the history."""
+        """Offsets received in the current phase, by partition."""
 
     def _consumer(self) -> Consumer:
         load = self.client.load
@@ -121,7 +117,7 @@ class VerifiableMember(VerifiableReader):
 def were_given(
     members: Sequence[VerifiableMember], begins: Sequence[int], ends: Sequence[int]
 ) -> bool:
-    """Whether members together were given every offset of [begin, end) of each partition."""
+    """Return True if every offset in [begin, end) of each partition reached some member."""
     return all(
         set(range(begin, end)) <= set().union(*(member.given[number] for member in members))
         for number, (begin, end) in enumerate(zip(begins, ends, strict=True))

@@ -1,9 +1,7 @@
-"""The last reading: what is there when nothing moves any more.
+"""Read a topic back after a phase of the soak test, to get its final contents.
 
-Owns how it is read, and its lines in the journal. Must not know who wrote it.
-
-Invariants:
-    SL1 A client that took no part reads it from the leaders, up to an end that they confirmed.
+A new consumer, separate from the workload's clients, reads each partition from its leader up to the
+end offset that the leader reported.
 """
 
 import time
@@ -20,24 +18,24 @@ from ringlog.tools.soak.reader import row_of
 
 
 class Bounds(NamedTuple):
-    """Of a topic, by partition: log starts, and where each log ends now."""
+    """The log start offset and end offset of each partition of a topic."""
 
     starts: tuple[int, ...]
     ends: tuple[int, ...]
 
 
 class Found(NamedTuple):
-    """Records of a topic from given offsets on, by partition and offset."""
+    """The records and offsets found by reading a topic back. Tuples are indexed by partition."""
 
     begins: tuple[int, ...]
-    """Of each partition; later than asked for where records were deleted."""
+    """First offsets read. They are higher than requested if records were deleted."""
     ends: tuple[int, ...]
     log_starts: tuple[int, ...]
-    """Behind the reading."""
+    """Log start offsets, queried after the records were read."""
     rows: list[tuple[int, int, Sent]]
 
     def write(self, journal: Journal) -> None:
-        """Let everything so far be judged."""
+        """Journal these contents, then a `judge` event that triggers the check of the phase."""
         write_starts(journal, self.log_starts)
         journal.add_read("there", "", self.rows)
         for number, (begin, end) in enumerate(zip(self.begins, self.ends, strict=True)):
@@ -46,13 +44,13 @@ class Found(NamedTuple):
 
 
 def write_starts(journal: Journal, log_starts: Sequence[int]) -> None:
-    """Where each partition begins: nobody moves that unless records may be deleted."""
+    """Journal each partition's log start offset, which may advance only if deletion is allowed."""
     for number, log_start in enumerate(log_starts):
         journal.add("start", number, log_start)
 
 
 def bounds_of(load: Load) -> Bounds:
-    """Where each partition begins and ends now. Raises what `Consumer.end_offsets` raises."""
+    """Return the current start and end offset of each partition of the soak topic."""
     with _consumer(load) as consumer:
         consumer.subscribe(load.topic)
         wanted = sorted(consumer.assignment)
@@ -61,11 +59,11 @@ def bounds_of(load: Load) -> Bounds:
 
 
 def read_from(load: Load, begins: Sequence[int]) -> Found:
-    """Everything from `begins` on.
+    """Read all records from the offsets in `begins` to the current end of each partition.
 
     Raises:
-        DeadlineExceeded: the load's patience is over.
-        RinglogError: what `Consumer.poll` raises.
+        DeadlineExceeded: Reading took longer than `load.patience_s`.
+        RinglogError: `Consumer.poll` failed.
     """
     ends, starts = bounds_of(load).ends, list(begins)
     wanted = [TopicPartition(load.topic, number) for number in range(len(ends))]

@@ -1,11 +1,8 @@
-"""One run of `ringlog soak`: its topic, its parts, its trouble, its verdict.
+"""Perform one `ringlog soak` run: create the topic, run the workload and check the history.
 
-Owns what is made and what is removed again. Must not know how it is printed.
-
-Invariants:
-    SU1 What the run made (topic, group, history) is removed when nothing is wrong, else kept.
-    SU2 The first Ctrl-C, whenever it comes, ends the load and leaves the rest to be done; the
-        second ends all (`tools.launch.signals`).
+The topic, group and history file that a run created are removed if it succeeds, and kept for
+inspection otherwise. The first Ctrl-C stops the workload but still runs the check. A second Ctrl-C
+exits immediately (see `tools.launch.signals`).
 """
 
 import signal
@@ -33,52 +30,52 @@ Tell = Callable[[str], object]
 
 
 class Plan(msgspec.Struct, frozen=True):
-    """What was asked for. Times in seconds."""
+    """The options of a soak run. Times are in seconds."""
 
     load: Load
     partitions: int
-    """Of the topic, when it is made; `replication_factor` likewise."""
+    """Partition count. Like `replication_factor`, it applies only if the run creates the topic."""
     replication_factor: int | None
     duration_s: float
     rest_every_s: float
     hooks: Hooks
     may_delete: bool
-    """Whether somebody else deletes records of the topic meanwhile."""
+    """True if something else may delete records from the topic during the run."""
     is_judged: bool
     history: Path | None
-    """None: a temporary file, kept when something is wrong."""
+    """Path of the history file. None uses a temporary file, which is kept only after a failure."""
 
 
 class Report(msgspec.Struct):
-    """What came of a run."""
+    """The result of a soak run."""
 
     verdict: Verdict | None = None
-    """None: nobody asked for it."""
+    """Result of the history check, or None if no check was requested."""
     history: str = ""
-    """Path of the file, if it was kept."""
+    """Path of the history file, or an empty string if it was removed."""
     acknowledged: int = 0
     slowest_ms: int = 0
-    """The longest time from sending a record to its acknowledgement."""
+    """Longest time from a send to its acknowledgement."""
     faults: int = 0
-    """Commands that were begun."""
+    """Number of fault commands started."""
     failed_faults: int = 0
-    """Those of them that did not end with 0."""
+    """Number of fault commands with a non-zero exit status."""
     failed_commands: list[str] = msgspec.field(default_factory=list)
     trouble: str = ""
-    """Why the cluster did not come to rest; what came before that is judged."""
+    """The error that ended the run early, if any. The history up to that point is still checked."""
 
     @property
     def is_well(self) -> bool:
-        """Whether everything came to rest, and nothing is wrong with what was judged."""
+        """True if the run finished without an error and the check found no anomalies."""
         return not self.trouble and not (self.verdict and self.verdict.anomalies)
 
 
 def run(plan: Plan, tell: Tell) -> Report:
-    """Make the topic, run the load, judge it. `tell` gets lines for people.
+    """Create the topic, run the workload and check it. `notify` receives progress messages.
 
     Raises:
-        RinglogError: the topic can neither be made nor used.
-        OSError: the history cannot be written.
+        RinglogError: The topic cannot be created or used.
+        OSError: The history file cannot be written.
     """
     load = plan.load
     path = plan.history or Path(tempfile.gettempdir()) / f"ringlog-soak-{load.run}.history"
@@ -108,7 +105,7 @@ def _run_parts(plan: Plan, journal: Journal, report: Report, tell: Tell) -> None
 
     def hear() -> None:
         interrupted.set()
-        tell("interrupted: waiting for what is on its way; again to end at once")
+        tell("interrupted: waiting for records in flight; interrupt again to exit immediately")
 
     try:
         with interrupted_by(signal.SIGINT, *ASKED_TO_END, hear=hear):
@@ -130,9 +127,9 @@ def _line(part: Part) -> str:
 
 @contextmanager
 def _topic(plan: Plan, report: Report) -> Iterator[int]:
-    """The topic of the run; with its group removed again if it was made here and all is well.
+    """Create the topic if necessary, and yield the history's `keeps_ms` value for it.
 
-    Gives the time for which it keeps every record, as the history has it.
+    After a successful run, delete the consumer group, and the topic if it was created here.
     """
     load = plan.load
     with Admin(load.bootstrap_servers, bootstrap_timeout_ms=BOOTSTRAP_TIMEOUT_MS) as admin:
@@ -144,7 +141,7 @@ def _topic(plan: Plan, report: Report) -> Iterator[int]:
         yield 0 if plan.may_delete else _kept_ms(admin.describe_topic(load.topic).config)
         if not report.is_well:
             return
-        with suppress(RinglogError):  # tidying up is no part of the verdict
+        with suppress(RinglogError):  # a failed cleanup does not fail the run
             if load.group:
                 admin.delete_group(load.group)
             if is_made:
@@ -152,7 +149,7 @@ def _topic(plan: Plan, report: Report) -> Iterator[int]:
 
 
 def _kept_ms(config: Mapping[str, str]) -> int:
-    """For how long retention takes nothing: a limit of bytes may take records at any time."""
+    """Return the guaranteed retention time, which is 0 if the topic has a size limit."""
     return int(config["retention.ms"]) if int(config["retention.bytes"]) < 0 else 0
 
 

@@ -1,12 +1,8 @@
-"""Parts of a history: clients run, come to rest, and everything is read back.
+"""Run a soak workload in phases: run the clients, let them catch up, and read the topic back.
 
-Owns when clients begin and end, and what is read at the end of each part. Must not know what may be
-true (`tools.history`), nor who troubles the cluster.
-
-Invariants:
-    SO1 Nobody sends or reads while a part is read back: what is found holds for all of its lines.
-    SO2 Whoever is not given everything in time is told by an error, behind the reading: so what was
-        lost or passed over is judged, too. Only a part that cannot be read has no `judge` line.
+All clients are stopped during the read-back, so its result covers every event of the phase. If a
+consumer does not catch up in time, the error is raised only after the read-back, so that lost or
+skipped records are still checked. A phase goes unchecked only if the topic cannot be read.
 """
 
 import threading
@@ -30,10 +26,9 @@ _HINT = "`ringlog doctor` and `ringlog topic describe` say what is wrong"
 
 
 class Part:
-    """The clients of one part of a history."""
+    """The producers and consumers of one phase of a soak test."""
 
     def __init__(self, journal: Journal, load: Load, number: int, begins: Sequence[int]) -> None:
-        """Nobody runs yet."""
 
         def client(kind: str, place: int) -> Client:
             name = f"{load.run}-{kind}{place + 1}-{number}"
@@ -46,26 +41,26 @@ class Part:
 
     @property
     def acknowledged(self) -> int:
-        """Records acknowledged so far."""
+        """The number of records acknowledged so far."""
         return sum(producer.acknowledged for producer in self.producers)
 
     @property
     def slowest_s(self) -> float:
-        """The longest time a record waited for its acknowledgement."""
+        """The longest time in seconds from a send to its acknowledgement."""
         return max((producer.slowest_s for producer in self.producers), default=0.0)
 
     def serves_since(self, monotonic_s: float) -> bool:
-        """Whether each partition has taken a record that was sent after that moment."""
+        """Return True if every partition has acknowledged a record sent after `monotonic_s`."""
         rows = zip(*(producer.served_s for producer in self.producers), strict=True)
         return all(max(row) > monotonic_s for row in rows)
 
     def start(self) -> None:
-        """Let all run."""
+        """Start all clients."""
         for each in (*self.readers, *self.members, *self.producers):
             each.start()
 
     def stop(self) -> None:
-        """End all, and wait for their last lines."""
+        """Stop all clients and wait until they have written their last journal events."""
         everybody = (*self.producers, *self.readers, *self.members)
         for each in everybody:
             each.ask_to_stop()
@@ -74,21 +69,21 @@ class Part:
 
 
 class Soak:
-    """A load on one topic whose history is written to `journal`, part by part.
+    """A workload on one topic that writes its history to `journal`, one phase at a time.
 
-    An example::
+    Example::
 
         soak = Soak(journal, Load("orders"))
-        with soak.part() as part:
-            ...  # trouble; `part.acknowledged` grows
+        with soak.phase() as phase:
+            ...  # inject faults while `phase.acknowledged` grows
     """
 
     def __init__(self, journal: Journal, load: Load) -> None:
-        """Find where the topic ends now: records that are there already are nobody's concern.
+        """Look up the topic's end offsets. Records that already exist are not checked.
 
         Raises:
-            UnknownTopic: it does not exist.
-            DeadlineExceeded: nobody told the ends within the load's patience.
+            UnknownTopic: The topic does not exist.
+            DeadlineExceeded: The end offsets were not available within `load.patience_s`.
         """
         self._journal = journal
         self._load = load
@@ -97,15 +92,15 @@ class Soak:
         write_starts(journal, found.starts)
         self._begins = found.ends
         self.acknowledged = 0
-        """Records, of all parts that have ended."""
+        """Number of records acknowledged in all completed phases."""
         self.slowest_s = 0.0
 
     @contextmanager
     def part(self) -> Iterator[Part]:
-        """Clients run inside; behind it they have ended, and all is read back.
+        """Run the clients during the block. Then stop them and read the new records back.
 
         Raises:
-            DeadlineExceeded: the cluster did not come to rest.
+            DeadlineExceeded: The cluster did not recover, or a consumer did not catch up, in time.
         """
         self._number += 1
         part = Part(self._journal, self._load, self._number, self._begins)
@@ -130,7 +125,7 @@ class Soak:
             )
 
     def _catch_up(self, part: Part) -> str:
-        """Wait until each reader, and the group, were given what is there; who was not in time."""
+        """Wait for all consumers to reach the end. Return the names of those that did not."""
         found = self._patiently(lambda: bounds_of(self._load))
         deadline = time.monotonic() + self._load.patience_s
         tick = threading.Event()
@@ -147,7 +142,7 @@ class Soak:
         self._begins = found.ends
 
     def _patiently(self, ask: Callable[[], T]) -> T:
-        """Ask again while brokers are in trouble, for the load's patience."""
+        """Call `request`, retrying after errors for up to `load.patience_s`."""
         deadline = time.monotonic() + self._load.patience_s
         pause = threading.Event()
         while True:
@@ -167,7 +162,7 @@ class Soak:
 
 
 def _who_waits(part: Part, there: Bounds) -> str:
-    """Names of the readers that were not given all yet."""
+    """Return the names of the consumers that have not yet received all records."""
     late = [reader.client.name for reader in part.readers if not reader.has(there.ends)]
     begins = [max(pair) for pair in zip(part.begins, there.starts, strict=True)]
     if part.members and not were_given(part.members, begins, there.ends):

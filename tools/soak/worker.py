@@ -1,7 +1,4 @@
-"""A client on a thread of its own, that is begun, asked to end, and waited for.
-
-Owns the thread. Must not know what the client does.
-"""
+"""The base class of soak clients, each of which runs on its own thread."""
 
 import threading
 
@@ -9,7 +6,7 @@ from ringlog.tools.soak.load import Client
 
 
 class Worker:
-    """See the module. `_run` is what it does, until `_stop` is set."""
+    """A client thread. Subclasses implement `_run`, which must return once `_stop` is set."""
 
     def __init__(self, client: Client) -> None:
         self.client = client
@@ -17,15 +14,15 @@ class Worker:
         self._thread = threading.Thread(target=self._run, name=client.name, daemon=True)
 
     def start(self) -> None:
-        """Begin."""
+        """Start the thread."""
         self._thread.start()
 
     def ask_to_stop(self) -> None:
-        """Let it end, and do not wait."""
+        """Ask the thread to stop, without waiting for it."""
         self._stop.set()
 
     def stop(self) -> None:
-        """Let it end, and wait until its last line is in the journal. No-op when it never began."""
+        """Ask the thread to stop, and wait for it if it was started."""
         self._stop.set()
         if self._thread.ident is not None:
             self._thread.join()

@@ -1,4 +1,4 @@
-"""Turns, warm-up and ratios of benchmarks that compare rates."""
+"""Tests of the run order, warm-up and ratios of throughput comparisons."""
 
 import os
 import subprocess
@@ -12,7 +12,7 @@ from ringlog.tools.bench.process_usage import tree_cpu_s, usage_of
 from ringlog.tools.bench.stats import Spread
 
 
-def test_sides_take_turns_and_who_begins_changes() -> None:
+def test_sides_alternate_and_the_starting_side_rotates() -> None:
     order: list[str] = []
 
     def run(name: str, rates: list[float]) -> Side:
@@ -22,7 +22,7 @@ def test_sides_take_turns_and_who_begins_changes() -> None:
 
         return Side(name, once)
 
-    # The first of each does not count. Round by round the ratio is the same, whatever the rates.
+    # The first rate of each side is the warm-up. The other rounds all have the same ratio.
     found = compare(
         "x", [run("a", [9, 1, 10, 4]), run("b", [7, 2, 20, 8])], runs=3, records=5, value_bytes=1
     )
@@ -33,7 +33,7 @@ def test_sides_take_turns_and_who_begins_changes() -> None:
     assert theirs.ratio == Spread(0.5, 0.5, 0.5)
 
 
-def test_processor_time_is_compared_by_record(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cpu_time_is_compared_per_record(monkeypatch: pytest.MonkeyPatch) -> None:
     used_s = 0.0
     monkeypatch.setattr(comparison, "tree_cpu_s", lambda _: used_s)
 
@@ -51,7 +51,7 @@ def test_processor_time_is_compared_by_record(monkeypatch: pytest.MonkeyPatch) -
     assert [side.cpu_ratio for side in found.sides] == [1, 0.5, 5]
 
 
-def test_processor_time_of_children_counts() -> None:
+def test_cpu_time_includes_child_processes() -> None:
     code = "import time\nwhile time.process_time() < 0.2: pass\nprint(flush=True); input()"
     with subprocess.Popen(
         [sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE

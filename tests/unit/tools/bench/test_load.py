@@ -1,4 +1,4 @@
-"""When records fall due under a steady load, and that each must be stored."""
+"""Tests of the load benchmark's send schedule and its check that all records were stored."""
 
 from itertools import pairwise
 from typing import cast
@@ -16,7 +16,7 @@ from ringlog.tools.bench.produce import send_all
     ("rate", "length_s", "counts"),
     [(100, 0.5, [1] * 50), (1000, 0.05, [1] * 50), (2500, 0.008, [2, 3, 3, 2] * 2)],
 )
-def test_records_fall_due_evenly(rate: int, length_s: float, counts: list[int]) -> None:
+def test_sends_are_scheduled_evenly(rate: int, length_s: float, counts: list[int]) -> None:
     found = list(due(rate, length_s))
     assert [count for _, count in found] == counts
     steps = [later - earlier for (earlier, _), (later, _) in pairwise(found)]
@@ -24,7 +24,7 @@ def test_records_fall_due_evenly(rate: int, length_s: float, counts: list[int]) 
 
 
 class _Producer:
-    """Each record is a batch that has ended; one of them badly."""
+    """A fake producer that completes each send immediately and fails the record at `failing`."""
 
     def __init__(self, failing: int) -> None:
         self._failing, self._sent = failing, 0
@@ -43,7 +43,7 @@ class _Producer:
 
 
 @pytest.mark.parametrize("failing", range(6))
-def test_a_failed_delivery_fails_the_run_timed_or_not(failing: int) -> None:
+def test_any_failed_delivery_fails_the_run(failing: int) -> None:
     with pytest.raises(RinglogError, match=r"^no|1 of 6 records were not stored"):
         send_at(cast("BatchProducer", _Producer(failing)), b"", 2000, 0.003)
     with pytest.raises(RinglogError, match=r"^no|1 of 6 records were not stored"):

@@ -1,4 +1,4 @@
-"""A peer that moves fewer records is charged for as many as it has moved."""
+"""Tests of CPU accounting for a broker that is given only a fraction of the records."""
 
 from pathlib import Path
 from unittest.mock import Mock
@@ -6,7 +6,7 @@ from unittest.mock import Mock
 from ringlog.tools.bench.peers import _World
 
 
-def test_a_peers_processor_time_is_scaled_by_what_it_moves() -> None:
+def test_cpu_time_is_scaled_by_the_fraction_of_records() -> None:
     world = _World(Path(), "", [(Mock(PART=50), Mock())])
     for records in (8, 75, 1_000):
         (side,) = world.sides(lambda _connection, count: count, records)

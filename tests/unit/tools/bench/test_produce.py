@@ -1,4 +1,4 @@
-"""What `ringlog bench` sends at once."""
+"""Tests of the batch size that the produce benchmarks use."""
 
 import pytest
 
@@ -8,6 +8,6 @@ from ringlog.tools.bench.produce import fitting
 @pytest.mark.parametrize(
     ("value_bytes", "fit"), [(0, 1024), (100, 1024), (1_100, 876), (100_000, 10), (1_000_000, 1)]
 )
-def test_no_side_gets_larger_batches_than_another(value_bytes: int, fit: int) -> None:
+def test_batch_size_is_capped_at_what_fits_in_a_producer_batch(value_bytes: int, fit: int) -> None:
     assert fitting(1024, value_bytes) == fit
     assert fitting(4, 100) == 4

@@ -1,4 +1,4 @@
-"""Where the server of a peer is looked for."""
+"""Tests of finding the executables of other brokers."""
 
 from pathlib import Path
 
@@ -8,7 +8,7 @@ from ringlog.tools.bench import nats_peer, peers
 from ringlog.tools.bench.programs import find
 
 
-def test_the_own_environment_comes_first_though_it_is_not_activated(
+def test_virtual_environment_is_searched_before_path(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     own, other = tmp_path / "own" / "nats-server", tmp_path / "other" / "nats-server"

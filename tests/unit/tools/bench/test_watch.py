@@ -1,4 +1,4 @@
-"""What is told of a process that ends while a benchmark needs it."""
+"""Tests of how a benchmark reports a child process that exits early."""
 
 import os
 import queue
@@ -17,12 +17,12 @@ PATIENCE_S = 60
 @pytest.mark.parametrize(
     ("script", "told"),
     [
-        ("echo hello; echo no room; exit 3", "ended with exit code 3; its last words: no room"),
-        ("kill -9 $$", "was ended by signal 9 (Killed); it wrote nothing"),
-        ("rm log", "ended with exit code 0; it wrote nothing"),
+        ("echo hello; echo no room; exit 3", "exited with code 3; last log line: no room"),
+        ("kill -9 $$", "was killed by signal 9 (Killed); its log is empty"),
+        ("rm log", "exited with code 0; its log is empty"),
     ],
 )
-def test_an_error_that_comes_of_an_end_is_told_as_that_end(
+def test_process_exit_replaces_the_secondary_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, script: str, told: str
 ) -> None:
     monkeypatch.setattr(watch, "SOON_S", PATIENCE_S)
@@ -37,7 +37,7 @@ def test_an_error_that_comes_of_an_end_is_told_as_that_end(
     assert one_line(raised.value) == f"server (process {process.pid}) {told}"
 
 
-def test_who_waits_for_a_yardstick_that_has_failed_is_given_up(
+def test_abort_handler_runs_when_a_block_hangs_on_a_dead_process(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(watch, "SOON_S", 0)
@@ -48,4 +48,4 @@ def test_who_waits_for_a_yardstick_that_has_failed_is_given_up(
         baseline_process.serving(os.chdir, ("/nowhere",)),
     ):
         failure = told.get(timeout=PATIENCE_S)
-    assert failure.hint.startswith("its last words: FileNotFoundError")
+    assert failure.hint.startswith("last log line: FileNotFoundError")

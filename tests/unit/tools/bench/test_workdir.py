@@ -1,4 +1,4 @@
-"""A benchmark on a disk that is too small, or fills."""
+"""Tests of benchmarks on a disk that is too small or fills up."""
 
 import errno
 import shutil
@@ -25,11 +25,11 @@ def disk(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
 
 
 @pytest.mark.parametrize("name", sorted(command.commands))
-def test_every_benchmark_is_refused_before_it_writes(
+def test_every_benchmark_checks_free_space_before_writing(
     name: str, disk: SimpleNamespace, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delattr(workdir, "temporary_folder")
-    if name in {"idle", "latency"}:  # they write next to nothing
+    if name in {"idle", "latency"}:  # these write almost nothing
         disk.free = workdir.KEPT_BYTES - 1
     error = CliRunner().invoke(command.commands[name], ["--data-dir", str(tmp_path)]).exception
     assert isinstance(error, RinglogError)
@@ -37,16 +37,14 @@ def test_every_benchmark_is_refused_before_it_writes(
     assert "--data-dir" in error.hint
 
 
-def test_a_run_that_just_fits_ends_when_the_disk_fills(
-    disk: SimpleNamespace, tmp_path: Path
-) -> None:
+def test_run_is_aborted_when_the_disk_fills_up(disk: SimpleNamespace, tmp_path: Path) -> None:
     given_up = threading.Event()
 
     def run() -> None:
         with given_up_by(lambda _: given_up.set()), workdir.folder_with_room(tmp_path, 1000):
             disk.free -= 1001
             given_up.wait(10)
-            raise AssertionError("what came of it")
+            raise AssertionError("secondary error")
 
     with pytest.raises(ProcessFailed, match=f"{tmp_path} has filled") as failure:
         run()
@@ -55,11 +53,11 @@ def test_a_run_that_just_fits_ends_when_the_disk_fills(
     assert not list(tmp_path.iterdir())
 
 
-def test_a_write_that_finds_no_space_before_the_next_look_gets_the_hint_too(
+def test_enospc_between_checks_is_reported_as_a_full_disk(
     disk: SimpleNamespace, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert workdir.LOOK_S < watch.SOON_S
-    monkeypatch.setattr(watch, "SOON_S", 30)  # however busy the machine is
+    monkeypatch.setattr(watch, "SOON_S", 30)  # long enough for a busy machine
 
     def run() -> None:
         with workdir.folder_with_room(tmp_path):

@@ -1,4 +1,4 @@
-"""The checker of histories: it accuses each planted anomaly, and no clean history."""
+"""Tests that the history checker finds each kind of anomaly and accepts valid histories."""
 
 import pytest
 
@@ -14,7 +14,7 @@ def value(number: int) -> bytes:
 
 
 def stored(count: int = 4) -> History:
-    """Records 0 to `count` - 1 of one producer, acknowledged at these offsets."""
+    """Return a history with `count` records of one producer, acknowledged from offset 0."""
     history = History()
     for number in range(count):
         history.invoke(value(number), "c1", number, T0)
@@ -23,7 +23,7 @@ def stored(count: int = 4) -> History:
 
 
 def final(*numbers: int, log_start: int = 0) -> dict[TopicPartition, Final]:
-    """Those records, from the log start on."""
+    """Return final contents that hold the given records, starting at `log_start`."""
     records = {log_start + place: value(number) for place, number in enumerate(numbers)}
     return {T0: Final(log_start, log_start + len(numbers), records)}
 
@@ -32,7 +32,7 @@ def kinds(anomalies: list[str]) -> set[str]:
     return {anomaly.split(":")[0] for anomaly in anomalies}
 
 
-def test_a_clean_history_is_not_accused() -> None:
+def test_valid_history_has_no_anomalies() -> None:
     history = stored()
     for offset in range(4):
         history.read("r1", T0, offset, value(offset))
@@ -40,7 +40,7 @@ def test_a_clean_history_is_not_accused() -> None:
     assert history.judge(final(0, 1, 2, 3)) == []
 
 
-def test_what_is_unknown_may_be_there_or_not() -> None:
+def test_write_with_unknown_outcome_may_be_present_or_absent() -> None:
     for there in ((0, 1), (0, 1, 2)):
         history = stored(2)
         history.invoke(value(2), "c1", 2, T0)
@@ -48,7 +48,7 @@ def test_what_is_unknown_may_be_there_or_not() -> None:
         assert history.judge(final(*there)) == []
 
 
-def test_what_may_be_deleted_is_not_lost() -> None:
+def test_validly_deleted_records_are_not_lost() -> None:
     history = stored()
     history.may_delete(T0, 2)
     history.told_start(T0, 2)
@@ -59,7 +59,7 @@ def test_what_may_be_deleted_is_not_lost() -> None:
     assert history.excused == 2
 
 
-def test_a_log_start_that_nobody_moved_excuses_nothing() -> None:
+def test_unexplained_log_start_does_not_excuse_missing_records() -> None:
     history = stored()
     history.may_delete(T0, 1)
     history.may_delete(T0, 0)
@@ -72,23 +72,23 @@ def test_a_log_start_that_nobody_moved_excuses_nothing() -> None:
     assert history.excused == 1
 
 
-def test_an_acknowledged_record_that_is_gone_is_lost() -> None:
+def test_missing_acknowledged_record_is_lost() -> None:
     assert "lost" in kinds(stored().judge(final(0, 1, 2)))
 
 
-def test_a_weak_topic_may_lose() -> None:
+def test_weak_topic_may_lose_records() -> None:
     history = stored()
     history.weak.add("t")
     assert history.judge(final(0, 1, 2)) == []
 
 
-def test_a_record_in_another_place_than_acknowledged_is_inconsistent() -> None:
+def test_record_at_another_offset_than_acknowledged_is_inconsistent() -> None:
     history = stored(2)
     assert "inconsistent" in kinds(history.judge(final(1, 0)))
 
 
 @pytest.mark.parametrize("was_invoked", [True, False])
-def test_a_record_that_failed_or_was_never_written_is_a_phantom(*, was_invoked: bool) -> None:
+def test_failed_or_unsent_record_is_a_phantom(*, was_invoked: bool) -> None:
     history = stored(1)
     if was_invoked:
         history.invoke(value(1), "c1", 1, T0)
@@ -96,25 +96,25 @@ def test_a_record_that_failed_or_was_never_written_is_a_phantom(*, was_invoked: 
     assert kinds(history.judge(final(0, 1))) == {"phantom"}
 
 
-def test_a_record_of_another_partition_is_a_phantom() -> None:
+def test_record_in_the_wrong_partition_is_a_phantom() -> None:
     history = History()
     history.invoke(value(0), "c1", 0, T1)
     history.failed(value(0), is_known=False)
     assert kinds(history.judge(final(0))) == {"phantom"}
 
 
-def test_a_phantom_is_seen_although_it_was_deleted_since() -> None:
+def test_phantom_is_detected_even_if_deleted_later() -> None:
     history = stored(1)
     history.read("r1", T0, 0, b"nobody's")
     history.may_delete(T0, 1)
     assert kinds(history.judge({T0: Final(1, 1, {})})) == {"phantom"}
 
 
-def test_one_record_twice_is_a_duplicate() -> None:
+def test_record_at_two_offsets_is_a_duplicate() -> None:
     assert "duplicate" in kinds(stored(2).judge(final(0, 1, 1)))
 
 
-def test_records_of_a_producer_out_of_order_are_accused() -> None:
+def test_records_out_of_producer_order_are_a_reorder() -> None:
     history = History()
     for number in range(2):
         history.invoke(value(number), "c1", number, T0)
@@ -129,7 +129,7 @@ def test_two_values_at_one_offset_are_inconsistent() -> None:
     assert kinds(history.anomalies) == {"inconsistent"}
 
 
-def test_what_was_read_and_is_another_record_now_is_inconsistent() -> None:
+def test_record_replaced_after_being_read_is_inconsistent() -> None:
     history = History()
     for number in range(2):
         history.invoke(value(number), "c1", number, T0)
@@ -138,38 +138,38 @@ def test_what_was_read_and_is_another_record_now_is_inconsistent() -> None:
     assert kinds(history.judge(final(1))) == {"inconsistent"}
 
 
-def test_what_was_read_and_is_gone_is_inconsistent() -> None:
+def test_record_missing_after_being_read_is_inconsistent() -> None:
     history = stored(1)
     history.read("r1", T0, 0, value(0))
     assert {"inconsistent", "lost"} <= kinds(history.judge(final()))
 
 
-def test_a_reader_that_passes_over_records_is_accused() -> None:
+def test_reader_skipping_records_is_a_skip() -> None:
     history = stored()
     history.read("r1", T0, 0, value(0))
     history.read("r1", T0, 2, value(2))
     assert kinds(history.anomalies) == {"skip"}
 
 
-def test_a_reader_that_goes_back_is_accused() -> None:
+def test_reader_repeating_an_offset_is_backwards() -> None:
     history = stored()
     history.read("r1", T0, 1, value(1))
     history.read("r1", T0, 1, value(1))
     assert kinds(history.anomalies) == {"backwards"}
 
 
-def test_a_log_that_ends_before_what_was_read_is_accused() -> None:
+def test_log_end_below_reader_position_is_backwards() -> None:
     history = stored()
     history.sent_back("r1", T0, 3, 2)
     assert kinds(history.anomalies) == {"backwards"}
 
 
-def test_a_hole_in_the_end_is_accused() -> None:
+def test_gap_in_final_contents_is_a_skip() -> None:
     history = stored(2)
     assert "skip" in kinds(history.judge({T0: Final(0, 3, {0: value(0), 1: value(1)})}))
 
 
-def test_writes_that_have_not_ended_are_counted() -> None:
+def test_writes_without_an_outcome_are_counted() -> None:
     history = stored(2)
     assert history.open == 0
     history.invoke(value(2), "c1", 2, T0)
@@ -178,7 +178,7 @@ def test_writes_that_have_not_ended_are_counted() -> None:
     assert history.open == 0
 
 
-def test_an_end_below_what_was_known_before_is_stale() -> None:
+def test_end_offset_below_a_known_end_is_stale() -> None:
     history = stored(3)
     assert history.end(T0) == 3
     history.told_end(T0, 3, 3)
@@ -188,7 +188,7 @@ def test_an_end_below_what_was_known_before_is_stale() -> None:
     assert kinds(history.anomalies) == {"stale"}
 
 
-def test_an_end_that_was_told_or_read_counts_for_the_next_question() -> None:
+def test_reads_and_reported_ends_advance_the_known_end() -> None:
     history = stored(1)
     history.told_end(T0, 1, 5)
     assert history.end(T0) == 5
@@ -196,7 +196,7 @@ def test_an_end_that_was_told_or_read_counts_for_the_next_question() -> None:
     assert history.end(T0) == 9
 
 
-def test_what_a_weak_topic_acknowledges_is_no_end() -> None:
+def test_acks_of_a_weak_topic_do_not_advance_the_known_end() -> None:
     history = History()
     history.weak.add("t")
     history.invoke(value(0), "c1", 0, T0)
@@ -204,7 +204,7 @@ def test_what_a_weak_topic_acknowledges_is_no_end() -> None:
     assert history.end(T0) == 0
 
 
-def test_what_is_read_or_told_before_it_is_committed_is_dirty() -> None:
+def test_uncommitted_read_or_end_offset_is_dirty() -> None:
     for is_read in (True, False):
         history = stored(3)
         history.committed_end = lambda _: 2
@@ -218,7 +218,7 @@ def test_what_is_read_or_told_before_it_is_committed_is_dirty() -> None:
         assert kinds(history.anomalies) == {"dirty"}
 
 
-def test_a_group_is_given_every_record_at_least_once() -> None:
+def test_group_may_receive_records_repeatedly() -> None:
     history = stored(3)
     history.join()
     for offset in (0, 1, 0, 2):
@@ -226,7 +226,7 @@ def test_a_group_is_given_every_record_at_least_once() -> None:
     assert history.judge(final(0, 1, 2)) == []
 
 
-def test_a_record_that_no_member_was_given_is_missed() -> None:
+def test_record_delivered_to_no_member_is_missed() -> None:
     history = stored(3)
     history.join()
     history.given("m1", T0, 0, value(0))

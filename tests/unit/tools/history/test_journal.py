@@ -1,4 +1,4 @@
-"""The history file: what a line stands for, and how a record says who sent it."""
+"""Tests of the history file format and of record values that encode their identity."""
 
 import json
 from pathlib import Path
@@ -9,13 +9,13 @@ from ringlog.tools.history.journal import STRANGER, Journal, Sent, sent_as, valu
 
 
 def written(path: Path) -> list[list[object]]:
-    """Lines behind the first, without their times."""
+    """Return the events after the header line, without their timestamps."""
     lines = path.read_text(encoding="utf-8").splitlines()
     assert json.loads(lines[0]) == {"history": 1, "topic": "t", "group": "g"}
     return [json.loads(line)[1:] for line in lines[1:]]
 
 
-def test_consecutive_records_at_consecutive_offsets_are_one_line(tmp_path: Path) -> None:
+def test_consecutive_records_are_merged_into_one_line(tmp_path: Path) -> None:
     with Journal(tmp_path / "h", "t", lambda: 5, group="g") as journal:
         rows = [(0, 7, Sent("p1", 0, 3)), (0, 8, Sent("p1", 0, 4)), (0, 9, Sent("p2", 0, 5))]
         rows += [(0, 11, Sent("p2", 0, 6)), (1, 12, Sent("p2", 1, 7))]
@@ -30,14 +30,14 @@ def test_consecutive_records_at_consecutive_offsets_are_one_line(tmp_path: Path)
 
 
 @pytest.mark.parametrize("size", [0, 5, 7, 100, 101])
-def test_a_record_is_known_by_its_value(size: int) -> None:
+def test_record_identity_round_trips_through_its_value(size: int) -> None:
     record = Sent("p1", 2, 31)
     value = value_of(record, size)
     assert len(value) == max(size, len(b"p1/2/31|"))
     assert sent_as(value, 2) == record
 
 
-def test_a_value_with_another_byte_or_in_another_partition_is_a_strangers() -> None:
+def test_corrupt_or_misplaced_value_is_not_recognized() -> None:
     value = value_of(Sent("p1", 2, 31), 50)
     for place in range(len(value)):
         flipped = bytearray(value)

@@ -1,4 +1,4 @@
-"""The verdict on a history file: what it counts, what it refuses, what it leaves open."""
+"""Tests of checking a history file: counts, anomalies and invalid input."""
 
 import json
 from pathlib import Path
@@ -30,28 +30,28 @@ ROUND = (
 )
 
 
-def test_outcomes_are_counted_and_what_is_unknown_accuses_nobody(tmp_path: Path) -> None:
+def test_outcomes_are_counted_and_unknown_is_not_an_anomaly(tmp_path: Path) -> None:
     verdict = judge_file(history(tmp_path / "h", *ROUND))
     assert (verdict.sent, verdict.acknowledged, verdict.failed, verdict.unknown) == (4, 2, 1, 1)
     assert (verdict.judged, verdict.read, verdict.found) == (4, 2, 2)
     assert verdict.anomalies == {}
 
 
-def test_what_was_never_read_back_is_not_judged(tmp_path: Path) -> None:
+def test_records_never_read_back_are_not_checked(tmp_path: Path) -> None:
     more = (("send", "p1", 0, 4, 3), ("stored", "p1", 0, 4, 1, 12))
     verdict = judge_file(history(tmp_path / "h", *ROUND, *more))
     assert (verdict.sent, verdict.judged, verdict.not_judged) == (7, 4, 3)
     assert verdict.anomalies == {}
 
 
-def test_each_part_is_judged_by_itself(tmp_path: Path) -> None:
+def test_each_phase_is_checked_separately(tmp_path: Path) -> None:
     second = (("send", "p1", 0, 4, 1), ("stored", "p1", 0, 4, 1, 12), ("rest", 0, 12, 12))
     verdict = judge_file(history(tmp_path / "h", *ROUND, *second, ("judge",)))
     assert verdict.anomalies == {"lost": 1}
     assert verdict.examples == ["lost: p1/0/4, acknowledged at t-0@12"]
 
 
-def test_what_was_on_its_way_may_be_stored_in_the_next_part_once(tmp_path: Path) -> None:
+def test_write_with_unknown_outcome_may_appear_once_in_a_later_phase(tmp_path: Path) -> None:
     late = (("there", 0, 12, "p1", 2, 1), ("rest", 0, 12, 13), ("judge",))
     assert judge_file(history(tmp_path / "h", *ROUND, *late)).anomalies == {}
     again = (("there", 0, 13, "p1", 2, 1), ("rest", 0, 13, 14), ("judge",))
@@ -64,7 +64,7 @@ START = ("start", 0, 10)
 GONE = (START, *ROUND[:6], ("start", 0, 12), ("rest", 0, 12, 12), ("judge",))
 
 
-def test_records_that_nobody_was_to_delete_are_lost_and_the_log_start_is_told(
+def test_unexpected_deletion_reports_lost_records_and_the_log_start(
     tmp_path: Path,
 ) -> None:
     verdict = judge_file(history(tmp_path / "h", *GONE))
@@ -73,7 +73,7 @@ def test_records_that_nobody_was_to_delete_are_lost_and_the_log_start_is_told(
     assert (verdict.judged, verdict.deleted) == (4, 0)
 
 
-def test_what_may_be_deleted_is_counted_and_not_judged(tmp_path: Path) -> None:
+def test_validly_deleted_records_are_counted_but_not_checked(tmp_path: Path) -> None:
     verdict = judge_file(history(tmp_path / "h", *GONE, keeps_ms=0))
     assert verdict.anomalies == {}
     assert (verdict.sent, verdict.deleted, verdict.judged) == (4, 2, 2)
@@ -82,7 +82,7 @@ def test_what_may_be_deleted_is_counted_and_not_judged(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("at_ms", "kinds"), [(4_999, {"lost", "deleted", "inconsistent"}), (5_000, set())]
 )
-def test_retention_explains_nothing_before_its_time(
+def test_retention_excuses_deletion_only_after_keeps_ms(
     tmp_path: Path, at_ms: int, kinds: set[str]
 ) -> None:
     now_ms = 0
@@ -93,24 +93,24 @@ def test_retention_explains_nothing_before_its_time(
     assert set(judge_file(tmp_path / "h").anomalies) == kinds
 
 
-def test_a_log_that_loses_what_was_judged_before_is_told_of_once(tmp_path: Path) -> None:
+def test_unexpected_log_start_is_reported_once(tmp_path: Path) -> None:
     later = (("start", 0, 12), ("rest", 0, 12, 12), ("judge",))
     verdict = judge_file(history(tmp_path / "h", START, *ROUND, *later, *later))
     assert verdict.anomalies == {"deleted": 1}
 
 
-def test_the_last_line_of_a_run_that_was_killed_may_be_torn(tmp_path: Path) -> None:
+def test_incomplete_last_line_is_ignored(tmp_path: Path) -> None:
     path = history(tmp_path / "h", *ROUND)
     path.write_bytes(path.read_bytes() + b'[12,"se')
     assert judge_file(path).judged == 4
 
 
-def test_a_record_that_was_altered_is_a_phantom(tmp_path: Path) -> None:
+def test_altered_record_is_a_phantom(tmp_path: Path) -> None:
     events = (("there", 0, 0, "p1/0", -1, 1), ("rest", 0, 0, 1), ("judge",))
     assert judge_file(history(tmp_path / "h", *events)).anomalies == {"phantom": 1}
 
 
-def test_a_reader_is_told_of_deleted_records_and_of_an_end_behind_it(tmp_path: Path) -> None:
+def test_back_event_is_an_anomaly_but_gone_event_is_not(tmp_path: Path) -> None:
     events = (("gone", "r1", 0, 0, 10), ("back", "r1", 0, 12, 11), ("judge",))
     assert judge_file(history(tmp_path / "h", *events)).anomalies == {"backwards": 1}
 
@@ -118,23 +118,25 @@ def test_a_reader_is_told_of_deleted_records_and_of_an_end_behind_it(tmp_path: P
 @pytest.mark.parametrize(
     ("text", "why"),
     [
-        ("", "no history"),
-        ("[]\n", "no history"),
+        ("", "not a history file"),
+        ("[]\n", "not a history file"),
         ('{"history": 2, "topic": "t"}\n', "a history of version 2"),
-        ('{"history": 1, "topic": "t"}\n[0, "sent"]\n', ":2 is no line"),
-        ('{"history": 1, "topic": "t"}\n[0, "send", "p1"]\n', ":2 is no line"),
-        ('{"history": 1, "topic": "t"}\n[0, "stored", "p1", 0, 0, 1, 0]\n', ":2 is no line"),
-        ('{"history": 1, "topic": "t"}\n{}\n', ":2 is no line"),
+        ('{"history": 1, "topic": "t"}\n[0, "sent"]\n', ":2 is not a valid"),
+        ('{"history": 1, "topic": "t"}\n[0, "send", "p1"]\n', ":2 is not a valid"),
+        ('{"history": 1, "topic": "t"}\n[0, "stored", "p1", 0, 0, 1, 0]\n', ":2 is not a valid"),
+        ('{"history": 1, "topic": "t"}\n{}\n', ":2 is not a valid"),
     ],
 )
-def test_what_is_no_history_is_refused_with_its_line(tmp_path: Path, text: str, why: str) -> None:
+def test_invalid_history_is_rejected_with_its_line_number(
+    tmp_path: Path, text: str, why: str
+) -> None:
     (tmp_path / "h").write_text(text)
     with pytest.raises(InvalidArgument, match="ringlog soak") as refused:
         judge_file(tmp_path / "h")
     assert why in str(refused.value)
 
 
-def test_the_bytes_of_all_lines_are_told(tmp_path: Path) -> None:
+def test_progress_callback_receives_the_size_of_every_line(tmp_path: Path) -> None:
     path = history(tmp_path / "h", *ROUND)
     sizes: list[int] = []
     judge_file(path, sizes.append)

@@ -1,4 +1,4 @@
-"""`ringlog cluster` as it is typed: what reaches `Admin`, what is printed, how it ends."""
+"""Tests of `ringlog cluster`: the `Admin` calls that it makes, its output and its exit codes."""
 
 import json
 from typing import ClassVar, Self
@@ -75,13 +75,13 @@ RUNNING = msgspec.structs.replace(
 
 
 class Admin:
-    """Takes the place of the real one: keeps calls, knows one cluster and one plan."""
+    """A fake `Admin` that records its calls and serves one cluster status and one plan."""
 
     calls: ClassVar[list[tuple[object, ...]]] = []
     status: ClassVar[ClusterStatus] = HEALTHY
     error: ClassVar[Exception | None] = None
     plans: ClassVar[list[Plan]] = []
-    """What is told in turn; then the one that was made."""
+    """Results of successive `list_plans` calls. Once they are used up, it returns `PLAN`."""
 
     def __init__(self, servers: str | None, **settings: object) -> None:
         self.calls.append(("Admin", servers))
@@ -129,7 +129,7 @@ def rows_of(out: str) -> list[list[str]]:
     return [[cell.strip() for cell in line.split("│")[1:-1]] for line in out.splitlines()]
 
 
-def test_a_healthy_cluster_is_shown_and_ends_with_0(capsys: pytest.CaptureFixture[str]) -> None:
+def test_status_of_healthy_cluster_exits_with_0(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["cluster", "status"]) == Exit.DONE
     out = capsys.readouterr().out
     rows = rows_of(out)
@@ -153,7 +153,7 @@ def test_a_healthy_cluster_is_shown_and_ends_with_0(capsys: pytest.CaptureFixtur
         ({"troubles": (TopicTrouble("o", 0, "bad"),)}, "NOT healthy: 1 trouble with topics"),
     ],
 )
-def test_the_first_line_says_whether_there_is_anything_to_know(
+def test_first_line_of_status_summarizes_health(
     admin: type[Admin], capsys: pytest.CaptureFixture[str], change: dict[str, object], headline: str
 ) -> None:
     whole: dict[str, object] = {"brokers": (ONE,), "warnings": (), "topics": 1, "partitions": 1}
@@ -176,7 +176,7 @@ def test_the_first_line_says_whether_there_is_anything_to_know(
         ({"troubles": (TopicTrouble("orders", 3, "no leader: broker 2 is away"),)}, "no leader"),
     ],
 )
-def test_a_cluster_that_is_not_healthy_ends_with_1(
+def test_status_of_unhealthy_cluster_exits_with_1(
     admin: type[Admin], capsys: pytest.CaptureFixture[str], change: dict[str, object], said: str
 ) -> None:
     admin.status = msgspec.structs.replace(HEALTHY, **change)
@@ -186,7 +186,9 @@ def test_a_cluster_that_is_not_healthy_ends_with_1(
     assert out.startswith("NOT healthy: ")
 
 
-def test_many_troubles_are_counted(admin: type[Admin], capsys: pytest.CaptureFixture[str]) -> None:
+def test_status_truncates_long_list_of_topic_problems(
+    admin: type[Admin], capsys: pytest.CaptureFixture[str]
+) -> None:
     troubles = tuple(TopicTrouble("orders", number, "no leader") for number in range(60))
     admin.status = msgspec.structs.replace(HEALTHY, troubles=troubles)
     assert main(["cluster", "status"]) == Exit.FAILED
@@ -195,7 +197,7 @@ def test_many_troubles_are_counted(admin: type[Admin], capsys: pytest.CaptureFix
     assert "and 10 more" in printed.err
 
 
-def test_status_as_json_is_all_of_it(capsys: pytest.CaptureFixture[str]) -> None:
+def test_json_status_contains_all_fields(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["cluster", "status", "--json"]) == Exit.DONE
     found = json.loads(capsys.readouterr().out)
     assert set(found) == {*ClusterStatus.__struct_fields__, "is_healthy", "plans"}
@@ -220,7 +222,7 @@ def test_brokers_are_listed(capsys: pytest.CaptureFixture[str]) -> None:
         (False, False, "AWAY"),
     ],
 )
-def test_the_state_of_a_broker(
+def test_broker_state_reflects_registration_and_connection(
     admin: type[Admin],
     capsys: pytest.CaptureFixture[str],
     registered: bool,
@@ -242,7 +244,7 @@ def test_the_state_of_a_broker(
         ("weight --broker 1 --weight 3", ("make_plan", "weight", 1, ("weight", 3))),
     ],
 )
-def test_plans_are_made_shown_and_nothing_moves_yet(
+def test_plan_is_shown_but_not_applied(
     admin: type[Admin], capsys: pytest.CaptureFixture[str], typed: str, call: tuple[object, ...]
 ) -> None:
     assert main(["cluster", "plan", *typed.split(), "-b", "a:1"]) == Exit.DONE
@@ -256,13 +258,13 @@ def test_plans_are_made_shown_and_nothing_moves_yet(
     assert "nothing moves yet; to carry it out: ringlog cluster apply ab12" in printed.err
 
 
-def test_a_plan_as_json_has_every_move(capsys: pytest.CaptureFixture[str]) -> None:
+def test_json_plan_contains_every_move(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["cluster", "plan", "join", "--broker", "4", "--json"]) == Exit.DONE
     found = json.loads(capsys.readouterr().out)
     assert (found["plan_id"], len(found["moves"])) == ("ab12", 25)
 
 
-def test_plans_are_listed_and_shown_again(capsys: pytest.CaptureFixture[str]) -> None:
+def test_plans_can_be_listed_and_shown(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["cluster", "plan", "list"]) == Exit.DONE
     rows = rows_of(capsys.readouterr().out)
     assert ["ab12", "decommission broker 2", "1970-01-01 00:00:00 UTC", "25", "made", "0 %"] in rows
@@ -274,7 +276,7 @@ def test_plans_are_listed_and_shown_again(capsys: pytest.CaptureFixture[str]) ->
     assert [one["plan_id"] for one in json.loads(capsys.readouterr().out)] == ["ab12"]
 
 
-def test_status_shows_a_plan_that_runs_and_what_moves(
+def test_status_shows_running_plan_and_active_moves(
     admin: type[Admin], capsys: pytest.CaptureFixture[str]
 ) -> None:
     admin.plans = [RUNNING, RUNNING]
@@ -288,7 +290,7 @@ def test_status_shows_a_plan_that_runs_and_what_moves(
     assert (found["state"], len(found["moves"])) == ("running", 4)
 
 
-def test_status_says_why_a_plan_waits(
+def test_status_explains_why_a_plan_is_waiting(
     admin: type[Admin], capsys: pytest.CaptureFixture[str]
 ) -> None:
     admin.plans = [msgspec.structs.replace(RUNNING, waits_because="broker 4 has no room")]
@@ -296,7 +298,7 @@ def test_status_says_why_a_plan_waits(
     assert "it waits with the next partition: broker 4 has no room" in capsys.readouterr().out
 
 
-def test_what_moves_is_shown_though_the_plans_cannot_be_read(
+def test_status_shows_active_moves_when_plans_are_unavailable(
     admin: type[Admin], capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     moves = (msgspec.structs.replace(RUNNING.moves[1], obstacle="no leader"),)
@@ -325,7 +327,7 @@ STUCK = msgspec.structs.replace(
 )
 
 
-def test_what_holds_a_plan_up_is_said_by_status_by_cancel_and_once_while_it_is_waited_for(
+def test_blocked_move_is_reported_by_status_cancel_and_once_by_wait(
     admin: type[Admin], capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     why = "orders-1 does not get on: no leader; start broker 2\n"
@@ -340,7 +342,7 @@ def test_what_holds_a_plan_up_is_said_by_status_by_cancel_and_once_while_it_is_w
     assert capsys.readouterr().err == f"plan ab12 is running\n{why}"
 
 
-def test_a_plan_is_applied_at_a_speed_and_not_waited_for(
+def test_apply_passes_rate_limit_and_does_not_wait(
     admin: type[Admin], capsys: pytest.CaptureFixture[str]
 ) -> None:
     typed = ["cluster", "apply", "ab12", "--max-bytes-per-second", "70000"]
@@ -350,7 +352,7 @@ def test_a_plan_is_applied_at_a_speed_and_not_waited_for(
 
 
 @pytest.mark.parametrize(("end", "code"), [("done", Exit.DONE), ("cancelled", Exit.FAILED)])
-def test_a_plan_is_waited_for_to_its_end(
+def test_apply_with_wait_blocks_until_plan_finishes(
     admin: type[Admin], capsys: pytest.CaptureFixture[str], end: str, code: Exit
 ) -> None:
     admin.plans = [RUNNING, msgspec.structs.replace(RUNNING, state=end)]
@@ -359,7 +361,7 @@ def test_a_plan_is_waited_for_to_its_end(
     assert admin.plans == []
 
 
-def test_a_plan_is_cancelled(admin: type[Admin], capsys: pytest.CaptureFixture[str]) -> None:
+def test_cancel_cancels_the_plan(admin: type[Admin], capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["cluster", "cancel", "ab12"]) == Exit.DONE
     assert admin.calls[-1] == ("cancel_plan", "ab12")
     assert capsys.readouterr().err == "plan ab12 is cancelling\n"
@@ -381,7 +383,7 @@ def test_errors_are_one_line(
 
 
 @pytest.mark.parametrize(("typed", "asked"), [("3", 3), ("a:5555", "a:5555")])
-def test_republish_names_a_broker_by_id_or_address(
+def test_republish_accepts_broker_id_or_address(
     admin: type[Admin], capsys: pytest.CaptureFixture[str], typed: str, asked: str | int
 ) -> None:
     assert main(["cluster", "republish", "--broker", typed]) == Exit.DONE
@@ -392,12 +394,12 @@ def test_republish_names_a_broker_by_id_or_address(
 @pytest.mark.parametrize(
     "typed", ["plan join", "plan replace --broker 1", "plan weight --broker 1", "republish"]
 )
-def test_usage(admin: type[Admin], typed: str) -> None:
+def test_missing_option_is_a_usage_error(admin: type[Admin], typed: str) -> None:
     assert main(["cluster", *typed.split()]) == Exit.USAGE
     assert admin.calls == []
 
 
-def test_who_has_emptied_a_broker_is_told_to_stop_it(
+def test_finished_decommission_tells_user_to_stop_the_broker(
     admin: type[Admin], capsys: pytest.CaptureFixture[str]
 ) -> None:
     admin.plans = [msgspec.structs.replace(RUNNING, state="done", kind="decommission", broker_id=2)]

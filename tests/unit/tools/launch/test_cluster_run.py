@@ -1,4 +1,4 @@
-"""What `tools/cluster` says of servers that end, and when it ends itself."""
+"""Tests of how `tools/cluster` reports servers that exit, and when it exits itself."""
 
 import subprocess
 import time
@@ -14,7 +14,7 @@ from ringlog.tools.launch.zookeeper_server import ZooKeeperServer
 
 
 class Process:
-    """A child as far as it is looked at."""
+    """A fake `subprocess.Popen` that supports only `pid` and `poll`."""
 
     pid = 4711
 
@@ -26,7 +26,7 @@ class Process:
 
 
 class Server:
-    """A ZooKeeper of its own."""
+    """A fake of the ZooKeeper server that `tools/cluster` starts."""
 
     is_running = True
     pid = 4712
@@ -37,7 +37,7 @@ class Server:
 
 
 class World:
-    """One broker, and what happens at each look."""
+    """A fake one-broker cluster that runs one scripted event per polling interval."""
 
     def __init__(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         place = BrokerPlace(1, "127.0.0.1:1", "127.0.0.1:2", tmp_path, "zk:1")
@@ -76,26 +76,28 @@ def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> World:
     return World(tmp_path, monkeypatch)
 
 
-def test_a_broker_that_was_ended_in_order_has_not_died(
+def test_clean_broker_shutdown_is_not_a_crash(
     world: World, capsys: pytest.CaptureFixture[str]
 ) -> None:
     world.happens = [world.end(0)]
     world.watch()
     told = capsys.readouterr().err.splitlines()
-    assert told[0].startswith("broker 1 ended in order; start it again: ringlog broker --listen ")
+    assert told[0].startswith("broker 1 stopped cleanly; restart it with: ringlog broker --listen ")
     assert " --id 1 " in told[0]
-    assert told[1:] == ["no broker of this cluster runs any more: tools/cluster ends"]
+    assert told[1:] == ["no broker is running any more; exiting"]
     assert not world.run.has_losses
 
 
-def test_one_that_died_is_a_loss(world: World, capsys: pytest.CaptureFixture[str]) -> None:
+def test_killed_broker_is_reported_as_a_crash(
+    world: World, capsys: pytest.CaptureFixture[str]
+) -> None:
     world.happens = [world.end(-9)]
     world.watch()
     assert "error: broker 1 died: signal 9\n" in capsys.readouterr().err
     assert world.run.has_losses
 
 
-def test_its_own_zookeeper_stays_for_brokers_that_are_started_by_hand(
+def test_zookeeper_keeps_running_for_manually_restarted_brokers(
     world: World, capsys: pytest.CaptureFixture[str]
 ) -> None:
     server = Server()
@@ -104,27 +106,27 @@ def test_its_own_zookeeper_stays_for_brokers_that_are_started_by_hand(
     with pytest.raises(KeyboardInterrupt):
         world.watch()
     told = capsys.readouterr().err
-    assert told.count("ZooKeeper stays for those that you start by hand; Ctrl-C ends it") == 1
+    assert told.count("ZooKeeper keeps running so that you can restart them; press Ctrl-C") == 1
     server.is_running = False
     world.watch()
     told = capsys.readouterr().err
-    assert "error: ZooKeeper died; its log ends:\nout of memory" in told
-    assert told.endswith("no broker of this cluster runs any more: tools/cluster ends\n")
+    assert "error: ZooKeeper died; last log lines:\nout of memory" in told
+    assert told.endswith("no broker is running any more; exiting\n")
     assert world.run.has_losses
 
 
-def test_somebody_at_a_printed_address_is_no_end(
+def test_keeps_running_while_another_process_uses_a_broker_address(
     world: World, capsys: pytest.CaptureFixture[str]
 ) -> None:
     world.taken = ["127.0.0.1:1"]
     world.happens = [world.end(0), lambda: None, world.taken.clear]
     world.watch()
     told = capsys.readouterr().err
-    assert told.count("somebody serves at 127.0.0.1:1; Ctrl-C ends it") == 1
+    assert told.count("another process is listening on 127.0.0.1:1; press Ctrl-C") == 1
     assert world.happens == []
 
 
-def test_lines_of_earlier_runs_are_not_shown(
+def test_log_excludes_output_of_earlier_runs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     broker = LocalBroker(BrokerPlace(1, "h:1", "h:2", tmp_path, "zk:1"), {}, [])

@@ -1,4 +1,4 @@
-"""What people see of a process that failed: its last lines as they are, then what to do."""
+"""Tests of how the CLI prints a `ProcessFailed` error."""
 
 import click
 import pytest
@@ -15,7 +15,7 @@ from ringlog.tools.launch.errors import ProcessFailed
         ("one\ntwo\x1b", "one\ntwo\\x1b\nringlog: no java; its log ends as above\n"),
     ],
 )
-def test_the_end_of_its_log_stands_above_the_error(
+def test_log_tail_is_printed_above_the_error(
     log: str, said: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     @click.command(name="doctor")

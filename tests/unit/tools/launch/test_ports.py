@@ -1,4 +1,4 @@
-"""Free ports: none is given twice, whoever has not listened yet."""
+"""Tests of free port allocation."""
 
 import random
 
@@ -7,12 +7,12 @@ import pytest
 from ringlog.tools.launch import ports
 
 
-def test_a_port_that_was_given_is_not_given_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_port_is_never_returned_twice(monkeypatch: pytest.MonkeyPatch) -> None:
     first = ports.free_port()
     drawn = iter([first, first, ports.free_port() + 1])
 
     class Drawn:
-        """Draws what the test wants."""
+        """A fake random generator that returns scripted ports."""
 
         def randrange(self, lowest: int, end: int) -> int:
             del lowest, end
@@ -23,7 +23,7 @@ def test_a_port_that_was_given_is_not_given_again(monkeypatch: pytest.MonkeyPatc
     assert ports.free_port() != first
 
 
-def test_shares_of_free_ports_have_none_in_common(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_port_shares_do_not_overlap(monkeypatch: pytest.MonkeyPatch) -> None:
     found: list[set[int]] = []
     for number in range(2):
         monkeypatch.setattr(ports, "_share", ports._share)

@@ -1,4 +1,4 @@
-"""The first signal interrupts, and the end it begins is left alone; a later one ends all."""
+"""Tests of signal handling: the first signal starts a cleanup, and a later one forces an exit."""
 
 import asyncio
 import contextlib
@@ -23,12 +23,12 @@ PATIENCE_S = 30
 
 
 def send(number: signal.Signals) -> None:
-    """To this process; its handler has run on return."""
+    """Send a signal to this process. Its handler has run when this returns."""
     signal.raise_signal(number)
 
 
 @pytest.mark.parametrize("number", ASKED_TO_END)
-def test_the_first_signal_interrupts_and_those_behind_it_are_ignored(
+def test_first_signal_interrupts_and_duplicates_are_ignored(
     number: signal.Signals,
 ) -> None:
     before = [signal.getsignal(each) for each in ASKED_TO_END]
@@ -50,7 +50,7 @@ def test_the_first_signal_interrupts_and_those_behind_it_are_ignored(
     assert [signal.getsignal(each) for each in ASKED_TO_END] == before
 
 
-def test_a_loop_is_interrupted_between_two_steps_and_its_tasks_are_cancelled() -> None:
+def test_event_loop_is_interrupted_between_callbacks_and_tasks_are_cancelled() -> None:
     steps: list[str] = []
 
     async def work() -> None:
@@ -65,7 +65,7 @@ def test_a_loop_is_interrupted_between_two_steps_and_its_tasks_are_cancelled() -
         assert (steps, task.cancelling()) == (["went on"], 1)
 
 
-def test_an_interrupt_that_a_finalizer_swallows_comes_again() -> None:
+def test_interrupt_swallowed_by_a_finalizer_is_raised_again() -> None:
     class Finalized:
         def __del__(self) -> None:
             send(signal.SIGTERM)
@@ -79,8 +79,8 @@ def test_an_interrupt_that_a_finalizer_swallows_comes_again() -> None:
         work()
 
 
-def test_a_loop_that_is_interrupted_in_its_last_step_can_run_again() -> None:
-    """As it does to close a client."""
+def test_loop_interrupted_in_its_last_callback_can_run_again() -> None:
+    """The loop must run again to close an asyncio client."""
 
     async def last_step() -> None:
         send(signal.SIGTERM)
@@ -96,7 +96,7 @@ def test_a_loop_that_is_interrupted_in_its_last_step_can_run_again() -> None:
         assert runner.run(asyncio.sleep(0.001, "closed")) == "closed"
 
 
-def test_the_first_signal_may_be_heard_in_another_way() -> None:
+def test_custom_handler_is_called_once() -> None:
     heard: list[None] = []
     with interrupted_by(signal.SIGINT, hear=lambda: heard.append(None)):
         send(signal.SIGINT)
@@ -105,9 +105,7 @@ def test_the_first_signal_may_be_heard_in_another_way() -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, *ASKED_TO_END])
-def test_a_later_signal_ends_all_at_once(
-    monkeypatch: pytest.MonkeyPatch, number: signal.Signals
-) -> None:
+def test_later_signal_forces_exit(monkeypatch: pytest.MonkeyPatch, number: signal.Signals) -> None:
     ended = threading.Event()
     monkeypatch.setattr(signals, "SAME_S", 0)
     monkeypatch.setattr(signals, "end_at_once", ended.set)
@@ -118,8 +116,8 @@ def test_a_later_signal_ends_all_at_once(
         assert ended.wait(60)
 
 
-def test_who_began_to_wait_as_the_signal_came_is_woken() -> None:
-    """The signal goes to another thread, so that no call of the main one ends by it."""
+def test_blocked_main_thread_is_woken_if_it_missed_the_signal() -> None:
+    """The signal goes to another thread, so it does not interrupt the main thread's system call."""
     serving = threading.Event()
 
     def interrupt() -> None:
@@ -144,7 +142,7 @@ from pathlib import Path
 from ringlog.tools.launch.signals import end_at_once, temporary_folder
 with temporary_folder(Path(sys.argv[1])) as folder:
     (folder / "data").touch()
-    # A process of another session, which starts one itself, and tells when that is there.
+    # A shell in its own session that starts a child and prints both process ids.
     begun = subprocess.Popen(
         "sleep 600 & echo $! $$; wait", shell=True, start_new_session=True, stdout=subprocess.PIPE
     )
@@ -156,7 +154,7 @@ with temporary_folder(Path(sys.argv[1])) as folder:
 """
 
 
-def test_the_end_at_once_leaves_neither_processes_nor_folders(tmp_path: Path) -> None:
+def test_forced_exit_leaves_no_processes_or_directories(tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-c", PROGRAM, tmp_path], capture_output=True, text=True, check=False
     )
@@ -165,7 +163,7 @@ def test_the_end_at_once_leaves_neither_processes_nor_folders(tmp_path: Path) ->
     assert len(started) == 2
     tick = threading.Event()
     end_s = time.monotonic() + PATIENCE_S
-    while any(runs(process) for process in started):  # killed, and dying
+    while any(runs(process) for process in started):  # SIGKILL takes effect asynchronously
         assert time.monotonic() < end_s
         tick.wait(0.01)
     assert list(tmp_path.iterdir()) == []
@@ -178,8 +176,8 @@ told = threading.Event()
 def tell():
     print("known", flush=True)
     told.set()
-    threading.Event().wait()  # as for somebody who does not read
-with last_word(lambda: print("of a block that was left")):
+    threading.Event().wait()  # block, as on a pipe that nobody reads
+with last_word(lambda: print("unregistered callback")):
     pass
 with last_word(tell):
     threading.Thread(target=end_at_once).start()
@@ -188,7 +186,7 @@ print("went on", flush=True)
 """
 
 
-def test_what_is_known_is_told_before_the_end_at_once_and_cannot_hold_it_up() -> None:
+def test_forced_exit_runs_callbacks_but_does_not_hang_on_them() -> None:
     done = subprocess.run(
         [sys.executable, "-c", LAST_WORD],
         capture_output=True,
@@ -200,7 +198,7 @@ def test_what_is_known_is_told_before_the_end_at_once_and_cannot_hold_it_up() ->
 
 
 def runs(process: str) -> bool:
-    """Whether it is there, and not just the word of its end that nobody has asked for."""
+    """Return True if the process exists and is not a zombie."""
     try:
         state = Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()[0]
     except OSError:
@@ -208,7 +206,7 @@ def runs(process: str) -> bool:
     return state not in "ZX"
 
 
-def test_what_nohup_ignores_stays_ignored() -> None:
+def test_signal_ignored_by_nohup_stays_ignored() -> None:
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
         with interrupted_by(*ASKED_TO_END):
@@ -218,7 +216,7 @@ def test_what_nohup_ignores_stays_ignored() -> None:
         signal.signal(signal.SIGHUP, before)
 
 
-def test_the_end_of_servers_is_no_failure() -> None:
+def test_interruptible_block_ends_normally_on_signal() -> None:
     with interruptible():
         send(signal.SIGINT)
         pytest.fail("it went on")
@@ -246,7 +244,7 @@ main()
 """
 
 
-def test_the_children_of_a_benchmark_that_is_killed_end_and_no_others(tmp_path: Path) -> None:
+def test_killing_a_benchmark_kills_only_its_tied_children(tmp_path: Path) -> None:
     with subprocess.Popen(
         [sys.executable, "-c", BENCH, str(tmp_path)],
         env={**os.environ, "TMPDIR": str(tmp_path)},
@@ -256,7 +254,7 @@ def test_the_children_of_a_benchmark_that_is_killed_end_and_no_others(tmp_path: 
         assert bench.stdout is not None
         assert bench.stderr is not None
         free, *tied = (os.pidfd_open(int(pid)) for pid in bench.stderr.readline().split())
-        bench.stdout.readline()  # the yardstick serves
+        bench.stdout.readline()  # wait until the baseline server is running
         bench.kill()
     try:
         assert len(tied) >= 2

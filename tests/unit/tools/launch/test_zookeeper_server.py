@@ -1,4 +1,4 @@
-"""Java and ZooKeeper's jars are found where they are, and named where they are not."""
+"""Tests of finding Java and the ZooKeeper jars, and of the generated zoo.cfg."""
 
 from pathlib import Path
 
@@ -25,7 +25,7 @@ def values(text: str) -> dict[str, str]:
     return dict(line.split("=", 1) for line in text.splitlines())
 
 
-def test_java_of_java_home_wins_over_path(tmp_path: Path) -> None:
+def test_java_home_takes_precedence_over_path(tmp_path: Path) -> None:
     on_path = make_file(tmp_path / "bin/java", 0o755)
     at_home = make_file(tmp_path / "home/bin/java", 0o755)
     path = {"PATH": str(on_path.parent)}
@@ -34,21 +34,21 @@ def test_java_of_java_home_wins_over_path(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("variable", ["PATH", "JAVA_HOME"])
-def test_without_java_the_packages_are_named(tmp_path: Path, variable: str) -> None:
+def test_missing_java_hint_names_the_packages(tmp_path: Path, variable: str) -> None:
     with pytest.raises(ZooKeeperFailed, match="no java in") as failure:
         find_java({"PATH": "", variable: str(tmp_path)})
     assert failure.value.hint.startswith("sudo apt-get install")
     assert failure.value.hint.endswith("default-jre-headless libzookeeper-java")
 
 
-def test_debians_jars_come_with_what_tls_and_the_log_need(tmp_path: Path) -> None:
+def test_debian_class_path_includes_tls_and_logging_jars(tmp_path: Path) -> None:
     jar = make_file(tmp_path / "zookeeper.jar")
     log = make_file(tmp_path / "slf4j-simple.jar")
     codec = make_file(tmp_path / "netty-codec.jar")
     assert find_class_path({}, tmp_path) == [str(jar), str(codec), str(log)]
 
 
-def test_without_jars_the_package_and_the_variable_are_named(tmp_path: Path) -> None:
+def test_missing_jars_hint_names_the_package_and_the_variable(tmp_path: Path) -> None:
     with pytest.raises(ZooKeeperFailed, match="ZooKeeper is not installed") as failure:
         find_class_path({}, tmp_path)
     assert "libzookeeper-java" in failure.value.hint
@@ -56,13 +56,13 @@ def test_without_jars_the_package_and_the_variable_are_named(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("where", ["zookeeper-3.4.14.jar", "lib/zookeeper-3.9.3.jar"])
-def test_a_release_is_taken_from_zookeeper_home(tmp_path: Path, where: str) -> None:
+def test_class_path_uses_zookeeper_home(tmp_path: Path, where: str) -> None:
     make_file(tmp_path / where)
     found = find_class_path({"ZOOKEEPER_HOME": str(tmp_path)}, Path("/nonexistent"))
     assert found == [str(tmp_path / "*"), str(tmp_path / "lib/*")]
 
 
-def test_a_releases_logging_is_used_unless_another_is_named(tmp_path: Path) -> None:
+def test_zoocfgdir_overrides_the_logging_config_of_a_release(tmp_path: Path) -> None:
     make_file(tmp_path / "lib/zookeeper-3.9.3.jar")
     make_file(tmp_path / "conf/logback.xml")
     home = {"ZOOKEEPER_HOME": str(tmp_path)}
@@ -71,13 +71,13 @@ def test_a_releases_logging_is_used_unless_another_is_named(tmp_path: Path) -> N
     assert str(tmp_path / "conf") not in find_class_path({**home, "ZOOCFGDIR": "/etc/mine"})
 
 
-def test_a_home_without_jars_is_refused(tmp_path: Path) -> None:
+def test_zookeeper_home_without_jars_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(ZooKeeperFailed, match="no zookeeper") as failure:
         find_class_path({"ZOOKEEPER_HOME": str(tmp_path)})
     assert "ZOOKEEPER_HOME" in failure.value.hint
 
 
-def test_the_configuration_binds_one_address_and_opens_no_other_port() -> None:
+def test_config_binds_one_address_and_opens_no_other_port() -> None:
     found = values(config_text(Path("/data"), "127.0.0.1", 2181, Settings()))
     assert found["clientPortAddress"] == "127.0.0.1"
     assert found["clientPort"] == "2181"
@@ -85,7 +85,7 @@ def test_the_configuration_binds_one_address_and_opens_no_other_port() -> None:
     assert "maxSessionTimeout" not in found
 
 
-def test_with_tls_there_is_no_port_in_clear() -> None:
+def test_tls_config_has_no_plaintext_port() -> None:
     tls = Tls(Path("/key.pem"), Path("/ca.pem"), Path("/client.pem"))
     found = values(config_text(Path("/data"), "127.0.0.1", 2281, Settings(tls=tls)))
     assert "clientPort" not in found

@@ -1,4 +1,4 @@
-"""Commands that trouble a cluster: in turns, undone at the end, none left behind."""
+"""Tests of the soak test's fault and heal commands."""
 
 import json
 import threading
@@ -22,7 +22,10 @@ def until(condition: Callable[[], bool]) -> None:
 
 
 def run(folder: Path, hooks: Hooks, *, lines: int) -> tuple[list[str], Troubler, list[str]]:
-    """Let hooks run twice, each time until `out` has so many lines more; out, journal."""
+    """Run the hooks twice, each time until the file `out` has grown by `lines` lines.
+
+    Return the words in `out`, the fault injector and the journal's notes.
+    """
     out = folder / "out"
     out.touch()
     with Journal(folder / "h", "t", lambda: 0) as journal:
@@ -30,12 +33,12 @@ def run(folder: Path, hooks: Hooks, *, lines: int) -> tuple[list[str], Troubler,
         for _ in range(2):
             goal = len(out.read_text().splitlines()) + lines
             with troubler:
-                until(lambda: len(out.read_text().splitlines()) >= goal)  # noqa: B023  at once
+                until(lambda: len(out.read_text().splitlines()) >= goal)  # noqa: B023  called immediately
     notes = [json.loads(line)[2] for line in (folder / "h").read_text().splitlines()[1:]]
     return out.read_text().split(), troubler, notes
 
 
-def test_faults_come_in_turns_and_each_is_healed(tmp_path: Path) -> None:
+def test_faults_rotate_and_each_is_healed(tmp_path: Path) -> None:
     out = tmp_path / "out"
     faults = (f"echo a >> {out}", f"echo b >> {out}")
     hooks = Hooks(faults, every_s=0.001, heal=f"echo healed >> {out}", heal_after_s=0.001)
@@ -46,7 +49,7 @@ def test_faults_come_in_turns_and_each_is_healed(tmp_path: Path) -> None:
     assert notes[:2] == [f"fault: {faults[0]}", "fault ended: exit code 0"]
 
 
-def test_a_fault_that_was_begun_is_healed_though_the_run_ends(tmp_path: Path) -> None:
+def test_last_fault_is_healed_when_the_run_ends(tmp_path: Path) -> None:
     out = tmp_path / "out"
     hooks = Hooks((f"echo a >> {out}",), 0.001, heal=f"echo healed >> {out}", heal_after_s=3600)
     written, troubler, _ = run(tmp_path, hooks, lines=1)
@@ -54,14 +57,14 @@ def test_a_fault_that_was_begun_is_healed_though_the_run_ends(tmp_path: Path) ->
     assert troubler.failures == []
 
 
-def test_a_command_that_fails_is_told_and_the_others_go_on(tmp_path: Path) -> None:
+def test_failed_command_is_reported_and_injection_continues(tmp_path: Path) -> None:
     out = tmp_path / "out"
     _, troubler, _ = run(tmp_path, Hooks((f"echo a >> {out}; exit 3",), 0.001), lines=2)
     assert set(troubler.failures) == {f"echo a >> {out}; exit 3: exit code 3"}
     assert len(troubler.failures) == troubler.faults >= 4
 
 
-def test_a_command_that_the_end_has_to_wait_for_is_named(
+def test_command_that_delays_shutdown_is_named(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("ringlog.tools.soak.hooks.QUIET_S", 0.01)
@@ -77,4 +80,4 @@ def test_a_command_that_the_end_has_to_wait_for_is_named(
         with Troubler(Hooks((slow,), 0.001), journal, tell) as troubler:
             until(begun.exists)
         assert troubler.failures == []
-    assert told == [f"waiting, 120 s at most, for the end of: {slow}"]
+    assert told == [f"waiting up to 120 s for this command to finish: {slow}"]

@@ -1,4 +1,4 @@
-"""How records ended, as a verifiable producer writes it down."""
+"""Tests of how the soak producer classifies and journals send outcomes."""
 
 import pytest
 
@@ -12,7 +12,7 @@ def stored(offset: int) -> Outcome:
     return Outcome("stored", offset)
 
 
-def test_neighbours_that_ended_alike_are_one_line() -> None:
+def test_consecutive_matching_outcomes_form_one_run() -> None:
     failed, unknown = Outcome("failed"), Outcome("unknown")
     outcomes = [stored(7), stored(8), stored(10), failed, failed, unknown, stored(11), stored(11)]
     assert runs_of(outcomes) == [
@@ -34,7 +34,7 @@ def test_neighbours_that_ended_alike_are_one_line() -> None:
         (DiskFull("no space"), "failed"),
     ],
 )
-def test_only_an_unknown_outcome_is_unknown(error: RinglogError, kind: str) -> None:
+def test_only_delivery_unknown_counts_as_unknown(error: RinglogError, kind: str) -> None:
     batch = Batch("t", 0, capacity=1, opened_ms=0)
     index = next(iter(batch.slots))
     batch.values[index] = b"v"

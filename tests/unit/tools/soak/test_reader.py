@@ -1,4 +1,4 @@
-"""When readers and a group have been given everything."""
+"""Tests of detecting that the soak consumers have caught up."""
 
 from pathlib import Path
 
@@ -7,7 +7,7 @@ from ringlog.tools.soak.load import Client, Load
 from ringlog.tools.soak.reader import VerifiableMember, VerifiableReader, were_given
 
 
-def test_a_reader_has_all_below_the_ends_of_each_partition(tmp_path: Path) -> None:
+def test_reader_is_caught_up_only_at_the_end_of_every_partition(tmp_path: Path) -> None:
     with Journal(tmp_path / "h", "t", lambda: 0) as journal:
         reader = VerifiableReader(Client("r1", Load("t"), journal, 2), begins=(5, 0))
     assert reader.has((5, 0))
@@ -17,7 +17,7 @@ def test_a_reader_has_all_below_the_ends_of_each_partition(tmp_path: Path) -> No
     assert not reader.has((8, 3))
 
 
-def test_members_are_given_a_part_together_and_no_offset_is_left_out(tmp_path: Path) -> None:
+def test_group_is_caught_up_when_every_offset_reached_some_member(tmp_path: Path) -> None:
     with Journal(tmp_path / "h", "t", lambda: 0) as journal:
         load = Load("t", members=2)
         members = [VerifiableMember(Client(n, load, journal, 2), (5, 0)) for n in ("m1", "m2")]
@@ -26,4 +26,4 @@ def test_members_are_given_a_part_together_and_no_offset_is_left_out(tmp_path: P
     members[1].given[0].update((6, 7))
     assert were_given(members, (5, 0), (8, 0))
     assert not were_given(members, (5, 0), (9, 0))
-    assert not were_given(members, (5, 0), (8, 1)), "nobody was given the other partition"
+    assert not were_given(members, (5, 0), (8, 1)), "no member has read partition 1"
