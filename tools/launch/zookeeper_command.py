@@ -32,7 +32,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 def _run(server: ZooKeeperServer) -> None:
     try:
         server.start()
-        print(f"ZooKeeper is listening on {server.address}, process {server.pid}")
+        print(f"ZooKeeper serves on {server.address}, process {server.pid}")
         print(f"data in {server.data}, log in {server.log_path}")
         print(f"start a broker with: ringlog broker --id N --zookeeper {server.address}")
         print("Press Ctrl-C to stop.", flush=True)

@@ -133,10 +133,12 @@ def test_status_of_healthy_cluster_exits_with_0(capsys: pytest.CaptureFixture[st
     assert main(["cluster", "status"]) == Exit.DONE
     out = capsys.readouterr().out
     rows = rows_of(out)
-    assert out.startswith("healthy, with warnings\nbroker 1 has no link to: 2\n")
+    assert out.startswith(
+        "healthy, with warnings\nbroker 1 has no connection to these brokers: 2\n"
+    )
     assert ["controller", "broker 2, epoch 7"] in rows
     assert ["registry", "zk:2181, connected since 1970-01-01 00:00:00 UTC"] in rows
-    assert ["deletions", "not yet removed on absent brokers: 2 deleted topics"] in rows
+    assert ["deletions", "2 deleted topics still to be removed from offline brokers"] in rows
     assert any(row[:1] == ["warning"] and "flush.policy=os" in row[1] for row in rows)
     states = {row[0]: row[3:] for row in rows if len(row) == 7}
     assert states["1"] == ["up", "40", "20", "21"]
@@ -150,7 +152,7 @@ def test_status_of_healthy_cluster_exits_with_0(capsys: pytest.CaptureFixture[st
         ({"warnings": ("it is weak",)}, "healthy, with warnings"),
         ({"brokers": (ONE, TWO)}, "healthy, with warnings"),
         ({"brokers": (msgspec.structs.replace(ONE, registered=False),)}, "healthy, with warnings"),
-        ({"troubles": (TopicTrouble("o", 0, "bad"),)}, "NOT healthy: 1 trouble with topics"),
+        ({"troubles": (TopicTrouble("o", 0, "bad"),)}, "NOT healthy: 1 problem with topics"),
     ],
 )
 def test_first_line_of_status_summarizes_health(
@@ -255,7 +257,7 @@ def test_plan_is_shown_but_not_applied(
     assert sum(row[:1] == ["orders"] for row in rows) == 20
     assert "25 moves of 120 replicas" in printed.out
     assert "and 5 more partitions" in printed.err
-    assert "nothing moves yet; to carry it out: ringlog cluster apply ab12" in printed.err
+    assert "nothing has moved yet; to start, run: ringlog cluster apply ab12" in printed.err
 
 
 def test_json_plan_contains_every_move(capsys: pytest.CaptureFixture[str]) -> None:
@@ -271,7 +273,9 @@ def test_plans_can_be_listed_and_shown(capsys: pytest.CaptureFixture[str]) -> No
     assert main(["cluster", "plan", "show", "ab12"]) == Exit.DONE
     assert "plan ab12: decommission broker 2" in capsys.readouterr().out
     assert main(["cluster", "plan", "show", "zz"]) == Exit.REFUSED
-    assert capsys.readouterr().err == ("ringlog: no plan 'zz' is kept; ringlog cluster plan list\n")
+    assert capsys.readouterr().err == (
+        "ringlog: plan 'zz' not found; see ringlog cluster plan list\n"
+    )
     assert main(["cluster", "plan", "list", "--json"]) == Exit.DONE
     assert [one["plan_id"] for one in json.loads(capsys.readouterr().out)] == ["ab12"]
 
@@ -295,7 +299,7 @@ def test_status_explains_why_a_plan_is_waiting(
 ) -> None:
     admin.plans = [msgspec.structs.replace(RUNNING, waits_because="broker 4 has no room")]
     main(["cluster", "status"])
-    assert "it waits with the next partition: broker 4 has no room" in capsys.readouterr().out
+    assert "the next move is waiting: broker 4 has no room" in capsys.readouterr().out
 
 
 def test_status_shows_active_moves_when_plans_are_unavailable(
@@ -306,8 +310,8 @@ def test_status_shows_active_moves_when_plans_are_unavailable(
     assert main(["cluster", "status"]) == Exit.FAILED
     out, err = capsys.readouterr()
     assert ["orders", "1", "1 2 3", "1 4 3", "moving", "50 %"] in rows_of(out)
-    assert "orders-1 does not get on: no leader" in out
-    assert "plans are not known while the registry is away" in err
+    assert "orders-1 is blocked: no leader" in out
+    assert "cannot list plans while the registry is unavailable" in err
     main(["cluster", "status", "--json"])
     found = json.loads(capsys.readouterr().out)
     assert (found["plans"], found["moves"][0]["percent"]) == (None, 50)
@@ -318,7 +322,7 @@ def test_status_shows_active_moves_when_plans_are_unavailable(
     monkeypatch.setattr(admin, "list_plans", list_plans)
     admin.status = msgspec.structs.replace(HEALTHY, moves=moves)
     main(["cluster", "status"])
-    assert "orders-1 does not get on: no leader" in capsys.readouterr().out
+    assert "orders-1 is blocked: no leader" in capsys.readouterr().out
 
 
 STUCK = msgspec.structs.replace(
@@ -330,7 +334,7 @@ STUCK = msgspec.structs.replace(
 def test_blocked_move_is_reported_by_status_cancel_and_once_by_wait(
     admin: type[Admin], capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    why = "orders-1 does not get on: no leader; start broker 2\n"
+    why = "orders-1 is blocked: no leader; start broker 2\n"
     admin.plans = [STUCK]
     main(["cluster", "status"])
     assert why in capsys.readouterr().out
@@ -348,7 +352,7 @@ def test_apply_passes_rate_limit_and_does_not_wait(
     typed = ["cluster", "apply", "ab12", "--max-bytes-per-second", "70000"]
     assert main(typed) == Exit.DONE
     assert admin.calls[-1] == ("apply_plan", "ab12", 70_000)
-    assert "plan ab12 runs; ringlog cluster status" in capsys.readouterr().err
+    assert "plan ab12 is running; ringlog cluster status" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(("end", "code"), [("done", Exit.DONE), ("cancelled", Exit.FAILED)])
@@ -388,7 +392,7 @@ def test_republish_accepts_broker_id_or_address(
 ) -> None:
     assert main(["cluster", "republish", "--broker", typed]) == Exit.DONE
     assert admin.calls[-1] == ("republish", asked)
-    assert "has written what it knows" in capsys.readouterr().err
+    assert "republished its metadata" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from ringlog.tools.launch.errors import ProcessFailed
     ("log", "said"),
     [
         ("", "ringlog: no java; install it\n"),
-        ("one\ntwo\x1b", "one\ntwo\\x1b\nringlog: no java; its log ends as above\n"),
+        ("one\ntwo\x1b", "one\ntwo\\x1b\nringlog: no java; see the end of its log above\n"),
     ],
 )
 def test_log_tail_is_printed_above_the_error(
