@@ -1,4 +1,4 @@
-"""replication: how a partition's log is agreed and committed.
+"""Raft replication of one partition's log.
 
-`docs/ARCHITECTURE.md` lists the modules.
+`docs/replication.md` describes the design and what it adds to the Raft paper.
 """

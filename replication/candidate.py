@@ -1,20 +1,19 @@
-"""Elections: who gets a vote, and what a candidate does.
+"""Leader election: the candidate role, and the rules for granting votes.
 
-Owns trials (pre-votes), votes and campaigns. Must not know what a leader does.
+- A pre-vote does not change the voter's state, and a failed pre-vote does not raise the term.
+- A replica votes for one candidate per term. The candidate's log must be at least as up to date as
+  the voter's log, and as any log that the voter has discarded.
+- A replica that has a live leader grants neither votes nor pre-votes, except to the target of a
+  leadership transfer.
+- A candidate counts its own vote only after the vote is durable, and only if it is a voter.
+- Requests from replicas outside the local configuration are answered too, because the candidate's
+  configuration may be newer.
+- All replicas of a new partition are created with their term 1 vote already cast for the preferred
+  leader, so the first election needs no disk writes. The preferred leader requests these votes
+  once, and only in the process that created the replica. After a restart it cannot know what it has
+  already sent in term 1.
 
-Invariants:
-    EL1 A trial changes no state of the voter, nor the term of anybody who is refused.
-    EL2 A vote goes to one candidate per term whose last term and log end are not behind, nor behind
-        those of a log that was given up here.
-    EL3 While a leader lives, neither a trial nor a vote is granted, unless the leader itself
-        hands over.
-    EL4 A candidate counts its own vote once it is durable, and only if it is a voter.
-    EL5 Who is missing in the configuration is answered all the same: it may be newer than ours.
-    EL6 All replicas of a new partition are made with the same vote in the first term, so that its
-        preferred leader needs no write of anybody to be elected. It asks for these votes once, in
-        the process that made it: a later one cannot know what it had said in that term.
-
-Source: Raft sections 5.2, 5.4.1 and 6; thesis sections 4.2.3 and 9.6.
+See the Raft paper, sections 5.2, 5.4.1 and 6, and the Raft thesis, sections 4.2.3 and 9.6.
 """
 
 import msgspec
@@ -34,7 +33,11 @@ from ringlog.storage.types import LeaderEpoch
 
 
 def on_vote(replica: Replica, candidate: str, request: Vote) -> None:
-    """Answer a request for a vote, of any term; silence where a living leader forbids it."""
+    """Handle a vote or pre-vote request from any term.
+
+    While there is a live leader, a vote request gets no response unless it is part of a leadership
+    transfer.
+    """
     if request.is_trial:
         granted = (
             request.term > replica.term
@@ -61,7 +64,7 @@ def on_vote(replica: Replica, candidate: str, request: Vote) -> None:
 
 
 def campaign(replica: Replica, name: RoleName) -> None:
-    """Ask for votes, if this replica may and where it is any use."""
+    """Switch to the given candidate role if this replica is eligible for election."""
     if replica.may_campaign:
         replica.become(name)
 
@@ -71,9 +74,10 @@ def _is_led(replica: Replica) -> bool:
 
 
 class Candidate(Role):
-    """Asks for votes, or first whether there would be any (`is_trial`).
+    """The candidate role, which requests votes from the other voters.
 
-    With `is_first` for those that were cast when the partition was made.
+    With `is_trial` the candidate holds a pre-vote. With `is_first` it collects the term 1 votes
+    that were cast when the partition was created.
     """
 
     __slots__ = ("_by_transfer", "_granted", "_is_first", "_is_trial", "_replica")
@@ -93,7 +97,10 @@ class Candidate(Role):
         self._granted: set[str] = set()
 
     def begin(self) -> None:
-        """Ask every other voter; the term changes only in a later, real campaign."""
+        """Request a vote from every other voter.
+
+        The term is incremented, except in a pre-vote or in the first election of a new partition.
+        """
         replica = self._replica
         replica.wait_for_election()
         is_known = self._is_trial or self._is_first
@@ -105,30 +112,30 @@ class Candidate(Role):
             self._count(replica.me)
 
     def on_state_saved(self) -> None:
-        """Its own vote is durable (EL4)."""
+        """Count the candidate's own vote, which is now durable."""
         if not self._is_trial:
             self._count(self._replica.me)
 
     def on_vote_answer(self, voter: str, answer: VoteAnswer) -> None:
-        """Count a vote that was granted to this candidacy."""
+        """Count the vote if it was granted for the current election."""
         term = self._replica.term + 1 if self._is_trial else self._replica.term
         if answer.granted and answer.is_trial == self._is_trial and answer.term == term:
             self._count(voter)
 
     def on_message(self, sender: str, message: Message, payload: Payload, /) -> None:
-        """Follow the leader that has been elected meanwhile; anything else is late."""
+        """Become a follower if the sender leads this term, and ignore any other message."""
         if isinstance(message, Append | Heartbeat | Reset):
             self._replica.follow(sender)
             self._replica.role.on_message(sender, message, payload)
 
     def on_deadline(self) -> None:
-        """Try again, with a trial."""
+        """Start a new pre-vote if the election has timed out."""
         if self._replica.election_is_due():
             self._replica.wait_for_election()
             campaign(self._replica, RoleName.PRE_CANDIDATE)
 
     def on_peer(self, peer: str, *, is_up: bool) -> None:
-        """Ask once more who could not be reached before."""
+        """Resend the vote request to a voter that has become reachable."""
         if is_up and peer in self._replica.others and peer not in self._granted:
             self._ask(peer)
 

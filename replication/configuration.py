@@ -1,20 +1,15 @@
-"""Who takes part in a partition: configurations, the steps between them, the one in force.
+"""Raft configurations (the voters and learners of a partition) and their history.
 
-Owns which step may follow which configuration, and the configurations from the known commit
-position to the log end. Must not know messages, progress or time.
+- Consecutive configurations differ by one member or one promotion, and have at least one voter.
+- A configuration takes effect when its entry is appended, and is rolled back if the entry is
+  truncated. A log without a configuration entry uses the configuration at its base.
+- Earlier configurations are kept until a later one is known to be committed. A voter in any of them
+  may still campaign.
+- The generation never decreases, so a leader that knows only an old replica assignment cannot undo
+  a change that a newer assignment requested.
 
-Invariants:
-    CF1 Neighbouring configurations differ by one member, or by one promotion; a step never
-        leaves a configuration without voters.
-    CF2 `current` is that of the last configuration entry in the log, else that at its base: in
-        force from its append, and rolled back when it is cut off.
-    CF3 Nothing that is not known to be committed is forgotten: who votes in any configuration
-        kept may campaign.
-    CF4 The generation never goes back: members that a newer assignment asked for are not undone by
-        a leader that knows an older one only.
-
-Source: Raft section 6; thesis sections 4.1 to 4.2; Ongaro's correction of single-server changes
-(the leader commits an entry of its term first).
+See the Raft paper, section 6, and the Raft thesis, sections 4.1 and 4.2. Following Ongaro's
+correction to single-server changes, a leader commits an entry of its own term before any change.
 """
 
 import msgspec
@@ -24,7 +19,10 @@ from ringlog.storage.state.voters import decode_voters, encode_voters
 
 
 class ChangeRefused(Exception):
-    """A change of members, or a transfer, that may not be made now. `hint`: the next step."""
+    """A membership change, leadership transfer or similar request was rejected.
+
+    `hint` suggests the next step.
+    """
 
     def __init__(self, text: str, *, hint: str = "") -> None:
         super().__init__(text)
@@ -32,56 +30,60 @@ class ChangeRefused(Exception):
 
 
 class MayNotVote(ChangeRefused):
-    """The replica that is to lead has lost its log: it may not vote, hence not lead, for now."""
+    """The target of a leadership transfer has lost its log and cannot lead yet."""
 
 
 class Configuration(msgspec.Struct, frozen=True):
-    """Directory UUIDs of the replicas, each list sorted."""
+    """The members of a Raft group, as sorted tuples of data directory UUIDs."""
 
     voters: tuple[str, ...] = ()
     learners: tuple[str, ...] = ()
     generation: int = 0
-    """Of the newest assignment that asked for a change of members."""
+    """Generation of the newest replica assignment that requested a membership change."""
 
     @classmethod
     def decode(cls, body: bytes) -> "Configuration":
-        """Read the body of a configuration entry. Raises WrongDirectory."""
+        """Decode a configuration entry's body. Raise WrongDirectory for an unknown format."""
         return cls(*decode_voters(body))
 
     @classmethod
     def at_base(cls, start: StartState | None) -> "Configuration":
-        """The one a log begins with; of nobody while the replica is blank."""
+        """Return the configuration at the base of a log, or an empty one if there is no log."""
         if start is None:
             return cls()
         return cls(start.configuration, start.learners, start.generation)
 
     def encode(self) -> bytes:
-        """The body of a configuration entry."""
+        """Encode this configuration as the body of a control entry."""
         return encode_voters(self.voters, self.learners, self.generation)
 
     @property
     def members(self) -> tuple[str, ...]:
-        """Voters, then learners."""
+        """The voters, followed by the learners."""
         return self.voters + self.learners
 
     def with_learner(self, member: str) -> "Configuration":
-        """Add a replica that is not counted. Raises ChangeRefused."""
+        """Return a copy with a new learner. Raise ChangeRefused if it is already a member."""
         if member in self.members:
-            raise ChangeRefused(f"{member} is a member already")
+            raise ChangeRefused(f"{member} is already a member")
         return msgspec.structs.replace(self, learners=tuple(sorted((*self.learners, member))))
 
     def promoted(self, member: str) -> "Configuration":
-        """Let a learner vote. Raises ChangeRefused."""
+        """Return a copy with a learner promoted. Raise ChangeRefused if it is not a learner."""
         if member not in self.learners:
-            raise ChangeRefused(f"{member} is no learner", hint="add it as a learner first")
+            raise ChangeRefused(f"{member} is not a learner", hint="add it as a learner first")
         learners = tuple(other for other in self.learners if other != member)
         voters = tuple(sorted((*self.voters, member)))
         return msgspec.structs.replace(self, voters=voters, learners=learners)
 
     def without(self, member: str) -> "Configuration":
-        """Remove a voter or a learner. Raises ChangeRefused."""
+        """Return a copy without the given voter or learner.
+
+        Raises:
+            ChangeRefused: `member` is not a member, or is the only voter.
+        """
         if member not in self.members:
-            raise ChangeRefused(f"{member} is no member")
+            raise ChangeRefused(f"{member} is not a member")
         voters = tuple(other for other in self.voters if other != member)
         if not voters:
             raise ChangeRefused(
@@ -91,17 +93,20 @@ class Configuration(msgspec.Struct, frozen=True):
         return msgspec.structs.replace(self, voters=voters, learners=learners)
 
     def asked_for_by(self, generation: int) -> "Configuration":
-        """The same members, asked for by an assignment. Raises ChangeRefused (CF4)."""
+        """Return a copy with the given generation. Raise ChangeRefused if that is lower."""
         if generation < self.generation:
             raise ChangeRefused(
-                f"an assignment of generation {self.generation} asked for these members, "
-                f"generation {generation} is older"
+                "the current membership comes from assignment generation "
+                f"{self.generation}, which is newer than generation {generation}"
             )
         return msgspec.structs.replace(self, generation=generation)
 
 
 class History:
-    """The configurations that may still be in force, by the number of their own entry."""
+    """The last configuration known to be committed, and all later ones in the log.
+
+    Each configuration is stored with the number of its control entry.
+    """
 
     __slots__ = ("_kept",)
 
@@ -110,33 +115,33 @@ class History:
 
     @property
     def current(self) -> Configuration:
-        """The one in force (CF2)."""
+        """The latest configuration, which is in effect even if it is uncommitted."""
         return self._kept[-1][1]
 
     @property
     def is_pending(self) -> bool:
-        """Whether the current one is not known to be committed."""
+        """Whether the current configuration is not yet known to be committed."""
         return len(self._kept) > 1
 
     def append(self, n: int, configuration: Configuration) -> None:
-        """Own entry `n` was appended and names `configuration`."""
+        """Record the configuration in the newly appended control entry number `n`."""
         self._kept.append((n, configuration))
 
     def truncate(self, end_own: int) -> None:
-        """Own entries with n >= `end_own` were cut off."""
+        """Drop the configurations of control entries numbered `end_own` or higher."""
         while len(self._kept) > 1 and self._kept[-1][0] >= end_own:
             self._kept.pop()
 
     def commit(self, end_own: int) -> None:
-        """Own entries with n < `end_own` are committed."""
+        """Mark control entries below `end_own` as committed, and drop older configurations."""
         while len(self._kept) > 1 and self._kept[1][0] < end_own:
             del self._kept[0]
 
     def is_one_of_two(self, member: str) -> bool:
-        """Whether `member` and one other vote in every configuration from the known commit on."""
+        """Return True if every stored configuration has two voters, including `member`."""
         voters = [configuration.voters for _n, configuration in self._kept]
         return all(len(two) == 2 and member in two for two in voters)
 
     def may_campaign(self, member: str) -> bool:
-        """Whether `member` votes in any configuration from the known commit on (CF3)."""
+        """Return True if `member` is a voter in any stored configuration."""
         return any(member in configuration.voters for _n, configuration in self._kept)

@@ -1,30 +1,30 @@
-"""One partition's log and its replicator, joined: the one place of "durable before sent".
+"""The driver that connects a partition's Raft state machine to its log, disk and peers.
 
-Owns the order of things: entries go into the log, jobs carry them to disk, and only what a
-finished job stored moves the commit position, which alone releases answers. The broker and
-the simulator drive this same object. Must not know who waits for a commit, nor threads: `Disk`
-runs jobs and calls back on the thread that owns the partition.
+Entries are appended to the log in memory and written by disk jobs. An entry counts towards a commit
+only after its job has finished:
 
     append -> log (memory) -> pump -> Disk.store(job) -> job done -> log.on_job_done
-           -> replicator.on_stored -> Commit -> own entries applied -> owner.on_committed
+           -> replicator.on_stored -> Commit -> control entries applied -> owner.on_committed
 
-What others say goes to the replicator first, and what it asks for comes here: `perform`.
+Messages from peers go to the replicator, and the effects that it returns go to `perform`. The
+broker and the simulator use the same driver. All calls and callbacks run on the thread that owns
+the partition.
 
-Invariants:
-    D1  `committed` moves only inside the completion of a job or of a saved state, or with what
-        others have acked or committed: never in the call that appended.
-    D2  At most one job is in flight; what is appended meanwhile goes with the next.
-    D3  A log start moves only once its own entry is committed, here or at the leader, and is
-        told to the owner only once its job is done. The base never passes `committed`.
-    D4  After a failed job nothing commits any more: what reached the disk is unknown.
-    D5  A job that found no space has lost nothing: it is stored again, before any other. So is
-        a state; what was to be said behind that is lost, as it may be on a link.
-    D6  A message leaves only once every state that was to be saved before it is durable.
-    D7  The replicator is told of nothing stored while a reset is not durable.
-    D8  Idle means that the disk is done with it: no job and no saved state is on its way, and
-        after a failure none follows. Its directory may be another's the next moment.
+- `committed` never advances during `append`. It advances when a job or a state save completes, or
+  when a peer reports an ack or a commit.
+- At most one job is in flight. Entries appended in the meantime go into the next job.
+- The log start offset moves only after its control entry is committed, here or on the leader. The
+  owner is notified after the move is durable. The log's base never passes `committed`.
+- Nothing commits after a job fails, because the contents of the disk are then unknown.
+- A job that fails because the disk is full is kept, and retried before any other job. So is a state
+  save, but the messages that were waiting for it are dropped, as the network might drop them.
+- A message is sent only after all state saves requested before it are durable.
+- The replicator is not notified of stored entries while a log reset is not yet durable.
+- The driver is idle when no job or state save is in flight. After a failure it starts no more, so
+  once it is idle the partition's directory can be reused.
 
-Source: etcd raft's `Ready` contract, the storing side; ringlog's raft-log rules, "Order on disk".
+This corresponds to the caller's side of the `Ready` contract in etcd's raft library. See also
+docs/storage.md, "Write order".
 """
 
 from collections import deque
@@ -57,15 +57,15 @@ from ringlog.storage.types import Buffer, LeaderEpoch, Offset, Position
 
 
 class Disk(Protocol):
-    """Runs what waits for a disk, and calls back later on the thread that owns the partition."""
+    """Asynchronous disk operations. Callbacks run on the thread that owns the partition."""
 
     def store(
         self, job: LogJob, on_done: Callable[[LogJob, Exception | None], None], *, sync: bool
     ) -> None:
-        """Write the job, and with `sync` flush and mark it; then call back."""
+        """Write the job and call `on_done`. With `sync`, also flush and set the durable mark."""
 
     def save_state(self, state: RaftState, on_done: Callable[[Exception | None], None]) -> None:
-        """Make `raft-state` durable, then call back."""
+        """Write and flush `raft-state`, then call `on_done`."""
 
     def read(
         self,
@@ -74,61 +74,64 @@ class Disk(Protocol):
         *,
         is_filling: bool,
     ) -> None:
-        """Run `plan` where it may wait, then call back; `is_filling`: there is no hurry."""
+        """Run a read plan on a thread that may block, then call `on_done`.
+
+        `is_filling` marks a low-priority read for a replica that is copying the whole log.
+        """
 
 
 class Group(Protocol):
-    """The other replicas, and who cares for this one as a member of the group."""
+    """The driver's interface to the Raft group: the transport and Raft event callbacks."""
 
     def send(self, to: str, message: Message, payload: Payload) -> None:
-        """Give a message to the link of the replica in directory `to`; it may be lost."""
+        """Send a message to the replica with directory UUID `to`. The message may be lost."""
 
     def on_leader(self, leader: str | None, term: LeaderEpoch) -> None:
-        """Who leads has changed, as far as is known here."""
+        """Handle a change of the known leader. `leader` is None if no leader is known."""
 
     def on_cut(self, end: Position) -> None:
-        """What was behind `end` in the log is gone: it was never committed."""
+        """Handle the removal of the uncommitted entries after `end` from the log."""
 
     def on_damaged(self, error: Exception) -> None:
-        """Bytes that were flushed cannot be read: this replica has to be quarantined."""
+        """Handle unreadable flushed data, which requires this replica to be quarantined."""
 
     def on_confirmed(self, ticket: int, *, ok: bool) -> None:
-        """The answer to `Raft.confirm`."""
+        """Handle the result of a `Raft.confirm` call."""
 
     def on_deadline(self, deadline_ms: int | None) -> None:
-        """The deadline of the replicator is another now."""
+        """Reschedule the replicator's timer for `deadline_ms`, or cancel it if that is None."""
 
 
 class Owner(Protocol):
-    """Who is told what became of the entries."""
+    """Callbacks through which the driver reports progress to its partition."""
 
     def on_taken(self, size_bytes: int) -> None:
-        """A batch of another leader, `size_bytes` long, was appended and takes memory."""
+        """Account for the memory of a batch that was received from the leader and appended."""
 
     def on_stored(self, position: Position) -> None:
-        """Everything before `position` is stored here, as strongly as the policy asks."""
+        """Note that entries before `position` are stored locally, as `flush.policy` requires."""
 
     def on_released(self, size_bytes: int) -> None:
-        """Batches of `size_bytes` together are stored, or given up: their memory is free."""
+        """Release the memory accounted for batches that have been stored or dropped."""
 
     def on_committed(self, position: Position) -> None:
-        """Everything before `position` is committed."""
+        """Note that all entries before `position` are committed."""
 
     def on_log_start(self, log_start: Offset, *, by_reset: bool) -> None:
-        """A committed move of the log start is applied and durable.
+        """Note that a committed move of the log start offset has become durable.
 
-        `by_reset`: it came with what the leader sent in place of a log that was lost or too old.
+        `by_reset` is True if the offset came from a leader's reset of a lost or outdated log.
         """
 
     def on_disk_full(self, error: Exception) -> None:
-        """A job or a state found no space. Call `Driver.retry` when there may be some."""
+        """Handle a write that failed on a full disk. Call `Driver.retry` when space is free."""
 
     def on_storage_failed(self, error: Exception) -> None:
-        """A write or flush failed. Nothing will commit any more."""
+        """Handle a failed write or flush, after which nothing more will commit."""
 
 
 class Driver:
-    """Drives one partition. Owned by the partition; its thread alone may call."""
+    """Executes the Raft effects of one partition. Only the partition's thread may call it."""
 
     __slots__ = (
         "_applied_own", "_deadline_ms", "_disk", "_failed", "_group", "_held", "_idle",
@@ -147,15 +150,15 @@ class Driver:
         flushed: bool,
         group: Group,
     ) -> None:
-        """Join them; `attach` the owner, then `start`.
+        """Create the driver. Call `attach` and then `start` before using it.
 
         Args:
-            log: recovered, with nothing pending.
-            replicator: with the commit position that recovery knows.
-            disk: where jobs run.
-            flushed: True when an entry counts once flushed (`flush.policy=majority`), False
-                when in the page cache of the replica is enough.
-            group: the other replicas.
+            log: The recovered log, with no pending writes.
+            replicator: The Raft state machine, with the commit position found by recovery.
+            disk: The executor for disk jobs.
+            flushed: True if an entry counts as stored only after a flush (`flush.policy=majority`),
+                False if writing it to the page cache is enough.
+            group: The connection to the other replicas.
         """
         self._log = log
         self._replicator = replicator
@@ -163,7 +166,7 @@ class Driver:
         self._owner: Owner | None = None
         self.flushed = flushed
         self.committed = log.base
-        # Own entries below the base were applied before they were dropped.
+        # Control entries below the base were applied before they were deleted.
         self._applied_own = log.base.own
         self._job: LogJob | None = None
         self._sync_asked = False
@@ -178,68 +181,72 @@ class Driver:
         self._idle: list[Callable[[], None]] = []
         self._group = group
         self._deadline_ms: int | None = None
-        # Log end when the replicator was last asked to send what is new.
+        # The log end at the last call to `replicator.replicate`.
         self._offered = log.end
-        # States to be saved are counted: how many so far, which one is on its way (0: none).
+        # State saves are numbered. `_saves` is the last one requested, and `_saving` is the one in
+        # flight, or 0.
         self._saves = self._saving = 0
         self._state: RaftState | None = None
         self._held: deque[tuple[int, Send]] = deque()
 
     @property
     def leads(self) -> bool:
-        """Whether batches may be appended here."""
+        """Whether this replica is the leader and accepts new batches."""
         return self._replicator.leads
 
     @property
     def knows_commit(self) -> bool:
-        """Whether it leads and `committed` is the high watermark of the group."""
+        """Whether this replica is the leader and `committed` is known to be up to date."""
         return self._replicator.knows_commit
 
     @property
     def stored(self) -> Position:
-        """End of what is stored here, as strongly as the policy asks."""
+        """The end of the locally stored entries: flushed or written, as `flush.policy` says."""
         return self._log.durable if self.flushed else self._log.written
 
     @property
     def term(self) -> LeaderEpoch:
-        """Term of this replica; leader epoch of what it appends."""
+        """The current Raft term, which is also the leader epoch of appended batches."""
         return self._replicator.term
 
     def attach(self, owner: Owner) -> None:
-        """Name who is told; once, before `start`."""
-        assert self._owner is None, "a driver has one owner"
+        """Set the owner that receives callbacks. Call this once, before `start`."""
+        assert self._owner is None, "the driver already has an owner"
         self._owner = owner
 
     def start(self, now_ms: int) -> None:
-        """Begin, after recovery. `now_ms` is monotonic."""
+        """Start the replicator after recovery. `now_ms` is monotonic time."""
         self.perform(self._replicator.start(now_ms))
 
     def append(self, batch: Buffer, header: BatchHeader, now_ms: int) -> Offset:
-        """Append a checked batch and return its base offset; `pump` sends it to the disk.
+        """Append a validated batch in memory and return its base offset.
 
-        `now_ms` is the wall clock, for rolling by age.
+        Call `pump` to write and replicate the batch. `now_ms` is wall-clock time, which is used to
+        roll segments by age.
         """
-        assert self._replicator.leads, "only a leader appends"
+        assert self._replicator.leads, "only a leader may append batches"
         offset = self._log.append(batch, header, leader_epoch=self.term, now_ms=now_ms)
         self._queued_bytes += len(batch)
         self._replicator.on_appended(batch, offset)
         return offset
 
     def propose_log_start(self, offset: Offset) -> Position:
-        """Append a move of the log start and return the position where its entry ends."""
-        assert self._replicator.leads, "only a leader proposes"
-        assert offset <= self.committed.offset, "a log start is never above the high watermark"
+        """Append a control entry that moves the log start, and return its end position."""
+        assert self._replicator.leads, "only a leader may move the log start offset"
+        assert offset <= self.committed.offset, (
+            "the log start offset must not exceed the high watermark"
+        )
         return self._log.append_own(EntryKind.LOG_START, self.term, encode_log_start(offset))
 
     def perform(self, effects: list[Effect]) -> None:
-        """Do what an event of the replicator asks for, in order, and store what it appended."""
+        """Execute the replicator's effects in order, then call `pump`."""
         self._perform(effects)
         self.pump()
 
     def pump(self, *, sync: bool = False) -> None:
-        """Send what is pending to others, and to the disk unless a job is in flight: then next.
+        """Send new entries to the followers, and start a disk job unless one is in flight.
 
-        `sync` flushes it, and what was only written before, whatever the policy.
+        With `sync`, the next job flushes everything written so far, regardless of `flush.policy`.
         """
         self._sync_asked |= sync
         end = self._log.end
@@ -261,13 +268,13 @@ class Driver:
         self._in_flight_bytes, self._queued_bytes = self._queued_bytes, 0
         self._move_in_flight, self._move_queued = self._move_queued, False
         self._reset_in_flight, self._reset_queued = self._reset_queued, False
-        # Raft's own facts are flushed under every policy.
+        # Control entries are flushed under every flush policy.
         self._sync_in_flight = self.flushed or self._sync_asked or job.has_own
         self._sync_asked = False
         self._disk.store(job, self._on_job_done, sync=self._sync_in_flight)
 
     def retry(self) -> None:
-        """Store once more what found no space; D5."""
+        """Retry the job and the state save that failed because the disk was full."""
         if self._state_waits:
             self._state_waits = False
             self._save_newest()
@@ -276,9 +283,9 @@ class Driver:
             self._disk.store(self._job, self._on_job_done, sync=self._sync_in_flight)
 
     def abandon(self) -> None:
-        """Store nothing more; what waits for space is given up.
+        """Stop writing, and drop any writes that are waiting for disk space.
 
-        For a partition that goes, and for a stop that must not wait for space.
+        Used when the partition is removed, or when a shutdown must not wait for disk space.
         """
         self._failed = True
         if self._state_waits:
@@ -291,13 +298,14 @@ class Driver:
 
     @property
     def waits_for_space(self) -> bool:
-        """Whether a job or a state is kept until there is space."""
+        """Whether a job or a state save is waiting for free disk space."""
         return self._job_waits or self._state_waits
 
     def when_idle(self, callback: Callable[[], None]) -> None:
-        """Call back once nothing is in flight or pending (D8), perhaps at once; in order.
+        """Call `callback` when no write is in flight or pending, possibly immediately.
 
-        After a failure pending entries stay where they are and do not count.
+        Callbacks run in the order in which they were added. After a failure, pending entries are
+        never written and do not delay the callback.
         """
         self._idle.append(callback)
         self.pump()
@@ -305,16 +313,19 @@ class Driver:
             self._tell_idle()
 
     def close_job(self) -> LogJob:
-        """Return the job that closes the log with a clean mark. Call when idle; nothing follows."""
-        assert self._job is None, "D2"
-        assert not self._saving, "D8"
+        """Return the final job, which closes the log and records a clean shutdown.
+
+        The driver must be idle, and writes nothing after this call.
+        """
+        assert self._job is None, "a job is still in flight"
+        assert not self._saving, "a state save is still in flight"
         self._failed = True
         return self._log.close_job()
 
     def _on_job_done(self, job: LogJob, error: Exception | None) -> None:
         if isinstance(error, DiskFull) and not self._failed:
             self._job_waits = True
-            if not self._state_waits:  # one retry is for both
+            if not self._state_waits:  # one `retry` call covers both
                 self._told_owner().on_disk_full(error)
             return
         self._job = None
@@ -341,7 +352,7 @@ class Driver:
         self._failed = True
         self._release(self._in_flight_bytes)
         self._release_queued()
-        if not isinstance(error, DiskFull):  # then it was abandoned, and the disk is sound
+        if not isinstance(error, DiskFull):  # DiskFull only gets here after `abandon`
             self._told_owner().on_storage_failed(error)
         self._tell_idle()
 
@@ -353,7 +364,7 @@ class Driver:
         size_bytes, self._queued_bytes = self._queued_bytes, 0
         self._told_owner().on_released(size_bytes)
 
-    def _perform(self, effects: list[Effect]) -> None:  # noqa: C901  one case an effect
+    def _perform(self, effects: list[Effect]) -> None:  # noqa: C901  one case per effect type
         for effect in effects:
             match effect:
                 case Send():
@@ -426,7 +437,7 @@ class Driver:
         def done(result: ReadResult | None, error: Exception | None) -> None:
             if self._failed:
                 return
-            # Without a result the log changed under the plan.
+            # There is no result if the log changed after the read was planned.
             found = result or ReadResult(b"", request.position.offset)
             if error is not None:
                 self._group.on_damaged(error)
@@ -436,13 +447,13 @@ class Driver:
         plan = self._log.plan_read(
             request.position.offset, request.max_bytes, end=request.limit, from_base=True
         )
-        assert plan is not None, "what is not written yet is read from memory"
+        assert plan is not None, "unwritten batches must be served from the entry cache"
         self._disk.read(plan, done, is_filling=request.is_filling)
 
     def _cut(self, cut: Cut) -> None:
         if cut.is_reset:
             self._applied_own = cut.end.own
-            # The log start comes with the reset, and is told once that is durable.
+            # A reset brings its own log start offset, which is reported when the reset is durable.
             self._reset_queued, self._move_queued = True, False
         self._group.on_cut(cut.end)
 
@@ -460,12 +471,13 @@ class Driver:
             if entry.kind is EntryKind.LOG_START:
                 self._move_log_start(decode_log_start(entry.body))
         self._applied_own = end_own
-        # Not only behind a move: a restart, a reset and a cut can leave such segments too, and an
-        # own entry commits after each. A move goes first, since it may free what a roll needs.
+        # A restart, reset or truncation can also leave segments of deleted records, and a control
+        # entry commits after each of those, so check even if the log start did not move. Moves are
+        # applied first because they may free the space needed to roll a segment.
         self._drop_deleted()
 
     def _move_log_start(self, log_start: Offset) -> None:
-        # After a restart the entries kept commit once more; a move is never undone.
+        # Retained entries are committed again after a restart, so ignore moves backwards.
         if log_start > self._log.log_start:
             self._log.move_log_start(log_start)
             self._move_queued = True
@@ -481,5 +493,5 @@ class Driver:
             self._idle.pop(0)()
 
     def _told_owner(self) -> Owner:
-        assert self._owner is not None, "attach comes before start"
+        assert self._owner is not None, "attach() must be called before start()"
         return self._owner

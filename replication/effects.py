@@ -1,13 +1,8 @@
-"""What a Raft role asks of the world: effects; and what its driver asks of it.
+"""The interface between the Raft state machine and its driver.
 
-Owns the protocol between `replication.raft` and `replication.driver`. Must not know files,
-sockets, clocks, or what users do with a partition.
-
-Invariants:
-    S1  Effects are done in the order given. What they are for was decided already: an effect may
-        be late, never refused.
-
-Source: etcd raft's `Ready`.
+`Raft` does no I/O. Each of its event handlers returns a list of effects, like `Ready` in etcd's
+raft library. The driver must execute them in order. It may delay an effect but never reject one,
+because the state machine has already acted on the decision.
 """
 
 from typing import Protocol
@@ -20,116 +15,124 @@ from ringlog.storage.types import Buffer, LeaderEpoch, Offset, Position
 
 
 class SaveState(msgspec.Struct, frozen=True):
-    """Store `state` durably, then call `on_state_saved`. Effects behind it do not wait."""
+    """Make `state` durable, then call `on_state_saved`. Only later `Send` effects wait for it."""
 
     state: RaftState
 
 
 class Commit(msgspec.Struct, frozen=True):
-    """Everything before `position` is committed (exclusive end)."""
+    """Advance the commit position to `position` (exclusive)."""
 
     position: Position
 
 
 class Send(msgspec.Struct, frozen=True):
-    """Give a message to the link of one replica. It waits for the states to be saved before it."""
+    """Send a message to one replica, after all earlier `SaveState` effects are durable."""
 
     to: str
-    """Directory UUID."""
+    """Directory UUID of the recipient."""
     message: Message
     payload: Payload = ()
 
 
 class Read(msgspec.Struct, frozen=True):
-    """Read batches for a follower, then call `on_read` with the same request."""
+    """Read batches from disk for a follower, then pass this request to `on_read`."""
 
     peer: str
     position: Position
-    """They begin at its offset."""
+    """Position of the first batch to read."""
     limit: Offset
-    """No batch beyond it (exclusive)."""
+    """Offset at which to stop reading (exclusive)."""
     max_bytes: int
     term: LeaderEpoch
     is_filling: bool = False
-    """For a replica that gets its log anew, while no commit waits for it."""
+    """Whether this is a low-priority read for a rebuilding replica that no commit depends on."""
 
 
 class Taken(msgspec.Struct, frozen=True):
-    """A batch of a leader, `size_bytes` long, was appended and is to be stored."""
+    """A batch of `size_bytes` from the leader was appended and has yet to be stored."""
 
     size_bytes: int
 
 
 class Cut(msgspec.Struct, frozen=True):
-    """What was behind `end` in the log is gone; with `is_reset` all that was before as well."""
+    """Entries after `end` were removed. With `is_reset`, the entries before it were too."""
 
     end: Position
     is_reset: bool
 
 
 class LetGo(msgspec.Struct, frozen=True):
-    """All below `log_start` is committed here, and deleted by an entry that has not come yet."""
+    """Move the log start offset before the control entry for that move has arrived.
+
+    All records below `log_start` are committed on this replica and deleted on the leader.
+    """
 
     log_start: Offset
 
 
 class LeaderChanged(msgspec.Struct, frozen=True):
-    """Who leads in `term`, as far as is known here."""
+    """The known leader of `term` has changed."""
 
     leader: str | None
-    """Directory UUID."""
+    """Directory UUID of the leader, or None if no leader is known."""
     term: LeaderEpoch
 
 
 class Confirmed(msgspec.Struct, frozen=True):
-    """The answer to `Raft.confirm`."""
+    """The result of a `Raft.confirm` call."""
 
     ticket: int
     ok: bool
-    """Whether this replica led after it was asked, and knows what was committed by then."""
+    """Whether this replica was still leader after the call, with a current commit position."""
 
 
 Effect = Confirmed | SaveState | Commit | Send | Read | Taken | Cut | LetGo | LeaderChanged
 
 
 class Replicator(Protocol):
-    """A Raft role without threads, files or a clock. Each event returns effects in order."""
+    """A Raft state machine without I/O or a clock. Event handlers return ordered effects."""
 
     @property
     def term(self) -> LeaderEpoch:
-        """Term this replica is in."""
+        """The current Raft term."""
 
     @property
     def leads(self) -> bool:
-        """Whether batches may be appended here, in `term`."""
+        """Whether this replica is the leader and accepts new batches."""
 
     @property
     def knows_commit(self) -> bool:
-        """Whether it leads and has committed its opening, so that it knows what is committed."""
+        """Whether this replica is the leader and has committed its term-start entry.
+
+        Only then is its commit position known to be up to date.
+        """
 
     def start(self, now_ms: int) -> list[Effect]:
-        """Begin, once, after recovery."""
+        """Start the state machine. Call this once, after log recovery."""
 
     def on_state_saved(self, state: RaftState) -> list[Effect]:
-        """`state` is durable."""
+        """Handle the completion of a `SaveState` effect."""
 
     def on_appended(self, batch: Buffer, begin: Offset) -> None:
-        """The driver appended a batch of this leader, which begins at `begin`."""
+        """Record a batch that the driver appended at offset `begin` on the leader."""
 
     def replicate(self) -> list[Effect]:
-        """Send what was appended since."""
+        """Send newly appended entries to the followers."""
 
     def on_stored(self, end: Position) -> list[Effect]:
-        """The local log is stored up to `end`, as strongly as the topic's policy asks."""
+        """Note that the local log is stored up to `end`, as `flush.policy` requires."""
 
     def on_read(self, request: Read, data: bytes | None, next_offset: Offset) -> list[Effect]:
-        """A `Read` is done: whole batches up to `next_offset`, or none: repeat it.
+        """Handle the completion of a `Read` effect.
 
-        None: they are damaged. Ask again later: they may come back.
+        `data` holds whole batches up to `next_offset`. If it is empty, the read should be repeated.
+        If it is None, the batches are damaged and should be read again later, when they may have
+        been repaired.
         """
 
     def next_deadline_ms(self) -> int | None:
-        """When `on_deadline` wants to be called, monotonic milliseconds; None for never."""
+        """Return when `on_deadline` is next due, in monotonic milliseconds, or None if never."""
 
     def on_deadline(self, now_ms: int) -> list[Effect]:
-        """The deadline has come."""
+        """Handle the expiry of the election or heartbeat timer."""

@@ -1,12 +1,10 @@
-"""Bodies of the own entries that replication writes: their bytes and their checks.
+"""Encoding of the control entry that moves the log start offset.
 
-Owns what a LOG_START body says. A term opening has an empty body; those of a configuration are
-in `storage.state.voters`, because `start-state` repeats them. Must not know where entries are kept.
+    LOG_START body, big-endian, sizes in bytes:  | format 1 | log start offset 8 |
 
-    LOG_START, big-endian:  | format 1 | log start offset 8 |
-
-Invariants:
-    N1  A body that does not decode is a newer format (its CRC was right), never another offset.
+The entry's CRC has already been checked, so a body that cannot be decoded is reported as a newer
+format. A term-start entry has an empty body. Configuration entries are encoded in
+`storage.state.voters`, because `start-state` also stores a configuration.
 """
 
 import struct
@@ -19,12 +17,12 @@ _FORMAT = 1
 
 
 def encode_log_start(offset: Offset) -> bytes:
-    """Return the body of a move of the log start to `offset` (first readable, inclusive)."""
+    """Return the body of a LOG_START entry that makes `offset` the first readable offset."""
     return _LOG_START.pack(_FORMAT, offset)
 
 
 def decode_log_start(body: bytes) -> Offset:
-    """Return the offset that a LOG_START entry moves to. Raises WrongDirectory, see N1."""
+    """Return the offset in a LOG_START body. Raise WrongDirectory for an unknown format."""
     if len(body) != _LOG_START.size or body[0] != _FORMAT:
         raise WrongDirectory(
             f"a log start entry has {len(body)} bytes of format {body[0] if body else 'none'}; "

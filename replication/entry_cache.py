@@ -1,26 +1,11 @@
-"""The newest batches of a log, in memory: what leaves for followers without touching a disk.
+"""In-memory cache of each log's newest batches, and the memory budget that the caches share.
 
-Owns which batches are kept and how many bytes. Must not know Raft or files.
+The leader replicates from this cache, so it can send batches without reading the disk and before it
+has written them. A cache holds one contiguous run of whole batches that ends at the log end.
+Batches that are not yet written are never evicted, so the total size can exceed the budget.
 
-Invariants:
-    TL1 What is kept is one run of whole batches that ends at the log end.
-    TL2 `forget` and `give_up` drop nothing that is not written; `forget` drops behind
-        `keep_from` only what is over the cap.
-
-Source: ringlog's push replication: the leader sends what is not written yet.
-
-The memory that the tails of all partitions of a broker take together.
-
-Owns the sum, and who has to give something up when it is too much. Must not know logs or Raft:
-a tail knows what of it can be read from the disk again.
-
-Invariants:
-    TB1 Over the limit the largest tails give up first, until an eighth below the limit, so that
-        this is not done for every batch. What is not written is never given up: where little
-        else is kept the sum may stay above the limit.
-    TB2 A tail that is gone is counted only until the limit is passed the next time.
-
-Source: ringlog's push replication: the leader sends what is not written yet.
+When the broker's budget is exceeded, the largest caches are evicted from first. Eviction continues
+until the total is an eighth below the limit, so that it does not run for every batch.
 """
 
 from bisect import bisect_left
@@ -33,20 +18,21 @@ LIMIT_BYTES: Final = 64 << 20
 
 
 class Holder(Protocol):
-    """A tail."""
+    """A cache whose size `CacheBudget` can reduce."""
 
     size_bytes: int
-    """What it keeps."""
+    """Total size of the cached batches."""
 
     def give_up(self, size_bytes: int) -> None:
-        """Drop at least `size_bytes`, oldest first, or all that is written."""
+        """Evict at least `size_bytes` of written batches, oldest first, or all there are."""
 
 
 class TailBudget:
-    """Of one broker.
+    """The memory limit shared by the entry caches of all partitions on a broker.
 
     Attributes:
-        used_bytes: what all tails keep; too much after one of them has gone (TB2).
+        used_bytes: Total size of all caches. Caches that were garbage-collected remain in the total
+            until the next eviction pass.
     """
 
     __slots__ = ("_holders", "_limit_bytes", "_look_at_bytes", "used_bytes")
@@ -57,17 +43,17 @@ class TailBudget:
         self.used_bytes = 0
 
     def join(self, holder: Holder) -> None:
-        """Count `holder`, which is empty."""
+        """Start tracking an empty cache."""
         self._holders.add(holder)
 
     def grew(self, size_bytes: int) -> None:
-        """A tail keeps `size_bytes` more."""
+        """Add `size_bytes` to the total, and evict batches if the limit is exceeded."""
         self.used_bytes += size_bytes
         if self.used_bytes > self._look_at_bytes:
             self._shrink()
 
     def shrank(self, size_bytes: int) -> None:
-        """A tail keeps `size_bytes` less."""
+        """Subtract `size_bytes` from the total."""
         self.used_bytes -= size_bytes
         if self.used_bytes <= self._limit_bytes:
             self._look_at_bytes = self._limit_bytes
@@ -80,12 +66,12 @@ class TailBudget:
             if self.used_bytes <= self._limit_bytes - step_bytes:
                 break
             holder.give_up(self.used_bytes - self._limit_bytes + step_bytes)
-        # Where nothing more can go it is no use to look again at once.
+        # If too little could be evicted, let the total grow before trying again.
         self._look_at_bytes = max(self._limit_bytes, self.used_bytes + step_bytes)
 
 
 class Tail:
-    """Owned by `RaftView`. Batch i kept has offsets `_begins[i]` to `_ends[i]` (exclusive)."""
+    """The newest batches of one log. Batch i spans `_begins[i]` to `_ends[i]` (exclusive)."""
 
     __slots__ = (
         "__weakref__", "_batches", "_begins", "_budget", "_ends", "_written", "size_bytes",
@@ -101,8 +87,10 @@ class Tail:
         budget.join(self)
 
     def add(self, begin: Offset, end: Offset, batch: Buffer) -> None:
-        """Keep the newest batch, with offsets `begin` to `end` (exclusive)."""
-        assert not self._ends or self._ends[-1] == begin, f"TL1: a hole before {begin}"
+        """Append a batch that spans the offsets `begin` to `end` (exclusive)."""
+        assert not self._ends or self._ends[-1] == begin, (
+            f"gap in the entry cache before offset {begin}"
+        )
         self._begins.append(begin)
         self._ends.append(end)
         self._batches.append(batch)
@@ -110,30 +98,31 @@ class Tail:
         self._budget.grew(len(batch))
 
     def cut(self, offset: Offset) -> None:
-        """The log now ends at `offset`, a batch edge."""
+        """Drop all batches from `offset` onwards. `offset` must be a batch boundary."""
         self._written = min(self._written, offset)
         first = bisect_left(self._begins, offset)
         self._note_dropped(sum(map(len, self._batches[first:])))
         del self._begins[first:], self._ends[first:], self._batches[first:]
 
     def forget(self, keep_from: Offset, *, written: Offset, cap_bytes: int) -> None:
-        """Drop written batches that end at or below `keep_from`, and more while over the cap.
+        """Evict written batches that end at or below `keep_from`, and more if over `cap_bytes`.
 
-        `written`: end of what is written of the log.
+        `written` is the offset up to which the log has been written to its files.
         """
         self._written = written
         self._drop_oldest(keep_from, cap_bytes)
 
     def give_up(self, size_bytes: int) -> None:
-        """Drop at least `size_bytes` of written batches, or all of them."""
+        """Evict at least `size_bytes` of written batches, oldest first, or all there are."""
         self._drop_oldest(LOG_BEGIN.offset, self.size_bytes - size_bytes)
 
     def batches(
         self, begin: Offset, limit: Offset, max_bytes: int
     ) -> tuple[Offset, list[Buffer]] | None:
-        """Return batches from `begin`, a batch edge, up to `limit` (exclusive), and their end.
+        """Return the end offset and the cached batches from `begin` up to `limit` (exclusive).
 
-        Within `max_bytes`, but for the first one. None: they begin before what is kept.
+        `begin` must be a batch boundary. The batches fit in `max_bytes`, except that the first is
+        included whatever its size. Return None if `begin` is before the cached range.
         """
         if not self._begins or begin < self._begins[0]:
             return None

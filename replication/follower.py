@@ -1,41 +1,31 @@
-"""A follower: takes what its leader sends, and starts an election when nothing comes.
+"""The follower role: apply the leader's messages, and start an election if they stop.
 
-Owns what an append, a heartbeat and a reset do to the log. Must not know how a leader counts.
+An `Append` is validated in full before any of it is applied. Its entries must be contiguous from
+`previous` to `end`. Their terms must not decrease or exceed the message's term; a batch has the
+term of the last control entry before it. Batches must pass their CRC and header checks, and control
+entries must decode.
 
-Invariants:
-    FO1 Nothing but a conflict truncates: another term at the same position. A shorter append,
-        a late one or a repeated one cuts nothing.
-    FO2 An ack never says more than min(durable end, verified), nor anything while a reset is
-        not durable.
-    FO3 The commit position never passes what this term's leader has verified here.
-    FO4 A message is checked whole before any of it is applied; a committed entry is never cut.
-    FO5 A replica that lost its log votes again once the leader of its term has named the present
-        life of the log, and it holds, flushed, what was committed then, the leader's opening
-        included. What earlier terms committed is below that opening; what this term committed
-        with an ack of an earlier life is below that commit, for the leader that knows of this
-        life counts no such ack any more.
-    FO6 That something is committed here does not say that a leader behind a recovery by force has
-        it. All that cannot be taken back (base, log start, commit) has to be verified by its
-        terms; a log in which that fails, or cannot be done, is given up.
-    FO7 Without room no batch is taken, as if it was lost on the way: so nothing waits before what
-        frees space. The entries that move the log start lie behind those batches; it follows the
-        one that the leader names instead, as far as this log is verified and committed.
+A position is *verified* when an append from the current term's leader has shown that the two logs
+match up to it.
 
-Source: Raft section 5.3 and figure 2; ringlog's raft-log rules, "A log that is given up".
+- The log is truncated only on a conflict, which is a different term at the same position. A short,
+  late or duplicate append truncates nothing, and committed entries are never truncated.
+- An ack covers only entries that are both durable and verified. Nothing is acknowledged while a
+  reset is not yet durable.
+- The commit position is never advanced past the verified position.
+- A replica that lost its log is restricted. The restriction ends when the current leader has sent
+  `LifeKnown` for the log's current incarnation, and the replica has flushed everything that was
+  committed at that point, including the leader's term-start entry. See docs/replication.md,
+  "Discarding and re-replicating a log", for why this is safe.
+- After an unsafe recovery, the leader may lack entries that this replica had committed. The part of
+  the log that cannot be rolled back (below the base, log start or commit position) must then be
+  verified against the leader's terms. If it conflicts or cannot be compared, the log is discarded.
+- A follower that is low on disk space drops new batches as if the network had lost them, so that
+  deletions do not queue behind them. The entries that move the log start come after those batches,
+  so it uses the log start offset in the leader's probes instead, but only as far as its own log is
+  verified and committed.
 
-The entries of an append, laid out one by one, every one checked.
-
-Owns the check of what a peer sends before anything is done with it. Must not know what this
-replica's log holds.
-
-Invariants:
-    ES1 Entries are adjacent: the first begins at `previous`, the last ends at `end`; each begins
-        where the one before it ends.
-    ES2 Terms never decrease from `previous_term` on and never pass the message's term; a batch
-        carries the term of the last own entry before it.
-    ES3 Each batch passes its CRC and every check of its header; each own entry decodes.
-
-Source: Raft section 5.3; ringlog's raft-log rules (a batch is never split).
+See the Raft paper, section 5.3 and figure 2.
 """
 
 from collections.abc import Iterator
@@ -74,7 +64,7 @@ from ringlog.storage.types import LOG_BEGIN, Buffer, LeaderEpoch, Offset, Positi
 
 
 class Batch(msgspec.Struct, frozen=True):
-    """A record batch; the first 16 bytes of `data` are not used."""
+    """A record batch from an `Append`. The first 16 bytes of `data` are ignored."""
 
     begin: Position
     end: Position
@@ -84,7 +74,7 @@ class Batch(msgspec.Struct, frozen=True):
 
 
 class Own(msgspec.Struct, frozen=True):
-    """An own entry."""
+    """A control entry from an `Append`."""
 
     begin: Position
     end: Position
@@ -97,7 +87,7 @@ Entry = Batch | Own
 
 
 def entries_of(message: Append, payload: Payload) -> list[Entry]:
-    """Lay out the entries of `message`. Raises BadMessage."""
+    """Validate an `Append` and return its entries in log order. Raise BadMessage if invalid."""
     entries: list[Entry] = []
     position, term = message.previous, LeaderEpoch(message.previous_term)
     rows = iter(message.own)
@@ -113,9 +103,11 @@ def entries_of(message: Append, payload: Payload) -> list[Entry]:
         entries.append(_own(row, position, term))
         position, term, row = entries[-1].end, LeaderEpoch(row.term), next(rows, None)
     if row is not None or position != message.end:
-        raise BadMessage("the entries of an append do not join, or do not end where it says")
+        raise BadMessage(
+            "the entries of an append are not contiguous or do not end at its end position"
+        )
     if term > message.term:
-        raise BadMessage("an entry is of a later term than its append")
+        raise BadMessage("an append contains an entry from a later term")
     return entries
 
 
@@ -126,7 +118,7 @@ def _batches(payload: Payload) -> Iterator[tuple[Buffer, BatchHeader]]:
             try:
                 header = check_batch(frame, at, max_bytes=MAX_BATCH_BYTES)
             except CorruptBatch as error:
-                raise BadMessage(f"a batch of an append is bad: {error}") from error
+                raise BadMessage(f"an append contains a corrupt batch: {error}") from error
             end = at + header.size_bytes
             whole = at == 0 and end == len(frame)
             yield frame if whole else memoryview(frame)[at:end], header
@@ -135,7 +127,7 @@ def _batches(payload: Payload) -> Iterator[tuple[Buffer, BatchHeader]]:
 
 def _own(row: OwnRow, begin: Position, term_before: LeaderEpoch) -> Own:
     if row.term < term_before:
-        raise BadMessage("the term of an own entry is below the one before it")
+        raise BadMessage("a control entry has a lower term than the previous entry")
     configuration = None
     try:
         if row.kind is EntryKind.CONFIGURATION:
@@ -143,36 +135,36 @@ def _own(row: OwnRow, begin: Position, term_before: LeaderEpoch) -> Own:
         elif row.kind is EntryKind.LOG_START:
             decode_log_start(row.body)
     except WrongDirectory as error:
-        raise BadMessage(f"an own entry does not decode: {error}") from error
+        raise BadMessage(f"cannot decode a control entry: {error}") from error
     end = Position(begin.offset, begin.own + 1)
     return Own(begin, end, LeaderEpoch(row.term), row, configuration)
 
 
 class Follower(Role):
-    """Follows a leader, or waits for one."""
+    """The follower role. A replica also has this role while it knows no leader."""
 
     __slots__ = ("_is_short", "_named", "_replica", "_reply", "_reply_to", "_told")
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._told: Position | None = LOG_BEGIN
-        """Newest position acked in this term; None where even the begin of the log is news."""
-        # The answer to the last heartbeat, and what it depends on: most are answered alike.
+        """Highest position acknowledged in this term. None after a reset, to force an ack."""
+        # The last heartbeat response and its inputs, cached because they rarely change.
         self._reply: Send | None = None
         self._reply_to: tuple[Position, int, bool] | None = None
-        # Commit position told with the present life of the log (FO5).
+        # The commit position from `LifeKnown`, which a restricted replica has to reach.
         self._named: Position | None = None
-        # Whether batches were left out since there was room last (FO7).
+        # Whether batches have been dropped since disk space ran low.
         self._is_short = False
 
     # -- events
 
     def on_message(self, sender: str, message: Message, payload: Payload, /) -> None:
-        """Do as the leader says.
+        """Handle a message from the leader.
 
         Raises:
-            BadMessage: there are two of them.
-            GivenUp: this log has to be fetched anew.
+            BadMessage: The message is invalid, or comes from a second leader in this term.
+            GivenUp: The local log must be discarded and re-replicated.
         """
         match message:
             case Heartbeat():
@@ -195,23 +187,23 @@ class Follower(Role):
             case GiveUp():
                 self._hear(sender)
                 if message.life == self._replica.state.life:
-                    raise GivenUp("it is given up on demand", path=RAFT_LOG_NAME)
+                    raise GivenUp("the log is being discarded on request", path=RAFT_LOG_NAME)
             case TimeoutNow():
                 if not self._replica.may_vote:
                     self._answer(sender, 0)
                 campaign(self._replica, RoleName.SUCCESSOR)
             case _:
-                # An answer to what this replica asked in an earlier role.
+                # A late response to a request that this replica sent in an earlier role.
                 pass
 
     def on_stored(self) -> None:
-        """Ack what has become durable."""
+        """Acknowledge the entries that have become durable."""
         self._ack(even_if_known=False)
         self._replica.view.forget(self._replica.commit.offset)
         self._lift_bar()
 
     def on_deadline(self) -> None:
-        """Nothing came in time: try whether there would be votes, or know of no leader."""
+        """Start a pre-vote on election timeout, or forget the leader if unable to campaign."""
         replica = self._replica
         if not replica.election_is_due():
             return
@@ -222,7 +214,10 @@ class Follower(Role):
             replica.follow(None)
 
     def on_peer(self, peer: str, *, is_up: bool) -> None:
-        """The leader's broker is dead: do not wait for the timer, but one after the other."""
+        """Shorten the election timeout when the leader's broker is known to be down.
+
+        The remaining voters time out one after another, to avoid a split vote.
+        """
         replica = self._replica
         if is_up or peer != replica.leader:
             return
@@ -231,12 +226,12 @@ class Follower(Role):
         rank = others.index(replica.me) if replica.me in others else len(others)
         replica.wait_for_election(rank * replica.settings.rank_step_ms)
 
-    # -- what the leader sends
+    # -- messages from the leader
 
     def _hear(self, sender: str) -> None:
         replica = self._replica
         if replica.leader != sender and replica.leader is not None:
-            raise BadMessage(f"a second leader in term {replica.term}")
+            raise BadMessage(f"received a message from a second leader in term {replica.term}")
         replica.hear_leader(sender)
 
     def _on_heartbeat(self, sender: str, message: Heartbeat) -> None:
@@ -259,15 +254,15 @@ class Follower(Role):
             self._contradicted(base)
         if previous < base:
             self._check_undoubted(base)
-            # All below the base is committed, so it is what the leader has.
+            # Entries below the base are committed, so they match the leader's.
             entries = [entry for entry in entries if entry.end > base]
             if entries and entries[0].begin != base:
-                raise BadMessage("an entry reaches over the base of this log")
+                raise BadMessage("an appended entry straddles the base of the local log")
             previous, previous_term = base, view.term_before(base)
         if not view.matches(previous, previous_term):
             if previous <= replica.commit:
                 self._contradicted(previous)
-            # A refusal would only bring again what was left out. The leader goes on asking.
+            # Rejecting would only make the leader resend the dropped batches. It keeps probing.
             if has_room or not self._is_short:
                 self._refuse(sender, previous)
             return
@@ -279,22 +274,26 @@ class Follower(Role):
         is_new = self._take(entries)
         replica.verified = max(replica.verified, previous, end)
         self._note_commit(message.commit)
-        # What is new is acked once it is stored.
+        # New entries are acknowledged later, once they are stored.
         self._ack(even_if_known=not is_new)
 
     def _let_go(self, log_start: Offset) -> None:
-        """FO7. What is committed here and not verified may be of another history (FO6)."""
+        """Adopt the leader's log start offset while batches are being dropped for lack of space.
+
+        The offset is also capped at the verified position, because after an unsafe recovery locally
+        committed entries may differ from the leader's.
+        """
         replica = self._replica
         if not replica.view.is_blank:
             replica.perform(LetGo(min(log_start, replica.commit.offset, replica.verified.offset)))
 
     def _is_held(self, entry: Entry) -> bool:
-        """Of an entry that begins at a position of this log."""
+        """Return True if the local log has an entry with the same position and term."""
         view = self._replica.view
         return entry.begin < view.end and view.term_of_entry(entry.begin) == entry.term
 
     def _take(self, entries: list[Entry]) -> bool:
-        """Append entries of which the first is not held; says whether there were any."""
+        """Append new entries, truncating any conflicting suffix. Return True if there were any."""
         replica = self._replica
         if entries and (begin := entries[0].begin) < replica.view.end:
             if begin < max(replica.commit, replica.verified, replica.doubted):
@@ -305,22 +304,26 @@ class Follower(Role):
         return bool(entries)
 
     def _check_undoubted(self, position: Position) -> None:
-        """All below `position` is about to be taken for the leader's, unseen (FO6)."""
+        """Check that the log below `position` can be assumed to match the leader's.
+
+        The check fails if that part includes unverified entries from before an unsafe recovery.
+        """
         replica = self._replica
         if replica.verified < min(position, replica.doubted):
             self._contradicted(position)
 
     def _contradicted(self, begin: Position) -> NoReturn:
-        """What is committed here from `begin` on is not what the leader has.
+        """Raise because committed or verified entries from `begin` on differ from the leader's.
 
         Raises:
-            GivenUp: this replica has no vote: the group may well have gone on without its log.
-            BadMessage: the leader breaks the rules.
+            GivenUp: This replica is restricted, so it may have missed an unsafe recovery.
+            BadMessage: This replica is not restricted, so the leader has violated the protocol.
         """
         if self._replica.may_vote:
-            raise BadMessage("a leader contradicts what it said or what is committed")
+            raise BadMessage("the leader contradicts committed entries or its own earlier appends")
         raise GivenUp(
-            f"the partition was recovered by force without what this replica has from {begin} on",
+            "an unsafe recovery of the partition did not keep this replica's entries "
+            f"from {begin} onwards",
             path=RAFT_LOG_NAME,
         )
 
@@ -363,7 +366,7 @@ class Follower(Role):
         replica.perform(Cut(base, is_reset=True))
         replica.commit_to(base)
 
-    # -- answers
+    # -- responses
 
     def _answer(self, leader: str, heartbeat_round: int) -> None:
         replica = self._replica
@@ -412,20 +415,20 @@ class Follower(Role):
         self._lift_bar()
 
     def _on_life_known(self, message: LifeKnown) -> None:
-        # The first is kept: a later one may name what a replica under load never reaches.
+        # Keep the first target. Under load, the replica might never reach a moving one.
         if message.life == self._replica.state.life and self._named is None:
             self._named = message.commit
             self._lift_bar()
 
     def _lift_bar(self) -> None:
-        """FO5."""
+        """End the voting restriction once the log is flushed up to the `LifeKnown` position."""
         replica, named = self._replica, self._named
         if named is None or replica.may_vote or replica.stored is None:
             return
         if self._ackable() < named:
             return
         self._named = None
-        # Everything below the base is committed, and held.
+        # Entries below the base are committed and count as present.
         if replica.view.term_before(max(named, replica.view.base)) == replica.term:
             replica.save(
                 msgspec.structs.replace(replica.state, no_vote_up_to=MAY_VOTE, given_up_end=None)

@@ -1,31 +1,27 @@
-"""A leader: sends entries to every follower, and commits what a majority holds.
+"""The leader role: replicate entries to the followers and advance the commit position.
 
-Owns the progress of each follower, the commit rule and the check of the quorum. Must not know
-how a follower stores.
+- Counting replicas commits a position only if it includes this term's term-start entry. The leader
+  counts itself only up to its flushed position, and only if it is a voter.
+- After a follower rejects an append, the leader probes it with one append at a time.
+- A leader steps down if it has not heard from a majority for an election timeout. The exception is
+  one of two voters whose term-start entry is committed, because nobody can be elected without its
+  vote. It stays leader but accepts no new entries until the other voter responds.
+- If the leader's process stalls for longer than an election timeout, its commit position counts as
+  unknown until a majority responds to a heartbeat sent after the stall. Responses that were queued
+  during the stall prove nothing.
+- Leadership is confirmed for a read only if the term-start entry is committed and a majority has
+  responded to a heartbeat sent after the request.
+- A restricted follower (one that lost its log) is sent `LifeKnown` with the commit position and its
+  log's incarnation. Acks from earlier incarnations are ignored from then on, even if the follower
+  is removed and added again. Leadership is never transferred to a restricted follower.
+- The leader orders a follower to discard its log only while a majority without that follower has
+  every committed entry. It stops counting the follower's acks at once, so a second such request is
+  checked as if the first log were already gone.
+- Disk reads for a replica that is copying the whole log have low priority, unless commits depend on
+  that replica.
 
-Invariants:
-    LD1 Only a position behind this term's opening is committed by counting.
-    LD2 The leader counts itself at its flushed position, and only if it is a voter.
-    LD3 A follower that answers with a refusal gets one append at a time until one is accepted.
-    LD4 A leader that has not heard from a majority for an election timeout follows. One of two
-        voters, whose opening is committed, leads on: nobody is elected without its vote. It takes
-        nothing new until it hears the other.
-    LD5 After a stall of its own longer than an election timeout it knows no commit until a
-        majority has answered a heartbeat sent behind the stall; what had arrived meanwhile
-        proves nothing.
-    LD6 A confirmation says yes only once a majority has answered a heartbeat sent behind it, and
-        this term's opening is committed.
-    LD7 A follower that may not vote is told the commit position together with the life of its log
-        that is known here: no ack of an earlier life is counted from then on, not even of one
-        that was removed and added again.
-    LD8 Leadership is handed to nobody who may not vote.
-    LD9 A follower is told to give its log up only while a majority without it holds all that is
-        committed. From that moment on nothing that the log acknowledged counts, so that the next
-        one is judged as if it were gone already.
-    LD10 What is read for a follower that gets its log anew may wait, but not while commits do.
-
-Source: Raft sections 5.3, 5.4.2 and 8; thesis sections 6.2 (a leader without a quorum), 6.4 (reads
-without a log entry) and 10.2 (pipelining, writing to disk in parallel).
+See the Raft paper, sections 5.3, 5.4.2 and 8, and the Raft thesis, sections 6.2 (a leader without a
+quorum), 6.4 (read-only queries) and 10.2 (pipelining and parallel disk writes).
 """
 
 from collections import deque
@@ -57,7 +53,7 @@ from ringlog.storage.types import LOG_BEGIN, LeaderEpoch, Offset, Position
 
 
 class Transfer:
-    """A hand-over under way."""
+    """A leadership transfer in progress."""
 
     __slots__ = ("give_up_ms", "target")
 
@@ -67,13 +63,14 @@ class Transfer:
 
 
 class Leader(Role):
-    """Leads one term.
+    """The leader role for one term.
 
     Attributes:
-        progress: of every other member, by directory UUID.
-        opening_end: where the opening of this term ends.
-        transfer: a hand-over under way; meanwhile nothing is proposed.
-        is_lonely: whether the other of two voters is not heard of; nothing is proposed either.
+        progress: The replication progress of every other member, by directory UUID.
+        term_start_end: The end position of this term's term-start entry.
+        transfer: The leadership transfer in progress. No batches are accepted during one.
+        is_isolated: Whether this leader is one of two voters and has lost contact with the other.
+            No batches are accepted in that state either.
     """
 
     __slots__ = ("_asked", "_beat", "_beats", "_lives", "_proof_round", "_quorum_ms", "_replica",
@@ -82,43 +79,46 @@ class Leader(Role):
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self.progress: dict[str, Progress] = {}
-        # Of members that were removed in this term (LD7).
+        # Last known log incarnation of each member, including members removed in this term.
         self._lives: dict[str, int | None] = {}
         self.opening_end = replica.view.end
         self.transfer: Transfer | None = None
         self.is_lonely = False
-        # A majority was heard at this moment or behind it, or may be excused up to it.
+        # Start of the quorum timeout: the last contact with a majority, or the end of a stall.
         self._quorum_ms = replica.now_ms
-        # The round of heartbeats that proves that it still leads, after a stall (LD5).
+        # After a stall, the heartbeat round that a majority must respond to.
         self._proof_round: int | None = None
         self._round = 0
-        # The last heartbeats: for idle groups they stay the same.
+        # The last heartbeat and its sends, reused while the group is idle.
         self._beat: Heartbeat | None = None
         self._beats: list[Send] = []
-        # Confirmations asked for, in the order of their rounds: (round, ticket).
+        # Pending leadership confirmations as (round, ticket) pairs, in round order.
         self._asked: deque[tuple[int, int]] = deque()
 
     def begin(self) -> None:
-        """Open the term, and tell everybody."""
+        """Append the term-start entry and send it to all followers."""
         replica = self._replica
         self.follow_members(replica.view.end)
-        # Behind a repair or a recovery by force: what it took there nobody could read.
+        # After an offline repair or an unsafe recovery, the log may end before its log start
+        # offset. Records appended there would be unreadable.
         replica.view.cap_log_start()
         self.opening_end = replica.view.append_own(EntryKind.TERM_OPENING, replica.term, b"")
         self.replicate_all()
 
     @property
     def knows_commit(self) -> bool:
-        """Whether the commit position is that of the group."""
+        """Whether the commit position is known to be up to date."""
         return self._replica.commit >= self.opening_end and self._proof_round is None
 
     # -- events
 
     def on_message(self, sender: str, message: Message, _payload: Payload, /) -> None:
-        """An answer. Raises BadMessage when another leader speaks in this term."""
+        """Handle a follower's response. Raise BadMessage if the sender also leads this term."""
         if not isinstance(message, Answer):
             if isinstance(message, Append | Heartbeat | Reset):
-                raise BadMessage(f"a second leader in term {self._replica.term}")
+                raise BadMessage(
+                    f"received a message from a second leader in term {self._replica.term}"
+                )
             return
         progress = self.progress.get(sender)
         if progress is None or not self._counts(sender, progress, message):
@@ -136,11 +136,11 @@ class Leader(Role):
                 self._on_refused(sender, progress, message)
 
     def on_stored(self) -> None:
-        """More is flushed here."""
+        """Try to advance the commit position after a local flush."""
         self.advance()
 
     def on_deadline(self) -> None:
-        """A heartbeat is due."""
+        """Check the quorum and transfer timeouts, then send heartbeats."""
         replica = self._replica
         assert replica.deadline_ms is not None
         now_ms, settings = replica.now_ms, replica.settings
@@ -161,12 +161,12 @@ class Leader(Role):
         self._send_beat()
 
     def end(self) -> None:
-        """It leads no more: nobody can tell whether it did when it was asked."""
+        """Fail all pending leadership confirmations, because this replica is stepping down."""
         while self._asked:
             self._replica.perform(Confirmed(self._asked.popleft()[1], ok=False))
 
     def on_peer(self, peer: str, *, is_up: bool) -> None:
-        """What was in flight on a link that broke may be lost: ask where the follower is."""
+        """Probe a follower after a disconnection, since appends in flight may have been lost."""
         progress = self.progress.get(peer)
         if progress is None or progress.sending is Sending.RESET:
             return
@@ -175,7 +175,10 @@ class Leader(Role):
             self._probe(peer, progress)
 
     def on_read(self, request: Read, data: bytes | None, next_offset: Offset) -> None:
-        """See `Replicator.on_read`. What is damaged is read again once the follower seems stuck."""
+        """Send a follower the batches that were read from disk.
+
+        If they are damaged (`data` is None), the read is retried when the follower appears stuck.
+        """
         progress = self.progress.get(request.peer)
         if progress is None or progress.reading != request.position:
             return
@@ -190,7 +193,7 @@ class Leader(Role):
     # -- sending
 
     def follow_members(self, begin: Position) -> None:
-        """Keep progress of the members in force; a new one is sent entries from `begin` on."""
+        """Update `progress` to the current configuration. New members start at `begin`."""
         members, lives = self._replica.history.current.members, self._lives
         lives.update((member, progress.life) for member, progress in self.progress.items())
         now_ms = self._replica.now_ms
@@ -202,12 +205,12 @@ class Leader(Role):
         self._send_beat(is_new=True)
 
     def replicate_all(self) -> None:
-        """Send everybody what is new."""
+        """Send new entries to every follower."""
         for peer, progress in self.progress.items():
             self.replicate(peer, progress)
 
     def replicate(self, peer: str, progress: Progress) -> None:
-        """Send what the pipeline to one follower has room for."""
+        """Send entries to one follower until it has all of them or its pipeline is full."""
         replica = self._replica
         view, settings = replica.view, replica.settings
         while (
@@ -240,7 +243,7 @@ class Leader(Role):
         progress.sent(piece.end, piece.size_bytes)
 
     def _may_wait(self, peer: str, progress: Progress) -> bool:
-        """Whether a follower gets its log anew and the others commit without it (LD10)."""
+        """Return True if the follower is a learner, or is rebuilding and not needed to commit."""
         replica = self._replica
         if peer not in replica.history.current.voters:
             return True
@@ -248,7 +251,7 @@ class Leader(Role):
         return not progress.may_vote and self.can_spare(peer, since_ms)
 
     def _probe(self, peer: str, progress: Progress) -> None:
-        """Ask whether the follower holds `next`, without sending entries."""
+        """Send an empty append to check whether the follower's log matches at `progress.next`."""
         replica, view, at = self._replica, self._replica.view, progress.next
         if at < view.base:
             self._reset(peer, progress)
@@ -260,15 +263,16 @@ class Leader(Role):
         replica = self._replica
         start = replica.view.start_state
         progress.back_to(replica.view.base, reset=True)
-        # While a job moves the base there is none to send: the next heartbeat asks again.
+        # `start` is None while a disk job is moving the base. The next heartbeat retries.
         progress.sent_ms = None if start is None else replica.now_ms
         if start is not None:
             replica.send(peer, Reset(replica.term), encode_start(start))
 
     def _nudge(self, peer: str, progress: Progress, stored: Position) -> None:
-        """The follower lives, but does not get on: send again what may have been lost.
+        """Resend a probe or reset to a follower that responds but makes no progress.
 
-        One that has started again knows nothing of this term: it tells less than it acked.
+        This includes a follower that has restarted. It has verified nothing in this term since, so
+        it reports a lower position than it had acknowledged.
         """
         replica = self._replica
         is_behind = progress.match < replica.view.end and progress.is_stuck()
@@ -283,9 +287,9 @@ class Leader(Role):
             self._reset(peer, progress)
 
     def _send_beat(self, *, is_new: bool = False) -> None:
-        """Send heartbeats, at the same moments for all partitions, so that they travel together.
+        """Send a heartbeat to every follower and schedule the next one.
 
-        `is_new`: the members are others now.
+        `is_new` means that the membership has changed, so the cached sends must be rebuilt.
         """
         replica = self._replica
         if not self.progress:
@@ -303,21 +307,24 @@ class Leader(Role):
             replica.perform(send)
 
     def _is_quiet(self) -> bool:
-        """Whether there is nothing to be told but that the leader lives."""
+        """Return True if all followers are up to date and no transfer is in progress."""
         end = self._replica.view.end
         return self.transfer is None and all(p.match == end for p in self.progress.values())
 
     def _beat_within(self, interval_ms: int) -> None:
-        """Set the next beat to a multiple of `interval_ms`, the same for all partitions."""
+        """Schedule the next heartbeat at the next multiple of `interval_ms`.
+
+        This aligns the heartbeats of all partitions, so that they can share network messages.
+        """
         replica = self._replica
         replica.deadline_ms = (replica.now_ms // interval_ms + 1) * interval_ms
 
     # -- confirmations
 
     def confirm(self, ticket: int) -> None:
-        """Answer `ticket` once it is sure that this replica leads (LD6).
+        """Check leadership with a heartbeat round, then emit `Confirmed` for `ticket`.
 
-        One round is under way at a time; who asks meanwhile shares the next one.
+        One round runs at a time. Requests that arrive during a round share the next one.
         """
         if self._replica.commit < self.opening_end:
             self._replica.perform(Confirmed(ticket, ok=False))
@@ -339,7 +346,7 @@ class Leader(Role):
             self._begin_round()
 
     def _answered_round(self) -> int:
-        """The newest round that a majority has answered; this replica answers at once."""
+        """Return the latest heartbeat round acknowledged by a majority, counting the leader."""
         if self._is_needed():
             return self._round
         replica = self._replica
@@ -348,10 +355,13 @@ class Leader(Role):
             self._round if voter == replica.me else self.progress[voter].round for voter in voters
         )
 
-    # -- answers
+    # -- responses
 
     def _counts(self, peer: str, progress: Progress, answer: Answer) -> bool:
-        """Take note of an answer; says whether it is of a life that counts (LD7, LD9)."""
+        """Record a response, and return False if it is from an outdated log incarnation.
+
+        If such a response is to a heartbeat, the order to discard the log is sent again.
+        """
         replica = self._replica
         if progress.hear(answer.life, replica.now_ms, may_vote=answer.may_vote):
             return True
@@ -369,11 +379,11 @@ class Leader(Role):
         if self._asked:
             self._answer_asked()
         if answer.stored == progress.match == self._replica.view.end and self.transfer is None:
-            # Idle groups say no more. It holds everything: that answers a probe that was lost.
+            # Fast path for idle groups. The follower is up to date, so stop waiting for a probe.
             progress.sending = Sending.PIPELINE
             return
         if progress.reading and progress.may_wait and not self._may_wait(peer, progress):
-            progress.reading = None  # read once more, at once
+            progress.reading = None  # repeat the read at normal priority
         self._on_stored_there(peer, progress, answer.stored, accepted=False)
         if self._replica.role is self:
             self._nudge(peer, progress, answer.stored)
@@ -382,7 +392,7 @@ class Leader(Role):
         self, peer: str, progress: Progress, stored: Position, *, accepted: bool
     ) -> None:
         if stored > self._replica.view.end:
-            raise BadMessage("an ack lies behind the log end")
+            raise BadMessage("received an ack for a position beyond the log end")
         if progress.acked(stored):
             if stored > self._replica.commit:
                 self.advance()
@@ -409,7 +419,7 @@ class Leader(Role):
         self._probe(peer, progress)
 
     def hand_over(self) -> None:
-        """Let the target of a transfer campaign once it holds everything, flushed."""
+        """Send `TimeoutNow` to the transfer target if it has flushed the whole log."""
         transfer, replica = self.transfer, self._replica
         if transfer is None:
             return
@@ -417,12 +427,12 @@ class Leader(Role):
         if progress is not None and progress.match == replica.view.end:
             replica.send(transfer.target, TimeoutNow(replica.term))
 
-    # -- a log that is to be given up
+    # -- discarding a follower's log
 
     def can_spare(self, peer: str, asked_ms: int) -> bool:
-        """Whether a majority without `peer` holds, flushed, all that is committed.
+        """Return True if a majority without `peer` has flushed every committed entry.
 
-        Only who was heard of after `asked_ms` is known to be there.
+        Only followers that have responded after `asked_ms` are counted.
         """
         replica = self._replica
         commit = replica.commit
@@ -439,9 +449,9 @@ class Leader(Role):
         return self.knows_commit and is_majority(whole, replica.history.current.voters)
 
     def give_up(self, peer: str) -> None:
-        """Let a follower that can be spared fetch its log anew (LD9).
+        """Order a follower to discard and re-replicate its log. Check `can_spare` first.
 
-        It is told again whenever its present log answers: the first word may be lost.
+        The message may be lost, so it is repeated for each heartbeat response from the old log.
         """
         progress = self.progress[peer]
         assert progress.life is not None
@@ -451,7 +461,7 @@ class Leader(Role):
     # -- commit and quorum
 
     def advance(self) -> None:
-        """Commit the highest position that a majority of the voters in force holds (LD1)."""
+        """Commit the highest position flushed by a majority, if it is in the current term."""
         replica = self._replica
         current = replica.history.current
         if self.progress:
@@ -471,7 +481,7 @@ class Leader(Role):
         return self.progress[voter].match
 
     def _leave(self) -> None:
-        """The entry that removes this replica is committed: the best follower takes over."""
+        """Transfer leadership to the best follower, now that this leader's removal is committed."""
         replica = self._replica
         voters = replica.history.current.voters
         best = max(voters, key=lambda v: (self.progress[v].may_vote, self.progress[v].match))
@@ -487,12 +497,15 @@ class Leader(Role):
         view.forget(keep_from)
 
     def _is_needed(self) -> bool:
-        """Whether nobody can be elected without this replica (LD4)."""
+        """Return True if this leader is one of two voters and its term-start entry is committed.
+
+        No other replica can then be elected without this leader's vote.
+        """
         replica = self._replica
         return replica.commit >= self.opening_end and replica.history.is_one_of_two(replica.me)
 
     def _majority_heard_ms(self) -> int:
-        """A majority of the voters was heard at this moment or later; this replica is now."""
+        """Return the latest time since which a majority, counting the leader, has responded."""
         replica = self._replica
         return reached_by_majority(
             replica.now_ms if voter == replica.me else self.progress[voter].heard_ms

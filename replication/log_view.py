@@ -1,14 +1,9 @@
-"""A partition's log as Raft sees it: places, terms, and the entries that leave for a follower.
+"""Raft's view of a partition log: positions, terms, and slices of entries for followers.
 
-Owns the newest batches in memory beside the log (`replication.entry_cache`). Must not know roles or
-messages. Everything here is memory and never waits: what changes becomes steps that the driver
-stores, and what has to be read from a disk is left to it.
+All operations work in memory and never block. The driver writes changes to disk later, and reads
+any batches that are no longer cached. Every batch that is not yet written is in the entry cache.
 
-Invariants:
-    RV1 Every batch that is not written yet is in the tail.
-    RV2 A slice holds the entries of one stretch of the log, whole and in order.
-
-Source: ringlog's raft-log rules, "Positions".
+See docs/storage.md, "Log positions".
 """
 
 from collections.abc import Sequence
@@ -26,11 +21,11 @@ from ringlog.storage.types import LOG_BEGIN, Buffer, LeaderEpoch, Offset, Positi
 
 MAX_SLICE_OWN: Final = 1_000
 TAIL_CAP_BYTES: Final = 4 << 20
-"""Written batches beyond it are read from the page cache when a follower lags."""
+"""Size limit of one log's entry cache. Older batches are read from the log's files."""
 
 
 class Slice(msgspec.Struct, frozen=True):
-    """The entries between two positions."""
+    """A contiguous run of whole entries, in log order, to be sent in one append."""
 
     own: Sequence[OwnEntry]
     batches: list[Buffer]
@@ -39,10 +34,10 @@ class Slice(msgspec.Struct, frozen=True):
 
 
 class RaftView:
-    """Owned by the replicator of the partition.
+    """A partition log and its entry cache, as used by the Raft roles.
 
     Attributes:
-        wall_ms: wall clock of the event under way, for rolling segments by age.
+        wall_ms: Wall-clock time of the current event, used to roll segments by age.
     """
 
     __slots__ = ("_log", "_tail", "wall_ms")
@@ -52,46 +47,47 @@ class RaftView:
         self._tail = Tail(budget)
         self.wall_ms = 0
 
-    # -- places and terms
+    # -- positions and terms
 
     @property
     def end(self) -> Position:
-        """Log end position (exclusive)."""
+        """The log end position (exclusive)."""
         return self._log.end
 
     @property
     def base(self) -> Position:
-        """First position kept."""
+        """The position of the first retained entry."""
         return self._log.base
 
     @property
     def log_start(self) -> Offset:
-        """First offset that may be read; that all below it is deleted is committed."""
+        """The first readable offset. The deletion of all earlier records is committed."""
         return self._log.log_start
 
     @property
     def is_blank(self) -> bool:
-        """Whether only a reset helps."""
+        """Whether this replica has no log yet and needs a reset from the leader."""
         return self._log.is_blank
 
     @property
     def start_state(self) -> StartState | None:
-        """What a reset of another replica carries; None for the moment a job needs."""
+        """The snapshot to send in a reset, or None while a disk job is updating it."""
         return self._log.start_state
 
     @property
     def last_term(self) -> LeaderEpoch:
-        """Term of the last entry."""
+        """The term of the last entry."""
         return self._log.raft_log.last_term
 
     def own_entries(self) -> Sequence[OwnEntry]:
-        """The own entries kept."""
+        """Return the retained control entries."""
         return self._log.raft_log.entries
 
     def log_start_moved_at(self) -> Position:
-        """Where the entry ends that put the log start where it is.
+        """Return the end position of the control entry that set the current log start offset.
 
-        Behind the log end if it has not come yet: a reset brings the log start before its entry.
+        A reset can deliver the offset before its entry. In that case, return a position beyond the
+        log end.
         """
         log_start = self._log.log_start
         if log_start == LOG_BEGIN.offset:
@@ -102,16 +98,16 @@ class RaftView:
         return Position(self.end.offset, self.end.own + 1)
 
     def matches(self, position: Position, term: LeaderEpoch) -> bool:
-        """Whether `position` is in this log, behind an entry of `term`."""
+        """Return True if the log contains `position` and the entry ending there has `term`."""
         raft_log = self._log.raft_log
         return raft_log.holds(position, self._log.end) and raft_log.term_before(position) == term
 
     def term_before(self, position: Position) -> LeaderEpoch:
-        """Term of the entry that ends at `position`, which is in this log."""
+        """Return the term of the entry that ends at `position`, which must be in the log."""
         return self._log.raft_log.term_before(position)
 
     def term_of_entry(self, begin: Position) -> LeaderEpoch:
-        """Term of the entry that begins at `begin`, a position of this log below its end."""
+        """Return the term of the entry that starts at `begin`, which must be in the log."""
         raft_log = self._log.raft_log
         number = begin.own - raft_log.base.own
         entries = raft_log.entries
@@ -120,10 +116,10 @@ class RaftView:
         return raft_log.term_before(begin)
 
     def conflict_begin(self, position: Position) -> Position:
-        """Where to go on after an entry that ends at `position` is not the leader's.
+        """Return the position from which the leader should retry after a mismatch at `position`.
 
-        The log end when `position` lies beyond it, else the begin of the term in the way: below
-        `position`, or the base.
+        This is the log end if `position` is beyond it. Otherwise it is the start of the conflicting
+        term, or the base if that term starts before the base.
         """
         log, raft_log = self._log, self._log.raft_log
         if position > log.end:
@@ -134,10 +130,10 @@ class RaftView:
         return raft_log.term_begin(Position(position.offset, max(own, raft_log.base.own)))
 
     def edge_at_or_below(self, position: Position, term: LeaderEpoch) -> Position | None:
-        """Highest edge that is known without reading; None when `position` is below the base.
+        """Return the highest entry boundary up to `position` that is known without a disk read.
 
-        It is `position` itself behind an entry of `term`, else the begin of an own entry, else
-        the base.
+        This is `position` itself if the entry ending there has `term`. Otherwise it is the start of
+        the nearest control entry, or the base. Return None if `position` is below the base.
         """
         if position < self._log.base:
             return None
@@ -152,36 +148,36 @@ class RaftView:
     # -- changes
 
     def cap_log_start(self) -> None:
-        """See `PartitionLog.cap_log_start`."""
+        """Lower the log start offset to the log end if it is beyond it."""
         self._log.cap_log_start()
 
     def append_own(self, kind: EntryKind, term: LeaderEpoch, body: bytes) -> Position:
-        """Append an own entry and return the position where it ends."""
+        """Append a control entry and return its end position."""
         return self._log.append_own(kind, term, body)
 
     def append_batch(self, batch: Buffer, header: BatchHeader, term: LeaderEpoch) -> None:
-        """Append a checked batch of a leader."""
+        """Append a validated batch that was received from the leader."""
         offset = self._log.append(batch, header, leader_epoch=term, now_ms=self.wall_ms)
         self.note_batch(batch, offset)
 
     def note_batch(self, batch: Buffer, begin: Offset) -> None:
-        """The newest batch of the log, which begins at `begin`."""
+        """Cache the batch that was just appended to the log at offset `begin`."""
         self._tail.add(begin, self._log.end.offset, batch)
 
     def truncate(self, position: Position) -> None:
-        """Cut the log back to `position`. Raises as `PartitionLog.truncate`."""
+        """Truncate the log and the cache to `position`."""
         self._log.truncate(position)
         self._tail.cut(position.offset)
 
     def reset(self, start: StartState) -> None:
-        """Drop everything and begin at the base of `start`."""
+        """Drop all entries and restart the log at the base given in `start`."""
         self._log.reset(start, now_ms=self.wall_ms)
         self._tail.cut(LOG_BEGIN.offset)
 
-    # -- what leaves
+    # -- entries for followers
 
     def slice(self, begin: Position, max_bytes: int) -> Slice | None:
-        """Return the entries from `begin`, an edge; None when they have to be read."""
+        """Return the entries from the boundary `begin`, or None if they must be read from disk."""
         own, limit = self._own_from(begin)
         found = self._tail.batches(begin.offset, limit, max_bytes)
         if found is None:
@@ -191,21 +187,21 @@ class RaftView:
         return self._join(begin, own, *found)
 
     def slice_read(self, begin: Position, data: bytes, next_offset: Offset) -> Slice:
-        """As `slice`, with batches that were read: `data` from `begin` up to `next_offset`."""
+        """Build a slice from batches read from disk, which span `begin` to `next_offset`."""
         own, _limit = self._own_from(begin)
         return self._join(begin, own, next_offset, [data] if data else [])
 
     def read_limit(self, begin: Position) -> Offset:
-        """Offset up to which batches may be read for `slice_read` (exclusive)."""
+        """Return the offset (exclusive) up to which batches may be read for `slice_read`."""
         return self._own_from(begin)[1]
 
     def forget(self, keep_from: Offset) -> None:
-        """No follower that keeps up needs batches below `keep_from`."""
+        """Evict cached batches below `keep_from`, which no up-to-date follower needs."""
         written = self._log.written.offset
         self._tail.forget(keep_from, written=written, cap_bytes=TAIL_CAP_BYTES)
 
     def _own_from(self, begin: Position) -> tuple[Sequence[OwnEntry], Offset]:
-        """Own entries from `begin` on, and the offset that batches beside them may reach."""
+        """Return one slice's control entries from `begin`, and the offset limit for its batches."""
         entries = self._log.raft_log.entries
         first = begin.own - self._log.raft_log.base.own
         last = first + MAX_SLICE_OWN

@@ -1,40 +1,38 @@
-"""What the replicas of a partition say to each other: typed messages, and strict decoding.
+"""Messages between the replicas of a partition, and their wire encoding.
 
-Owns the bytes. Must not know roles, sockets, or what a message leads to. Who sent a message is
-told by the link it came on, never by the message.
+The first frame is a MessagePack array `[format, rows]` followed by a CRC-32C. Each row holds one
+message, so many messages for the same broker share that frame. The payload frames of all rows
+follow in order. The sender is identified by its connection, never by the message.
 
-The first frame is a MessagePack array `[format, rows]` and a CRC-32C; many rows for one broker
-travel in one frame, and their payloads behind it:
+    row = [topic UUID 16 bytes, partition, number of payload frames, [kind, fields ...]]
 
-    row = [topic UUID 16 bytes, partition, payload frames, [kind, fields ...]]
+    | kind | message         | payload frames                                  |
+    |------|-----------------|-------------------------------------------------|
+    | 0    | Append          | one or more whole, unmodified batches per frame |
+    | 1    | Accepted        |                                                 |
+    | 2    | Refused         |                                                 |
+    | 3    | Heartbeat       |                                                 |
+    | 4    | HeartbeatAnswer |                                                 |
+    | 5    | Vote            |                                                 |
+    | 6    | VoteAnswer      |                                                 |
+    | 7    | TimeoutNow      |                                                 |
+    | 8    | Reset           | the leader's start-state                        |
+    | 9    | LifeKnown       |                                                 |
+    | 10   | GiveUp          |                                                 |
+    | 11   | Wanted          |                                                 |
+    | 12   | Held            | one frame of whole, unmodified batches          |
 
-    | kind | message         | payload frames                                               |
-    |------|-----------------|--------------------------------------------------------------|
-    | 0    | Append          | record batches, one or more whole ones each, untouched       |
-    | 1    | Accepted        |                                                              |
-    | 2    | Refused         |                                                              |
-    | 3    | Heartbeat       |                                                              |
-    | 4    | HeartbeatAnswer |                                                              |
-    | 5    | Vote            |                                                              |
-    | 6    | VoteAnswer      |                                                              |
-    | 7    | TimeoutNow      |                                                              |
-    | 8    | Reset           | the leader's start-state                                     |
-    | 9    | LifeKnown       |                                                              |
-    | 10   | GiveUp          |                                                              |
-    | 11   | Wanted          |                                                              |
-    | 12   | Held            | whole record batches, untouched, in one frame                |
+The first 16 bytes of an appended batch are ignored, because the message determines its position. A
+`life` field is the incarnation number of a follower's log, which increases each time the log is
+discarded.
 
-The first 16 bytes of a batch are not used: its place in the log follows from the message.
+Input is untrusted. Decoding raises only `BadMessage`, allocates memory in proportion to the input
+size, and checks the bounds of every number and list. The CRC covers all frames, because a flipped
+bit in an ack could commit entries that no majority has. `replication.follower` checks that the
+entries of an append are consistent with each other.
 
-Invariants:
-    RM1 Decoding untrusted bytes raises `BadMessage` and nothing else, and allocates in
-        proportion to the bytes that came.
-    RM2 Nothing is decoded that was damaged on the way: the CRC is of all frames. A flipped bit in
-        an ack would commit what no majority holds.
-    RM3 Every number and list of a decoded message is within the bounds written here; whether
-        its entries fit one another is checked by `replication.follower`.
-
-Source: Raft figure 2 and section 6; thesis sections 3.10 (TimeoutNow) and 9.6 (pre-vote).
+See the Raft paper, figure 2 and section 6, and the Raft thesis, sections 3.10 (TimeoutNow) and 9.6
+(pre-vote).
 """
 
 from collections.abc import Sequence
@@ -51,22 +49,25 @@ from ringlog.storage.types import MAX_NUMBER, Buffer, Position
 
 FORMAT: Final = 3
 MAX_OWN_ENTRIES: Final = 1_000
-"""Own entries of one append."""
+"""Maximum number of control entries in one append."""
 MAX_BODY_BYTES: Final = 64 << 10
-"""Body of one own entry."""
+"""Maximum size of a control entry's body."""
 MAX_FRAMES: Final = 10_000
-"""Payload frames of one message, and rows of one frame."""
+"""Maximum number of payload frames per message, and of rows per frame."""
 
 Term = Annotated[int, Meta(ge=0, le=MAX_NUMBER)]
 Life = Annotated[int, Meta(ge=0, le=MAX_NUMBER)]
 
 
 class BadMessage(Exception):
-    """A message that nobody who keeps the rules sends. Its text has no words of the sender."""
+    """A message is malformed or violates the protocol.
+
+    The error text never includes text supplied by the sender.
+    """
 
 
 class OwnRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """An own entry; its number follows from its place in the append."""
+    """A control entry in an `Append`. Its number is implied by its place in the message."""
 
     offset: Annotated[int, Meta(ge=0, le=MAX_NUMBER)]
     term: Term
@@ -75,101 +76,105 @@ class OwnRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class Append(msgspec.Struct, array_like=True, frozen=True, tag=0):
-    """Entries behind `previous`, in order. With none it asks whether `previous` is held."""
+    """Raft's AppendEntries request, with the entries that follow `previous`.
+
+    An append without entries probes whether the follower's log matches at `previous`.
+    """
 
     term: Term
     previous: Position
     previous_term: Term
     end: Position
-    """Where the last entry ends; `previous` without entries."""
+    """End position of the last entry, or `previous` if there are no entries."""
     commit: Position
     own: Annotated[tuple[OwnRow, ...], Meta(max_length=MAX_OWN_ENTRIES)] = ()
     log_start: Annotated[int, Meta(ge=0, le=MAX_NUMBER)] = 0
-    """The leader's, for a follower without room; told only where there are no entries."""
+    """The leader's log start offset, for followers low on disk space. Set only in probes."""
 
 
 class Accepted(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=1):
-    """Everything below `stored` is flushed here and equal to the leader's log."""
+    """A successful `Append` response: the log matches and is flushed up to `stored`."""
 
     term: Term
     stored: Position
     life: Life
     may_vote: bool = True
-    """False: its log was given up, and the bar is not lifted yet."""
+    """False while the follower is restricted because it has discarded its log."""
 
 
 class Refused(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=2):
-    """The append behind `previous` does not fit this log, or is of an old term."""
+    """A failed `Append` response: the log differs at `previous`, or the term is stale."""
 
     term: Term
     previous: Position
     hint: Position
-    """Where to go on."""
+    """Position from which the leader should retry."""
     hint_term: Term
-    """Term before `hint` here."""
+    """Term of the follower's entry that ends at `hint`."""
     life: Life
     is_blank: bool
-    """There is no log here: only a reset helps."""
+    """Whether the follower has no log and needs a reset."""
     may_vote: bool
 
 
 class Heartbeat(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=3):
-    """The leader lives. For all followers alike."""
+    """The leader's periodic heartbeat, which is the same for all followers."""
 
     term: Term
     commit: Position
     round: Annotated[int, Meta(ge=0, le=MAX_NUMBER)] = 0
-    """Grows when the leader has to know that it still leads."""
+    """A counter that the leader increments when it needs to confirm its leadership."""
 
 
 class HeartbeatAnswer(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=4):
-    """The follower lives; as `Accepted`."""
+    """A follower's response to a heartbeat. Fields shared with `Accepted` mean the same."""
 
     term: Term
     stored: Position
     life: Life
     round: Annotated[int, Meta(ge=0, le=MAX_NUMBER)] = 0
-    """That of the heartbeat."""
+    """The `round` of the heartbeat that this responds to."""
     may_vote: bool = True
 
 
 class Vote(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=5):
-    """Ask for a vote, or with `is_trial` whether there would be one."""
+    """Raft's RequestVote request, or a pre-vote request if `is_trial` is set."""
 
     term: Term
-    """The term to be led."""
+    """The term in which the candidate would lead."""
     last_term: Term
     end: Position
     is_trial: bool
     by_transfer: bool
-    """The leader asked for it: a living leader is no reason to refuse."""
+    """Whether the election is a leadership transfer, so voters must ignore a live leader."""
 
 
 class VoteAnswer(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=6):
-    """A vote, or its refusal."""
+    """The response to a vote or pre-vote request."""
 
     term: Term
-    """That of the request when granted, else the voter's own."""
+    """The request's term if the vote was granted, otherwise the voter's current term."""
     is_trial: bool
     granted: bool
 
 
 class TimeoutNow(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=7):
-    """Campaign at once, without a trial: leadership is handed over."""
+    """An order to the target of a leadership transfer to campaign now, without a pre-vote."""
 
     term: Term
 
 
 class Reset(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=8):
-    """Drop the log and begin at the base of the start-state in the payload."""
+    """Raft's InstallSnapshot request: replace the log with the start-state in the payload."""
 
     term: Term
 
 
 class LifeKnown(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=9):
-    """For one follower that may not vote: no ack of an earlier life of its log counts any more.
+    """A notice to a restricted follower that the leader knows its log incarnation `life`.
 
-    All that was committed while such acks did is below `commit`.
+    The leader no longer counts acks from earlier incarnations. Every entry that such acks helped to
+    commit is below `commit`.
     """
 
     term: Term
@@ -178,24 +183,27 @@ class LifeKnown(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=9):
 
 
 class GiveUp(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=10):
-    """For one follower: what its log of this life acknowledges counts no more; fetch it anew."""
+    """An order to discard and re-replicate log incarnation `life`, whose acks no longer count."""
 
     term: Term
     life: Life
 
 
 class Wanted(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=11):
-    """For any replica: the batches from `offset` on, none of them reaching over `end`."""
+    """A repair request to any replica for the whole batches between `offset` and `end`."""
 
     term: Term
     offset: Annotated[int, Meta(ge=0, le=MAX_NUMBER)]
     end: Annotated[int, Meta(ge=0, le=MAX_NUMBER)]
     is_proven: bool
-    """From a segment that was just compared with its seal: nobody can judge them here."""
+    """Whether the responder must first check the segment against its seal.
+
+    The requester sets this when it has no checksum to verify the batches with.
+    """
 
 
 class Held(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=12):
-    """Batches from `offset` on, as they were flushed."""
+    """The response to `Wanted`. The payload holds flushed batches starting at `offset`."""
 
     term: Term
     offset: Annotated[int, Meta(ge=0, le=MAX_NUMBER)]
@@ -204,13 +212,13 @@ class Held(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=12):
 Answer = HeartbeatAnswer | Accepted | Refused
 FromLeader = Append | Heartbeat | Reset | TimeoutNow | LifeKnown | GiveUp
 AboutBatches = Wanted | Held
-"""Between the disks of two replicas: Raft hears nothing of them, and their term means nothing."""
+"""Repair messages. They bypass Raft, and their `term` is not interpreted as a Raft term."""
 Message = FromLeader | Answer | Vote | VoteAnswer | AboutBatches
 Payload = tuple[Buffer, ...]
 
 
 class Addressed(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A message with its payload, and the partition it is about."""
+    """A message together with its payload and its partition."""
 
     topic_uuid: bytes
     partition: int
@@ -219,7 +227,7 @@ class Addressed(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 Row = tuple[bytes, int, int, Message]
-"""A row to be sent: topic UUID, partition, number of payload frames, message."""
+"""An outgoing row: topic UUID, partition, number of payload frames, and message."""
 
 
 class _Row(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -242,18 +250,18 @@ _starts = msgspec.msgpack.Decoder(StartState)
 
 
 def encode(messages: Sequence[Addressed]) -> list[Buffer]:
-    """The frames of messages for one broker: the rows, then all payloads in order."""
+    """Encode messages for one broker as a header frame followed by their payload frames."""
     rows = [(m.topic_uuid, m.partition, len(m.payload), m.message) for m in messages]
     return encode_rows(rows, [frame for m in messages for frame in m.payload])
 
 
 def encode_rows(rows: Sequence[Row], payloads: Sequence[Buffer] = ()) -> list[Buffer]:
-    """The frames of rows for one broker; `payloads` are those of all rows, in order."""
+    """Encode rows for one broker. `payloads` holds the payload frames of all rows in order."""
     return sealed(_encoder.encode((FORMAT, rows)), payloads)
 
 
 def sealed(head: bytes | bytearray, payloads: Sequence[Buffer] = ()) -> list[Buffer]:
-    """The frames of a message, with the CRC of all of them behind the first (RM2)."""
+    """Return the frames to send, with the CRC of all frames appended to the first."""
     return [head + _crc_of(head, payloads), *payloads]
 
 
@@ -265,19 +273,23 @@ def _crc_of(head: Buffer, payloads: Sequence[Buffer]) -> bytes:
 
 
 def decode(frames: Sequence[Buffer]) -> list[Addressed]:
-    """The messages of frames that came from a broker. Raises BadMessage (RM1)."""
+    """Decode the frames received from a broker. Raise BadMessage if they are invalid."""
     if not frames:
-        raise BadMessage("no frame")
+        raise BadMessage("the message has no frames")
     rest, crc = memoryview(frames[0])[:-_CRC_BYTES], bytes(frames[0][-_CRC_BYTES:])
     if crc != _crc_of(rest, frames[1:]):
-        raise BadMessage("it was damaged on the way, or is of an older version")
+        raise BadMessage(
+            "checksum mismatch: the message was corrupted in transit or comes from an older version"
+        )
     try:
         head = _frames.decode(rest)
         if head.format != FORMAT:
-            raise BadMessage(f"format {head.format}; this broker reads {FORMAT}")
+            raise BadMessage(
+                f"unsupported message format {head.format}; this broker reads format {FORMAT}"
+            )
         rows = _rows.decode(head.rows)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        # ValidationError is a DecodeError; its text names places and types, no values.
+        # This includes ValidationError, whose text gives paths and types but no values.
         raise BadMessage(str(error)) from error
     found, at = [], 1
     for row in rows:
@@ -286,30 +298,30 @@ def decode(frames: Sequence[Buffer]) -> list[Addressed]:
             continue
         payload = tuple(frames[at : at + row.frames])
         if len(payload) != row.frames:
-            raise BadMessage(f"{len(payload)} payload frames instead of {row.frames}")
+            raise BadMessage(f"got {len(payload)} payload frames, expected {row.frames}")
         found.append(Addressed(row.topic_uuid, row.partition, row.message, payload))
         at += row.frames
     if at != len(frames):
-        raise BadMessage(f"{len(frames) - at} frames belong to no message")
+        raise BadMessage(f"{len(frames) - at} unexpected frames after the last message")
     return found
 
 
 def encode_start(start: StartState) -> Payload:
-    """The payload of a reset."""
+    """Encode a start-state as the payload of a `Reset`."""
     return (_encoder.encode(start),)
 
 
 def decode_start(payload: Payload) -> StartState:
-    """The start-state in the payload of a reset. Raises BadMessage."""
+    """Decode the start-state in the payload of a `Reset`. Raise BadMessage if it is invalid."""
     if len(payload) != 1:
-        raise BadMessage(f"a reset has {len(payload)} payload frames")
+        raise BadMessage(f"a reset has {len(payload)} payload frames, expected 1")
     try:
         start = _starts.decode(payload[0])
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise BadMessage(str(error)) from error
     numbers = (start.base_offset, start.base_own, start.term_before, start.log_start)
     if not all(0 <= number <= MAX_NUMBER for number in numbers):
-        raise BadMessage("a number of the start-state is out of bounds")
+        raise BadMessage("the start-state contains an out-of-range number")
     if start.log_start < start.base_offset or not start.configuration:
-        raise BadMessage("the fields of the start-state contradict one another")
+        raise BadMessage("the start-state has no voters, or its log start offset is below its base")
     return start

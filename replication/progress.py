@@ -1,21 +1,17 @@
-"""How far one follower is, as its leader knows it: what to send next, and when to wait.
+"""The leader's record of each follower's replication progress.
 
-Owns `match`, `next`, the bytes in flight and the three states. Must not know the log, messages
-or who the follower is. A new leader makes new ones: nothing here outlives a term.
+A follower is in one of three states, which correspond to etcd's replicate, probe and snapshot:
 
-    PIPELINE   entries leave before the earlier ones are acked, up to a cap in bytes
-    PROBE      after a refusal: one empty append at a time, until one is accepted
-    RESET      its log ends below the leader's base: a reset is under way
+    PIPELINE   Entries are sent without waiting for acks, up to a limit in bytes.
+    PROBE      An append was rejected. Empty appends are sent until one is accepted.
+    RESET      The follower's log ends below the leader's base and is being reset.
 
-Invariants:
-    PG1 `match` grows only within one life of the follower's log; an answer of an earlier life
-        changes nothing.
-    PG2 match <= next; `next` is an edge of the leader's log.
-    PG3 At most one append or reset is unanswered in PROBE and RESET, but for the repeats of a
-        heartbeat.
+In PROBE and RESET at most one request is outstanding, apart from retries at heartbeats. `next` is
+always an entry boundary in the leader's log, and is never below `match`. `match` only increases
+within one incarnation of the follower's log, and responses from earlier incarnations are ignored.
+Each new leader starts with fresh progress records.
 
-Source: Raft section 5.3; etcd raft's progress (probe, replicate, snapshot); quarantine lives are
-ringlog's.
+See the Raft paper, section 5.3.
 """
 
 import enum
@@ -25,7 +21,7 @@ from ringlog.storage.types import LOG_BEGIN, Position
 
 
 class Sending(enum.Enum):
-    """How the next entries leave for a follower."""
+    """The mode in which the leader sends entries to a follower."""
 
     PIPELINE = "pipeline"
     PROBE = "probe"
@@ -33,19 +29,19 @@ class Sending(enum.Enum):
 
 
 class Progress:
-    """One follower, voter or learner.
+    """The replication progress of one voter or learner.
 
     Attributes:
-        match: everything below is flushed there and equal to the leader's log.
-        next: where the next append begins.
-        heard_ms: when it last answered, in this term.
-        life: of its log, as heard last; None when nothing was heard yet.
-        may_vote: False once it has said that its log was given up, until it may again.
-        is_given_up: whether its log is to be given up on demand, and it has not answered yet.
-        sent_ms: when the last reset left; None when none has.
-        round: newest round of heartbeats that it answered.
-        reading: where the entries begin that are being read from the disk for it, or None.
-        may_wait: whether there is no hurry with them.
+        match: The position up to which the follower's log matches the leader's and is flushed.
+        next: The position at which the next append starts.
+        heard_ms: The time of the follower's last response in this term.
+        life: The latest known incarnation of the follower's log, or None before any response.
+        may_vote: False while the follower is restricted because it has discarded its log.
+        is_discarding: Whether the follower was ordered to discard its log and has not yet done so.
+        sent_ms: The time at which the last reset was sent, or None.
+        round: The latest heartbeat round that the follower has responded to.
+        reading: The start position of the disk read in progress for the follower, or None.
+        is_low_priority: Whether that read has low priority.
     """
 
     __slots__ = (
@@ -66,7 +62,7 @@ class Progress:
     )  # fmt: skip
 
     def __init__(self, next_position: Position, now_ms: int, life: int | None = None) -> None:
-        """`life`: an answer of an earlier one is none."""
+        """Start at `next_position`. Responses from incarnations below `life` are ignored."""
         self.life = life
         self.may_vote = life is None
         self.is_given_up = False
@@ -83,7 +79,7 @@ class Progress:
         self._match_at_beat: Position | None = None
 
     def hear(self, life: int, now_ms: int, *, may_vote: bool) -> bool:
-        """Take note of an answer; says whether what is in it counts (PG1)."""
+        """Record a response, and return False if it is from an outdated log incarnation."""
         self.heard_ms = now_ms
         if self.life is None or life > self.life:
             if self.life is not None:
@@ -92,7 +88,8 @@ class Progress:
             self.life = life
             self.may_vote = may_vote
         elif life == self.life and may_vote:
-            # Within a life only this is news; a refusal that comes late is none.
+            # A restriction can only end within an incarnation, so a later False is a stale
+            # response.
             self.may_vote = True
         if life < self.life:
             return False
@@ -100,19 +97,19 @@ class Progress:
         return True
 
     def give_up(self) -> None:
-        """Count its next life only: the present one has to end. Something was heard of it."""
+        """Stop counting the follower's current log incarnation, which must be known."""
         assert self.life is not None
         self.hear(self.life + 1, self.heard_ms, may_vote=False)
         self.is_given_up = True
 
     def sent(self, end: Position, size_bytes: int) -> None:
-        """Entries up to `end` have left in the pipeline."""
+        """Record that entries up to `end` were sent and are in flight."""
         self.next = end
         self.in_flight_bytes += size_bytes
         self._in_flight.append((end, size_bytes))
 
     def acked(self, stored: Position) -> bool:
-        """It holds everything below `stored`, flushed; says whether that is news."""
+        """Record an ack for all entries below `stored`. Return True if `match` advanced."""
         moved = stored > self.match
         if moved:
             self.match = stored
@@ -122,14 +119,14 @@ class Progress:
         return moved
 
     def accepted(self) -> None:
-        """It took an append: what follows may leave without waiting."""
+        """Resume pipelining after the follower has accepted a probe or completed a reset."""
         if self.sending is Sending.PROBE or self.match >= self.next:
             self.sending = Sending.PIPELINE
 
     def is_stale(self, previous: Position, *, is_blank: bool) -> bool:
-        """Whether a refusal of the append behind `previous` was answered already.
+        """Return True if a rejection of the append at `previous` has already been handled.
 
-        `is_blank`: the follower has no log at all, not even the empty one that begins at 0.
+        `is_blank` means that the follower has no log at all, not even an empty one at offset 0.
         """
         if is_blank:
             return self.sending is Sending.RESET or self.match > LOG_BEGIN
@@ -137,13 +134,13 @@ class Progress:
         return previous <= self.match or (waiting and previous != self.next)
 
     def back_to(self, edge: Position, *, reset: bool) -> None:
-        """Go on from `edge` with one probe, or with a reset."""
+        """Forget the appends in flight, and continue from `edge` with a probe or a reset."""
         self._forget_flights()
         self.sending = Sending.RESET if reset else Sending.PROBE
         self.next = edge
 
     def is_stuck(self) -> bool:
-        """Whether nothing was acked since this was last asked: something may be lost."""
+        """Return True if `match` has not advanced since the previous call."""
         stuck = self._match_at_beat == self.match
         self._match_at_beat = self.match
         return stuck

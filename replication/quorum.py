@@ -1,12 +1,9 @@
-"""Counting of votes and acks: arithmetic over the voters of one configuration.
+"""Majority calculations for elections and commits.
 
-Owns what a majority is. Must not know who asks, terms, or what a position stands for.
+Only voters are counted. Any two majorities overlap if they come from the same configuration, or
+from two configurations that differ by one voter.
 
-Invariants:
-    QR1 Two majorities of one configuration, or of two that differ by one voter, share a voter.
-    QR2 Who is no voter is not counted, whatever it said.
-
-Source: Raft sections 5.2 (elections) and 5.3 (commitment); thesis section 4.1 (one change).
+See the Raft paper, sections 5.2 and 5.3, and the Raft thesis, section 4.1.
 """
 
 from collections.abc import Collection, Iterable
@@ -18,16 +15,16 @@ _Value = TypeVar("_Value", int, Position)
 
 
 def majority(voters: int) -> int:
-    """How many of `voters` are a majority."""
+    """Return the size of the smallest majority among `voters` voters."""
     return voters // 2 + 1
 
 
 def is_majority(said_yes: Collection[str], voters: Collection[str]) -> bool:
-    """Whether a majority of `voters` is among those that said yes."""
+    """Return True if `granted` includes a majority of `voters`."""
     return sum(voter in said_yes for voter in voters) >= majority(len(voters))
 
 
 def reached_by_majority(values: Iterable[_Value]) -> _Value:
-    """The highest value that a majority reaches. `values`: one of each voter, at least one."""
+    """Return the highest value that a majority has reached, given one value per voter."""
     ordered = sorted(values, reverse=True)
     return ordered[majority(len(ordered)) - 1]

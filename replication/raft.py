@@ -1,16 +1,16 @@
-"""Raft for one partition: the events, the rules of terms, and the table of roles.
+"""The Raft state machine of one partition replica.
 
-Owns what holds in every role: later terms are adopted, earlier ones answered. The roles are in
-`election`, `following` and `leading`; what they share is in `replica`. Must not know files,
-sockets, clocks or users: `replication.driver` stores, sends and waits.
+`Raft` applies the term rules that all roles share, then passes each event to the current role. The
+roles are in `candidate`, `follower` and `leader`, and their shared state is in `state`. Nothing
+here does I/O: each event returns an ordered list of effects for `replication.driver` to execute.
 
-Invariants:
-    RA1 A message of a later term is adopted before it is looked at, but for a trial, a trial
-        that was granted, and a vote that a living leader forbids.
-    RA2 A leader of an earlier term is told so; its other messages change nothing.
-    RA3 Each event returns its effects in order; a `Send` rests only on states asked for before.
+- A higher term in a message is adopted before the message is processed. The exceptions are pre-vote
+  requests, granted pre-votes, and vote requests that are ignored because there is a live leader.
+- A leader from an earlier term is sent a rejection with the current term. Other messages from
+  earlier terms change nothing.
+- A `Send` effect depends only on the `SaveState` effects that precede it.
 
-Source: Raft section 5.1 and figure 2.
+See the Raft paper, section 5.1 and figure 2.
 """
 
 import random
@@ -56,14 +56,14 @@ ROLES: Final[Mapping[RoleName, Callable[[Replica], Role]]] = MappingProxyType(
         RoleName.LEADER: Leader,
     }
 )
-"""What plays each role."""
+"""The factory for each role."""
 
 
 class Raft:
-    """One replica of one partition (`replication.effects.Replicator`).
+    """The Raft state machine of one replica. Implements `replication.effects.Replicator`.
 
     Attributes:
-        view: its log.
+        view: The replica's log.
     """
 
     __slots__ = ("_is_untried", "_replica", "view")
@@ -80,18 +80,19 @@ class Raft:
         is_new: bool = False,
         has_room: Callable[[], bool] | None = None,
     ) -> None:
-        """Take over after recovery.
+        """Create the state machine from a recovered log and its saved Raft state.
 
         Args:
-            log: recovered; shared with the driver.
-            state: as found on disk.
-            me: directory UUID of this replica.
-            rng: draws election timeouts.
-            settings: the same on all replicas.
-            budget: what all tails of the broker share; one of its own by default.
-            is_new: this process has just made the replica, so that nobody has campaigned with the
-                vote that it was made with.
-            has_room: whether batches of a leader may be taken just now; by default always.
+            log: The recovered log, which is shared with the driver.
+            state: The contents of `raft-state`.
+            me: The directory UUID of this replica.
+            rng: The source of random election timeouts.
+            settings: Timeouts and size limits, which must be the same on all replicas.
+            budget: The broker's entry cache budget. By default the replica gets its own.
+            is_new: Whether this process has just created the replica, so that its initial term 1
+                vote has not been used in a campaign yet.
+            has_room: Returns whether there is enough disk space to accept the leader's batches. By
+                default batches are always accepted.
         """
         self.view = RaftView(log, budget or TailBudget())
         self._replica = Replica(me, self.view, state, rng, settings or RaftSettings(), ROLES)
@@ -99,96 +100,102 @@ class Raft:
             self._replica.has_room = has_room
         self._is_untried = is_new
 
-    # -- facts
+    # -- state
 
     @property
     def me(self) -> str:
-        """Directory UUID of this replica."""
+        """The directory UUID of this replica."""
         return self._replica.me
 
     @property
     def term(self) -> LeaderEpoch:
-        """Term this replica is in."""
+        """The current Raft term."""
         return self._replica.term
 
     @property
     def role(self) -> RoleName:
-        """Role it plays."""
+        """The current Raft role."""
         return self._replica.role_name
 
     @property
     def leader(self) -> str | None:
-        """Directory UUID of the leader of the term, if it is known."""
+        """The directory UUID of the current term's leader, or None if it is unknown."""
         return self._replica.leader
 
     @property
     def known_leader(self) -> tuple[str | None, LeaderEpoch]:
-        """`leader` and `term` at once: they are asked for of all partitions."""
+        """The pair (`leader`, `term`), for callers that poll every partition."""
         replica = self._replica
         return replica.leader, replica.state.term
 
     @property
     def is_being_filled(self) -> bool:
-        """Whether its log was lost, or missed a recovery, and is not known to be whole yet."""
+        """Whether this replica lost its log or missed an unsafe recovery, and has not caught up."""
         return not self._replica.may_vote
 
     @property
     def gives_no_vote(self) -> bool:
-        """Whether nobody can be elected with its help before a leader has filled it."""
+        """Whether this replica is restricted and cannot vote for any candidate.
+
+        This is the case when the end position of its lost log is unknown.
+        """
         state = self._replica.state
         return not self._replica.may_vote and state.given_up_end is None
 
     @property
     def leads(self) -> bool:
-        """Whether batches may be appended here; not while it hands over, or is lonely."""
+        """Whether this replica is the leader and accepts new batches.
+
+        False during a leadership transfer and while the leader is isolated.
+        """
         role = self._replica.role
         return isinstance(role, Leader) and role.transfer is None and not role.is_lonely
 
     @property
     def is_handing_over(self) -> bool:
-        """Whether it leads, and leadership is on its way to another."""
+        """Whether this replica is the leader and is transferring leadership."""
         role = self._replica.role
         return isinstance(role, Leader) and role.transfer is not None
 
     @property
     def is_lonely(self) -> bool:
-        """Whether it leads one other voter, and has not heard of it for an election timeout."""
+        """Whether this replica leads a group of two voters and has lost contact with the other."""
         role = self._replica.role
         return isinstance(role, Leader) and role.is_lonely
 
     @property
     def is_changing(self) -> bool:
-        """Whether the configuration in force is not known to be committed."""
+        """Whether the current configuration is not yet known to be committed."""
         return self._replica.history.is_pending
 
     @property
     def knows_commit(self) -> bool:
-        """Whether it leads and knows what is committed in the group."""
+        """Whether this replica is the leader and its commit position is known to be up to date."""
         role = self._replica.role
         return isinstance(role, Leader) and role.knows_commit
 
     @property
     def committed(self) -> Position:
-        """Commit position known here (exclusive)."""
+        """The commit position known to this replica (exclusive)."""
         return self._replica.commit
 
     @property
     def configuration(self) -> Configuration:
-        """The configuration in force."""
+        """The latest configuration in the log, whether or not it is committed."""
         return self._replica.history.current
 
     @property
     def state(self) -> RaftState:
-        """Term, vote and life as asked to be saved last."""
+        """The latest term, vote and log incarnation, which may not be durable yet."""
         return self._replica.state
 
     # -- events
 
     def start(self, now_ms: int) -> list[Effect]:
-        """Begin. A sole voter campaigns at once."""
+        """Start as a follower. A sole voter campaigns immediately."""
         replica = self._at(now_ms)
         if self.view.last_term > replica.term:
-            # The entries of a term reached the disk before the term itself did.
+            # A crash left entries of a term on disk before the term itself was saved.
             replica.enter(self.view.last_term)
         replica.follow(None)
         if replica.history.current.voters == (replica.me,):
@@ -198,19 +205,20 @@ class Raft:
     def on_message(
         self, sender: str, message: Message, payload: Payload, now_ms: int, *, wall_ms: int = 0
     ) -> list[Effect]:
-        """A message from the replica in directory `sender`, as its link has proven.
+        """Handle a message from the replica with the directory UUID `sender`.
 
-        `wall_ms` is the wall clock, for rolling segments by age.
+        The transport must have established the sender's identity. `wall_ms` is wall-clock time,
+        which is used to roll segments by age.
 
         Raises:
-            BadMessage: nobody who keeps the rules sends it; nothing was changed but the term.
+            BadMessage: The message violates the protocol. Only the term may have changed.
         """
         replica = self._replica
         replica.now_ms = now_ms
         self.view.wall_ms = wall_ms
         kind = type(message)
         if (kind is Heartbeat or kind is HeartbeatAnswer) and message.term == replica.state.term:
-            # All that idle groups say.
+            # Fast path for the only messages that idle groups exchange.
             replica.role.on_message(sender, message, payload)
             return replica.take_effects()
         match message:
@@ -230,49 +238,52 @@ class Raft:
         return replica.take_effects()
 
     def on_stored(self, end: Position) -> list[Effect]:
-        """The log is stored up to `end`, and a reset before it as well."""
+        """Note that the log, including any earlier reset, is stored up to `end`."""
         self._replica.stored = end
         self._replica.role.on_stored()
         return self._replica.take_effects()
 
     def on_state_saved(self, state: RaftState) -> list[Effect]:
-        """`state` is durable."""
+        """Handle the completion of a `SaveState` effect, unless a newer state is pending."""
         if state == self._replica.state:
             self._replica.on_saved()
             self._replica.role.on_state_saved()
         return self._replica.take_effects()
 
     def next_deadline_ms(self) -> int | None:
-        """When `on_deadline` wants to be called."""
+        """Return when `on_deadline` is next due, in monotonic milliseconds, or None if never."""
         return self._replica.deadline_ms
 
     def on_deadline(self, now_ms: int) -> list[Effect]:
-        """The deadline has come."""
+        """Handle the expiry of the election or heartbeat timer."""
         replica = self._replica
         replica.now_ms = now_ms
         replica.role.on_deadline()
         return replica.take_effects()
 
     def on_peer(self, peer: str, now_ms: int, *, is_up: bool) -> list[Effect]:
-        """The link to the broker of `peer` is up again, or that broker is dead."""
+        """Handle the broker of replica `peer` becoming reachable or going down."""
         replica = self._at(now_ms)
         replica.role.on_peer(peer, is_up=is_up)
         return replica.take_effects()
 
     def on_read(self, request: Read, data: bytes | None, next_offset: Offset) -> list[Effect]:
-        """See `Replicator.on_read`."""
+        """Pass the result of a `Read` effect to the leader role, if the term is unchanged."""
         role = self._replica.role
         if isinstance(role, Leader) and request.term == self.term:
             role.on_read(request, data, next_offset)
         return self._replica.take_effects()
 
     def call_no_election(self) -> None:
-        """Wait for `begin_elections`, or for whoever calls one: others are still being made."""
+        """Stop the election timer while the partition's other replicas are being created.
+
+        The timer restarts on `begin_elections`, or when another replica starts an election.
+        """
         if self._replica.role_name is RoleName.FOLLOWER:
             self._replica.deadline_ms = None
 
     def begin_elections(self, now_ms: int, *, is_first: bool) -> list[Effect]:
-        """Unless a leader is known, campaign at once if `is_first`, with a trial, or wait."""
+        """Start the election timer unless a leader is known. With `is_first`, campaign now."""
         replica = self._at(now_ms)
         if replica.role_name is RoleName.FOLLOWER and replica.leader is None:
             replica.wait_for_election()
@@ -281,14 +292,19 @@ class Raft:
         return replica.take_effects()
 
     def force(self, now_ms: int) -> list[Effect]:
-        """Go on alone, whatever the others hold (`unsafe_recovery`). Raises ChangeRefused."""
+        """Perform an unsafe recovery, which makes this replica the only voter.
+
+        Raises:
+            ChangeRefused: A leader is known, or this replica has no log.
+        """
         force(self._at(now_ms))
         return self._replica.take_effects()
 
     def heir_match(self, voter: str) -> Position | None:
-        """What another voter holds flushed, as its leader knows.
+        """Return the match position of a voter that could take over leadership.
 
-        None: this is not its leader, it is no other voter, or it may not vote at present.
+        Return None if this replica is not the leader, or if `voter` is restricted or is not one of
+        the other voters.
         """
         role = self._replica.role
         if not isinstance(role, Leader) or voter not in self._replica.others:
@@ -297,7 +313,7 @@ class Raft:
         return progress.match if progress.may_vote else None
 
     def may_promote(self, learner: str, now_ms: int) -> bool:
-        """Whether a learner holds, or is just being sent, all that its leader has."""
+        """Return True if a learner is responsive, unrestricted and has been sent the whole log."""
         role = self._replica.role
         if not isinstance(role, Leader):
             return False
@@ -312,9 +328,10 @@ class Raft:
         )
 
     def can_leave(self, now_ms: int) -> bool:
-        """Whether the others can elect one of themselves: a majority of them lives and may vote.
+        """Return True if the other voters could elect a leader without this one.
 
-        Among them is somebody who holds all that is committed.
+        A majority must be responsive and unrestricted. Any such majority includes a replica that
+        has all committed entries.
         """
         role = self._replica.role
         if not isinstance(role, Leader):
@@ -328,19 +345,22 @@ class Raft:
         return is_majority(voting, self.configuration.voters)
 
     def match_of(self, member: str) -> Position:
-        """What another member holds flushed, as its leader knows; else the begin of the log."""
+        """Return a member's match position, or LOG_BEGIN if this replica does not track it."""
         role = self._replica.role
         progress = role.progress.get(member) if isinstance(role, Leader) else None
         return LOG_BEGIN if progress is None else progress.match
 
     def is_given_up(self, member: str) -> bool:
-        """Whether another member was told by this leader to give its log up, and has not yet."""
+        """Return True if this leader's order to discard `member`'s log is still outstanding."""
         role = self._replica.role
         progress = role.progress.get(member) if isinstance(role, Leader) else None
         return progress is not None and progress.is_given_up
 
     def confirm(self, ticket: int, now_ms: int) -> list[Effect]:
-        """Find out whether this replica leads from now on; `Confirmed` answers, perhaps at once."""
+        """Check that this replica is still the leader, for a linearizable read.
+
+        The result is a `Confirmed` effect with the same ticket, from this call or a later event.
+        """
         replica = self._at(now_ms)
         if isinstance(replica.role, Leader):
             replica.role.confirm(ticket)
@@ -348,38 +368,44 @@ class Raft:
             replica.perform(Confirmed(ticket, ok=False))
         return replica.take_effects()
 
-    # -- what a leader is asked for
+    # -- leader operations
 
     def on_appended(self, batch: Buffer, begin: Offset) -> None:
-        """The driver appended a batch of this leader."""
+        """Cache a batch that the driver appended at offset `begin` on the leader."""
         self.view.note_batch(batch, begin)
 
     def replicate(self) -> list[Effect]:
-        """Send what was appended since."""
+        """Send newly appended entries to the followers."""
         role = self._replica.role
         if isinstance(role, Leader) and role.progress:
             role.replicate_all()
         return self._replica.take_effects()
 
     def change(self, step: Callable[[Configuration], Configuration], now_ms: int) -> list[Effect]:
-        """Append the configuration that `step` makes of the one in force, one member away.
+        """Apply `step` to the current configuration and append the result to the log.
+
+        `step` must add, promote or remove a single member.
 
         Raises:
-            ChangeRefused: it does not lead, is not ready, another change is not committed yet,
-                or `step` is none from this configuration.
+            ChangeRefused: This replica is not the leader or is not ready, another change is
+                uncommitted, or `step` is invalid for the current configuration.
         """
         replica, leader = self._at(now_ms), self._leader()
         old = replica.history.current
         new = step(old)
         if replica.commit < leader.opening_end:
-            raise ChangeRefused("the leader has not committed its opening", hint="try again")
-        # What is pending between two voters is about learners, who count for no majority; and it
-        # stays pending for ever if the other one is lost.
+            raise ChangeRefused(
+                "the leader has not yet committed an entry in its term", hint="try again"
+            )
+        # With two voters, a pending change can only concern learners, which count for no majority.
+        # It would stay pending forever if the other voter were lost, so allow removing that voter.
         is_left_alone = new.voters == (replica.me,) and replica.history.is_one_of_two(replica.me)
         if replica.history.is_pending and not is_left_alone:
-            raise ChangeRefused("another change is not committed yet", hint="try again")
+            raise ChangeRefused("another membership change is not committed yet", hint="try again")
         if leader.transfer is not None:
-            raise ChangeRefused("leadership is being handed over", hint="ask the next leader")
+            raise ChangeRefused(
+                "a leadership transfer is in progress", hint="retry on the new leader"
+            )
         for promoted in set(new.voters) - set(old.voters):
             if not self.may_promote(promoted, now_ms):
                 raise ChangeRefused(f"{promoted} has not caught up", hint="try again when it has")
@@ -390,52 +416,62 @@ class Raft:
         return self.replicate()
 
     def transfer(self, target: str, now_ms: int) -> list[Effect]:
-        """Hand leadership to `target`; given up after an election timeout.
+        """Start a leadership transfer to `target`, which is aborted after an election timeout.
 
         Raises:
-            MayNotVote: the log of `target` was lost, and is fetched anew.
-            ChangeRefused: it does not lead, or `target` is no other voter.
+            MayNotVote: `target` has lost its log and has not caught up yet.
+            ChangeRefused: This replica is not the leader, or `target` is not another voter.
         """
         replica, leader = self._at(now_ms), self._leader()
         if target not in replica.others:
-            raise ChangeRefused(f"{target} is no other voter", hint="name a voter")
+            raise ChangeRefused(
+                f"{target} is not one of the other voters",
+                hint="choose a voter other than the leader",
+            )
         if not leader.progress[target].may_vote:
             raise MayNotVote(
-                f"{target} has lost its log, and may not vote before it has it again",
-                hint="wait until it follows with all records, or name another",
+                f"{target} has lost its log and cannot lead until it has caught up",
+                hint="wait until it has caught up, or choose another replica",
             )
         leader.transfer = Transfer(target, now_ms + replica.settings.election_min_ms)
         leader.hand_over()
         return replica.take_effects()
 
     def give_up(self, target: str, now_ms: int, *, asked_ms: int) -> list[Effect]:
-        """Let another voter give its log up and fetch it anew; `is_given_up` until it does.
+        """Order another voter to discard and re-replicate its log.
 
-        The others have to be heard of after `asked_ms`, so that one that has just gone is missed.
+        `is_discarding(target)` is True until the voter has discarded it. Only replicas that have
+        responded after `asked_ms` count towards the remaining majority, so that a replica that has
+        just failed is not relied on.
 
         Raises:
-            ChangeRefused: it does not lead, `target` is no other voter, or a majority without it
-                does not hold all that is committed.
+            ChangeRefused: This replica is not the leader, `target` is not another voter, or no
+                majority without `target` has all committed entries.
         """
         replica, leader = self._at(now_ms), self._leader()
         if target not in replica.others:
-            raise ChangeRefused(f"{target} is no other voter", hint="name a voter")
+            raise ChangeRefused(
+                f"{target} is not one of the other voters",
+                hint="choose a voter other than the leader",
+            )
         if leader.transfer is not None:
-            raise ChangeRefused("leadership is being handed over", hint="ask the next leader")
+            raise ChangeRefused(
+                "a leadership transfer is in progress", hint="retry on the new leader"
+            )
         progress = leader.progress[target]
         if progress.life is None or not leader.can_spare(target, asked_ms):
             raise ChangeRefused(
                 "without this replica no majority is known to hold all acknowledged records",
-                hint="wait until the other replicas follow: ringlog topic describe",
+                hint="wait until the other replicas have caught up (see ringlog topic describe)",
             )
         if not progress.is_given_up:
             leader.give_up(target)
         return replica.take_effects()
 
-    # -- inside
+    # -- internals
 
     def _campaign(self) -> None:
-        """With a trial, or with the votes that all replicas were made with (EL6)."""
+        """Start a pre-vote, or collect the initial term 1 votes if the partition is new."""
         replica, is_untried = self._replica, self._is_untried
         self._is_untried = False
         has_first_vote = replica.term == FIRST_TERM and replica.state.voted_for == replica.me
@@ -449,7 +485,7 @@ class Raft:
     def _leader(self) -> Leader:
         role = self._replica.role
         if not isinstance(role, Leader):
-            raise ChangeRefused("this replica does not lead", hint="ask the leader")
+            raise ChangeRefused("this replica is not the leader", hint="retry on the leader")
         return role
 
     def _count(self, voter: str, answer: VoteAnswer) -> None:
@@ -458,7 +494,7 @@ class Raft:
             role.on_vote_answer(voter, answer)
 
     def _answer_late(self, sender: str, message: Message) -> None:
-        """Tell a leader of an earlier term that it is none any more."""
+        """Reject a message from an earlier term's leader, so that it learns the current term."""
         if isinstance(message, Append | Heartbeat | Reset):
             replica = self._replica
             previous = message.previous if isinstance(message, Append) else LOG_BEGIN

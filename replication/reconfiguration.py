@@ -1,29 +1,24 @@
-"""From the members in force to those that are wanted: which step comes next.
+"""Selection of the next single-member change on the way to a target membership.
 
-Owns the order of steps. Must not know why members are wanted, or how a step is made: `Raft.change`
-refuses what may not be done now, and the same question is asked again later.
+`Raft.change` rejects a step that is not possible yet, and the caller then asks again later. The
+first matching row decides:
 
-The first row that fits:
+    | Condition                                                    | Step                |
+    |--------------------------------------------------------------|---------------------|
+    | The only other voter is unwanted and has stopped responding. | remove it           |
+    | A learner is unwanted.                                       | remove it           |
+    | A wanted replica is reachable and is not a member.           | add it as a learner |
+    | A learner has caught up; an unwanted voter is unreachable.   | remove that voter   |
+    | A learner has caught up.                                     | promote it          |
+    | All wanted replicas are voters; another voter is unwanted.   | remove that voter   |
+    | All wanted replicas are voters; only the leader is unwanted. | transfer leadership |
 
-    | in force is                       | and                                     | then          |
-    |-----------------------------------|-----------------------------------------|---------------|
-    | one other voter, not wanted       | the leader has not heard of it for long | it is removed |
-    | a learner that is not wanted      |                                         | it is removed |
-    | a wanted one is no member         | it can be reached                       | it learns     |
-    | a wanted learner, caught up       | a voter not wanted cannot be reached    | that one goes |
-    | a wanted learner, caught up       |                                         | it votes      |
-    | every wanted one as a voter       | another voter is not wanted             | it is removed |
-    | every wanted one as a voter       | only the leader itself is not wanted    | another leads |
+A reachable voter is removed only after all wanted replicas are voters, so the number of complete
+copies never drops. An unreachable voter is removed before a learner is promoted, as in etcd. The
+other order would temporarily need three live voters out of four instead of two out of three.
+Without failures, each step brings the membership closer to the target, so the process ends.
 
-Invariants:
-    SU1 A voter that can be reached is removed only once every wanted member votes: at no time are
-        there fewer that hold everything than before.
-    SU2 A voter that cannot be reached goes before another gets a vote: with it still counted, three
-        living ones of four would be needed in between, instead of two of three.
-    SU3 Steps end: with nobody failing, each brings the members nearer to what is wanted.
-
-Source: Raft thesis section 4.1 (one member at a time) and 4.2.2 (learners); the order for a dead
-member is etcd's: remove, then add.
+See the Raft thesis, sections 4.1 (single-server changes) and 4.2 (learners).
 """
 
 import enum
@@ -34,7 +29,7 @@ from ringlog.replication.configuration import Configuration
 
 
 class Deed(enum.Enum):
-    """What can be done to one member."""
+    """The kind of a reconfiguration step. The values appear in log messages."""
 
     ADD = "is added as a learner"
     PROMOTE = "gets a vote"
@@ -43,14 +38,14 @@ class Deed(enum.Enum):
 
 
 class Step(NamedTuple):
-    """One deed."""
+    """One reconfiguration action and the member that it applies to."""
 
     deed: Deed
     member: str
-    """Directory UUID."""
+    """Directory UUID of the member."""
 
     def apply(self, configuration: Configuration) -> Configuration:
-        """The configuration after a change of members. Raises ChangeRefused."""
+        """Return the configuration after this step. Raise ChangeRefused if it is invalid."""
         match self.deed:
             case Deed.ADD:
                 return configuration.with_learner(self.member)
@@ -61,25 +56,25 @@ class Step(NamedTuple):
 
 
 class Standing(Protocol):
-    """What the leader knows of the others."""
+    """The leader's knowledge of the other members."""
 
     @property
     def me(self) -> str:
-        """Directory UUID of the leader."""
+        """The directory UUID of the leader."""
 
     @property
     def is_lonely(self) -> bool:
-        """Whether it leads one other voter and has not heard of it for an election timeout."""
+        """Whether the leader is one of two voters and has lost contact with the other."""
 
     def is_up(self, member: str) -> bool:
-        """Whether it can be reached."""
+        """Return True if the member's broker is reachable."""
 
     def may_promote(self, learner: str) -> bool:
-        """Whether a learner has caught up."""
+        """Return True if the learner has caught up."""
 
 
 def next_step(now: Configuration, wanted: Collection[str], leader: Standing) -> Step | None:
-    """The step that comes next; None: there is none, or what it needs is not there yet."""
+    """Return the next step towards `wanted`, or None if none is needed or possible yet."""
     parting = [voter for voter in now.voters if voter not in wanted and voter != leader.me]
     if leader.is_lonely and len(now.voters) == 2 and parting:
         return Step(Deed.REMOVE, parting[0])

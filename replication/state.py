@@ -1,23 +1,24 @@
-"""What a replica knows whatever its role, and the moves from one role to another.
+"""The replica state that all Raft roles share, and the transitions between roles.
 
-Owns term, vote, commit position, configurations, the election timer and the effects of the
-event under way. Must not know what a role does with a message (`election`, `following`,
-`leading`).
+`Replica` holds the term, vote, commit position, configurations and election timer, and collects the
+effects of the current event.
 
-Invariants:
-    RP1 The term never decreases; there is one vote per term; both are saved before any message
-        that follows from them leaves, because `Send` waits behind `SaveState`.
-    RP2 The commit position never decreases.
-    RP3 `verified` is the highest end matched by an append of this term; a new term forgets it.
-    RP4 A replica that lost its log campaigns only once the bar is lifted (FO5). Until then it votes
-        only for who holds as much as was lost, where that is known.
-    RP5 No election is due while the newest state is not durable, and behind a slow disk others get
-        the time for theirs: a further term would be more writes for disks that are behind. Without
-        this, thousands of partitions that begin at once elect nobody.
-    RP6 Who adopts a term far ahead of its log has missed a recovery by force. It votes no more
-        before the new leader knows of it (FO5): its old majority would undo the recovery.
+- The term and the commit position never decrease, and there is one vote per term. The term and vote
+  are durable before any message that depends on them is sent, because a `Send` waits for earlier
+  `SaveState` effects.
+- `verified` is the highest position matched by an append in the current term. It is reset when the
+  term changes.
+- A replica that lost its log is *restricted* until it has caught up. It does not campaign, and
+  votes only for candidates that are as up to date as the lost log was, if that is known.
+- No election starts while the latest state is not yet durable, and a slow local disk extends the
+  next timeout to give the other replicas time for their own writes. Otherwise each new term would
+  add writes to overloaded disks, and thousands of partitions that start at once would never elect
+  leaders.
+- A replica that adopts a term far ahead of its log has missed an unsafe recovery. It becomes
+  restricted too, so that the old majority cannot elect a leader and undo the recovery.
 
-Source: Raft section 5.1 and figure 2; thesis sections 4.2.3 (leader stickiness) and 9.6.
+See the Raft paper, section 5.1 and figure 2, and the Raft thesis, sections 4.2.3 (disruptive
+servers) and 9.6 (pre-vote).
 """
 
 import enum
@@ -35,31 +36,34 @@ from ringlog.storage.state.raft_state import MAY_VOTE, RaftState
 from ringlog.storage.types import LOG_BEGIN, LeaderEpoch, Position
 
 TERMS_AHEAD = 1_000
-"""How far a recovery by force leaps at least (`replication.unsafe_recovery`)."""
+"""Minimum amount by which an unsafe recovery raises the term."""
 
 
 class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """Times and sizes, the same on all replicas."""
+    """Raft timeouts and size limits, which must be the same on all replicas."""
 
     heartbeat_ms: int = 200
     quiet_heartbeat_ms: int = 400
-    """While all followers hold everything and know it: a multiple of `heartbeat_ms`, and at most
-    half of `election_min_ms`, so that one that is late deposes nobody."""
+    """Heartbeat interval while all followers are up to date and know the commit position.
+
+    Must be a multiple of `heartbeat_ms`, and at most half of `election_min_ms` so that one late
+    heartbeat does not start an election.
+    """
     election_min_ms: int = 1_000
-    """A leader that was heard of within it is not deposed."""
+    """Minimum election timeout. No votes are granted for this long after hearing a leader."""
     election_max_ms: int = 2_000
     patience_max_ms: int = 10_000
-    """Bound of what is added to the timeout behind a slow disk."""
+    """Maximum time added to the election timeout when the disk is slow."""
     rank_step_ms: int = 150
-    """After a leader's death each replica waits this much longer than the one before it."""
+    """Delay between successive candidates when the leader's broker is known to be down."""
     append_bytes: int = 1 << 20
-    """Bound of one append; one batch always fits."""
+    """Maximum size of one append. A single larger batch is still sent."""
     in_flight_bytes: int = 8 << 20
-    """Bytes on their way to one follower."""
+    """Maximum number of unacknowledged bytes per follower."""
 
 
 class RoleName(enum.Enum):
-    """The roles; `replication.raft` has the table of what plays each."""
+    """The Raft roles. `replication.raft.ROLES` maps each one to its implementation."""
 
     FOLLOWER = "follower"
     PRE_CANDIDATE = "pre-candidate"
@@ -70,44 +74,44 @@ class RoleName(enum.Enum):
 
 
 class Role:
-    """What one role does with the events that mean something to it; by default nothing."""
+    """Base class of the Raft roles. Every event handler does nothing by default."""
 
     __slots__ = ()
 
     def begin(self) -> None:
-        """The replica has just taken this role."""
+        """Initialize the role, which the replica has just entered."""
 
     def end(self) -> None:
-        """The replica is about to take another role."""
+        """Clean up before the replica switches to another role."""
 
     def on_message(self, sender: str, message: Message, payload: Payload, /) -> None:
-        """A message of the current term, votes excepted. Raises BadMessage."""
+        """Handle a non-vote message from the current term. May raise BadMessage."""
 
     def on_stored(self) -> None:
-        """More of the log is stored."""
+        """Handle an advance of the locally stored position."""
 
     def on_state_saved(self) -> None:
-        """The newest state that was asked for is durable."""
+        """Handle the latest Raft state becoming durable."""
 
     def on_deadline(self) -> None:
-        """The deadline has come."""
+        """Handle the expiry of the role's timer."""
 
     def on_peer(self, peer: str, *, is_up: bool) -> None:
-        """The link to a replica came up, or its broker is dead."""
+        """Handle the broker of replica `peer` becoming reachable or going down."""
 
 
 class Replica:
-    """Owned by `Raft`, and used by its roles.
+    """The state of one replica, owned by `Raft` and shared by its roles.
 
     Attributes:
-        me: directory UUID.
-        state: the newest one; perhaps not saved yet.
-        has_room: whether batches of a leader may be taken just now (FO7).
-        stored: end of what is durable here; None while nothing may be acked.
-        doubted: up to here the log was taken for committed before a recovery by force, which the
-            leader has to bear out (FO6); the begin of the log where none was missed.
-        leader_seen_ms: when the leader was last heard of; None when it is known to be gone.
-        now_ms: time of the event under way, monotonic.
+        me: The directory UUID of this replica.
+        state: The latest Raft state, which may not be durable yet.
+        has_space: Returns whether there is enough disk space to accept the leader's batches.
+        stored: The end of the durable log, or None while nothing may be acknowledged.
+        must_verify: After a missed unsafe recovery, the position up to which the log had been
+            treated as committed and must be verified against the new leader. Otherwise LOG_BEGIN.
+        leader_seen_ms: The time of the leader's last message, or None if it is known to be down.
+        now_ms: The monotonic time of the current event.
     """
 
     __slots__ = (
@@ -149,23 +153,26 @@ class Replica:
         self._contact_ms = self._timeout_ms = 0
         self._is_saved = True
         self._late_ms = 0
-        """How long elections have waited for the disk since there was a leader (RP5)."""
+        """Total time for which elections have waited for the disk since there was a leader."""
         self._effects: list[Effect] = []
 
-    # -- facts
+    # -- state
 
     @property
     def term(self) -> LeaderEpoch:
-        """Term this replica is in."""
+        """The current Raft term."""
         return self.state.term
 
     @property
     def may_vote(self) -> bool:
-        """Whether its log is one that a vote may be based on (RP4)."""
+        """False while the replica is restricted after a lost log or a missed unsafe recovery."""
         return self.state.no_vote_up_to == MAY_VOTE
 
     def is_covered_by(self, last_term: int, end: Position) -> bool:
-        """Whether a log that ends so holds all that this replica has ever acknowledged (EL2)."""
+        """Return True if a candidate whose log has this last term and end is up to date enough.
+
+        Its log must be at least as up to date as the local log and any log discarded here.
+        """
         theirs = last_term, end
         if theirs < (self.view.last_term, self.view.end):
             return False
@@ -175,70 +182,70 @@ class Replica:
 
     @property
     def may_campaign(self) -> bool:
-        """Whether it may ask for votes."""
+        """Whether this replica is eligible to become a candidate."""
         return self.may_vote and not self.view.is_blank and self.history.may_campaign(self.me)
 
     @property
     def is_sticky(self) -> bool:
-        """Whether a leader lives, so that nobody may depose it."""
+        """Whether a leader was heard from within the minimum election timeout."""
         seen = self.leader_seen_ms
         return seen is not None and self.now_ms - seen < self.settings.election_min_ms
 
     @property
     def others(self) -> tuple[str, ...]:
-        """The voters in force but this one."""
+        """The voters in the current configuration, excluding this replica."""
         return tuple(voter for voter in self.history.current.voters if voter != self.me)
 
     def _ends_before_recovery(self, term: int) -> bool:
-        # Elections since may have taken some of a leap.
+        # Use half the jump, since ordinary elections in the old group may have narrowed the gap.
         return term - self.view.last_term >= TERMS_AHEAD // 2 and not self.view.is_blank
 
     def _doubted(self) -> Position:
         is_new = self.term - self.state.begun_in < TERMS_AHEAD // 2
         if self.may_vote or is_new or not self._ends_before_recovery(self.term):
             return LOG_BEGIN
-        # A start forgets the commit position, but not what was done because of it.
+        # A restart forgets the commit position, but a moved log start proves an earlier commit.
         return max(self.commit, self.view.log_start_moved_at())
 
     # -- effects
 
     def perform(self, effect: Effect) -> None:
-        """Add an effect to those of the event under way."""
+        """Add an effect to the output of the current event."""
         self._effects.append(effect)
 
     def send(self, to: str, message: Message, payload: Payload = ()) -> None:
-        """Send a message once all states are saved that it may rest on."""
+        """Queue a message, which is sent after all earlier state saves are durable."""
         self._effects.append(Send(to, message, payload))
 
     def save(self, state: RaftState) -> None:
-        """Make a new state durable."""
+        """Replace the Raft state and ask the driver to make it durable."""
         self.state = state
         self._is_saved = False
         self._effects.append(SaveState(state))
 
     def on_saved(self) -> None:
-        """The newest state is durable: the wait for others begins now."""
+        """Note that the latest state is durable, and restart the election timer if it was late."""
         self._is_saved = True
         if self._late_ms:
             self.wait_for_election()
 
     def take_effects(self) -> list[Effect]:
-        """Those of the event that ends."""
+        """Return and clear the effects of the current event."""
         effects, self._effects = self._effects, []
         return effects
 
-    # -- moves
+    # -- transitions
 
     def enter(self, term: int, voted_for: str | None = None) -> None:
-        """Enter a later term."""
-        assert term > self.term, f"RP1: term {term} behind {self.term}"
+        """Advance to a higher term, and save it together with `voted_for`."""
+        assert term > self.term, f"the term must increase: {term} is not above {self.term}"
         term = LeaderEpoch(term)
         self.save(msgspec.structs.replace(self.state, term=term, voted_for=voted_for))
         self.verified = LOG_BEGIN
         self.doubted = self._doubted()
 
     def adopt(self, term: int) -> None:
-        """Enter the later term of somebody else, as a follower of nobody yet."""
+        """Adopt a higher term seen in a message, and become a follower with no known leader."""
         if self._ends_before_recovery(term):
             self.state = msgspec.structs.replace(
                 self.state, no_vote_up_to=LeaderEpoch(term), given_up_end=None
@@ -247,19 +254,19 @@ class Replica:
         self.follow(None)
 
     def note_reset(self, term_before: int) -> None:
-        """The leader is about to begin this log anew, behind an entry of `term_before`."""
+        """Prepare for a log reset. `term_before` is the term of the entry before the new base."""
         self.doubted = LOG_BEGIN
-        # Only of a blank one: a crash may keep this state and undo the reset.
+        # Only save this for a blank log, because a crash could keep the state and undo the reset.
         if self.view.is_blank and self.term - term_before >= TERMS_AHEAD // 2:
             self.save(msgspec.structs.replace(self.state, begun_in=self.term))
 
     def follow(self, leader: str | None) -> None:
-        """Follow `leader`, or wait for one."""
+        """Become a follower of `leader`, which may be None, and restart the election timer."""
         self.become(RoleName.FOLLOWER, leader)
         self.wait_for_election()
 
     def become(self, name: RoleName, leader: str | None = None) -> None:
-        """Change roles, and say who leads now."""
+        """Switch to the given role and record the current leader."""
         self.role.end()
         self.role_name = name
         self._name_leader(leader)
@@ -274,7 +281,7 @@ class Replica:
             self.perform(LeaderChanged(leader, self.term))
 
     def wait_for_election(self, timeout_ms: int | None = None) -> None:
-        """Start the election timer: `timeout_ms`, or one drawn."""
+        """Restart the election timer with `timeout_ms`, or with a random timeout by default."""
         if timeout_ms is None:
             settings = self.settings
             timeout_ms = self.rng.randint(settings.election_min_ms, settings.election_max_ms)
@@ -284,17 +291,20 @@ class Replica:
         self.deadline_ms = self.now_ms + timeout_ms
 
     def hear_leader(self, leader: str) -> None:
-        """The leader lives: the election timer begins again, when its deadline comes."""
+        """Record contact with the leader, which postpones the next election.
+
+        The deadline is usually left unchanged here and moved later by `election_is_due`.
+        """
         if leader != self.leader or self.leader_seen_ms is None:
             self._name_leader(leader)
             self.wait_for_election()
         self.leader_seen_ms = self._contact_ms = self.now_ms
 
     def election_is_due(self) -> bool:
-        """Whether the timer has run out; else the deadline is put off."""
+        """Return True if an election should start now. Otherwise reschedule the deadline."""
         due_ms = self._contact_ms + self._timeout_ms
         if self.now_ms < due_ms:
-            # Look again when quiet groups beat: a broker then wakes once for all its partitions.
+            # Align the check with idle heartbeats, so that a broker wakes once for all partitions.
             beat_ms = due_ms - due_ms % self.settings.quiet_heartbeat_ms
             self.deadline_ms = beat_ms if beat_ms > self.now_ms else due_ms
             return False
@@ -306,10 +316,10 @@ class Replica:
         return False
 
     def commit_to(self, position: Position) -> None:
-        """Everything before `position` is committed."""
+        """Advance the commit position to `position`, unless it is already there or beyond."""
         if position <= self.commit:
             return
-        assert position <= self.view.end, f"commit {position} behind the log end"
+        assert position <= self.view.end, f"commit position {position} is beyond the log end"
         self.commit = position
         self.history.commit(position.own)
         self.perform(Commit(position))

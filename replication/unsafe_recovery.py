@@ -1,18 +1,16 @@
-"""A group whose majority is lost for good goes on from one replica: what makes that replica alone.
+"""Unsafe recovery: continue from one replica after a majority is permanently lost.
 
-Owns the one way around the rules of Raft, and what keeps it from harming later. Must not know who
-asks for it, nor whether it is right: whatever the others hold and this one does not is given up.
+This is the only operation that breaks Raft's rules, and it runs only on an operator's request.
+Entries that only the other replicas had are lost.
 
-Invariants:
-    FC1 Nothing in this package calls it.
-    FC2 The configuration of one is an entry like any other, of a term of its own; from then on all
-        rules hold again, and others join as learners.
-    FC3 Its term is its own, and far ahead: should lost replicas come back with their logs, they may
-        elect somebody among themselves, or have been recovered by force as well. As soon as they
-        hear of the highest term they follow, vote no more until its leader knows of them (RP6), and
-        give up what contradicts it.
+The replica appends an ordinary configuration entry, in a new term, that makes it the only voter.
+The normal rules then apply again, and other replicas join as learners.
 
-Source: etcd's `--force-new-cluster`; the recovery of lost quorums in CockroachDB.
+The new term is far ahead of the old one, because the lost replicas might return with their logs and
+elect a leader, or be recovered separately. When they see the higher term, they become restricted
+followers and discard their logs if these conflict with the new leader's.
+
+Compare etcd's `--force-new-cluster` and CockroachDB's loss-of-quorum recovery.
 """
 
 import msgspec
@@ -25,21 +23,21 @@ from ringlog.storage.state.raft_state import MAY_VOTE
 from ringlog.storage.types import LOG_BEGIN, LeaderEpoch
 
 MOST_LEAPS = 1_000
-"""A leap is drawn, up to so many times `TERMS_AHEAD`: epochs have 31 bits."""
+"""Largest random multiplier of `RECOVERY_TERM_JUMP`. Leader epochs must fit in 31 bits."""
 
 
 def force(replica: Replica) -> None:
-    """Make `replica` the only voter, and let it campaign.
+    """Make `replica` the only voter and start an election.
 
     Raises:
-        ChangeRefused: it knows of a leader, or holds nothing that could be gone on from.
+        ChangeRefused: A leader is known, or the replica has no log.
     """
     if replica.leader is not None:
-        raise ChangeRefused(f"{replica.leader} leads in term {replica.term}")
+        raise ChangeRefused(f"{replica.leader} is the leader in term {replica.term}")
     if replica.view.is_blank or replica.stored is None:
-        raise ChangeRefused("this replica has no log", hint="choose one that has")
+        raise ChangeRefused("this replica has no log", hint="choose a replica that has a log")
     view = replica.view
-    # Two replicas that are recovered from one term must not lead in the same one.
+    # The jump is random so that two recoveries from the same term choose different terms.
     term = LeaderEpoch(replica.term + TERMS_AHEAD * replica.rng.randint(1, MOST_LEAPS))
     replica.save(
         msgspec.structs.replace(

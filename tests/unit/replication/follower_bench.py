@@ -1,4 +1,4 @@
-"""One follower, `b`, and whoever speaks to it as a leader."""
+"""Test harness for a single follower, `b`, with the test acting as its leader."""
 
 from ringlog.replication.messages import Accepted, Append, Message, OwnRow, Payload
 from ringlog.storage.records.codec import encode_batch
@@ -14,7 +14,7 @@ def opening(offset: int, term: int) -> OwnRow:
 
 
 class Following:
-    """Replica `b`, and whoever speaks to it as a leader; `log` shows its entries as terms."""
+    """Sends leader messages to follower `b` and exposes its responses and log."""
 
     def __init__(self, blank: bool = False) -> None:
         self.bench = Bench("ac", "b") if blank else Bench("abc")
@@ -24,7 +24,7 @@ class Following:
         return self.bench["b"]
 
     def hear(self, message: Message, payload: Payload = (), sender: str = "a") -> None:
-        """Give it a message; disks are done unless held."""
+        """Deliver a message to the follower and run its disk work, unless the disk is paused."""
         self.bench.wires.clear()
         self.one.receive(Sent(sender, "b", message, payload))
         self.bench.work_disks()
@@ -43,19 +43,19 @@ class Following:
         self.hear(message, payload)
 
     def answer(self) -> Message:
-        """The one message it said last."""
+        """Return the follower's only response to the last message."""
         (sent,) = self.bench.wires
         return sent.message
 
     def stored(self) -> Place:
-        """What it acked last."""
+        """Return the position in the follower's last ack."""
         answers = [s.message for s in self.bench.wires if isinstance(s.message, Accepted)]
         stored = answers[-1].stored
         return stored.offset, stored.own
 
     @property
     def log(self) -> str:
-        """Terms of all entries; own ones in brackets."""
+        """The term of each log entry, with control entries in brackets."""
         view, position, shown = self.one.raft.view, self.one.log.base, ""
         while position < view.end:
             term = view.term_of_entry(position)
@@ -68,7 +68,7 @@ class Following:
 
 
 def filled() -> Following:
-    """Log `[1]11[2][2]2`: end (3, 3); nothing committed."""
+    """Return a follower with the uncommitted log `[1]11[2][2]2`, which ends at (3, 3)."""
     one = Following()
     one.append((0, 0), 0, (2, 1), opening(0, 1), payload=(ONE, ONE), term=1)
     one.append((2, 1), 1, (3, 3), opening(2, 2), opening(2, 2), payload=(ONE,), term=2)

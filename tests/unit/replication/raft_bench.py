@@ -1,7 +1,7 @@
-"""A group of replicas on disks in memory, moved by hand: nothing happens but what a test says.
+"""A Raft group with in-memory disks, which a test advances step by step.
 
-Messages wait in `wires` until `deliver`; disks are quick unless `hold`. Scripts of commands with
-the states expected are in `scenario`.
+Messages stay in `network` until the test delivers them. A replica's disk work can be paused with
+`hold`. The `scenario` module runs text scripts on this harness.
 """
 
 import random
@@ -38,7 +38,7 @@ def at(offset: int, own: int) -> Position:
 
 @dataclass
 class Sent:
-    """A message on its way."""
+    """A message in transit."""
 
     sender: str
     to: str
@@ -47,9 +47,10 @@ class Sent:
 
 
 class Replica:
-    """One replica with its disk; with `hold` what it is asked for waits for `flush`.
+    """One replica and its disk.
 
-    With `hold_log` only jobs of the log do. States behind one wait for it as well.
+    While `hold` is set, disk operations wait for `flush`. `hold_log` pauses only log jobs, and any
+    state saves that are queued after them.
     """
 
     def __init__(self, bench: "Bench", name: str, voters: list[str] | None) -> None:
@@ -72,7 +73,7 @@ class Replica:
         self.open()
 
     def open(self) -> None:
-        """Open what is on the disk; anything under way is lost."""
+        """Open the replica from its disk as after a crash, dropping pending disk operations."""
         self.held.clear()
         marks = DurableMarks.open(self.root)
         config = LogConfig(segment_size_bytes=self.bench.segment_bytes)
@@ -94,7 +95,7 @@ class Replica:
 
     @property
     def role(self) -> str:
-        """Name of its role."""
+        """The name of the replica's current role."""
         return self.raft.role.value
 
     # -- commands
@@ -107,7 +108,7 @@ class Replica:
         self.driver.pump()
 
     def append_own_entry(self) -> None:
-        """Append an own entry to the log, whoever leads."""
+        """Append a control entry directly to the log, even if this replica is not the leader."""
         self.raft.view.append_own(EntryKind.TERM_OPENING, LeaderEpoch(1), b"")
         self.driver.pump()
 
@@ -116,7 +117,7 @@ class Replica:
         self.driver.perform(effects)
 
     def time_out(self) -> None:
-        """Let its deadline come, without any time passing for others."""
+        """Advance the clock to this replica's deadline and fire only its timer."""
         due_ms = self.raft.next_deadline_ms()
         assert due_ms is not None
         self.bench.now_ms = max(self.bench.now_ms, due_ms)
@@ -126,7 +127,7 @@ class Replica:
         self.driver.perform(self.raft.on_peer(name, self.bench.now_ms, is_up=is_up))
 
     def flush(self, count: int = 1_000) -> None:
-        """Let the disk do `count` of the things it was asked for."""
+        """Run up to `count` pending disk operations."""
         while self.held and count:
             self.held.pop(0)()
             count -= 1
@@ -218,9 +219,9 @@ class Replica:
 
 
 class Bench:
-    """The group. `settle` lets everything happen that needs no time to pass.
+    """A group of replicas and the network between them.
 
-    All are made with a vote for `first`, if there is one.
+    If `first` is given, every replica is created with its term 1 vote cast for that replica.
     """
 
     def __init__(
@@ -252,7 +253,7 @@ class Bench:
         return self.all[name]
 
     def settle(self) -> None:
-        """Disks and wires until both are quiet."""
+        """Run disk operations and deliver messages until none are left."""
         for _ in range(10_000):
             if self.disk_work:
                 self.disk_work.pop(0).flush(1)
@@ -260,32 +261,32 @@ class Bench:
                 self.deliver(self.wires[0])
             else:
                 return
-        raise AssertionError("it never settles")
+        raise AssertionError("the group never became idle")
 
     def work_disks(self) -> None:
-        """Disks only: what they lead to waits on the wires."""
+        """Run disk operations without delivering the resulting messages."""
         while self.disk_work:
             self.disk_work.pop(0).flush(1)
 
     def deliver(self, sent: Sent) -> None:
-        """Take one message off the wires and give it to its receiver, unless one is cut off."""
+        """Deliver one message, or drop it if its sender and recipient are disconnected."""
         self.wires.remove(sent)
         ends = frozenset((sent.sender, sent.to))
         if sent.to in self.all and not ends & self.cut_off and ends not in self.cut_links:
             self.all[sent.to].receive(sent)
 
     def round(self) -> None:
-        """All that is on the wires arrives, and the disks do what that leads to."""
+        """Deliver the messages now in transit, then run the resulting disk operations."""
         for sent in list(self.wires):
             self.deliver(sent)
         self.work_disks()
 
     def sent(self, kind: type[Message], to: str | None = None) -> list[Sent]:
-        """Messages of one kind on the wires."""
+        """Return the messages of the given type that are in transit."""
         return [s for s in self.wires if isinstance(s.message, kind) and to in {None, s.to}]
 
     def pass_time(self, ms: int) -> None:
-        """Let `ms` pass, deadlines in order, settling after each."""
+        """Advance the clock by `ms`, firing timers in order and settling after each one."""
         end_ms = self.now_ms + ms
         while True:
             due = [
@@ -304,7 +305,7 @@ class Bench:
         self.now_ms = end_ms
 
     def elect(self, name: str) -> Replica:
-        """Make `name` lead: time passes for it alone until it asks."""
+        """Make `name` the leader by firing only its election timer."""
         replica = self.all[name]
         for _ in range(10):
             self.now_ms += SETTINGS.election_max_ms
@@ -315,16 +316,16 @@ class Bench:
         raise AssertionError(f"{name} is not elected")
 
     def ends(self) -> dict[str, tuple[int, ...]]:
-        """Log ends of all."""
+        """Return the log end of each replica."""
         return {name: tuple(replica.log.end) for name, replica in self.all.items()}
 
     def commits(self) -> dict[str, tuple[int, ...]]:
-        """Commit positions of all."""
+        """Return the commit position of each replica."""
         return {name: tuple(replica.raft.committed) for name, replica in self.all.items()}
 
 
 def led(voters: str = "abc", blank: str = "", *, segment_bytes: int = 1 << 20) -> Bench:
-    """`a` leads term 1 and its opening is committed everywhere."""
+    """Return a group in which `a` leads term 1 and all voters know its first commit."""
     bench = Bench(voters, blank, segment_bytes=segment_bytes)
     bench.elect("a")
     bench.pass_time(SETTINGS.heartbeat_ms)
@@ -332,7 +333,7 @@ def led(voters: str = "abc", blank: str = "", *, segment_bytes: int = 1 << 20) -
 
 
 def change(bench: Bench, step: str, member: str) -> None:
-    """Ask the leader for a change of members."""
+    """Ask leader `a` to add, promote or remove a member."""
     steps = {
         "add": lambda c: c.with_learner(member),
         "promote": lambda c: c.promoted(member),

@@ -1,26 +1,26 @@
-"""Scripts of commands with what they show: readable cases of Raft, run as they stand.
+"""Interpreter for Raft test scenarios written as text scripts.
 
-A script is text. A line at the margin is a command; what it shows follows, indented, and is
-compared with what it shows now. Words are the arguments; replicas are letters.
+An unindented line is a command. The indented lines after it are its expected output. Replicas are
+named by single letters.
 
-    group ABC [D]       three voters, one blank replica
-    write A LOG         entries as they stand in LOG; then A starts again
-    elect A             A is the next leader, if it can be
-    timeout A           the deadline of A comes
-    append A [N]        one batch of N records
-    own A [N]           N own entries at the log end (moves of the log start to 0)
-    start A OFFSET      the leader proposes a log start
-    add / promote / remove / transfer A B    asked of A
-    cut A B / heal      nothing reaches those named / everything reaches everybody
-    slow A              its disk stores no more of the log, but votes
-    hold A / flush A    its disk does nothing / does all it was asked for, and goes on
-    restart A           the process dies and comes back; only what is durable is left
-    lose A              its log is given up, as after damage
-    beat [N]            N heartbeats pass
-    logs                role, term, log, commit position and configuration of each
+    group ABC [D]       create three voters and one replica without a log
+    write A LOG         write the entries in LOG to A's log and restart A
+    elect A             try to make A the leader
+    timeout A           fire A's timer
+    append A [N]        append one batch of N records
+    own A [N]           append N control entries (which move the log start to 0)
+    start A OFFSET      propose a new log start offset on leader A
+    add / promote / remove / transfer A B    ask leader A to do this with member B
+    cut A B / heal      disconnect the named replicas / reconnect all replicas
+    slow A              pause A's log writes, but not the saving of its votes
+    hold A / flush A    pause A's disk / run its pending operations and resume it
+    restart A           crash and restart A, keeping only durable data
+    lose A              discard A's log, as after disk damage
+    beat [N]            let N heartbeat intervals pass
+    logs                print each replica's role, term, configuration and log
 
-In a log `[2]` is an own entry of term 2, a digit is a batch of that term, `|` where the commit
-position stands, and `<` the base where it is not the begin.
+In a log, `[2]` is a control entry of term 2 and a bare digit is a batch of that term. `|` marks the
+commit position, and a leading `<` means that earlier entries have been deleted.
 """
 
 import re
@@ -37,7 +37,7 @@ from tests.unit.replication.raft_bench import IDENTITY, SETTINGS, Bench, Replica
 
 
 def entries_shown(replica: Replica) -> str:
-    """The log of one replica in a line."""
+    """Format a replica's log as one line."""
     view, position = replica.raft.view, replica.log.base
     shown = "<" if position > at(0, 0) else ""
     numbers = {e.n: e for e in view.own_entries()}
@@ -54,13 +54,13 @@ def entries_shown(replica: Replica) -> str:
 
 
 class Scenario:
-    """One script on one bench."""
+    """Runs a script against a `Bench`."""
 
     def __init__(self) -> None:
         self.bench = Bench("a")
 
     def run(self, script: str) -> str:
-        """The script with what each command shows now."""
+        """Run the script and return it with each command's actual output."""
         lines: list[str] = []
         for line in script.strip().splitlines():
             if not line.startswith(" ") and line.strip():

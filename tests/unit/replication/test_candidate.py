@@ -1,4 +1,4 @@
-"""Trials, votes and campaigns: who gets a vote, and what a candidate does with it."""
+"""Tests for pre-votes, votes and the candidate role."""
 
 from unittest import mock
 
@@ -23,7 +23,7 @@ def ask(
     transfer: bool = False,
     candidate: str = "c",
 ) -> VoteAnswer | None:
-    """Ask one replica for a vote; its answer, or None for silence."""
+    """Send a vote request to one replica and return its response, or None if it sends none."""
     bench.wires.clear()
     vote = Vote(term, last_term, at(*end), is_trial=trial, by_transfer=transfer)
     bench[voter].receive(Sent(candidate, voter, vote, ()))
@@ -47,7 +47,7 @@ def granted(
     transfer: bool = False,
     candidate: str = "c",
 ) -> bool | None:
-    """As `ask`; whether the vote was granted."""
+    """Send a vote request and return whether it was granted."""
     answer = ask(
         bench, voter, term=term, last_term=last_term, end=end, trial=trial, transfer=transfer,
         candidate=candidate,
@@ -56,12 +56,12 @@ def granted(
 
 
 def quiet(voters: str = "abc", blank: str = "") -> Bench:
-    """No leader was heard of for long."""
+    """Advance the clock so that no replica has heard from a leader recently."""
     return Bench(voters, blank)
 
 
 def led() -> Bench:
-    """`a` leads term 1, committed up to (2, 1) everywhere."""
+    """Return a group in which `a` leads term 1 and all replicas have committed (2, 1)."""
     bench = quiet()
     bench.elect("a").append(2)
     bench.settle()
@@ -74,7 +74,7 @@ def forget_leader(bench: Bench) -> None:
     bench.now_ms += SETTINGS.election_max_ms
 
 
-def test_section_5_2_a_majority_of_votes_makes_a_leader() -> None:
+def test_section_5_2_majority_of_votes_elects_a_leader() -> None:
     bench = quiet()
     bench.elect("b")
     assert {name: one.role for name, one in bench.all.items()} == {
@@ -86,7 +86,7 @@ def test_section_5_2_a_majority_of_votes_makes_a_leader() -> None:
     assert {one.raft.term for one in bench.all.values()} == {1}
 
 
-def test_section_5_2_silence_brings_an_election_at_a_time_that_is_drawn() -> None:
+def test_section_5_2_election_starts_after_a_random_timeout() -> None:
     bench = led()
     one, waits = bench["b"], set()
     for _ in range(40):
@@ -105,19 +105,19 @@ def test_section_5_2_silence_brings_an_election_at_a_time_that_is_drawn() -> Non
 def test_section_5_2_one_vote_per_term() -> None:
     bench = quiet()
     assert granted(bench, "a", term=5, candidate="b")
-    assert granted(bench, "a", term=5, candidate="b"), "asked again by the same"
+    assert granted(bench, "a", term=5, candidate="b"), "the same candidate asked again"
     assert not granted(bench, "a", term=5, candidate="c")
     assert granted(bench, "a", term=6, candidate="c")
 
 
-def test_a_vote_is_one_vote_even_over_a_restart() -> None:
+def test_vote_survives_a_restart() -> None:
     bench = quiet()
     assert granted(bench, "a", term=5, candidate="b")
     bench["a"].open()
     assert not granted(bench, "a", term=5, candidate="c")
 
 
-def test_pitfall_01_a_vote_leaves_once_it_is_durable() -> None:
+def test_vote_is_sent_only_after_it_is_durable() -> None:
     bench = quiet()
     one = bench["a"]
     one.hold = True
@@ -130,7 +130,7 @@ def test_pitfall_01_a_vote_leaves_once_it_is_durable() -> None:
     assert sent.message == VoteAnswer(5, is_trial=False, granted=True)
 
 
-def test_pitfall_01_a_candidate_counts_itself_once_its_vote_is_durable() -> None:
+def test_candidate_counts_its_own_vote_only_after_it_is_durable() -> None:
     bench = quiet()
     one = bench["a"]
     one.hold = True
@@ -138,7 +138,7 @@ def test_pitfall_01_a_candidate_counts_itself_once_its_vote_is_durable() -> None
     one.driver.perform(one.raft.on_deadline(bench.now_ms))
     bench.settle()
     assert one.role == "candidate"
-    assert bench.wires == [], "a vote was asked for in a term that is not stored"
+    assert bench.wires == [], "votes were requested before the term was saved"
     one.receive(Sent("b", "a", VoteAnswer(1, is_trial=False, granted=True), ()))
     assert one.role == "candidate"
     one.hold = False
@@ -160,7 +160,7 @@ def test_pitfall_01_a_candidate_counts_itself_once_its_vote_is_durable() -> None
     ],
 )
 @pytest.mark.parametrize("trial", [True, False])
-def test_section_5_4_1_a_log_that_is_behind_gets_no_vote(
+def test_section_5_4_1_candidate_with_outdated_log_gets_no_vote(
     last_term: int, end: tuple[int, int], is_granted: bool, trial: bool
 ) -> None:
     bench = led()
@@ -169,7 +169,7 @@ def test_section_5_4_1_a_log_that_is_behind_gets_no_vote(
     assert found is is_granted
 
 
-def test_pitfall_26_an_empty_log_votes_with_its_base() -> None:
+def test_voter_with_empty_log_compares_candidates_with_its_base() -> None:
     bench = quiet("abc", "d")
     leader = bench.elect("a")
     for _ in range(3):
@@ -186,7 +186,7 @@ def test_pitfall_26_an_empty_log_votes_with_its_base() -> None:
 
 
 @pytest.mark.parametrize("trial", [True, False])
-def test_pitfall_12_nobody_deposes_a_living_leader(trial: bool) -> None:
+def test_no_vote_is_granted_while_there_is_a_live_leader(trial: bool) -> None:
     bench = led()
     terms = {name: one.raft.term for name, one in bench.all.items()}
     for voter in "ab":
@@ -194,12 +194,12 @@ def test_pitfall_12_nobody_deposes_a_living_leader(trial: bool) -> None:
     assert {name: one.raft.term for name, one in bench.all.items()} == terms
 
 
-def test_thesis_4_2_3_a_leader_may_hand_over_all_the_same() -> None:
+def test_thesis_4_2_3_transfer_gets_votes_despite_a_live_leader() -> None:
     bench = led()
     assert granted(bench, "b", term=2, last_term=1, end=(2, 1), transfer=True)
 
 
-def test_thesis_9_6_a_trial_changes_nothing() -> None:
+def test_thesis_9_6_pre_vote_changes_no_state() -> None:
     bench = quiet()
     before = bench["b"].raft.state
     deadline_ms = bench["b"].raft.next_deadline_ms()
@@ -207,10 +207,12 @@ def test_thesis_9_6_a_trial_changes_nothing() -> None:
     assert answer == VoteAnswer(5, is_trial=True, granted=True)
     assert bench["b"].raft.state == before
     assert bench["b"].raft.next_deadline_ms() == deadline_ms
-    assert granted(bench, "b", term=5, trial=True, candidate="a"), "a trial is no vote"
+    assert granted(bench, "b", term=5, trial=True, candidate="a"), (
+        "a pre-vote must not count as a vote"
+    )
 
 
-def test_thesis_9_6_who_is_cut_off_does_not_raise_its_term() -> None:
+def test_thesis_9_6_disconnected_replica_does_not_raise_its_term() -> None:
     bench = led()
     bench.cut_off = {"c"}
     for _ in range(5):
@@ -228,7 +230,7 @@ def test_thesis_9_6_who_is_cut_off_does_not_raise_its_term() -> None:
     assert bench["c"].raft.leader == "a"
 
 
-def test_a_trial_of_an_old_term_is_told_the_newer_one() -> None:
+def test_stale_pre_vote_is_rejected_with_the_current_term() -> None:
     bench = led()
     answer = ask(bench, "b", term=1, trial=True)
     assert answer == VoteAnswer(1, is_trial=True, granted=False)
@@ -236,7 +238,7 @@ def test_a_trial_of_an_old_term_is_told_the_newer_one() -> None:
     assert bench["c"].raft.term == 7
 
 
-def test_pitfall_09_a_vote_of_another_term_or_kind_does_not_count() -> None:
+def test_vote_from_another_term_or_election_phase_is_ignored() -> None:
     bench = quiet()
     one = bench["a"]
     bench.now_ms += SETTINGS.election_max_ms
@@ -254,12 +256,12 @@ def test_pitfall_09_a_vote_of_another_term_or_kind_does_not_count() -> None:
     assert one.role != "leader"
 
 
-def test_pitfall_22_who_is_no_member_here_is_answered() -> None:
+def test_vote_request_from_a_non_member_is_answered() -> None:
     assert granted(quiet(), "a", term=3, candidate="x", trial=True)
     assert granted(quiet(), "a", term=3, candidate="x")
 
 
-def test_pitfall_19_a_learner_answers_but_never_campaigns() -> None:
+def test_learner_answers_vote_requests_but_never_campaigns() -> None:
     bench = quiet("abc", "d")
     learner = bench["d"]
     assert granted(bench, "d", term=3)
@@ -269,7 +271,7 @@ def test_pitfall_19_a_learner_answers_but_never_campaigns() -> None:
     assert learner.role == "follower"
 
 
-def test_pitfall_14_who_is_refused_draws_its_timeout_anew() -> None:
+def test_rejected_candidate_picks_a_new_random_timeout() -> None:
     bench = quiet()
     bench.cut_off = {"b", "c"}
     waits = set()
@@ -282,7 +284,7 @@ def test_pitfall_14_who_is_refused_draws_its_timeout_anew() -> None:
     assert all(1_000 <= wait <= 2_000 for wait in waits)
 
 
-def test_a_link_that_comes_up_is_asked_once_more() -> None:
+def test_vote_request_is_resent_after_reconnection() -> None:
     bench = quiet()
     bench.cut_off = {"b", "c"}
     bench["a"].time_out()
@@ -293,7 +295,7 @@ def test_a_link_that_comes_up_is_asked_once_more() -> None:
     assert bench["a"].role == "leader"
 
 
-def test_a_candidate_follows_who_was_elected_meanwhile() -> None:
+def test_candidate_follows_the_winner_of_the_election() -> None:
     bench = quiet()
     bench.cut_off = {"b", "c"}
     one: Replica = bench["a"]
@@ -304,12 +306,12 @@ def test_a_candidate_follows_who_was_elected_meanwhile() -> None:
     assert (one.role, one.raft.leader) == ("follower", "b")
 
 
-def test_a_sole_voter_leads_at_once() -> None:
+def test_sole_voter_becomes_leader_immediately() -> None:
     bench = Bench("a")
     assert bench["a"].raft.knows_commit
 
 
-def test_who_is_to_lead_campaigns_at_once_but_deposes_nobody() -> None:
+def test_preferred_leader_campaigns_immediately_but_deposes_no_leader() -> None:
     bench = quiet()
     one, other = bench["a"], bench["b"]
     begin(one)
@@ -326,7 +328,7 @@ def begin(replica: Replica, *, is_first: bool = True) -> None:
     replica.driver.perform(replica.raft.begin_elections(replica.bench.now_ms, is_first=is_first))
 
 
-def test_who_has_the_first_votes_is_elected_without_a_write() -> None:
+def test_first_election_needs_no_state_writes() -> None:
     bench = Bench(first="a")
     bench["b"].hold = bench["c"].hold = True
     begin(bench["a"])
@@ -335,8 +337,8 @@ def test_who_has_the_first_votes_is_elected_without_a_write() -> None:
     assert granted(Bench(first="a"), "b", term=1, candidate="c") is False
 
 
-def test_first_votes_are_asked_for_once_and_never_after_a_restart() -> None:
-    """What it said in the first term may be lost here, and known to others."""
+def test_initial_votes_are_requested_once_and_never_after_a_restart() -> None:
+    """Entries sent in term 1 may have been lost locally but kept by other replicas."""
     bench = Bench(first="a")
     one = bench["a"]
     one.open()
@@ -345,7 +347,7 @@ def test_first_votes_are_asked_for_once_and_never_after_a_restart() -> None:
     assert (one.role, one.raft.term) == ("leader", 2)
 
 
-def test_without_who_has_the_first_votes_others_are_elected() -> None:
+def test_another_replica_is_elected_if_the_preferred_leader_is_down() -> None:
     bench = Bench(first="a")
     bench.cut_off = {"a"}
     begin(bench["b"])
@@ -353,7 +355,7 @@ def test_without_who_has_the_first_votes_others_are_elected() -> None:
     assert (bench["b"].role, bench["b"].raft.term) == ("leader", 2)
 
 
-def test_nobody_calls_an_election_while_others_are_being_made() -> None:
+def test_no_election_starts_while_replicas_are_being_created() -> None:
     bench = quiet()
     one = bench["a"]
     one.raft.call_no_election()
@@ -365,7 +367,7 @@ def test_nobody_calls_an_election_while_others_are_being_made() -> None:
 
 
 def candidate_behind_its_disk(voters: str) -> tuple[Bench, Replica]:
-    """`a` campaigns, and its own vote is not durable yet."""
+    """Return a group in which `a` is a candidate whose own vote is not yet durable."""
     bench = Bench(voters)
     one = bench["a"]
     one.hold = True
@@ -377,7 +379,7 @@ def candidate_behind_its_disk(voters: str) -> tuple[Bench, Replica]:
 
 
 @pytest.mark.parametrize("voters", ["a", "abc"])
-def test_a_candidate_waits_for_its_disk_without_new_terms(voters: str) -> None:
+def test_candidate_does_not_raise_its_term_while_its_disk_is_busy(voters: str) -> None:
     bench, one = candidate_behind_its_disk(voters)
     term = one.raft.term
     for _ in range(3):
@@ -388,7 +390,7 @@ def test_a_candidate_waits_for_its_disk_without_new_terms(voters: str) -> None:
     assert (one.role, one.raft.term) == ("leader", term)
 
 
-def test_behind_a_slow_disk_others_get_the_time_for_theirs() -> None:
+def test_slow_disk_extends_the_election_timeout() -> None:
     bench, one = candidate_behind_its_disk("abc")
     for _ in range(3):
         one.time_out()
@@ -400,7 +402,7 @@ def test_behind_a_slow_disk_others_get_the_time_for_theirs() -> None:
     assert one.role == "leader"
 
 
-def test_a_vote_that_found_no_space_is_not_sent_with_a_later_state() -> None:
+def test_vote_that_hit_a_full_disk_is_not_sent_after_a_later_save() -> None:
     bench = Bench()
     one = bench["a"]
     vote = VoteAnswer(1, is_trial=False, granted=True)

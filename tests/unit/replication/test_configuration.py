@@ -1,4 +1,4 @@
-"""Steps from one configuration to the next, and which one is in force."""
+"""Tests for configuration changes and the configuration history."""
 
 from collections.abc import Callable
 
@@ -10,7 +10,7 @@ from ringlog.storage.state.start_state import StartState
 THREE = Configuration(("a", "b", "c"))
 
 
-def test_a_replacement_is_add_promote_remove() -> None:
+def test_member_is_replaced_by_add_promote_remove() -> None:
     added = THREE.with_learner("d")
     assert added == Configuration(("a", "b", "c"), ("d",))
     promoted = added.promoted("d")
@@ -23,21 +23,21 @@ def test_a_replacement_is_add_promote_remove() -> None:
 @pytest.mark.parametrize(
     ("step", "words"),
     [
-        (lambda c: c.with_learner("a"), "member already"),
-        (lambda c: c.with_learner("d").with_learner("d"), "member already"),
-        (lambda c: c.promoted("a"), "no learner"),
-        (lambda c: c.without("x"), "no member"),
+        (lambda c: c.with_learner("a"), "already a member"),
+        (lambda c: c.with_learner("d").with_learner("d"), "already a member"),
+        (lambda c: c.promoted("a"), "not a learner"),
+        (lambda c: c.without("x"), "not a member"),
         (lambda c: c.without("a").without("b").without("c"), "only voter"),
     ],
 )
-def test_a_step_that_leads_nowhere_is_refused(
+def test_invalid_step_is_rejected(
     step: Callable[[Configuration], Configuration], words: str
 ) -> None:
     with pytest.raises(ChangeRefused, match=words):
         step(THREE)
 
 
-def test_a_configuration_reads_back() -> None:
+def test_configuration_round_trips() -> None:
     configuration = Configuration(("a", "b"), ("l",))
     assert Configuration.decode(configuration.encode()) == configuration
     start = StartState(configuration=("a",), learners=("b",))
@@ -45,7 +45,7 @@ def test_a_configuration_reads_back() -> None:
     assert Configuration.at_base(None) == Configuration()
 
 
-def test_pitfall_20_the_last_one_appended_is_in_force_and_rolled_back_with_its_entry() -> None:
+def test_configuration_applies_on_append_and_rolls_back_on_truncation() -> None:
     history = History(THREE)
     added = THREE.with_learner("d")
     history.append(4, added)
@@ -56,7 +56,7 @@ def test_pitfall_20_the_last_one_appended_is_in_force_and_rolled_back_with_its_e
     assert (history.current, history.is_pending) == (THREE, False)
 
 
-def test_one_that_is_committed_stays_and_the_ones_before_it_are_forgotten() -> None:
+def test_commit_drops_earlier_configurations() -> None:
     history = History(THREE)
     history.append(4, THREE.with_learner("d"))
     history.commit(4)
@@ -68,7 +68,7 @@ def test_one_that_is_committed_stays_and_the_ones_before_it_are_forgotten() -> N
     assert history.current.learners == ("d",)
 
 
-def test_pitfall_22_who_an_uncommitted_entry_removes_may_still_campaign() -> None:
+def test_voter_may_campaign_while_its_removal_is_uncommitted() -> None:
     history = History(THREE)
     history.append(4, THREE.without("a"))
     assert history.may_campaign("a")
@@ -77,7 +77,7 @@ def test_pitfall_22_who_an_uncommitted_entry_removes_may_still_campaign() -> Non
     assert history.may_campaign("b")
 
 
-def test_pitfall_19_a_learner_may_not_campaign_but_one_being_promoted_may() -> None:
+def test_learner_may_campaign_only_once_its_promotion_is_appended() -> None:
     history = History(THREE.with_learner("d"))
     assert not history.may_campaign("d")
     history.append(4, history.current.promoted("d"))

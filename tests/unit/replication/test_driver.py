@@ -1,4 +1,4 @@
-"""Durable before sent: what moves the commit position, and what never does."""
+"""Tests for the driver's ordering of disk writes, commits and messages."""
 
 import random
 from collections.abc import Callable
@@ -35,7 +35,7 @@ Done = Callable[[LogJob, Exception | None], None]
 
 
 class World:
-    """Disk and owner of one driver; jobs wait until `finish`."""
+    """Fake disk, group and owner for one driver. Jobs wait until `finish` is called."""
 
     def __init__(self, *, flushed: bool = True) -> None:
         root = MemoryDirectory()
@@ -119,7 +119,7 @@ class World:
     # -- steps
 
     def finish(self, error: Exception | None = None) -> bool:
-        """End the job under way; says whether it was flushed."""
+        """Complete the job in flight and return whether it was flushed."""
         job, on_done, sync = self.jobs.pop(0)
         if error is None:
             job.write()
@@ -130,7 +130,7 @@ class World:
         return sync
 
     def begin(self) -> "World":
-        """Start, and commit the opening."""
+        """Start the driver and commit the term-start entry."""
         self.driver.start(0)
         state, saved = self.saves.pop()
         save_raft_state(self.directory, state, seed=IDENTITY.checksum_seed)
@@ -150,11 +150,11 @@ def at(offset: int, own: int = 1) -> Position:
 
 
 def facts(world: World) -> tuple[bool, bool]:
-    """Whether it leads, and whether it knows its commit position."""
+    """Return the driver's `leads` and `knows_commit` properties."""
     return world.driver.leads, world.driver.knows_commit
 
 
-def test_the_opening_waits_for_the_term_to_be_stored() -> None:
+def test_term_start_entry_waits_until_the_term_is_saved() -> None:
     world = World()
     world.driver.start(0)
     assert world.jobs == []
@@ -166,7 +166,7 @@ def test_the_opening_waits_for_the_term_to_be_stored() -> None:
     assert world.told == [("committed", at(0))]
 
 
-def test_a_commit_comes_with_the_end_of_a_job_and_never_with_an_append() -> None:
+def test_commit_advances_on_job_completion_and_never_on_append() -> None:
     world = World().begin()
     assert world.append() == 0
     assert world.told == []
@@ -175,7 +175,7 @@ def test_a_commit_comes_with_the_end_of_a_job_and_never_with_an_append() -> None
     assert world.told == [("released", len(BATCH)), ("committed", at(1))]
 
 
-def test_one_job_at_a_time_carries_all_that_came_meanwhile() -> None:
+def test_appends_during_a_job_are_grouped_into_the_next_job() -> None:
     world = World().begin()
     for _ in range(3):
         world.append()
@@ -188,7 +188,7 @@ def test_one_job_at_a_time_carries_all_that_came_meanwhile() -> None:
     assert world.jobs == []
 
 
-def test_a_weak_policy_commits_what_is_written_but_flushes_its_own_entries() -> None:
+def test_weak_flush_policy_commits_on_write_but_flushes_control_entries() -> None:
     world = World(flushed=False)
     world.driver.start(0)
     world.saves.pop()[1](None)
@@ -204,7 +204,7 @@ def test_a_weak_policy_commits_what_is_written_but_flushes_its_own_entries() -> 
     assert world.jobs == [], "nothing was left to flush"
 
 
-def test_a_sync_asked_for_while_a_job_runs_is_not_lost() -> None:
+def test_sync_requested_during_a_job_is_not_lost() -> None:
     world = World(flushed=False)
     world.driver.start(0)
     world.saves.pop()[1](None)
@@ -216,7 +216,7 @@ def test_a_sync_asked_for_while_a_job_runs_is_not_lost() -> None:
     assert world.log.durable == at(1)
 
 
-def test_a_log_start_moves_once_committed_and_is_told_once_durable() -> None:
+def test_log_start_moves_on_commit_and_is_reported_when_durable() -> None:
     world = World().begin()
     world.append()
     world.append()
@@ -233,7 +233,7 @@ def test_a_log_start_moves_once_committed_and_is_told_once_durable() -> None:
     assert world.told[1:] == [("log start", 1)]
 
 
-def test_own_entries_commit_again_after_a_restart_and_undo_nothing() -> None:
+def test_recommitting_control_entries_after_a_restart_undoes_nothing() -> None:
     world = World().begin()
     for _ in range(3):
         world.append()
@@ -247,7 +247,7 @@ def test_own_entries_commit_again_after_a_restart_and_undo_nothing() -> None:
     assert world.log.log_start == 2
 
 
-def test_after_a_failed_job_nothing_commits_and_nothing_is_stored() -> None:
+def test_nothing_is_committed_or_stored_after_a_failed_job() -> None:
     world = World().begin()
     world.append()
     world.append()
@@ -262,7 +262,7 @@ def test_after_a_failed_job_nothing_commits_and_nothing_is_stored() -> None:
     assert released == 2 * len(BATCH)
 
 
-def test_a_term_that_cannot_be_stored_is_a_failure() -> None:
+def test_failure_to_save_the_term_is_a_storage_failure() -> None:
     world = World()
     world.driver.start(0)
     world.saves.pop()[1](LogDirFailed("no"))
@@ -270,7 +270,7 @@ def test_a_term_that_cannot_be_stored_is_a_failure() -> None:
     assert not world.driver.leads
 
 
-def test_a_full_disk_keeps_the_job_for_a_retry_in_order() -> None:
+def test_job_is_retried_in_order_after_a_full_disk() -> None:
     world = World().begin()
     world.append()
     job = world.jobs[0][0]
@@ -287,7 +287,7 @@ def test_a_full_disk_keeps_the_job_for_a_retry_in_order() -> None:
     assert world.driver.committed == at(2)
 
 
-def test_an_abandoned_driver_gives_its_bytes_back_and_stores_nothing_more() -> None:
+def test_abandoned_driver_releases_memory_and_stops_writing() -> None:
     world = World().begin()
     idle: list[bool] = []
     world.append()
@@ -302,7 +302,7 @@ def test_an_abandoned_driver_gives_its_bytes_back_and_stores_nothing_more() -> N
     assert released == 2 * len(BATCH)
 
 
-def test_an_abandoned_job_that_waits_for_space_is_given_up() -> None:
+def test_abandon_drops_a_job_that_waits_for_space() -> None:
     world = World().begin()
     idle: list[bool] = []
     world.append()
@@ -314,7 +314,7 @@ def test_an_abandoned_job_that_waits_for_space_is_given_up() -> None:
     assert world.jobs == []
 
 
-def test_idleness_is_told_once_nothing_is_pending() -> None:
+def test_idle_callback_runs_when_nothing_is_pending() -> None:
     world = World().begin()
     idle: list[bool] = []
     world.append()
@@ -329,7 +329,7 @@ def test_idleness_is_told_once_nothing_is_pending() -> None:
     assert idle == [True]
 
 
-def test_a_state_on_its_way_to_the_disk_is_waited_for_like_a_job() -> None:
+def test_idle_callback_waits_for_a_state_save_in_flight() -> None:
     world = World()
     idle: list[str] = []
     world.driver.start(0)
@@ -337,12 +337,12 @@ def test_a_state_on_its_way_to_the_disk_is_waited_for_like_a_job() -> None:
     world.driver.when_idle(lambda: idle.append("idle"))
     assert idle == [], "raft-state is being replaced: the directory must stay where it is"
     saved(None)
-    assert idle == [], "the opening is pending"
+    assert idle == [], "the term-start entry is pending"
     world.finish()
     assert idle == ["idle"]
 
 
-def test_an_abandoned_driver_is_idle_once_its_state_is_saved_and_saves_no_other() -> None:
+def test_abandoned_driver_finishes_its_state_save_and_starts_no_other() -> None:
     world = World()
     idle: list[str] = []
     world.driver.start(0)
@@ -356,7 +356,7 @@ def test_an_abandoned_driver_is_idle_once_its_state_is_saved_and_saves_no_other(
     assert world.saves == [], "the directory may be another topic's by now"
 
 
-def test_a_failed_save_leaves_a_job_in_flight_that_is_waited_for() -> None:
+def test_idle_callback_waits_for_the_job_in_flight_after_a_failed_save() -> None:
     world = World().begin()
     idle: list[str] = []
     world.append()
@@ -369,7 +369,7 @@ def test_a_failed_save_leaves_a_job_in_flight_that_is_waited_for() -> None:
     assert idle == ["idle"]
 
 
-def test_a_close_job_is_the_last_one() -> None:
+def test_no_job_follows_the_close_job() -> None:
     world = World().begin()
     world.append()
     world.finish()
@@ -378,7 +378,7 @@ def test_a_close_job_is_the_last_one() -> None:
     assert world.jobs == []
 
 
-def test_only_a_leader_appends_and_never_above_the_high_watermark() -> None:
+def test_only_leader_appends_and_log_start_cannot_pass_the_high_watermark() -> None:
     world = World()
     with pytest.raises(AssertionError, match="only a leader"):
         world.driver.append(BATCH, read_header(BATCH), 0)
@@ -387,7 +387,7 @@ def test_only_a_leader_appends_and_never_above_the_high_watermark() -> None:
         world.driver.propose_log_start(Offset(1))
 
 
-def test_what_is_stored_is_told_with_the_end_of_each_job() -> None:
+def test_stored_position_is_reported_after_each_job() -> None:
     world = World().begin()
     world.stored.clear()
     world.append()
@@ -400,7 +400,7 @@ def test_what_is_stored_is_told_with_the_end_of_each_job() -> None:
     assert world.stored == [at(1), at(2)]
 
 
-def test_a_deadline_is_told_only_when_it_is_another() -> None:
+def test_deadline_is_reported_only_when_it_changes() -> None:
     bench = Bench("abc")
     one = bench.elect("a")
     one.deadlines.clear()
@@ -410,20 +410,20 @@ def test_a_deadline_is_told_only_when_it_is_another() -> None:
     bench.pass_time(400)
     assert len(set(one.deadlines)) == len(one.deadlines) > 0
     assert one.deadlines[-1] == one.raft.next_deadline_ms()
-    assert World().begin().deadlines[-1] is None, "a sole voter waits for nobody"
+    assert World().begin().deadlines[-1] is None, "a sole voter needs no timer"
 
 
-# -- with others -----------------------------------------------------------------------------
+# -- with several replicas -------------------------------------------------------------------
 
 
-def test_d6_a_message_waits_for_every_state_that_was_asked_for_before_it() -> None:
+def test_message_waits_for_all_earlier_state_saves() -> None:
     bench = Bench()
     one = bench["a"]
     one.hold = True
     vote = VoteAnswer(1, is_trial=False, granted=True)
     first, second = RaftState(term=LeaderEpoch(1)), RaftState(term=LeaderEpoch(2))
     one.driver.perform([Send("b", vote)])
-    assert len(bench.wires) == 1, "no state is on its way"
+    assert len(bench.wires) == 1, "no state save is in flight"
     one.driver.perform([SaveState(first), Send("b", vote), SaveState(second), Send("c", vote)])
     one.driver.perform([Send("d", vote)])
     assert len(bench.wires) == 1
@@ -433,7 +433,7 @@ def test_d6_a_message_waits_for_every_state_that_was_asked_for_before_it() -> No
     assert [sent.to for sent in bench.wires] == ["b", "b", "c", "d"]
 
 
-def test_d6_states_asked_for_meanwhile_are_saved_as_one() -> None:
+def test_state_saves_requested_during_a_save_are_coalesced() -> None:
     one = Bench()["a"]
     one.hold = True
     for term in (1, 2, 3):
@@ -445,7 +445,7 @@ def test_d6_states_asked_for_meanwhile_are_saved_as_one() -> None:
     assert state.term == 3
 
 
-def test_d7_a_job_of_before_a_reset_stores_nothing_behind_it() -> None:
+def test_job_started_before_a_reset_does_not_report_a_stored_position() -> None:
     bench = Bench("abc")
     one = bench["a"]
     one.hold = True
@@ -460,7 +460,7 @@ def test_d7_a_job_of_before_a_reset_stores_nothing_behind_it() -> None:
     assert told == [at(5, 2)]
 
 
-def test_a_log_start_that_comes_with_a_reset_is_told_as_such() -> None:
+def test_log_start_from_a_reset_is_reported_with_by_reset() -> None:
     bench = Bench("abc")
     one = bench["a"]
     one.hold = True
@@ -478,7 +478,7 @@ def test_a_log_start_that_comes_with_a_reset_is_told_as_such() -> None:
     assert told == [(5, True)]
 
 
-def test_a_batch_that_cannot_be_read_for_a_follower_is_damage() -> None:
+def test_unreadable_batch_for_a_follower_is_reported_as_damage() -> None:
     bench = Bench("abc")
     one = bench.elect("a")
     one.append()

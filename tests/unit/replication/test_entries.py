@@ -1,4 +1,4 @@
-"""Bodies of own entries."""
+"""Tests for the encoding of LOG_START control entries."""
 
 import pytest
 
@@ -8,16 +8,16 @@ from ringlog.storage.types import Offset
 
 
 @pytest.mark.parametrize("offset", [0, 1, 2**63 - 1])
-def test_a_log_start_comes_back(offset: int) -> None:
+def test_log_start_round_trips(offset: int) -> None:
     assert decode_log_start(encode_log_start(Offset(offset))) == offset
 
 
-def test_the_bytes_are_those_documented() -> None:
+def test_encoding_matches_the_documented_layout() -> None:
     assert encode_log_start(Offset(258)) == bytes.fromhex("01" + "0000000000000102")
 
 
 @pytest.mark.parametrize("body", [b"", b"\x01", b"\x02" + bytes(8), b"\x01" + bytes(9)])
-def test_another_format_is_refused_with_the_way_out(body: bytes) -> None:
+def test_unknown_format_is_rejected_with_a_hint(body: bytes) -> None:
     with pytest.raises(WrongDirectory) as caught:
         decode_log_start(body)
     assert "newer" in caught.value.hint

@@ -1,4 +1,4 @@
-"""The newest batches in memory."""
+"""Tests for the in-memory cache of a log's newest batches."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from ringlog.storage.types import Offset
 
 
 def tail(*sizes: int) -> Tail:
-    """Batches of ten offsets each, from 100 on, with the sizes given."""
+    """Return a cache with batches of the given sizes and ten offsets each, from offset 100."""
     kept = Tail(TailBudget())
     for i, size in enumerate(sizes):
         kept.add(Offset(100 + 10 * i), Offset(110 + 10 * i), bytes([i]) * size)
@@ -19,7 +19,7 @@ def ends(kept: Tail, begin: int, limit: int = 1_000, max_bytes: int = 1_000) -> 
     return found and (found[0], [batch[0] for batch in found[1]])
 
 
-def test_what_fits_is_taken_and_one_batch_always() -> None:
+def test_read_respects_max_bytes_but_returns_at_least_one_batch() -> None:
     kept = tail(5, 5, 50)
     assert ends(kept, 100) == (130, [0, 1, 2])
     assert ends(kept, 110) == (130, [1, 2])
@@ -29,18 +29,18 @@ def test_what_fits_is_taken_and_one_batch_always() -> None:
     assert ends(kept, 130) == (130, [])
 
 
-def test_a_limit_is_never_passed() -> None:
+def test_read_stops_at_the_offset_limit() -> None:
     kept = tail(5, 5, 5)
     assert ends(kept, 100, limit=120) == (120, [0, 1])
     assert ends(kept, 100, limit=100) == (100, [])
 
 
-def test_what_is_older_has_to_be_read() -> None:
+def test_read_before_the_cached_range_returns_none() -> None:
     assert ends(tail(5), 90) is None
     assert ends(Tail(TailBudget()), 100) is None
 
 
-def test_a_cut_drops_the_end() -> None:
+def test_truncate_drops_the_newest_batches() -> None:
     kept = tail(5, 5, 5)
     kept.cut(Offset(110))
     assert ends(kept, 100) == (110, [0])
@@ -57,7 +57,7 @@ def forget(kept: Tail, keep_from: int, written: int, cap_bytes: int = 1_000) -> 
     return found[1] if found else []
 
 
-def test_only_what_is_written_and_known_everywhere_is_forgotten() -> None:
+def test_trim_evicts_only_written_and_replicated_batches() -> None:
     assert forget(tail(5, 5, 5), 120, 130) == [2]
     assert forget(tail(5, 5, 5), 119, 130) == [1, 2]
     assert forget(tail(5, 5, 5), 130, 110) == [1, 2]
@@ -65,11 +65,11 @@ def test_only_what_is_written_and_known_everywhere_is_forgotten() -> None:
     assert forget(tail(5, 5, 5), 100, 130) == [0, 1, 2]
 
 
-def test_over_the_cap_written_batches_go_whoever_needs_them() -> None:
+def test_written_batches_over_the_cap_are_evicted_even_if_needed() -> None:
     assert forget(tail(5, 5, 5), 100, 130, cap_bytes=10) == [1, 2]
     assert forget(tail(5, 5, 5), 100, 100, cap_bytes=0) == [0, 1, 2], "not written"
 
 
-def test_a_hole_is_our_bug() -> None:
-    with pytest.raises(AssertionError, match="TL1"):
+def test_gap_between_batches_fails_an_assertion() -> None:
+    with pytest.raises(AssertionError, match="gap in the entry cache"):
         tail(5).add(Offset(120), Offset(130), b"x")

@@ -1,4 +1,4 @@
-"""What an append, a heartbeat and a reset do to a follower."""
+"""Tests for the follower's handling of appends, heartbeats and resets."""
 
 import pytest
 
@@ -33,7 +33,7 @@ def test_section_5_3_entries_are_appended_and_acked_once_durable() -> None:
     assert one.answer() == Accepted(3, at(1, 1), 0)
 
 
-def test_pitfall_11_nothing_is_said_in_a_term_that_is_not_durable() -> None:
+def test_no_response_is_sent_until_the_new_term_is_durable() -> None:
     one = Following()
     one.one.hold = True
     one.append((0, 0), 0, (0, 0))
@@ -42,7 +42,7 @@ def test_pitfall_11_nothing_is_said_in_a_term_that_is_not_durable() -> None:
     assert one.answer() == Accepted(3, at(0, 0), 0)
 
 
-def test_section_5_3_another_term_at_the_same_position_truncates() -> None:
+def test_section_5_3_conflicting_term_truncates_the_log() -> None:
     one = filled()
     one.append((2, 1), 1, (3, 2), opening(2, 3), payload=(ONE,))
     assert one.log == "[1]11[3]3"
@@ -50,19 +50,19 @@ def test_section_5_3_another_term_at_the_same_position_truncates() -> None:
     assert one.one.cuts == [at(2, 1)]
 
 
-def test_a_cut_between_own_entries_of_one_offset() -> None:
+def test_truncation_between_control_entries_at_the_same_offset() -> None:
     one = filled()
     one.append((2, 2), 2, (2, 3), opening(2, 3))
     assert one.log == "[1]11[2][3]"
 
 
-def test_pitfall_05_a_late_shorter_append_cuts_nothing() -> None:
+def test_late_shorter_append_truncates_nothing() -> None:
     one = filled()
     one.append((0, 0), 0, (2, 1), opening(0, 1), payload=(ONE, ONE))
     assert one.log == "[1]11[2][2]2"
 
 
-def test_pitfall_06_an_ack_says_what_was_verified_not_the_log_end() -> None:
+def test_ack_reports_the_verified_position_not_the_log_end() -> None:
     one = filled()
     one.append((0, 0), 0, (2, 1), opening(0, 1), payload=(ONE, ONE))
     assert one.stored() == (2, 1)
@@ -70,7 +70,7 @@ def test_pitfall_06_an_ack_says_what_was_verified_not_the_log_end() -> None:
     assert one.stored() == (2, 1)
 
 
-def test_verified_is_forgotten_with_the_term() -> None:
+def test_verified_position_is_reset_in_a_new_term() -> None:
     one = filled()
     one.append((3, 3), 2, (3, 3), term=3)
     assert one.stored() == (3, 3)
@@ -78,7 +78,7 @@ def test_verified_is_forgotten_with_the_term() -> None:
     assert one.stored() == (2, 1)
 
 
-def test_pitfall_07_the_commit_never_passes_what_was_verified() -> None:
+def test_commit_never_passes_the_verified_position() -> None:
     one = filled()
     one.append((2, 1), 1, (2, 1), commit=(9, 9))
     assert one.one.raft.committed == at(2, 1)
@@ -88,7 +88,7 @@ def test_pitfall_07_the_commit_never_passes_what_was_verified() -> None:
     assert one.one.raft.committed == at(2, 1)
 
 
-def test_pitfall_08_a_flush_of_what_was_cut_acks_nothing_of_what_took_its_place() -> None:
+def test_flush_of_truncated_entries_does_not_ack_their_replacements() -> None:
     one = Following()
     one.append((0, 0), 0, (0, 1), opening(0, 1), term=1)
     one.one.hold = True
@@ -114,7 +114,7 @@ def test_pitfall_08_a_flush_of_what_was_cut_acks_nothing_of_what_took_its_place(
         ((1, 9), 1, (0, 0), 0),
     ],
 )
-def test_pitfall_09_a_refusal_says_where_to_go_on(
+def test_rejection_includes_a_retry_hint(
     previous: Place, previous_term: int, hint: Place, hint_term: int
 ) -> None:
     one = filled()
@@ -125,7 +125,7 @@ def test_pitfall_09_a_refusal_says_where_to_go_on(
     assert one.log == "[1]11[2][2]2"
 
 
-def test_a_hint_is_never_below_the_commit_position() -> None:
+def test_retry_hint_is_never_below_the_commit_position() -> None:
     one = filled()
     one.append((2, 1), 1, (2, 1), commit=(2, 1))
     one.append((3, 3), 1, (3, 3))
@@ -134,7 +134,7 @@ def test_a_hint_is_never_below_the_commit_position() -> None:
     assert (answer.hint, answer.hint_term) == (at(2, 1), 1)
 
 
-def test_pitfall_04_previous_is_a_position_not_an_offset() -> None:
+def test_previous_is_compared_as_a_position_not_an_offset() -> None:
     one = filled()
     one.append((2, 3), 1, (2, 3), term=9)
     assert isinstance(one.answer(), Refused)
@@ -142,7 +142,7 @@ def test_pitfall_04_previous_is_a_position_not_an_offset() -> None:
     assert isinstance(one.answer(), Accepted)
 
 
-def test_pitfall_17_a_committed_entry_is_never_cut() -> None:
+def test_committed_entry_is_never_truncated() -> None:
     one = filled()
     one.append((3, 3), 2, (3, 3), commit=(3, 3))
     with pytest.raises(BadMessage, match="contradicts"):
@@ -150,34 +150,34 @@ def test_pitfall_17_a_committed_entry_is_never_cut() -> None:
     assert one.log == "[1]11[2][2]2"
 
 
-def test_pitfall_10_the_term_is_taken_first_and_only_its_own_leader_truncates() -> None:
+def test_only_the_leader_of_the_current_term_can_truncate() -> None:
     one = filled()
-    # A leader of an earlier term has another entry where this log has one of term 2.
+    # The stale leader's entry conflicts with a local entry of term 2.
     one.append((2, 1), 1, (2, 2), opening(2, 1), term=1)
     assert (one.log, one.one.raft.term) == ("[1]11[2][2]2", 2)
     one.one.hold = True
     one.append((2, 1), 1, (2, 2), opening(2, 3), term=3)
     assert one.log == "[1]11[3]"
-    assert one.bench.wires == [], "nothing is said before the term is durable"
+    assert one.bench.wires == [], "nothing is sent before the term is durable"
     one.one.flush()
     assert {sent.message.term for sent in one.bench.wires} == {3}
 
 
-def test_section_5_5_an_append_that_comes_twice_is_acked_twice_and_changes_nothing() -> None:
+def test_section_5_5_duplicate_append_is_acked_again_and_changes_nothing() -> None:
     one = filled()
     for _ in range(2):
         one.append((3, 3), 2, (4, 3), payload=(ONE,), term=2)
         assert (one.log, one.stored()) == ("[1]11[2][2]22", (4, 3))
 
 
-def test_a_second_leader_in_a_term_is_nobody_who_keeps_the_rules() -> None:
+def test_second_leader_in_a_term_is_a_protocol_violation() -> None:
     one = filled()
     one.append((3, 3), 2, (3, 3))
     with pytest.raises(BadMessage, match="second leader"):
         one.hear(Heartbeat(3, at(0, 0)), sender="c")
 
 
-def test_section_5_1_a_leader_of_an_earlier_term_is_told_so() -> None:
+def test_section_5_1_stale_leader_is_sent_the_current_term() -> None:
     one = filled()
     one.append((3, 3), 2, (3, 3), term=1)
     answer = one.answer()
@@ -187,14 +187,14 @@ def test_section_5_1_a_leader_of_an_earlier_term_is_told_so() -> None:
     assert one.answer().term == 2
 
 
-def test_a_heartbeat_is_answered_with_what_is_stored() -> None:
+def test_heartbeat_response_reports_the_stored_position() -> None:
     one = filled()
     one.hear(Heartbeat(2, at(2, 1)))
     assert one.answer() == HeartbeatAnswer(2, at(3, 3), 0)
     assert one.one.raft.committed == at(2, 1)
 
 
-def test_the_answer_to_a_heartbeat_follows_what_is_stored_and_asked() -> None:
+def test_heartbeat_response_tracks_the_stored_position_and_round() -> None:
     one = filled()
     said = []
 
@@ -215,7 +215,7 @@ def test_the_answer_to_a_heartbeat_follows_what_is_stored_and_asked() -> None:
     assert said == [((3, 3), 0), ((3, 3), 0), ((3, 3), 1), ((3, 3), 1), ((4, 3), 1)]
 
 
-def test_what_is_committed_before_it_is_written_is_not_kept_in_memory_for_good() -> None:
+def test_batch_committed_before_it_is_written_is_evicted_later() -> None:
     one = filled()
     tail = one.one.raft.view._tail
     one.one.hold = True
@@ -226,7 +226,7 @@ def test_what_is_committed_before_it_is_written_is_not_kept_in_memory_for_good()
     assert tail.size_bytes == 0
 
 
-def test_a_heartbeat_commits_what_an_append_overtaken_by_it_brought() -> None:
+def test_heartbeat_commits_entries_of_an_append_that_it_overtook() -> None:
     one = filled()
     one.hear(Heartbeat(2, at(4, 3)))
     assert one.one.raft.committed == at(3, 3)
@@ -235,7 +235,7 @@ def test_a_heartbeat_commits_what_an_append_overtaken_by_it_brought() -> None:
     assert one.one.raft.committed == at(4, 3)
 
 
-def test_pitfall_20_a_configuration_holds_from_its_append_and_goes_with_it() -> None:
+def test_configuration_applies_on_append_and_rolls_back_on_truncation() -> None:
     one = filled()
     added = Configuration(("a", "b", "c"), ("d",))
     sent = OwnRow(3, 2, EntryKind.CONFIGURATION, added.encode())
@@ -255,7 +255,7 @@ START = StartState(
 )
 
 
-def test_a_blank_replica_asks_for_a_reset_and_is_one_that_learns() -> None:
+def test_blank_replica_requests_a_reset_and_becomes_a_learner() -> None:
     one = Following(blank=True)
     one.append((0, 0), 0, (0, 1), opening(0, 3))
     answer = one.answer()
@@ -269,7 +269,7 @@ def test_a_blank_replica_asks_for_a_reset_and_is_one_that_learns() -> None:
     assert one.stored() == (6, 3)
 
 
-def test_pitfall_26_a_reset_is_acked_once_durable() -> None:
+def test_reset_is_acked_only_after_it_is_durable() -> None:
     one = Following(blank=True)
     one.append((0, 0), 0, (0, 0))
     one.one.hold = True
@@ -281,7 +281,7 @@ def test_pitfall_26_a_reset_is_acked_once_durable() -> None:
     assert one.stored() == (6, 3)
 
 
-def test_a_reset_of_a_follower_below_the_log_start_drops_its_log() -> None:
+def test_reset_drops_a_log_that_ends_below_the_new_base() -> None:
     one = filled()
     one.hear(Reset(3), encode_start(START))
     assert one.one.log.base == one.one.log.end == at(5, 2)
@@ -293,7 +293,7 @@ def test_a_reset_of_a_follower_below_the_log_start_drops_its_log() -> None:
     ("base", "own", "term_before", "is_kept"),
     [(3, 3, 2, True), (2, 1, 1, True), (2, 1, 2, False), (3, 2, 2, False), (4, 3, 2, False)],
 )
-def test_pitfall_26_a_reset_to_what_is_held_is_only_acked(
+def test_reset_to_a_matching_position_keeps_the_log(
     base: int, own: int, term_before: int, is_kept: bool
 ) -> None:
     one = filled()
@@ -309,7 +309,7 @@ def test_pitfall_26_a_reset_to_what_is_held_is_only_acked(
     assert one.stored() == (base, own)
 
 
-def test_pitfall_26_a_late_reset_below_the_commit_position_is_only_acked() -> None:
+def test_late_reset_below_the_commit_position_keeps_the_log() -> None:
     one = filled()
     one.append((3, 3), 2, (3, 3), commit=(3, 3))
     start = StartState(base_offset=Offset(1), base_own=9, configuration=("a",), log_start=Offset(1))
@@ -318,18 +318,18 @@ def test_pitfall_26_a_late_reset_below_the_commit_position_is_only_acked() -> No
     assert isinstance(one.answer(), Accepted)
 
 
-def test_entries_below_the_base_are_passed_over() -> None:
+def test_entries_below_the_base_are_skipped() -> None:
     one = Following(blank=True)
     one.hear(Reset(3), encode_start(START))
     one.append((4, 2), 2, (6, 3), opening(5, 3), payload=(ONE, ONE))
     assert one.stored() == (6, 3)
     one.append((3, 1), 1, (4, 1), payload=(ONE,))
     assert one.stored() == (6, 3)
-    with pytest.raises(BadMessage, match="over the base"):
+    with pytest.raises(BadMessage, match="straddles the base"):
         one.append((4, 2), 2, (6, 2), payload=(TWO,))
 
 
-def test_previous_with_fewer_own_entries_than_the_base_is_no_place_in_this_log() -> None:
+def test_previous_with_fewer_control_entries_than_the_base_does_not_match() -> None:
     one = Following(blank=True)
     one.hear(Reset(3), encode_start(START))
     one.append((5, 2), 2, (7, 3), opening(5, 3), payload=(ONE, ONE))
@@ -340,7 +340,7 @@ def test_previous_with_fewer_own_entries_than_the_base_is_no_place_in_this_log()
 
 
 def quarantined() -> Following:
-    """`b` led nobody in term 2 and has lost its log."""
+    """Return follower `b` after it has lost its log in term 2."""
     one = filled()
     marks = DurableMarks.open(one.one.root)
     quarantine_partition(one.one.directory, marks, IDENTITY)
@@ -349,9 +349,7 @@ def quarantined() -> Following:
     return one
 
 
-def test_pitfall_30_quarantine_no_vote_until_the_leader_s_commit_is_held_in_its_present_life() -> (
-    None
-):
+def test_restriction_lasts_until_the_current_incarnation_reaches_the_commit() -> None:
     one = quarantined()
     raft = one.one.raft
     assert (raft.state.life, raft.state.no_vote_up_to) == (1, 2)
@@ -359,13 +357,13 @@ def test_pitfall_30_quarantine_no_vote_until_the_leader_s_commit_is_held_in_its_
     one.hear(Reset(3), encode_start(start))
     one.append((0, 0), 0, (2, 1), opening(0, 1), payload=(ONE, ONE), term=3, commit=(2, 1))
     one.hear(LifeKnown(3, at(2, 1), 1))
-    assert raft.state.no_vote_up_to == 2, "the leader has not committed its opening"
+    assert raft.state.no_vote_up_to == 2, "the term-start entry is not committed"
     one.append((2, 1), 1, (2, 2), opening(2, 3), term=3, commit=(2, 2))
-    assert raft.state.no_vote_up_to == 2, "the leader has not named its life"
+    assert raft.state.no_vote_up_to == 2, "no LifeKnown has arrived"
     one.hear(LifeKnown(3, at(2, 2), 0))
-    assert raft.state.no_vote_up_to == 2, "it has named an earlier one"
+    assert raft.state.no_vote_up_to == 2, "LifeKnown named an earlier incarnation"
     one.hear(LifeKnown(3, at(3, 2), 1))
-    assert raft.state.no_vote_up_to == 2, "the leader has committed more than is held here"
+    assert raft.state.no_vote_up_to == 2, "the follower has not reached the commit position"
     one.append((2, 2), 3, (3, 2), payload=(ONE,))
     assert raft.state.no_vote_up_to == -1
     assert one.stored() == (3, 2)
@@ -373,7 +371,7 @@ def test_pitfall_30_quarantine_no_vote_until_the_leader_s_commit_is_held_in_its_
     assert {(ack.life, ack.may_vote) for ack in acks} == {(1, False)}
 
 
-def test_pitfall_30_quarantine_what_is_held_but_not_flushed_gives_no_vote_back() -> None:
+def test_unflushed_entries_do_not_end_the_restriction() -> None:
     one = quarantined()
     one.hear(Reset(3), encode_start(StartState(configuration=("a", "b", "c"))))
     one.one.hold = True
@@ -385,7 +383,7 @@ def test_pitfall_30_quarantine_what_is_held_but_not_flushed_gives_no_vote_back()
     assert one.one.raft.state.no_vote_up_to == -1
 
 
-def test_pitfall_30_quarantine_what_was_named_first_is_enough_however_fast_the_group_is() -> None:
+def test_first_catch_up_target_is_kept_when_the_commit_moves_on() -> None:
     one = quarantined()
     one.hear(Reset(3), encode_start(StartState(configuration=("a", "b", "c"))))
     one.append((0, 0), 0, (0, 1), opening(0, 3))
@@ -399,7 +397,7 @@ def test_pitfall_30_quarantine_what_was_named_first_is_enough_however_fast_the_g
     assert one.one.raft.state.no_vote_up_to == -1
 
 
-def test_the_death_of_the_leader_starts_elections_one_after_the_other() -> None:
+def test_leader_failure_starts_staggered_elections() -> None:
     waits = {}
     for name in "bc":
         bench = Bench("abc")
@@ -412,7 +410,7 @@ def test_the_death_of_the_leader_starts_elections_one_after_the_other() -> None:
     assert waits == {"b": 0, "c": SETTINGS.rank_step_ms}
 
 
-def test_the_death_of_somebody_else_starts_nothing() -> None:
+def test_failure_of_another_follower_starts_no_election() -> None:
     bench = Bench("abc")
     bench.elect("a")
     before = bench["b"].raft.next_deadline_ms()
@@ -420,7 +418,7 @@ def test_the_death_of_somebody_else_starts_nothing() -> None:
     assert bench["b"].raft.next_deadline_ms() == before
 
 
-def test_a_leader_that_is_back_before_the_attempt_stays() -> None:
+def test_leader_that_returns_before_the_election_is_kept() -> None:
     bench = Bench("abc")
     bench.elect("a")
     bench["c"].peer("a", is_up=False)
@@ -429,13 +427,13 @@ def test_a_leader_that_is_back_before_the_attempt_stays() -> None:
     assert (bench["c"].role, bench["a"].role) == ("follower", "leader")
 
 
-def test_thesis_3_10_a_follower_that_is_told_campaigns_at_once() -> None:
+def test_thesis_3_10_timeout_now_starts_an_election_immediately() -> None:
     one = filled()
     one.hear(TimeoutNow(2))
     assert one.one.role == "candidate by transfer"
 
 
-def test_pitfall_30_quarantine_a_follower_that_may_not_vote_does_not_even_then() -> None:
+def test_restricted_follower_does_not_campaign_on_timeout_now() -> None:
     one = quarantined()
     one.hear(TimeoutNow(2))
     assert one.one.role == "follower"

@@ -1,4 +1,4 @@
-"""How a leader sends, counts, commits, changes members and hands over."""
+"""Tests for the leader's replication, commit rule and quorum check."""
 
 import pytest
 
@@ -44,7 +44,7 @@ def test_section_5_3_an_entry_commits_when_a_majority_has_flushed_it() -> None:
     assert bench["a"].raft.committed == at(1, 1)
 
 
-def test_pitfall_01_the_leader_counts_itself_only_once_it_has_flushed() -> None:
+def test_leader_counts_itself_only_after_flushing() -> None:
     bench = led()
     bench.cut_off = {"c"}
     bench["a"].hold = True
@@ -56,7 +56,7 @@ def test_pitfall_01_the_leader_counts_itself_only_once_it_has_flushed() -> None:
     assert bench["a"].raft.committed == at(1, 1)
 
 
-def test_two_followers_commit_while_the_leader_s_own_disk_is_slow() -> None:
+def test_two_followers_commit_while_the_leaders_disk_is_slow() -> None:
     bench = led()
     bench["a"].hold = True
     bench["a"].append()
@@ -64,7 +64,7 @@ def test_two_followers_commit_while_the_leader_s_own_disk_is_slow() -> None:
     assert bench["a"].raft.committed == at(1, 1)
 
 
-def test_pitfall_03_section_5_4_2_entries_of_earlier_terms_commit_only_with_the_opening() -> None:
+def test_section_5_4_2_earlier_terms_commit_only_with_the_term_start_entry() -> None:
     bench = led()
     bench.cut_off = {"b", "c"}
     bench["a"].append(3)
@@ -95,7 +95,7 @@ def test_pitfall_03_section_5_4_2_entries_of_earlier_terms_commit_only_with_the_
     assert bench["a"].raft.committed == at(0, 0), "a majority holds (3, 1), of term 1"
 
 
-def test_pitfall_16_a_new_leader_knows_what_is_committed_only_with_its_opening() -> None:
+def test_new_leader_knows_the_commit_only_after_its_term_start_entry_commits() -> None:
     bench = led()
     bench.cut_off = {"b"}
     bench["a"].append()
@@ -105,7 +105,7 @@ def test_pitfall_16_a_new_leader_knows_what_is_committed_only_with_its_opening()
     bench["b"].hold_log = True
     bench.elect("c")
     one = bench["c"]
-    assert one.raft.committed < at(1, 1), "it has not heard of the commit"
+    assert one.raft.committed < at(1, 1), "the commit is not known there yet"
     assert not one.raft.knows_commit
     bench["b"].hold_log = False
     bench["b"].flush()
@@ -113,13 +113,13 @@ def test_pitfall_16_a_new_leader_knows_what_is_committed_only_with_its_opening()
     assert (one.raft.committed, one.raft.knows_commit) == (at(1, 2), True)
 
 
-def test_section_8_a_leader_opens_its_term_with_an_entry() -> None:
+def test_section_8_leader_appends_a_term_start_entry() -> None:
     bench = led()
     entries = bench["b"].raft.view.own_entries()
     assert [(e.kind, e.term, e.offset) for e in entries] == [(EntryKind.TERM_OPENING, 1, 0)]
 
 
-def test_section_5_3_a_new_leader_begins_with_everybody_at_its_own_log_end() -> None:
+def test_section_5_3_new_leader_sets_next_to_its_own_log_end() -> None:
     bench = led()
     bench["a"].append(3)
     bench.settle()
@@ -128,10 +128,10 @@ def test_section_5_3_a_new_leader_begins_with_everybody_at_its_own_log_end() -> 
         bench.round()
     firsts = [sent.message for sent in bench.sent(Append) if sent.sender == "b"]
     assert {(m.previous, m.end) for m in firsts if isinstance(m, Append)} == {(at(3, 1), at(3, 2))}
-    assert progress(bench, "c", "b").match == at(0, 0), "nothing is taken for granted"
+    assert progress(bench, "c", "b").match == at(0, 0), "no match is assumed"
 
 
-def test_own_entries_commit_without_a_batch_behind_them() -> None:
+def test_control_entries_commit_without_a_following_batch() -> None:
     bench = led()
     for _ in range(3):
         bench["a"].driver.propose_log_start(Offset(0))
@@ -141,7 +141,7 @@ def test_own_entries_commit_without_a_batch_behind_them() -> None:
     assert bench.commits() == dict.fromkeys("abc", (0, 4))
 
 
-def test_entries_leave_before_the_earlier_ones_are_acked() -> None:
+def test_appends_are_pipelined() -> None:
     bench = led()
     for name in "abc":
         bench[name].hold = True
@@ -155,7 +155,7 @@ def test_entries_leave_before_the_earlier_ones_are_acked() -> None:
     assert bench["b"].log.end == at(3, 1)
 
 
-def test_batches_are_kept_in_memory_until_the_last_follower_has_them() -> None:
+def test_batches_stay_cached_until_the_last_follower_has_them() -> None:
     bench = led()
     bench["c"].hold = True
     for _ in range(5):
@@ -185,7 +185,7 @@ def test_bytes_in_flight_are_bounded() -> None:
     assert bench["b"].log.end == bench["a"].log.end
 
 
-def test_a_lost_append_is_noticed_at_the_heartbeat() -> None:
+def test_lost_append_is_detected_at_the_next_heartbeat() -> None:
     bench = led()
     bench["a"].append()
     bench.work_disks()
@@ -197,7 +197,7 @@ def test_a_lost_append_is_noticed_at_the_heartbeat() -> None:
     assert bench["b"].log.end == at(1, 1)
 
 
-def test_after_a_refusal_one_append_at_a_time() -> None:
+def test_follower_is_probed_with_one_append_at_a_time_after_a_rejection() -> None:
     bench = led()
     for _ in range(5):
         bench["a"].append()
@@ -214,7 +214,7 @@ def test_after_a_refusal_one_append_at_a_time() -> None:
     assert sending(bench, "b") == "pipeline"
 
 
-def test_pitfall_09_a_refusal_below_match_is_late() -> None:
+def test_rejection_below_match_is_ignored_as_stale() -> None:
     bench = led()
     bench["a"].append()
     bench.settle()
@@ -224,7 +224,7 @@ def test_pitfall_09_a_refusal_below_match_is_late() -> None:
     assert sending(bench, "b") == "pipeline"
 
 
-def test_an_ack_from_who_is_no_member_counts_for_nothing() -> None:
+def test_ack_from_a_non_member_is_ignored() -> None:
     bench = led()
     bench.cut_off = {"b", "c"}
     bench["a"].append()
@@ -233,19 +233,19 @@ def test_an_ack_from_who_is_no_member_counts_for_nothing() -> None:
     assert bench["a"].raft.committed == at(0, 1)
 
 
-def test_an_ack_behind_the_log_end_is_refused() -> None:
+def test_ack_beyond_the_log_end_is_a_protocol_violation() -> None:
     bench = led()
-    with pytest.raises(BadMessage, match="behind the log end"):
+    with pytest.raises(BadMessage, match="beyond the log end"):
         bench["a"].receive(Sent("b", "a", Accepted(1, at(9, 9), 0), ()))
 
 
-def test_another_leader_in_its_term_is_refused() -> None:
+def test_second_leader_in_a_term_is_a_protocol_violation() -> None:
     bench = led()
     with pytest.raises(BadMessage, match="second leader"):
         bench["a"].receive(Sent("b", "a", Heartbeat(1, at(0, 0)), ()))
 
 
-def test_a_follower_that_lags_is_read_for() -> None:
+def test_lagging_follower_is_served_from_disk() -> None:
     bench = led()
     bench.cut_off = {"c"}
     for _ in range(20):
@@ -259,7 +259,7 @@ def test_a_follower_that_lags_is_read_for() -> None:
     assert bench["c"].log.end == at(20, 1)
 
 
-def test_reads_for_a_replica_that_is_not_counted_may_wait() -> None:
+def test_reads_for_a_learner_have_low_priority() -> None:
     bench = led("ab", "c")
     for _ in range(3):
         bench["a"].append()
@@ -281,7 +281,7 @@ def test_reads_for_a_replica_that_is_not_counted_may_wait() -> None:
     assert (bench.fills, bench.reads) == (1, 2)
 
 
-def test_a_read_that_came_to_nothing_is_asked_for_again() -> None:
+def test_empty_read_is_retried() -> None:
     bench = led()
     bench.cut_off = {"c"}
     for _ in range(3):
@@ -309,7 +309,7 @@ def move_log_start(bench: Bench, offset: int) -> None:
 
 
 def far_behind() -> Bench:
-    """`c` has missed what lies below the leader's base by now."""
+    """Return a group in which `c` lacks entries that are now below the leader's base."""
     bench = led(segment_bytes=300)
     bench.cut_off = {"c"}
     for _ in range(20):
@@ -321,13 +321,13 @@ def far_behind() -> Bench:
     return bench
 
 
-def test_pitfall_25_a_log_start_moves_on_each_replica_once_it_knows_it_committed() -> None:
+def test_each_replica_moves_its_log_start_when_it_learns_of_the_commit() -> None:
     bench = far_behind()
     assert bench["b"].log.log_start == 15
     assert bench["c"].log.log_start == 0
 
 
-def test_pitfall_26_a_follower_below_the_log_start_is_reset() -> None:
+def test_follower_below_the_log_start_is_reset() -> None:
     bench = far_behind()
     bench["a"].append()
     bench.settle()
@@ -337,7 +337,7 @@ def test_pitfall_26_a_follower_below_the_log_start_is_reset() -> None:
     assert bench["c"].log.base == bench["a"].log.base
 
 
-def test_pitfall_27_a_follower_that_is_read_for_while_its_segments_go_is_reset() -> None:
+def test_follower_is_reset_if_segments_are_deleted_during_its_read() -> None:
     bench = led(segment_bytes=300)
     one = bench["a"]
     bench.cut_off = {"c"}
@@ -360,7 +360,7 @@ def test_pitfall_27_a_follower_that_is_read_for_while_its_segments_go_is_reset()
     assert bench["c"].raft.committed == one.raft.committed
 
 
-def test_a_lost_reset_is_sent_again() -> None:
+def test_lost_reset_is_resent() -> None:
     bench = far_behind()
     bench["a"].peer("c", is_up=True)
     while not bench.sent(Reset):
@@ -375,7 +375,7 @@ def test_a_lost_reset_is_sent_again() -> None:
     assert bench["c"].log.end == bench["a"].log.end
 
 
-def test_thesis_6_2_a_leader_without_a_quorum_follows() -> None:
+def test_thesis_6_2_leader_without_a_quorum_steps_down() -> None:
     bench = led()
     bench.cut_off = {"b", "c"}
     bench.pass_time(SETTINGS.election_max_ms + 3 * SETTINGS.heartbeat_ms)
@@ -383,7 +383,7 @@ def test_thesis_6_2_a_leader_without_a_quorum_follows() -> None:
     assert bench["a"].role in {"follower", "pre-candidate"}
 
 
-def test_pitfall_13_after_a_stall_the_quorum_is_proven_anew() -> None:
+def test_leader_rechecks_its_quorum_after_a_stall() -> None:
     bench = led()
     leader = bench["a"]
     known = [leader.raft.knows_commit]
@@ -391,7 +391,7 @@ def test_pitfall_13_after_a_stall_the_quorum_is_proven_anew() -> None:
     bench.now_ms += 5 * SETTINGS.election_max_ms
     leader.driver.perform(leader.raft.on_deadline(bench.now_ms))
     known.append(leader.raft.knows_commit)
-    assert leader.role == "leader", "it is given time to hear"
+    assert leader.role == "leader", "the quorum timeout restarts after a stall"
     bench.cut_off = {"c"}
     bench.wires.clear()
     bench.pass_time(SETTINGS.heartbeat_ms)
@@ -399,7 +399,7 @@ def test_pitfall_13_after_a_stall_the_quorum_is_proven_anew() -> None:
     assert known == [True, False, True]
 
 
-def test_pitfall_13_what_had_arrived_during_a_stall_proves_nothing() -> None:
+def test_responses_queued_during_a_stall_do_not_prove_a_quorum() -> None:
     bench = led()
     leader = bench["a"]
     old = [Sent(name, "a", HeartbeatAnswer(1, at(0, 1), 0, 0), ()) for name in "bc"]
@@ -407,12 +407,12 @@ def test_pitfall_13_what_had_arrived_during_a_stall_proves_nothing() -> None:
     leader.driver.perform(leader.raft.on_deadline(bench.now_ms))
     for answer in old:
         leader.receive(answer)
-    assert not leader.raft.knows_commit, "answers to what it said before the stall"
+    assert not leader.raft.knows_commit, "these respond to heartbeats from before the stall"
     bench.settle()
     assert leader.raft.knows_commit
 
 
-def test_heartbeats_of_an_idle_group_say_the_same_and_of_a_changed_one_what_is_new() -> None:
+def test_heartbeat_is_reused_until_the_group_changes() -> None:
     bench = led("abc", "d")
     one = bench["a"]
 
@@ -427,5 +427,5 @@ def test_heartbeats_of_an_idle_group_say_the_same_and_of_a_changed_one_what_is_n
     one.append()
     assert beats() == [(peer, Heartbeat(1, at(1, 1))) for peer in "bc"]
     change(bench, "add", "d")
-    assert len(bench.sent(Heartbeat, "d")) == 1, "it is told at once who leads"
+    assert len(bench.sent(Heartbeat, "d")) == 1, "a heartbeat is sent immediately"
     assert beats() == [(peer, Heartbeat(1, at(1, 2))) for peer in "bcd"]

@@ -1,4 +1,4 @@
-"""Places, terms and slices of a log that is partly in memory only."""
+"""Tests for positions, terms and slices of a log that is only partly written."""
 
 import pytest
 
@@ -20,7 +20,7 @@ def own(replica: Replica, term: int) -> None:
 
 @pytest.fixture
 def replica() -> Replica:
-    """Own 0 and 1 at offset 0, two batches up to 3, own 2 at 3, two batches up to 6, own 3."""
+    """Return a replica with control entries at offsets 0, 0, 3 and 6, and four batches."""
     bench = Bench("abc")
     one = bench["a"]
     view = one.raft.view
@@ -36,20 +36,20 @@ def replica() -> Replica:
     return one
 
 
-def test_the_term_of_an_entry_is_that_of_the_last_own_entry(replica: Replica) -> None:
+def test_entry_has_the_term_of_the_last_control_entry(replica: Replica) -> None:
     view = replica.raft.view
     begins = [at(0, 0), at(0, 1), at(0, 2), at(1, 2), at(3, 2), at(3, 3), at(4, 3), at(6, 3)]
     assert [view.term_of_entry(begin) for begin in begins] == [1, 1, 1, 1, 4, 4, 4, 6]
     assert view.last_term == 6
 
 
-def test_a_position_matches_only_behind_an_entry_of_its_term(replica: Replica) -> None:
+def test_position_matches_only_with_the_term_of_the_preceding_entry(replica: Replica) -> None:
     view = replica.raft.view
     assert view.matches(at(3, 2), LeaderEpoch(1))
     assert not view.matches(at(3, 2), LeaderEpoch(4))
     assert view.matches(at(3, 3), LeaderEpoch(4))
-    assert not view.matches(at(3, 4), LeaderEpoch(6)), "no place in this log"
-    assert not view.matches(at(7, 4), LeaderEpoch(6)), "behind its end"
+    assert not view.matches(at(3, 4), LeaderEpoch(6)), "not a position in this log"
+    assert not view.matches(at(7, 4), LeaderEpoch(6)), "beyond the log end"
 
 
 @pytest.mark.parametrize(
@@ -64,13 +64,13 @@ def test_a_position_matches_only_behind_an_entry_of_its_term(replica: Replica) -
         (at(0, 0), at(0, 0)),
     ],
 )
-def test_after_a_conflict_one_goes_on_where_its_term_begins(
+def test_conflict_hint_is_the_start_of_the_conflicting_term(
     replica: Replica, position: Position, begin: Position
 ) -> None:
     assert replica.raft.view.conflict_begin(position) == begin
 
 
-def test_an_edge_is_the_hint_where_the_terms_agree_else_the_begin_of_an_own_entry(
+def test_boundary_is_the_hint_if_terms_match_else_a_control_entry(
     replica: Replica,
 ) -> None:
     view = replica.raft.view
@@ -80,7 +80,7 @@ def test_an_edge_is_the_hint_where_the_terms_agree_else_the_begin_of_an_own_entr
     assert view.edge_at_or_below(at(2, 2), LeaderEpoch(9)) == at(0, 1)
 
 
-def test_a_slice_is_whole_entries_in_order(replica: Replica) -> None:
+def test_slice_holds_whole_entries_in_order(replica: Replica) -> None:
     view = replica.raft.view
     piece = view.slice(at(0, 0), 1_000)
     assert piece is not None
@@ -93,10 +93,10 @@ def test_a_slice_is_whole_entries_in_order(replica: Replica) -> None:
     assert (piece.end, len(piece.own), piece.batches) == (at(6, 4), 1, [])
 
 
-def test_what_was_forgotten_has_to_be_read(replica: Replica) -> None:
+def test_evicted_batches_must_be_read_from_disk(replica: Replica) -> None:
     view = replica.raft.view
     view.forget(at(6, 4).offset)
-    assert view.slice(at(0, 0), 1_000) is not None, "RV1: it is not written"
+    assert view.slice(at(0, 0), 1_000) is not None, "unwritten batches stay cached"
     replica.hold = False
     replica.driver.pump()
     replica.flush()
@@ -109,7 +109,7 @@ def test_what_was_forgotten_has_to_be_read(replica: Replica) -> None:
     assert (piece.end, len(piece.own)) == (at(3, 3), 3)
 
 
-def test_own_entries_beyond_one_slice_bound_it(replica: Replica) -> None:
+def test_control_entry_limit_bounds_a_slice(replica: Replica) -> None:
     view = replica.raft.view
     for _ in range(MAX_SLICE_OWN):
         own(replica, 6)
@@ -118,7 +118,7 @@ def test_own_entries_beyond_one_slice_bound_it(replica: Replica) -> None:
     assert piece.end == at(6, 3 + MAX_SLICE_OWN)
 
 
-def test_a_cut_between_own_entries_of_one_offset_keeps_the_first(replica: Replica) -> None:
+def test_truncation_between_control_entries_at_one_offset_keeps_the_first(replica: Replica) -> None:
     view = replica.raft.view
     view.truncate(at(0, 1))
     assert view.end == at(0, 1)
@@ -127,7 +127,7 @@ def test_a_cut_between_own_entries_of_one_offset_keeps_the_first(replica: Replic
     assert (piece.end, len(piece.own), piece.batches) == (at(0, 1), 1, [])
 
 
-def test_after_a_conflict_below_the_base_one_goes_on_at_the_base(replica: Replica) -> None:
+def test_conflict_hint_is_never_below_the_base(replica: Replica) -> None:
     view = replica.raft.view
     view.reset(StartState(base_offset=Offset(20), base_own=7, log_start=Offset(20)))
     assert view.conflict_begin(at(5, 3)) == at(20, 7)

@@ -1,6 +1,6 @@
-"""Replicas that gave their log up: when they vote again, and what a leader asks of them until then.
+"""Tests for replicas that are restricted because they discarded their log.
 
-Rules: docs/replication.md, "A log that is given up".
+See docs/replication.md, "Discarding and re-replicating a log".
 """
 
 import pytest
@@ -25,17 +25,17 @@ from tests.unit.replication.raft_bench import IDENTITY, SETTINGS, Bench, Sent, a
 
 
 def leads(bench: Bench, name: str) -> bool:
-    """Whether a node takes records now."""
+    """Return True if the replica is the leader and accepts records."""
     return bench[name].raft.leads
 
 
 def leader_of(bench: Bench, name: str) -> str | None:
-    """Whom a node follows now."""
+    """Return the leader known to the replica."""
     return bench[name].raft.leader
 
 
 def lose(bench: Bench, name: str, *, was_open: bool = False) -> None:
-    """A replica gives its damaged log up: when its broker starts again, or while it runs."""
+    """Discard a replica's damaged log, either at startup or while the log is open."""
     replica = bench[name]
     end = replica.log.end if was_open else None
     bench.wires = [sent for sent in bench.wires if sent.to != name]
@@ -57,7 +57,7 @@ def beat(bench: Bench) -> None:
 
 
 def filled(voters: str = "abc", blank: str = "") -> Bench:
-    """`a` leads term 1; everybody holds three batches."""
+    """Return a group in which `a` leads term 1 and every replica has three batches."""
     bench = led(voters, blank)
     for _ in range(3):
         bench["a"].append()
@@ -67,7 +67,7 @@ def filled(voters: str = "abc", blank: str = "") -> Bench:
 
 
 def lost(voters: str = "abc", blank: str = "") -> Bench:
-    """As `filled`; `b` has just given its log up, and nobody has heard of it."""
+    """Return a `filled` group in which `b` has just discarded its log, unknown to the others."""
     bench = filled(voters, blank)
     lose(bench, "b")
     bench.wires.clear()
@@ -75,14 +75,14 @@ def lost(voters: str = "abc", blank: str = "") -> Bench:
 
 
 def tell(bench: Bench, message: Message) -> None:
-    """`b` hears something of the leader; what it says goes nowhere."""
+    """Deliver a message from the leader to `b` and drop the response."""
     bench["b"].receive(Sent("a", "b", message, ()))
     bench.work_disks()
     bench.wires.clear()
 
 
 def fetched(bench: Bench, *, hold: bool = False) -> None:
-    """`b` gets its log again, but not what gives it its vote back."""
+    """Re-replicate the log to `b` without delivering the message that ends its restriction."""
     bench["b"].hold_log = hold
     for _ in range(400):
         bench.wires = [s for s in bench.wires if not isinstance(s.message, LifeKnown)]
@@ -99,10 +99,10 @@ def fetched(bench: Bench, *, hold: bool = False) -> None:
     assert not may_vote(bench, "b")
 
 
-# -- when it votes again -------------------------------------------------------------------------
+# -- ending the restriction ----------------------------------------------------------------------
 
 
-def test_it_votes_again_in_the_term_in_which_it_lost_its_log() -> None:
+def test_restriction_can_end_in_the_term_in_which_the_log_was_lost() -> None:
     bench = lost()
     assert not may_vote(bench, "b")
     beat(bench)
@@ -112,7 +112,7 @@ def test_it_votes_again_in_the_term_in_which_it_lost_its_log() -> None:
     assert may_vote(bench, "b"), "it is stored"
 
 
-def test_both_followers_in_turn_and_then_the_leader_starts_again() -> None:
+def test_group_survives_both_followers_losing_logs_and_a_leader_restart() -> None:
     bench = filled()
     for name in "bc":
         lose(bench, name)
@@ -124,7 +124,7 @@ def test_both_followers_in_turn_and_then_the_leader_starts_again() -> None:
     assert bench[leader].raft.committed >= at(3, 2)
 
 
-def test_it_helps_to_elect_another_leader_and_leads_itself() -> None:
+def test_rebuilt_replica_can_vote_and_lead() -> None:
     bench = lost()
     beat(bench)
     bench.cut_off = {"a"}
@@ -137,7 +137,7 @@ def test_it_helps_to_elect_another_leader_and_leads_itself() -> None:
     assert bench["b"].raft.committed >= at(3, 2)
 
 
-def test_two_voters_go_on_after_one_has_lost_its_log() -> None:
+def test_two_voters_continue_after_one_loses_its_log() -> None:
     bench = lost("ab")
     beat(bench)
     assert may_vote(bench, "b")
@@ -147,23 +147,23 @@ def test_two_voters_go_on_after_one_has_lost_its_log() -> None:
 
 
 @pytest.mark.parametrize("was_open", [True, False])
-def test_the_whole_one_of_two_starts_again_before_the_other_is_filled(*, was_open: bool) -> None:
+def test_intact_voter_of_two_restarts_before_the_other_is_rebuilt(*, was_open: bool) -> None:
     bench = filled("ab")
     lose(bench, "b", was_open=was_open)
     restart(bench, "a")
     bench.pass_time(2 * SETTINGS.election_max_ms)
-    assert leads(bench, "a") is was_open, "what an unknown log had acknowledged nobody can tell"
+    assert leads(bench, "a") is was_open, "the end of the lost log is unknown"
     assert may_vote(bench, "b") is was_open
 
 
-def test_until_it_is_filled_it_votes_only_for_who_holds_what_it_had() -> None:
+def test_restricted_replica_votes_only_for_candidates_that_cover_its_lost_log() -> None:
     bench = filled()
     bench.cut_off = {"c"}
     bench["a"].append()
     bench.settle()
-    assert bench["a"].raft.committed == at(4, 1), "with b alone"
+    assert bench["a"].raft.committed == at(4, 1), "commits with only b's ack"
     for _ in range(2):
-        lose(bench, "b", was_open=True)  # the second time it holds nothing yet
+        lose(bench, "b", was_open=True)  # the log is still empty at the second loss
     bench.cut_off = {"a"}
     bench.pass_time(5 * SETTINGS.election_max_ms)
     assert {bench["b"].role, bench["c"].role}.isdisjoint({"candidate", "leader"})
@@ -174,20 +174,20 @@ def test_until_it_is_filled_it_votes_only_for_who_holds_what_it_had() -> None:
 
 
 def emptied() -> Bench:
-    """As `lost`; what `b` lacks has to be read from the disk, and it has not asked yet."""
+    """Return a `lost` group in which the batches for `b` have yet to be read from disk."""
     bench = lost()
     bench["a"].raft.view._tail.cut(Offset(0))
     return bench
 
 
-def test_it_is_filled_without_a_hurry_while_the_others_commit() -> None:
+def test_rebuild_has_low_priority_while_the_others_can_commit() -> None:
     bench = emptied()
     beat(bench)
     assert bench["b"].log.end == bench["a"].log.end
     assert bench.fills == bench.reads >= 1
 
 
-def test_it_is_filled_at_once_while_commits_need_it() -> None:
+def test_rebuild_has_normal_priority_while_commits_depend_on_it() -> None:
     bench = emptied()
     bench.cut_off = {"b", "c"}
     bench.pass_time(SETTINGS.election_min_ms)
@@ -197,7 +197,7 @@ def test_it_is_filled_at_once_while_commits_need_it() -> None:
     assert (bench.fills, bench.reads >= 1) == (0, True)
 
 
-def test_what_waits_for_it_is_read_again_when_commits_begin_to_need_it() -> None:
+def test_low_priority_read_is_reissued_when_commits_start_to_depend_on_it() -> None:
     bench = emptied()
     bench["a"].hold = True
     beat(bench)
@@ -205,14 +205,14 @@ def test_what_waits_for_it_is_read_again_when_commits_begin_to_need_it() -> None
     bench.cut_off = {"c"}
     bench.pass_time(SETTINGS.election_min_ms + 2 * SETTINGS.heartbeat_ms)
     assert (bench.fills, bench.reads) == (1, 2)
-    del bench["a"].held[0]  # it still waits
+    del bench["a"].held[0]  # the first read never completes
     bench["a"].hold = False
     bench["a"].flush()
     beat(bench)
     assert bench["b"].log.end == bench["a"].log.end
 
 
-def test_what_was_said_to_an_earlier_life_gives_no_vote_back() -> None:
+def test_life_known_for_an_earlier_incarnation_does_not_end_the_restriction() -> None:
     bench = lost()
     fetched(bench)
     commit = bench["a"].raft.committed
@@ -222,16 +222,16 @@ def test_what_was_said_to_an_earlier_life_gives_no_vote_back() -> None:
     assert may_vote(bench, "b")
 
 
-def test_no_vote_before_the_leader_has_committed_its_opening() -> None:
+def test_restriction_lasts_until_the_term_start_entry_is_committed() -> None:
     bench = lost()
     fetched(bench)
     tell(bench, LifeKnown(1, at(0, 0), 1))
     assert not may_vote(bench, "b")
     tell(bench, LifeKnown(1, at(0, 1), 1))
-    assert may_vote(bench, "b"), "the opening is the first entry"
+    assert may_vote(bench, "b"), "the term-start entry is the first entry"
 
 
-def test_no_vote_before_it_holds_flushed_what_was_committed() -> None:
+def test_restriction_lasts_until_the_committed_entries_are_flushed() -> None:
     bench = lost()
     fetched(bench, hold=True)
     tell(bench, LifeKnown(1, at(3, 1), 1))
@@ -242,7 +242,7 @@ def test_no_vote_before_it_holds_flushed_what_was_committed() -> None:
     assert may_vote(bench, "b")
 
 
-def test_what_is_below_its_base_is_held() -> None:
+def test_catch_up_target_below_the_base_counts_as_reached() -> None:
     bench = led(segment_bytes=300)
     for _ in range(20):
         bench["a"].append()
@@ -260,7 +260,7 @@ def test_what_is_below_its_base_is_held() -> None:
     assert may_vote(bench, "b")
 
 
-def test_a_leader_of_an_earlier_term_gives_no_vote_back() -> None:
+def test_stale_leader_cannot_end_the_restriction() -> None:
     bench = lost()
     fetched(bench)
     bench["b"].raft._replica.adopt(2)
@@ -269,8 +269,8 @@ def test_a_leader_of_an_earlier_term_gives_no_vote_back() -> None:
     assert not may_vote(bench, "b")
 
 
-def test_it_says_so_to_a_leader_of_an_earlier_term_too() -> None:
-    # Who led that term may lead the next one when the answer arrives.
+def test_restriction_is_also_reported_to_a_stale_leader() -> None:
+    # The stale leader may be leading the next term by the time the response arrives.
     bench = lost()
     bench["b"].raft._replica.adopt(2)
     bench["b"].receive(Sent("a", "b", Heartbeat(1, at(3, 1)), ()))
@@ -280,10 +280,10 @@ def test_it_says_so_to_a_leader_of_an_earlier_term_too() -> None:
     assert not sent.message.may_vote
 
 
-# -- what the leader does ------------------------------------------------------------------------
+# -- the leader's side ---------------------------------------------------------------------------
 
 
-def test_only_who_says_that_it_may_not_vote_is_told_its_life() -> None:
+def test_life_known_is_sent_only_to_restricted_followers() -> None:
     bench = lost()
     bench["a"].time_out()
     told = []
@@ -301,13 +301,13 @@ def test_only_who_says_that_it_may_not_vote_is_told_its_life() -> None:
     assert bench.sent(LifeKnown) == []
 
 
-def test_whoever_asks_is_told_whatever_was_believed() -> None:
+def test_life_known_is_sent_even_if_the_follower_was_thought_unrestricted() -> None:
     bench = filled()
     bench["a"].receive(Sent("b", "a", HeartbeatAnswer(1, at(3, 1), 0, 0, may_vote=False), ()))
     assert [sent.message for sent in bench.sent(LifeKnown, "b")] == [LifeKnown(1, at(3, 1), 0)]
 
 
-def test_an_ack_of_an_earlier_life_that_comes_after_a_removal_counts_for_nothing() -> None:
+def test_ack_from_an_earlier_incarnation_is_ignored_after_removal_and_re_adding() -> None:
     bench = lost("abc")
     beat(bench)
     change(bench, "remove", "b")
@@ -323,13 +323,13 @@ def test_an_ack_of_an_earlier_life_that_comes_after_a_removal_counts_for_nothing
 
 
 def may_not_vote(bench: Bench, name: str = "b") -> None:
-    """The leader hears that a replica, which holds everything, may not vote."""
+    """Make the leader believe that an up-to-date replica is restricted."""
     end = bench["a"].log.end
     bench["a"].receive(Sent(name, "a", HeartbeatAnswer(1, end, 1, 0, may_vote=False), ()))
     bench.wires.clear()
 
 
-def test_leadership_is_not_handed_to_it() -> None:
+def test_leadership_is_not_transferred_to_a_restricted_replica() -> None:
     bench = filled()
     raft = bench["a"].raft
     assert raft.heir_match("b") == at(3, 1)
@@ -343,17 +343,17 @@ def test_leadership_is_not_handed_to_it() -> None:
     assert raft.heir_match("b") == at(3, 1)
 
 
-def test_who_is_no_other_voter_is_no_heir() -> None:
+def test_only_another_voter_can_be_a_successor() -> None:
     bench = filled("abc", "d")
     change(bench, "add", "d")
     bench.settle()
     beat(bench)
     raft = bench["a"].raft
     assert [raft.heir_match(name) for name in "adx"] == [None] * 3
-    assert bench["b"].raft.heir_match("c") is None, "it does not lead"
+    assert bench["b"].raft.heir_match("c") is None, "not the leader"
 
 
-def test_a_hand_over_ends_when_its_target_says_that_it_may_not_vote() -> None:
+def test_transfer_is_aborted_when_the_target_reports_a_restriction() -> None:
     bench = filled()
     bench["a"].driver.perform(bench["a"].raft.transfer("b", bench.now_ms))
     assert not leads(bench, "a")
@@ -364,7 +364,7 @@ def test_a_hand_over_ends_when_its_target_says_that_it_may_not_vote() -> None:
     assert bench["a"].role == "leader"
 
 
-def test_who_is_asked_to_take_over_and_may_not_says_so_at_once() -> None:
+def test_restricted_replica_reports_its_restriction_on_timeout_now() -> None:
     bench = lost()
     bench["b"].receive(Sent("a", "b", TimeoutNow(1), ()))
     assert bench["b"].role == "follower"
@@ -372,7 +372,7 @@ def test_who_is_asked_to_take_over_and_may_not_says_so_at_once() -> None:
     assert (sent.to, sent.message) == ("a", HeartbeatAnswer(1, at(0, 0), 1, 0, may_vote=False))
 
 
-def test_a_learner_that_may_not_vote_is_not_promoted() -> None:
+def test_restricted_learner_is_not_promoted() -> None:
     bench = filled("abc", "d")
     change(bench, "add", "d")
     bench.settle()
@@ -382,7 +382,7 @@ def test_a_learner_that_may_not_vote_is_not_promoted() -> None:
         change(bench, "promote", "d")
 
 
-def test_a_leader_that_was_removed_leaves_to_one_that_may_vote() -> None:
+def test_removed_leader_transfers_to_an_unrestricted_voter() -> None:
     bench = filled()
     change(bench, "remove", "a")
     end = bench["a"].log.end
@@ -393,7 +393,7 @@ def test_a_leader_that_was_removed_leaves_to_one_that_may_vote() -> None:
     assert [sent.to for sent in bench.sent(TimeoutNow)] == ["c"]
 
 
-def test_a_late_word_of_the_same_life_does_not_take_the_vote_away() -> None:
+def test_late_response_from_the_same_incarnation_does_not_restrict_again() -> None:
     bench = lost()
     beat(bench)
     beat(bench)
@@ -401,10 +401,10 @@ def test_a_late_word_of_the_same_life_does_not_take_the_vote_away() -> None:
     assert bench["a"].raft.heir_match("b") == at(3, 1)
 
 
-# -- who knows of no leader ----------------------------------------------------------------------
+# -- losing the leader ---------------------------------------------------------------------------
 
 
-def test_it_forgets_a_leader_that_it_does_not_hear_of() -> None:
+def test_restricted_replica_forgets_a_silent_leader() -> None:
     bench = lost()
     bench["a"].time_out()
     bench.round()
@@ -419,7 +419,7 @@ def test_it_forgets_a_leader_that_it_does_not_hear_of() -> None:
     assert leader_of(bench, "b") == "a"
 
 
-def test_a_learner_forgets_a_leader_that_it_does_not_hear_of() -> None:
+def test_learner_forgets_a_silent_leader() -> None:
     bench = filled("ab", "d")
     change(bench, "add", "d")
     bench.settle()
@@ -431,7 +431,7 @@ def test_a_learner_forgets_a_leader_that_it_does_not_hear_of() -> None:
     assert not [sent for sent in bench.wires if not isinstance(sent.message, Append)]
 
 
-def test_the_death_of_the_leader_s_broker_is_enough() -> None:
+def test_leader_is_forgotten_when_its_broker_goes_down() -> None:
     bench = lost()
     bench["a"].time_out()
     bench.round()
@@ -441,12 +441,14 @@ def test_the_death_of_the_leader_s_broker_is_enough() -> None:
     assert leader_of(bench, "b") is None
 
 
-def test_a_leader_may_leave_while_the_others_can_elect_one_of_themselves() -> None:
+def test_leader_can_leave_only_if_the_others_can_elect_a_successor() -> None:
     bench = filled()
     raft = bench["a"].raft
     assert raft.can_leave(bench.now_ms)
-    assert not raft.can_leave(bench.now_ms + SETTINGS.election_max_ms), "nobody was heard of"
-    assert not bench["b"].raft.can_leave(bench.now_ms), "it does not lead"
+    assert not raft.can_leave(bench.now_ms + SETTINGS.election_max_ms), (
+        "no follower has responded recently"
+    )
+    assert not bench["b"].raft.can_leave(bench.now_ms), "not the leader"
     may_not_vote(bench)
     assert not raft.can_leave(bench.now_ms)
     assert not filled("ab")["a"].raft.can_leave(bench.now_ms)

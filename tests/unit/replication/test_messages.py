@@ -1,4 +1,4 @@
-"""The bytes between replicas, and what is not taken from them."""
+"""Tests for encoding and validating Raft messages."""
 
 import contextlib
 import random
@@ -62,12 +62,12 @@ MESSAGES: list[Message] = [
 
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda message: type(message).__name__)
-def test_a_message_reads_back(message: Message) -> None:
+def test_message_round_trips(message: Message) -> None:
     addressed = Addressed(UUID, 5, message, (b"one", b"two"))
     assert decode(encode([addressed])) == [addressed]
 
 
-def test_many_messages_share_a_frame_and_keep_their_payloads() -> None:
+def test_messages_share_a_frame_and_keep_their_payloads() -> None:
     sent = [
         Addressed(UUID, 0, MESSAGES[0], (b"batch",)),
         Addressed(UUID, 1, MESSAGES[3]),
@@ -96,40 +96,40 @@ def test_many_messages_share_a_frame_and_keep_their_payloads() -> None:
         sealed(msgspec.msgpack.encode([FORMAT, [[UUID, 0, 0, [7, 1]]]]), [b"left over"]),
     ],
 )
-def test_what_is_no_message_is_refused(frames: list[Buffer]) -> None:
+def test_malformed_message_is_rejected(frames: list[Buffer]) -> None:
     with pytest.raises(BadMessage):
         decode(frames)
 
 
-def test_a_newer_format_is_named() -> None:
+def test_newer_format_is_named_in_the_error() -> None:
     with pytest.raises(BadMessage, match=f"format {FORMAT + 1}"):
         decode(sealed(msgspec.msgpack.encode([FORMAT + 1, "anything"])))
 
 
-def test_a_body_beyond_its_bound_is_refused() -> None:
+def test_oversized_control_entry_is_rejected() -> None:
     row = OwnRow(7, 3, EntryKind.CONFIGURATION, bytes(MAX_BODY_BYTES + 1))
     message = Append(3, at(7), 2, at(7, 2), at(5), (row,))
     with pytest.raises(BadMessage):
         decode(encode([Addressed(UUID, 0, message)]))
 
 
-def test_trailing_fields_of_a_newer_version_are_passed_over() -> None:
+def test_trailing_fields_from_a_newer_version_are_ignored() -> None:
     frame = msgspec.msgpack.encode([FORMAT, [[UUID, 0, 0, [7, 1, "new"], "new"]]])
     assert decode(sealed(frame)) == [Addressed(UUID, 0, TimeoutNow(1))]
 
 
-def test_a_flipped_bit_in_any_frame_is_seen() -> None:
-    """Behind the checksums of the network: else an ack could commit what nobody holds."""
+def test_flipped_bit_in_any_frame_is_detected() -> None:
+    """Network checksums can miss corruption, and a corrupt ack could commit missing entries."""
     frames = encode([Addressed(UUID, 5, MESSAGES[1], (b"payload",))])
     for place, frame in enumerate(frames):
         for bit in range(8 * len(frame)):
             flipped = bytearray(frame)
             flipped[bit // 8] ^= 1 << bit % 8
-            with pytest.raises(BadMessage, match="damaged on the way"):
+            with pytest.raises(BadMessage, match="corrupted in transit"):
                 decode([*frames[:place], flipped, *frames[place + 1 :]])
 
 
-def test_damaged_bytes_are_refused_or_another_message_but_never_an_escape() -> None:
+def test_corrupt_input_decodes_or_raises_only_bad_message() -> None:
     rng = random.Random(5)
     whole = bytes(encode([Addressed(UUID, 5, message) for message in MESSAGES])[0])[:-4]
     for _ in range(3_000):
@@ -140,7 +140,7 @@ def test_damaged_bytes_are_refused_or_another_message_but_never_an_escape() -> N
             decode(sealed(data[: rng.randint(0, len(data))] if rng.random() < 0.3 else data))
 
 
-def test_a_start_state_reads_back() -> None:
+def test_start_state_round_trips() -> None:
     start = StartState(base_offset=Offset(5), log_start=Offset(6), configuration=("a",))
     assert decode_start(encode_start(start)) == start
 
@@ -153,18 +153,18 @@ def test_a_start_state_reads_back() -> None:
         StartState(),
     ],
 )
-def test_a_start_state_that_contradicts_itself_is_refused(start: StartState) -> None:
+def test_inconsistent_start_state_is_rejected(start: StartState) -> None:
     with pytest.raises(BadMessage):
         decode_start(encode_start(start))
 
 
 @pytest.mark.parametrize("payload", [(), (b"",), (b"\xc1",), (b"a", b"b")])
-def test_what_is_no_start_state_is_refused(payload: tuple[bytes, ...]) -> None:
+def test_malformed_start_state_is_rejected(payload: tuple[bytes, ...]) -> None:
     with pytest.raises(BadMessage):
         decode_start(payload)
 
 
-def test_what_another_broker_says_in_format_3_keeps_its_meaning() -> None:
+def test_format_3_encoding_is_stable() -> None:
     said = [
         [0, 3, [7, 1], 2, [9, 2], [5, 1], [[7, 3, 2, b"body"]]],
         [1, 3, [9, 2], 1, True],

@@ -1,4 +1,4 @@
-"""What a leader knows of a follower: pipeline, probe and reset; lives and stale answers."""
+"""Tests for follower progress: sending modes, log incarnations and stale responses."""
 
 from ringlog.replication.progress import Progress
 from ringlog.storage.types import LOG_BEGIN, Offset, Position
@@ -9,7 +9,7 @@ def at(offset: int, own: int = 1) -> Position:
 
 
 def pipeline() -> Progress:
-    """Entries up to 10, 20 and 30 are in flight."""
+    """Return a progress record with appends up to offsets 10, 20 and 30 in flight."""
     progress = Progress(at(5), 0)
     progress.hear(0, 0, may_vote=True)
     for end in (10, 20, 30):
@@ -17,7 +17,7 @@ def pipeline() -> Progress:
     return progress
 
 
-def test_an_ack_frees_what_it_covers() -> None:
+def test_ack_releases_the_in_flight_bytes_that_it_covers() -> None:
     progress = pipeline()
     assert progress.in_flight_bytes == 300
     assert progress.acked(at(20))
@@ -25,25 +25,25 @@ def test_an_ack_frees_what_it_covers() -> None:
     assert (progress.match, progress.next) == (at(20), at(30))
 
 
-def test_pitfall_09_match_never_goes_back_within_a_life() -> None:
+def test_match_never_decreases_within_an_incarnation() -> None:
     progress = pipeline()
     progress.acked(at(20))
     assert not progress.acked(at(10))
     assert progress.match == at(20)
 
 
-def test_pitfall_09_a_new_life_forgets_match_and_an_old_one_is_not_heard() -> None:
+def test_new_incarnation_resets_match_and_old_one_is_ignored() -> None:
     progress = pipeline()
     progress.acked(at(20))
     assert progress.hear(1, 7, may_vote=False)
     assert progress.match == LOG_BEGIN
     assert progress.in_flight_bytes == 0
     assert not progress.hear(0, 8, may_vote=True)
-    assert progress.heard_ms == 8, "it lives all the same"
+    assert progress.heard_ms == 8, "the response still counts as contact"
     assert not progress.may_vote
 
 
-def test_within_a_life_it_only_gains_its_vote() -> None:
+def test_restriction_can_only_end_within_an_incarnation() -> None:
     progress = pipeline()
     assert progress.may_vote
     progress.hear(1, 7, may_vote=False)
@@ -52,40 +52,40 @@ def test_within_a_life_it_only_gains_its_vote() -> None:
     assert progress.may_vote
 
 
-def test_a_member_that_comes_back_is_not_heard_in_an_earlier_life() -> None:
+def test_re_added_member_is_ignored_in_an_earlier_incarnation() -> None:
     progress = Progress(at(5), 0, 2)
     assert not progress.hear(1, 7, may_vote=True)
-    assert not progress.may_vote, "it has to say so"
+    assert not progress.may_vote, "restricted until it reports otherwise"
     assert progress.hear(2, 8, may_vote=True)
 
 
-def test_a_refusal_is_answered_once() -> None:
+def test_rejection_is_handled_once() -> None:
     progress = pipeline()
     progress.acked(at(10))
-    assert progress.is_stale(at(10), is_blank=False), "it was accepted meanwhile"
+    assert progress.is_stale(at(10), is_blank=False), "that position was already acked"
     assert not progress.is_stale(at(20), is_blank=False)
     progress.back_to(at(15), reset=False)
     assert progress.sending.value == "probe"
-    assert progress.is_stale(at(20), is_blank=False), "of an append sent before the probe"
+    assert progress.is_stale(at(20), is_blank=False), "rejects an append sent before the probe"
     assert not progress.is_stale(at(15), is_blank=False)
     progress.accepted()
     assert progress.sending.value == "pipeline"
 
 
-def test_a_blank_replica_is_believed_even_at_the_begin_of_the_log() -> None:
+def test_blank_rejection_at_the_log_start_is_not_stale() -> None:
     progress = Progress(LOG_BEGIN, 0)
     assert not progress.is_stale(LOG_BEGIN, is_blank=True)
     progress.back_to(LOG_BEGIN, reset=True)
-    assert progress.is_stale(LOG_BEGIN, is_blank=True), "its reset is under way"
+    assert progress.is_stale(LOG_BEGIN, is_blank=True), "a reset is in progress"
 
 
-def test_blankness_of_before_the_reset_is_stale() -> None:
+def test_blank_rejection_from_before_the_reset_is_stale() -> None:
     progress = pipeline()
     progress.acked(at(20))
     assert progress.is_stale(at(30), is_blank=True)
 
 
-def test_a_reset_ends_only_with_the_ack_of_its_base() -> None:
+def test_reset_ends_only_when_its_base_is_acked() -> None:
     progress = Progress(at(5), 0)
     progress.back_to(at(50), reset=True)
     progress.accepted()
@@ -95,7 +95,7 @@ def test_a_reset_ends_only_with_the_ack_of_its_base() -> None:
     assert progress.sending.value == "pipeline"
 
 
-def test_stuck_is_who_acked_nothing_since_the_last_heartbeat() -> None:
+def test_follower_is_stuck_if_it_acked_nothing_since_the_last_heartbeat() -> None:
     progress = pipeline()
     assert not progress.is_stuck()
     assert progress.is_stuck()

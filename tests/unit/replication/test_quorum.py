@@ -1,4 +1,4 @@
-"""Majorities of voters, of their votes and of their acks."""
+"""Tests for majority calculations."""
 
 from itertools import combinations
 
@@ -17,7 +17,7 @@ def test_a_majority_is_more_than_half(voters: int, needed: int) -> None:
     assert majority(voters) == needed
 
 
-def test_majorities_of_neighbouring_sets_share_a_voter() -> None:
+def test_majorities_of_consecutive_configurations_overlap() -> None:
     for count in range(1, 6):
         small, large = range(count), range(count + 1)
         for first in combinations(small, majority(count)):
@@ -25,7 +25,7 @@ def test_majorities_of_neighbouring_sets_share_a_voter() -> None:
                 assert set(first) & set(second)
 
 
-def test_who_is_no_voter_is_not_counted() -> None:
+def test_non_voters_are_not_counted() -> None:
     assert not is_majority({"a", "x", "y"}, ("a", "b", "c"))
     assert is_majority({"a", "c", "y"}, ("a", "b", "c"))
     assert not is_majority({"a"}, ())
@@ -42,5 +42,5 @@ def test_who_is_no_voter_is_not_counted() -> None:
         ([LOG_BEGIN, at(7), LOG_BEGIN], LOG_BEGIN),
     ],
 )
-def test_what_a_majority_holds_is_the_middle_one(held: list[Position], committed: Position) -> None:
+def test_majority_position_is_the_median(held: list[Position], committed: Position) -> None:
     assert reached_by_majority(held) == committed

@@ -1,4 +1,4 @@
-"""Rules of terms that hold in every role, and restarts."""
+"""Tests for restarts and for the term rules that all roles share."""
 
 from ringlog.replication.messages import (
     Accepted,
@@ -34,14 +34,14 @@ def led() -> Bench:
     return bench
 
 
-def test_section_5_1_any_later_term_ends_a_leadership() -> None:
+def test_section_5_1_leader_steps_down_on_any_higher_term() -> None:
     for message in LATER:
         bench = led()
         bench["a"].receive(Sent("b", "a", message, ()))
         assert (bench["a"].role, bench["a"].raft.term) == ("follower", 9), message
 
 
-def test_a_trial_that_was_granted_is_no_later_term() -> None:
+def test_granted_pre_vote_does_not_raise_the_term() -> None:
     bench = led()
     bench["a"].receive(Sent("b", "a", VoteAnswer(9, is_trial=True, granted=True), ()))
     assert (bench["a"].role, bench["a"].raft.term) == ("leader", 1)
@@ -64,17 +64,19 @@ def test_section_5_1_messages_of_earlier_terms_change_nothing() -> None:
     for message in early:
         bench["c"].receive(Sent("a", "c", message, ()))
     assert (bench["c"].raft.state, bench["c"].raft.leader, bench["c"].log.end) == before
-    assert [s.message.term for s in bench.wires] == [9, 9, 9], "leaders of old are told"
+    assert [s.message.term for s in bench.wires] == [9, 9, 9], (
+        "stale leaders are sent the current term"
+    )
 
 
-def test_who_leads_is_told_once() -> None:
+def test_leader_change_is_reported_once() -> None:
     bench = led()
     bench.pass_time(2_000)
     told = [news for news in bench.news if news[0] == "b"]
     assert told == [("b", "a", 1)]
 
 
-def test_a_restart_knows_its_configuration_and_commits_again_from_its_base() -> None:
+def test_restart_restores_the_configuration_and_recommits_from_the_base() -> None:
     bench = led()
     one = bench["a"]
     one.driver.perform(one.raft.change(lambda c: c.with_learner("x"), bench.now_ms))
@@ -86,7 +88,7 @@ def test_a_restart_knows_its_configuration_and_commits_again_from_its_base() -> 
     assert bench["c"].raft.committed == bench["a"].raft.committed
 
 
-def test_entries_of_a_term_that_was_not_stored_are_of_a_term_that_was_seen() -> None:
+def test_restart_adopts_an_unsaved_term_found_in_the_log() -> None:
     bench = Bench()
     one = bench["a"]
     one.log.append_own(EntryKind.TERM_OPENING, LeaderEpoch(7), b"")

@@ -1,4 +1,4 @@
-"""Which change of members comes next."""
+"""Tests for choosing the next membership change."""
 
 import itertools
 from collections.abc import Collection
@@ -10,7 +10,7 @@ from ringlog.replication.reconfiguration import Deed, Step, next_step
 
 
 class Leader:
-    """Leads as `me`; `down` cannot be reached, `full` learners have caught up."""
+    """A fake leader `me`. Members in `down` are unreachable, and those in `full` are caught up."""
 
     def __init__(
         self, me: str = "a", down: Collection[str] = (), full: Collection[str] = ()
@@ -46,22 +46,22 @@ def of(voters: str, learners: str = "") -> Configuration:
         (of("abcd"), "bcd", Leader("b"), (Deed.REMOVE, "a")),
     ],
 )
-def test_the_first_row_that_fits(
+def test_first_matching_rule_decides(
     now: Configuration, wanted: str, leader: Leader, step: tuple[Deed, str] | None
 ) -> None:
     assert next_step(now, wanted, leader) == (step and Step(*step))
 
 
-def test_one_of_two_that_is_alone_lets_the_dead_one_go() -> None:
+def test_isolated_leader_of_two_removes_the_unreachable_voter() -> None:
     leader = Leader(down="b")
-    assert next_step(of("ab", "c"), "ac", leader) is None, "it has not caught up"
+    assert next_step(of("ab", "c"), "ac", leader) is None, "the learner has not caught up"
     leader.is_lonely = True
     assert next_step(of("ab", "c"), "ac", leader) == Step(Deed.REMOVE, "b")
-    assert next_step(of("ab"), "ab", leader) is None, "a wanted one comes back"
+    assert next_step(of("ab"), "ab", leader) is None, "a wanted member is kept"
 
 
 @pytest.mark.parametrize("count", [1, 2, 3])
-def test_every_way_ends_and_never_has_fewer_that_hold_everything(count: int) -> None:
+def test_reconfiguration_terminates_and_never_reduces_complete_copies(count: int) -> None:
     names = "abcde"
     for before, wanted in itertools.product(itertools.combinations(names, count), repeat=2):
         now, me = Configuration(before), before[0]

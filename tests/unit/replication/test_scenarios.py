@@ -1,11 +1,11 @@
-"""Cases of the Raft paper, and of a log kept in two files, as scripts with golden traces."""
+"""Scripted Raft scenarios with expected output, including the paper's figures 7 and 8."""
 
 import pytest
 
 from tests.unit.replication.scenario import Scenario
 
 SCRIPTS = {
-    "figure 7: followers that lack entries, have too many, or both": """
+    "figure 7: followers with missing entries, extra entries, or both": """
 group labcdef
 write l [1]11[4]4[5]5[6]66
 write a [1]11[4]4[5]5[6]6
@@ -29,7 +29,7 @@ logs
     e follower  t8 abcdefl [1]11[4]4[5]5[6]66[8]|
     f follower  t8 abcdefl [1]11[4]4[5]5[6]66[8]|
 """,
-    "figure 8: a majority holds an entry of an earlier term, and it is not committed": """
+    "figure 8: an earlier term's entry is not committed just by being on a majority": """
 group abcde
 write a [1]1[2]2
 write b [1]1[2]2
@@ -66,7 +66,7 @@ logs
     d follower  t4 abcde  [1]1[3]3[4]4|
     e leader    t4 abcde  [1]1[3]3[4]4|
 """,
-    "figure 8, the other end: once an entry of its own term commits, the earlier one has": """
+    "figure 8e: committing an entry of the current term commits earlier entries": """
 group abcde
 write a [1]1[2]2
 write b [1]1[2]2
@@ -87,7 +87,7 @@ cut a
 elect e
     e is not elected
 """,
-    "several own entries at one offset, and a cut between them": """
+    "truncation between several control entries at one offset": """
 group abc
 elect a
 append a
@@ -130,7 +130,7 @@ logs
     b follower  t1 abc    <1[1]|
     c follower  t1 abc    <1[1]|
 """,
-    "3 to 4 to 3 replicas with one dead": """
+    "replacing a dead replica, from 3 voters to 4 and back to 3": """
 group abc d
 elect a
 append a
@@ -139,9 +139,9 @@ beat
 add a d
 beat 2
 promote a c
-    refused: c is no learner
+    refused: c is not a learner
 add a c
-    refused: c is a member already
+    refused: c is already a member
 promote a d
 beat 2
 logs
@@ -174,7 +174,7 @@ logs
     c follower  t1 abc    [1]|1
     d follower  t1 abd    [1]1[1][1]11[1]|
 """,
-    "a learner that does not know it was promoted votes": """
+    "a learner votes before it learns of its promotion": """
 group ab c
 elect a
 add a c
@@ -194,7 +194,7 @@ logs
     b leader    t2 abc    [1][1][1][2]|
     c follower  t2 abc    [1][1][1][2]|
 """,
-    "a transfer": """
+    "leadership transfer": """
 group abc
 elect a
 append a
@@ -211,11 +211,11 @@ logs
     b follower  t3 abc    [1]1[2]2[3]|
     c leader    t3 abc    [1]1[2]2[3]|
 transfer c x
-    refused: x is no other voter
+    refused: x is not one of the other voters
 transfer b a
-    refused: this replica does not lead
+    refused: this replica is not the leader
 """,
-    "a replica that lost its log votes only once it is whole again": """
+    "a replica that lost its log votes only after it has caught up": """
 group abc
 elect a
 append a
@@ -241,7 +241,7 @@ logs
     b follower  t3 abc    [1]1[2][3]|
     c leader    t3 abc    [1]1[2][3]|
 """,
-    "who an entry removes that is not committed has to campaign, without counting itself": """
+    "a voter whose removal is uncommitted campaigns without counting its own vote": """
 group ab
 elect a
 append a
@@ -266,11 +266,11 @@ logs
 
 
 @pytest.mark.parametrize("name", SCRIPTS)
-def test_a_script_shows_what_it_says(name: str) -> None:
+def test_script_produces_its_expected_output(name: str) -> None:
     script = SCRIPTS[name].strip()
     assert Scenario().run(script) == script
 
 
-def test_a_trace_that_differs_is_seen() -> None:
+def test_wrong_expected_output_is_detected() -> None:
     script = "group abc\nelect a\nlogs\n    a follower  t1 abc    [1]|"
     assert Scenario().run(script) != script

@@ -1,4 +1,4 @@
-"""Terms, the election timer, and what a restart begins with."""
+"""Tests for terms, the election timer and the initial replica state."""
 
 import random
 
@@ -23,11 +23,11 @@ def replica(term: int = 4) -> Replica:
     return one
 
 
-def test_every_role_is_played() -> None:
+def test_every_role_has_an_implementation() -> None:
     assert set(ROLES) == set(RoleName)
 
 
-def test_section_5_1_a_later_term_forgets_vote_leader_and_what_was_verified() -> None:
+def test_section_5_1_new_term_clears_vote_leader_and_verified_position() -> None:
     one = replica()
     one.follow("b")
     one.verified = at(9, 1)
@@ -38,12 +38,12 @@ def test_section_5_1_a_later_term_forgets_vote_leader_and_what_was_verified() ->
     assert one.take_effects() == [SaveState(one.state), LeaderChanged(None, LeaderEpoch(7))]
 
 
-def test_section_5_1_the_term_never_goes_back() -> None:
-    with pytest.raises(AssertionError, match="RP1"):
+def test_section_5_1_term_never_decreases() -> None:
+    with pytest.raises(AssertionError, match="term must increase"):
         replica().adopt(4)
 
 
-def test_a_leader_that_is_heard_puts_the_election_off() -> None:
+def test_contact_with_the_leader_postpones_the_election() -> None:
     one = replica()
     one.hear_leader("b")
     due_ms = one.deadline_ms
@@ -54,15 +54,17 @@ def test_a_leader_that_is_heard_puts_the_election_off() -> None:
     one.now_ms = due_ms
     assert not one.election_is_due()
     assert one.deadline_ms is not None
-    assert one.deadline_ms % one.settings.quiet_heartbeat_ms == 0, "with those of all partitions"
+    assert one.deadline_ms % one.settings.quiet_heartbeat_ms == 0, (
+        "aligned with the other partitions"
+    )
     one.now_ms = one.deadline_ms
     assert not one.election_is_due()
-    assert one.deadline_ms == due_ms - 1 + (due_ms - 50_000), "as drawn, to the millisecond"
+    assert one.deadline_ms == due_ms - 1 + (due_ms - 50_000), "exactly the random timeout"
     one.now_ms = one.deadline_ms
     assert one.election_is_due()
 
 
-def test_a_leader_is_protected_for_an_election_timeout() -> None:
+def test_leader_counts_as_live_for_an_election_timeout() -> None:
     one = replica()
     seen = [one.is_sticky]
     one.hear_leader("b")
@@ -72,7 +74,7 @@ def test_a_leader_is_protected_for_an_election_timeout() -> None:
     assert seen == [False, True, False]
 
 
-def test_the_commit_position_never_goes_back() -> None:
+def test_commit_position_never_decreases() -> None:
     one = replica()
     one.view.append_own(EntryKind.TERM_OPENING, LeaderEpoch(4), b"")
     one.commit_to(at(0, 1))
@@ -81,7 +83,7 @@ def test_the_commit_position_never_goes_back() -> None:
     assert one.take_effects() == [Commit(at(0, 1))]
 
 
-def test_pitfall_30_who_lost_its_log_neither_votes_nor_campaigns() -> None:
+def test_replica_that_lost_its_log_neither_votes_nor_campaigns() -> None:
     one = replica()
     assert one.may_vote
     assert one.may_campaign

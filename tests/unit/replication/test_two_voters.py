@@ -1,6 +1,6 @@
-"""A leader of two voters that does not hear the other: it leads on, reads go on, writes do not.
+"""Tests for a leader of two voters that has lost contact with the other.
 
-Source: docs/decisions/0033-a-log-that-is-given-up.md.
+The leader stays in place and serves reads, but rejects writes.
 """
 
 from collections.abc import Callable
@@ -14,7 +14,7 @@ LONG_MS = 5 * SETTINGS.election_max_ms
 
 
 def alone(voters: str = "ab", blank: str = "") -> Bench:
-    """`a` leads; for a long time it has heard nobody."""
+    """Return a group in which leader `a` has been disconnected for a long time."""
     bench = led(voters, blank)
     bench.cut_off = set(voters + blank) - {"a"}
     bench.pass_time(LONG_MS)
@@ -25,27 +25,27 @@ def ask(one: Replica, ticket: int) -> None:
     one.driver.perform(one.raft.confirm(ticket, one.bench.now_ms))
 
 
-def test_it_leads_on_and_knows_what_is_committed() -> None:
+def test_isolated_leader_stays_leader_and_knows_the_commit() -> None:
     raft = alone()["a"].raft
     assert (raft.role.value, raft.term, raft.knows_commit) == ("leader", 1, True)
-    assert not raft.leads, "it takes batches that nobody commits"
+    assert not raft.leads, "an isolated leader must not accept batches"
     assert not raft.is_handing_over
 
 
-def test_it_is_sure_without_asking_because_nobody_else_can_be_elected() -> None:
+def test_isolated_leader_confirms_leadership_without_a_response() -> None:
     bench = alone()
     ask(bench["a"], 1)
     assert bench["a"].confirmed == [(1, True)]
 
 
-def test_a_stall_of_its_own_proves_nothing_against_it() -> None:
+def test_stall_does_not_require_a_quorum_recheck() -> None:
     bench = alone()
     bench.now_ms += LONG_MS
     bench["a"].driver.perform(bench["a"].raft.on_deadline(bench.now_ms))
     assert bench["a"].raft.knows_commit
 
 
-def test_it_takes_batches_again_with_the_first_word_of_the_other() -> None:
+def test_appends_resume_on_the_other_voters_first_response() -> None:
     bench = alone()
     bench.cut_off = set()
     bench["a"].time_out()
@@ -58,7 +58,7 @@ def test_it_takes_batches_again_with_the_first_word_of_the_other() -> None:
     assert bench["a"].raft.leads
 
 
-def test_the_other_that_starts_again_finds_the_leader_that_stayed() -> None:
+def test_restarted_follower_finds_the_same_leader() -> None:
     bench = alone()
     bench["b"].open()
     bench.cut_off = set()
@@ -66,7 +66,7 @@ def test_the_other_that_starts_again_finds_the_leader_that_stayed() -> None:
     assert (bench["a"].raft.leads, bench["b"].raft.leader) == (True, "a")
 
 
-def test_the_word_of_a_learner_is_not_enough() -> None:
+def test_response_from_a_learner_does_not_end_isolation() -> None:
     bench = led("ab", "d")
     change(bench, "add", "d")
     bench.settle()
@@ -76,7 +76,7 @@ def test_the_word_of_a_learner_is_not_enough() -> None:
     assert (bench["a"].role, bench["a"].raft.leads) == ("leader", False)
 
 
-def test_a_learner_that_is_added_meanwhile_changes_nothing() -> None:
+def test_adding_a_learner_does_not_affect_an_isolated_leader() -> None:
     bench = led("ab", "d")
     bench.cut_off = {"b"}
     change(bench, "add", "d")
@@ -84,7 +84,7 @@ def test_a_learner_that_is_added_meanwhile_changes_nothing() -> None:
     assert bench["a"].role == "leader"
 
 
-def test_the_other_may_be_removed_behind_a_learner_that_it_never_heard_of() -> None:
+def test_other_voter_can_be_removed_while_a_learner_change_is_pending() -> None:
     bench = alone("ab", "de")
     change(bench, "add", "d")
     with pytest.raises(ChangeRefused, match="not committed"):
@@ -94,7 +94,7 @@ def test_the_other_may_be_removed_behind_a_learner_that_it_never_heard_of() -> N
     assert bench["a"].raft.committed == bench["a"].log.end
 
 
-def test_nobody_gets_alone_by_two_removals_at_once() -> None:
+def test_two_overlapping_removals_cannot_leave_a_sole_voter() -> None:
     bench = led("abc")
     bench.cut_off = {"b", "c"}
     change(bench, "remove", "c")
@@ -102,7 +102,7 @@ def test_nobody_gets_alone_by_two_removals_at_once() -> None:
         change(bench, "remove", "b")
 
 
-def test_while_a_third_may_be_a_voter_it_needs_a_majority() -> None:
+def test_leader_needs_a_majority_while_a_third_voter_is_possible() -> None:
     bench = led("ab", "d")
     change(bench, "add", "d")
     bench.settle()
@@ -113,7 +113,7 @@ def test_while_a_third_may_be_a_voter_it_needs_a_majority() -> None:
     assert bench["a"].role != "leader"
 
 
-def test_before_its_opening_is_committed_it_needs_a_majority() -> None:
+def test_leader_needs_a_majority_until_its_term_start_entry_commits() -> None:
     bench = Bench("ab")
     bench["b"].hold_log = True
     bench.elect("a")
@@ -123,7 +123,7 @@ def test_before_its_opening_is_committed_it_needs_a_majority() -> None:
 
 
 @pytest.mark.parametrize("voters", ["abc", "abcd"])
-def test_of_more_than_two_it_needs_a_majority(voters: str) -> None:
+def test_leader_of_more_than_two_voters_needs_a_majority(voters: str) -> None:
     assert alone(voters)["a"].role != "leader"
 
 
@@ -136,7 +136,7 @@ def test_of_more_than_two_it_needs_a_majority(voters: str) -> None:
         (lambda c: c.without("b"), False),
     ],
 )
-def test_who_is_one_of_two(
+def test_is_one_of_two_voters(
     pending: Callable[[Configuration], Configuration], *, is_needed: bool
 ) -> None:
     history = History(Configuration(("a", "b")))

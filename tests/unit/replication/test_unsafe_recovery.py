@@ -1,4 +1,4 @@
-"""One replica of a lost majority goes on alone: by rules that hold again from then on."""
+"""Tests for unsafe recovery from one replica after a majority is lost."""
 
 import pytest
 
@@ -14,7 +14,7 @@ from tests.unit.replication.raft_bench import IDENTITY, SETTINGS, Bench, at, cha
 
 
 def force(bench: Bench, name: str) -> None:
-    """`name` is told to go on alone; the others are cut off."""
+    """Disconnect the other replicas and run an unsafe recovery on `name`."""
     bench.cut_off |= set(bench.all) - {name}
     bench.wires.clear()
     bench.pass_time(3 * SETTINGS.election_max_ms)
@@ -25,13 +25,13 @@ def force(bench: Bench, name: str) -> None:
 
 
 def force_alone(bench: Bench, name: str) -> None:
-    """`name` comes back alone, and is told to go on."""
+    """Restart `name` on its own and run an unsafe recovery on it."""
     bench.cut_off = set(bench.all) - {name}
     bench[name].open()
     force(bench, name)
 
 
-def test_it_leads_alone_in_a_term_far_ahead_and_commits() -> None:
+def test_recovered_replica_leads_alone_in_a_much_higher_term_and_commits() -> None:
     bench = led()
     bench["a"].append()
     bench.settle()
@@ -45,7 +45,7 @@ def test_it_leads_alone_in_a_term_far_ahead_and_commits() -> None:
     assert b.log.end.offset == 2
 
 
-def test_it_is_so_after_a_restart_too() -> None:
+def test_recovery_survives_a_restart() -> None:
     bench = led()
     force(bench, "b")
     bench["b"].open()
@@ -53,7 +53,7 @@ def test_it_is_so_after_a_restart_too() -> None:
     assert bench.elect("b").raft.knows_commit
 
 
-def test_others_join_by_the_usual_way() -> None:
+def test_new_replicas_join_as_learners_after_recovery() -> None:
     bench = led()
     force(bench, "a")
     bench["a"].append()
@@ -67,16 +67,16 @@ def test_others_join_by_the_usual_way() -> None:
     assert bench["c"].raft.leader == "a"
 
 
-def test_who_knows_a_leader_or_has_no_log_is_refused() -> None:
+def test_recovery_is_rejected_with_a_known_leader_or_without_a_log() -> None:
     bench = led("abc", "d")
-    with pytest.raises(ChangeRefused, match="a leads"):
+    with pytest.raises(ChangeRefused, match="a is the leader"):
         bench["b"].raft.force(bench.now_ms)
     with pytest.raises(ChangeRefused, match="no log"):
         bench["d"].raft.force(bench.now_ms)
 
 
-def test_one_that_may_not_vote_yet_goes_on_from_what_it_has() -> None:
-    """It had lost its log, and was being filled again when the others were lost."""
+def test_restricted_replica_can_be_recovered_from_its_partial_log() -> None:
+    """The replica was re-replicating its discarded log when the others were lost."""
     bench = led()
     bench["a"].append(3)
     bench.settle()
@@ -91,9 +91,9 @@ def test_one_that_may_not_vote_yet_goes_on_from_what_it_has() -> None:
 
 
 def gone_on_without_two(*, committed: int) -> Bench:
-    """`a` was recovered by force, and has one more record; the others come back with their logs.
+    """Recover `a`, append one record, and bring the other replicas back with their logs.
 
-    They had committed so many records that `a` never saw.
+    The others have committed the given number of records that `a` never received.
     """
     bench = led()
     bench.elect("b")
@@ -111,16 +111,16 @@ def gone_on_without_two(*, committed: int) -> Bench:
     return bench
 
 
-def test_lost_replicas_that_come_back_give_up_what_was_given_up() -> None:
+def test_returning_replicas_discard_logs_that_conflict_with_the_recovery() -> None:
     bench = gone_on_without_two(committed=3)
-    # The recovered one is away once more: they know again what they had committed.
+    # The recovered replica is down again, and the others still have their old commits.
     bench.cut_off = {"a"}
     bench.elect("b")
     bench.pass_time(2 * SETTINGS.heartbeat_ms)
     bench.cut_off.clear()
     for name in "bc":
         change(bench, "add", name)
-        with pytest.raises(DamagedState, match="recovered by force"):
+        with pytest.raises(DamagedState, match="unsafe recovery"):
             bench.settle()
         bench.wires.clear()
         bench.settle()
@@ -129,7 +129,7 @@ def test_lost_replicas_that_come_back_give_up_what_was_given_up() -> None:
     assert "leader" not in {bench["b"].role, bench["c"].role}
 
 
-def test_lost_replicas_that_hold_nothing_more_follow_and_vote_again() -> None:
+def test_returning_replicas_without_conflicts_follow_and_vote_again() -> None:
     bench = gone_on_without_two(committed=0)
     for step in ("add", "promote"):
         bench.pass_time(SETTINGS.heartbeat_ms)
@@ -140,18 +140,20 @@ def test_lost_replicas_that_hold_nothing_more_follow_and_vote_again() -> None:
     assert bench.ends()["c"] == bench.ends()["a"]
 
 
-def test_two_that_were_recovered_apart_do_not_lead_in_one_term() -> None:
+def test_separate_recoveries_choose_different_terms() -> None:
     bench = led()
     force(bench, "a")
     force_alone(bench, "b")
     one, other = bench["a"], bench["b"]
     assert (one.role, other.role) == ("leader", "leader")
-    assert one.raft.term - other.raft.term >= TERMS_AHEAD // 2, "by the seed of the two"
+    assert one.raft.term - other.raft.term >= TERMS_AHEAD // 2, (
+        "determined by the replicas' random seeds"
+    )
     other.append()
     bench.settle()
     bench.cut_off.clear()
     change(bench, "add", "b")
-    with pytest.raises(DamagedState, match="recovered by force"):
+    with pytest.raises(DamagedState, match="unsafe recovery"):
         bench.settle()
 
 
@@ -167,18 +169,18 @@ def begins_at(offset: int, *, term_before: int, log_start: int) -> Payload:
     )
 
 
-def test_a_reset_below_what_was_committed_before_a_recovery_is_not_taken_as_held() -> None:
+def test_reset_below_a_pre_recovery_commit_is_not_assumed_to_match() -> None:
     one = filled()
     one.append((3, 3), 2, (3, 3), commit=(3, 3))
-    with pytest.raises(DamagedState, match="recovered by force"):
+    with pytest.raises(DamagedState, match="unsafe recovery"):
         one.hear(Reset(2 * TERMS_AHEAD), begins_at(2, term_before=TERMS_AHEAD, log_start=2))
 
 
-def test_a_log_start_that_came_with_a_reset_before_a_recovery_is_not_kept() -> None:
-    """It would hide the records that the recovered leader gives these offsets."""
+def test_log_start_from_a_pre_recovery_reset_is_not_kept() -> None:
+    """Keeping it would hide the records that the recovered leader writes at those offsets."""
     one = Following(blank=True)
     one.hear(Reset(3), begins_at(2, term_before=1, log_start=9))
     one.hear(Heartbeat(TERMS_AHEAD, at(2, 1)))
     one.one.open()
-    with pytest.raises(DamagedState, match="recovered by force"):
+    with pytest.raises(DamagedState, match="unsafe recovery"):
         one.append((2, 1), 1, (2, 1), term=TERMS_AHEAD)

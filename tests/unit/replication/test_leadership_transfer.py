@@ -1,4 +1,4 @@
-"""Planned transfers: how many rounds of messages, no moment of waiting, and when they end."""
+"""Tests for leadership transfers: message rounds, retries and timeouts."""
 
 import pytest
 
@@ -8,7 +8,7 @@ from tests.unit.replication.raft_bench import SETTINGS, Bench, Replica, at, chan
 
 
 def warm(voters: str) -> Bench:
-    """`a` leads, one batch is committed everywhere, all have just heard of it."""
+    """Return a group led by `a`, with one batch committed everywhere and a recent heartbeat."""
     bench = Bench(voters)
     bench.elect("a")
     bench["a"].append()
@@ -19,10 +19,10 @@ def warm(voters: str) -> Bench:
 
 
 def hand_over(bench: Bench) -> tuple[int, int, int]:
-    """`a` hands to `b` on links and disks that take no time.
+    """Transfer leadership from `a` to `b` with no network or disk delay.
 
-    Rounds of messages until `b` leads, until it knows what is committed, and until `a` knows
-    whom to name to clients.
+    Return the number of message rounds until `b` leads, until `b` knows the commit position, and
+    until `a` knows the new leader.
     """
     one, two = bench["a"], bench["b"]
     one.driver.perform(one.raft.transfer("b", bench.now_ms))
@@ -38,12 +38,12 @@ def hand_over(bench: Bench) -> tuple[int, int, int]:
 
 
 @pytest.mark.parametrize("voters", ["ab", "abc", "abcde"])
-def test_pitfall_18_an_idle_group_has_a_new_leader_after_three_rounds(voters: str) -> None:
-    # TimeoutNow, vote, answer: it leads. Opening, ack: it knows what is committed.
+def test_idle_group_has_a_new_leader_after_three_rounds(voters: str) -> None:
+    # TimeoutNow, vote request and vote elect `b`. The term-start entry and its ack then commit.
     assert hand_over(warm(voters)) == (3, 5, 4)
 
 
-def test_pitfall_18_what_is_in_flight_costs_an_append_and_its_ack() -> None:
+def test_entries_in_flight_add_an_append_and_an_ack_to_the_transfer() -> None:
     bench = warm("abc")
     for _ in range(20):
         bench["a"].append()
@@ -52,7 +52,7 @@ def test_pitfall_18_what_is_in_flight_costs_an_append_and_its_ack() -> None:
     assert bench["b"].raft.committed == bench["b"].log.end == bench["a"].log.end
 
 
-def test_pitfall_18_the_target_is_asked_with_its_last_ack_not_with_a_heartbeat() -> None:
+def test_timeout_now_is_sent_on_the_last_ack_without_waiting_for_a_heartbeat() -> None:
     bench = warm("abc")
     bench["b"].hold_log = True
     bench["a"].append()
@@ -68,7 +68,7 @@ def test_pitfall_18_the_target_is_asked_with_its_last_ack_not_with_a_heartbeat()
     assert bench.sent(Heartbeat) == []
 
 
-def test_a_request_to_take_over_that_is_lost_is_repeated_at_the_heartbeat() -> None:
+def test_lost_timeout_now_is_resent_at_the_next_heartbeat() -> None:
     bench = warm("abc")
     one = bench["a"]
     one.driver.perform(one.raft.transfer("b", bench.now_ms))
@@ -77,8 +77,8 @@ def test_a_request_to_take_over_that_is_lost_is_repeated_at_the_heartbeat() -> N
     assert bench["b"].raft.leads
 
 
-def test_a_leader_that_others_do_not_hear_is_asked_for_no_more_than_its_vote() -> None:
-    # One of three is dead: the leader that goes and its successor are a majority.
+def test_transfer_succeeds_with_only_the_old_leaders_vote() -> None:
+    # One of three replicas is down, so the old leader and its successor form the majority.
     bench = warm("abc")
     bench.cut_off = {"c"}
     assert hand_over(bench) == (3, 5, 4)
@@ -89,7 +89,7 @@ def transfer(bench: Bench, target: str) -> None:
     leader.driver.perform(leader.raft.transfer(target, bench.now_ms))
 
 
-def test_pitfall_18_a_transfer_stops_proposals_and_waits_for_the_target() -> None:
+def test_transfer_blocks_appends_and_waits_for_the_target() -> None:
     bench = led()
     bench["b"].hold = True
     bench["a"].append()
@@ -97,7 +97,7 @@ def test_pitfall_18_a_transfer_stops_proposals_and_waits_for_the_target() -> Non
     transfer(bench, "b")
     bench.settle()
     assert not bench["a"].raft.leads
-    assert bench["b"].role == "follower", "it has not flushed everything"
+    assert bench["b"].role == "follower", "the target has not flushed everything"
     bench["b"].hold = False
     bench["b"].flush()
     bench.settle()
@@ -108,7 +108,7 @@ def test_pitfall_18_a_transfer_stops_proposals_and_waits_for_the_target() -> Non
     assert bench["b"].raft.committed == at(2, 2)
 
 
-def test_pitfall_18_a_transfer_is_given_up_after_an_election_timeout() -> None:
+def test_transfer_is_aborted_after_an_election_timeout() -> None:
     bench = led()
     bench["b"].hold = True
     bench["a"].append()
@@ -121,17 +121,17 @@ def test_pitfall_18_a_transfer_is_given_up_after_an_election_timeout() -> None:
 
 
 @pytest.mark.parametrize("target", ["a", "d", "x"])
-def test_pitfall_18_only_another_voter_takes_over(target: str) -> None:
+def test_transfer_target_must_be_another_voter(target: str) -> None:
     bench = led("abc", "d")
     change(bench, "add", "d")
     bench.settle()
-    with pytest.raises(ChangeRefused, match="no other voter"):
+    with pytest.raises(ChangeRefused, match="not one of the other voters"):
         transfer(bench, target)
     assert bench.sent(TimeoutNow) == []
     assert bench["a"].raft.leads
 
 
-def test_heartbeats_of_all_partitions_fall_on_the_same_moments() -> None:
+def test_heartbeats_of_all_partitions_are_aligned() -> None:
     for start_ms in (10_000, 10_057, 10_199):
         bench = Bench("abc")
         bench.now_ms = start_ms
@@ -142,5 +142,5 @@ def test_heartbeats_of_all_partitions_fall_on_the_same_moments() -> None:
         assert 0 < deadline_ms - bench.now_ms <= SETTINGS.heartbeat_ms
 
 
-def test_a_sole_voter_has_nobody_to_send_heartbeats_to() -> None:
+def test_sole_voter_sends_no_heartbeats() -> None:
     assert Bench("a")["a"].raft.next_deadline_ms() is None

@@ -1,6 +1,6 @@
-"""A leader that has the log of another replica dropped: only while nobody needs it.
+"""Tests for discarding a follower's log on an operator's request.
 
-Rules: docs/replication.md, "A log that is given up", 5.
+See docs/replication.md, "Discarding and re-replicating a log", rule 5.
 """
 
 import pytest
@@ -13,17 +13,17 @@ from tests.unit.replication.test_lost_logs import beat, filled, lose, may_vote
 
 
 def give_up(bench: Bench, name: str) -> None:
-    """Ask the leader, and let the broker of the replica do as it is told. Raises ChangeRefused."""
+    """Have the leader order a discard, then discard the replica's log as its broker would."""
     asked_ms = bench.now_ms
     beat(bench)
     effects = bench["a"].raft.give_up(name, bench.now_ms, asked_ms=asked_ms)
     bench["a"].driver.perform(effects)
-    with pytest.raises(DamagedState, match="on demand"):
+    with pytest.raises(DamagedState, match="on request"):
         bench.settle()
     lose(bench, name)
 
 
-def test_a_log_is_given_up_on_demand_and_comes_back() -> None:
+def test_log_is_discarded_on_request_and_re_replicated() -> None:
     bench = filled()
     give_up(bench, "b")
     assert bench["b"].log.is_blank
@@ -34,12 +34,12 @@ def test_a_log_is_given_up_on_demand_and_comes_back() -> None:
     assert bench["b"].log.end == bench["a"].log.end
 
 
-def test_nothing_that_it_had_acknowledged_counts_from_then_on() -> None:
+def test_acks_of_the_discarded_log_stop_counting_immediately() -> None:
     bench = filled()
     bench.cut_off = {"c"}
     bench["a"].append()
     bench.settle()
-    assert bench["a"].raft.committed == at(4, 1), "with b alone"
+    assert bench["a"].raft.committed == at(4, 1), "commits with only b's ack"
     with pytest.raises(ChangeRefused, match="no majority"):
         give_up(bench, "b")
     bench.cut_off = set()
@@ -50,7 +50,7 @@ def test_nothing_that_it_had_acknowledged_counts_from_then_on() -> None:
     assert bench["a"].raft.committed == at(4, 1)
 
 
-def test_a_second_one_is_refused_until_the_first_has_everything() -> None:
+def test_second_discard_is_rejected_until_the_first_replica_catches_up() -> None:
     bench = filled()
     bench["b"].hold_log = True
     give_up(bench, "b")
@@ -64,13 +64,13 @@ def test_a_second_one_is_refused_until_the_first_has_everything() -> None:
     give_up(bench, "c")
 
 
-def test_who_has_not_been_heard_of_since_is_not_counted_on() -> None:
+def test_follower_silent_since_the_request_is_not_counted() -> None:
     bench = filled()
     with pytest.raises(ChangeRefused, match="no majority"):
         bench["a"].raft.give_up("b", bench.now_ms, asked_ms=bench.now_ms)
 
 
-def test_the_word_is_said_again_until_it_is_heard_and_only_to_the_log_that_is_meant() -> None:
+def test_discard_order_is_repeated_and_applies_only_to_its_incarnation() -> None:
     bench = filled()
     asked_ms = bench.now_ms
     beat(bench)
@@ -78,8 +78,8 @@ def test_the_word_is_said_again_until_it_is_heard_and_only_to_the_log_that_is_me
     bench["a"].driver.perform(raft.give_up("b", bench.now_ms, asked_ms=asked_ms))
     assert [sent.message for sent in bench.sent(GiveUp, "b")] == [GiveUp(1, 0)]
     bench.wires.clear()
-    assert raft.give_up("b", bench.now_ms, asked_ms=asked_ms) == [], "it is under way"
-    with pytest.raises(DamagedState, match="on demand"):
+    assert raft.give_up("b", bench.now_ms, asked_ms=asked_ms) == [], "the discard is in progress"
+    with pytest.raises(DamagedState, match="on request"):
         beat(bench)
     lose(bench, "b")
     bench["b"].receive(Sent("a", "b", GiveUp(1, 0), ()))
@@ -87,7 +87,7 @@ def test_the_word_is_said_again_until_it_is_heard_and_only_to_the_log_that_is_me
     assert may_vote(bench, "b")
 
 
-def test_a_word_of_a_leader_of_an_earlier_term_is_none() -> None:
+def test_discard_order_from_a_stale_leader_is_ignored() -> None:
     bench = filled()
     bench.cut_off = {"a"}
     bench.elect("c")
@@ -95,15 +95,15 @@ def test_a_word_of_a_leader_of_an_earlier_term_is_none() -> None:
     assert not bench["b"].log.is_blank
 
 
-def test_only_a_leader_that_stays_gives_up_only_other_voters() -> None:
+def test_discard_needs_a_stable_leader_and_another_voter_as_target() -> None:
     bench = filled("abc", "d")
     change(bench, "add", "d")
     bench.settle()
     for name in "adx":
-        with pytest.raises(ChangeRefused, match="no other voter"):
+        with pytest.raises(ChangeRefused, match="not one of the other voters"):
             bench["a"].raft.give_up(name, bench.now_ms, asked_ms=0)
-    with pytest.raises(ChangeRefused, match="does not lead"):
+    with pytest.raises(ChangeRefused, match="is not the leader"):
         bench["b"].raft.give_up("c", bench.now_ms, asked_ms=0)
     bench["a"].driver.perform(bench["a"].raft.transfer("b", bench.now_ms))
-    with pytest.raises(ChangeRefused, match="handed over"):
+    with pytest.raises(ChangeRefused, match="transfer is in progress"):
         bench["a"].raft.give_up("c", bench.now_ms, asked_ms=0)

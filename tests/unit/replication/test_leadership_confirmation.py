@@ -1,4 +1,4 @@
-"""A leader that finds out whether it still leads (Raft section 8, thesis 6.4; pitfall 15)."""
+"""Tests for confirming leadership before a read (Raft paper section 8, thesis section 6.4)."""
 
 from ringlog.replication.messages import Heartbeat, HeartbeatAnswer
 from tests.unit.replication.raft_bench import SETTINGS, Bench, Replica, Sent, at
@@ -8,19 +8,19 @@ def ask(one: Replica, ticket: int) -> None:
     one.driver.perform(one.raft.confirm(ticket, one.bench.now_ms))
 
 
-def test_pitfall_15_a_leader_is_sure_once_a_majority_has_answered_a_later_heartbeat() -> None:
+def test_leadership_is_confirmed_when_a_majority_answers_a_later_heartbeat() -> None:
     bench = Bench("abc")
     one = bench.elect("a")
     bench.settle()
     ask(one, 1)
-    assert one.confirmed == [], "it took its own word for it"
+    assert one.confirmed == [], "confirmed without a majority"
     beat = Heartbeat(one.raft.term, at(0, 1), 1)
     assert [(sent.to, sent.message) for sent in bench.sent(Heartbeat)] == [("b", beat), ("c", beat)]
     bench.settle()
     assert one.confirmed == [(1, True)]
 
 
-def test_pitfall_15_an_answer_to_an_earlier_heartbeat_confirms_nothing() -> None:
+def test_response_to_an_earlier_heartbeat_confirms_nothing() -> None:
     bench = Bench("abc")
     one = bench.elect("a")
     bench.settle()
@@ -29,17 +29,17 @@ def test_pitfall_15_an_answer_to_an_earlier_heartbeat_confirms_nothing() -> None
     bench.wires.clear()  # the heartbeats are lost
     one.receive(Sent("b", "a", HeartbeatAnswer(one.raft.term, at(0, 1), 0, 0), ()))
     assert one.confirmed == []
-    bench.pass_time(400)  # the next one asks again
+    bench.pass_time(400)  # the next heartbeat repeats the round
     assert one.confirmed == [(1, True)]
 
 
-def test_who_asks_while_a_round_is_under_way_shares_the_next() -> None:
+def test_requests_during_a_round_share_the_next_round() -> None:
     bench = Bench("abc")
     one = bench.elect("a")
     bench.settle()
     for ticket in (1, 2, 3):
         ask(one, ticket)
-    assert len(bench.sent(Heartbeat)) == 2, "each asked for a round of its own"
+    assert len(bench.sent(Heartbeat)) == 2, "the requests did not share a round"
     for sent in bench.sent(Heartbeat):
         bench.deliver(sent)
     bench.deliver(bench.sent(HeartbeatAnswer)[0])
@@ -48,7 +48,7 @@ def test_who_asks_while_a_round_is_under_way_shares_the_next() -> None:
     assert one.confirmed == [(1, True), (2, True), (3, True)]
 
 
-def test_pitfall_16_a_leader_whose_opening_is_not_committed_confirms_nothing() -> None:
+def test_confirmation_fails_before_the_term_start_entry_is_committed() -> None:
     bench = Bench("abc")
     for name in "bc":
         bench[name].hold_log = True
@@ -58,7 +58,7 @@ def test_pitfall_16_a_leader_whose_opening_is_not_committed_confirms_nothing() -
     assert one.confirmed == [(1, False)]
 
 
-def test_who_ceases_to_lead_says_that_it_cannot_tell() -> None:
+def test_pending_confirmations_fail_when_the_leader_steps_down() -> None:
     bench = Bench("abc")
     one = bench.elect("a")
     bench.settle()
@@ -70,24 +70,24 @@ def test_who_ceases_to_lead_says_that_it_cannot_tell() -> None:
     assert one.confirmed == [(1, False), (2, False)]
 
 
-def test_a_sole_voter_is_sure_at_once() -> None:
+def test_sole_voter_confirms_immediately() -> None:
     one = Bench("a")["a"]
     ask(one, 1)
     assert one.confirmed == [(1, True)]
 
 
-# -- heartbeats of quiet groups ----------------------------------------------------------
+# -- heartbeats of idle groups -----------------------------------------------------------
 
 
 def beats(bench: Bench, ms: int) -> int:
-    """Rounds of heartbeats within a time."""
+    """Count the heartbeat rounds sent during the given time."""
     one, before = bench["a"], len(bench["a"].deadlines)
     bench.pass_time(ms)
     assert one.role == "leader"
     return len(one.deadlines) - before
 
 
-def test_a_quiet_group_beats_half_as_often_and_an_active_one_at_once_again() -> None:
+def test_heartbeat_rate_halves_only_while_the_group_is_idle() -> None:
     bench = Bench("abc")
     one = bench.elect("a")
     bench.settle()
@@ -101,7 +101,7 @@ def test_a_quiet_group_beats_half_as_often_and_an_active_one_at_once_again() -> 
     assert beats(bench, 4 * active_ms) == 4, "a follower lags"
 
 
-def test_a_quiet_leader_is_deposed_by_nobody() -> None:
+def test_idle_leader_is_not_deposed() -> None:
     bench = Bench("abc")
     bench.elect("a")
     bench.settle()

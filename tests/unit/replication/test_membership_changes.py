@@ -1,4 +1,4 @@
-"""How members are added, promoted and removed, one at a time."""
+"""Tests for adding, promoting and removing members one at a time."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from ringlog.replication.leader import Leader
 from tests.unit.replication.raft_bench import SETTINGS, at, change, led
 
 
-def test_pitfall_23_a_new_replica_is_a_learner_and_starts_with_a_reset() -> None:
+def test_new_replica_joins_as_a_learner_and_is_reset() -> None:
     bench = led("abc", "d")
     bench["a"].append()
     change(bench, "add", "d")
@@ -18,7 +18,7 @@ def test_pitfall_23_a_new_replica_is_a_learner_and_starts_with_a_reset() -> None
     assert bench["d"].raft.committed == bench["a"].raft.committed
 
 
-def test_pitfall_19_a_learner_is_not_counted() -> None:
+def test_learner_does_not_count_towards_a_commit() -> None:
     bench = led("ab", "cd")
     for learner in "cd":
         change(bench, "add", learner)
@@ -32,17 +32,17 @@ def test_pitfall_19_a_learner_is_not_counted() -> None:
     assert bench["a"].raft.committed == end
 
 
-def test_pitfall_21_no_change_before_the_opening_is_committed() -> None:
+def test_no_change_before_the_term_start_entry_is_committed() -> None:
     bench = led("abc", "d")
     bench.cut_off = {"b", "c"}
     role = bench["a"].raft._replica.role
     assert isinstance(role, Leader)
     role.opening_end = at(9, 9)
-    with pytest.raises(ChangeRefused, match="opening"):
+    with pytest.raises(ChangeRefused, match="not yet committed an entry in its term"):
         change(bench, "add", "d")
 
 
-def test_pitfall_21_no_change_while_another_is_pending() -> None:
+def test_no_change_while_another_is_pending() -> None:
     bench = led("abcd", "e")
     bench.cut_off = {"b", "c", "d"}
     change(bench, "add", "e")
@@ -50,7 +50,7 @@ def test_pitfall_21_no_change_while_another_is_pending() -> None:
         change(bench, "remove", "d")
 
 
-def test_pitfall_19_a_learner_is_promoted_only_when_it_has_caught_up() -> None:
+def test_learner_is_promoted_only_after_catching_up() -> None:
     bench = led("abc", "d")
     bench.cut_off = {"d"}
     change(bench, "add", "d")
@@ -66,10 +66,10 @@ def test_pitfall_19_a_learner_is_promoted_only_when_it_has_caught_up() -> None:
 
 @pytest.mark.parametrize("lost", range(4))
 @pytest.mark.parametrize("broken", range(12))
-def test_a_learner_of_an_idle_log_gets_its_vote_whenever_the_link_broke(
+def test_learner_of_an_idle_log_can_be_promoted_after_a_reconnection(
     broken: int, lost: int
 ) -> None:
-    """The two directions of a link come back one by one: a round of messages is lost after it."""
+    """Each direction reconnects separately, so one round of messages is lost afterwards."""
     bench = led("abc", "d")
     change(bench, "add", "d")
     for _ in range(broken):
@@ -84,15 +84,15 @@ def test_a_learner_of_an_idle_log_gets_its_vote_whenever_the_link_broke(
     assert bench["a"].raft.may_promote("d", bench.now_ms)
 
 
-def test_who_does_not_lead_changes_and_hands_over_nothing() -> None:
+def test_follower_rejects_membership_changes_and_transfers() -> None:
     bench = led()
-    with pytest.raises(ChangeRefused, match="does not lead"):
+    with pytest.raises(ChangeRefused, match="is not the leader"):
         bench["b"].raft.change(lambda c: c.without("c"), bench.now_ms)
-    with pytest.raises(ChangeRefused, match="does not lead"):
+    with pytest.raises(ChangeRefused, match="is not the leader"):
         bench["b"].raft.transfer("a", bench.now_ms)
 
 
-def test_pitfall_22_a_leader_that_removes_itself_leads_until_that_is_committed() -> None:
+def test_leader_that_removes_itself_leads_until_the_change_commits() -> None:
     bench = led()
     bench.cut_off = {"b", "c"}
     change(bench, "remove", "a")
@@ -100,9 +100,9 @@ def test_pitfall_22_a_leader_that_removes_itself_leads_until_that_is_committed()
     assert bench["a"].role == "leader"
     bench.cut_off = {"c"}
     bench.pass_time(3 * SETTINGS.heartbeat_ms)
-    assert bench["a"].role == "leader", "it does not count itself"
+    assert bench["a"].role == "leader", "the leader does not count itself"
     bench.cut_off = set()
     bench.pass_time(3 * SETTINGS.heartbeat_ms)
     assert bench["a"].role == "follower"
     leaders = [name for name in "bc" if bench[name].role == "leader"]
-    assert len(leaders) == 1, "it handed over"
+    assert len(leaders) == 1, "leadership was transferred"

@@ -1,4 +1,4 @@
-"""One budget for the tails of all partitions."""
+"""Tests for the memory budget that all entry caches share."""
 
 import gc
 
@@ -10,14 +10,14 @@ LIMIT = 800
 
 
 def fill(tail: Tail, count: int, written: int, size: int = 100) -> None:
-    """Add `count` batches of one record; `written` of all in the tail are written."""
+    """Add `count` single-record batches, and mark the cache's first `written` as written."""
     begin = tail._ends[-1] if tail._ends else 0
     for offset in range(begin, begin + count):
         tail.add(Offset(offset), Offset(offset + 1), bytes(size))
         tail.forget(Offset(0), written=Offset(min(written, offset + 1)), cap_bytes=1 << 30)
 
 
-def test_the_largest_gives_up_what_is_written_once_the_budget_is_passed() -> None:
+def test_largest_cache_is_evicted_first_when_over_budget() -> None:
     budget = TailBudget(LIMIT)
     small, large = Tail(budget), Tail(budget)
     fill(small, 3, written=3)
@@ -25,22 +25,22 @@ def test_the_largest_gives_up_what_is_written_once_the_budget_is_passed() -> Non
     assert (small.size_bytes, large.size_bytes, budget.used_bytes) == (300, 500, LIMIT)
     fill(large, 1, written=6)
     assert (small.size_bytes, large.size_bytes, budget.used_bytes) == (300, 400, 700)
-    assert large._begins[0] == 2, "the oldest went"
+    assert large._begins[0] == 2, "the oldest batches were evicted"
 
 
-def test_what_is_not_written_is_never_given_up() -> None:
+def test_unwritten_batches_are_never_evicted() -> None:
     budget = TailBudget(LIMIT)
     small, large = Tail(budget), Tail(budget)
     fill(small, 2, written=2)
     fill(large, 6, written=1)
     fill(large, 3, written=1)
-    assert small.size_bytes == 0, "the next largest gives up as well"
+    assert small.size_bytes == 0, "the next largest cache is evicted too"
     assert large.size_bytes == 800
     fill(large, 12, written=1)
     assert large.size_bytes == budget.used_bytes == 2_000
 
 
-def test_a_cut_and_what_is_forgotten_give_back_what_they_took() -> None:
+def test_truncate_and_trim_return_bytes_to_the_budget() -> None:
     budget = TailBudget(LIMIT)
     tail = Tail(budget)
     fill(tail, 6, written=6)
@@ -50,7 +50,7 @@ def test_a_cut_and_what_is_forgotten_give_back_what_they_took() -> None:
     assert budget.used_bytes == 100
 
 
-def test_what_was_written_before_a_cut_says_nothing_of_what_took_its_place() -> None:
+def test_batches_appended_after_a_truncation_count_as_unwritten() -> None:
     tail = Tail(TailBudget(LIMIT))
     fill(tail, 6, written=6)
     tail.cut(Offset(4))
@@ -59,7 +59,7 @@ def test_what_was_written_before_a_cut_says_nothing_of_what_took_its_place() -> 
     assert tail.size_bytes == 100
 
 
-def test_a_tail_that_is_gone_is_not_counted_for_good() -> None:
+def test_garbage_collected_cache_is_eventually_uncounted() -> None:
     budget = TailBudget(LIMIT)
     gone, tail = Tail(budget), Tail(budget)
     fill(gone, 8, written=8)
@@ -69,7 +69,7 @@ def test_a_tail_that_is_gone_is_not_counted_for_good() -> None:
     assert tail.size_bytes == budget.used_bytes == 300
 
 
-def test_while_nothing_can_go_it_is_not_asked_for_at_every_batch() -> None:
+def test_futile_eviction_is_not_retried_for_every_batch() -> None:
     budget = TailBudget(LIMIT)
     asked = []
 
@@ -91,10 +91,10 @@ def test_while_nothing_can_go_it_is_not_asked_for_at_every_batch() -> None:
     for _ in range(17):
         holder.size_bytes += 50
         budget.grew(50)
-    assert len(asked) == 1, "and again once there was room in between"
+    assert len(asked) == 1, "eviction resumes after usage has dropped"
 
 
-def test_a_slow_follower_is_read_for_once_the_budget_has_taken_its_batches() -> None:
+def test_slow_follower_is_served_from_disk_after_eviction() -> None:
     bench = Bench("abc", tail_bytes=1_000)
     bench.elect("a")
     bench.pass_time(SETTINGS.heartbeat_ms)

@@ -1,4 +1,4 @@
-"""The entries of an append, laid out and checked before anything is done with them."""
+"""Tests for parsing and validating the entries of an append."""
 
 import pytest
 
@@ -27,7 +27,7 @@ def append(
     return Append(term, at(*previous), 2, at(*end), at(0, 0), own)
 
 
-def test_own_entries_stand_before_the_batch_that_begins_at_their_offset() -> None:
+def test_control_entries_precede_the_batch_at_their_offset() -> None:
     message = append(row(10), row(12), row(12), row(13), end=(13, 8))
     entries = entries_of(message, (TWO, ONE))
     assert [(entry.begin, entry.end, entry.term) for entry in entries] == [
@@ -40,18 +40,18 @@ def test_own_entries_stand_before_the_batch_that_begins_at_their_offset() -> Non
     ]
 
 
-def test_a_batch_carries_the_term_of_the_last_own_entry_before_it() -> None:
+def test_batch_has_the_term_of_the_preceding_control_entry() -> None:
     message = append(row(12), end=(13, 5))
     first, opening, second = entries_of(message, (TWO, ONE))
     assert (first.term, opening.term, second.term) == (2, 3, 3)
 
 
-def test_a_frame_may_hold_many_batches_and_each_stays_as_it_is() -> None:
+def test_frame_with_several_batches_is_split_without_changing_them() -> None:
     entries = entries_of(append(end=(14, 4)), (TWO + ONE, ONE))
     assert [bytes(entry.data) for entry in entries if isinstance(entry, Batch)] == [TWO, ONE, ONE]
 
 
-def test_a_configuration_is_read() -> None:
+def test_configuration_entry_is_decoded() -> None:
     configuration = Configuration(("a",), ("b",))
     sent = OwnRow(10, 3, EntryKind.CONFIGURATION, configuration.encode())
     (entry,) = entries_of(append(sent, end=(10, 5)), ())
@@ -79,14 +79,14 @@ def test_a_configuration_is_read() -> None:
         (append(row(10, kind=EntryKind.LOG_START), end=(10, 5)), ()),
     ],
 )
-def test_entries_that_do_not_fit_are_refused_whole(
+def test_inconsistent_entries_reject_the_whole_append(
     message: Append, payload: tuple[bytes, ...]
 ) -> None:
     with pytest.raises(BadMessage):
         entries_of(message, payload)
 
 
-def test_a_log_start_is_taken() -> None:
+def test_log_start_entry_is_accepted() -> None:
     sent = OwnRow(10, 3, EntryKind.LOG_START, encode_log_start(Offset(4)))
     (entry,) = entries_of(append(sent, end=(10, 5)), ())
     assert isinstance(entry, Own)

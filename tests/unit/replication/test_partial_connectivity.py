@@ -1,4 +1,4 @@
-"""Links of some pairs are cut: the group still finds one leader and keeps it (pitfall 14)."""
+"""Tests that a group elects and keeps one leader during partial network partitions."""
 
 from itertools import combinations
 
@@ -22,7 +22,7 @@ def cut_all_but(bench: Bench, links: str) -> None:
 
 @pytest.mark.parametrize("name", TOPOLOGIES)
 @pytest.mark.parametrize("first", "ab")
-def test_pitfall_14_partial_links_settle_on_one_leader(name: str, first: str) -> None:
+def test_partially_connected_group_converges_on_one_leader(name: str, first: str) -> None:
     voters, links = TOPOLOGIES[name]
     bench = Bench(voters)
     bench.elect(first)
@@ -33,17 +33,17 @@ def test_pitfall_14_partial_links_settle_on_one_leader(name: str, first: str) ->
     bench.pass_time(20 * SETTINGS.election_max_ms)
     leaders = [one for one in bench.all.values() if one.role == "leader"]
     assert len(leaders) == 1
-    assert {leaders[0].raft.term} == terms, "leadership goes to and fro"
+    assert {leaders[0].raft.term} == terms, "leadership is flapping"
     leaders[0].append()
     bench.settle()
     assert leaders[0].raft.committed == leaders[0].log.end
 
 
-def test_pitfall_12_who_cannot_win_disturbs_nobody() -> None:
+def test_replica_that_cannot_win_does_not_disrupt_the_leader() -> None:
     bench = Bench("abcde")
     bench.elect("a")
     bench.pass_time(SETTINGS.heartbeat_ms)
-    # `d` hears only `b`, which hears the leader.
+    # `d` is connected only to `b`, which is connected to the leader.
     cut_all_but(bench, "ab ac ae bc be ce db")
     for _ in range(20 * SETTINGS.election_max_ms // STEP_MS):
         bench.pass_time(STEP_MS)
