@@ -1,4 +1,4 @@
-"""registry: who owns what: topics, brokers, assignments.
+"""The registry of cluster metadata: topics, brokers and replica assignments.
 
-`docs/ARCHITECTURE.md` lists the modules.
+A cluster stores the registry in ZooKeeper, and a standalone broker stores it in a file.
 """

@@ -1,28 +1,18 @@
-"""Which topics a broker that stood alone brings into a cluster, and whether the cluster has them.
+"""Checks and state changes for adopting a standalone broker's topics into a cluster.
 
-Owns the decisions, as functions of two registry states: the `kept` one (of the data directory)
-and the one `there` (of the cluster). Must not know files or ZooKeeper. `broker.cluster.adoption`
-owns
-the order of the steps.
+The functions here are pure. They compare two registry states: `local`, from the broker's data
+directory, and `cluster`. `broker.cluster.adoption` runs the steps in order.
 
-A crash may fall between any two steps, so an earlier attempt may have published everything,
-and the cluster may have gone on with it since: more settings, more partitions, a topic deleted.
+Adoption can be interrupted and repeated. An earlier attempt may already have published topics, and
+the cluster may since have reconfigured, extended or deleted them.
 
-Invariants:
-    ADP1 A topic keeps its name, UUID, settings, time of creation and number of partitions; only
-        its replicas change: to the adopting broker, alone.
-    ADP2 What the cluster already has of a topic is never written again, nor is one that was
-        published and deleted there since.
-    ADP3 Nothing is published when anything is refused: no half of a directory is adopted.
-    ADP4 A partition of the cluster never counts on records that this directory does not hold.
-
-How the topics of a broker that stood alone enter a cluster's registry.
-
-Owns that change. Must not know how it is written.
-
-Invariants:
-    AO1 All or none: a name that another topic has refuses the whole before anything is written.
-    AO2 Repeating it changes nothing: topics are told by UUID. One that was deleted since stays so.
+- An adopted topic keeps its name, UUID, settings, creation time and partition count. The adopting
+  broker becomes its only replica.
+- Topics are identified by UUID. A topic that the cluster already has, or has since deleted, is not
+  published again.
+- All checks run before anything is written, so one rejected topic prevents the whole adoption.
+- Adoption is rejected if the cluster expects this broker id to hold records that are not in the
+  data directory.
 """
 
 from collections.abc import Sequence
@@ -42,23 +32,32 @@ from ringlog.registry.model import (
 
 
 def check_adoptable(state: RegistryState, topics: Sequence[TopicInfo]) -> None:
-    """Refuse topics whose names are taken (AO1). Raises RegistryRefused, BadTopicName."""
+    """Check that the topics' names are valid and not used by other topics in `state`.
+
+    Raises:
+        RegistryRefused: A name is taken.
+        BadTopicName: A name is invalid.
+    """
     taken = {folded_name(topic.name): topic for topic in state.topics.values()}
     for topic in topics:
         check_topic_name(topic.name)
         other = taken.setdefault(folded_name(topic.name), topic)
         if other.topic_uuid != topic.topic_uuid:
             raise RegistryRefused(
-                f"topic {topic.name!r} ({topic.topic_uuid.hex()}) cannot join the cluster: it has "
-                f"topic {other.name!r} ({other.topic_uuid.hex()}); nothing was published",
-                hint="copy the records of one of them to a topic of another name and delete it",
+                f"cannot adopt topic {topic.name!r} ({topic.topic_uuid.hex()}): its "
+                f"name conflicts with the cluster's topic {other.name!r} "
+                f"({other.topic_uuid.hex()}); nothing was published",
+                hint="copy one of the two topics to a different name, then delete the original",
             )
 
 
 def adopt_topic(state: RegistryState, topic: TopicInfo, broker: BrokerInfo) -> RegistryState:
-    """Add one topic, online, held by `broker`; the same state if it is or was there (AO2).
+    """Return `state` with the topic added as online, with `broker` as its only replica.
 
-    Raises RegistryRefused as `check_adoptable`.
+    Return `state` unchanged if the topic already exists or has been deleted.
+
+    Raises:
+        RegistryRefused: The name is taken by another topic.
     """
     check_adoptable(state, [topic])
     if topic.name in state.topics or topic.topic_uuid.hex() in state.deleted:
@@ -78,32 +77,33 @@ def adopt_topic(state: RegistryState, topic: TopicInfo, broker: BrokerInfo) -> R
 
 
 _MOST_NAMED = 3
-"""Topics that an error's text lists."""
+"""Maximum number of topics listed in an error message."""
 
 
 def check_broker_id(brokers: Sequence[BrokerInfo], broker_id: int, directory_id: str) -> None:
-    """Refuse an id that a registered broker with another data directory has.
+    """Check that no broker with a different data directory is registered under this id.
 
     Raises:
-        RegistryRefused: topics would be given to that broker.
+        RegistryRefused: The id is in use, so the topics would be assigned to the wrong broker.
     """
     for broker in brokers:
         if broker.broker_id == broker_id and broker.directory_id != directory_id:
             raise RegistryRefused(
-                f"broker {broker_id} is in the cluster already, at {broker.endpoint}, with "
-                f"another data directory",
-                hint="give this one a number of its own (--id N)",
+                f"broker {broker_id} is already registered in the cluster at "
+                f"{broker.endpoint}, with a different data directory",
+                hint="give this broker an unused id (--id N)",
             )
 
 
 def topics_to_publish(
     kept: RegistryState, there: RegistryState, broker_id: int, directory_id: str
 ) -> tuple[TopicInfo, ...]:
-    """The topics that the cluster does not have yet, as it should have them, by name.
+    """Return the local topics that the cluster lacks, sorted and assigned to this broker.
 
     Raises:
-        RegistryRefused: a topic is unfinished, its name is taken, it was adopted under another
-            broker id, or the cluster counts on this broker for records it does not hold (ADP4).
+        RegistryRefused: A topic is still being created, extended or deleted, its name is taken, it
+            was adopted under another broker id, or the cluster expects this broker to hold records
+            that it lacks.
     """
     _check_finished(kept)
     _check_no_debt(kept, there, broker_id)
@@ -117,10 +117,10 @@ def topics_to_publish(
 
 
 def check_adopted(kept: RegistryState, there: RegistryState, broker_id: int) -> None:
-    """Whether the cluster has every topic, with every partition assigned to this broker.
+    """Check that the cluster has every local topic, with all partitions on this broker.
 
     Raises:
-        RegistryRefused: it has not.
+        RegistryRefused: A topic or partition is missing or assigned to another broker.
     """
     missing = [
         name
@@ -130,14 +130,15 @@ def check_adopted(kept: RegistryState, there: RegistryState, broker_id: int) -> 
     ]
     if missing:
         raise RegistryRefused(
-            f"the cluster's registry does not hold {_named(missing)} after taking it",
-            hint="nothing is lost, the data directory still stands alone: start again with --adopt",
+            f"the cluster's registry is missing {_named(missing)} after publishing",
+            hint="no data was lost and the data directory is still standalone; start again "
+            "with --adopt",
         )
     _check_present(kept, there, broker_id)
 
 
 def deleted_since(kept: RegistryState, there: RegistryState) -> list[str]:
-    """Names of topics that an earlier attempt published and the cluster has deleted since."""
+    """Return the names of topics that an earlier attempt published and the cluster deleted."""
     return [name for name, topic in kept.topics.items() if topic.topic_uuid.hex() in there.deleted]
 
 
@@ -158,17 +159,18 @@ def _check_finished(kept: RegistryState) -> None:
     ]
     if unfinished:
         raise RegistryRefused(
-            f"{_named(unfinished)} was being created, grown or deleted when the broker stopped",
-            hint="start it once without --zookeeper and --adopt: it finishes that; then adopt",
+            f"{_named(unfinished)} was being created, extended or deleted when the broker stopped",
+            hint="start the broker once without --zookeeper and --adopt so that it can "
+            "finish, then adopt it",
         )
 
 
 def _check_no_debt(kept: RegistryState, there: RegistryState, broker_id: int) -> None:
-    """Refuse to pass for a broker that had this id before, and lost its directory (ADP4)."""
+    """Reject the broker id if the cluster expects it to hold topics that are not here."""
     foreign = [
         name
         for name, topic in there.topics.items()
-        if topic.state is not TopicState.CREATING  # those are still made, by whoever is there
+        if topic.state is not TopicState.CREATING  # any broker with this id can still create it
         and any(
             broker_id in assignment.replicas and not assignment.creating
             for assignment in topic.partitions
@@ -177,9 +179,10 @@ def _check_no_debt(kept: RegistryState, there: RegistryState, broker_id: int) ->
     ]
     if foreign:
         raise RegistryRefused(
-            f"broker {broker_id} of the cluster holds {_named(foreign)}, and this data directory "
-            f"does not",
-            hint="give this broker a number of its own (--id N), or delete there what is lost",
+            f"the cluster expects broker {broker_id} to hold {_named(foreign)}, which "
+            "this data directory does not contain",
+            hint="give this broker an unused id (--id N), or delete the lost topics from "
+            "the cluster",
         )
 
 
@@ -193,16 +196,20 @@ def _check_names(kept: RegistryState, there: RegistryState) -> None:
     for name, topic in kept.topics.items():
         other = taken.get(folded_name(name))
         if other is not None and other.topic_uuid != topic.topic_uuid:
-            has = "one" if other.name == name else f"{other.name}, which collides with it,"
+            has = (
+                "a topic with that name"
+                if other.name == name
+                else f"the colliding topic {other.name}"
+            )
             raise RegistryRefused(
-                f"topic {name} cannot be adopted: the cluster has {has} already",
-                hint="delete one of the two (ringlog topic delete); to keep both, copy one under "
-                "another name first",
+                f"cannot adopt topic {name}: the cluster already has {has}",
+                hint="delete one of the two topics (ringlog topic delete); to keep both, "
+                "first copy one to a different name",
             )
 
 
 def _check_present(kept: RegistryState, there: RegistryState, broker_id: int) -> None:
-    """Whether the topics of `kept` that the cluster has are this broker's there."""
+    """Check that topics already in the cluster have every local partition on this broker."""
     for name, topic in kept.topics.items():
         present = there.topics.get(name)
         if present is None:
@@ -210,24 +217,26 @@ def _check_present(kept: RegistryState, there: RegistryState, broker_id: int) ->
         if len(present.partitions) < len(topic.partitions):
             raise RegistryRefused(
                 f"topic {name} has {len(topic.partitions)} partitions here and "
-                f"{len(present.partitions)} in the cluster: this broker ran alone after an "
-                f"adoption that was cut short, and grew it",
-                hint="if no other broker is in the cluster yet, adopt under a chroot of its own "
-                "(--zookeeper HOSTS/CHROOT); else copy the new partitions' records by hand",
+                f"{len(present.partitions)} in the cluster: partitions were added in "
+                "standalone mode after an interrupted adoption",
+                hint="if the cluster has no other brokers yet, adopt under a new chroot "
+                "(--zookeeper HOSTS/CHROOT); otherwise copy the records of the new "
+                "partitions manually",
             )
         for number in range(len(topic.partitions)):
             replicas = present.partitions[number].replicas
             if broker_id not in replicas:
                 brokers = ", ".join(map(str, replicas))
                 raise RegistryRefused(
-                    f"partition {name}-{number} belongs to broker {brokers} in the cluster, not "
-                    f"to {broker_id}: an adoption under that number was begun",
-                    hint=f"finish it with that number (--id {brokers} --adopt)",
+                    f"partition {name}-{number} belongs to broker {brokers} in the "
+                    f"cluster, not to {broker_id}: an earlier adoption was started with "
+                    "that id",
+                    hint=f"finish the adoption with that id (--id {brokers} --adopt)",
                 )
 
 
 def _named(names: Sequence[str]) -> str:
-    """`topic a`, `topics a, b`, `topics a, b, c and 4 more`."""
+    """Format names as `topic a`, `topics a, b` or `topics a, b, c and 4 more`."""
     shown = ", ".join(sorted(names)[:_MOST_NAMED])
     more = f" and {len(names) - _MOST_NAMED} more" if len(names) > _MOST_NAMED else ""
     return f"topic{'s' if len(names) > 1 else ''} {shown}{more}"

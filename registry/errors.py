@@ -1,29 +1,11 @@
-"""What a change of the registry can be refused for.
+"""Errors raised by registry operations.
 
-    RegistryError
-    ├── TopicExists        the name, or one that collides with it, is taken
-    ├── TopicGoing         what the same request made before is being deleted
-    ├── TopicMissing       no topic of that name
-    ├── TopicReplaced      the topic was deleted and made again under the same name
-    ├── BadTopicName       a name outside the alphabet or length of topic names
-    ├── BadPartitionCount  a count that does not grow the topic
-    ├── BadReplicationFactor  fewer than one replica, or more than brokers
-    ├── PlanRefused        a plan that cannot be made, or would move nothing
-    ├── PlanStale          what a plan starts from has changed since
-    ├── PlanMissing        no plan of that id is kept
-    ├── NeedsCluster       asked of a broker that stands alone
-    ├── NotController      this broker does not administer the cluster (any more)
-    ├── RegistryAway       the registry cannot be reached; nothing was changed
-    ├── ChangeUnknown      a change was sent and no answer came: it may have been made
-    ├── RegistryLost       the registry holds less, or older, than this broker knows
-    └── RegistryRefused    a registry, id or directory that is not this broker's
-
-Owns names and texts. Must not know wire codes: `broker.network.dispatch` maps each leaf to one.
+All of them derive directly from `RegistryError`. The broker maps each one to a wire error code.
 """
 
 
 class RegistryError(Exception):
-    """Base of all refusals. `hint` is the next step, a sentence or a command."""
+    """Base class of registry errors. `hint` suggests the next step or a command to run."""
 
     def __init__(self, text: str, *, hint: str = "") -> None:
         super().__init__(text)
@@ -31,67 +13,68 @@ class RegistryError(Exception):
 
 
 class TopicExists(RegistryError):
-    """The name is taken, or differs from a taken one only in case or in "." against "_"."""
+    """The topic name is taken. Names that differ only in case or in "." and "_" collide."""
 
 
 class TopicGoing(RegistryError):
-    """An earlier attempt of this very request was taken back, and is not gone yet: ask again."""
+    """A topic created by an earlier attempt of this request is still being deleted; retry."""
 
 
 class TopicMissing(RegistryError):
-    """No topic of that name, or it is being deleted."""
+    """The topic does not exist or is being deleted."""
 
 
 class TopicReplaced(RegistryError):
-    """The topic UUID asked for is not the one the name has now."""
+    """The topic was deleted and recreated, so its UUID differs from the requested one."""
 
 
 class BadTopicName(RegistryError):
-    """A name outside [A-Za-z0-9._-]{1,249}, or "." or ".."."""
+    """The topic name does not match [A-Za-z0-9._-]{1,249}, or is "." or ".."."""
 
 
 class BadPartitionCount(RegistryError):
-    """Partitions can be added, never taken away."""
+    """The partition count is below one, or does not extend the topic's current partitions."""
 
 
 class BadReplicationFactor(RegistryError):
-    """Each replica needs a broker of its own."""
+    """The replication factor is below one, or there are too few brokers to satisfy it."""
 
 
 class PlanRefused(RegistryError):
-    """The brokers or what they hold do not allow the plan, or it would move nothing."""
+    """The reassignment plan is impossible with the current brokers, or would move nothing."""
 
 
 class PlanStale(RegistryError):
-    """An assignment that the plan starts from is no longer the stored one (PN1)."""
+    """A replica assignment has changed since the reassignment plan was created."""
 
 
 class PlanMissing(RegistryError):
-    """No plan of that id is kept: the newest 16 are."""
+    """No reassignment plan has this id. Only the newest 16 plans are kept."""
 
 
 class NeedsCluster(RegistryError):
-    """Only a cluster has this; a broker that stands alone does not."""
+    """The operation requires a cluster, but this broker is standalone."""
 
 
 class NotController(RegistryError):
-    """Another broker administers the cluster; nothing was changed."""
+    """This broker is not the controller. Nothing was changed."""
 
 
 class RegistryAway(RegistryError):
-    """The registry cannot be reached. Nothing was changed."""
+    """The registry is unreachable. Nothing was changed."""
 
 
 class ChangeUnknown(RegistryError):
-    """A change was sent and no answer came. It may have been made."""
+    """A change was sent but no response arrived, so it may or may not have been applied."""
 
 
 class RegistryLost(RegistryError):
-    """The registry was wiped or put back: it holds less than this broker knows. Nothing follows it.
-
-    Source: KIP-516 tells re-created topics apart the same way, by UUID.
-    """
+    """The registry was wiped or restored from a backup, so the broker no longer follows it."""
 
 
 class RegistryRefused(RegistryError):
-    """The registry is another cluster's, the broker id another broker's, or an ACL is open."""
+    """The registry cannot be used or changed as requested.
+
+    For example, it belongs to another cluster, the broker id is taken, or a znode is
+    world-writable.
+    """

@@ -1,15 +1,14 @@
-"""The protocol between a broker and whatever remembers topics and brokers.
+"""The interface through which a broker reads and changes cluster metadata.
 
-Owns the contract only. `standalone` implements it with a file, `zookeeper` with a service.
+`registry.standalone` implements it with a file, and `registry.zookeeper` with ZooKeeper.
 
-Invariants:
-    G1  `view` and `membership` never wait, may be called from any thread, and give an immutable
-        value. A handler takes it once, so that it does not see half of a change.
-    G2  A change method waits (call it on a worker). It returns after the change is durable and
-        visible in `view`; before that nobody sees it.
-    G3  A refused change changes nothing. Only `ChangeUnknown` leaves open whether it was made.
-    G4  After each change of either value every subscriber is called, on any thread, perhaps
-        fewer times than there were changes.
+- `view` and `membership` never block, are thread-safe and return immutable values. A request
+  handler should call each of them once, so that it works on a consistent snapshot.
+- Methods that make changes block, so call them on a worker thread. A change becomes visible in
+  `view` only after it is durable, and before the method returns.
+- A rejected change has no effect. Only `ChangeUnknown` leaves the outcome open.
+- Subscribers are called on an arbitrary thread after either value changes. Several changes may
+  result in a single call.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -24,98 +23,108 @@ NOBODY = -1
 
 
 class Membership(msgspec.Struct, frozen=True):
-    """Who is there, as far as the registry tells. While it is away: as it was last."""
+    """The live brokers and the controller, as last read from the registry."""
 
     brokers: tuple[BrokerInfo, ...]
-    """Registered brokers, by id; this one too once it is registered."""
+    """Registered brokers sorted by id, including this one once it has registered."""
     controller_id: int = NOBODY
     controller_epoch: int = NOBODY
     connected: bool = True
-    """Whether the registry answers, and is the one this broker belongs to."""
+    """Whether the registry is reachable and belongs to this broker's cluster."""
     is_lost: bool = False
-    """Not connected because it was wiped, put back, or is another cluster's (RegistryLost)."""
+    """Whether the registry was wiped, was restored from a backup or belongs to another cluster."""
     trouble: str = ""
-    """Why administration is not possible here, a sentence; empty: it is."""
+    """The reason why admin operations are unavailable, or empty if they are available."""
     hint: str = ""
     since_ms: int = 0
-    """Wall clock since when `connected` and `trouble` are so."""
+    """Wall-clock time at which `connected` or `trouble` last changed."""
 
 
 class Registry(Protocol):
-    """Topics and brokers. Every change method raises RegistryError or StorageError.
+    """Storage for topic metadata, broker registrations and reassignment plans.
 
-    Only a refusal (RegistryError) leaves the broker going; a StorageError means that the state
-    could not be kept and is fatal. An empty `topic_uuid` means "whatever has this name now".
-    In a cluster only the controller changes topics: elsewhere NotController is raised.
+    Methods that make changes can raise RegistryError, which is recoverable, or StorageError, which
+    means that the state could not be saved and is fatal to the broker. In a cluster, changing a
+    topic on any broker but the controller raises NotController. An empty `topic_uuid` matches
+    whichever topic currently has the name.
     """
 
     def view(self) -> RegistryState:
-        """The state as of the last durable change."""
+        """Return the registry state as of the last durable change."""
 
     def membership(self) -> Membership:
-        """Brokers, controller, and whether the registry answers."""
+        """Return the live brokers, the controller and the connection status."""
 
     def look_at_brokers(self) -> None:
-        """Ask who is registered now: `membership` tells it when this returns. Waits.
+        """Reread the registered brokers, and block until `membership` reflects the result.
 
         Raises:
-            RegistryError: it cannot be asked.
+            RegistryError: The registry is unavailable.
         """
 
     def subscribe(self, on_change: Callable[[], None]) -> None:
-        """Call `on_change` after each change (G4). It must not wait."""
+        """Register a callback to run after each change. The callback must not block."""
 
     def create_topic(self, topic: TopicInfo) -> TopicInfo:
-        """Add a topic in state `creating`. A repeated request id gives the topic made first."""
+        """Add a topic in the `creating` state. A repeated request id returns the existing topic."""
 
     def set_online(self, name: str, topic_uuid: bytes) -> TopicInfo:
-        """All partitions, added ones too, are durable on all replicas."""
+        """Mark a topic and any added partitions as online, once all their replicas are durable."""
 
     def alter_topic(
         self, name: str, topic_uuid: bytes, changes: Mapping[str, str | None]
     ) -> TopicInfo:
-        """Set settings, or with None take them back. Values were checked by the caller."""
+        """Update topic settings that the caller has validated. A None value removes a setting."""
 
     def add_partitions(
         self, name: str, topic_uuid: bytes, added: Sequence[Assignment], *, first: int
     ) -> TopicInfo:
-        """Append partitions from number `first` on, `creating` until `set_online`.
+        """Add partitions numbered from `first`. They stay `creating` until `set_online`.
 
-        Refused (BadPartitionCount) when the topic does not end there: it has grown since.
+        Raises:
+            BadPartitionCount: The topic no longer has exactly `first` partitions.
         """
 
     def reassign(
         self, name: str, topic_uuid: bytes, rows: Mapping[int, tuple[Assignment, Assignment]]
     ) -> TopicInfo:
-        """Replace assignments, given as (as it was, as it is to be); what has changed stays."""
+        """Compare-and-set replica assignments, given as (expected, new) pairs by partition.
+
+        Partitions whose assignment differs from the expected one are skipped.
+        """
 
     def mark_deleting(self, name: str, topic_uuid: bytes) -> TopicInfo:
-        """Take a topic out of use. Its name is free after `remove_topic`."""
+        """Put a topic in the `deleting` state. Its name stays taken until `remove_topic`."""
 
     def remove_topic(self, name: str, topic_uuid: bytes, pending: Sequence[int] = ()) -> None:
-        """Forget a topic whose directories are gone, but for those of the `pending` brokers."""
+        """Remove a topic. `pending` lists the brokers that have yet to delete its directories."""
 
     def confirm_deleted(self, topic_uuid: bytes, brokers: Sequence[int]) -> None:
-        """Note that `brokers` hold nothing of a removed topic any more."""
+        """Record that `brokers` have deleted their directories of a removed topic."""
 
     def store_plan(self, plan: Plan) -> None:
-        """Keep a plan. Raises NeedsCluster."""
+        """Store a new reassignment plan. A standalone broker raises NeedsCluster."""
 
     def update_plan(self, plan: Plan) -> None:
-        """Keep another state of a plan. Raises NeedsCluster, PlanRefused where it is not kept."""
-
-    def plans(self) -> Sequence[Plan]:
-        """Plans kept, the newest first. Raises NeedsCluster."""
-
-    def republish(self) -> None:
-        """Write what this broker knows into a registry that was wiped or put back.
+        """Replace a stored reassignment plan.
 
         Raises:
-            RegistryRefused: the registry knows more than this broker, or is another cluster's.
+            NeedsCluster: The broker is standalone.
+            PlanMissing: The plan is not stored.
+        """
+
+    def plans(self) -> Sequence[Plan]:
+        """Return the stored plans, newest first. A standalone broker raises NeedsCluster."""
+
+    def republish(self) -> None:
+        """Write this broker's cached state to a registry that was wiped or restored from backup.
+
+        Raises:
+            RegistryRefused: The registry is newer than the cache or belongs to another cluster.
         """
 
     def failure(self) -> Exception | None:
-        """What ended the registry for good, fatal to the broker; None while it is well."""
+        """Return the fatal error that stopped the registry, or None if it is healthy."""
 
     def close(self) -> None:
-        """Leave: others see at once that this broker is gone. Idempotent."""
+        """Deregister this broker so that the others notice immediately. Idempotent."""

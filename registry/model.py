@@ -1,22 +1,19 @@
-"""The registry's state as a value, and every change of it as a pure function.
+"""The registry state as an immutable value, and pure functions that return changed copies.
 
-Owns which topics exist, in which state, with which settings and assignment. Must not know
-where the state is kept: `registry.standalone` keeps it in a file.
+- Topic names are unique after lower-casing and replacing "." with "_", so that two topics never
+  share a metric name, or a directory on any file system.
+- A topic's UUID never changes, and a change that specifies a different UUID is rejected. As in
+  Kafka's KIP-516, this distinguishes a recreated topic from the original.
+- Requests with the same non-empty request id create a topic only once.
+- A removed topic leaves a tombstone until every broker has deleted its directories. A broker that
+  has a directory unknown to the registry can therefore tell that the registry has lost data.
+- A topic's `version` is the registry version at which the topic last changed.
+- A replica assignment is replaced only by compare-and-set. Its generation never decreases, and
+  increases whenever its brokers change.
 
-Invariants:
-    R1  Names are unique after folding case and "." to "_", so that no two topics share a
-        directory on any file system, nor a metric's name.
-    R2  A topic's UUID never changes. A change that names another UUID is refused.
-    R3  creating -> online -> deleting -> gone; deleting may follow creating. Nothing goes back.
-    R4  A state value is never changed in place; each change gives a new one.
-    R5  The same non-empty request id creates a topic once, however often it is sent.
-    R6  A removed topic is remembered until no broker holds a directory of it. So a broker that
-        finds a directory of which the registry knows nothing has a registry that lost something.
-    R7  A topic's `version` is that of the state that last changed it.
-    R8  An assignment is replaced only where it is still the one that the decision was made on. Its
-        generation never goes down, and goes up whenever other brokers are named.
-
-Topic life (a partition that `add_partitions` appends is `creating` inside an online topic):
+A topic only moves forwards through its states. The table gives the result of each operation, where
+"exists" and "missing" are errors. Partitions added to an online topic have their own `creating`
+flag.
 
     | state    | create (same request) | set_online | alter, add | mark_deleting | remove |
     |----------|-----------------------|------------|------------|---------------|--------|
@@ -45,13 +42,13 @@ from ringlog.storage.types import MAX_TOPIC_NAME_LENGTH
 MAX_WEIGHT = 100
 
 INTERNAL_PREFIX = "__"
-"""Topics of the broker itself begin so; users cannot make or list them."""
+"""Name prefix of internal topics, which users cannot create or list."""
 
 _NAME = re.compile(r"[A-Za-z0-9._-]+", re.ASCII)
 
 
 class TopicState(enum.StrEnum):
-    """Where a topic is in its life."""
+    """The lifecycle state of a topic."""
 
     CREATING = "creating"
     ONLINE = "online"
@@ -59,51 +56,60 @@ class TopicState(enum.StrEnum):
 
 
 class BrokerInfo(msgspec.Struct, frozen=True):
-    """A broker as the others see it. Endpoints are `host:port`, as advertised."""
+    """A broker's registration. Endpoints are advertised addresses in `host:port` form."""
 
     broker_id: int
     endpoint: str
-    """For clients."""
+    """Address for clients."""
     rack: str = ""
-    """Failure domain; empty: unknown."""
+    """Failure domain, or empty if unknown."""
     peer_endpoint: str = ""
-    """For brokers; empty: it has none (standalone)."""
+    """Address for other brokers, or empty on a standalone broker."""
     boot_id: str = ""
-    """UUID of this run of its process."""
+    """UUID of the broker process, which changes on every start."""
     directory_id: str = ""
-    """UUID of its data directory."""
+    """UUID of the broker's data directory."""
     weight: int = 1
-    """Its share of the ring, relative to the others'; at most `MAX_WEIGHT` is set."""
+    """The broker's relative share of replicas. Can be configured up to `MAX_WEIGHT`."""
     software_version: str = ""
 
 
 class Moving(msgspec.Struct, frozen=True):
-    """Other brokers are to hold a partition. Until all of it is committed, `replicas` stand."""
+    """A partition reassignment in progress.
+
+    `Assignment.replicas` keeps its old value until all the membership changes have committed.
+    """
 
     target: tuple[int, ...]
-    """Who is to hold it, the first the preferred leader."""
+    """The new replicas' broker ids, with the preferred leader first."""
     max_bytes_per_second: int
-    """Most that one broker sends to new replicas."""
+    """Maximum rate at which each broker sends data to new replicas."""
     is_cancelled: bool = False
-    """It goes back, where nobody has left the group yet; elsewhere it goes on to its end."""
+    """Whether the move was cancelled. It is rolled back unless a replica was already removed."""
 
 
 class Assignment(msgspec.Struct, frozen=True):
-    """Who holds one partition. The first of `replicas` (broker ids) is the preferred leader."""
+    """The replica assignment of one partition.
+
+    `replicas` holds broker ids, with the preferred leader first.
+    """
 
     replicas: tuple[int, ...]
     generation: int = 0
     creating: bool = False
-    """Added to an online topic and not yet durable on each replica."""
+    """Whether the partition was added to an online topic and is not yet on every replica's disk."""
     directories: tuple[str, ...] = ()
-    """UUID of the data directory of each of `replicas`, in their order, as of this assignment:
-    sorted, they are the first voters of the partition, later those that were committed. Empty: not
-    known (made before this was kept); such a partition has one replica, whose directory votes."""
+    """The data directory UUID of each broker in `replicas`, in the same order.
+
+    These are the partition's initial Raft voters, or the committed voters after a reassignment. The
+    tuple is empty for older assignments that did not record them. Such a partition has a single
+    replica, whose directory is the only voter.
+    """
     moving: Moving | None = None
 
     @property
     def holders(self) -> tuple[int, ...]:
-        """Brokers that have a directory of it, or are to make one."""
+        """The current replicas' broker ids, followed by any that a reassignment is adding."""
         if self.moving is None:
             return self.replicas
         new = (broker for broker in self.moving.target if broker not in self.replicas)
@@ -111,7 +117,11 @@ class Assignment(msgspec.Struct, frozen=True):
 
 
 class TopicInfo(msgspec.Struct, frozen=True):
-    """One topic. `config` holds only what was set by hand; `partitions[i]` is partition i."""
+    """A topic's metadata.
+
+    `config` holds only the settings that were set explicitly. `partitions` is indexed by partition
+    number.
+    """
 
     name: str
     topic_uuid: bytes
@@ -121,32 +131,32 @@ class TopicInfo(msgspec.Struct, frozen=True):
     created_ms: int
     request_id: bytes = b""
     version: int = 0
-    """Version of the registry that last changed it."""
+    """Registry version at which the topic last changed."""
 
     @property
     def is_internal(self) -> bool:
-        """Whether the broker made it for itself."""
+        """Whether this is an internal topic, such as `__groups`."""
         return self.name.startswith(INTERNAL_PREFIX)
 
 
 class DeletedTopic(msgspec.Struct, frozen=True):
-    """A topic that is gone but for the directories of brokers that were not there (R6)."""
+    """The tombstone of a removed topic whose directories still exist on some brokers."""
 
     topic: TopicInfo
     pending: tuple[int, ...]
-    """Brokers that have not yet put their directories aside; never empty."""
+    """Brokers that have not yet removed the topic's directories. Never empty."""
 
 
 class RegistryState(msgspec.Struct, frozen=True):
-    """Everything the registry knows, at one moment. `version` grows by one with each change."""
+    """A snapshot of all topic metadata. `version` increases by one with each change."""
 
     version: int = 0
     topics: dict[str, TopicInfo] = {}
     deleted: dict[str, DeletedTopic] = {}
-    """By topic UUID, in hexadecimal."""
+    """Tombstones, keyed by topic UUID in hexadecimal."""
 
     def holders(self) -> set[int]:
-        """Every broker that holds a partition, or the directory of a deleted one."""
+        """Return the ids of brokers that hold a replica or a deleted topic's directory."""
         pending = {broker for row in self.deleted.values() for broker in row.pending}
         return pending.union(
             *(row.holders for topic in self.topics.values() for row in topic.partitions)
@@ -154,37 +164,38 @@ class RegistryState(msgspec.Struct, frozen=True):
 
 
 def check_topic_name(name: str) -> None:
-    """Refuse a name that is no topic name. Raises BadTopicName."""
+    """Raise BadTopicName if `name` is not a valid topic name."""
     if not name or len(name) > MAX_TOPIC_NAME_LENGTH:
         raise BadTopicName(
-            f"a topic name has 1 to {MAX_TOPIC_NAME_LENGTH} characters, this one {len(name)}"
+            f"a topic name must have 1 to {MAX_TOPIC_NAME_LENGTH} characters, not {len(name)}"
         )
     if name in {".", ".."} or _NAME.fullmatch(name) is None:
         raise BadTopicName(
-            f"{name!r} is no topic name",
-            hint="use letters, digits, '.', '_' and '-' only (and neither '.' nor '..')",
+            f"invalid topic name {name!r}",
+            hint="use only letters, digits, '.', '_' and '-'; the names '.' and '..' are "
+            "not allowed",
         )
 
 
 def folded_name(name: str) -> str:
-    """What two topic names must not have in common (R1)."""
+    """Return the normalized form of a topic name, which is used to detect collisions."""
     return name.lower().replace(".", "_")
 
 
 def create_topic(state: RegistryState, topic: TopicInfo) -> RegistryState:
-    """Add a topic in state `creating`; the same state again for a request seen before (R5).
+    """Add a topic in the `creating` state. A repeated request returns `state` unchanged.
 
     Raises:
-        BadTopicName: see `check_topic_name`.
-        BadPartitionCount: no partition.
-        TopicExists: the name or one that collides with it is taken.
-        TopicGoing: what the same request made before is being deleted.
+        BadTopicName: The name is invalid.
+        BadPartitionCount: The topic has no partitions.
+        TopicExists: The name is taken or collides with another.
+        TopicBeingDeleted: A topic created earlier by the same request is being deleted.
     """
-    assert topic.state is TopicState.CREATING, "R3: a topic starts in creating"
-    assert len(topic.topic_uuid) == 16, "a topic UUID has 16 bytes"
+    assert topic.state is TopicState.CREATING, "a new topic must be in the creating state"
+    assert len(topic.topic_uuid) == 16, "a topic UUID must have 16 bytes"
     check_topic_name(topic.name)
     if not topic.partitions:
-        raise BadPartitionCount("a topic has at least one partition")
+        raise BadPartitionCount("a topic must have at least one partition")
     present = state.topics.get(topic.name)
     if present is not None:
         _check_same_request(present, topic)
@@ -193,14 +204,14 @@ def create_topic(state: RegistryState, topic: TopicInfo) -> RegistryState:
     for other in state.topics:
         if folded_name(other) == folded:
             raise TopicExists(
-                f"topic {topic.name!r} collides with {other!r}: names that differ only in case, "
-                f"or in '.' against '_', are the same"
+                f"topic {topic.name!r} collides with {other!r}: names must differ by "
+                "more than letter case or '.' versus '_'"
             )
     return _replaced(state, topic)
 
 
 def set_online(state: RegistryState, name: str, topic_uuid: bytes) -> RegistryState:
-    """All partitions are durable on all replicas. Raises TopicMissing, TopicReplaced."""
+    """Mark a topic and all its partitions as online. May raise TopicMissing or TopicReplaced."""
     topic = _living(state, name, topic_uuid)
     partitions = tuple(
         msgspec.structs.replace(assignment, creating=False) for assignment in topic.partitions
@@ -213,7 +224,11 @@ def set_online(state: RegistryState, name: str, topic_uuid: bytes) -> RegistrySt
 def alter_topic(
     state: RegistryState, name: str, topic_uuid: bytes, changes: Mapping[str, str | None]
 ) -> RegistryState:
-    """Set settings, or with None take them back. Raises TopicMissing, TopicReplaced."""
+    """Update topic settings. A None value removes a setting.
+
+    Raises:
+        TopicMissing, TopicReplaced: The topic does not exist or has a different UUID.
+    """
     topic = _living(state, name, topic_uuid)
     config = {key: value for key, value in topic.config.items() if key not in changes}
     config.update((key, value) for key, value in changes.items() if value is not None)
@@ -223,12 +238,12 @@ def alter_topic(
 def add_partitions(
     state: RegistryState, name: str, topic_uuid: bytes, added: Sequence[Assignment], *, first: int
 ) -> RegistryState:
-    """Append partitions `first`, `first + 1`, ..., each `creating` until `set_online`.
+    """Add partitions numbered from `first`. They stay `creating` until `set_online`.
 
     Raises:
-        TopicMissing, TopicReplaced: no such topic.
-        BadPartitionCount: nothing to add, or the topic does not end before `first`: somebody
-            else made it grow, and what was asked for would come on top of that.
+        TopicMissing, TopicReplaced: The topic does not exist or has a different UUID.
+        BadPartitionCount: `added` is empty, or the topic no longer has exactly `first` partitions
+            because a concurrent request extended it.
     """
     topic = _living(state, name, topic_uuid)
     count = len(topic.partitions)
@@ -238,9 +253,9 @@ def add_partitions(
         )
     if count != first:
         raise BadPartitionCount(
-            f"topic {name!r} has {count} partitions now, it had {first} when this growth was asked "
-            f"for",
-            hint="look the topic up again, then ask for the total that it should have",
+            f"topic {name!r} now has {count} partitions, but had {first} when this "
+            "request was made",
+            hint="check the topic's current partition count, then request the total that you want",
         )
     partitions = topic.partitions + tuple(
         msgspec.structs.replace(assignment, creating=True) for assignment in added
@@ -254,14 +269,17 @@ def reassign(
     topic_uuid: bytes,
     rows: Mapping[int, tuple[Assignment, Assignment]],
 ) -> RegistryState:
-    """Replace assignments, given as (as it was, as it is to be); others stay (R8).
+    """Compare-and-set replica assignments, given as (expected, new) pairs by partition.
 
-    Raises TopicMissing, TopicReplaced.
+    Partitions whose assignment differs from the expected one are skipped.
+
+    Raises:
+        TopicMissing, TopicReplaced: The topic does not exist or has a different UUID.
     """
     topic = _living(state, name, topic_uuid)
     partitions = list(topic.partitions)
     for number, (before, after) in rows.items():
-        assert after.generation >= before.generation, "R8: a generation never goes down"
+        assert after.generation >= before.generation, "the generation must not decrease"
         if number < len(partitions) and partitions[number] == before:
             partitions[number] = after
     if tuple(partitions) == topic.partitions:
@@ -270,9 +288,12 @@ def reassign(
 
 
 def mark_deleting(state: RegistryState, name: str, topic_uuid: bytes) -> RegistryState:
-    """Take a topic out of use; its name is free after `remove_topic`.
+    """Put a topic in the `deleting` state, even if it is already in that state.
 
-    Raises TopicMissing, TopicReplaced; marking twice is no error.
+    The name stays taken until `remove_topic`.
+
+    Raises:
+        TopicMissing, TopicReplaced: The topic does not exist or has a different UUID.
     """
     topic = _present(state, name, topic_uuid)
     return _replaced(state, msgspec.structs.replace(topic, state=TopicState.DELETING))
@@ -281,9 +302,9 @@ def mark_deleting(state: RegistryState, name: str, topic_uuid: bytes) -> Registr
 def remove_topic(
     state: RegistryState, name: str, topic_uuid: bytes, pending: Sequence[int] = ()
 ) -> RegistryState:
-    """Forget a topic whose directories are gone. No error when it is forgotten already.
+    """Remove a topic, or return `state` unchanged if it is already gone.
 
-    `pending` are the brokers that still hold directories of it (R6).
+    If `pending` lists brokers that still have the topic's directories, leave a tombstone.
     """
     present = state.topics.get(name)
     if present is None or present.topic_uuid != topic_uuid:
@@ -300,7 +321,7 @@ def remove_topic(
 def confirm_deleted(
     state: RegistryState, topic_uuid: bytes, brokers: Sequence[int]
 ) -> RegistryState:
-    """Note that `brokers` hold nothing of a removed topic any more (R6)."""
+    """Remove `brokers` from a topic's tombstone, and drop the tombstone if none remain."""
     key = topic_uuid.hex()
     row = state.deleted.get(key)
     if row is None:
@@ -329,18 +350,21 @@ def _check_same_request(present: TopicInfo, asked: TopicInfo) -> None:
         )
     if not is_same:
         raise TopicExists(
-            f"topic {present.name!r} exists",
-            hint=f"ringlog topic describe {present.name} shows it",
+            f"topic {present.name!r} already exists",
+            hint=f"inspect it with ringlog topic describe {present.name}",
         )
 
 
 def _present(state: RegistryState, name: str, topic_uuid: bytes) -> TopicInfo:
     topic = state.topics.get(name)
     if topic is None:
-        raise TopicMissing(f"topic {name!r} does not exist", hint="ringlog topic list shows all")
+        raise TopicMissing(
+            f"topic {name!r} does not exist", hint="list the topics with ringlog topic list"
+        )
     if topic_uuid and topic.topic_uuid != topic_uuid:
         raise TopicReplaced(
-            f"topic {name!r} was deleted and made again", hint="look the topic up again"
+            f"topic {name!r} was deleted and recreated",
+            hint="refresh the topic's metadata and retry",
         )
     return topic
 

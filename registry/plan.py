@@ -1,21 +1,20 @@
-"""What a plan is: moves of replicas, computed and shown before anything is done.
+"""Reassignment plans: lists of replica moves that can be reviewed before they are applied.
 
-Owns the shape, and where a plan is in its life. Must not know how a plan is made
-(`registry.placement.planner`), kept, or carried out (`broker.cluster.reassignment`).
+`registry.placement.planner` computes plans, and `broker.cluster.reassignment` executes them. The
+table gives a plan's next state for each event:
 
     | state      | apply      | cancel     | all moves have ended |
     |------------|------------|------------|----------------------|
     | made       | running    | cancelled  |                      |
     | running    | running    | cancelling | done                 |
     | cancelling | cancelling | cancelling | cancelled            |
-    | done       | refused    | refused    |                      |
-    | cancelled  | refused    | cancelled  |                      |
+    | done       | rejected   | rejected   |                      |
+    | cancelled  | rejected   | cancelled  |                      |
 
-    While replicas move, forth or back, `apply` changes their speed.
+Applying a plan that is running or cancelling only changes its rate limit.
 
-Invariants:
-    PN1 A move names the assignment that it starts from and its generation: a plan made from
-        assignments that have changed since is refused, never applied in part by mistake.
+Each move records the assignment and generation that it starts from, so that an outdated plan is
+rejected instead of being partly applied.
 """
 
 import enum
@@ -28,7 +27,7 @@ from ringlog.registry.model import RegistryState, TopicState
 
 
 class PlanKind(enum.StrEnum):
-    """What a plan is for."""
+    """The cluster change that a plan carries out."""
 
     JOIN = "join"
     DECOMMISSION = "decommission"
@@ -37,7 +36,7 @@ class PlanKind(enum.StrEnum):
 
 
 class PlanState(enum.StrEnum):
-    """Where a plan is in its life."""
+    """The lifecycle state of a plan."""
 
     MADE = "made"
     RUNNING = "running"
@@ -47,11 +46,11 @@ class PlanState(enum.StrEnum):
 
 
 UNDER_WAY = frozenset({PlanState.RUNNING, PlanState.CANCELLING})
-"""States in which the controller has something to do for it."""
+"""Plan states in which the controller still has moves to execute or roll back."""
 
 
 class Move(msgspec.Struct, frozen=True):
-    """One partition's replicas (broker ids, the first the preferred leader), before and after."""
+    """One partition's broker ids before and after a move, with the preferred leader first."""
 
     topic: str
     topic_uuid: bytes
@@ -59,26 +58,26 @@ class Move(msgspec.Struct, frozen=True):
     before: tuple[int, ...]
     after: tuple[int, ...]
     generation: int
-    """Of the assignment `before`."""
+    """Generation of the assignment that the move starts from."""
 
 
 class MoveState(enum.StrEnum):
-    """Where one move is."""
+    """The progress of one move."""
 
     WAITING = "waiting"
     MOVING = "moving"
     DONE = "done"
     DROPPED = "dropped"
-    """The partition is gone, or somebody else has moved it."""
+    """The partition was deleted, or was reassigned by something other than this move."""
 
 
 def state_of(move: Move, state: RegistryState) -> MoveState:
-    """Where a move is, as the registry's assignments tell."""
+    """Return the progress of a move, derived from the registry's current assignments."""
     topic = state.topics.get(move.topic)
     if topic is None or topic.topic_uuid != move.topic_uuid or topic.state is TopicState.DELETING:
         return MoveState.DROPPED
     row = topic.partitions[move.partition]
-    if row.moving is not None:  # perhaps for a later plan
+    if row.moving is not None:  # possibly for a later plan
         return MoveState.MOVING if row.moving.target == move.after else MoveState.DROPPED
     if row.replicas == move.after:
         return MoveState.DONE
@@ -86,7 +85,7 @@ def state_of(move: Move, state: RegistryState) -> MoveState:
 
 
 def by_state(moves: Iterable[Move], state: RegistryState) -> dict[MoveState, list[Move]]:
-    """Moves by where they are, each list in their order."""
+    """Group moves by their progress, keeping their order within each group."""
     found: dict[MoveState, list[Move]] = {key: [] for key in MoveState}
     for move in moves:
         found[state_of(move, state)].append(move)
@@ -94,35 +93,36 @@ def by_state(moves: Iterable[Move], state: RegistryState) -> dict[MoveState, lis
 
 
 class Plan(msgspec.Struct, frozen=True):
-    """Moves that together reach one aim."""
+    """The replica moves needed to add, decommission, replace or reweight one broker."""
 
     plan_id: str
-    """Hexadecimal, unique."""
+    """Unique id in hexadecimal."""
     kind: PlanKind
     broker_id: int
-    """Who joins, leaves, is replaced or weighed anew."""
+    """The broker that is added, decommissioned, replaced or reweighted."""
     by_broker_id: int
-    """Who replaces it; -1 for other kinds."""
+    """The replacement broker, or -1 for other kinds of plan."""
     weight: int
-    """The new weight of `broker_id`; 0 for other kinds."""
+    """The new weight of `broker_id`, or 0 for other kinds of plan."""
     registry_version: int
-    """Version of the registry that the plan was made from."""
+    """Registry version from which the plan was computed."""
     created_ms: int
     moves: tuple[Move, ...]
     replicas: int
-    """Replicas of all partitions that were looked at."""
+    """Total number of replicas in the topics that the planner considered."""
     state: PlanState = PlanState.MADE
     max_bytes_per_second: int = 0
-    """Most that one broker sends to new replicas; 0 before it is carried out."""
+    """Maximum rate at which each broker sends data to new replicas, or 0 until applied."""
 
     @property
     def has_run(self) -> bool:
-        """Whether it was ever carried out, or begun to be."""
+        """Whether the plan has ever been applied."""
         return self.max_bytes_per_second > 0
 
 
 def unknown_plan(plan_id: str) -> PlanMissing:
-    """The error for an id that no plan has."""
+    """Return the error for an unknown plan id."""
     return PlanMissing(
-        f"no plan {plan_id!r} is kept", hint="ringlog cluster plan list shows those that are"
+        f"plan {plan_id!r} does not exist",
+        hint="list the stored plans with ringlog cluster plan list",
     )

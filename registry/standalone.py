@@ -1,14 +1,11 @@
-"""The registry of one broker without a cluster: a state file in its data directory.
+"""The registry of a standalone broker, stored in `registry.json` in its data directory.
 
-Owns `registry.json`. Must not know partitions: whoever makes and removes their directories
-calls the changes in order.
+Changes are applied one at a time. Each is durable before `view` shows it and before its method
+returns. After a write fails for any reason but a full disk, all further changes are rejected,
+because the file's contents are unknown.
 
-Invariants:
-    A1  A change is durable before its method returns and before `view` shows it.
-    A2  Changes are applied one after another, each to the state the one before it left.
-    A3  After a change could not be kept, no further one is tried: what is on disk is unknown.
-    A4  `registry.json` is the second file of a data directory, made before anything that it
-        could list. So a directory that holds more and lacks it has lost it.
+`registry.json` is created before any partition directory. If it is missing from a data directory
+that is not new, it has been lost, and the broker refuses to start.
 """
 
 import threading
@@ -29,13 +26,14 @@ FILE_NAME: Final = "registry.json"
 FORMAT: Final = 1
 
 LOST_HINT: Final = (
-    f"restore {FILE_NAME} from a backup of this directory: it alone says which topics there are; "
-    f"their records are still in the partitions' directories, and ringlog log dump shows them"
+    f"restore {FILE_NAME} from a backup of this directory, because it is the only list "
+    "of topics; the records are still in the partition directories and can be read "
+    "with ringlog log dump"
 )
 
 
 class StandaloneRegistry(TopicChanges):
-    """`registry.interface.Registry` over one file. `view` from any thread, changes on workers."""
+    """A `Registry` stored in one file. `view` is thread-safe; make changes on worker threads."""
 
     def __init__(self, directory: Directory, state: RegistryState, broker: BrokerInfo) -> None:
         self._directory = directory
@@ -47,57 +45,57 @@ class StandaloneRegistry(TopicChanges):
 
     @classmethod
     def open(cls, directory: Directory, broker: BrokerInfo) -> "StandaloneRegistry":
-        """Read `registry.json`; in a new data directory make it, with no topics (A4).
+        """Load `registry.json`, or create an empty one in a new data directory.
 
         Raises:
-            DamagedState: the file is lost, or both of its copies are damaged.
-            WrongDirectory, ReadFailed: the file cannot be used.
-            DiskFull, LogDirFailed: it cannot be made.
+            DamagedState: The file is missing, or both copies of its contents are damaged.
+            WrongDirectory, ReadFailed: The file cannot be read or used.
+            DiskFull, LogDirFailed: The file cannot be created.
         """
         return cls(directory, open_registry_file(directory), broker)
 
     def view(self) -> RegistryState:
-        """The state as of the last durable change."""
+        """Return the registry state as of the last durable change."""
         return self._state
 
     def membership(self) -> Membership:
-        """This broker, which administers itself."""
+        """Return a membership in which this broker is the only broker and the controller."""
         return Membership((self._broker,), controller_id=self._broker.broker_id, controller_epoch=1)
 
     def look_at_brokers(self) -> None:
-        """Nobody else can come."""
+        """Do nothing, because there are no other brokers."""
 
     def subscribe(self, on_change: Callable[[], None]) -> None:
-        """Call `on_change` after each change, on the thread that made it."""
+        """Register a callback to run after each change, on the thread that made the change."""
         self._subscribers.append(on_change)
 
     def store_plan(self, plan: Plan) -> None:
-        """Refuse: there is nowhere to move anything."""
+        """Raise NeedsCluster, because a standalone broker has no reassignment plans."""
         raise _alone(f"a {plan.kind} plan moves partitions between brokers")
 
     def update_plan(self, plan: Plan) -> None:
-        """Refuse: there are none."""
+        """Raise NeedsCluster, because a standalone broker has no reassignment plans."""
         raise _alone(f"a {plan.kind} plan moves partitions between brokers")
 
     def plans(self) -> Sequence[Plan]:
-        """Refuse: there are none."""
+        """Raise NeedsCluster, because a standalone broker has no reassignment plans."""
         raise _alone("plans move partitions between brokers")
 
     def republish(self) -> None:
-        """Refuse: the file is the registry."""
-        raise _alone("a registry that was lost is written again from what brokers know")
+        """Raise NeedsCluster, because there is no ZooKeeper to republish to."""
+        raise _alone("republishing restores a cluster's metadata in ZooKeeper")
 
     def failure(self) -> Exception | None:
-        """Why a change could not be kept (A3)."""
+        """Return the write error that stopped the registry, or None if it is healthy."""
         return self._failed
 
     def close(self) -> None:
-        """Nothing to leave."""
+        """Do nothing, because there is no session to close."""
 
     def _change(self, change: Change) -> RegistryState:
         with self._lock:
             if self._failed is not None:
-                raise LogDirFailed(f"the registry is closed since: {self._failed}")
+                raise LogDirFailed(f"the registry was closed after a write error: {self._failed}")
             state = change(self._state)
             if state is not self._state:
                 self._keep(state)
@@ -110,16 +108,16 @@ class StandaloneRegistry(TopicChanges):
         try:
             write_state(self._directory, FILE_NAME, state, format=FORMAT)
         except DiskFull:
-            raise  # the old value stands
+            raise  # the file still holds the previous state
         except StorageError as error:
             self._failed = error
             raise
 
 
 def open_registry_file(directory: Directory) -> RegistryState:
-    """What `registry.json` holds. Makes it in a new directory, mends a damaged copy.
+    """Return the state in `registry.json`, repairing a damaged copy of its contents.
 
-    Raises as `StandaloneRegistry.open`.
+    Create the file if the directory is new. Raise the same errors as `StandaloneRegistry.open`.
     """
     if not directory.exists(FILE_NAME):
         _refuse_loss(directory)
@@ -132,7 +130,7 @@ def open_registry_file(directory: Directory) -> RegistryState:
 
 def _alone(what: str) -> NeedsCluster:
     return NeedsCluster(
-        f"{what}, and this broker stands alone", hint="start brokers with --zookeeper HOST:PORT"
+        f"{what}, but this broker is standalone", hint="start brokers with --zookeeper HOST:PORT"
     )
 
 
@@ -141,7 +139,7 @@ def _refuse_loss(directory: Directory) -> None:
     others = [name for name in directory.names() if name not in made_before]
     if others:
         raise DamagedState(
-            f"is missing, though the directory is not new (it holds {', '.join(others[:3])})",
+            f"is missing, but the directory is not new (it contains {', '.join(others[:3])})",
             path=f"{directory.path}/{FILE_NAME}",
             hint=LOST_HINT,
         )

@@ -1,10 +1,7 @@
-"""Changes of topics, for every registry that changes its whole state in one step.
+"""The topic-changing methods that all `Registry` implementations share.
 
-Owns which function of `model` stands behind each of these methods of `registry.Registry`. Must not
-know where the state is kept: who keeps it inherits `TopicChanges` and gives `_change`.
-
-Invariants:
-    TC1  All registries make and refuse the same changes: the rules are those of `model`.
+Each method applies a function from `registry.model`, so all implementations accept and reject the
+same changes. A subclass implements `_change` to store the result.
 """
 
 from abc import ABC, abstractmethod
@@ -15,34 +12,37 @@ from ringlog.registry.errors import TopicMissing
 from ringlog.registry.model import Assignment, RegistryState, TopicInfo
 
 Change = Callable[[RegistryState], RegistryState]
-"""Gives the state after the change, the same object when there is nothing to do, or refuses."""
+"""A function that returns the new state, or its argument if there is nothing to change.
+
+It raises RegistryError to reject the change.
+"""
 
 
 class TopicChanges(ABC):
-    """The methods; `registry.Registry` says what each promises and raises."""
+    """Base class that implements the topic methods of `Registry` on top of `_change`."""
 
     @abstractmethod
     def _change(self, change: Change) -> RegistryState:
-        """Make a change durable and visible; the state with it in."""
+        """Apply a change durably, publish it, and return the resulting state."""
 
     def create_topic(self, topic: TopicInfo) -> TopicInfo:
-        """Add a topic in state `creating`. A repeated request id gives the topic made first."""
+        """Add a topic in the `creating` state. A repeated request id returns the existing topic."""
         return self._topic(topic.name, lambda state: model.create_topic(state, topic))
 
     def set_online(self, name: str, topic_uuid: bytes) -> TopicInfo:
-        """All partitions, added ones too, are durable on all replicas."""
+        """Mark a topic and any added partitions as online, once all their replicas are durable."""
         return self._topic(name, lambda state: model.set_online(state, name, topic_uuid))
 
     def alter_topic(
         self, name: str, topic_uuid: bytes, changes: Mapping[str, str | None]
     ) -> TopicInfo:
-        """Set settings, or with None take them back."""
+        """Update topic settings. A None value removes a setting."""
         return self._topic(name, lambda state: model.alter_topic(state, name, topic_uuid, changes))
 
     def add_partitions(
         self, name: str, topic_uuid: bytes, added: Sequence[Assignment], *, first: int
     ) -> TopicInfo:
-        """Append partitions, `creating` until `set_online`."""
+        """Add partitions numbered from `first`. They stay `creating` until `set_online`."""
         return self._topic(
             name, lambda state: model.add_partitions(state, name, topic_uuid, added, first=first)
         )
@@ -50,23 +50,23 @@ class TopicChanges(ABC):
     def reassign(
         self, name: str, topic_uuid: bytes, rows: Mapping[int, tuple[Assignment, Assignment]]
     ) -> TopicInfo:
-        """Replace assignments that are still as they were."""
+        """Compare-and-set replica assignments, given as (expected, new) pairs by partition."""
         return self._topic(name, lambda state: model.reassign(state, name, topic_uuid, rows))
 
     def mark_deleting(self, name: str, topic_uuid: bytes) -> TopicInfo:
-        """Take a topic out of use."""
+        """Put a topic in the `deleting` state."""
         return self._topic(name, lambda state: model.mark_deleting(state, name, topic_uuid))
 
     def remove_topic(self, name: str, topic_uuid: bytes, pending: Sequence[int] = ()) -> None:
-        """Forget a topic whose directories are gone, but for those of the `pending` brokers."""
+        """Remove a topic. `pending` lists the brokers that have yet to delete its directories."""
         self._change(lambda state: model.remove_topic(state, name, topic_uuid, pending))
 
     def confirm_deleted(self, topic_uuid: bytes, brokers: Sequence[int]) -> None:
-        """Note that `brokers` hold nothing of a removed topic any more."""
+        """Record that `brokers` have deleted their directories of a removed topic."""
         self._change(lambda state: model.confirm_deleted(state, topic_uuid, brokers))
 
     def _topic(self, name: str, change: Change) -> TopicInfo:
         topic = self._change(change).topics.get(name)
         if topic is None:
-            raise TopicMissing(f"topic {name!r} was deleted since")
+            raise TopicMissing(f"topic {name!r} was deleted concurrently")
         return topic

@@ -1,21 +1,16 @@
-"""Where the replicas of new partitions go.
+"""Replica assignment for new partitions.
 
-Owns the choice; made once, when partitions are made, and stored. Must not know ZooKeeper, nor
-who is busy: brokers come as a list, and the same list gives the same answer on every machine.
+The assignment is computed once, when the partitions are created, and then stored. It depends only
+on the arguments, and not on the order of the brokers. A partition's replicas are the first brokers
+clockwise from its point on the hash ring that satisfy these rules, in order of priority:
 
-A partition's replicas are the first brokers clockwise from its point on the ring, of which those
-are skipped that a rule forbids. Rules, the stronger first:
-
-Invariants:
-    PL1 The replicas of a partition are on distinct brokers.
-    PL2 They are on distinct racks where there are enough; else each rack that has a free broker
-        gets its n-th replica before any gets one more. The default rack is the host.
-    PL3 Of the topic's preferred leaders, and of its replicas, no broker holds more than
-        ceil(1.25 x its share); `shares` says what a share is where weights and racks conflict.
-        For a new topic with enough racks that can always be kept. Partitions that were there
-        before do not move: where they make it impossible, the bounds of brokers that could take
-        a replica grow together, by a sixteenth and one.
-    PL4 The order in which brokers are given means nothing.
+1. The replicas of a partition are on different brokers.
+2. They are on different racks. If there are too few racks, replicas are spread as evenly as
+   possible over the racks that have a free broker. A broker's default rack is its host.
+3. No broker has more than ceil(1.25 x its share) of the topic's replicas or preferred leaders. The
+   `shares` module defines a share. A new topic can always meet this bound if there are enough
+   racks. Existing partitions are never moved, so if they make the bound impossible, the bounds of
+   all eligible brokers are raised by a sixteenth plus one.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -37,11 +32,11 @@ def place(
     brokers: Sequence[BrokerInfo],
     existing: Sequence[Assignment] = (),
 ) -> tuple[Assignment, ...]:
-    """Assignments of `partitions` new partitions, numbered from `len(existing)` on.
+    """Return assignments for `partitions` new partitions, numbered from `len(existing)`.
 
     Raises:
-        BadPartitionCount: less than one.
-        BadReplicationFactor: less than one, or more than there are brokers.
+        BadPartitionCount: `partitions` is less than one.
+        BadReplicationFactor: The factor is less than one or exceeds the number of brokers.
     """
     _check(topic, partitions, replication_factor, len(brokers))
     members = members_of(brokers)
@@ -63,11 +58,11 @@ def place(
 def with_directories(
     rows: Iterable[Assignment], brokers: Sequence[BrokerInfo]
 ) -> tuple[Assignment, ...]:
-    """The assignments with the data directory that each broker has now.
+    """Return the assignments with each broker's current data directory UUID filled in.
 
     Raises:
-        BadReplicationFactor: of several replicas, two have the same directory or one has none
-            that is known: who votes for the partition would be open.
+        BadReplicationFactor: A partition has several replicas, and their directories are unknown or
+            not distinct, so its Raft voters cannot be determined.
     """
     known = {broker.broker_id: broker.directory_id for broker in brokers}
     return tuple(
@@ -76,7 +71,7 @@ def with_directories(
 
 
 def sizes(factors: Iterable[int]) -> tuple[tuple[int, int], ...]:
-    """(Replication factor, number of partitions) pairs from the factor of each partition."""
+    """Count partitions by replication factor, and return sorted (factor, count) pairs."""
     counts: dict[int, int] = {}
     for factor in factors:
         counts[factor] = counts.get(factor, 0) + 1
@@ -84,7 +79,7 @@ def sizes(factors: Iterable[int]) -> tuple[tuple[int, int], ...]:
 
 
 def loads(rows: Iterable[Sequence[int]]) -> tuple[dict[int, int], dict[int, int]]:
-    """How many replicas, and how many preferred leaders, each broker holds of some partitions."""
+    """Return the number of replicas and the number of preferred leaders on each broker."""
     load: dict[int, int] = {}
     leaders: dict[int, int] = {}
     for replicas in rows:
@@ -97,7 +92,10 @@ def loads(rows: Iterable[Sequence[int]]) -> tuple[dict[int, int], dict[int, int]
 def _leader(
     order: Iterable[int], load: dict[int, int], leaders: dict[int, int], bounds: Bounds
 ) -> int:
-    """The first in `order` with room for a leader and a replica, else for a leader; noted."""
+    """Choose a preferred leader from `order` and add it to `load` and `leaders`.
+
+    Take the first broker below both of its bounds, or else the first below its leader bound.
+    """
     chosen = -1
     for broker in order:
         if leaders.get(broker, 0) < bounds.leaders[broker]:
@@ -106,7 +104,7 @@ def _leader(
                 break
             if chosen < 0:
                 chosen = broker
-    assert chosen >= 0, "the bounds of leaders add up to more than the partitions"
+    assert chosen >= 0, "every broker has reached its leader bound"
     load[chosen] = load.get(chosen, 0) + 1
     leaders[chosen] = leaders.get(chosen, 0) + 1
     return chosen
@@ -119,25 +117,26 @@ def _directories(replicas: Sequence[int], known: Mapping[int, str]) -> tuple[str
     if len(replicas) == 1:
         return ()
     told = ", ".join(
-        f"broker {broker}: {directory or 'not known'}"
+        f"broker {broker}: {directory or 'unknown'}"
         for broker, directory in zip(replicas, found, strict=True)
     )
     raise BadReplicationFactor(
-        f"each replica needs a data directory of its own, and registered are: {told}",
-        hint="start the brokers again, each with its own --data-dir",
+        f"each replica needs its own data directory, but the registered directories are: {told}",
+        hint="restart the brokers, each with its own --data-dir",
     )
 
 
 def _check(topic: str, partitions: int, replication_factor: int, brokers: int) -> None:
     if partitions < 1:
-        raise BadPartitionCount(f"topic {topic!r} cannot get {partitions} partitions")
+        raise BadPartitionCount(f"topic {topic!r} cannot have {partitions} partitions")
     if replication_factor < 1:
         raise BadReplicationFactor(
-            f"topic {topic!r} cannot have {replication_factor} replicas", hint="ask for 1 to 3"
+            f"topic {topic!r} cannot have {replication_factor} replicas",
+            hint="use a replication factor from 1 to 3",
         )
     if replication_factor > brokers:
         raise BadReplicationFactor(
-            f"{replication_factor} replicas were asked for topic {topic!r}, and "
-            f"{brokers} brokers are registered: each replica needs a broker of its own",
-            hint="start more brokers, or ask for fewer replicas",
+            f"topic {topic!r} needs {replication_factor} brokers, one for each replica, "
+            f"but the number of registered brokers is {brokers}",
+            hint="start more brokers, or use a lower replication factor",
         )

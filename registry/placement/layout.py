@@ -1,12 +1,11 @@
-"""The stored assignments as a working copy that a plan is made on.
+"""A mutable copy of the replica assignments, used to compute a reassignment plan.
 
-Owns rows and counts, and what changed. Must not know why a replica moves.
+A *row* is the list of one partition's broker ids, with the preferred leader first. The per-broker
+replica and leader counts are updated whenever a row changes. Topics that are being deleted are left
+out.
 
-Invariants:
-    LY1 Counts are those of the rows at any time.
-    LY2 Topics that are being deleted are left out.
-    LY3 A broker that is not registered but holds replicas is a member as well: weight 1, its rack
-        unknown. It is given nothing.
+A broker that holds replicas but is not registered counts as a member with weight 1 and an unknown
+rack. It never receives replicas.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -29,7 +28,7 @@ Members = tuple[Member, ...]
 
 
 class TopicLayout:
-    """The rows of one topic: the brokers of each partition, the first the preferred leader."""
+    """The replica lists of one topic's partitions, with per-broker counts."""
 
     __slots__ = ("leaders", "load", "replicas", "rows", "sizes", "topic")
 
@@ -41,23 +40,23 @@ class TopicLayout:
         self.replicas = sum(len(row) for row in self.rows)
 
     def bounds(self, members: Members) -> Bounds:
-        """The most that each member may hold of this topic."""
+        """Return each member's maximum number of replicas and leaders of this topic."""
         return load_bounds(members, self.sizes)
 
     def share(self, members: Members, broker_id: int) -> Fraction:
-        """What the racks allow a member to hold, in proportion to its weight."""
+        """Return a broker's share of the topic's replicas, allowing for weights and racks."""
         return topic_share(members, self.sizes, broker_id)
 
     def plain_share(self, members: Members, broker_id: int) -> Fraction:
-        """Replicas x weight / all weights."""
+        """Return a broker's share of the topic's replicas by weight alone, ignoring racks."""
         return self.replicas * leader_shares(members)[broker_id]
 
     def leader_share(self, members: Members, broker_id: int) -> Fraction:
-        """Partitions x weight / all weights."""
+        """Return a broker's share of the topic's preferred leaders by weight."""
         return len(self.rows) * leader_shares(members)[broker_id]
 
     def moves(self) -> Iterable[Move]:
-        """The rows that are not as they are stored."""
+        """Yield a move for each partition whose replicas differ from the stored assignment."""
         for number, (row, stored) in enumerate(zip(self.rows, self.topic.partitions, strict=True)):
             after = tuple(row)
             if after != stored.replicas:
@@ -72,7 +71,7 @@ class TopicLayout:
 
 
 class Layout:
-    """All topics. `topics` are by name; `load` and `leaders` count over all of them (LY1)."""
+    """The layouts of all topics, sorted by name. `load` and `leaders` count across topics."""
 
     def __init__(self, state: RegistryState, brokers: Sequence[BrokerInfo]) -> None:
         self.topics = [
@@ -89,16 +88,16 @@ class Layout:
         self._racks = {member.broker_id: member.rack for member in self.members}
 
     def rack(self, broker_id: int) -> str:
-        """The rack of a member."""
+        """Return the rack of a member."""
         return self._racks[broker_id]
 
     def in_rack_of(self, row: Sequence[int], broker_id: int, *, without: int) -> int:
-        """How many of `row` but `without` are in the rack of `broker_id`."""
+        """Count the brokers in `row`, excluding `without`, that are in the rack of `broker_id`."""
         rack = self._racks[broker_id]
         return sum(self._racks[other] == rack for other in row if other != without)
 
     def set_row(self, topic: TopicLayout, number: int, after: Sequence[int]) -> None:
-        """Replace one row; the counts follow (LY1)."""
+        """Replace one partition's replica list and update the counts."""
         before = topic.rows[number]
         for load in (self.load, topic.load):
             _count(load, before, -1)
@@ -109,17 +108,17 @@ class Layout:
         topic.rows[number] = list(after)
 
     def moves(self) -> tuple[Move, ...]:
-        """All rows that changed, by topic and partition."""
+        """Return a move for each changed partition, ordered by topic and partition."""
         return tuple(move for topic in self.topics for move in topic.moves())
 
 
 def without(members: Members, broker_id: int) -> Members:
-    """All members but one."""
+    """Return `members` without the given broker."""
     return tuple(member for member in members if member.broker_id != broker_id)
 
 
 def with_weight(members: Members, broker_id: int, weight: int) -> Members:
-    """The members, one of them with another weight."""
+    """Return `members` with the given broker's weight replaced."""
     return tuple(
         member._replace(weight=weight) if member.broker_id == broker_id else member
         for member in members
@@ -129,7 +128,10 @@ def with_weight(members: Members, broker_id: int, weight: int) -> Members:
 def fullness(
     members: Members, near: Mapping[int, int], far: Mapping[int, int]
 ) -> dict[int, tuple[float, float, int]]:
-    """A key by broker that sorts the least loaded first: in its topic, then overall, then by id."""
+    """Return a sort key for each broker that puts the least loaded first.
+
+    Brokers are ordered by load per unit of weight within the topic, then overall, then by id.
+    """
     return {
         member.broker_id: (
             near.get(member.broker_id, 0) / member.weight,

@@ -1,26 +1,23 @@
-"""Plans: what moves when a broker joins, leaves, is replaced or is weighed anew.
+"""Reassignment plans for adding, decommissioning, replacing or reweighting a broker.
 
-Owns what is asked, refused and promised. Must not know how moves are carried out: a plan is a
-value, made from the stored assignments (the ring is not asked again), shown, and kept.
+A plan is computed from the stored assignments, not from the hash ring, and computing it changes
+nothing. A broker's share is replicas x weight / total weight. Brokers that hold replicas but are
+not registered count with weight 1.
 
-`n` brokers are there before; brokers that are not registered but hold replicas count, with weight
-1. A broker's share is replicas x weight / all weights.
-
-Invariants:
-    PP1 A join moves at most ceil(1.1 x replicas / (n + 1)), or by weight, ceil(1.1 x the joiner's
-        share), all to the joiner, which then holds no more than its share.
-    PP2 A decommission moves exactly what the leaver held.
-    PP3 A replacement moves exactly what the old broker held, all to the new one, same places.
-    PP4 A change of weight moves at most ceil(the difference of the shares), all to or off the
-        one broker.
-    PP5 No partition gets two replicas on one broker; no rack more of a partition than before, but
-        where a decommission leaves no better one.
-    PP6 Nobody is brought beyond ceil(1.25 x its share) of a topic's replicas, or of its leaders, by
-        a join or more weight. By a decommission or less weight only where no distribution of the
-        moved replicas avoids it. By a replacement no further than the old broker was.
-    PP7 A plan has at least one move.
-    PP8 A join also gives the cluster's own topics (`__...`) replicas up to 3, or one on each broker
-        where fewer are registered: they were made when fewer were there. This is beside the bounds.
+- A join moves replicas only to the new broker, and at most ceil(1.1 x its share). The broker does
+  not end up with more than its share.
+- A join also adds replicas to internal topics that were created in a smaller cluster, up to three
+  or the number of registered brokers. These moves are exempt from the limits given here.
+- A decommission moves exactly the replicas of the leaving broker.
+- A replacement moves exactly the old broker's replicas to the new broker, which takes the same
+  place in each replica list.
+- A weight change moves at most ceil(the change in share) replicas, all to or from that broker.
+- No partition gets two replicas on one broker. No rack gets more replicas of a partition than
+  before, unless a decommission leaves no better choice.
+- A join or weight increase takes no broker above ceil(1.25 x its share) of a topic's replicas or
+  leaders. A decommission or weight decrease does so only if that is unavoidable. A replacement may
+  exceed the bound only as far as the old broker did.
+- A plan that would move nothing is rejected.
 """
 
 from collections.abc import Sequence
@@ -54,14 +51,14 @@ def make_plan(
     plan_id: str,
     now_ms: int,
 ) -> Plan:
-    """Compute a plan; nothing is changed.
+    """Compute a reassignment plan without changing anything.
 
-    `brokers` are those registered now. `decommission` and `replace` may name a `broker_id` that is
-    not among them (it is dead). `by_broker_id` counts for `replace` only, `weight` (the new one)
-    for `weight` only.
+    `brokers` are the currently registered brokers. For `decommission` and `replace`, `broker_id`
+    may be a dead broker that is not among them. `by_broker_id` is used only for `replace`, and
+    `weight` (the new weight) only for `weight`.
 
     Raises:
-        PlanRefused: it cannot be made, or would move nothing; text and hint say why.
+        PlanRefused: The plan is impossible or would move nothing.
     """
     layout = Layout(state, brokers)
     match kind:
@@ -87,10 +84,10 @@ def make_plan(
 
 
 def check_fits(plan: Plan, state: RegistryState) -> None:
-    """Refuse a plan whose moves do not all start from what is stored now (PN1).
+    """Check that every move of the plan starts from the currently stored assignment.
 
     Raises:
-        PlanStale: naming the first assignment that has changed.
+        PlanStale: An assignment has changed. The message names the first such partition.
     """
     for move in plan.moves:
         topic = state.topics.get(move.topic)
@@ -116,14 +113,15 @@ def _join(layout: Layout, broker_id: int) -> None:
     _raise_internal(layout)
     if not layout.moves():
         raise PlanRefused(
-            f"broker {broker_id} holds {layout.load.get(broker_id, 0)} of {layout.replicas} "
-            f"replicas; no more can move to it within its share and the rules of racks",
-            hint="new topics are placed on it without a plan",
+            f"broker {broker_id} holds {layout.load.get(broker_id, 0)} of "
+            f"{layout.replicas} replicas; no more can move to it without exceeding its "
+            "share or breaking the rack rules",
+            hint="new topics will use this broker without a plan",
         )
 
 
 def _raise_internal(layout: Layout) -> None:
-    """Add replicas where the cluster's own topics have fewer than they would get today (PP8)."""
+    """Add replicas to internal topics that have fewer than the cluster now supports."""
     wanted = min(INTERNAL_REPLICAS, len(layout.registered))
     for topic in layout.topics:
         if not topic.topic.name.startswith(INTERNAL_PREFIX):
@@ -144,10 +142,12 @@ def _raise_internal(layout: Layout) -> None:
 def _weigh(layout: Layout, broker_id: int, weight: int) -> None:
     _must_be_registered(layout, broker_id, f"ringlog cluster plan weight --broker {broker_id}")
     if not 1 <= weight <= MAX_WEIGHT:
-        less = f"to take everything off it: {_spreading(broker_id)}"
+        less = f"to remove all its replicas, run {_spreading(broker_id)}"
         raise PlanRefused(
-            f"a broker's weight is 1 to {MAX_WEIGHT}, not {weight}",
-            hint=less if weight < 1 else "it is relative to the weights of the others, 1 as a rule",
+            f"a broker's weight must be from 1 to {MAX_WEIGHT}, not {weight}",
+            hint=less
+            if weight < 1
+            else "weights are relative to those of the other brokers; the default is 1",
         )
     members = with_weight(layout.members, broker_id, weight)
     before = leader_shares(layout.members)[broker_id]
@@ -159,28 +159,29 @@ def _weigh(layout: Layout, broker_id: int, weight: int) -> None:
         release_some(layout, members, broker_id, limit)
     if not layout.moves():
         raise PlanRefused(
-            f"broker {broker_id} holds {layout.load.get(broker_id, 0)} of {layout.replicas} "
-            f"replicas: with weight {weight} instead of {_weight(layout, broker_id)} none of "
-            f"them would move",
-            hint="set the weight in its settings; new topics follow it",
+            f"broker {broker_id} holds {layout.load.get(broker_id, 0)} of "
+            f"{layout.replicas} replicas, and none would move with weight {weight} "
+            f"instead of {_weight(layout, broker_id)}",
+            hint="set the weight in the broker's settings so that it applies to new topics",
         )
 
 
 def _decommission(layout: Layout, broker_id: int) -> None:
-    _must_hold(layout, broker_id, hint="it can be stopped")
+    _must_hold(layout, broker_id, hint="the broker can be stopped without a plan")
     takers = without(layout.registered, broker_id)
     if not takers:
         raise PlanRefused(
-            f"broker {broker_id} is the last one: nobody is left to hold its replicas",
+            f"broker {broker_id} cannot be decommissioned: no other broker is "
+            "registered to take its replicas",
             hint="start another broker first",
         )
     for topic in layout.topics:
         for number, row in enumerate(topic.rows):
             if broker_id in row and all(taker.broker_id in row for taker in takers):
                 raise PlanRefused(
-                    f"{TopicPartition(topic.topic.name, number)} has {len(row)} replicas, and "
-                    f"without broker {broker_id} no registered broker is left that does not "
-                    f"hold one",
+                    f"{TopicPartition(topic.topic.name, number)} has {len(row)} "
+                    "replicas, and every registered broker other than broker "
+                    f"{broker_id} already holds one",
                     hint="start another broker first",
                 )
     release_all(layout, without(layout.members, broker_id), broker_id)
@@ -190,9 +191,9 @@ def _replace(layout: Layout, broker_id: int, by_broker_id: int) -> None:
     if broker_id == by_broker_id:
         raise PlanRefused(
             f"broker {broker_id} cannot replace itself",
-            hint="a broker that comes back with an empty directory needs no plan",
+            hint="a broker that restarts with an empty data directory needs no plan",
         )
-    _must_hold(layout, broker_id, hint="nothing has to be replaced")
+    _must_hold(layout, broker_id, hint="there is nothing to replace")
     _must_be_registered(
         layout,
         by_broker_id,
@@ -213,13 +214,13 @@ def _replace(layout: Layout, broker_id: int, by_broker_id: int) -> None:
 def _check_swap(
     layout: Layout, topic: TopicLayout, number: int, broker_id: int, by_broker_id: int
 ) -> None:
-    """Refuse a replacement that would put two replicas on one broker, or more on a rack (PP5)."""
+    """Reject a replacement that puts two replicas on one broker or worsens the rack spread."""
     row = topic.rows[number]
     where = TopicPartition(topic.topic.name, number)
-    hint = f"{_spreading(broker_id)} spreads its replicas over all brokers"
+    hint = f"run {_spreading(broker_id)} to spread its replicas over all brokers instead"
     if by_broker_id in row:
         raise PlanRefused(
-            f"broker {by_broker_id} holds a replica of {where} already, as does {broker_id}",
+            f"brokers {by_broker_id} and {broker_id} both already hold a replica of {where}",
             hint=hint,
         )
     least = min(
@@ -230,14 +231,15 @@ def _check_swap(
     allowed = max(least, layout.in_rack_of(row, broker_id, without=broker_id))
     if layout.in_rack_of(row, by_broker_id, without=broker_id) > allowed:
         raise PlanRefused(
-            f"broker {by_broker_id} is in rack {layout.rack(by_broker_id)!r}, where another "
-            f"replica of {where} is; broker {broker_id} was not",
+            f"broker {by_broker_id} is in rack {layout.rack(by_broker_id)!r}, which "
+            f"already has a replica of {where}; replacing broker {broker_id} with it "
+            "would reduce rack diversity",
             hint=hint,
         )
 
 
 def _check_load(layout: Layout, topic: TopicLayout, broker_id: int, by_broker_id: int) -> None:
-    """Refuse a replacement that loads the new broker more than the bounds and the old one."""
+    """Reject a replacement that exceeds both the new broker's bound and the old one's load."""
     bounds = topic.bounds(without(layout.members, broker_id))
     for what, load, bound in (
         ("replicas", topic.load, bounds.replicas),
@@ -248,8 +250,8 @@ def _check_load(layout: Layout, topic: TopicLayout, broker_id: int, by_broker_id
         if moved and total > max(moved, bound[by_broker_id]):
             raise PlanRefused(
                 f"broker {by_broker_id} would hold {total} {what} of topic "
-                f"{topic.topic.name!r}; the most for it is {bound[by_broker_id]}",
-                hint=f"{_spreading(broker_id)} spreads them over all brokers",
+                f"{topic.topic.name!r}; its limit is {bound[by_broker_id]}",
+                hint=f"run {_spreading(broker_id)} to spread them over all brokers instead",
             )
 
 
@@ -258,7 +260,7 @@ def _must_be_registered(layout: Layout, broker_id: int, command: str) -> None:
         known = _names([member.broker_id for member in layout.registered]) or "none"
         raise PlanRefused(
             f"broker {broker_id} is not registered (registered: {known})",
-            hint=f"start it, then repeat {command}",
+            hint=f"start it, then run {command} again",
         )
 
 
@@ -268,8 +270,8 @@ def _must_hold(layout: Layout, broker_id: int, *, hint: str) -> None:
     if any(member.broker_id == broker_id for member in layout.registered):
         raise PlanRefused(f"broker {broker_id} holds no replicas", hint=hint)
     raise PlanRefused(
-        f"broker {broker_id} is unknown: it is not registered, and holds no replicas",
-        hint="ringlog cluster brokers shows all",
+        f"broker {broker_id} is unknown: it is not registered and holds no replicas",
+        hint="list the brokers with ringlog cluster brokers",
     )
 
 
@@ -286,4 +288,4 @@ def _names(brokers: Sequence[int]) -> str:
 
 
 def _stale(plan: Plan, cause: str) -> PlanStale:
-    return PlanStale(f"plan {plan.plan_id} no longer fits: {cause}", hint="make the plan again")
+    return PlanStale(f"plan {plan.plan_id} is out of date: {cause}", hint="create a new plan")

@@ -1,27 +1,21 @@
-"""Moving replicas to one broker until it holds its share.
+"""Selection of the replicas to move to or from one broker in a `Layout`.
 
-Owns the choice for plans that join a broker or give it more weight. Must not know the registry:
-it changes a `Layout`.
+`attract` serves a join or a weight increase:
 
-Invariants:
-    AT1 Replicas move to the one broker only: every other holds, and leads, what it did or less.
-    AT2 No more than its share by weight, and never beyond a topic's bounds.
-    AT3 In no partition do more replicas share a rack than before.
-    AT4 From the broker that holds most for its weight, in the topic first, then overall.
-    AT5 It becomes the preferred leader only of partitions that it gets a replica of here.
+- Replicas and leaderships move only to the target broker, up to its share by weight and within each
+  topic's bounds.
+- No partition ends up with more replicas in one rack than before.
+- Replicas come from the broker with the most per unit of weight, first within the topic and then
+  overall.
+- The target becomes the preferred leader only of partitions that it has just received.
 
-Moving replicas off one broker to the others.
+`release_all` and `release_some` serve a decommission or a weight decrease:
 
-Owns the choice for plans that decommission a broker or give it less weight. Must not know the
-registry: it changes a `Layout`.
-
-Invariants:
-    RE1 Only replicas of the one broker move, each to a registered broker that has none of its
-        partition, in a rack that has as few of the partition as any with a free broker.
-    RE2 A topic's bounds are passed only when no distribution of these replicas keeps them; those
-        of leaders when none of the partitions' brokers then can lead within them.
-    RE3 To the broker that holds least for its weight, in the topic first, then overall.
-    RE4 A leadership goes to whoever of the partition leads least for its weight, in the same way.
+- Only the source broker's replicas move. Each goes to a registered broker that has no replica of
+  the partition, in an available rack with the fewest of the partition's replicas.
+- A topic's replica or leader bounds are exceeded only if that is unavoidable.
+- Replicas and leaderships go to the broker with the fewest per unit of weight, first within the
+  topic and then overall.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -34,7 +28,7 @@ from ringlog.registry.placement.spread import Followers, Leaders
 
 
 def attract(layout: Layout, members: Members, broker_id: int, limit: int) -> None:
-    """Move at most `limit` replicas to `broker_id`, one of `members`, which have final weights."""
+    """Move up to `limit` replicas to `broker_id`. `members` includes it, with the new weights."""
     gains = [_Gain(layout, members, topic, broker_id) for topic in layout.topics]
     share = sum((gain.share for gain in gains), start=Fraction())
     left = min(limit, floor(share) - layout.load.get(broker_id, 0))
@@ -53,7 +47,7 @@ def attract(layout: Layout, members: Members, broker_id: int, limit: int) -> Non
 
 
 class _Gain:
-    """What the broker gets of one topic."""
+    """Tracks the replicas and leaderships of one topic that move to the target broker."""
 
     __slots__ = ("_bounds", "_broker", "_layout", "_members", "_stacks", "_taken", "leader_share",
                  "point", "share", "topic")  # fmt: skip
@@ -74,16 +68,16 @@ class _Gain:
 
     @property
     def held(self) -> int:
-        """Replicas of the topic that the broker holds by now."""
+        """The number of the topic's replicas now on the target broker."""
         return self.topic.load.get(self._broker, 0)
 
     @property
     def led(self) -> int:
-        """Partitions of the topic whose preferred leader it is by now."""
+        """The number of the topic's partitions that now have the target as preferred leader."""
         return self.topic.leaders.get(self._broker, 0)
 
     def take(self) -> bool:
-        """Move one replica, of a follower if there is one, to the broker; False: none may move."""
+        """Move one replica to the target, preferably a follower. Return False if none can."""
         if self.held >= self._bounds.replicas[self._broker]:
             return False
         if self._stacks is None:
@@ -104,7 +98,10 @@ class _Gain:
         return False
 
     def lead(self) -> bool:
-        """Make the broker preferred leader of one more partition that it just got (AT5)."""
+        """Make the target the preferred leader of a partition that it has just received.
+
+        Return False if there is no such partition or the target has reached its leader bound.
+        """
         if self.led >= self._bounds.leaders[self._broker]:
             return False
         found = self._fullest(self._taken, self.topic.leaders, self._layout.leaders)
@@ -116,9 +113,9 @@ class _Gain:
         return True
 
     def _movable(self) -> tuple[dict[int, list[int]], dict[int, list[int]]]:
-        """Rows that may move, by donor: as follower, as leader. Those that spread racks come last.
+        """Return each donor broker's movable partitions: those it follows and those it leads.
 
-        They are popped from the end.
+        The lists are popped from the end, so moves that improve the rack spread are placed last.
         """
         found: tuple[dict[int, list[tuple[int, int]]], ...] = ({}, {})
         count = self._layout.in_rack_of
@@ -137,7 +134,7 @@ class _Gain:
         return followers, leaders
 
     def _prune(self, stacks: dict[int, list[int]]) -> None:
-        """Drop rows that got their replica from another donor."""
+        """Pop partitions for which the target has already received another donor's replica."""
         for donor, stack in list(stacks.items()):
             while stack and self._broker in self.topic.rows[stack[-1]]:
                 stack.pop()
@@ -147,7 +144,7 @@ class _Gain:
     def _fullest(
         self, stacks: Mapping[int, list[int]], near: Mapping[int, int], far: Mapping[int, int]
     ) -> tuple[int, int] | None:
-        """Whoever has most for its weight (AT4), and the row on top of its stack, taken off."""
+        """Pop a partition from the most loaded broker's stack, and return (broker, partition)."""
         keys = fullness(self._members, near, far)
         brokers = (broker for broker, stack in stacks.items() if stack)
         fullest = max(brokers, key=keys.__getitem__, default=None)
@@ -155,7 +152,7 @@ class _Gain:
 
 
 def _one_each(gains: Sequence[_Gain], left: int, step: Callable[[_Gain], bool]) -> None:
-    """Give one to each topic in turn, until nothing is left or no topic takes any."""
+    """Apply `step` to the topics in turn, until it succeeds `left` times or fails for all."""
     progress = True
     while left > 0 and progress:
         progress = False
@@ -166,18 +163,18 @@ def _one_each(gains: Sequence[_Gain], left: int, step: Callable[[_Gain], bool]) 
 
 
 Rows = list[tuple[TopicLayout, list[int]]]
-"""Topics, each with the numbers of some of its rows."""
+"""Pairs of a topic and a list of its partition numbers."""
 
 
 def release_all(layout: Layout, members: Members, broker_id: int) -> None:
-    """Move everything off `broker_id`, which is none of `members`, the brokers that remain."""
+    """Move all replicas off `broker_id`. `members` lists the brokers that remain."""
     for topic in layout.topics:
         numbers = [number for number, row in enumerate(topic.rows) if broker_id in row]
         _hand_over(layout, members, topic, numbers, broker_id)
 
 
 def release_some(layout: Layout, members: Members, broker_id: int, limit: int) -> None:
-    """Move at most `limit` replicas off `broker_id`, down to its share among `members`."""
+    """Move up to `limit` replicas off `broker_id`, down to its share among `members`."""
     offers = [_Offer(layout, members, topic, broker_id) for topic in layout.topics]
     left = min(limit, layout.load.get(broker_id, 0) - ceil(sum(offer.share for offer in offers)))
     for offer in offers:
@@ -195,7 +192,7 @@ def release_some(layout: Layout, members: Members, broker_id: int, limit: int) -
 
 
 class _Offer:
-    """What the broker gives of one topic."""
+    """Tracks the replicas of one topic that are selected to leave the source broker."""
 
     __slots__ = ("_followed", "_led", "_to_lead", "given", "held", "point", "share", "topic")
 
@@ -219,11 +216,14 @@ class _Offer:
 
     @property
     def kept(self) -> int:
-        """Replicas that the broker keeps by now."""
+        """The number of the topic's replicas that the source broker would still have."""
         return self.held - len(self.given)
 
     def give(self) -> bool:
-        """Offer one more replica, where it leads too often one that leads; False: none can go."""
+        """Select one more replica to move, and return False if none can.
+
+        Prefer a partition that the broker leads if it leads more than its share.
+        """
         first = self._led if self._to_lead > 0 else self._followed
         stack = first or self._led or self._followed
         if not stack:
@@ -234,7 +234,7 @@ class _Offer:
 
 
 def _can_go(layout: Layout, row: Sequence[int], broker_id: int) -> bool:
-    """Whether a registered broker could take the replica and spread the row as well or better."""
+    """Return True if a registered broker can take the replica without a worse rack spread."""
     held = layout.in_rack_of(row, broker_id, without=broker_id)
     return any(
         layout.in_rack_of(row, other.broker_id, without=broker_id) <= held
@@ -246,7 +246,7 @@ def _can_go(layout: Layout, row: Sequence[int], broker_id: int) -> bool:
 def _hand_over(
     layout: Layout, members: Members, topic: TopicLayout, numbers: Sequence[int], broker_id: int
 ) -> None:
-    """Find new brokers, then new leaders, for rows of one topic that hold `broker_id`."""
+    """Replace `broker_id` in the given partitions, and choose new leaders where it led."""
     takers = without(layout.registered, broker_id)
     bounds = topic.bounds(members)
     rows = [[other for other in topic.rows[number] if other != broker_id] for number in numbers]

@@ -1,14 +1,8 @@
-"""The virtual-node ring: which owner a key belongs to, and who comes after it clockwise.
+"""A consistent hash ring with virtual nodes (Karger et al., 1997).
 
-Owns hashing and the order of points. Must not know racks, loads or what is stored: `placement`
-walks the ring and skips whom it may not take.
-
-Invariants:
-    H1  A point is the first 8 hexadecimal digits of the md5 of a text, as a number.
-    H2  A key belongs to the first point at or after its own, and past the last to the first.
-    H3  The order of points depends on their labels alone, not on the order they were given in.
-
-Source: consistent hashing with virtual nodes (Karger et al. 1997).
+A string's point on the ring is the first 8 hexadecimal digits of its MD5 hash. A key belongs to the
+first point at or after its own, wrapping around after the last. The ring does not depend on the
+order in which the labels are given.
 """
 
 import functools
@@ -19,23 +13,23 @@ from operator import itemgetter
 from typing import Final, Generic, TypeVar
 
 VNODES: Final = 128
-"""Points of a broker of weight 1."""
+"""Number of virtual nodes per unit of broker weight."""
 
 Owner = TypeVar("Owner")
 
 
 def point_of(text: str) -> int:
-    """Where `text` lies on the ring, in [0, 2**32) (H1)."""
+    """Return the position of `text` on the ring, in the range [0, 2**32)."""
     return int(hashlib.md5(text.encode(), usedforsecurity=False).hexdigest()[:8], 16)
 
 
 class Ring(Generic[Owner]):
-    """Labelled points, each of an owner; an owner may have many. Never changed once made."""
+    """An immutable hash ring in which each owner can have many points."""
 
     __slots__ = ("_owner_count", "_owners", "_points")
 
     def __init__(self, labels: Iterable[tuple[str, Owner]]) -> None:
-        """`labels` are unique texts, each with the owner of its point; the owners are hashable."""
+        """Build the ring from (label, owner) pairs with unique labels and hashable owners."""
         placed = sorted(
             ((point_of(label), label, owner) for label, owner in labels), key=itemgetter(0, 1)
         )
@@ -44,15 +38,15 @@ class Ring(Generic[Owner]):
         self._owner_count = len(set(self._owners))
 
     def owner(self, key: str) -> Owner | None:
-        """Whom `key` belongs to (H2); None on an empty ring."""
+        """Return the owner of `key`, or None if the ring is empty."""
         return next(self.walk(key), None)
 
     def walk(self, key: str) -> Iterator[Owner]:
-        """All owners, each once, in the order in which they are met clockwise from `key`."""
+        """Yield each owner once, in clockwise order starting from `key`."""
         owners = self._owners
         start = bisect_left(self._points, point_of(key))
         met: set[Owner] = set()
-        place = start - len(owners)  # a negative index wraps by itself
+        place = start - len(owners)  # starting at a negative index handles the wrap-around
         while len(met) < self._owner_count:
             owner = owners[place]
             place += 1
@@ -63,7 +57,7 @@ class Ring(Generic[Owner]):
 
 @functools.lru_cache(maxsize=8)
 def broker_ring(weights: tuple[tuple[int, int], ...]) -> Ring[int]:
-    """The ring of (broker id, weight) pairs: `VNODES` points for each unit of weight."""
+    """Return the ring for (broker id, weight) pairs, with `VNODES` points per unit of weight."""
     return Ring(
         (f"broker-{broker_id}-{number}", broker_id)
         for broker_id, weight in weights

@@ -1,15 +1,12 @@
-"""How much of a topic each broker should hold, and the most it may hold: pure arithmetic.
+"""Each broker's fair share of a topic's replicas and leaders, and the resulting bounds.
 
-Owns shares and bounds. Must not know who holds what.
+A broker's share is normally replicas x weight / total weight. However, a broker cannot hold two
+replicas of one partition, and a rack cannot hold more than an even spread over the racks gives it.
+Any excess is divided among the others by weight.
 
-A broker's share is by weight. But it cannot hold two replicas of a partition, and a rack not more
-of them than an even spread over the racks gives it; what is too much for one is shared by weight
-among the others. Where neither limit bites, a share is replicas x weight / all weights.
-
-Invariants:
-    S1  The shares of a topic add up to its replicas, those of preferred leaders to its partitions.
-    S2  A share of preferred leaders is never more than the share of replicas: who leads holds one.
-    S3  A bound is ceil(1.25 x share), the product taken exactly (no floating point).
+A topic's replica shares add up to its number of replicas, and its leader shares to its number of
+partitions. A broker's leader share never exceeds its replica share. A bound is ceil(1.25 x share),
+computed with exact fractions.
 """
 
 import functools
@@ -22,11 +19,11 @@ import msgspec
 from ringlog.registry.model import BrokerInfo
 
 SLACK = Fraction(5, 4)
-"""A broker holds at most this many times its share, rounded up."""
+"""Factor by which a broker may exceed its share, before rounding up."""
 
 
 class Member(NamedTuple):
-    """A broker as placement sees it."""
+    """The attributes of a broker that affect placement."""
 
     broker_id: int
     rack: str
@@ -34,32 +31,32 @@ class Member(NamedTuple):
 
 
 class Bounds(msgspec.Struct, frozen=True):
-    """The most that each broker, by id, may hold of a topic."""
+    """The maximum numbers of a topic's replicas and preferred leaders, by broker id."""
 
     replicas: Mapping[int, int]
     leaders: Mapping[int, int]
 
 
 def lone_rack(broker_id: int) -> str:
-    """The rack of a broker whose rack is unknown: its own, equal to no name of a rack."""
+    """Return a unique placeholder rack name for a broker whose rack is unknown."""
     return f"\0{broker_id}"
 
 
 def members_of(brokers: Sequence[BrokerInfo]) -> tuple[Member, ...]:
-    """The brokers by id. One whose rack is unknown is alone in its rack."""
+    """Convert brokers to members sorted by id. Each broker without a rack gets its own."""
     found = {
         broker.broker_id: Member(
             broker.broker_id, broker.rack or lone_rack(broker.broker_id), broker.weight
         )
         for broker in brokers
     }
-    assert len(found) == len(brokers), "a broker id is registered once"
+    assert len(found) == len(brokers), "each broker id must appear only once"
     return tuple(found[broker_id] for broker_id in sorted(found))
 
 
 @functools.lru_cache(maxsize=64)
 def replica_shares(members: tuple[Member, ...], replication_factor: int) -> dict[int, Fraction]:
-    """Each broker's share of the replicas of one partition, in [0, 1]; together they are all."""
+    """Return each broker's share, from 0 to 1, of the replicas of one partition."""
     wanted = min(replication_factor, len(members))
     racks: dict[str, list[Member]] = {}
     for member in members:
@@ -83,14 +80,14 @@ def replica_shares(members: tuple[Member, ...], replication_factor: int) -> dict
 
 @functools.lru_cache(maxsize=64)
 def leader_shares(members: tuple[Member, ...]) -> dict[int, Fraction]:
-    """Each broker's share of one preferred leader: its weight among all."""
+    """Return each broker's fraction of the total weight, which is its share of leaders."""
     total = sum(member.weight for member in members)
     return {member.broker_id: Fraction(member.weight, total) for member in members}
 
 
 @functools.lru_cache(maxsize=1024)
 def load_bounds(members: tuple[Member, ...], sizes: tuple[tuple[int, int], ...]) -> Bounds:
-    """The bounds of a topic (S3). `sizes` are (replication factor, number of partitions) pairs."""
+    """Return a topic's bounds. `sizes` holds (replication factor, partition count) pairs."""
     leaders = leader_shares(members)
     partitions = sum(count for _, count in sizes)
     return Bounds(
@@ -105,7 +102,10 @@ def load_bounds(members: tuple[Member, ...], sizes: tuple[tuple[int, int], ...])
 def topic_share(
     members: tuple[Member, ...], sizes: tuple[tuple[int, int], ...], broker_id: int
 ) -> Fraction:
-    """One broker's share of a topic's replicas; `sizes` as for `load_bounds`."""
+    """Return one broker's share of a topic's replicas.
+
+    `sizes` holds (replication factor, partition count) pairs.
+    """
     shares = (count * replica_shares(members, factor)[broker_id] for factor, count in sizes)
     return sum(shares, start=Fraction())
 
@@ -117,7 +117,7 @@ def _ceil(value: Fraction) -> int:
 def _fill(
     weights: Sequence[int], lowest: Sequence[int], highest: Sequence[int], total: Fraction
 ) -> list[Fraction]:
-    """Shares in proportion to `weights`, each kept within its limits, that add up to `total`."""
+    """Divide `total` in proportion to `weights`, keeping each share within its limits."""
 
     def at(level: Fraction) -> list[Fraction]:
         return [
@@ -125,7 +125,7 @@ def _fill(
             for weight, low, high in zip(weights, lowest, highest, strict=True)
         ]
 
-    # The sum is piecewise linear in the level and bends only where a limit begins to hold.
+    # The sum is piecewise linear in the level, with breakpoints where a share reaches a limit.
     limits = zip(weights, lowest, highest, strict=True)
     bends = sorted({Fraction(x, weight) for weight, *both in limits for x in (0, *both)})
     low, high = 0, len(bends) - 1

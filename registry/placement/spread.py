@@ -1,16 +1,14 @@
-"""Giving replicas and leaderships to brokers within bounds, racks first.
+"""Rack-aware assignment of replicas and leaders to brokers with bounded loads.
 
-Owns the search. Must not know why: `placement` makes new rows, `release` mends rows that lost a
-broker. A row is the list of the brokers of one partition.
+A *row* is the list of one partition's brokers. A row never contains a broker twice, and each new
+replica goes to an available rack with the fewest of the row's replicas.
 
-Invariants:
-    SP1 A row never holds a broker twice.
-    SP2 A replica goes into a rack that holds as few of its row as any rack with a free broker.
-    SP3 A bound is passed only when no chain of moves among the replicas given here makes room.
-        Then all brokers the chains reach, which are all full, may hold some more.
+If every eligible broker is full, the search looks for a chain of moves, among the replicas assigned
+here, that frees a slot. Only if there is none are the bounds raised, for all the brokers that the
+search reached.
 
-Source: bounded loads after Mirrokni, Thorup, Zadimoghaddam 2016; the chains are the augmenting
-paths of a maximum flow (Ford, Fulkerson 1956).
+The bounds follow Mirrokni, Thorup and Zadimoghaddam (2016). The chains are the augmenting paths of
+a maximum flow (Ford and Fulkerson, 1956).
 """
 
 from abc import ABC, abstractmethod
@@ -21,40 +19,46 @@ from ringlog.registry.placement.shares import Member, lone_rack
 
 
 class _Bounded(ABC):
-    """Gives items, numbered as their rows, to brokers, none of which holds more than its bound."""
+    """Base class that assigns items, identified by row number, to brokers within bounds."""
 
     def __init__(self, load: Mapping[int, int], bound: Mapping[int, int]) -> None:
-        """`load` is what each broker holds already; `bound` has a key for each that may be given.
+        """Start from copies of each broker's current `load` and of its `bound`.
 
-        Neither is changed.
+        Only brokers that have a key in `bound` can receive items.
         """
         self.load = {broker: load.get(broker, 0) for broker in bound}
         self._bound = dict(bound)
         self._given: dict[int, dict[tuple[int, str], None]] = {broker: {} for broker in bound}
 
     def has_room(self, broker: int) -> bool:
-        """Whether one more keeps the broker within its bound."""
+        """Return True if the broker is below its bound."""
         return self.load[broker] < self._bound[broker]
 
     @abstractmethod
     def _key(self, row: int, broker: int) -> tuple[int, str]:
-        """What is given: at most one of each key to a broker; expanded once in a search."""
+        """Return the key of an assigned item.
+
+        A broker has at most one item per key, and a search expands each key once.
+        """
 
     @abstractmethod
     def _others(self, row: int, broker: int, unmet: Sequence[int]) -> Iterator[int]:
-        """Who of `unmet` may have what `broker` was given in `row` instead of it."""
+        """Yield the brokers in `unvisited` that could take over `broker`'s item in `row`."""
 
     @abstractmethod
     def _exchange(self, row: int, before: int, after: int) -> None:
-        """Put `after` in the place of `before`."""
+        """Reassign the item in `row` from broker `before` to broker `after`."""
 
     def _note(self, row: int, broker: int) -> None:
         self._given[broker][self._key(row, broker)] = None
         self.load[broker] += 1
 
     def _make_room(self, allowed: Sequence[int]) -> int:
-        """One of `allowed` that has room now, after moves, or after wider bounds (SP3)."""
-        assert allowed, "SP1: no broker is left to give to"
+        """Free a slot on one of the `allowed` brokers and return that broker.
+
+        Move other items if possible, and raise the bounds otherwise.
+        """
+        assert allowed, "no broker is eligible for the assignment"
         while True:
             came: dict[int, tuple[int, int] | None] = dict.fromkeys(allowed)
             end = self._search(came)
@@ -64,7 +68,10 @@ class _Bounded(ABC):
                 self._bound[broker] += 1 + self._bound[broker] // 16
 
     def _search(self, came: dict[int, tuple[int, int] | None]) -> int | None:
-        """The nearest broker with room. `came` says over which row and broker each was met."""
+        """Search breadth-first for a broker below its bound, and return it or None.
+
+        `parents` is filled with the row and broker through which each broker was reached.
+        """
         queue = deque(came)
         unmet = [broker for broker in self.load if broker not in came]
         expanded: set[tuple[int, str]] = set()
@@ -85,7 +92,7 @@ class _Bounded(ABC):
         return None
 
     def _shift(self, end: int, came: Mapping[int, tuple[int, int] | None]) -> int:
-        """Move one item along the chain that ends at `end`; the broker at its head has room now."""
+        """Move items along the path that ends at `end`, and return the broker that was freed."""
         while (step := came[end]) is not None:
             row, before = step
             del self._given[before][self._key(row, before)]
@@ -97,7 +104,7 @@ class _Bounded(ABC):
 
 
 class Followers(_Bounded):
-    """Adds replicas to the ends of rows."""
+    """Assigns follower replicas by appending brokers to rows."""
 
     def __init__(
         self,
@@ -106,7 +113,7 @@ class Followers(_Bounded):
         load: Mapping[int, int],
         bound: Mapping[int, int],
     ) -> None:
-        """`members` may be given replicas; `rows`, changed in place, may hold others too."""
+        """Assign replicas to `members`. `rows` is modified in place and may list other brokers."""
         super().__init__(load, {member.broker_id: bound[member.broker_id] for member in members})
         self._rows = rows
         self._racks = {member.broker_id: member.rack for member in members}
@@ -115,7 +122,7 @@ class Followers(_Bounded):
             self._rack_sizes[member.rack] = self._rack_sizes.get(member.rack, 0) + 1
 
     def add(self, row: int, order: Iterable[int]) -> None:
-        """Append the first broker of `order`, an order of all members, that may be taken."""
+        """Append the first eligible broker in `order`, which must list all members, to the row."""
         replicas = self._rows[row]
         racks = [self._rack(broker) for broker in replicas]
         least = self._least(replicas, racks)
@@ -141,7 +148,7 @@ class Followers(_Bounded):
         return self._racks.get(broker) or lone_rack(broker)
 
     def _least(self, replicas: Sequence[int], racks: Sequence[str]) -> int:
-        """How many of the row are in a rack that the next replica may go to (SP2)."""
+        """Return the lowest count of the row's replicas in any rack that has a free broker."""
         if len(self._rack_sizes) > len(racks):
             return 0
         taken: dict[str, int] = {}
@@ -170,18 +177,18 @@ class Followers(_Bounded):
 
 
 class Leaders(_Bounded):
-    """Chooses the preferred leader of rows among their brokers. `chosen` is by row number."""
+    """Chooses each row's preferred leader. `chosen` maps row numbers to broker ids."""
 
     def __init__(
         self, rows: Sequence[Sequence[int]], load: Mapping[int, int], bound: Mapping[int, int]
     ) -> None:
-        """Only brokers that have a key in `bound` are chosen."""
+        """Choose leaders only among the brokers that have a key in `bound`."""
         super().__init__(load, bound)
         self._rows = rows
         self.chosen: dict[int, int] = {}
 
     def choose(self, row: int, order: Iterable[int]) -> None:
-        """Take the first of `order`, an order of the row's brokers that may lead, with room."""
+        """Choose the first broker below its bound from `order`, the row's eligible brokers."""
         allowed = list(order)
         for broker in allowed:
             if self.has_room(broker):
@@ -191,17 +198,17 @@ class Leaders(_Bounded):
         self.chosen[row] = broker
         self._note(row, broker)
 
-    def _key(self, row: int, broker: int) -> tuple[int, str]:  # noqa: ARG002  as the base has it
+    def _key(self, row: int, broker: int) -> tuple[int, str]:  # noqa: ARG002  override
         return row, ""
 
     def _others(
         self,
         row: int,
-        broker: int,  # noqa: ARG002  as the base has it
+        broker: int,  # noqa: ARG002  override
         unmet: Sequence[int],
     ) -> Iterator[int]:
         replicas = self._rows[row]
         return (other for other in unmet if other in replicas)
 
-    def _exchange(self, row: int, before: int, after: int) -> None:  # noqa: ARG002  as the base has it
+    def _exchange(self, row: int, before: int, after: int) -> None:  # noqa: ARG002  override
         self.chosen[row] = after

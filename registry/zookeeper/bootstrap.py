@@ -1,11 +1,8 @@
-"""The first steps in a registry: its root nodes, its cluster id, and whether we may use it.
+"""Creation of the root znodes, and checks of the cluster id, feature level and ACLs.
 
-Owns these checks. Must not know topics or sessions.
-
-Invariants:
-    ZR1 The root nodes are made in one transaction: a registry has all of them or none.
-    ZR2 A registry that has lost its cluster id is not given a new one: brokers may know it.
-    ZR3 With credentials, no node may be writable for everybody.
+The root znodes are created in one transaction, so a registry has all of them or none. A registry
+that has lost its cluster id is not given a new one, because brokers may still know the old id. When
+credentials are configured, no znode may be world-writable.
 """
 
 from typing import Final, NamedTuple
@@ -16,22 +13,22 @@ from ringlog.registry.zookeeper.connection import Reason, Rejected, ZooKeeperLin
 from ringlog.registry.zookeeper.znodes import BadZnode, Journal
 
 FEATURE_LEVEL: Final = 1
-"""The newest level that this software knows; a new cluster starts at it."""
+"""Highest feature level that this version supports. New clusters start at this level."""
 
 
 class Identity(NamedTuple):
-    """Which cluster a registry is of, and which features it uses."""
+    """The cluster id and feature level stored in ZooKeeper."""
 
     cluster_id: str
     feature_level: int
 
 
 def read_identity(link: ZooKeeperLink) -> Identity | None:
-    """Whose registry it is, None in one that has no cluster id.
+    """Return the registry's cluster id and feature level, or None if it has no cluster id.
 
     Raises:
-        RegistryRefused: it or the feature level cannot be read, or the level is too new.
-        LinkLost: no answer.
+        RegistryRefused: Either znode is invalid, or the feature level is too high.
+        LinkLost: ZooKeeper did not respond.
     """
     identity, level = link.get_many([znodes.CLUSTER_ID, znodes.FEATURE_LEVEL])
     if identity is None:
@@ -39,32 +36,32 @@ def read_identity(link: ZooKeeperLink) -> Identity | None:
     try:
         cluster_id = znodes.decode_cluster_id(identity.data)
         if level is None:
-            raise BadZnode(znodes.FEATURE_LEVEL, "it is absent")
+            raise BadZnode(znodes.FEATURE_LEVEL, "it does not exist")
         feature_level = znodes.decode_feature_level(level.data)
     except BadZnode as error:
         raise RegistryRefused(
-            str(error), hint="put the node back as it was; zkCli.sh shows and sets it"
+            str(error), hint="restore the znode's original contents with zkCli.sh"
         ) from error
     check_feature_level(feature_level)
     return Identity(cluster_id, feature_level)
 
 
 def check_feature_level(level: int) -> None:
-    """Refuse a level above what this software knows. Raises RegistryRefused."""
+    """Raise RegistryRefused if this version does not support the feature level."""
     if level > FEATURE_LEVEL:
         raise RegistryRefused(
-            f"the cluster uses feature level {level}, this software knows levels up to "
-            f"{FEATURE_LEVEL}",
+            f"the cluster uses feature level {level}, but this version supports levels "
+            f"only up to {FEATURE_LEVEL}",
             hint="start the ringlog version that the other brokers run, or a newer one",
         )
 
 
 def make_root(link: ZooKeeperLink, propose: str) -> str:
-    """The cluster id; an empty registry is made, with `propose` as its id.
+    """Return the cluster id. If there is no registry yet, create one with the id `propose`.
 
     Raises:
-        RegistryRefused: see `read_identity`; or the root is there without a cluster id (ZR2).
-        LinkLost: no answer; call again.
+        RegistryRefused: The identity znodes are unusable, or the root exists without a cluster id.
+        LinkLost: ZooKeeper did not respond. The call can be retried.
     """
     if link.chroot:
         link.make_chroot()
@@ -80,19 +77,19 @@ def make_root(link: ZooKeeperLink, propose: str) -> str:
             if error.reason is not Reason.EXISTS:
                 raise RegistryRefused(str(error)) from error
     raise RegistryRefused(
-        f"{link.chroot}{znodes.ROOT} is there but has no cluster id: it was wiped in part, or is "
-        f"being republished",
-        hint="let a broker of that cluster run `ringlog cluster republish`, or remove the node "
-        "with zkCli.sh (deleteall) if no broker needs it",
+        f"{link.chroot}{znodes.ROOT} exists but has no cluster id: it was partly wiped "
+        "or is being republished",
+        hint="run `ringlog cluster republish` on a broker of that cluster, or remove the "
+        "znode with zkCli.sh (deleteall) if no broker needs it",
     )
 
 
 def check_acls(link: ZooKeeperLink) -> None:
-    """Refuse nodes that everybody may write (ZR3).
+    """Check that none of the registry's znodes is world-writable.
 
     Raises:
-        RegistryRefused: names such a node, and the command that closes it.
-        LinkLost: no answer.
+        RegistryRefused: A znode is world-writable. The hint gives the command that fixes this.
+        LinkLost: ZooKeeper did not respond.
     """
     paths = list(znodes.FIXED_NODES)
     for folder in (znodes.TOPICS, znodes.DELETED, znodes.PLANS, znodes.BROKER_IDS):
@@ -101,8 +98,8 @@ def check_acls(link: ZooKeeperLink) -> None:
     found = link.open_to_world([*paths, znodes.CONTROLLER])
     if found:
         raise RegistryRefused(
-            f"znode {link.chroot}{found[0]} can be written by everybody who reaches ZooKeeper"
-            + (f", as can {len(found) - 1} others" if len(found) > 1 else ""),
+            f"znode {link.chroot}{found[0]} can be written by anyone who can connect to "
+            "ZooKeeper" + (f", as can {len(found) - 1} others" if len(found) > 1 else ""),
             hint=f"in zkCli.sh: addauth digest USER:PASSWORD, then setAcl -R "
             f"{link.chroot}{znodes.ROOT} auth:USER:cdrwa",
         )

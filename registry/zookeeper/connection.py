@@ -1,19 +1,16 @@
-"""A connection to ZooKeeper: calls with a deadline, events in a queue, errors in our words.
+"""A wrapper around the kazoo ZooKeeper client, with request timeouts and ringlog's errors.
 
-Owns kazoo, with `registry.zookeeper.kazoo_handler`. Must not know what nodes mean.
+- Every request returns a response or raises LinkLost within `patience_ms`. A transaction that
+  raises LinkLost may or may not have been applied, and this module never retries it.
+- kazoo's threads only call `on_signal`, which must not block. A ZooKeeper request made from a
+  listener or a watch callback would deadlock.
+- A watch fires at most once, and kazoo 2.11 drops watches when it disconnects. The caller must
+  therefore reread everything after CONNECTED.
+- `close` stops the client's threads, even if the network is down.
+- Running out of file descriptors does not end the connection, because a client is replaced only
+  after its successor's descriptors have been allocated.
 
-Invariants:
-    ZK1 Every call ends: with an answer, or with LinkLost after `patience_ms`.
-    ZK2 kazoo's threads only call `on_signal`, which must not wait: a call to ZooKeeper from a
-        listener or a watch would wait for the thread it runs on.
-    ZK3 LinkLost of a transaction leaves open whether it happened. Nothing is sent again here.
-    ZK4 A watch fires at most once, and not at all after a cut: after CONNECTED the owner reads
-        everything anew.
-    ZK5 After `close` no thread of it runs, whatever the network does.
-    ZK6 Want of descriptors ends no link: a client is given up only once the next has its own.
-
-Source: kazoo 2.11 (client states, one-shot watches are dropped at a cut); ZooKeeper
-Programmer's Guide, "ZooKeeper Watches" and "Access Control using ACLs".
+See the ZooKeeper Programmer's Guide, "ZooKeeper Watches" and "Access Control using ACLs".
 """
 
 import enum
@@ -47,15 +44,15 @@ T = TypeVar("T")
 
 RETRY_S: Final = 0.001
 PIPELINE: Final = 200
-"""Reads sent before the first of them is waited for."""
+"""Number of read requests sent before waiting for the first response."""
 
 _log = logging.getLogger(__name__)
 _kazoo_log = logging.getLogger(f"{__name__}.kazoo")
-_kazoo_log.setLevel(logging.CRITICAL)  # it warns at each attempt; the registry tells once
+_kazoo_log.setLevel(logging.CRITICAL)  # kazoo warns on every retry; the registry logs once
 
 
 class Signal(enum.Enum):
-    """What kazoo's threads tell."""
+    """A connection state change or watch event from one of kazoo's threads."""
 
     CONNECTED = "connected"
     SUSPENDED = "suspended"
@@ -64,7 +61,7 @@ class Signal(enum.Enum):
     BROKERS = "brokers"
     CONTROLLER = "controller"
     WAKE = "wake"
-    """Not kazoo's: somebody has work for the thread that reads the signals."""
+    """Sent by ringlog itself, to wake the thread that consumes the signals."""
 
 
 _STATES: Final = {
@@ -75,11 +72,11 @@ _STATES: Final = {
 
 
 class LinkLost(Exception):
-    """No answer came. Whatever was asked may have happened (ZK3)."""
+    """ZooKeeper did not respond. The request may or may not have been applied."""
 
 
 class Reason(enum.Enum):
-    """Why ZooKeeper refused an operation of a transaction."""
+    """The reason why ZooKeeper rejected an operation in a transaction."""
 
     VERSION = "its version is another"
     EXISTS = "it is there already"
@@ -88,7 +85,10 @@ class Reason(enum.Enum):
 
 
 class Rejected(Exception):
-    """A transaction was refused; nothing of it happened. `index` is the operation at fault."""
+    """ZooKeeper rejected a transaction, so none of its operations were applied.
+
+    `index` is the position of the operation that failed.
+    """
 
     def __init__(self, index: int, reason: Reason, operation: Op) -> None:
         super().__init__(f"znode {operation.path}: {reason.value}")
@@ -98,31 +98,31 @@ class Rejected(Exception):
 
 
 class Node(msgspec.Struct, frozen=True):
-    """A node as it was read."""
+    """The data and metadata of a znode."""
 
     data: bytes
     version: int
     owner: int
-    """Session of an ephemeral node, else 0."""
-    born: int  # the transaction that made it: the higher, the later
+    """Id of the session that owns an ephemeral znode, or 0 for a persistent znode."""
+    born: int  # czxid: the id of the transaction that created the znode
 
 
 def monotonic_ms() -> int:
-    """The registry's clock."""
+    """Return the monotonic time in milliseconds."""
     return time.monotonic_ns() // 1_000_000
 
 
 class ZooKeeperLink:
-    """One client of ZooKeeper. Calls come from one thread; signals are told on kazoo's."""
+    """A ZooKeeper client for use by one thread. Signals are delivered on kazoo's threads."""
 
     def __init__(self, settings: ZooKeeperSettings, on_signal: Callable[[Signal], None]) -> None:
-        """Raises OSError: the process has no descriptors for it."""
+        """Create the client. Raise OSError if the process is out of file descriptors."""
         self.patience_ms = max(100, settings.session_timeout_ms // 3)
-        """How long each call waits for its answer."""
+        """Timeout for each request."""
         self.session_timeout_ms = settings.session_timeout_ms
-        """As agreed with ZooKeeper, once a call was answered."""
+        """The session timeout. Holds the negotiated value once the client has connected."""
         self.last_sent_ms = 0
-        """When the last call that was answered was sent (monotonic)."""
+        """Monotonic time at which the last answered request was sent."""
         self._settings = settings
         self._on_signal = on_signal
         self._handler = Handler(settings)
@@ -132,23 +132,25 @@ class ZooKeeperLink:
 
     @property
     def is_connected(self) -> bool:
-        """Whether kazoo believes so. It is the last to learn."""
+        """Whether kazoo considers itself connected. kazoo can be slow to notice a failure."""
         return self._client.connected
 
     @property
     def session_id(self) -> int:
-        """Id of the session, 0 while there is none."""
+        """The ZooKeeper session id, or 0 if there is no session."""
         client_id = self._client.client_id
         return 0 if client_id is None else client_id[0]
 
     @property
     def chroot(self) -> str:
-        """Path that all others are below; empty: none."""
+        """The path prefix for all znodes, or an empty string."""
         return self._client.chroot
 
     def where(self) -> str:
-        """The addresses, each with why it is of no use, for people."""
-        unknown = "connected" if self.is_connected else "not tried yet, or its name is unknown"
+        """Describe each server address and its connection status, for use in error messages."""
+        unknown = (
+            "connected" if self.is_connected else "not tried yet, or the host name does not resolve"
+        )
         reasons = self._handler.reasons
         return ", ".join(
             f"{host}:{port} ({reasons.get(f'{host}:{port}', unknown)})"
@@ -156,21 +158,23 @@ class ZooKeeperLink:
         )
 
     def start(self) -> None:
-        """Connect, and go on trying."""
+        """Start connecting in the background, retrying indefinitely."""
         self._client.start_async()
 
     def renew(self) -> None:
-        """Begin a new session with a new client, if the old one has got nowhere for long.
+        """Replace a disconnected client with a new client and session.
 
-        A client that has seen a later transaction than the server has is refused for ever: after
-        a wipe only a new one can tell us about it. Also a client whose thread has failed.
+        A server rejects any client that has seen a later zxid than its own, so only a new client
+        can connect to a wiped ZooKeeper. This also replaces a client whose thread has crashed.
         """
         if self._closed or self.is_connected:
             return
         try:
             handler = Handler(self._settings)
         except OSError as error:
-            _log.warning("no new client of ZooKeeper yet, the old one goes on trying: %s", error)
+            _log.warning(
+                "cannot create a new ZooKeeper client, so the old one keeps retrying: %s", error
+            )
             return
         self._end_client()
         handler.reasons.update(self._handler.reasons)
@@ -179,7 +183,10 @@ class ZooKeeperLink:
         self._client.start_async()
 
     def close(self, *, patience_ms: int = 2000) -> None:
-        """End the session, so that its ephemeral nodes vanish; without ZooKeeper, let it be."""
+        """Close the session, which deletes its ephemeral znodes.
+
+        If ZooKeeper does not respond within `patience_ms`, leave the session to expire.
+        """
         if self._closed:
             return
         self._closed = True
@@ -194,11 +201,14 @@ class ZooKeeperLink:
     # ---- reads --------------------------------------------------------------------------------
 
     def sync(self, path: str) -> None:
-        """Let later reads see whatever was written before now, anywhere. Raises LinkLost."""
+        """Make later reads see all writes committed so far. May raise LinkLost."""
         self._wait(self._client.sync_async(path), path)
 
     def get(self, path: str, watch: Signal | None = None) -> Node | None:
-        """A node, None if absent; then the watch is not set. Raises LinkLost, RegistryRefused."""
+        """Return a znode, or None if it does not exist, in which case no watch is set.
+
+        May raise LinkLost or RegistryRefused.
+        """
         try:
             data, stat = self._wait(self._client.get_async(path, self._watch(watch)), path)
         except NoNodeError:
@@ -206,7 +216,10 @@ class ZooKeeperLink:
         return Node(data, stat.version, stat.ephemeralOwner, stat.czxid)
 
     def get_many(self, paths: Sequence[str]) -> list[Node | None]:
-        """Nodes in the order asked, None where absent. Raises LinkLost, RegistryRefused."""
+        """Return the znodes in the order of `paths`, with None for each that does not exist.
+
+        May raise LinkLost or RegistryRefused.
+        """
         found: list[Node | None] = []
         for start in range(0, len(paths), PIPELINE):
             part = paths[start : start + PIPELINE]
@@ -219,12 +232,18 @@ class ZooKeeperLink:
         return found
 
     def owner(self, path: str, watch: Signal | None = None) -> int | None:
-        """Session of an ephemeral node, 0 of another, None if absent. Raises LinkLost."""
+        """Return the id of the session that owns an ephemeral znode.
+
+        Return 0 for a persistent znode and None for a missing one. May raise LinkLost.
+        """
         stat = self._wait(self._client.exists_async(path, self._watch(watch)), path)
         return None if stat is None else stat.ephemeralOwner
 
     def children(self, path: str, watch: Signal | None = None) -> tuple[list[str], int] | None:
-        """Names below a node and how often they changed; None if absent. Raises LinkLost."""
+        """Return a znode's child names and cversion, or None if it does not exist.
+
+        May raise LinkLost.
+        """
         try:
             names, stat = self._wait(
                 self._client.get_children_async(path, self._watch(watch), include_data=True), path
@@ -234,7 +253,7 @@ class ZooKeeperLink:
         return names, stat.cversion
 
     def open_to_world(self, paths: Sequence[str]) -> list[str]:
-        """Those of `paths` where everybody may do more than read. Raises LinkLost."""
+        """Return the paths whose ACL grants `world` more than read access. May raise LinkLost."""
         found = []
         for start in range(0, len(paths), PIPELINE):
             part = paths[start : start + PIPELINE]
@@ -250,11 +269,11 @@ class ZooKeeperLink:
     # ---- writes -------------------------------------------------------------------------------
 
     def make_chroot(self) -> None:
-        """Make the chroot's own node if it is absent.
+        """Create the chroot znode if it does not exist.
 
         Raises:
-            LinkLost: no answer.
-            RegistryRefused: its parent is absent.
+            LinkLost: ZooKeeper did not respond.
+            RegistryRefused: The chroot's parent does not exist.
         """
         try:
             self._wait(self._client.create_async("/"), "/")
@@ -263,17 +282,20 @@ class ZooKeeperLink:
         except NoNodeError as error:
             parent = self.chroot.rpartition("/")[0]
             raise RegistryRefused(
-                f"the chroot {self.chroot} cannot be made: its parent {parent} does not exist",
-                hint=f"create {parent} in zkCli.sh, or correct the path behind the addresses",
+                f"cannot create the chroot {self.chroot}: its parent {parent} does not exist",
+                hint=f"create {parent} with zkCli.sh, or correct the chroot path in --zookeeper",
             ) from error
 
     def transact(self, operations: Sequence[Op]) -> list[int]:
-        """Do all or none; the new version of each node that was set, else 0, in order.
+        """Apply the operations atomically, and return one number per operation.
+
+        The number is the znode's new version for a `SetData`, and 0 for other operations.
 
         Raises:
-            Rejected: one was refused, so none was done.
-            LinkLost: no answer came; all or none was done, or will be.
-            RegistryRefused: the credentials do not allow it.
+            Rejected: An operation failed, so none were applied.
+            LinkLost: ZooKeeper did not respond. The transaction may have been or may yet be
+                applied.
+            RegistryRefused: The credentials do not permit an operation.
         """
         transaction = self._client.transaction()
         for operation in operations:
@@ -292,10 +314,10 @@ class ZooKeeperLink:
                 self._refuse(index, result, operations[index])
         return [result.version if isinstance(result, ZnodeStat) else 0 for result in results]
 
-    # ---- inside -------------------------------------------------------------------------------
+    # ---- internals ----------------------------------------------------------------------------
 
     def _refuse(self, index: int, error: Exception, operation: Op) -> None:
-        """Raise for the operation at fault; the others only say that they were not done."""
+        """Raise if this operation caused the transaction to fail, and was not just rolled back."""
         if isinstance(error, RolledBackError | RuntimeInconsistency):
             return
         if isinstance(error, NoAuthError):
@@ -314,7 +336,7 @@ class ZooKeeperLink:
         try:
             value = result.get(timeout=self.patience_ms / 1000)
         except KazooTimeoutError as error:
-            raise LinkLost(f"no answer in {self.patience_ms} ms") from error
+            raise LinkLost(f"no response within {self.patience_ms} ms") from error
         except (NoNodeError, NodeExistsError):
             self.last_sent_ms = sent_ms
             raise
@@ -327,16 +349,20 @@ class ZooKeeperLink:
 
     def _not_allowed(self, path: str) -> RegistryRefused:
         return RegistryRefused(
-            f"ZooKeeper does not let this broker use znode {self.chroot}{path}",
-            hint="set zookeeper_auth_file to the credentials that the cluster's nodes were made "
-            "with",
+            f"ZooKeeper denied this broker access to znode {self.chroot}{path}",
+            hint="set zookeeper_auth_file to the credentials that were used to create the "
+            "cluster's znodes",
         )
 
     def _watch(self, signal: Signal | None) -> Callable[[WatchedEvent], None] | None:
         return None if signal is None else self._watchers[signal]
 
     def _watcher(self, signal: Signal) -> Callable[[WatchedEvent], None]:
-        """One object for each signal: kazoo keeps a set, so reading twice does not fire twice."""
+        """Build the watch callback for a signal.
+
+        Each callback is created once and reused. kazoo keeps watchers in a set, so reading a znode
+        twice does not make its watch fire twice.
+        """
 
         def watch(event: WatchedEvent) -> None:
             if event.type != EventType.NONE:
@@ -362,30 +388,32 @@ class ZooKeeperLink:
         try:
             self._client.stop()
             self._client.close()
-        except KazooException as error:  # it waits for a resolver; it is told to end, and will
-            _log.warning("a thread of the ZooKeeper client does not end yet: %s", error)
+        except KazooException as error:  # blocked in a DNS lookup; it will exit afterwards
+            _log.warning("a ZooKeeper client thread has not stopped yet: %s", error)
 
     def _listen_to_session(self, client: KazooClient) -> None:
-        """Learn the session timeout that was agreed on, which kazoo has and does not tell."""
-        connection = client._connection  # noqa: SLF001  no public way; a test holds it
-        connect = connection._connect  # noqa: SLF001  the same
+        """Capture the negotiated session timeout, which kazoo does not expose."""
+        connection = client._connection  # noqa: SLF001  no public API; covered by a test
+        connect = connection._connect  # noqa: SLF001  no public API
 
         def connect_and_tell(host: str, hostip: str, port: int) -> tuple[float, float]:
             read_timeout_ms, connect_timeout_ms = connect(host, hostip, port)
             self.session_timeout_ms = round(read_timeout_ms * 3 / 2)
             return read_timeout_ms, connect_timeout_ms
 
-        # The same; mypy has no other word for a method that is replaced.
+        # Patch kazoo's private method. mypy does not allow assigning to a method.
         connection._connect = connect_and_tell  # type: ignore[method-assign]  # noqa: SLF001
 
 
 def once_it_can(
     make: Callable[[], T], settings: ZooKeeperSettings, stopping: Callable[[], bool]
 ) -> T:
-    """Make what holds a link; a burst of connections may have every descriptor just now.
+    """Call `make`, and retry while it raises OSError for lack of file descriptors.
+
+    A burst of client connections can use up all descriptors for a short time.
 
     Raises:
-        RegistryAway: none came free in time, or `stopping()`.
+        RegistryUnreachable: The start timeout expired, or `stopping()` returned True.
     """
     deadline_ms = monotonic_ms() + settings.start_timeout_ms
     while True:
@@ -394,10 +422,10 @@ def once_it_can(
         except OSError as error:
             if stopping() or monotonic_ms() >= deadline_ms:
                 raise RegistryAway(
-                    f"ZooKeeper cannot be dialled: {error}",
-                    hint="raise the limit of open files (ulimit -n) of the broker",
+                    f"cannot create a ZooKeeper client: {error}",
+                    hint="raise the broker's open file limit (ulimit -n)",
                 ) from error
-        time.sleep(RETRY_S)  # noqa: TID251  nothing tells that a descriptor came free
+        time.sleep(RETRY_S)  # noqa: TID251  there is no event for a freed descriptor
 
 
 def _client(settings: ZooKeeperSettings, handler: Handler) -> KazooClient:

@@ -1,12 +1,9 @@
-"""How ZooKeeper is reached: the settings, and the threads and sockets that kazoo is given.
+"""ZooKeeper connection settings, and a kazoo handler that controls its sockets and TLS.
 
-Owns dialling, TLS and every wait of kazoo for the network. Must not know what is asked there.
-
-Invariants:
-    ZH1 A handler has all its descriptors once it is made, but for the connection itself. So a
-        process that has none left keeps its session, and a client that was made can be started.
-
-Source: kazoo 2.11 (`select` of its handlers opens an epoll for each call).
+The handler allocates all its file descriptors up front, except for the connection itself. A process
+that runs out of descriptors therefore keeps its session, and a client that has been created can
+always be started. The handlers in kazoo 2.11 instead open an epoll descriptor for each `select`
+call.
 """
 
 import logging
@@ -31,65 +28,68 @@ Sockets = Sequence[socket.socket]
 
 
 class ZooKeeperSettings(msgspec.Struct, frozen=True):
-    """How to reach ZooKeeper."""
+    """Settings for connecting to ZooKeeper."""
 
     hosts: str
-    """`HOST:PORT,HOST:PORT/CHROOT`."""
+    """Connection string in the form `HOST:PORT,HOST:PORT/CHROOT`."""
     session_timeout_ms: int = 6000
     start_timeout_ms: int = 30_000
     change_timeout_ms: int = 10_000
-    """Longest a change waits to learn whether it was made; then ChangeUnknown."""
+    """Maximum time to wait for the outcome of a change before raising ChangeUnknown."""
     credentials: tuple[str, str] | None = None
-    """User and password (digest); None: nodes are open to everybody who reaches ZooKeeper."""
+    """User and password for digest authentication. With None, znodes are world-writable."""
     tls_ca: str = ""
-    """File with the authorities that sign ZooKeeper's certificate; empty: no TLS."""
+    """CA file for verifying ZooKeeper's certificate. An empty string disables TLS."""
     tls_certificate: str = ""
     tls_key: str = ""
 
 
 class Handler(SequentialThreadingHandler):
-    """kazoo's threads and sockets, told to give up where kazoo would wait on."""
+    """A kazoo threading handler whose network waits can be aborted."""
 
     def __init__(self, settings: ZooKeeperSettings) -> None:
-        """Raises OSError: there are no descriptors for it (ZH1)."""
+        """Allocate the handler's file descriptors. Raise OSError if none are available."""
         super().__init__()
         self._settings = settings
         self.reasons: dict[str, str] = {}
-        """Address to why it was of no use."""
+        """The latest connection error for each server address."""
         with ExitStack() as stack:
             self._gave_up = os.eventfd(0)
             stack.callback(os.close, self._gave_up)
             one, other = map(stack.enter_context, socket.socketpair())
             self._wakers = one, other
-            # Only then can no thread of kazoo look at them.
+            # Close the descriptors only on garbage collection, when no kazoo thread can use them.
             weakref.finalize(self, stack.pop_all().close).atexit = False
 
     def give_up(self) -> None:
-        """Let every wait for the network fail, now and later."""
+        """Make all current and future network waits fail."""
         os.eventfd_write(self._gave_up, 1)
 
     def create_socket_pair(self) -> tuple[socket.socket, socket.socket]:
-        """By which calls wake kazoo's thread. For one start of one client."""
+        """Return the preallocated sockets that wake kazoo's thread. Valid for one client start."""
         return self._wakers
 
     def spawn(
         self, func: Callable[..., object], *args: object, **kwargs: object
     ) -> threading.Thread:
-        """Run a thread of kazoo's; what it fails with is logged, and its end told."""
+        """Start a kazoo thread, and log any exception that ends it."""
 
         def run() -> None:
             try:
                 func(*args, **kwargs)
-            except Exception:  # noqa: BLE001  whatever it is, it is logged and the client renewed
-                _log.exception("a thread of the ZooKeeper client failed; it is made anew")
+            except Exception:  # noqa: BLE001  logged here; the client is replaced later
+                _log.exception("a ZooKeeper client thread failed; the client will be replaced")
 
         return super().spawn(run)
 
     def select(
         self, rlist: Sockets, wlist: Sockets, _xlist: Sockets, timeout: float | None = None
     ) -> tuple[Sockets, Sockets, Sockets]:
-        """As select.select; no socket is in two lists. Raises OSError after `give_up`."""
-        with selectors.PollSelector() as selector:  # ZH1
+        """Wait for sockets like `select.select`. Raise OSError after `abort`.
+
+        A socket must not appear in more than one list.
+        """
+        with selectors.PollSelector() as selector:  # unlike epoll, poll needs no descriptor
             selector.register(self._gave_up, selectors.EVENT_READ)
             for sockets, event in ((rlist, selectors.EVENT_READ), (wlist, selectors.EVENT_WRITE)):
                 for one in sockets:
@@ -106,7 +106,7 @@ class Handler(SequentialThreadingHandler):
         timeout: float | None = None,
         **_options: object,
     ) -> socket.socket:
-        """Dial, with TLS if it is asked for; remember why it failed."""
+        """Connect to a server, with TLS if configured, and record the reason for any failure."""
         host = hostname or address[0]
         name = f"{host}:{address[1]}"
         patience_s = CONNECT_TIMEOUT_S if timeout is None else min(timeout, CONNECT_TIMEOUT_S)
@@ -123,15 +123,15 @@ class Handler(SequentialThreadingHandler):
         except OSError as error:
             self.reasons[name] = str(error)
             raise
-        self.reasons[name] = "it accepts connections and does not answer"
+        self.reasons[name] = "accepts connections but does not respond"
         return connection
 
 
 def _tls_context(settings: ZooKeeperSettings) -> ssl.SSLContext:
-    """Trusts the authorities in the file and nobody else; checks the host's name.
+    """Build a TLS context that trusts only the configured CAs and checks the host name.
 
-    kazoo's own trusts the system's authorities too, and leaks the socket of each handshake that
-    fails. Read anew for each connection, so that renewed certificates need no restart.
+    kazoo's own TLS code also trusts the system CAs, and leaks the socket of each failed handshake.
+    The files are reread for each connection, so renewed certificates need no restart.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_2

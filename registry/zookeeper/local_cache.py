@@ -1,12 +1,9 @@
-"""What a broker keeps of the cluster's registry, to start and serve without ZooKeeper.
+"""The broker's copy of the registry in `cluster.json`, for running without ZooKeeper.
 
-Owns `cluster.json` in the data directory. Must not know ZooKeeper.
-
-Invariants:
-    KR1 What is shown was kept before: after a restart a broker never knows less than it did.
-    KR2 The file says which cluster it is of; in another one it is refused.
-    KR3 After it could not be written (but for a full disk), nothing more is: what is on disk is
-        unknown.
+A state is saved here before the rest of the broker sees it, so a broker never goes back to an older
+state after a restart. The file records its cluster id and is rejected in any other cluster. After a
+write fails for any reason but a full disk, no more writes are attempted, because the file's
+contents are unknown.
 """
 
 from typing import Final
@@ -24,38 +21,38 @@ FILE_NAME: Final = "cluster.json"
 FORMAT: Final = 1
 
 DAMAGED_HINT: Final = (
-    f"put {FILE_NAME} back from a backup, or, if ZooKeeper was never wiped or put back, remove "
-    f"it: the broker then takes ZooKeeper's word"
+    f"restore {FILE_NAME} from a backup, or, if ZooKeeper was never wiped or restored "
+    "from a backup, remove it so that the broker reloads it from ZooKeeper"
 )
 
 
 class KeptRegistry(msgspec.Struct, frozen=True):
-    """The registry as this broker last saw it."""
+    """The registry contents as this broker last read them."""
 
     cluster_id: str
     state: RegistryState = RegistryState()
     journal: Journal = Journal()
-    """Of the same version as `state`."""
+    """The journal at the same version as `state`."""
     brokers: tuple[BrokerInfo, ...] = ()
     feature_level: int = 0
 
 
 class Keeper:
-    """Reads and writes the file. One thread at a time."""
+    """Reads and writes `cluster.json`. Not thread-safe."""
 
     def __init__(self, directory: Directory) -> None:
         self._directory = directory
         self._kept: KeptRegistry | None = None
         self.failure: StorageError | None = None
-        """Why nothing more can be kept (KR3)."""
+        """The write error that prevents further saves, if any."""
 
     def load(self, cluster_id: str) -> KeptRegistry | None:
-        """What was kept; None when nothing was.
+        """Return the cached registry, or None if the file does not exist.
 
         Raises:
-            DamagedState: both copies fail their check.
-            WrongDirectory, ReadFailed: the file cannot be used.
-            RegistryRefused: it is of another cluster (KR2).
+            DamagedState: Both copies of the file's contents fail their checksum.
+            WrongDirectory, ReadFailed: The file cannot be read or used.
+            RegistryRefused: The file belongs to another cluster.
         """
         if not self._directory.exists(FILE_NAME):
             return None
@@ -67,8 +64,9 @@ class Keeper:
         kept = loaded.value
         if kept.cluster_id != cluster_id:
             raise RegistryRefused(
-                f"{self._directory.path}/{FILE_NAME} is of cluster {kept.cluster_id}, this data "
-                f"directory of {cluster_id}",
+                f"{self._directory.path}/{FILE_NAME} belongs to cluster "
+                f"{kept.cluster_id}, but this data directory belongs to cluster "
+                f"{cluster_id}",
                 hint=f"remove {FILE_NAME} if it was copied here by mistake",
             )
         if loaded.damaged_copy:
@@ -77,11 +75,11 @@ class Keeper:
         return kept
 
     def keep(self, kept: KeptRegistry) -> None:
-        """Make it durable; no write when it is what is kept already.
+        """Save the registry durably, unless it equals the copy already saved.
 
         Raises:
-            DiskFull: no space; the old one stands.
-            StorageError: it could not be written, now or before (KR3).
+            DiskFull: The disk is full. The file keeps its previous contents.
+            StorageError: This write or an earlier one failed.
         """
         if self.failure is not None:
             raise self.failure
@@ -90,7 +88,7 @@ class Keeper:
         try:
             write_state(self._directory, FILE_NAME, kept, format=FORMAT)
         except DiskFull:
-            raise  # the old value stands
+            raise  # the file still holds the previous state
         except StorageError as error:
             self.failure = error
             raise

@@ -1,25 +1,16 @@
-"""This broker among the others in ZooKeeper: registered, watching who comes, standing for office.
+"""Broker registration, broker discovery and controller election in ZooKeeper.
 
-Owns the reads and writes of `brokers/ids/*`, `controller` and `controller_epoch`. Must not know
-topics or threads: the registry's one thread calls it.
+This module reads and writes `brokers/ids/*`, `controller` and `controller_epoch`. It runs only on
+the registry thread.
 
-Invariants:
-    ZM1 There is one controller for an epoch: whoever raises the epoch in the transaction that
-        makes the `controller` node. `fence` is the epoch node's version after it.
-    ZM2 This broker calls itself controller only while it is registered.
-    ZM3 A node that is not to be read costs its broker its place in the list, nothing else.
-
-Which nodes of brokers to read again after a change below `brokers/ids`.
-
-Owns that decision. Must not know how they are read.
-
-Invariants:
-    MB1 A broker that went and came back between two looks is read again, though the set of ids
-        is the same: ZooKeeper counts every child made and removed (cversion).
-    MB2 One broker that comes or goes costs one read at most.
-
-Source: ZooKeeper Programmer's Guide, Stat structure: cversion is the number of changes to the
-children.
+- A broker becomes controller by incrementing the epoch and creating the ephemeral `controller`
+  znode in one transaction, so each epoch has one controller. The resulting version of the epoch
+  znode is its fencing token.
+- A broker considers itself controller only while it is registered.
+- A broker whose znode cannot be decoded is left out of the broker list, with no other effect.
+- One broker joining or leaving costs at most one znode read. A broker that left and returned
+  between two listings is detected through the parent's cversion, which counts every child created
+  or deleted.
 """
 
 import logging
@@ -55,14 +46,14 @@ _log = logging.getLogger(__name__)
 
 
 class Look(msgspec.Struct, frozen=True):
-    """One look at `brokers/ids`: the ids there and the count of changes so far."""
+    """One listing of `brokers/ids`: the broker ids, and the znode's cversion as `changes`."""
 
     ids: frozenset[int]
     changes: int
 
 
 def parse_ids(children: Collection[str]) -> frozenset[int]:
-    """The broker ids among names of nodes; what is none is left out."""
+    """Return the broker ids among the child znode names, ignoring any other names."""
     found = set()
     for name in children:
         try:
@@ -75,7 +66,11 @@ def parse_ids(children: Collection[str]) -> frozenset[int]:
 
 
 def to_read(before: Look | None, now: Look) -> frozenset[int]:
-    """Ids whose nodes must be read; `before` is None when nothing is known."""
+    """Return the ids of the brokers whose znodes must be read after a new listing.
+
+    `before` is the previous listing, or None. If the cversion shows more changes than the
+    difference between the listings explains, all brokers are read.
+    """
     if before is None:
         return now.ids
     came, went = now.ids - before.ids, before.ids - now.ids
@@ -91,7 +86,7 @@ ATTEMPTS = 4
 
 
 class Member:
-    """Registration, the other brokers, and the controller."""
+    """Registers this broker, tracks the other brokers and takes part in controller elections."""
 
     def __init__(
         self,
@@ -106,22 +101,26 @@ class Member:
         self.controller_id = NOBODY
         self.controller_epoch = NOBODY
         self.problem = ""
-        """Why the cluster can have no controller, a sentence; empty: it can."""
+        """The reason why no controller can be elected, or an empty string."""
         self.look_at_brokers_ms = NEVER
         self.look_at_controller_ms = NEVER
         self.campaign_ms = NEVER
-        """When to look next, and when to stand; NEVER: when a watch tells."""
+        """Monotonic due time of each task above. NEVER means waiting for a watch to fire."""
         self._link = link
         self._me = me
         self._rng = rng
         self._session = 0
         self._born = NEVER
-        """The transaction that made our last node; NEVER: not seen yet."""
+        """The czxid of this broker's latest znode, or NEVER if it has not been read yet."""
         self._look: Look | None = None
         self._fence: int | None = None
 
     def fence(self) -> int:
-        """Version of the epoch node that proves this broker controller. Raises NotController."""
+        """Return the epoch znode version with which this controller fences its writes.
+
+        Raises:
+            NotController: This broker is not the controller.
+        """
         if self._fence is None or not self.registration.is_registered:
             raise not_controller(self.controller_id)
         return self._fence
@@ -129,14 +128,17 @@ class Member:
     # ---- registration -------------------------------------------------------------------------
 
     def register(self) -> bool:
-        """See to it that our node is there and ours. Raises LinkLost, RegistryRefused."""
+        """Create this broker's ephemeral znode if needed, and return True if it is registered.
+
+        May raise LinkLost or RegistryRefused.
+        """
         path = znodes.broker_path(self._me.broker_id)
         for _ in range(ATTEMPTS):
             sent_ms = monotonic_ms()
             node = self._link.get(path)
             session = self._link.session_id
-            if not session:  # cut since: whose the node is cannot be told
-                raise LinkLost("the connection ended while our node was looked at")
+            if not session:  # disconnected, so the znode's owner cannot be compared
+                raise LinkLost("the connection was lost while reading this broker's znode")
             self._session = session
             self.registration.on_session(self._link.session_timeout_ms)
             try:
@@ -160,16 +162,16 @@ class Member:
                 data = znodes.encode_broker(self._me)
                 self._link.transact([Create(path, data, ephemeral=True)])
             except Rejected:
-                continue  # somebody was quicker, or the folder is gone: look again
+                continue  # another process created it first, or the parent is gone
             if self._link.session_id == self._session:
                 self.registration.on_created(sent_ms=sent_ms)
                 return True
-        raise LinkLost(f"znode {path} comes and goes")
+        raise LinkLost(f"znode {path} keeps being created and deleted")
 
     def beat(self) -> bool:
-        """Ask for our node, as a sign of life both ways; False: register again.
+        """Check that this session still owns the broker's znode, which also serves as a heartbeat.
 
-        Raises LinkLost.
+        Return False if the broker must register again. May raise LinkLost.
         """
         sent_ms = monotonic_ms()
         owner = self._link.owner(znodes.broker_path(self._me.broker_id))
@@ -180,38 +182,41 @@ class Member:
         return True
 
     def on_answered(self) -> None:
-        """A call of this session was answered."""
+        """Extend the registration timer after a response in the current session."""
         if self._session and self._link.session_id == self._session:
             self.registration.on_round_trip(self._link.last_sent_ms)
 
     def on_unregistered(self) -> None:
-        """The own timer ended, or the session: whoever is controller now, it is not us (ZM2)."""
+        """Give up the controller role, because the session or the local timer has expired."""
         self._fence = None
         if self.controller_id == self._me.broker_id:
             self.controller_id = NOBODY
 
     def leave(self) -> None:
-        """Take our nodes out of a registry that is not followed. Raises LinkLost."""
+        """Delete this broker's znodes from a registry that it has stopped following.
+
+        May raise LinkLost.
+        """
         for path in (znodes.CONTROLLER, znodes.broker_path(self._me.broker_id)):
             self._delete_own(path)
         self.registration.on_left()
         self.on_unregistered()
 
-    # ---- the others ---------------------------------------------------------------------------
+    # ---- other brokers ------------------------------------------------------------------------
 
     def forget_watches(self) -> None:
-        """The connection was cut: what was seen must be looked at anew."""
+        """Discard the broker listing and scheduled reads, because the watches have been lost."""
         self._look = None
         self.look_at_brokers_ms = self.look_at_controller_ms = self.campaign_ms = NEVER
 
     def on_brokers_signal(self, now_ms: int) -> None:
-        """Somebody came or went: look soon, not all brokers at once."""
+        """Schedule a read of the broker list, with jitter to spread the load on ZooKeeper."""
         self.look_at_brokers_ms = min(
             self.look_at_brokers_ms, now_ms + self._rng.randrange(BROKERS_JITTER_MS)
         )
 
     def read_brokers(self) -> None:
-        """Learn who is registered. Raises LinkLost, RegistryRefused."""
+        """Read the registered brokers and set a watch. May raise LinkLost or RegistryRefused."""
         self.look_at_brokers_ms = NEVER
         listed = self._link.children(znodes.BROKER_IDS, watch=Signal.BROKERS)
         if listed is None:
@@ -229,20 +234,21 @@ class Member:
                 try:
                     brokers[broker_id] = znodes.decode_broker(broker_id, node.data)
                 except BadZnode as error:
-                    _log.warning("%s; broker %d is not listed", error, broker_id)
+                    _log.warning("%s; ignoring broker %d", error, broker_id)
         self.brokers = dict(sorted(brokers.items()))
         self._look = now
 
     # ---- the controller -----------------------------------------------------------------------
 
     def on_controller_signal(self, now_ms: int) -> None:
-        """The controller came or went."""
+        """Schedule an immediate read of the `controller` znode."""
         self.look_at_controller_ms = min(self.look_at_controller_ms, now_ms)
 
     def look_at_controller(self) -> bool:
-        """Learn who it is; when there is none, plan to stand. True: this broker has just won.
+        """Read the `controller` znode, and schedule an election if it does not exist.
 
-        Raises LinkLost, RegistryRefused.
+        Return True if this broker has just become the controller. May raise LinkLost or
+        RegistryRefused.
         """
         self.look_at_controller_ms = NEVER
         was_controller = self._fence is not None
@@ -259,7 +265,7 @@ class Member:
         try:
             found = znodes.decode(znodes.CONTROLLER, node.data, ControllerNode)
             if not node.owner:
-                raise BadZnode(znodes.CONTROLLER, "no session holds it: it was made by hand")
+                raise BadZnode(znodes.CONTROLLER, "it is not ephemeral, so it was created manually")
         except BadZnode as error:
             self._cannot_have_one(error)
             return False
@@ -275,7 +281,10 @@ class Member:
         return not was_controller
 
     def campaign(self) -> None:
-        """Try to become controller (ZM1); then look. Raises LinkLost, RegistryRefused."""
+        """Try to become the controller, and schedule a read to learn the result.
+
+        May raise LinkLost or RegistryRefused.
+        """
         self.campaign_ms = NEVER
         if self.controller_id != NOBODY or not self.registration.is_registered:
             return
@@ -283,7 +292,7 @@ class Member:
         node = self._link.get(znodes.CONTROLLER_EPOCH)
         try:
             if node is None:
-                raise BadZnode(znodes.CONTROLLER_EPOCH, "it is absent")
+                raise BadZnode(znodes.CONTROLLER_EPOCH, "it does not exist")
             last = znodes.decode(znodes.CONTROLLER_EPOCH, node.data, EpochNode)
         except BadZnode as error:
             self._cannot_have_one(error)
@@ -304,18 +313,18 @@ class Member:
                 ]
             )
         except Rejected as error:
-            _log.debug("not elected: %s", error)  # somebody else was: the look will tell
+            _log.debug("lost the controller election: %s", error)  # the next read finds the winner
 
     def resign(self) -> None:
-        """Give the office back: its epoch is not ours any more. Raises LinkLost."""
+        """Delete this broker's `controller` znode, whose epoch is outdated. May raise LinkLost."""
         self._delete_own(znodes.CONTROLLER)
         self._set_controller(NOBODY, NOBODY, None)
         self.on_controller_signal(monotonic_ms())
 
-    # ---- inside -------------------------------------------------------------------------------
+    # ---- internals ----------------------------------------------------------------------------
 
     def _fence_of(self, epoch: int) -> int | None:
-        """Version of the epoch node while it holds our `epoch`."""
+        """Return the epoch znode's version if it names this broker and `epoch`, otherwise None."""
         node = self._link.get(znodes.CONTROLLER_EPOCH)
         if node is None:
             return None
@@ -331,7 +340,7 @@ class Member:
 
     def _cannot_have_one(self, error: BadZnode) -> None:
         self._set_controller(NOBODY, NOBODY, None)
-        self.problem = f"{error}; no broker can administer the cluster while it is so"
+        self.problem = f"{error}; no controller can be elected until this is fixed"
 
     def _delete_own(self, path: str) -> None:
         node = self._link.get(path)
@@ -340,15 +349,16 @@ class Member:
         try:
             self._link.transact([Delete(path, node.version)])
         except Rejected:
-            return  # it went by itself
+            return  # already deleted
 
 
 def not_controller(controller_id: int) -> NotController:
-    """The refusal, with whom to ask."""
+    """Return a NotController error that names the current controller, if there is one."""
     if controller_id == NOBODY:
         return NotController(
-            "no broker administers the cluster right now", hint="try again in a moment"
+            "the cluster has no controller at the moment", hint="try again in a moment"
         )
     return NotController(
-        f"broker {controller_id} administers the cluster", hint=f"ask broker {controller_id}"
+        f"broker {controller_id} is the controller",
+        hint=f"send the request to broker {controller_id}",
     )

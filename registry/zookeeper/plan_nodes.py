@@ -1,10 +1,6 @@
-"""Plans as znodes.
+"""Encoding and retention of the reassignment plans stored under `plans/<plan id>`.
 
-Owns the content of `plans/<plan id>` and which plans are kept. Must not know kazoo.
-
-Invariants:
-    PZ1 A plan that cannot be read is left out; the others are shown.
-    PZ2 A topic is named once, however many of its partitions move: a plan of 10,000 moves fits.
+Each topic is listed once and moves refer to it by index, so a plan of 10,000 moves fits in a znode.
 """
 
 from collections.abc import Mapping
@@ -57,17 +53,17 @@ class _Plan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def plan_path(plan_id: str) -> str:
-    """The node of a plan."""
+    """Return the znode path of a plan."""
     return f"{PLANS}/{plan_id}"
 
 
 def is_plan_id(plan_id: str) -> bool:
-    """Whether it may name a plan's node."""
+    """Return True if `plan_id` consists of 1 to 64 lower-case hexadecimal digits."""
     return 0 < len(plan_id) <= 64 and set(plan_id) <= _PLAN_ID_CHARACTERS
 
 
 def encode_plan(plan: Plan) -> bytes:
-    """`plans/<plan id>`. Raises RegistryRefused when it is too large."""
+    """Encode a plan as znode data. Raise RegistryRefused if it is too large."""
     topics = list(dict.fromkeys((move.topic, move.topic_uuid.hex()) for move in plan.moves))
     index = {topic: number for number, topic in enumerate(topics)}
     moves = tuple(
@@ -98,13 +94,13 @@ def encode_plan(plan: Plan) -> bytes:
 
 
 def decode_plan(plan_id: str, data: bytes) -> Plan:
-    """`plans/<plan id>`. Raises BadZnode."""
+    """Decode a plan's znode data. Raise BadZnode if it is invalid."""
     path = plan_path(plan_id)
     if not is_plan_id(plan_id):
-        raise BadZnode(path, "its name is no plan id")
+        raise BadZnode(path, "its name is not a valid plan id")
     node = decode(path, data, _Plan)
     if any(move.topic >= len(node.topics) for move in node.moves):
-        raise BadZnode(path, "a move names a topic that the plan does not list")
+        raise BadZnode(path, "a move refers to a topic that the plan does not list")
     moves = tuple(
         Move(
             node.topics[move.topic][0],
@@ -132,14 +128,14 @@ def decode_plan(plan_id: str, data: bytes) -> Plan:
 
 
 def newest_first(plans: Mapping[str, Plan]) -> list[Plan]:
-    """Plans by their time, the newest first; by id where times are equal."""
+    """Return the plans sorted by creation time, newest first, and then by id."""
     return sorted(plans.values(), key=lambda plan: (-plan.created_ms, plan.plan_id))
 
 
 def to_remove(plans: Mapping[str, Plan], new: Plan) -> list[str]:
-    """Ids of plans that must go so that with `new` the newest KEPT_PLANS are left.
+    """Return the ids of the old plans to delete so that KEPT_PLANS remain, including `new`.
 
-    One that is being carried out stays.
+    Plans that are still in progress are never deleted.
     """
     others = [plan for plan in newest_first(plans) if plan.plan_id != new.plan_id]
     return [plan.plan_id for plan in others[KEPT_PLANS - 1 :] if plan.state not in UNDER_WAY]

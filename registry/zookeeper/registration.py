@@ -1,42 +1,41 @@
-"""Whether this broker is registered, and what to do about it.
+"""The state machine for this broker's registration in ZooKeeper.
 
-Owns the state, the own timer and the judgement on a node that has our id. Must not know kazoo:
-`registry.zookeeper.membership` reads and writes the nodes.
+This module does no I/O. `registry.zookeeper.membership` reads and writes the znodes.
 
-Invariants:
-    RG1 Nobody is registered longer than ZooKeeper may believe it: the own timer, two thirds of
-        the session, runs from when the last answered request was *sent*. ZooKeeper drops the
-        node at the earliest one session after it received that request.
-    RG2 A node with our id is ours only if this process made it, in this session. One that exists
-        is never taken for a success.
-    RG3 Another directory's node is never touched. Our own dead session's vanishes by itself.
-    RG5 Whoever else told the others the very addresses that this process has bound is dead: its
-        data directory was wiped since. Should it live after all, it is refused after the wait.
-    RG4 Where another process stays registered with our data directory, two of them would take
-        records for the same partitions: who was registered before it has to end.
+The broker must stop considering itself registered before ZooKeeper can expire its session. A local
+timer therefore runs for two thirds of the session timeout, from the time when the last answered
+request was *sent*. ZooKeeper deletes the znode no earlier than a full session timeout after it
+received that request.
 
-| a node with our id is             | then it is | what to do                                     |
-|-----------------------------------|------------|------------------------------------------------|
-| absent                            | ABSENT     | make it                                        |
-| this process's, this session's    | OURS       | nothing: registered                            |
-| this directory's, another session | DEAD_SELF  | wait for its end, 2 x session + 2 s; refuse*   |
-| another's, at our bound addresses | WIPED_SELF | wait likewise; refuse*                         |
-| another directory's               | OTHER      | refuse                                         |
-| not to be read                    | UNREADABLE | refuse                                         |
+An existing znode with this broker's id counts as a registration only if this process created it in
+the current session. Any other znode is left alone:
 
-(* At once if another run made it after this run was registered: that run cannot be an earlier one.)
+| The znode with this broker's id       | Status     | Action                                  |
+|---------------------------------------|------------|-----------------------------------------|
+| does not exist                        | ABSENT     | create it                               |
+| is from this process and session      | OURS       | none                                    |
+| has this directory, another session   | DEAD_SELF  | wait 2 x session timeout + 2 s, refuse  |
+| has another directory, our addresses  | WIPED_SELF | wait for the same time, then refuse     |
+| has another directory                 | OTHER      | refuse                                  |
+| cannot be decoded                     | UNREADABLE | refuse                                  |
 
-| phase        | CREATE done, OURS | .._SELF   | OTHER, UNREADABLE | own timer, session lost |
-|--------------|-------------------|-----------|-------------------|-------------------------|
-| UNREGISTERED | REGISTERED        | WAITING   | REFUSED           | UNREGISTERED            |
-| WAITING      | REGISTERED        | WAITING*  | REFUSED           | WAITING                 |
-| REGISTERED   | REGISTERED        | WAITING   | REFUSED           | EXPIRED                 |
-| EXPIRED      | REGISTERED        | WAITING   | REFUSED           | EXPIRED                 |
-| REFUSED      | REGISTERED        | WAITING*  | REFUSED           | REFUSED                 |
+A broker that advertised the addresses that this process has bound must be dead, and its data
+directory has since been wiped. There is no wait if another process created the znode after this one
+had registered, because that process cannot be a predecessor. If another process stays registered
+with this data directory, both would accept records for the same partitions, so this broker must
+stop.
 
-(* REFUSED once the wait is over.)
+| Phase        | Created, OURS | *_SELF   | OTHER, UNREADABLE | Timer or session expires |
+|--------------|---------------|----------|-------------------|--------------------------|
+| UNREGISTERED | REGISTERED    | WAITING  | REFUSED           | UNREGISTERED             |
+| WAITING      | REGISTERED    | WAITING* | REFUSED           | WAITING                  |
+| REGISTERED   | REGISTERED    | WAITING  | REFUSED           | EXPIRED                  |
+| EXPIRED      | REGISTERED    | WAITING  | REFUSED           | EXPIRED                  |
+| REFUSED      | REGISTERED    | WAITING* | REFUSED           | REFUSED                  |
 
-Source: Apache Curator, TN14 (session and connection loss); KAFKA-14845 (re-registration).
+(* REFUSED once the wait has timed out.)
+
+See Apache Curator's Tech Note 14 (session and connection loss) and KAFKA-14845 (re-registration).
 """
 
 import enum
@@ -50,7 +49,7 @@ GRACE_MS: Final = 2_000
 
 
 class Phase(enum.Enum):
-    """Where this broker is with its registration."""
+    """The state of this broker's registration."""
 
     UNREGISTERED = "unregistered"
     WAITING = "waiting for its own dead session"
@@ -60,7 +59,7 @@ class Phase(enum.Enum):
 
 
 class Seen(enum.Enum):
-    """What stands at `brokers/ids/<our id>`."""
+    """The classification of the znode at `brokers/ids/<this broker's id>`."""
 
     ABSENT = "absent"
     OURS = "ours"
@@ -71,7 +70,7 @@ class Seen(enum.Enum):
 
 
 class Do(enum.Enum):
-    """What the shell does next."""
+    """The action that the caller must take next."""
 
     CREATE = "create"
     NOTHING = "nothing"
@@ -89,24 +88,24 @@ _PHASES: Final = {
 
 
 class Registration:
-    """The state machine of one broker. Times are monotonic milliseconds."""
+    """The registration state machine of one broker. Times are monotonic milliseconds."""
 
     def __init__(self, me: BrokerInfo, *, session_timeout_ms: int, has_bound: bool = False) -> None:
-        """Not registered yet.
+        """Start in the UNREGISTERED phase.
 
         Args:
-            me: what others are told of this broker.
-            session_timeout_ms: what ZooKeeper is asked for.
-            has_bound: whether the endpoints in `me` are those that this process has bound, and
-                not names or addresses that lead here by some way (RG5).
+            me: The details that this broker advertises.
+            session_timeout_ms: The session timeout requested from ZooKeeper.
+            has_bound: Whether the endpoints in `me` are the addresses that this process has bound,
+                as opposed to host names or forwarded addresses.
         """
         self.phase = Phase.UNREGISTERED
         self.trouble = ""
-        """Why it is WAITING or REFUSED, a sentence."""
+        """The reason for the WAITING or REFUSED phase."""
         self.hint = ""
-        """The next step."""
+        """The suggested next step for the operator."""
         self.runs_twice = False
-        """Whether another process has our data directory, or a copy, and is registered (RG4)."""
+        """Whether another process is registered with this data directory or a copy of it."""
         self._me = me
         self._session_timeout_ms = session_timeout_ms
         self._has_bound = has_bound
@@ -115,20 +114,20 @@ class Registration:
 
     @property
     def is_registered(self) -> bool:
-        """Whether others may count on this broker's node."""
+        """Whether this broker's znode is known to exist in a live session."""
         return self.phase is Phase.REGISTERED
 
     @property
     def longest_wait_ms(self) -> int:
-        """How long the node of our own dead session is waited for."""
+        """The maximum time to wait for the znode of a previous session to expire."""
         return 2 * self._session_timeout_ms + GRACE_MS
 
     def on_session(self, timeout_ms: int) -> None:
-        """A session was agreed on; ZooKeeper may have made it shorter than asked for."""
+        """Record the negotiated session timeout, which may be shorter than the requested one."""
         self._session_timeout_ms = timeout_ms
 
     def on_round_trip(self, sent_ms: int) -> None:
-        """A request sent at `sent_ms` was answered."""
+        """Record a response to a request that was sent at `sent_ms`."""
         self._last_sent_ms = max(self._last_sent_ms, sent_ms)
 
     def on_seen(
@@ -140,12 +139,17 @@ class Registration:
         sent_ms: int,
         is_later: bool = False,
     ) -> Do:
-        """What stands at our id: asked at `sent_ms` in `session`; `owner` is its session.
+        """Classify the znode with this broker's id, and return the action to take.
 
-        `is_later`: it was made after the last node of this run.
+        Args:
+            node: The znode's contents, or None if it does not exist.
+            owner: The id of the session that owns the znode.
+            session: The id of the current session.
+            sent_ms: The time at which the read request was sent.
+            is_later: Whether the znode was created after this process's most recent znode.
         """
         if sent_ms - self._last_sent_ms > GRACE_MS:
-            # ZooKeeper was away, and gives all sessions their whole time again.
+            # After an outage, ZooKeeper restarts the timeouts of all sessions, so restart the wait.
             self._waiting_since_ms = None
         self.on_round_trip(sent_ms)
         if node is None:
@@ -161,34 +165,34 @@ class Registration:
         return self._enter(seen, node, sent_ms, is_later=is_later)
 
     def on_unreadable(self, why: str, *, sent_ms: int) -> Do:
-        """The node at our id cannot be read."""
+        """Refuse to register because the znode with this broker's id cannot be decoded."""
         self.on_round_trip(sent_ms)
         do = self._enter(Seen.UNREADABLE, None, sent_ms)
-        self.trouble = f"{why}; this broker cannot register while it is there"
+        self.trouble = f"{why}; this broker cannot register until the znode is removed"
         return do
 
     def on_created(self, *, sent_ms: int) -> None:
-        """ZooKeeper says that it made our node, asked at `sent_ms`."""
+        """Record that the request sent at `sent_ms` created this broker's znode."""
         self.on_round_trip(sent_ms)
         self._enter(Seen.OURS, None, sent_ms)
 
     def on_session_lost(self) -> None:
-        """ZooKeeper has ended the session, or our client has."""
+        """Record that the session has expired or was closed."""
         if self.phase is Phase.REGISTERED:
             self.phase = Phase.EXPIRED
 
     def on_left(self) -> None:
-        """We took our node away."""
+        """Record that this broker has deleted its own znode."""
         self.phase = Phase.UNREGISTERED
 
     def next_deadline_ms(self) -> int:
-        """When the own timer ends; NEVER while not registered."""
+        """Return when the local registration timer expires, or NEVER if not registered."""
         if not self.is_registered:
             return NEVER
         return self._last_sent_ms + self._session_timeout_ms * 2 // 3
 
     def on_deadline(self, now_ms: int) -> bool:
-        """Whether the own timer has just ended: this broker is registered no longer (RG1)."""
+        """End the registration and return True if the local timer has expired."""
         if now_ms < self.next_deadline_ms():
             return False
         self.phase = Phase.EXPIRED
@@ -222,15 +226,16 @@ class Registration:
         return Do.REFUSE
 
     def _is_overdue(self, now_ms: int) -> bool:
-        assert self._waiting_since_ms is not None, "it waits"
+        assert self._waiting_since_ms is not None, "the wait has not started"
         return now_ms - self._waiting_since_ms >= self.longest_wait_ms
 
     def _wait(self, whence: str = "") -> Do:
         self.trouble = (
-            f"an earlier run of broker {self._me.broker_id} is still registered{whence}; ZooKeeper "
-            f"drops it when its session ends"
+            f"an earlier run of broker {self._me.broker_id} is still "
+            f"registered{whence}; ZooKeeper will remove the registration when its "
+            "session expires"
         )
-        self.hint = f"nothing to do: that takes {self.longest_wait_ms // 1000} s at most"
+        self.hint = f"no action is needed; this takes at most {self.longest_wait_ms // 1000} s"
         return Do.WAIT
 
     def _wait_for_self(self, node: BrokerInfo | None, now_ms: int, *, is_later: bool) -> Do:
@@ -241,19 +246,24 @@ class Registration:
         self.phase = Phase.REFUSED
         self.runs_twice = is_other_run
         at = f" at {node.endpoint}" if node is not None else ""
-        how = f"and stays so beyond {self.longest_wait_ms} ms" if is_overdue else "by a later run"
+        how = (
+            f"and has stayed registered for over {self.longest_wait_ms} ms"
+            if is_overdue
+            else "by a process that registered later"
+        )
         self.trouble = (
-            f"broker {self._me.broker_id} is registered from this data directory{at}, {how}: is "
-            f"the data directory in use twice, or copied?"
+            f"broker {self._me.broker_id} is already registered from this data "
+            f"directory{at}, {how}; the directory may be in use twice or may have been "
+            "copied"
         )
         if is_other_run:
             self.hint = (
-                "stop one of the two for good; a broker that is to join the cluster starts with an "
-                "empty data directory (--data-dir), not with a copy"
+                "stop one of the two brokers permanently; a new broker must start with "
+                "an empty data directory (--data-dir), not with a copy"
             )
         return Do.REFUSE
 
 
 def _places(broker: BrokerInfo) -> tuple[str, str]:
-    """Where clients and brokers are told to find it."""
+    """Return the broker's advertised client and peer endpoints."""
     return broker.endpoint, broker.peer_endpoint

@@ -1,12 +1,10 @@
-"""The registry of a cluster: ZooKeeper as `registry.interface.Registry`.
+"""The `Registry` implementation that stores a cluster's metadata in ZooKeeper.
 
-Owns what each change is. Must not know how ZooKeeper is reached: `registry.zookeeper.thread`
-does all of that, on its one thread.
+Every operation runs as a job on the thread in `registry.zookeeper.thread`.
 
-Invariants (G1 to G4 are those of `registry.interface`):
-    ZG1 A change is decided on the newest state, and sent only by the controller (but for
-        `adopt` and `republish`, which the journal alone orders).
-    ZG2 A change whose answer was lost is looked up by its stamp; it is made once or not at all.
+Each change is computed from the latest state. Only the controller may make changes, except for
+`adopt` and `republish`, which rely on the journal's compare-and-set alone. If the response to a
+change is lost, its random stamp is looked up in the journal, so a change is applied at most once.
 """
 
 import queue
@@ -52,7 +50,7 @@ from ringlog.registry.zookeeper.znodes import BadZnode, Check, Create, Delete, O
 from ringlog.storage.fs.interface import Directory
 
 LOOK_MS: Final = 50
-"""How often a start looks whether it is asked to stop."""
+"""Interval at which startup checks for a shutdown request."""
 ATTEMPTS: Final = 8
 
 
@@ -62,14 +60,15 @@ def fetch_cluster_id(
     propose: str,
     stopping: Callable[[], bool],
 ) -> str:
-    """The cluster id of the registry; of an empty one, `propose`, which is then the cluster's.
+    """Return the cluster id, initializing an empty registry with the id `propose`.
 
-    For the first start with an empty data directory. Waits for ZooKeeper up to
-    `start_timeout_ms`, or until `stopping()`.
+    Used on the first start with an empty data directory. Waits for ZooKeeper for up to
+    `start_timeout_ms`, or until `stopping()` returns True.
 
     Raises:
-        RegistryAway: no address answered in time, or `stopping()`.
-        RegistryRefused: a newer feature level, an open ACL, a missing parent of the chroot.
+        RegistryUnreachable: No server responded in time, or the broker is stopping.
+        RegistryRefused: The feature level is too high, a znode is world-writable, or the chroot's
+            parent does not exist.
     """
     signals: queue.SimpleQueue[Signal] = queue.SimpleQueue()
     link = once_it_can(lambda: ZooKeeperLink(settings, signals.put), settings, stopping)
@@ -84,7 +83,7 @@ def fetch_cluster_id(
                         check_acls(link)
                     return cluster_id
                 except LinkLost:
-                    pass  # it connects again by itself, up to the deadline
+                    pass  # the client reconnects automatically; retry until the deadline
             _take_signal(signals)
         raise _away(settings, link)
     finally:
@@ -92,7 +91,7 @@ def fetch_cluster_id(
 
 
 class ZooKeeperRegistry(TopicChanges):
-    """`registry.interface.Registry` over ZooKeeper. `view` from any thread, changes on workers."""
+    """A `Registry` stored in ZooKeeper. `view` is thread-safe; make changes on worker threads."""
 
     def __init__(self, thread: RegistryThread, me: BrokerInfo, rng: Random) -> None:
         self._thread = thread
@@ -111,17 +110,19 @@ class ZooKeeperRegistry(TopicChanges):
         stopping: Callable[[], bool],
         has_bound: bool = False,
     ) -> "ZooKeeperRegistry":
-        """Register this broker and learn the registry's state. `has_bound`: see `Registration`.
+        """Register this broker in ZooKeeper and load the registry state.
 
-        With `cluster.json` in `directory` and ZooKeeper away or lost it returns all the same,
-        with `membership().connected` False and what the file says.
+        If ZooKeeper is unreachable or has lost data, but `directory` has a `cluster.json`, the
+        registry opens with the cached state and `membership().connected` is False. `has_bound` says
+        whether the endpoints in `me` are the addresses that this process has bound.
 
         Raises:
-            RegistryAway: no address answered in time and there is no `cluster.json`; or
-                `stopping()`.
-            RegistryLost: wiped, and there is no `cluster.json`.
-            RegistryRefused: the id is another live broker's, the registry another cluster's, the
-                feature level newer, an ACL open, or this directory is in use twice.
+            RegistryUnreachable: No server responded in time and there is no `cluster.json`, or the
+                broker is stopping.
+            RegistryLost: The registry was wiped and there is no `cluster.json`.
+            RegistryRefused: A live broker has the same id, the registry belongs to another cluster,
+                the feature level is too high, a znode is world-writable, or another process is
+                using this data directory.
             StorageError: `cluster.json` cannot be read or written.
         """
         keeper = Keeper(directory)
@@ -142,39 +143,40 @@ class ZooKeeperRegistry(TopicChanges):
         return cls(thread, me, rng)
 
     def view(self) -> RegistryState:
-        """The state as of the last change seen."""
+        """Return the registry state as of the last change that this broker has seen."""
         return self._thread.follower.state
 
     def membership(self) -> Membership:
-        """Brokers, controller, and whether ZooKeeper answers."""
+        """Return the live brokers, the controller and the ZooKeeper connection status."""
         return self._thread.membership
 
     def look_at_brokers(self) -> None:
-        """Ask who is registered now, also behind a server that lags."""
+        """Reread the registered brokers, after a sync in case the ZooKeeper server lags."""
         thread = self._thread
 
         def attempt(_job: Job) -> None:
             thread.link.sync(znodes.BROKER_IDS)
             thread.member.read_brokers()
-            thread.member.on_brokers_signal(monotonic_ms())  # the next look keeps them
+            thread.member.on_brokers_signal(monotonic_ms())  # the next read caches the list
 
         thread.do(attempt)
 
     def subscribe(self, on_change: Callable[[], None]) -> None:
-        """Call `on_change` after each change, on the registry's thread."""
+        """Register a callback to run on the registry thread after each change."""
         self._thread.subscribers.append(on_change)
 
     def failure(self) -> Exception | None:
-        """What ended the registry for good, fatal to the broker; None while it is well."""
+        """Return the fatal error that stopped the registry, or None if it is healthy."""
         return self._thread.failure
 
     def adopt(self, topics: Sequence[TopicInfo]) -> None:
-        """Publish the topics of a broker that stood alone: online, same UUIDs, held by it.
+        """Publish a standalone broker's topics as online, with this broker as their replica.
 
-        Needs not be the controller. Repeating it after a crash is no error.
+        The topics keep their UUIDs. This broker need not be the controller, and the call can be
+        repeated after a crash.
 
         Raises:
-            RegistryRefused: a name is taken by a topic with another UUID; nothing was published.
+            RegistryRefused: A name is taken by a topic with another UUID. Nothing was published.
         """
 
         def check(_job: Job) -> None:
@@ -185,13 +187,13 @@ class ZooKeeperRegistry(TopicChanges):
             self._adopt_one(topic)
 
     def store_plan(self, plan: Plan) -> None:
-        """Keep a plan; the newest 16 are kept."""
+        """Store a new reassignment plan, and delete finished plans beyond the newest 16."""
         data = encode_plan(plan)
 
         def attempt(job: Job) -> None:
             plans = self._read_plans()
             if plans.get(plan.plan_id) == plan:
-                return  # made by an attempt whose answer was lost
+                return  # already stored by an attempt whose response was lost
             operations: list[Op] = [
                 Check(znodes.CONTROLLER_EPOCH, self._thread.member.fence()),
                 Create(plan_path(plan.plan_id), data),
@@ -205,14 +207,14 @@ class ZooKeeperRegistry(TopicChanges):
         self._thread.do(attempt)
 
     def update_plan(self, plan: Plan) -> None:
-        """Keep another state of a plan."""
+        """Replace a stored reassignment plan."""
 
         def attempt(job: Job) -> None:
             present = self._read_plans().get(plan.plan_id)
             if present is None:
                 raise unknown_plan(plan.plan_id)
             if present == plan:
-                return  # made by an attempt whose answer was lost
+                return  # already stored by an attempt whose response was lost
             fence = Check(znodes.CONTROLLER_EPOCH, self._thread.member.fence())
             try:
                 self._transact(job, [fence, SetData(plan_path(plan.plan_id), encode_plan(plan))])
@@ -222,15 +224,15 @@ class ZooKeeperRegistry(TopicChanges):
         self._thread.do(attempt)
 
     def plans(self) -> Sequence[Plan]:
-        """Plans kept, the newest first."""
+        """Return the stored reassignment plans, newest first."""
         found = self._thread.do(lambda _job: newest_first(self._read_plans()))
         return cast("list[Plan]", found)
 
     def republish(self) -> None:
-        """Write what this broker knows into a registry that was wiped or put back.
+        """Write this broker's cached state to a registry that was wiped or restored from backup.
 
         Raises:
-            RegistryRefused: the registry knows more than this broker, or is another cluster's.
+            RegistryRefused: The registry is newer than the cache or belongs to another cluster.
         """
         stamp = self._stamp()
         thread = self._thread
@@ -240,8 +242,8 @@ class ZooKeeperRegistry(TopicChanges):
                 return
             if thread.follower.lost is None:
                 raise RegistryRefused(
-                    "the registry was not lost: there is nothing to write",
-                    hint="ringlog cluster status shows what it holds",
+                    "the registry has not lost any data, so there is nothing to republish",
+                    hint="check its state with ringlog cluster status",
                 )
             job.is_unknown = True
             epoch = thread.member.controller_epoch
@@ -251,17 +253,17 @@ class ZooKeeperRegistry(TopicChanges):
         thread.do(attempt, while_lost=True)
 
     def close(self) -> None:
-        """Leave: others see at once that this broker is gone. Idempotent."""
+        """Deregister this broker so that the others notice immediately. Idempotent."""
         self._thread.close()
 
-    # ---- inside -------------------------------------------------------------------------------
+    # ---- internals ----------------------------------------------------------------------------
 
     def _adopt_one(self, topic: TopicInfo) -> None:
         me = self._me
         self._change(lambda state: adopt_topic(state, topic, me), by_controller=False)
 
     def _change(self, change: Change, *, by_controller: bool = True) -> RegistryState:
-        """Make one change, once (ZG2); the state with it in."""
+        """Apply a change at most once, retrying on conflicts, and return the resulting state."""
         stamp = self._stamp()
 
         def attempt(job: Job) -> RegistryState:
@@ -285,7 +287,7 @@ class ZooKeeperRegistry(TopicChanges):
                 follower.pull(thorough=True)
                 if follower.lost is not None:
                     raise lost_error(follower.lost)
-            raise LinkLost("other changes came first each time")
+            raise LinkLost("every attempt conflicted with a concurrent change")
 
         return cast("RegistryState", self._thread.do(attempt))
 
@@ -294,13 +296,16 @@ class ZooKeeperRegistry(TopicChanges):
         self._thread.link.transact(operations)
 
     def _refused(self, error: Rejected) -> Exception:
-        """Why a transaction was refused, when it was not by another change."""
+        """Return the error for a transaction that failed other than by a journal conflict.
+
+        If the controller epoch check failed, also resign as controller.
+        """
         if error.operation.path == znodes.CONTROLLER_EPOCH:
             self._thread.member.resign()
             return not_controller(self._thread.member.controller_id)
         return RegistryRefused(
-            f"{error}, though the journal says otherwise: somebody changed it by hand",
-            hint="look at the node with zkCli.sh; remove what ringlog did not make",
+            f"{error}, which contradicts the journal: the znode was changed manually",
+            hint="inspect the znode with zkCli.sh and remove anything that ringlog did not create",
         )
 
     def _read_plans(self) -> dict[str, Plan]:
@@ -313,7 +318,7 @@ class ZooKeeperRegistry(TopicChanges):
                 if node is not None:
                     plans[plan_id] = decode_plan(plan_id, node.data)
             except BadZnode:
-                continue  # PZ1
+                continue  # one invalid plan must not hide the others
         return plans
 
     def _stamp(self) -> str:
@@ -321,12 +326,15 @@ class ZooKeeperRegistry(TopicChanges):
 
 
 def _await_start(thread: RegistryThread, *, has_kept: bool, stopping: Callable[[], bool]) -> None:
-    """Wait until the registry has answered, or need not. Raises as `ZooKeeperRegistry.open`."""
+    """Wait for the first sync with ZooKeeper, or for the timeout if there is a cached state.
+
+    Raise the errors listed for `ZooKeeperRegistry.open`.
+    """
     deadline_ms = monotonic_ms() + thread.settings.start_timeout_ms
     while not thread.settled.wait(LOOK_MS / 1000):
         if stopping():
-            raise RegistryAway("the start was interrupted")
-        waits = thread.member.registration.phase is Phase.WAITING  # which ends by itself
+            raise RegistryAway("startup was interrupted")
+        waits = thread.member.registration.phase is Phase.WAITING  # has its own timeout
         if monotonic_ms() >= deadline_ms and not waits:
             if has_kept:
                 return
@@ -349,7 +357,7 @@ def _take_signal(signals: "queue.SimpleQueue[Signal]") -> None:
 
 def _away(settings: ZooKeeperSettings, link: ZooKeeperLink) -> RegistryAway:
     return RegistryAway(
-        f"no ZooKeeper answered in {settings.start_timeout_ms} ms: {link.where()}",
-        hint="start ZooKeeper, or correct the addresses of --zookeeper; "
-        "zookeeper_start_timeout_ms is how long a start waits",
+        f"no ZooKeeper server responded within {settings.start_timeout_ms} ms: {link.where()}",
+        hint="start ZooKeeper, correct the addresses in --zookeeper, or raise "
+        "zookeeper_start_timeout_ms to wait longer",
     )

@@ -1,13 +1,9 @@
-"""Writing what a broker knows into a registry that was wiped or put back.
+"""Restoration of a wiped or rolled-back ZooKeeper from a broker's cached registry.
 
-Owns that procedure. Must not know when it is asked for.
-
-Invariants:
-    RP1 Until its last transaction the registry stays what it was to every broker, wiped or put
-        back; that transaction is decided by the journal's znode version. So it may be cut off
-        anywhere and repeated.
-    RP2 It never replaces a registry that knows more, or another cluster's.
-    RP3 It raises the controller epoch first: a controller of the old registry changes nothing.
+The controller epoch is incremented before any topic is written, which fences off the old
+controller. Brokers keep treating the registry as lost until the final transaction, which is
+conditional on the journal's znode version. The procedure can therefore be interrupted at any point
+and repeated. It never overwrites a newer registry or one that belongs to another cluster.
 """
 
 from collections.abc import Sequence
@@ -39,13 +35,15 @@ BATCH_OPERATIONS: Final = 100
 def republish(
     link: ZooKeeperLink, kept: KeptRegistry, stamp: str, *, epoch: int
 ) -> tuple[KeptRegistry, int]:
-    """Write `kept` as the next version; what is known then, and the journal's znode version.
+    """Write the cached registry to ZooKeeper as its next version.
 
-    `epoch` is the highest controller epoch this broker has seen.
+    Return the updated cache and the journal's znode version. `epoch` is the highest controller
+    epoch that this broker has seen.
 
     Raises:
-        RegistryRefused: see RP2; or the registry was not lost; or somebody else writes it.
-        LinkLost: no answer; call again after a look.
+        RegistryRefused: The registry is intact, is newer than the cache, belongs to another cluster
+            or is being written concurrently.
+        LinkLost: ZooKeeper did not respond. Retry after a resync.
     """
     if link.chroot:
         link.make_chroot()
@@ -78,20 +76,23 @@ def _check(kept: KeptRegistry, cluster_id: str | None, journal: Journal | None) 
     if judgement.verdict is Verdict.WIPED:
         return
     if judgement.verdict is Verdict.FOREIGN:
-        raise RegistryRefused(judgement.why, hint="correct the addresses or path of --zookeeper")
+        raise RegistryRefused(
+            judgement.why, hint="correct the addresses or the chroot path in --zookeeper"
+        )
     if judgement.verdict is Verdict.ROLLED_BACK:
         assert journal is not None
         if journal.version <= kept.state.version:
             return
     raise RegistryRefused(
-        "the registry is not behind this broker: what it holds would be lost",
-        hint="ringlog cluster status shows which broker knows most; if all of them are wrong, "
-        "remove /ringlog with zkCli.sh (deleteall) and republish from the right one",
+        "the registry is not older than this broker's copy, so republishing would lose data",
+        hint="find the broker with the newest copy with ringlog cluster status; to override "
+        "the registry, remove /ringlog with zkCli.sh (deleteall) and republish from "
+        "the broker with the correct copy",
     )
 
 
 def _write_frame(link: ZooKeeperLink, feature_level: int, epoch: int) -> None:
-    """Make what is absent of the fixed nodes, without the cluster id, and raise the epoch."""
+    """Create any missing fixed znodes except the cluster id, and increment the epoch."""
     for operation in znodes.root_operations("-", feature_level, Journal()):
         if operation.path == znodes.CLUSTER_ID:
             continue
@@ -106,7 +107,7 @@ def _write_frame(link: ZooKeeperLink, feature_level: int, epoch: int) -> None:
     try:
         last = znodes.decode(znodes.CONTROLLER_EPOCH, node.data, EpochNode).epoch
     except BadZnode:
-        last = 0  # whatever stood there, the epoch this broker has seen is a floor
+        last = 0  # unreadable, so continue from the highest epoch that this broker has seen
     raised = EpochNode(FORMAT, max(last, epoch, 0) + 1, -1)
     data = znodes.encode(znodes.CONTROLLER_EPOCH, raised)
     link.transact([SetData(znodes.CONTROLLER_EPOCH, data, node.version)])
@@ -130,7 +131,7 @@ def _write_items(link: ZooKeeperLink, kept: KeptRegistry) -> None:
 
 
 def batches(operations: Sequence[Op]) -> list[list[Op]]:
-    """Operations in order, in transactions that ZooKeeper takes (1 MiB each)."""
+    """Split the operations, in order, into transactions within ZooKeeper's 1 MiB limit."""
     found: list[list[Op]] = []
     room_bytes = 0
     for operation in operations:
@@ -156,6 +157,6 @@ def _journal(node: Node) -> Journal:
 
 def _raced() -> RegistryRefused:
     return RegistryRefused(
-        "somebody else writes the registry at the same time",
-        hint="let one broker at a time republish; run it again",
+        "another process is writing to the registry at the same time",
+        hint="republish from one broker at a time, and run the command again",
     )

@@ -1,29 +1,26 @@
-"""What a broker makes of the registry it finds: follow it, or keep what it knows.
+"""Comparison of ZooKeeper's contents with the broker's cached registry, to detect data loss.
 
-Owns the verdict and the merge. Must not know how nodes are read.
+A broker follows the registry only if it belongs to the same cluster and is not older than the
+cache. Otherwise the broker keeps its cached state and does not delete, move or rename any data.
 
-Invariants:
-    RS1 A registry is followed only if it is provably the same cluster's and not older than what
-        this broker knows. Otherwise nothing here changes: no data is deleted, moved or renamed.
-    RS2 A version is the same only with the same stamp: a random number drawn for each change. So
-        a registry that was put back and then changed again is told from the one it replaced.
-    RS3 Where the journal reaches back to what is known, only what it names can have changed.
-    RS4 A node that cannot be read leaves what was known of it, and nothing else, as it was.
+ZooKeeper does not reveal that it was wiped or restored from a backup, so each change carries a
+random stamp. Two versions are equal only if their stamps are equal too. This exposes a registry
+that was restored and then changed again.
 
-| cluster_id  | journal version      | its stamp of the version known | verdict     |
-|-------------|----------------------|--------------------------------|-------------|
-| absent      | any                  | any                            | WIPED       |
-| another     | any                  | any                            | FOREIGN     |
-| same        | absent               | -                              | WIPED       |
-| same        | lower than known     | any                            | ROLLED_BACK |
-| same        | equal or higher      | another                        | ROLLED_BACK |
-| same        | equal                | same                           | SAME        |
-| same        | higher               | same                           | CHANGED     |
-| same        | higher               | the journal does not reach it  | GAP         |
+| Cluster id | Journal version    | Stamp of the cached version | Result      |
+|------------|--------------------|-----------------------------|-------------|
+| missing    | any                | any                         | WIPED       |
+| different  | any                | any                         | FOREIGN     |
+| same       | missing            | -                           | WIPED       |
+| same       | lower than cached  | any                         | ROLLED_BACK |
+| same       | equal or higher    | different                   | ROLLED_BACK |
+| same       | equal              | same                        | SAME        |
+| same       | higher             | same                        | CHANGED     |
+| same       | higher             | no longer in the journal    | GAP         |
 
-After GAP everything is read, and `rolled_back` compares it with what is known.
-
-Source: ZooKeeper has no incarnation of its data; KIP-516 tells topics apart by UUID.
+After CHANGED, only the znodes named in the journal need to be read. After GAP, all znodes are read
+and `rolled_back` compares them with the cache. A znode that cannot be decoded keeps its cached
+value and does not affect the others.
 """
 
 import enum
@@ -36,7 +33,7 @@ from ringlog.registry.zookeeper.znodes import Journal, state_items
 
 
 class Verdict(enum.Enum):
-    """What the registry is to this broker."""
+    """The relation of the registry in ZooKeeper to the broker's cached copy."""
 
     SAME = "same"
     CHANGED = "changed"
@@ -47,12 +44,12 @@ class Verdict(enum.Enum):
 
     @property
     def is_lost(self) -> bool:
-        """Whether it must not be followed (RS1)."""
+        """Whether the registry has lost data or is foreign, so the broker must not follow it."""
         return self in {Verdict.WIPED, Verdict.FOREIGN, Verdict.ROLLED_BACK}
 
 
 class Known(msgspec.Struct, frozen=True):
-    """What this broker knows of the registry. Version 0 without a stamp: nothing yet."""
+    """The identity and version of the cached registry. Version 0 means that nothing is cached."""
 
     cluster_id: str
     version: int = 0
@@ -60,31 +57,32 @@ class Known(msgspec.Struct, frozen=True):
 
 
 class Judgement(msgspec.Struct, frozen=True):
-    """A verdict, with the nodes to read (CHANGED) and the reason (lost)."""
+    """The result of `compare`: a status, with the paths to read or the reason for a loss."""
 
     verdict: Verdict
     paths: tuple[str, ...] = ()
-    """Below the root, each once."""
+    """The distinct paths that changed, relative to the root znode."""
     why: str = ""
 
 
 def judge(known: Known, cluster_id: str | None, journal: Journal | None) -> Judgement:
-    """The verdict on what was found; see the table above."""
+    """Compare the cluster id and journal read from ZooKeeper with the cached version."""
     if cluster_id is None or (journal is None and cluster_id == known.cluster_id):
         return Judgement(
-            Verdict.WIPED, why="the registry was wiped: it has no cluster id or no list of topics"
+            Verdict.WIPED, why="the registry was wiped: its cluster id or topic list is missing"
         )
     if cluster_id != known.cluster_id:
         return Judgement(
             Verdict.FOREIGN,
-            why=f"the registry belongs to cluster {cluster_id}, this broker to {known.cluster_id}",
+            why=f"the registry belongs to cluster {cluster_id}, but this broker belongs to "
+            f"cluster {known.cluster_id}",
         )
     assert journal is not None
     if journal.version < known.version:
         return Judgement(
             Verdict.ROLLED_BACK,
-            why=f"the registry was put back: it is at version {journal.version}, this broker "
-            f"knows version {known.version}",
+            why=f"the registry was rolled back: it is at version {journal.version}, but "
+            f"this broker has seen version {known.version}",
         )
     stamp = journal.stamp_of(known.version)
     if stamp is None:
@@ -92,8 +90,8 @@ def judge(known: Known, cluster_id: str | None, journal: Journal | None) -> Judg
     if stamp != known.stamp:
         return Judgement(
             Verdict.ROLLED_BACK,
-            why=f"the registry was put back and changed: its version {known.version} is not the "
-            f"one this broker knows",
+            why="the registry was rolled back and then changed: its version "
+            f"{known.version} differs from the one that this broker has seen",
         )
     if journal.version == known.version:
         return Judgement(Verdict.SAME)
@@ -111,14 +109,14 @@ def merged(
     unreadable: Collection[str] = (),
     everything: bool = False,
 ) -> RegistryState:
-    """What is known, with what was found in its place.
+    """Return the cached state updated with the znodes that were read.
 
     Args:
-        known: the state before.
-        version: the registry's version.
-        found: nodes by path below the root; None: absent.
-        unreadable: paths of nodes that stay as they are known (RS4).
-        everything: whether `found` is all there is, so that what it lacks is gone.
+        known: The cached state.
+        version: The registry's current version.
+        found: Znode contents by path relative to the root, with None for a missing znode.
+        unreadable: Paths of undecodable znodes, which keep their cached values.
+        everything: Whether `found` is complete, so that anything not in it has been deleted.
     """
     items = state_items(known)
     if everything:
@@ -140,22 +138,23 @@ def merged(
 def rolled_back(
     known: RegistryState, found: RegistryState, *, broker_id: int, names: Collection[str]
 ) -> str:
-    """Why a registry read as a whole is older than what is known; empty: it is not.
+    """Return the evidence that a fully read registry is older than the cache, or "" if none.
 
-    `names` are the entries of the data directory: a partition's is `<topic>-<partition>`.
+    `names` lists the data directory, in which partitions are named `<topic>-<partition>`.
     """
     for topic in known.topics.values():
         present = found.topics.get(topic.name)
         if present is None or present.topic_uuid != topic.topic_uuid:
             if _is_missed(topic, found, broker_id, names):
                 return (
-                    f"the registry was put back: it does not know topic {topic.name!r} "
-                    f"({topic.topic_uuid.hex()}), whose records are here"
+                    f"the registry was rolled back: it lacks topic {topic.name!r} "
+                    f"({topic.topic_uuid.hex()}), whose records are on this broker"
                 )
         elif present.version < topic.version or _is_moved_back(topic, present):
             return (
-                f"the registry was put back: topic {topic.name!r} is older there (version "
-                f"{present.version}) than here ({topic.version})"
+                f"the registry was rolled back: topic {topic.name!r} is older in "
+                f"ZooKeeper (version {present.version}) than on this broker (version "
+                f"{topic.version})"
             )
     return ""
 
@@ -163,15 +162,16 @@ def rolled_back(
 def _is_missed(
     topic: TopicInfo, found: RegistryState, broker_id: int, names: Collection[str]
 ) -> bool:
-    """Whether a topic that is gone was here, with no word that it was deleted.
+    """Return True if a topic missing from the registry has local data and was never deleted.
 
-    That its name was made again is no such word: it may have been by somebody who never knew it.
+    A new topic with the same name does not prove a deletion, because it may have been created after
+    the registry lost the old one.
     """
     row = found.deleted.get(topic.topic_uuid.hex())
     if row is not None and broker_id in row.pending:
         return False
     if topic.state is TopicState.DELETING:
-        return False  # seen here, so put aside here: nobody waits for this broker's word
+        return False  # this broker saw the deletion, so no tombstone lists it
     return any(
         f"{topic.name}-{index}" in names
         for index, assignment in enumerate(topic.partitions)
@@ -185,7 +185,7 @@ def _is_moved_back(known: TopicInfo, found: TopicInfo) -> bool:
     pairs = zip(known.partitions, found.partitions, strict=False)
     return any(
         there.generation < here.generation
-        # A move raises the generation: two assignments of one are of two histories.
+        # Every move increments the generation, so this means that the histories have diverged.
         or (there.generation == here.generation and there.replicas != here.replicas)
         for here, there in pairs
     )

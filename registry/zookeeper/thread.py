@@ -1,16 +1,13 @@
-"""The one thread that talks to ZooKeeper: events and timers in, work one piece after another.
+"""The thread that makes all ZooKeeper requests: resyncs, heartbeats, watches and changes.
 
-Owns the order of things: resync, heartbeat, watches, changes. Must not know what a change is:
-jobs bring it.
+Other threads submit jobs and wait for their results.
 
-Invariants:
-    ZT1 All calls to ZooKeeper come from this thread; others put jobs and wait.
-    ZT2 After each (re)connection everything is read anew before anything else is done.
-    ZT3 `membership` is set only here, and `connected` in it only while this broker is registered
-        in a registry that it follows.
-    ZT4 Every job ends: done, refused, or at its deadline. A job that sent something and does not
-        know what came of it is tried again after the next resync, never blindly.
-    ZT5 A lost registry gets nothing from us, our registration included.
+- After each connection or reconnection, everything is reread before any other work is done.
+- Only this thread sets `membership`. Its `connected` field is True only while the broker is
+  registered in a registry that it follows.
+- Every job succeeds, fails or times out. A job whose request had an unknown outcome is retried only
+  after the next resync, when it can check whether the request was applied.
+- The broker does not register in or write to a registry that has lost data, except to republish.
 """
 
 import logging
@@ -48,13 +45,13 @@ _log = logging.getLogger(__name__)
 REFUSED_RETRY_MS = 1000
 RETRY_MS: Final = 100
 AWAY_HINT: Final = (
-    "records are produced and consumed all the same, administration waits; check that ZooKeeper "
-    "runs and that this host reaches it"
+    "producing and consuming still work, but admin operations are unavailable; check "
+    "that ZooKeeper is running and reachable from this host"
 )
 
 
 class Job:
-    """Work that another thread wants done, and its outcome."""
+    """An operation submitted to the registry thread, and its outcome."""
 
     def __init__(
         self, attempt: Callable[["Job"], object], deadline_ms: int, *, while_lost: bool = False
@@ -62,21 +59,21 @@ class Job:
         self.attempt = attempt
         self.deadline_ms = deadline_ms
         self.while_lost = while_lost
-        """Whether it is for a registry that is lost, and only then can be done."""
+        """Whether the job may run while the registry is lost, as a republish must."""
         self.is_unknown = False
-        """Something was sent and not answered."""
+        """Whether the job has sent a write whose outcome is unknown."""
         self.result: object = None
         self.error: Exception | None = None
         self.done = threading.Event()
 
     def end(self, result: object = None, error: Exception | None = None) -> None:
-        """Let the waiting thread go on."""
+        """Store the outcome and wake the waiting thread."""
         self.result, self.error = result, error
         self.done.set()
 
 
 class RegistryThread:
-    """The thread and what it works on."""
+    """The registry thread, with its ZooKeeper connection, membership and topic state."""
 
     def __init__(
         self,
@@ -100,14 +97,14 @@ class RegistryThread:
             self.link, keeper, kept, broker_id=me.broker_id, directory=directory
         )
         self.membership = Membership(
-            kept.brokers, connected=False, trouble="ZooKeeper was not reached yet"
+            kept.brokers, connected=False, trouble="not connected to ZooKeeper yet"
         )
         self.failure: Exception | None = None
-        """What ended the registry for good."""
+        """The fatal error that stopped the registry, if any."""
         self.refusal: RegistryRefused | None = None
-        """Why the registry that answers is of no use."""
+        """The reason why the registry cannot be used although ZooKeeper is reachable."""
         self.settled = threading.Event()
-        """Set once the registry answered, one way or the other."""
+        """Set when the first sync with ZooKeeper has succeeded or definitely failed."""
         self.subscribers: list[Callable[[], None]] = []
         self._shown = kept.state
         self._jobs: queue.SimpleQueue[Job] = queue.SimpleQueue()
@@ -124,20 +121,24 @@ class RegistryThread:
         self._closing = threading.Event()
         self._thread = threading.Thread(target=self._run, name="ringlog-registry", daemon=True)
 
-    # ---- other threads ------------------------------------------------------------------------
+    # ---- called from other threads ------------------------------------------------------------
 
     def start(self) -> None:
-        """Begin to connect."""
+        """Start the thread, which connects to ZooKeeper."""
         self._thread.start()
 
     def close(self) -> None:
-        """Leave the registry and end the thread. Idempotent."""
+        """Close the ZooKeeper session and join the thread. Idempotent."""
         self._closing.set()
         self.signals.put(Signal.WAKE)
         self._thread.join()
 
     def do(self, attempt: Callable[[Job], object], *, while_lost: bool = False) -> object:
-        """Have `attempt` run on the thread; its result. Raises what it raises, or ZT4."""
+        """Run `attempt` on the registry thread, and return its result or raise its error.
+
+        After `change_timeout_ms`, raise ChangeUnknown if a write may have been applied, and
+        RegistryUnreachable otherwise.
+        """
         deadline_ms = monotonic_ms() + self.settings.change_timeout_ms
         job = Job(attempt, deadline_ms, while_lost=while_lost)
         self._jobs.put(job)
@@ -151,10 +152,10 @@ class RegistryThread:
         return job.result
 
     def away(self) -> RegistryAway:
-        """The refusal while ZooKeeper does not answer."""
-        return RegistryAway(f"ZooKeeper does not answer: {self.link.where()}", hint=AWAY_HINT)
+        """Return the error to raise while ZooKeeper is unreachable."""
+        return RegistryAway(f"ZooKeeper is not responding: {self.link.where()}", hint=AWAY_HINT)
 
-    # ---- the thread ---------------------------------------------------------------------------
+    # ---- main loop ----------------------------------------------------------------------------
 
     def _run(self) -> None:
         try:
@@ -162,8 +163,8 @@ class RegistryThread:
             self._plan_renewal()
             while not self._closing.is_set() and self.failure is None:
                 self._step()
-        except Exception as error:  # noqa: BLE001  a bug here must not look like a silent registry
-            _log.exception("the registry's thread failed")
+        except Exception as error:  # noqa: BLE001  a bug must not look like a ZooKeeper outage
+            _log.exception("the registry thread failed")
             self.failure = error
         finally:
             self.link.close()
@@ -177,13 +178,14 @@ class RegistryThread:
         if self.member.registration.on_deadline(now_ms):
             self._told_away = True
             _log.warning(
-                "no answer of ZooKeeper at %s for too long: not registered any more; records flow, "
-                "administration is refused until it answers",
+                "ZooKeeper at %s has not responded in time, so this broker is no "
+                "longer registered; producing and consuming continue, but admin "
+                "requests are rejected until it responds",
                 self.settings.hosts,
             )
             self._unregistered()
         if now_ms >= self._renew_ms:
-            self.link.renew()  # does nothing while it is connected
+            self.link.renew()  # does nothing while connected
             self._plan_renewal()
         if self.link.is_connected and now_ms >= self._retry_ms:
             self._try_to_work(now_ms)
@@ -191,7 +193,7 @@ class RegistryThread:
         self._show()
 
     def _wait(self) -> None:
-        """Take all signals and jobs; wait for one until the next deadline."""
+        """Wait for a signal or the next deadline, then drain the signal and job queues."""
         now_ms = monotonic_ms()
         deadline_ms = min(self._next_work_ms(), self._next_deadline_ms(), now_ms + 10_000)
         try:
@@ -239,7 +241,7 @@ class RegistryThread:
                 pass
 
     def _plan_renewal(self) -> None:
-        """A session that long without a connection is over."""
+        """Schedule a new client for when the session will have expired if still disconnected."""
         self._renew_ms = monotonic_ms() + max(2000, self.link.session_timeout_ms * 3 // 2)
 
     def _unregistered(self) -> None:
@@ -280,7 +282,7 @@ class RegistryThread:
         self.settled.set()
 
     def _resync(self) -> None:
-        """Read everything that matters, and see to our own nodes (ZT2)."""
+        """Reread the topics, register this broker, then reread the brokers and the controller."""
         if not self._checked_acls:
             check_acls(self.link)
             self._checked_acls = True
@@ -298,7 +300,7 @@ class RegistryThread:
                 self._told_waiting = True
                 _log.info("%s; %s", registration.trouble, registration.hint)
             if registration.runs_twice:
-                self.failure = self.refusal  # RG4, and a start gives up
+                self.failure = self.refusal  # fatal: two brokers share a data directory
             self._retry_ms = monotonic_ms() + (REFUSED_RETRY_MS if refused else RETRY_MS)
             return
         self.member.read_brokers()
@@ -311,18 +313,18 @@ class RegistryThread:
             self._told_registered, self._told_away = True, False
             _log.info("registered with ZooKeeper at %s", self.settings.hosts)
         self.refusal = None
-        self._show()  # whoever waits for the start finds this broker among the registered
+        self._show()  # publish this broker's registration before `open` returns
         self.settled.set()
 
     def _on_lost(self) -> None:
-        """Stay out of it (ZT5), and look again at each heartbeat."""
+        """Deregister from a lost registry, and check it again after each heartbeat interval."""
         self.member.leave()
         self._must_resync = True
         self._retry_ms = monotonic_ms() + max(50, self.link.session_timeout_ms // 6)
         self.settled.set()
 
     def _follow_up(self, now_ms: int) -> None:
-        """Whatever is due."""
+        """Run the journal read, broker read, election and heartbeat if they are due."""
         member = self.member
         if self._journal_due:
             self._journal_due = False
@@ -344,8 +346,8 @@ class RegistryThread:
 
     def _look_at_controller(self) -> None:
         if self.member.look_at_controller():
-            _log.info("this broker administers the cluster, epoch %d", self.member.controller_epoch)
-            self.follower.pull(thorough=True)  # what the one before it did last
+            _log.info("this broker is now the controller, epoch %d", self.member.controller_epoch)
+            self.follower.pull(thorough=True)  # catch up on the previous controller's changes
 
     def _keep_brokers(self) -> None:
         self.follower.keep_brokers(tuple(self.member.brokers.values()))
@@ -353,7 +355,10 @@ class RegistryThread:
     # ---- jobs ---------------------------------------------------------------------------------
 
     def _run_jobs(self) -> None:
-        """Do what can be done now. Raises LinkLost: the job at fault stays, if it is in doubt."""
+        """Run the waiting jobs that can run now.
+
+        If a job raises LinkLost, the error propagates and the job stays queued.
+        """
         is_lost = self.follower.lost is not None
         if not is_lost and self._must_resync:
             return
@@ -368,9 +373,13 @@ class RegistryThread:
         except LinkLost:
             raise
         except Rejected as error:
-            job.end(error=RegistryRefused(f"{error}, though the journal says otherwise"))
+            job.end(error=RegistryRefused(f"{error}, which contradicts the journal"))
         except DiskFull as error:
-            job.end(error=ChangeUnknown(f"it was made and could not be kept here: {error}"))
+            job.end(
+                error=ChangeUnknown(
+                    f"the change was applied in ZooKeeper but could not be saved locally: {error}"
+                )
+            )
             raise
         except StorageError as error:
             job.end(error=error)
@@ -382,7 +391,7 @@ class RegistryThread:
             job.end(result)
 
     def _end_overdue(self) -> None:
-        """End jobs whose time is over, and those that nobody can do now."""
+        """Fail the jobs that have timed out or that cannot run in the current state."""
         now_ms = monotonic_ms()
         lost = self.follower.lost
         for job in self._waiting:
@@ -404,8 +413,9 @@ class RegistryThread:
         if not job.is_unknown:
             return self.away()
         return ChangeUnknown(
-            f"the change was sent and no answer came in {self.settings.change_timeout_ms} ms",
-            hint="look whether it was made before it is tried again",
+            "the change was sent, but ZooKeeper did not respond within "
+            f"{self.settings.change_timeout_ms} ms",
+            hint="check whether the change was applied before retrying",
         )
 
     def _end_jobs(self) -> None:
@@ -417,15 +427,15 @@ class RegistryThread:
                 job.end(error=self._overdue(job) if job.is_unknown else error)
         self._waiting = []
 
-    # ---- what others see ----------------------------------------------------------------------
+    # ---- published state ----------------------------------------------------------------------
 
     def _show(self) -> None:
-        """Set `membership`; tell subscribers if it or the state changed."""
+        """Update `membership`, and notify subscribers if it or the topic state has changed."""
         trouble, hint = self._trouble()
         registered = self.member.registration.is_registered
         brokers = self.member.brokers
         if self.follower.lost is not None:
-            # Nobody stays registered in what is not ours: others are found by what was kept.
+            # Brokers deregister from a lost registry, so use their cached addresses.
             brokers = {**{one.broker_id: one for one in self.follower.kept.brokers}, **brokers}
         now = Membership(
             tuple(brokers.values()),
@@ -449,7 +459,7 @@ class RegistryThread:
 
     def _trouble(self) -> tuple[str, str]:
         if self.failure is not None:
-            return f"the registry ended: {self.failure}", "restart this broker"
+            return f"the registry failed: {self.failure}", "restart this broker"
         if self._closing.is_set():
             return "the registry is closed", ""
         lost = self.follower.lost
@@ -460,11 +470,11 @@ class RegistryThread:
             return str(self.refusal), self.refusal.hint
         registration = self.member.registration
         if registration.is_registered:
-            return self.member.problem, "remove or mend the node with zkCli.sh" * bool(
+            return self.member.problem, "remove or repair the znode with zkCli.sh" * bool(
                 self.member.problem
             )
         if registration.trouble:
             return registration.trouble, registration.hint
         if self.link.is_connected:
             return "this broker is not registered with ZooKeeper yet", "try again in a moment"
-        return f"ZooKeeper does not answer: {self.link.where()}", AWAY_HINT
+        return f"ZooKeeper is not responding: {self.link.where()}", AWAY_HINT

@@ -1,16 +1,15 @@
-"""The topics in ZooKeeper, followed: read, judged, kept, and changed.
+"""Reading, caching and changing the topic metadata in ZooKeeper.
 
-Owns the reads and writes of `topics`, `topics/*` and `deleted/*`, and the state they amount to.
-Must not know sessions or threads: the registry's one thread calls it.
+This module handles `topics` (the journal), `topics/*` and `deleted/*`. It runs only on the registry
+thread.
 
-Invariants:
-    ZF1 What is read is of one moment: the journal is the same before and after.
-    ZF2 A state is kept on disk before it is shown (KR1), and follows only a registry that
-        `registry.zookeeper.resync` does not call lost.
-    ZF3 Every change is one transaction: the epoch check (for a controller), the journal against
-        its znode version, and the nodes. So changes happen one after another, and a deposed
-        controller changes nothing.
-    ZF4 A change carries one stamp, however often it is sent: the journal tells if it was made.
+- A read is a consistent snapshot, because it is repeated if the journal changes during it.
+- A new state is saved to `cluster.json` before it becomes visible. It is not adopted if
+  `registry.zookeeper.resync` finds that the registry has lost data.
+- Each change is one transaction that checks the controller epoch (if a controller makes it),
+  updates the journal by compare-and-set, and writes the topic znodes. Changes are therefore
+  serialized, and a deposed controller cannot make any.
+- A change keeps the same stamp across retries, so the journal shows whether it was applied.
 """
 
 import logging
@@ -31,14 +30,14 @@ from ringlog.storage.fs.interface import Directory
 _log = logging.getLogger(__name__)
 
 LOST_HINT = (
-    "nothing here is deleted or changed; stop all brokers and put ZooKeeper's data back, or let "
-    "the broker that knows most write it again: ringlog cluster republish"
+    "no local data is deleted or changed; stop all brokers and restore ZooKeeper's "
+    "data, or run ringlog cluster republish on the broker with the newest copy"
 )
 ATTEMPTS = 8
 
 
 class Follower:
-    """State and journal of the registry as this broker follows it."""
+    """Keeps this broker's copy of the topic state and journal in sync with ZooKeeper."""
 
     def __init__(
         self,
@@ -51,7 +50,7 @@ class Follower:
     ) -> None:
         self.kept = kept
         self.lost: Judgement | None = None
-        """Why the registry is not followed; None: it is."""
+        """The reason why the registry is not being followed, or None while it is."""
         self._link = link
         self._keeper = keeper
         self._broker_id = broker_id
@@ -62,33 +61,36 @@ class Follower:
 
     @property
     def state(self) -> RegistryState:
-        """The state as it is kept."""
+        """The current topic state, as saved in `cluster.json`."""
         return self.kept.state
 
     def pull(self, *, thorough: bool) -> None:
-        """Read what changed. `thorough`: as of now, not as of some moment, and identity too.
+        """Read the latest changes from ZooKeeper and save them.
+
+        With `thorough`, first sync with the ZooKeeper leader and reread the cluster id. Otherwise
+        the result may come from a server that lags.
 
         Raises:
-            LinkLost: no answer; what is known stands.
-            RegistryRefused: the journal or the identity cannot be used.
-            StorageError: the new state could not be kept, and is not shown.
+            LinkLost: ZooKeeper did not respond. The cached state is unchanged.
+            RegistryRefused: The journal or the identity znodes are unusable.
+            StorageError: The new state could not be saved, so it was not adopted.
         """
         for _ in range(ATTEMPTS):
             judgement = self._pull_once(thorough=thorough)
             if judgement is None:
                 continue
             if judgement.verdict.is_lost and not thorough:
-                thorough = True  # perhaps a server that lags behind
+                thorough = True  # the server may just be lagging
                 continue
             self._note(judgement)
             return
-        raise LinkLost("the registry changes faster than it can be read")
+        raise LinkLost("the registry is changing faster than it can be read")
 
     def keep_brokers(self, brokers: Sequence[BrokerInfo]) -> None:
-        """Remember who is there, for a start without ZooKeeper. Raises StorageError.
+        """Save the broker list for a later start without ZooKeeper. May raise StorageError.
 
-        Who was there and still holds something stays: of a cluster that is stopped broker by broker
-        the last one sees nobody, and they all have to find each other again.
+        Offline brokers stay in the list while they hold replicas. Otherwise, when a cluster is
+        stopped one broker at a time, the last broker would forget the addresses of all the others.
         """
         known = {one.broker_id: one for one in self.kept.brokers}
         for broker_id in known.keys() - self.state.holders():
@@ -97,22 +99,22 @@ class Follower:
         self._keep(msgspec.structs.replace(self.kept, brokers=tuple(known.values())))
 
     def was_made(self, stamp: str) -> bool:
-        """Whether the change with this stamp is part of the state (ZF4)."""
+        """Return True if the journal contains the change with this stamp."""
         return any(entry.stamp == stamp for entry in self.kept.journal.recent)
 
     def commit(self, state: RegistryState, stamp: str, *, fence: int | None) -> None:
-        """Make `state`, one change after the present one, the registry's (ZF3).
+        """Write `state`, which must be the next version, to ZooKeeper in one transaction.
 
-        `fence` is the znode version of the epoch that this broker is controller in; None: the
-        change does not need a controller.
+        `fence` is the expected version of the controller epoch znode, or None if the change does
+        not require the controller.
 
         Raises:
-            Rejected: another change came first, or another controller.
-            LinkLost: no answer; `was_made` tells after the next thorough `pull`.
-            RegistryRefused: a node would be too large.
-            StorageError: it was made, and could not be kept here.
+            Rejected: A concurrent change or a new controller got there first.
+            LinkLost: ZooKeeper did not respond. Call `was_applied` after the next thorough `pull`.
+            RegistryRefused: A znode would be too large.
+            StorageError: The change was applied but could not be saved locally.
         """
-        assert state.version == self.state.version + 1, "a change is one version"
+        assert state.version == self.state.version + 1, "a change must increment the version by one"
         paths, operations = znodes.changes(self.state, state)
         journal = self.kept.journal.extended(stamp, paths)
         fenced: list[Op] = [] if fence is None else [Check(znodes.CONTROLLER_EPOCH, fence)]
@@ -123,22 +125,28 @@ class Follower:
         self._keep(msgspec.structs.replace(self.kept, state=state, journal=journal))
 
     def follow(self, kept: KeptRegistry, znode_version: int) -> None:
-        """Take what was just written to the registry as what is known. Raises StorageError."""
+        """Adopt a state that was just republished, and follow the registry again.
+
+        May raise StorageError.
+        """
         self._keep(kept)
         self._znode_version = znode_version
         self.lost = None
 
-    # ---- inside -------------------------------------------------------------------------------
+    # ---- internals ----------------------------------------------------------------------------
 
     def _pull_once(self, *, thorough: bool) -> Judgement | None:
-        """The verdict on the registry, followed if it may be; None: it changed meanwhile."""
+        """Compare the registry with the cache, and adopt its state unless it has lost data.
+
+        Return the comparison, or None if the registry changed during the read.
+        """
         cluster_id: str | None = self.kept.cluster_id
         if thorough:
             self._link.sync(znodes.ROOT)
             identity = read_identity(self._link)
             cluster_id = None if identity is None else identity.cluster_id
             self._feature_level = 0 if identity is None else identity.feature_level
-        # Without a cluster id it is wiped, whatever the journal says.
+        # A registry without a cluster id counts as wiped, whatever its journal contains.
         node, journal = (None, None) if cluster_id is None else self._read_journal()
         known = Known(self.kept.cluster_id, self.state.version, self.kept.journal.stamp)
         judgement = resync.judge(known, cluster_id, journal)
@@ -170,13 +178,14 @@ class Follower:
             return node, znodes.decode_journal(node.data)
         except BadZnode as error:
             raise RegistryRefused(
-                f"{error}; topics are served as they were known",
-                hint="put the node back as it was, or remove /ringlog with zkCli.sh (deleteall) "
-                "and let the broker that knows most run `ringlog cluster republish`",
+                f"{error}; topics are served from the cached metadata",
+                hint="restore the znode's original contents, or remove /ringlog with "
+                "zkCli.sh (deleteall) and run `ringlog cluster republish` on the "
+                "broker with the newest copy",
             ) from error
 
     def _all_paths(self) -> list[str]:
-        """Every topic and deleted topic there is; what cannot be one is left out."""
+        """Return the relative paths of all topic and tombstone znodes, ignoring invalid names."""
         paths = []
         for folder in ("topics", "deleted"):
             listed = self._link.children(f"{znodes.ROOT}/{folder}")
@@ -195,7 +204,7 @@ class Follower:
                 unreadable[path] = str(error)
         for path, why in unreadable.items():
             if self._unreadable.get(path) != why:
-                _log.warning("%s; what is known of it stands", why)
+                _log.warning("%s; keeping its cached value", why)
         kept = {} if everything else {p: w for p, w in self._unreadable.items() if p not in paths}
         self._unreadable = {**kept, **unreadable}
         return resync.merged(
@@ -217,7 +226,10 @@ class Follower:
     def _note(self, judgement: Judgement) -> None:
         if not judgement.verdict.is_lost:
             if self.lost is not None:
-                _log.warning("the registry is this cluster's again: it is followed")
+                _log.warning(
+                    "the registry is consistent with this broker's copy again; resuming "
+                    "updates from it"
+                )
             self.lost = None
         else:
             if self.lost is None or self.lost.why != judgement.why:
@@ -226,7 +238,9 @@ class Follower:
 
 
 def lost_error(judgement: Judgement) -> RegistryLost | RegistryRefused:
-    """What a change is refused with while the registry is not followed."""
+    """Return the error with which changes are rejected while the registry is lost."""
     if judgement.verdict is Verdict.FOREIGN:
-        return RegistryRefused(judgement.why, hint="correct the addresses or path of --zookeeper")
+        return RegistryRefused(
+            judgement.why, hint="correct the addresses or the chroot path in --zookeeper"
+        )
     return RegistryLost(judgement.why, hint=LOST_HINT)

@@ -1,7 +1,4 @@
-"""What stands in ZooKeeper: paths, and the content of each node as bytes.
-
-Owns the layout below `/ringlog` and the JSON of every node. Must not know kazoo, sessions or
-what a change means: `registry.zookeeper.resync` judges, `registry.zookeeper.registry` acts.
+"""The layout of the znodes under `/ringlog`, and the JSON encoding of their data.
 
     /ringlog
       cluster_id          {format, cluster_id}
@@ -11,26 +8,19 @@ what a change means: `registry.zookeeper.resync` judges, `registry.zookeeper.reg
       brokers/ids/<id>    ephemeral: {format, endpoint, ...}
       topics              the journal: {format, version, stamp, recent}
       topics/<name>       {format, topic_uuid, state, partitions, ...}
-      deleted/<uuid>      {format, topic, pending}
+      deleted/<uuid>      a tombstone: {format, topic, pending}
       plans/<plan id>     {format, kind, moves, ...}
 
-Invariants:
-    Z1  Content is untrusted. A node that is too large, no JSON, of another shape or not what its
-        name says raises BadZnode, which names it; nothing else escapes a decoder.
-    Z2  Each node begins with a format version. A newer one than this software knows is refused.
-    Z3  No node is written that is larger than MAX_NODE_BYTES: ZooKeeper refuses 1 MiB.
-        Nor one that no broker would read: what is written has passed the checks of the reader.
-    Z4  A journal's entries follow each other without a gap, and the last is its version.
-    Z5  A partition names the data directory of every replica or of none; a topic lists each
-        directory once, so that 10,000 partitions with three replicas fit.
+- Znode data is untrusted. Decoders raise only BadZnode, for data that is too large, is not JSON,
+  has the wrong structure, contradicts the znode's name or has a newer format version.
+- Encoders reject data that the decoder would not accept, or that exceeds MAX_NODE_BYTES.
+  ZooKeeper's own limit is 1 MiB.
+- Journal entries have consecutive versions, and the last one has the journal's version.
+- A partition lists the data directories of all its replicas or of none. Each directory is stored
+  once per topic and referred to by index, so 10,000 partitions with three replicas fit.
 
-| format | what is new |
-|--------|-------------|
-| 1      | |
-| 2      | `directories` of a topic, and of a partition as numbers in that list; both optional |
-| 3      | `moving` of a partition; `state` and `max_bytes_per_second` of a plan; all optional |
-
-Source: ZooKeeper Programmer's Guide (1 MB per node, ephemeral nodes, version checks).
+Format 2 added the optional `directories` of topics and partitions. Format 3 added the optional
+`moving` for partitions, and `state` and `max_bytes_per_second` for plans.
 """
 
 from collections.abc import Iterable
@@ -54,7 +44,7 @@ from ringlog.registry.model import (
 FORMAT: Final = 3
 MAX_NODE_BYTES: Final = 900 * 1024
 MAX_RECENT: Final = 64
-"""Entries that a journal keeps: how far a broker may be behind and read only what changed."""
+"""Number of journal entries kept. A broker that misses more changes rereads all topics."""
 
 ROOT: Final = "/ringlog"
 CLUSTER_ID: Final = f"{ROOT}/cluster_id"
@@ -71,7 +61,7 @@ FIXED_NODES: Final = (
     *(ROOT, CLUSTER_ID, FEATURE_LEVEL, CONTROLLER_EPOCH),
     *(BROKERS, BROKER_IDS, TOPICS, DELETED, PLANS),
 )
-"""Nodes that each registry has, parents first."""
+"""The znodes that every registry has, with parents before their children."""
 
 T = TypeVar("T", bound=msgspec.Struct)
 
@@ -85,15 +75,15 @@ DirectoryId = Annotated[str, Meta(min_length=1, max_length=64)]
 
 
 class BadZnode(Exception):
-    """The content of a node cannot be used. `path` names it, without the chroot."""
+    """A znode's data is invalid. `path` is the znode's path without the chroot."""
 
     def __init__(self, path: str, why: str) -> None:
-        super().__init__(f"znode {path} cannot be used: {why}")
+        super().__init__(f"znode {path} is invalid: {why}")
         self.path = path
 
 
 class ControllerNode(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Who administers the cluster."""
+    """The data of the `controller` znode, which identifies the current controller."""
 
     format: int
     broker_id: BrokerId
@@ -102,7 +92,7 @@ class ControllerNode(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class EpochNode(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The last controller's epoch. `broker_id` is -1 before the first."""
+    """The data of the `controller_epoch` znode. `broker_id` is -1 until an election."""
 
     format: int
     epoch: Count
@@ -110,16 +100,16 @@ class EpochNode(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class JournalEntry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """One change: the version it led to, its random stamp, and the nodes it touched."""
+    """One change: the resulting version, a random stamp and the znodes affected."""
 
     version: Count
     stamp: Stamp
     paths: tuple[ShortText, ...]
-    """Below the root: `topics/<name>`, `deleted/<uuid>`."""
+    """Paths relative to the root: `topics/<name>` or `deleted/<uuid>`."""
 
 
 class Journal(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The newest changes, the newest last. Version 0 has no stamp and no entry."""
+    """The most recent topic changes, oldest first. Version 0 has no stamp and no entries."""
 
     version: Count = 0
     stamp: Stamp = ""
@@ -127,26 +117,26 @@ class Journal(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     format: int = FORMAT
 
     def extended(self, stamp: str, paths: Iterable[str]) -> "Journal":
-        """This journal after one more change."""
+        """Return a copy of the journal with one more change."""
         entry = JournalEntry(self.version + 1, stamp, tuple(paths))
         return Journal(entry.version, stamp, (*self.recent, entry)[-MAX_RECENT:])
 
     def stamp_of(self, version: int) -> str | None:
-        """The stamp of a version, None when the journal does not reach back to it."""
+        """Return the stamp of a version, or None if that version is not in the journal."""
         if version == self.version:
             return self.stamp
         return next((entry.stamp for entry in self.recent if entry.version == version), None)
 
 
 class Check(msgspec.Struct, frozen=True):
-    """Of a transaction: the node has this version."""
+    """A transaction operation that requires a znode to have the given version."""
 
     path: str
     version: int
 
 
 class Create(msgspec.Struct, frozen=True):
-    """Of a transaction: the node is not there, and is made."""
+    """A transaction operation that creates a znode, which must not exist yet."""
 
     path: str
     data: bytes
@@ -154,7 +144,7 @@ class Create(msgspec.Struct, frozen=True):
 
 
 class SetData(msgspec.Struct, frozen=True):
-    """Of a transaction: the node is there, has this version (-1: any), and gets this content."""
+    """A transaction operation that sets a znode's data if its version matches (-1 for any)."""
 
     path: str
     data: bytes
@@ -162,7 +152,7 @@ class SetData(msgspec.Struct, frozen=True):
 
 
 class Delete(msgspec.Struct, frozen=True):
-    """Of a transaction: the node is there, has this version (-1: any), and is removed."""
+    """A transaction operation that deletes a znode if its version matches (-1 for any)."""
 
     path: str
     version: int = -1
@@ -207,7 +197,7 @@ class _Partition(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
     generation: Count
     creating: bool
     directories: Annotated[tuple[Count, ...], Meta(max_length=1024)] = ()
-    """Numbers in the `directories` of the topic (Z5)."""
+    """Indexes into the topic's `directories`, one per replica."""
 
 
 class _Topic(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -220,7 +210,7 @@ class _Topic(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     request_id: Annotated[str, Meta(pattern="^([0-9a-f]{2}){0,256}$")]
     version: Count
     directories: Annotated[tuple[DirectoryId, ...], Meta(max_length=100_000)] = ()
-    moving: Annotated[dict[BrokerId, _Moving], Meta(max_length=100_000)] = {}  # by partition
+    moving: Annotated[dict[BrokerId, _Moving], Meta(max_length=100_000)] = {}  # by partition number
 
 
 class _Deleted(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -231,22 +221,22 @@ class _Deleted(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def topic_path(name: str) -> str:
-    """The node of a topic."""
+    """Return the znode path of a topic."""
     return f"{TOPICS}/{name}"
 
 
 def deleted_path(uuid_hex: str) -> str:
-    """The node of a topic that is gone but for some directories."""
+    """Return the znode path of a deleted topic's tombstone."""
     return f"{DELETED}/{uuid_hex}"
 
 
 def broker_path(broker_id: int) -> str:
-    """The node of a broker."""
+    """Return the znode path of a broker's registration."""
     return f"{BROKER_IDS}/{broker_id}"
 
 
 def encode(path: str, node: msgspec.Struct) -> bytes:
-    """The bytes of a node. Raises RegistryRefused when nobody would take or read them (Z3)."""
+    """Encode znode data. Raise RegistryRefused if it is too large or would not decode."""
     try:
         data = msgspec.json.encode(node)
         if len(data) <= MAX_NODE_BYTES:
@@ -254,24 +244,26 @@ def encode(path: str, node: msgspec.Struct) -> bytes:
             return data
     except (msgspec.MsgspecError, UnicodeEncodeError) as error:
         raise RegistryRefused(
-            f"znode {path} would have content that no broker reads: {error}",
+            f"cannot write invalid data to znode {path}: {error}",
             hint="use shorter names, addresses and settings",
         ) from error
     raise RegistryRefused(
-        f"znode {path} would have {len(data)} bytes; ZooKeeper takes {MAX_NODE_BYTES}",
-        hint="use fewer partitions or replicas in one topic, or make a plan in parts",
+        f"znode {path} would have {len(data)} bytes; the limit is {MAX_NODE_BYTES}",
+        hint="use fewer partitions or replicas per topic, or split the plan into smaller ones",
     )
 
 
 def decode(path: str, data: bytes, node: type[T]) -> T:
-    """The content of a node as a struct that has `format`. Raises BadZnode."""
+    """Decode znode data into a struct with a `format` field. Raise BadZnode if it is invalid."""
     if len(data) > MAX_NODE_BYTES:
-        raise BadZnode(path, f"it has {len(data)} bytes, at most {MAX_NODE_BYTES} are read")
+        raise BadZnode(path, f"it has {len(data)} bytes; the limit is {MAX_NODE_BYTES}")
     try:
         written = msgspec.json.decode(data, type=_Format).format
         if written > FORMAT:
             raise BadZnode(
-                path, f"a newer ringlog wrote it (format {written}, this one reads up to {FORMAT})"
+                path,
+                f"it was written by a newer ringlog (format {written}; this version "
+                f"reads up to {FORMAT})",
             )
         return msgspec.json.decode(data, type=node)
     except (msgspec.MsgspecError, RecursionError) as error:
@@ -279,77 +271,79 @@ def decode(path: str, data: bytes, node: type[T]) -> T:
 
 
 def encode_cluster_id(cluster_id: str) -> bytes:
-    """`cluster_id`."""
+    """Encode the data of the `cluster_id` znode."""
     return encode(CLUSTER_ID, _ClusterId(FORMAT, cluster_id))
 
 
 def decode_cluster_id(data: bytes) -> str:
-    """`cluster_id`. Raises BadZnode."""
+    """Decode the `cluster_id` znode. Raise BadZnode if it is invalid."""
     return decode(CLUSTER_ID, data, _ClusterId).cluster_id
 
 
 def encode_feature_level(level: int) -> bytes:
-    """`feature_level`."""
+    """Encode the data of the `feature_level` znode."""
     return encode(FEATURE_LEVEL, _FeatureLevel(FORMAT, level))
 
 
 def decode_feature_level(data: bytes) -> int:
-    """`feature_level`. Raises BadZnode."""
+    """Decode the `feature_level` znode. Raise BadZnode if it is invalid."""
     return decode(FEATURE_LEVEL, data, _FeatureLevel).level
 
 
 def encode_broker(broker: BrokerInfo) -> bytes:
-    """`brokers/ids/<id>`."""
+    """Encode the data of a `brokers/ids/<id>` znode."""
     fields = msgspec.structs.asdict(broker)
     path = broker_path(fields.pop("broker_id"))
     return encode(path, _Broker(FORMAT, **fields))
 
 
 def decode_broker(broker_id: int, data: bytes) -> BrokerInfo:
-    """`brokers/ids/<id>`. Raises BadZnode."""
+    """Decode a `brokers/ids/<id>` znode. Raise BadZnode if it is invalid."""
     fields = msgspec.structs.asdict(decode(broker_path(broker_id), data, _Broker))
     del fields["format"]
     return BrokerInfo(broker_id, **fields)
 
 
 def encode_topic(topic: TopicInfo) -> bytes:
-    """`topics/<name>`."""
+    """Encode the data of a `topics/<name>` znode."""
     return encode(topic_path(topic.name), _topic_node(topic))
 
 
 def decode_topic(name: str, data: bytes) -> TopicInfo:
-    """`topics/<name>`. Raises BadZnode."""
+    """Decode a `topics/<name>` znode. Raise BadZnode if it is invalid."""
     path = topic_path(name)
     return _topic_info(path, name, decode(path, data, _Topic))
 
 
 def encode_deleted(row: DeletedTopic) -> bytes:
-    """`deleted/<uuid>`."""
+    """Encode the data of a `deleted/<uuid>` znode."""
     path = deleted_path(row.topic.topic_uuid.hex())
     return encode(path, _Deleted(FORMAT, row.topic.name, _topic_node(row.topic), row.pending))
 
 
 def decode_deleted(uuid_hex: str, data: bytes) -> DeletedTopic:
-    """`deleted/<uuid>`. Raises BadZnode."""
+    """Decode a `deleted/<uuid>` znode. Raise BadZnode if it is invalid."""
     path = deleted_path(uuid_hex)
     node = decode(path, data, _Deleted)
     if node.topic.topic_uuid != uuid_hex:
-        raise BadZnode(path, f"it is about topic UUID {node.topic.topic_uuid}")
+        raise BadZnode(path, f"it describes a different topic UUID, {node.topic.topic_uuid}")
     return DeletedTopic(_topic_info(path, node.name, node.topic), node.pending)
 
 
 def decode_journal(data: bytes) -> Journal:
-    """The data of `topics` (Z4). Raises BadZnode."""
+    """Decode the journal in the `topics` znode. Raise BadZnode if it is invalid."""
     journal = decode(TOPICS, data, Journal)
     versions = [entry.version for entry in journal.recent]
     if len(versions) > MAX_RECENT:
-        raise BadZnode(TOPICS, f"its journal has {len(versions)} entries, at most {MAX_RECENT}")
+        raise BadZnode(
+            TOPICS, f"its journal has {len(versions)} entries; the limit is {MAX_RECENT}"
+        )
     expected = list(range(journal.version - len(versions) + 1, journal.version + 1))
     if versions != expected or (versions and versions[0] < 1):
-        raise BadZnode(TOPICS, "the versions of its journal have a gap")
+        raise BadZnode(TOPICS, "its journal has a gap between versions")
     last_stamp = journal.recent[-1].stamp if journal.recent else journal.stamp
     if last_stamp != journal.stamp or (journal.version > 0) != bool(journal.stamp):
-        raise BadZnode(TOPICS, "the last entry of its journal is not its stamp")
+        raise BadZnode(TOPICS, "its journal's stamp does not match the last entry")
     for entry in journal.recent:
         for path in entry.paths:
             _check_relative(path)
@@ -357,13 +351,13 @@ def decode_journal(data: bytes) -> Journal:
 
 
 def decode_item(relative: str, data: bytes) -> TopicInfo | DeletedTopic:
-    """A node that a journal names. Raises BadZnode."""
+    """Decode the topic or tombstone at a relative path. Raise BadZnode if it is invalid."""
     folder, _, name = relative.partition("/")
     return decode_topic(name, data) if folder == "topics" else decode_deleted(name, data)
 
 
 def is_item(relative: str) -> bool:
-    """Whether a path below the root may be a topic's or a deleted topic's."""
+    """Return True if a relative path is valid for a topic or a tombstone."""
     try:
         _check_relative(relative)
     except BadZnode:
@@ -372,7 +366,7 @@ def is_item(relative: str) -> bool:
 
 
 def state_items(state: RegistryState) -> dict[str, TopicInfo | DeletedTopic]:
-    """A state as its nodes, by path below the root."""
+    """Return a state's topics and tombstones, keyed by path relative to the root."""
     items: dict[str, TopicInfo | DeletedTopic] = {}
     items.update((f"topics/{name}", topic) for name, topic in state.topics.items())
     items.update((f"deleted/{key}", row) for key, row in state.deleted.items())
@@ -380,12 +374,12 @@ def state_items(state: RegistryState) -> dict[str, TopicInfo | DeletedTopic]:
 
 
 def encode_item(item: TopicInfo | DeletedTopic) -> bytes:
-    """A topic's or a deleted topic's node."""
+    """Encode a topic or a tombstone as znode data."""
     return encode_topic(item) if isinstance(item, TopicInfo) else encode_deleted(item)
 
 
 def changes(old: RegistryState, new: RegistryState) -> tuple[list[str], list[Op]]:
-    """The nodes that differ, by path below the root, and the operations that make them so."""
+    """Return the relative paths that differ, and the operations that turn `old` into `new`."""
     before, after = state_items(old), state_items(new)
     paths: list[str] = []
     operations: list[Op] = []
@@ -405,7 +399,7 @@ def changes(old: RegistryState, new: RegistryState) -> tuple[list[str], list[Op]
 
 
 def root_operations(cluster_id: str, feature_level: int, journal: Journal) -> list[Op]:
-    """What makes an empty registry, as one transaction."""
+    """Return the operations that create an empty registry in one transaction."""
     content = {
         CLUSTER_ID: encode_cluster_id(cluster_id),
         FEATURE_LEVEL: encode_feature_level(feature_level),
@@ -426,7 +420,7 @@ def _check_relative(relative: str) -> None:
         except BadTopicName as error:
             raise BadZnode(f"{ROOT}/{relative}", str(error)) from error
         return
-    raise BadZnode(f"{ROOT}/{relative}", "it is neither a topic's nor a deleted topic's")
+    raise BadZnode(f"{ROOT}/{relative}", "it is not the path of a topic or a deleted topic")
 
 
 def _topic_node(topic: TopicInfo) -> _Topic:
@@ -465,7 +459,9 @@ def _topic_info(path: str, name: str, node: _Topic) -> TopicInfo:
     moving = {n: Moving(*msgspec.structs.astuple(row)) for n, row in node.moving.items()}
     for brokers in [r.replicas for r in node.partitions] + [m.target for m in moving.values()]:
         if not brokers or len(set(brokers)) != len(brokers):
-            raise BadZnode(path, f"replicas {list(brokers)} are none, or name a broker twice")
+            raise BadZnode(
+                path, f"the replica list {list(brokers)} is empty or contains a broker twice"
+            )
     for row in node.partitions:
         _check_directories(path, row, len(node.directories))
     return TopicInfo(
@@ -490,11 +486,16 @@ def _topic_info(path: str, name: str, node: _Topic) -> TopicInfo:
 
 
 def _check_directories(path: str, row: _Partition, listed: int) -> None:
-    """Refuse a partition that does not name one listed directory for each replica (Z5)."""
+    """Check that a partition has no directory indexes, or a distinct valid one per replica."""
     numbers = row.directories
     if not numbers:
         return
     if len(numbers) != len(row.replicas) or len(set(numbers)) != len(numbers):
-        raise BadZnode(path, f"directories {list(numbers)} are not one for each replica")
+        raise BadZnode(
+            path,
+            f"the directory indexes {list(numbers)} do not give each replica its own directory",
+        )
     if max(numbers) >= listed:
-        raise BadZnode(path, f"directories {list(numbers)} name one of {listed} that is not listed")
+        raise BadZnode(
+            path, f"the directory indexes {list(numbers)} are out of range for {listed} directories"
+        )

@@ -1,4 +1,4 @@
-"""Brokers, topics and states for tests of placement and plans, and the slow judges of them."""
+"""Test data builders and brute-force reference calculations for placement tests."""
 
 import itertools
 from collections import Counter
@@ -19,7 +19,7 @@ def broker(broker_id: int, rack: str = "", weight: int = 1) -> BrokerInfo:
 
 
 def brokers_in(racks: str, weights: Sequence[int] = ()) -> list[BrokerInfo]:
-    """One broker a letter, which is its rack: `aabb` is two racks of two."""
+    """Return one broker per letter, in the rack of that name. `aabb` is two racks of two."""
     given = itertools.chain(weights, itertools.repeat(1))
     return [broker(number, rack, next(given)) for number, rack in enumerate(racks)]
 
@@ -47,7 +47,7 @@ def rows_of(state: RegistryState) -> dict[str, list[tuple[int, ...]]]:
 
 
 def applied(plan: Plan, state: RegistryState) -> RegistryState:
-    """The state after all moves, as their execution will leave it."""
+    """Return the registry state after all of the plan's moves have completed."""
     topics = dict(state.topics)
     for move in plan.moves:
         topic = topics[move.topic]
@@ -60,7 +60,7 @@ def applied(plan: Plan, state: RegistryState) -> RegistryState:
 
 
 def moved(plan: Plan) -> list[tuple[str, int, int, int]]:
-    """(Topic, partition, from, to) of each replica that moves."""
+    """Return (topic, partition, source, destination) for each replica that the plan moves."""
     found = []
     for move in plan.moves:
         (gone, come) = (set(move.before) - set(move.after), set(move.after) - set(move.before))
@@ -78,26 +78,26 @@ def leaders_of(rows: Iterable[Sequence[int]]) -> Counter[int]:
 
 
 def rack_of(brokers: Iterable[BrokerInfo], broker_id: int) -> str:
-    """The rack; unknown ones are each its own."""
+    """Return a broker's rack, or a unique placeholder if its rack is unknown."""
     known = {one.broker_id: one.rack for one in brokers}
     return known.get(broker_id) or f"only {broker_id}"
 
 
 def rack_counts(brokers: Sequence[BrokerInfo], row: Sequence[int]) -> list[int]:
-    """How many of the row are in each of its racks, the largest first."""
+    """Return the number of the row's replicas in each rack, largest first."""
     return sorted(Counter(rack_of(brokers, one) for one in row).values(), reverse=True)
 
 
 def best_rack_counts(brokers: Sequence[BrokerInfo], factor: int) -> list[int]:
-    """The most even spread there is, found by trying all."""
+    """Return the most even rack counts possible, found by brute force."""
     ids = [one.broker_id for one in brokers]
     return min(rack_counts(brokers, row) for row in itertools.combinations(ids, factor))
 
 
 def slow_shares(brokers: Sequence[BrokerInfo], factor: int) -> Mapping[int, Fraction]:
-    """Shares of a partition's replicas, found by freezing what is over its limit, again and again.
+    """Compute one partition's replica shares by repeatedly capping racks that exceed one.
 
-    For `factor` not above the number of racks only: then a rack holds at most one of them.
+    `factor` must not exceed the number of racks, so that each rack has at most one replica.
     """
     racks: dict[str, list[BrokerInfo]] = {}
     for one in brokers:

@@ -1,4 +1,4 @@
-"""Topics of a broker that stood alone enter a cluster: all or none, once."""
+"""Tests for adding adopted topics to a cluster's registry state."""
 
 import msgspec
 import pytest
@@ -22,7 +22,7 @@ def topic(name: str, number: int) -> TopicInfo:
     return TopicInfo(name, bytes([number]) * 16, TopicState.CREATING, {"a": "b"}, partitions, 5)
 
 
-def test_an_adopted_topic_is_online_and_held_by_its_broker() -> None:
+def test_adopted_topic_is_online_and_assigned_to_its_broker() -> None:
     state = adopt_topic(RegistryState(7), topic("a", 1), FOUR)
     assert state.version == 8
     adopted = state.topics["a"]
@@ -35,7 +35,7 @@ def test_an_adopted_topic_is_online_and_held_by_its_broker() -> None:
     assert adopted.version == 8
 
 
-def test_adopting_again_changes_nothing_whatever_happened_since() -> None:
+def test_repeated_adoption_changes_nothing() -> None:
     state = adopt_topic(RegistryState(), topic("a", 1), FOUR)
     altered = msgspec.structs.replace(state.topics["a"], config={})
     state = RegistryState(9, {"a": altered})
@@ -45,7 +45,7 @@ def test_adopting_again_changes_nothing_whatever_happened_since() -> None:
 
 
 @pytest.mark.parametrize("name", ["a.b", "a_b", "A.B"])
-def test_a_name_that_is_taken_or_collides_is_refused(name: str) -> None:
+def test_taken_or_colliding_name_is_rejected(name: str) -> None:
     state = adopt_topic(RegistryState(), topic("a.b", 1), FOUR)
     with pytest.raises(RegistryRefused, match="nothing was published"):
         adopt_topic(state, topic(name, 2), FOUR)
@@ -53,11 +53,11 @@ def test_a_name_that_is_taken_or_collides_is_refused(name: str) -> None:
         check_adoptable(state, [topic("other", 3), topic(name, 2)])
 
 
-def test_two_that_collide_with_each_other_are_refused() -> None:
+def test_adopted_topics_that_collide_with_each_other_are_rejected() -> None:
     with pytest.raises(RegistryRefused):
         check_adoptable(RegistryState(), [topic("a", 1), topic("A", 2)])
 
 
-def test_a_bad_name_is_refused() -> None:
+def test_invalid_name_is_rejected() -> None:
     with pytest.raises(BadTopicName):
         check_adoptable(RegistryState(), [topic("..", 1)])

@@ -1,4 +1,4 @@
-"""The registry as a value: a topic's life as a table, names, retries."""
+"""Tests for the registry model: topic lifecycle, names and retried requests."""
 
 import itertools
 from collections.abc import Callable
@@ -32,7 +32,7 @@ def topic(name: str = "t", **changes: object) -> TopicInfo:
         "created_ms": 1,
         "request_id": REQUEST,
     }
-    return TopicInfo(**{**values, **changes})  # type: ignore[arg-type]  # a test's short hand
+    return TopicInfo(**{**values, **changes})  # type: ignore[arg-type]  # test shorthand
 
 
 EMPTY = RegistryState()
@@ -67,7 +67,7 @@ LIFE = [
 
 
 @pytest.mark.parametrize(("before", "change", "after"), LIFE)
-def test_a_topic_s_life(before: str, change: str, after: str | type[RegistryError]) -> None:
+def test_topic_lifecycle(before: str, change: str, after: str | type[RegistryError]) -> None:
     state = STATES[before]
     frozen = repr(state)
     if isinstance(after, str):
@@ -78,26 +78,26 @@ def test_a_topic_s_life(before: str, change: str, after: str | type[RegistryErro
     else:
         with pytest.raises(after):
             CHANGES[change](state)
-    assert repr(state) == frozen, "R4: a state is never changed in place"
+    assert repr(state) == frozen, "a state is never changed in place"
 
 
 @pytest.mark.parametrize("change", [name for name in CHANGES if name not in {"create", "remove"}])
-def test_a_change_that_names_another_uuid_is_refused(change: str) -> None:
+def test_change_with_a_different_uuid_is_rejected(change: str) -> None:
     reborn = model.create_topic(EMPTY, topic(topic_uuid=OTHER_UUID))
     with pytest.raises(TopicReplaced):
         CHANGES[change](model.set_online(reborn, "t", OTHER_UUID))
 
 
-def test_removing_another_uuid_removes_nothing() -> None:
+def test_removal_with_a_different_uuid_does_nothing() -> None:
     reborn = model.create_topic(EMPTY, topic(topic_uuid=OTHER_UUID))
     assert CHANGES["remove"](reborn) is reborn
 
 
-def test_an_empty_uuid_means_whatever_has_the_name() -> None:
+def test_empty_uuid_matches_any_topic_with_the_name() -> None:
     assert model.alter_topic(ONLINE, "t", b"", {"a": "1"}).topics["t"].config == {"a": "1"}
 
 
-def test_the_same_request_creates_once_and_another_is_refused() -> None:
+def test_create_is_idempotent_only_for_the_same_request_id() -> None:
     again = model.create_topic(ONLINE, topic(topic_uuid=OTHER_UUID))
     assert again is ONLINE
     assert again.topics["t"].topic_uuid == UUID
@@ -112,7 +112,7 @@ def test_the_same_request_creates_once_and_another_is_refused() -> None:
 @pytest.mark.parametrize(
     ("first", "second"), [("a.b", "a_b"), ("Orders", "orders"), ("A.b", "a_B")]
 )
-def test_names_that_collide_are_refused(first: str, second: str) -> None:
+def test_colliding_names_are_rejected(first: str, second: str) -> None:
     state = model.create_topic(EMPTY, topic(first))
     with pytest.raises(TopicExists, match="collides"):
         model.create_topic(state, topic(second))
@@ -137,24 +137,24 @@ def test_names_that_collide_are_refused(first: str, second: str) -> None:
         "\ud800",
     ],
 )
-def test_what_is_no_topic_name_is_refused(name: str) -> None:
+def test_invalid_topic_name_is_rejected(name: str) -> None:
     with pytest.raises(BadTopicName):
         model.create_topic(EMPTY, topic(name))
 
 
 @pytest.mark.parametrize("name", ["a", "a" * 249, "A.b_c-9", "...", "-", "__groups"])
-def test_what_is_a_topic_name(name: str) -> None:
+def test_valid_topic_name_is_accepted(name: str) -> None:
     assert name in model.create_topic(EMPTY, topic(name)).topics
 
 
-def test_a_topic_without_partitions_is_refused() -> None:
+def test_topic_without_partitions_is_rejected() -> None:
     with pytest.raises(BadPartitionCount):
         model.create_topic(EMPTY, topic(partitions=()))
     with pytest.raises(BadPartitionCount, match="has 2 partitions"):
         model.add_partitions(ONLINE, "t", UUID, [], first=2)
 
 
-def test_settings_are_set_and_taken_back() -> None:
+def test_settings_can_be_set_and_removed() -> None:
     state = model.alter_topic(ONLINE, "t", UUID, {"a": "1", "b": "2"})
     state = model.alter_topic(state, "t", UUID, {"a": None, "b": "3", "missing": None})
     assert state.topics["t"].config == {"b": "3"}
@@ -169,12 +169,12 @@ def test_added_partitions_are_creating_until_the_topic_is_set_online() -> None:
     assert state.topics["t"].partitions[2].generation == 4
 
 
-def test_internal_topics_are_known_by_their_name() -> None:
+def test_internal_topics_are_recognized_by_name() -> None:
     assert topic("__groups").is_internal
     assert not topic("_groups").is_internal
 
 
-def test_a_removed_topic_is_remembered_until_nobody_holds_it() -> None:
+def test_tombstone_remains_until_all_brokers_confirm() -> None:
     state = model.create_topic(RegistryState(), topic())
     uuid = state.topics["t"].topic_uuid
     state = model.remove_topic(state, "t", uuid, pending=(3, 1))
@@ -191,13 +191,13 @@ def test_a_removed_topic_is_remembered_until_nobody_holds_it() -> None:
     assert model.confirm_deleted(state, uuid, [1]) is state
 
 
-def test_a_topic_that_nobody_holds_leaves_nothing_behind() -> None:
+def test_removal_without_pending_brokers_leaves_no_tombstone() -> None:
     state = model.create_topic(RegistryState(), topic())
     state = model.remove_topic(state, "t", state.topics["t"].topic_uuid)
     assert state.deleted == {}
 
 
-def test_a_topic_carries_the_version_that_changed_it_last() -> None:
+def test_topic_records_the_version_of_its_last_change() -> None:
     state = model.create_topic(RegistryState(version=7), topic("a"))
     state = model.create_topic(state, topic("b"))
     assert (state.topics["a"].version, state.topics["b"].version) == (8, 9)
@@ -205,7 +205,7 @@ def test_a_topic_carries_the_version_that_changed_it_last() -> None:
     assert (state.topics["a"].version, state.topics["b"].version) == (10, 9)
 
 
-def test_holders_are_of_partitions_and_of_what_is_left_of_deleted_topics() -> None:
+def test_holders_include_replicas_and_pending_deletions() -> None:
     state = model.create_topic(
         RegistryState(), topic("a", partitions=(Assignment((1, 2)), Assignment((2,))))
     )
@@ -214,7 +214,7 @@ def test_holders_are_of_partitions_and_of_what_is_left_of_deleted_topics() -> No
     assert state.holders() == {1, 2, 9}
 
 
-def test_two_growths_from_the_same_size_are_one() -> None:
+def test_only_one_of_two_concurrent_partition_additions_applies() -> None:
     grown = model.add_partitions(ONLINE, "t", UUID, [Assignment((0,))] * 3, first=2)
-    with pytest.raises(BadPartitionCount, match="has 5 partitions now, it had 2"):
+    with pytest.raises(BadPartitionCount, match="now has 5 partitions, but had 2"):
         model.add_partitions(grown, "t", UUID, [Assignment((0,))] * 3, first=2)

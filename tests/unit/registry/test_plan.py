@@ -1,4 +1,4 @@
-"""Where a move is, as the assignments of the registry tell."""
+"""Tests for deriving a move's progress from the registry's assignments."""
 
 import msgspec
 import pytest
@@ -20,7 +20,7 @@ AWAY = Assignment((1, 2), 6, moving=Moving((1, 3), 1))
         (Assignment((1, 4), 7), MoveState.DROPPED),
     ],
 )
-def test_a_move_is_where_its_partition_is(row: Assignment, state: MoveState) -> None:
+def test_move_state_follows_the_partitions_assignment(row: Assignment, state: MoveState) -> None:
     topic = TopicInfo("t", UUID, TopicState.ONLINE, {}, (row,), 1)
     assert state_of(MOVE, RegistryState(topics={"t": topic})) is state
     for change in ({"topic_uuid": bytes([1]) * 16}, {"state": TopicState.DELETING}):

@@ -1,4 +1,4 @@
-"""The registry in a file: durable before it returns, cut anywhere, failed for good."""
+"""Tests for the file-based registry: durability, crashes and write errors."""
 
 import errno
 import random
@@ -47,7 +47,7 @@ def test_a_new_directory_has_no_topics_and_one_broker(disk: SimulatedDisk) -> No
     assert registry.membership().controller_id == 7
 
 
-def test_a_lost_file_is_damage_and_not_an_empty_directory(disk: SimulatedDisk) -> None:
+def test_missing_registry_file_is_reported_as_damage(disk: SimulatedDisk) -> None:
     opened(disk)
     root = disk.directory()
     root.make_directory("orders-0")
@@ -61,7 +61,7 @@ def test_a_lost_file_is_damage_and_not_an_empty_directory(disk: SimulatedDisk) -
         opened(disk)
 
 
-def test_a_first_start_cut_anywhere_is_no_loss() -> None:
+def test_crash_during_the_first_start_is_not_reported_as_damage() -> None:
     call_number = 1
     while True:
         disk = SimulatedDisk()
@@ -99,7 +99,7 @@ def test_every_change_is_durable_when_it_returns(disk: SimulatedDisk) -> None:
         assert after_power_cut(disk) == registry.view()
 
 
-def test_a_repeated_request_gives_the_first_topic_and_writes_nothing(disk: SimulatedDisk) -> None:
+def test_repeated_request_returns_the_existing_topic_without_writing(disk: SimulatedDisk) -> None:
     registry = opened(disk)
     first = registry.create_topic(topic("a"))
     registry.set_online("a", UUID)
@@ -107,7 +107,7 @@ def test_a_repeated_request_gives_the_first_topic_and_writes_nothing(disk: Simul
     assert registry.create_topic(topic("a")).topic_uuid == first.topic_uuid
 
 
-def test_a_refused_change_changes_nothing(disk: SimulatedDisk) -> None:
+def test_rejected_change_has_no_effect(disk: SimulatedDisk) -> None:
     registry = opened(disk)
     registry.create_topic(topic("a.b"))
     before = registry.view()
@@ -139,7 +139,7 @@ def test_a_crash_at_any_call_leaves_the_old_or_the_new_state() -> None:
     assert call_number > 4
 
 
-def test_a_full_disk_refuses_the_change_and_the_next_may_succeed(disk: SimulatedDisk) -> None:
+def test_full_disk_fails_one_change_but_not_later_ones(disk: SimulatedDisk) -> None:
     registry = opened(disk)
     disk.fail(Call.WRITE, code=errno.ENOSPC)
     with pytest.raises(DiskFull):
@@ -149,22 +149,22 @@ def test_a_full_disk_refuses_the_change_and_the_next_may_succeed(disk: Simulated
     assert set(after_power_cut(disk).topics) == {"a"}
 
 
-def test_after_a_failed_flush_no_change_is_tried(disk: SimulatedDisk) -> None:
+def test_changes_are_rejected_after_a_failed_flush(disk: SimulatedDisk) -> None:
     registry = opened(disk)
     disk.fail(Call.SYNC)
     with pytest.raises(LogDirFailed):
         registry.create_topic(topic("a"))
     assert registry.view().topics == {}
-    with pytest.raises(LogDirFailed, match="closed since"):
+    with pytest.raises(LogDirFailed, match="closed after a write error"):
         registry.create_topic(topic("b"))
 
 
-def test_one_damaged_copy_is_written_again_and_two_are_refused(disk: SimulatedDisk) -> None:
+def test_one_damaged_copy_is_repaired_and_two_are_an_error(disk: SimulatedDisk) -> None:
     opened(disk).create_topic(topic("a"))
     other_copy = disk.directory().open(FILE_NAME).size_bytes() // 2
     disk.damage(FILE_NAME, 40, b"\x00")
     assert set(opened(disk).view().topics) == {"a"}
-    # Written again by that start: the other copy may go now.
+    # Opening repaired the first copy, so the second can now be damaged.
     disk.damage(FILE_NAME, other_copy + 40, b"\x00")
     assert set(opened(disk).view().topics) == {"a"}
     disk.damage(FILE_NAME, 40, b"\x00")
@@ -173,7 +173,7 @@ def test_one_damaged_copy_is_written_again_and_two_are_refused(disk: SimulatedDi
         opened(disk)
 
 
-def test_a_change_during_another_waits_for_it(
+def test_concurrent_changes_are_serialized(
     disk: SimulatedDisk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     registry = opened(disk)
@@ -183,7 +183,7 @@ def test_a_change_during_another_waits_for_it(
     def keep_while_another_tries(state: RegistryState) -> None:
         monkeypatch.undo()
         second.start()
-        second.join(0.1)  # it cannot end: the first has not returned
+        second.join(0.1)  # blocked until the first change returns
         keep(state)
 
     monkeypatch.setattr(registry, "_keep", keep_while_another_tries)

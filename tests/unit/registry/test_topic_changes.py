@@ -1,4 +1,4 @@
-"""Changes of topics over any state: what they give back, and a topic that went meanwhile."""
+"""Tests for the return values of the shared topic-changing methods."""
 
 import pytest
 
@@ -13,7 +13,7 @@ ORDERS = TopicInfo("orders", UUID, TopicState.CREATING, {}, (HERE,), 1, b"reques
 
 
 class InMemory(TopicChanges):
-    """Keeps the state in memory; somebody else may delete `orders` right behind a change."""
+    """An in-memory registry that can simulate deleting `orders` right after a change."""
 
     def __init__(self) -> None:
         self.state = RegistryState()
@@ -26,7 +26,7 @@ class InMemory(TopicChanges):
         return self.state
 
 
-def test_a_life_of_a_topic_gives_back_the_topic_as_it_then_is() -> None:
+def test_each_change_returns_the_updated_topic() -> None:
     registry = InMemory()
     assert registry.create_topic(ORDERS).state is TopicState.CREATING
     assert registry.set_online("orders", UUID).state is TopicState.ONLINE
@@ -44,9 +44,9 @@ def test_a_life_of_a_topic_gives_back_the_topic_as_it_then_is() -> None:
     assert not registry.state.deleted
 
 
-def test_a_topic_that_was_deleted_behind_the_change_is_missing() -> None:
+def test_topic_deleted_right_after_a_change_is_reported_missing() -> None:
     registry = InMemory()
     registry.create_topic(ORDERS)
     registry.is_deleted_behind = True
-    with pytest.raises(TopicMissing, match="'orders' was deleted since"):
+    with pytest.raises(TopicMissing, match="'orders' was deleted concurrently"):
         registry.set_online("orders", UUID)

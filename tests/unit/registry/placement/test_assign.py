@@ -1,4 +1,4 @@
-"""Placement: the ring's order, what racks and bounds change of it, refusals."""
+"""Tests for assigning new partitions: ring order, racks, load bounds and errors."""
 
 import pytest
 
@@ -9,7 +9,7 @@ from ringlog.registry.placement.ring import broker_ring
 from tests.unit.registry.placement_world import broker, brokers_in, leaders_of, load_of
 
 
-def test_a_lone_partition_lies_on_the_first_brokers_clockwise() -> None:
+def test_single_partition_uses_the_first_brokers_clockwise() -> None:
     ring = broker_ring(tuple((number, 1) for number in range(6)))
     for name in ("a", "b", "orders", "x.y_z"):
         (placed,) = place(name, 1, 3, [broker(number) for number in range(6)])
@@ -17,7 +17,7 @@ def test_a_lone_partition_lies_on_the_first_brokers_clockwise() -> None:
         assert (placed.generation, placed.creating) == (0, False)
 
 
-def test_racks_that_hold_one_are_skipped() -> None:
+def test_racks_that_already_have_a_replica_are_skipped() -> None:
     ring = broker_ring(tuple((number, 1) for number in range(6)))
     for name in map(str, range(40)):
         (placed,) = place(name, 1, 2, brokers_in("aaabbb"))
@@ -32,42 +32,42 @@ def test_bounds_hold_for_replicas_and_leaders() -> None:
     assert max(leaders_of(rows).values()) <= 13  # 1.25 x 10, rounded up
 
 
-def test_a_weight_counts() -> None:
+def test_assignment_respects_weights() -> None:
     rows = [one.replicas for one in place("t", 90, 1, brokers_in("abc", (1, 1, 7)))]
     assert load_of(rows)[2] > 60
     assert max(load_of(rows)[0], load_of(rows)[1]) <= 13
 
 
-def test_the_order_of_brokers_means_nothing() -> None:
+def test_assignment_is_independent_of_broker_order() -> None:
     brokers = brokers_in("aabbccd", (1, 2, 3))
     assert place("t", 50, 3, brokers) == place("t", 50, 3, brokers[::-1])
 
 
-def test_added_partitions_go_where_the_others_are_not() -> None:
+def test_added_partitions_go_to_less_loaded_brokers() -> None:
     existing = [Assignment((0, 1))] * 10
     rows = [one.replicas for one in place("t", 10, 2, brokers_in("abcd"), existing)]
-    # 20 partitions, 40 replicas: 13 at most, of which 0 and 1 hold 10 each.
+    # With 20 partitions and 40 replicas the bound is 13. Brokers 0 and 1 already have 10 each.
     assert load_of(rows)[0] <= 3
     assert load_of(rows)[1] <= 3
-    assert leaders_of(rows)[0] == 0  # it leads 10, more than 1.25 x 5
+    assert leaders_of(rows)[0] == 0  # it already leads 10, more than 1.25 x 5
 
 
-def test_a_broker_that_has_room_to_lead_but_none_for_a_replica_is_passed_over() -> None:
+def test_broker_at_its_replica_bound_is_not_chosen_as_leader() -> None:
     existing = [Assignment((0, 1))] * 10
     rows = [one.replicas for one in place("t", 4, 2, brokers_in("abcd"), existing)]
-    # 28 replicas: 9 at most, 1 holds 10; it leads none of 14 partitions, of which it may lead 5.
+    # Broker 1 has 10 of 28 replicas, over its bound of 9, but could lead 5 of the 14 partitions.
     assert load_of(rows)[1] == 0
 
 
-def test_added_partitions_are_numbered_on() -> None:
+def test_added_partitions_continue_the_numbering() -> None:
     brokers = [broker(number) for number in range(5)]
     ring = broker_ring(tuple((number, 1) for number in range(5)))
     (added,) = place("t", 1, 1, brokers, [Assignment((9,))] * 3)
     assert added.replicas[0] == ring.owner("t-3")
 
 
-def test_where_no_rack_allows_the_bound_the_racks_win() -> None:
-    # Rack b has one broker, which holds far too much already; each row needs it all the same.
+def test_rack_rule_takes_priority_over_load_bounds() -> None:
+    # Rack b's only broker is already overloaded, but every partition needs a replica there.
     existing = [Assignment((2,))] * 30
     rows = [one.replicas for one in place("t", 4, 2, brokers_in("aab"), existing)]
     assert all(2 in row for row in rows)
@@ -79,17 +79,17 @@ def test_where_no_rack_allows_the_bound_the_racks_win() -> None:
     [
         (0, 1, BadPartitionCount, "0 partitions"),
         (1, 0, BadReplicationFactor, "0 replicas"),
-        (1, 4, BadReplicationFactor, "4 replicas were asked for topic 't', and 3 brokers"),
+        (1, 4, BadReplicationFactor, "topic 't' needs 4 brokers, .* registered brokers is 3"),
     ],
 )
-def test_what_cannot_be_is_refused(
+def test_invalid_partition_count_or_replication_factor_is_rejected(
     partitions: int, factor: int, error: type[Exception], says: str
 ) -> None:
     with pytest.raises(error, match=says):
         place("t", partitions, factor, brokers_in("abc"))
 
 
-def test_directories_are_named_in_the_order_of_the_replicas() -> None:
+def test_directories_are_in_replica_order() -> None:
     brokers = [BrokerInfo(number, "h:1", directory_id=f"d{number}") for number in (1, 2, 3)]
     rows = [Assignment((3, 1), 7, creating=True), Assignment((2,))]
     assert with_directories(rows, brokers) == (
@@ -99,14 +99,14 @@ def test_directories_are_named_in_the_order_of_the_replicas() -> None:
 
 
 @pytest.mark.parametrize(("first", "second"), [("same", "same"), ("", "d2"), ("d1", "")])
-def test_several_replicas_without_a_directory_each_are_refused(first: str, second: str) -> None:
+def test_replicas_without_distinct_directories_are_rejected(first: str, second: str) -> None:
     brokers = [BrokerInfo(n, "h:1", directory_id=d) for n, d in ((1, first), (2, second))]
-    with pytest.raises(BadReplicationFactor, match="a data directory of its own") as caught:
+    with pytest.raises(BadReplicationFactor, match="its own data directory") as caught:
         with_directories([Assignment((1,)), Assignment((1, 2))], brokers)
     assert "--data-dir" in caught.value.hint
 
 
-def test_the_only_replica_may_have_a_directory_that_is_not_known() -> None:
+def test_sole_replica_may_have_an_unknown_directory() -> None:
     brokers = [BrokerInfo(1, "h:1")]
     rows = [Assignment((1,)), Assignment((2,))]
     assert with_directories(rows, brokers) == tuple(rows)

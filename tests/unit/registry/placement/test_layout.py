@@ -1,4 +1,4 @@
-"""The working copy of a plan: counts that follow the rows, members that are gone, moves."""
+"""Tests for the planner's working copy of the replica assignments."""
 
 from ringlog.registry.model import TopicState
 from ringlog.registry.placement.layout import Layout, fullness, with_weight, without
@@ -8,7 +8,7 @@ from tests.unit.registry.placement_world import broker, brokers_in, state_of, to
 STATE = state_of(topic_of("b", [(0, 1), (1, 2)]), topic_of("a", [(2,)]))
 
 
-def test_counts_follow_the_rows() -> None:
+def test_counts_are_updated_when_a_row_changes() -> None:
     layout = Layout(STATE, brokers_in("abcd"))
     first, second = layout.topics
     assert [first.topic.name, second.topic.name] == ["a", "b"]
@@ -20,7 +20,7 @@ def test_counts_follow_the_rows() -> None:
     assert (layout.replicas, second.replicas) == (5, 4)
 
 
-def test_only_rows_that_differ_move_and_name_what_they_start_from() -> None:
+def test_only_changed_rows_become_moves_and_record_their_origin() -> None:
     layout = Layout(STATE, brokers_in("abcd"))
     assert layout.moves() == ()
     layout.set_row(layout.topics[1], 1, [1, 3])
@@ -37,7 +37,7 @@ def test_topics_that_are_being_deleted_are_left_out() -> None:
     assert (layout.load, layout.replicas) == ({1: 1}, 1)
 
 
-def test_who_holds_replicas_and_is_not_registered_is_a_member() -> None:
+def test_unregistered_broker_with_replicas_is_a_member() -> None:
     layout = Layout(STATE, [broker(0, "a", 5), broker(9, "b")])
     assert [(one.broker_id, one.weight) for one in layout.members] == [
         (0, 5),
@@ -49,19 +49,19 @@ def test_who_holds_replicas_and_is_not_registered_is_a_member() -> None:
     assert len({layout.rack(one.broker_id) for one in layout.members}) == 4
 
 
-def test_replicas_of_a_row_in_a_rack_are_counted_without_one() -> None:
+def test_rack_count_excludes_the_given_broker() -> None:
     layout = Layout(state_of(topic_of("t", [(0, 1, 2)])), brokers_in("aaba"))
     assert layout.in_rack_of([0, 1, 2], 3, without=0) == 1
     assert layout.in_rack_of([0, 1, 2], 3, without=2) == 2
 
 
-def test_members_with_other_weights_or_one_less() -> None:
+def test_members_can_be_reweighted_or_removed() -> None:
     members = (Member(0, "a", 1), Member(1, "b", 2))
     assert without(members, 0) == (Member(1, "b", 2),)
     assert with_weight(members, 1, 7) == (Member(0, "a", 1), Member(1, "b", 7))
 
 
-def test_least_loaded_first_in_the_topic_then_overall_then_by_id() -> None:
+def test_brokers_sort_by_topic_load_then_total_load_then_id() -> None:
     members = (Member(0, "a", 1), Member(1, "b", 2), Member(2, "c", 1), Member(3, "d", 1))
     keys = fullness(members, {0: 2, 1: 2, 2: 1, 3: 1}, {1: 10, 2: 4, 3: 5})
     assert sorted(keys, key=keys.__getitem__) == [2, 1, 3, 0]

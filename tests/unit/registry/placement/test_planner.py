@@ -1,4 +1,4 @@
-"""Plans as a whole: their fields, what is refused and why, and when they no longer fit."""
+"""Tests for reassignment plans: their contents, rejections and staleness checks."""
 
 from collections.abc import Sequence
 
@@ -40,7 +40,7 @@ def plan(
     return make_plan(kind, broker_id, by, weight, state, brokers, "c0ffee", 123)
 
 
-def test_a_plan_says_what_it_is_and_was_made_from() -> None:
+def test_plan_records_its_kind_and_source_version() -> None:
     made = plan(REPLACE, 1, FOUR, by=3, weight=9)
     assert (made.plan_id, made.created_ms, made.registry_version) == ("c0ffee", 123, 7)
     assert (made.kind, made.broker_id, made.by_broker_id, made.weight) == (REPLACE, 1, 3, 0)
@@ -56,7 +56,7 @@ def test_the_same_input_gives_the_same_plan() -> None:
     assert plan(DECOMMISSION, 1, FOUR) == plan(DECOMMISSION, 1, FOUR[::-1])
 
 
-def test_a_join_moves_the_share_to_the_newcomer() -> None:
+def test_join_moves_a_fair_share_to_the_new_broker() -> None:
     made = plan(JOIN, 3, FOUR)
     assert len(moved(made)) == 6
     assert {come for *_, come in moved(made)} == {3}
@@ -71,7 +71,7 @@ def test_a_join_moves_the_share_to_the_newcomer() -> None:
         ("aabc", [(0,)] * 4, {2: 4, 3: 4}),
     ],
 )
-def test_a_join_gives_the_clusters_own_topics_the_replicas_they_miss(
+def test_join_adds_missing_replicas_to_internal_topics(
     racks: str, rows: list[tuple[int, ...]], expected: dict[int, int]
 ) -> None:
     state = state_of(topic_of("__groups", rows), topic_of("t", rows))
@@ -82,34 +82,34 @@ def test_a_join_gives_the_clusters_own_topics_the_replicas_they_miss(
     assert {len(row) for row in rows_of(after)["t"]} == {len(rows[0])}
 
 
-def test_a_second_join_fills_up_what_the_first_left() -> None:
+def test_second_join_tops_up_the_brokers_share() -> None:
     more = state_of(topic_of("t", ROWS), topic_of("u", [(3, 0), (3, 1)]))
-    assert len(moved(plan(JOIN, 3, FOUR, state=more))) == 5  # 28 / 4, of which it holds 2
+    assert len(moved(plan(JOIN, 3, FOUR, state=more))) == 5  # its share is 28 / 4, and it has 2
 
 
-def test_a_decommission_moves_what_was_held() -> None:
+def test_decommission_moves_exactly_the_brokers_replicas() -> None:
     made = plan(DECOMMISSION, 1, FOUR)
     assert len(moved(made)) == 8
     assert load_of(rows_of(applied(made, STATE))["t"])[1] == 0
 
 
-def test_a_broker_that_is_gone_can_be_decommissioned_and_replaced() -> None:
+def test_dead_broker_can_be_decommissioned_or_replaced() -> None:
     left = [one for one in FOUR if one.broker_id != 1]
     assert len(moved(plan(DECOMMISSION, 1, left))) == 8
     assert len(moved(plan(REPLACE, 1, left, by=3))) == 8
 
 
-def test_a_replacement_takes_the_same_places() -> None:
+def test_replacement_keeps_positions_in_replica_lists() -> None:
     rows = rows_of(applied(plan(REPLACE, 1, FOUR, by=3), STATE))["t"]
     assert rows == [(0, 3), (3, 2), (2, 0)] * 4
 
 
-def test_a_replacement_asks_nothing_of_topics_that_the_old_broker_does_not_hold() -> None:
+def test_replacement_ignores_topics_that_are_not_on_the_old_broker() -> None:
     state = state_of(topic_of("t", [(0,)]), topic_of("u", [(1,)] * 9))
     assert len(moved(plan(REPLACE, 0, THREE, by=1, state=state))) == 1
 
 
-def test_a_replacement_in_a_rack_that_was_shared_before_is_no_loss() -> None:
+def test_replacement_may_share_a_rack_if_the_old_broker_did() -> None:
     made = plan(REPLACE, 0, brokers_in("aaba"), by=3, state=state_of(topic_of("t", [(0, 1)])))
     assert [move.after for move in made.moves] == [(3, 1)]
 
@@ -121,14 +121,14 @@ def test_topics_that_are_being_deleted_do_not_move() -> None:
     assert made.replicas == 24
 
 
-def test_a_heavier_broker_gets_the_difference() -> None:
+def test_weight_increase_moves_the_difference_to_the_broker() -> None:
     state = state_of(topic_of("t", [(0,), (1,), (2,)] * 20))
     made = plan(WEIGHT, 2, THREE, weight=2, state=state)
     assert len(moved(made)) == 10  # from 20 of 60 to 30
     assert {come for *_, come in moved(made)} == {2}
 
 
-def test_a_lighter_broker_gives_the_difference() -> None:
+def test_weight_decrease_moves_the_difference_off_the_broker() -> None:
     state = state_of(topic_of("t", [(0,), (1,), (2,), (2,)] * 15))
     made = plan(WEIGHT, 2, brokers_in("abc", (1, 1, 2)), weight=1, state=state)
     assert len(moved(made)) == 10
@@ -149,25 +149,25 @@ BUSY = state_of(topic_of("t", [(0,), (0,), (0,), (0,), (1,), (1,), (1,), (1,)]))
         (DECOMMISSION, 9, {}, "broker 9 is unknown", "cluster brokers"),
         (DECOMMISSION, 2, {"state": ROOMY}, "broker 2 holds no replicas", "stopped"),
         (DECOMMISSION, 0, {"brokers": [broker(0)], "state": state_of(topic_of("t", [(0,)]))},
-         "broker 0 is the last one", "start another"),
+         "broker 0 cannot be decommissioned: no other broker", "start another"),
         (DECOMMISSION, 0, {"brokers": brokers_in("ab"), "state": ROOMY},
-         "t-0 has 2 replicas, and without broker 0 no registered broker is left", "start another"),
+         "t-0 has 2 replicas, and every registered broker other than", "start another"),
         (REPLACE, 1, {"by": 1}, "cannot replace itself", "no plan"),
         (REPLACE, 1, {"by": 9}, "broker 9 is not registered", "start it"),
         (REPLACE, 9, {"by": 1}, "broker 9 is unknown", "cluster brokers"),
         (REPLACE, 2, {"by": 1, "state": ROOMY}, "broker 2 holds no replicas", "nothing"),
-        (REPLACE, 1, {"by": 0}, "broker 0 holds a replica of t-0 already", "--broker 1"),
+        (REPLACE, 1, {"by": 0}, "brokers 0 and 1 both already hold a replica of t-0", "--broker 1"),
         (REPLACE, 0, {"by": 3, "brokers": SAME_RACK, "state": ROOMY},
-         "broker 3 is in rack 'b', where another replica of t-0 is", "--broker 0"),
+         "broker 3 is in rack 'b', which already has a replica of t-0", "--broker 0"),
         (REPLACE, 0, {"by": 1, "state": BUSY},
-         "broker 1 would hold 8 replicas of topic 't'; the most for it is 5", "--broker 0"),
+         "broker 1 would hold 8 replicas of topic 't'; its limit is 5", "--broker 0"),
         (WEIGHT, 9, {"weight": 2}, "broker 9 is not registered", "start it"),
-        (WEIGHT, 1, {"weight": 0}, "a broker's weight is 1 to 100, not 0", "--broker 1"),
-        (WEIGHT, 1, {"weight": 101}, "a broker's weight is 1 to 100, not 101", "relative"),
-        (WEIGHT, 1, {"weight": 1}, "with weight 1 instead of 1 none", "settings"),
+        (WEIGHT, 1, {"weight": 0}, "a broker's weight must be from 1 to 100, not 0", "--broker 1"),
+        (WEIGHT, 1, {"weight": 101}, "weight must be from 1 to 100, not 101", "relative"),
+        (WEIGHT, 1, {"weight": 1}, "none would move with weight 1 instead of 1", "settings"),
     ],
 )  # fmt: skip
-def test_refusals_name_cause_and_next_step(
+def test_rejection_gives_a_cause_and_a_hint(
     kind: PlanKind, broker_id: int, changes: dict[str, object], says: str, hint: str
 ) -> None:
     given = {"brokers": THREE, **changes}
@@ -177,7 +177,7 @@ def test_refusals_name_cause_and_next_step(
     assert hint in refused.value.hint
 
 
-def test_a_plan_fits_until_an_assignment_that_it_names_changes() -> None:
+def test_plan_is_valid_until_one_of_its_assignments_changes() -> None:
     made = plan(DECOMMISSION, 1, FOUR)
     check_fits(made, STATE)
     check_fits(made, model.alter_topic(STATE, "t", b"", {"a": "1"}))
@@ -186,7 +186,7 @@ def test_a_plan_fits_until_an_assignment_that_it_names_changes() -> None:
         check_fits(made, applied(made, STATE))
 
 
-def test_a_generation_alone_makes_a_plan_stale() -> None:
+def test_generation_change_alone_makes_a_plan_stale() -> None:
     made = plan(DECOMMISSION, 1, FOUR)
     topic = STATE.topics["t"]
     newer = [msgspec.structs.replace(row, generation=4) for row in topic.partitions]
@@ -194,7 +194,7 @@ def test_a_generation_alone_makes_a_plan_stale() -> None:
         check_fits(made, state_of(msgspec.structs.replace(topic, partitions=tuple(newer))))
 
 
-def test_a_topic_that_is_gone_or_made_again_makes_a_plan_stale() -> None:
+def test_deleted_or_recreated_topic_makes_a_plan_stale() -> None:
     made = plan(DECOMMISSION, 1, FOUR)
     again = msgspec.structs.replace(STATE.topics["t"], topic_uuid=b"n" * 16)
     for state in (RegistryState(), state_of(again)):
@@ -202,4 +202,4 @@ def test_a_topic_that_is_gone_or_made_again_makes_a_plan_stale() -> None:
             check_fits(made, state)
     with pytest.raises(PlanStale, match="being deleted") as stale:
         check_fits(made, model.mark_deleting(STATE, "t", b""))
-    assert stale.value.hint == "make the plan again"
+    assert stale.value.hint == "create a new plan"

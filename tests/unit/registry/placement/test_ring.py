@@ -1,4 +1,4 @@
-"""The ring: hash, order of points, wrap, walk, and what a new owner takes over."""
+"""Tests for the consistent hash ring."""
 
 import itertools
 import random
@@ -15,7 +15,7 @@ def test_a_point_is_the_first_eight_digits_of_md5() -> None:
     assert point_of("abc") == 0x90015098
 
 
-def test_an_empty_ring_owns_nothing() -> None:
+def test_empty_ring_has_no_owner() -> None:
     empty: Ring[int] = Ring([])
     assert empty.owner("key") is None
     assert list(empty.walk("key")) == []
@@ -27,7 +27,7 @@ def test_a_key_belongs_to_the_point_at_or_after_it() -> None:
     assert ring.owner("other") == "another"
 
 
-def test_past_the_last_point_comes_the_first() -> None:
+def test_lookup_wraps_around_after_the_last_point() -> None:
     labels = sorted((f"{number}" for number in range(50)), key=point_of)
     ring = Ring((label, label) for label in labels)
     beyond = next(key for key in KEYS if point_of(key) > point_of(labels[-1]))
@@ -35,7 +35,7 @@ def test_past_the_last_point_comes_the_first() -> None:
     assert list(ring.walk(beyond)) == labels
 
 
-def test_owners_are_met_clockwise_each_once_from_the_key_on() -> None:
+def test_walk_yields_each_owner_once_in_clockwise_order() -> None:
     labels = sorted((f"{number}" for number in range(8)), key=point_of)
     ring = Ring((label, int(label) % 3) for label in labels)
     for place, label in enumerate(labels):
@@ -43,7 +43,7 @@ def test_owners_are_met_clockwise_each_once_from_the_key_on() -> None:
         assert list(ring.walk(label)) == list(dict.fromkeys(clockwise))
 
 
-def test_the_order_of_labels_means_nothing() -> None:
+def test_ring_is_independent_of_label_order() -> None:
     labels = [(f"{number}", number) for number in range(100)]
     shuffled = list(labels)
     random.Random(5).shuffle(shuffled)
@@ -51,8 +51,8 @@ def test_the_order_of_labels_means_nothing() -> None:
     assert [one.owner(key) for key in KEYS] == [other.owner(key) for key in KEYS]
 
 
-def test_points_that_fall_together_are_ordered_by_label() -> None:
-    # Two texts with the same first eight digits, found by trying.
+def test_colliding_points_are_ordered_by_label() -> None:
+    # Two strings whose hashes share the first eight digits, found by brute force.
     seen: dict[int, str] = {}
     numbers = map(str, itertools.count())
     text = next(text for text in numbers if seen.setdefault(point_of(text), text) != text)
@@ -62,7 +62,7 @@ def test_points_that_fall_together_are_ordered_by_label() -> None:
         assert list(Ring((label, label) for label in order).walk(pair[1])) == pair
 
 
-def test_a_weight_multiplies_the_points() -> None:
+def test_weight_multiplies_the_number_of_points() -> None:
     owners = [broker_ring(((1, 1), (2, 3))).owner(key) for key in KEYS]
     assert 0.6 < owners.count(2) / len(KEYS) < 0.9
     assert VNODES == 128

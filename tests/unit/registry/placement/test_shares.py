@@ -1,4 +1,4 @@
-"""Shares and bounds: by weight, and what racks and single replicas change of that."""
+"""Tests for replica shares and bounds with weights and racks."""
 
 from fractions import Fraction
 
@@ -16,15 +16,15 @@ HALF, THIRD = Fraction(1, 2), Fraction(1, 3)
         ("abc", (), 1, [THIRD, THIRD, THIRD]),
         ("abc", (), 3, [1, 1, 1]),
         ("abcd", (1, 1, 1, 3), 1, [Fraction(1, 6), Fraction(1, 6), Fraction(1, 6), HALF]),
-        # A broker holds one replica of a partition, however heavy it is; the rest is shared.
+        # A broker has at most one replica whatever its weight, and the others share the rest.
         ("abc", (1, 1, 98), 2, [HALF, HALF, 1]),
-        # So does a rack, and its brokers share that one.
+        # A rack also has at most one replica, which its brokers share.
         ("aab", (1, 1, 1), 2, [HALF, HALF, 1]),
         ("aab", (1, 3, 1), 2, [Fraction(1, 4), Fraction(3, 4), 1]),
-        # Fewer racks than replicas: each has one, and those with a broker left share the third.
+        # With too few racks, each gets one replica, and racks with a free broker share the third.
         ("aabb", (), 3, [Fraction(3, 4)] * 4),
         ("aaab", (), 3, [Fraction(2, 3)] * 3 + [1]),
-        # More replicas than brokers cannot be: as many as there are brokers.
+        # The number of replicas is capped at the number of brokers.
         ("ab", (), 5, [1, 1]),
     ],
 )
@@ -35,7 +35,7 @@ def test_shares_of_one_partition(
     assert list(replica_shares(members, factor).values()) == expected
 
 
-def test_an_unknown_rack_is_a_rack_of_its_own() -> None:
+def test_broker_without_a_rack_gets_its_own() -> None:
     members = members_of([broker(5), broker(2), broker(9, "a")])
     assert [member.broker_id for member in members] == [2, 5, 9]
     assert len({member.rack for member in members}) == 3
@@ -58,12 +58,12 @@ def test_a_bound_is_five_quarters_of_the_share_rounded_up(
     assert set(bounds.leaders.values()) == {leaders}
 
 
-def test_partitions_of_different_factors_add_up() -> None:
+def test_shares_add_up_across_replication_factors() -> None:
     bounds = load_bounds(members_of(brokers_in("abcd")), ((1, 8), (3, 8)))
     assert set(bounds.replicas.values()) == {10}  # 1.25 x (2 + 6)
     assert set(bounds.leaders.values()) == {5}
 
 
-def test_a_broker_registered_twice_is_our_bug() -> None:
+def test_duplicate_broker_id_fails_an_assertion() -> None:
     with pytest.raises(AssertionError, match="once"):
         members_of([broker(1), broker(1)])

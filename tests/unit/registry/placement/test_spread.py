@@ -1,4 +1,4 @@
-"""Chains of moves: room is made where it can be, and bounds widen only where it cannot."""
+"""Tests for bounded-load assignment with chains of moves."""
 
 from ringlog.registry.placement.shares import members_of
 from ringlog.registry.placement.spread import Followers, Leaders
@@ -12,13 +12,13 @@ def followers(
     return Followers(members, rows, load or {}, {one.broker_id: bound for one in members})
 
 
-def test_the_first_in_the_order_with_room_is_taken() -> None:
+def test_first_broker_below_its_bound_is_chosen() -> None:
     rows = [[0]]
     followers("abcd", rows, 1, {0: 1, 3: 1}).add(0, [3, 0, 2, 1])
     assert rows == [[0, 2]]
 
 
-def test_a_rack_that_holds_one_is_passed_over() -> None:
+def test_rack_that_already_has_a_replica_is_skipped() -> None:
     rows = [[0]]
     followers("aabb", rows, 9).add(0, [1, 3, 2])
     assert rows == [[0, 3]]
@@ -32,14 +32,14 @@ def test_with_fewer_racks_than_replicas_the_emptiest_rack_is_next() -> None:
     assert rows == [[0, 3, 1]]
 
 
-def test_a_broker_that_is_gone_takes_no_rack() -> None:
+def test_dead_broker_does_not_occupy_a_rack() -> None:
     rows = [[0, 77]]
     followers("aabb", rows, 9).add(0, [1, 2, 3])
     assert rows == [[0, 77, 2]]
 
 
-def test_a_chain_moves_what_was_given_and_keeps_racks() -> None:
-    # Broker 2 is full with row 0, which may go to 3 (another rack); row 1 may have only 2.
+def test_chain_of_moves_frees_a_slot_and_keeps_rack_spread() -> None:
+    # Row 0 fills broker 2 but can move to broker 3 in another rack. Row 1 can only use broker 2.
     members = members_of([broker(0, "a"), broker(1, "b"), broker(2, "c"), broker(3, "b")])
     rows = [[0], [1]]
     spread = Followers(members, rows, {0: 1, 1: 1}, {0: 1, 1: 1, 2: 1, 3: 1})
@@ -49,7 +49,7 @@ def test_a_chain_moves_what_was_given_and_keeps_racks() -> None:
     assert spread.load == {0: 1, 1: 1, 2: 1, 3: 1}
 
 
-def test_bounds_widen_only_when_no_chain_helps() -> None:
+def test_bounds_are_raised_only_when_no_chain_exists() -> None:
     rows = [[0], [0], [0]]
     spread = followers("ab", rows, 1, {0: 1})
     for row in range(3):
@@ -58,7 +58,7 @@ def test_bounds_widen_only_when_no_chain_helps() -> None:
     assert spread.load[1] == 3
 
 
-def test_widened_bounds_are_still_bounds() -> None:
+def test_raised_bounds_are_still_enforced() -> None:
     rows = [[0] for _ in range(6)]
     spread = followers("abb", rows, 1, {0: 1})
     for row in range(6):
@@ -75,7 +75,7 @@ def test_a_replica_may_move_within_its_rack() -> None:
     assert rows == [[0, 2], [2, 1]]
 
 
-def test_leaders_change_places_to_make_room() -> None:
+def test_leaders_are_reassigned_to_free_a_slot() -> None:
     leaders = Leaders([[0, 1], [0, 2]], {}, {0: 1, 1: 1, 2: 0})
     leaders.choose(0, [0, 1])
     leaders.choose(1, [0, 2])
@@ -83,7 +83,7 @@ def test_leaders_change_places_to_make_room() -> None:
     assert leaders.load == {0: 1, 1: 1, 2: 0}
 
 
-def test_leaders_over_all_bounds_are_still_chosen() -> None:
+def test_leader_is_chosen_even_if_all_brokers_are_over_their_bounds() -> None:
     leaders = Leaders([[0, 1]], {0: 4, 1: 4}, {0: 2, 1: 4})
     leaders.choose(0, [0, 1])
     assert leaders.chosen[0] in {0, 1}

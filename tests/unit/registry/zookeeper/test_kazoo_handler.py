@@ -1,4 +1,4 @@
-"""What kazoo is given: waits that need no descriptor, and a start that waits for some."""
+"""Tests for the kazoo handler when file descriptors run out or a wait is aborted."""
 
 import errno
 import os
@@ -28,18 +28,18 @@ assert handler.select([one, other], [], [], 30) == ([one], [], [])
 """
 
 
-def test_a_handler_that_was_made_needs_no_further_descriptor() -> None:
+def test_handler_needs_no_descriptors_after_construction() -> None:
     subprocess.run([sys.executable, "-c", WITHOUT_FILES], check=True, timeout=60)
 
 
-def test_no_wait_outlasts_giving_up() -> None:
+def test_abort_ends_every_wait() -> None:
     handler = Handler(NOWHERE)
     handler.give_up()
     with pytest.raises(OSError, match="being closed"):
         handler.select([handler.create_socket_pair()[0]], [], [], 30)
 
 
-def test_a_start_tries_for_descriptors_until_it_is_stopped_and_keeps_none(
+def test_startup_retries_for_descriptors_until_stopped_and_leaks_none(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     pair = mock.Mock(side_effect=OSError(errno.EMFILE, "Too many open files"))

@@ -1,4 +1,4 @@
-"""What a broker keeps of the cluster's registry: it comes back, or is refused by name."""
+"""Tests for the registry cache in `cluster.json`."""
 
 import msgspec
 import pytest
@@ -23,17 +23,17 @@ def directory() -> MemoryDirectory:
     return made
 
 
-def test_nothing_is_kept_in_a_new_directory(directory: MemoryDirectory) -> None:
+def test_new_directory_has_no_cache(directory: MemoryDirectory) -> None:
     assert Keeper(directory).load("c") is None
 
 
-def test_it_is_refused_in_another_cluster(directory: MemoryDirectory) -> None:
+def test_cache_from_another_cluster_is_rejected(directory: MemoryDirectory) -> None:
     Keeper(directory).keep(KEPT)
-    with pytest.raises(RegistryRefused, match="is of cluster c, this data directory of d"):
+    with pytest.raises(RegistryRefused, match=r"belongs to cluster c, but .* to cluster d"):
         Keeper(directory).load("d")
 
 
-def test_one_damaged_copy_is_mended_and_two_are_told(directory: MemoryDirectory) -> None:
+def test_one_damaged_copy_is_repaired_and_two_are_an_error(directory: MemoryDirectory) -> None:
     Keeper(directory).keep(KEPT)
     file = directory.open(FILE_NAME)
     whole = file.pread(file.size_bytes(), 0)
@@ -49,7 +49,7 @@ def test_one_damaged_copy_is_mended_and_two_are_told(directory: MemoryDirectory)
 
 
 class Counting(MemoryDirectory):
-    """A directory that counts replacements, and fails them when told to."""
+    """A directory that counts file replacements and can be made to fail them."""
 
     writes = 0
     error: Exception | None = None
@@ -61,7 +61,7 @@ class Counting(MemoryDirectory):
         super().rename(old, new)
 
 
-def test_what_is_kept_already_is_not_written_again() -> None:
+def test_unchanged_registry_is_not_rewritten() -> None:
     directory = Counting()
     directory.create()
     keeper = Keeper(directory)
@@ -74,7 +74,7 @@ def test_what_is_kept_already_is_not_written_again() -> None:
     assert directory.writes == 1
 
 
-def test_a_full_disk_may_be_tried_again_and_another_failure_not() -> None:
+def test_save_can_be_retried_only_after_a_full_disk() -> None:
     directory = Counting()
     directory.create()
     keeper = Keeper(directory)
@@ -93,7 +93,7 @@ def test_a_full_disk_may_be_tried_again_and_another_failure_not() -> None:
     assert keeper.failure is not None
 
 
-def test_a_newer_format_is_refused(directory: MemoryDirectory) -> None:
+def test_newer_format_is_rejected(directory: MemoryDirectory) -> None:
     write_state(directory, FILE_NAME, KEPT, format=2)
     with pytest.raises(Exception, match="newer ringlog"):
         Keeper(directory).load("c")

@@ -1,4 +1,4 @@
-"""Which brokers' nodes are read again: none too few, one where one will do."""
+"""Tests for choosing which broker znodes to reread after a change."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 from ringlog.registry.zookeeper.membership import Look, parse_ids, to_read
 
 
-def test_ids_are_plain_numbers() -> None:
+def test_only_plain_numbers_are_broker_ids() -> None:
     children = [
         "0",
         "7",
@@ -24,11 +24,11 @@ def test_ids_are_plain_numbers() -> None:
     assert parse_ids(children) == {0, 7, 12, 2147483647}
 
 
-def test_the_first_look_reads_all() -> None:
+def test_first_listing_reads_all_brokers() -> None:
     assert to_read(None, Look(frozenset({1, 2}), 2)) == {1, 2}
 
 
-def test_one_that_goes_costs_nothing_and_one_that_comes_one_read() -> None:
+def test_leaving_broker_needs_no_read_and_joining_broker_needs_one() -> None:
     before = Look(frozenset({1, 2, 3}), 3)
     assert to_read(before, Look(frozenset({1, 2}), 4)) == set()
     assert to_read(before, Look(frozenset({1, 2, 3, 4}), 4)) == {4}
@@ -36,14 +36,14 @@ def test_one_that_goes_costs_nothing_and_one_that_comes_one_read() -> None:
     assert to_read(before, before) == set()
 
 
-def test_one_that_came_back_between_two_looks_is_found() -> None:
+def test_broker_that_restarted_between_listings_is_reread() -> None:
     before = Look(frozenset({1, 2}), 2)
     assert to_read(before, Look(frozenset({1, 2}), 4)) == {1, 2}
 
 
 @given(st.lists(st.integers(0, 5)), st.lists(st.integers(0, 5)))
-def test_no_broker_that_is_new_or_anew_is_missed(first: list[int], then: list[int]) -> None:
-    """Each number is a broker that comes, or goes if it is there. A new life has a new number."""
+def test_no_new_or_restarted_broker_is_missed(first: list[int], then: list[int]) -> None:
+    """Each number toggles a broker's registration, and each registration gets a new serial."""
     lives: dict[int, int] = {}
     changes = 0
 

@@ -1,4 +1,4 @@
-"""Plans as znodes: they come back, garbage does not pass, the newest stay."""
+"""Tests for the encoding and retention of reassignment plans."""
 
 import json
 
@@ -44,7 +44,7 @@ plans = st.builds(
 
 
 @given(plans)
-def test_a_plan_comes_back(plan: Plan) -> None:
+def test_plan_round_trips(plan: Plan) -> None:
     assert decode_plan(plan.plan_id, encode_plan(plan)) == plan
 
 
@@ -52,38 +52,38 @@ def plan(number: int, moves: tuple[Move, ...] = ()) -> Plan:
     return Plan(f"{number:x}", PlanKind.JOIN, 3, -1, 0, 7, number, moves, 12)
 
 
-def test_ten_thousand_moves_fit_and_a_hundred_thousand_are_refused() -> None:
+def test_ten_thousand_moves_fit_and_a_hundred_thousand_are_rejected() -> None:
     def many(count: int) -> tuple[Move, ...]:
         return tuple(Move("t" * 249, b"u" * 16, n, (1, 2, 3), (2, 3, 4), 5) for n in range(count))
 
     assert len(encode_plan(plan(1, many(10_000)))) < MAX_NODE_BYTES // 2
-    with pytest.raises(RegistryRefused, match="ZooKeeper takes"):
+    with pytest.raises(RegistryRefused, match="bytes; the limit is"):
         encode_plan(plan(1, many(100_000)))
 
 
-def test_the_newest_sixteen_stay() -> None:
+def test_newest_sixteen_plans_are_kept() -> None:
     kept = {f"{n:x}": plan(n) for n in range(100, 100 + KEPT_PLANS)}
     assert newest_first(kept)[0].created_ms == 100 + KEPT_PLANS - 1
     assert to_remove(kept, plan(500)) == ["64"]
-    assert to_remove(kept, plan(105)) == []  # stored again
+    assert to_remove(kept, plan(105)) == []  # this plan is already stored
     assert to_remove({}, plan(1)) == []
 
 
 @given(st.binary(max_size=100))
-def test_garbage_is_a_bad_znode(data: bytes) -> None:
+def test_garbage_raises_bad_znode(data: bytes) -> None:
     with pytest.raises(BadZnode, match="/ringlog/plans/ab"):
         decode_plan("ab", data)
 
 
-def test_a_move_of_a_topic_that_is_not_listed() -> None:
+def test_move_of_an_unlisted_topic_is_rejected() -> None:
     node = json.loads(encode_plan(plan(1, (Move("a", b"u" * 16, 0, (1,), (2,), 0),))))
     node["topics"] = []
     with pytest.raises(BadZnode, match="does not list"):
         decode_plan("1", json.dumps(node).encode())
 
 
-def test_ids_of_plans() -> None:
+def test_plan_id_validation() -> None:
     assert is_plan_id("0af")
     assert not any(map(is_plan_id, ["", "..", "A", "0" * 65, "a/b"]))
-    with pytest.raises(BadZnode, match="no plan id"):
+    with pytest.raises(BadZnode, match="not a valid plan id"):
         decode_plan("..", msgspec.json.encode({}))

@@ -1,4 +1,4 @@
-"""The registration's tables, its own timer, and its waits."""
+"""Tests for the broker registration state machine and its timers."""
 
 import msgspec
 import pytest
@@ -45,7 +45,7 @@ def see(
         (OTHER, SESSION, Do.REFUSE, Phase.REFUSED),
     ],
 )
-def test_the_table_of_what_is_seen(
+def test_existing_znode_determines_phase_and_action(
     node: BrokerInfo | None, owner: int, do: Do, phase: Phase
 ) -> None:
     made = machine()
@@ -61,17 +61,17 @@ def test_registered_until_two_thirds_of_the_session_after_the_last_answered_requ
     assert made.is_registered
     assert made.next_deadline_ms() == 5000
     made.on_round_trip(3000)
-    made.on_round_trip(2000)  # an answer that was overtaken
+    made.on_round_trip(2000)  # an out-of-order response
     assert made.next_deadline_ms() == 7000
     assert not made.on_deadline(6999)
     assert made.is_registered
     assert made.on_deadline(7000)
     assert made.phase is Phase.EXPIRED
-    assert not made.on_deadline(8000)  # told once
+    assert not made.on_deadline(8000)  # reported only once
     assert made.next_deadline_ms() == NEVER
 
 
-def test_a_shorter_session_than_asked_for_shortens_the_timer() -> None:
+def test_shorter_negotiated_session_shortens_the_timer() -> None:
     made = machine()
     made.on_session(3000)
     made.on_created(sent_ms=1000)
@@ -82,7 +82,7 @@ def phase_of(made: Registration) -> Phase:
     return made.phase
 
 
-def test_a_lost_session_ends_the_registration_and_nothing_else() -> None:
+def test_session_loss_only_affects_a_registered_broker() -> None:
     made = machine()
     made.on_session_lost()
     assert phase_of(made) is Phase.UNREGISTERED
@@ -95,7 +95,7 @@ def test_a_lost_session_ends_the_registration_and_nothing_else() -> None:
     assert phase_of(made) is Phase.UNREGISTERED
 
 
-def test_its_own_dead_session_is_waited_for_and_then_no_longer() -> None:
+def test_wait_for_the_previous_session_times_out() -> None:
     made = machine()
     assert made.longest_wait_ms == 14_000
     for now_ms in range(1000, 15_000, 1000):
@@ -103,49 +103,49 @@ def test_its_own_dead_session_is_waited_for_and_then_no_longer() -> None:
     assert see(made, DEAD_SELF, OLD_SESSION, 15_000) is Do.REFUSE
     assert made.phase is Phase.REFUSED
     assert "in use twice" in made.trouble
-    assert made.runs_twice  # another run has it: whoever was registered before has to end
-    assert see(made, None, 0, 16_000) is Do.CREATE  # it went after all
+    assert made.runs_twice  # another process is using the data directory
+    assert see(made, None, 0, 16_000) is Do.CREATE  # the znode finally expired
     made.on_created(sent_ms=16_000)
     assert made.is_registered
     assert not made.trouble
     assert not made.runs_twice
 
 
-def test_its_dead_session_has_its_whole_time_again_when_zookeeper_was_away() -> None:
+def test_wait_restarts_after_a_zookeeper_outage() -> None:
     made = machine()
     for now_ms in (*range(1000, 10_000, 1000), *range(20_000, 34_000, 1000)):
         assert see(made, DEAD_SELF, OLD_SESSION, now_ms) is Do.WAIT
     assert see(made, DEAD_SELF, OLD_SESSION, 34_000) is Do.REFUSE
 
 
-def test_its_own_run_in_an_earlier_session_is_no_twin() -> None:
+def test_earlier_session_of_this_process_is_not_a_duplicate_broker() -> None:
     made = machine()
     mine = msgspec.structs.replace(DEAD_SELF, boot_id=ME.boot_id)
     for now_ms in range(1000, 15_000, 1000):
         see(made, mine, OLD_SESSION, now_ms)
-    assert "nothing to do" in made.hint
+    assert "no action is needed" in made.hint
     assert see(made, mine, OLD_SESSION, 15_000) is Do.REFUSE
     assert not made.runs_twice
 
 
-def test_a_later_run_is_no_dead_one_and_is_not_waited_for() -> None:
+def test_later_process_is_refused_without_waiting() -> None:
     made = machine()
     made.on_created(sent_ms=1000)
     made.on_session_lost()
     twin = msgspec.structs.replace(ME, boot_id="after", endpoint="twin:1")
     assert see(made, twin, OLD_SESSION, 2000, is_later=True) is Do.REFUSE
     assert made.runs_twice
-    assert "at twin:1, by a later run" in made.trouble
+    assert "at twin:1, by a process that registered later" in made.trouble
     assert "stop one of the two" in made.hint
 
 
-def test_its_own_later_session_is_waited_for() -> None:
+def test_later_session_of_this_process_is_waited_for() -> None:
     made = machine()
     assert see(made, ME, OLD_SESSION, 1000, is_later=True) is Do.WAIT
     assert not made.runs_twice
 
 
-def test_a_second_wait_has_its_own_time() -> None:
+def test_second_wait_gets_a_fresh_timeout() -> None:
     made = machine()
     see(made, DEAD_SELF, OLD_SESSION, 1000)
     see(made, None, 0, 2000)
@@ -153,7 +153,7 @@ def test_a_second_wait_has_its_own_time() -> None:
     assert see(made, DEAD_SELF, OLD_SESSION, 100_000) is Do.WAIT
 
 
-def test_whoever_has_the_id_is_named() -> None:
+def test_error_names_the_broker_that_has_the_id() -> None:
     made = machine()
     see(made, OTHER, OLD_SESSION)
     assert made.trouble == (
@@ -164,18 +164,18 @@ def test_whoever_has_the_id_is_named() -> None:
 WIPED_SELF = msgspec.structs.replace(OTHER, endpoint=ME.endpoint)
 
 
-def test_who_was_at_the_very_addresses_bound_here_is_dead_and_waited_for() -> None:
+def test_previous_broker_at_the_bound_addresses_is_waited_for() -> None:
     made = Registration(ME, session_timeout_ms=SESSION_MS, has_bound=True)
     assert see(made, WIPED_SELF, OLD_SESSION, 1000) is Do.WAIT
     assert phase_of(made) is Phase.WAITING
     assert "earlier run of broker 1 is still registered" in made.trouble
     assert "another data directory (their directory)" in made.trouble
-    assert made.hint == "nothing to do: that takes 14 s at most"
+    assert made.hint == "no action is needed; this takes at most 14 s"
     assert see(made, WIPED_SELF, OLD_SESSION, 14_999) is Do.WAIT
     assert see(made, None, 0, 15_000) is Do.CREATE
 
 
-def test_whoever_keeps_the_addresses_bound_here_registered_is_refused_in_the_end() -> None:
+def test_wait_for_a_broker_at_the_bound_addresses_times_out() -> None:
     made = Registration(ME, session_timeout_ms=SESSION_MS, has_bound=True)
     for now_ms in range(1000, 15_000, 1000):
         assert see(made, WIPED_SELF, OLD_SESSION, now_ms) is Do.WAIT
@@ -189,13 +189,13 @@ def test_whoever_keeps_the_addresses_bound_here_registered_is_refused_in_the_end
 @pytest.mark.parametrize(
     ("has_bound", "is_later", "node"),
     [
-        (False, False, WIPED_SELF),  # the address leads to who knows which machine
-        (True, True, WIPED_SELF),  # it came after us: no earlier run
+        (False, False, WIPED_SELF),  # the address may belong to another machine
+        (True, True, WIPED_SELF),  # registered later, so not a predecessor
         (True, False, OTHER),
         (True, False, msgspec.structs.replace(WIPED_SELF, peer_endpoint="there:2")),
     ],
 )
-def test_any_other_directory_is_refused_at_once(
+def test_any_other_directory_is_refused_immediately(
     has_bound: bool, is_later: bool, node: BrokerInfo
 ) -> None:
     made = Registration(ME, session_timeout_ms=SESSION_MS, has_bound=has_bound)
@@ -203,7 +203,7 @@ def test_any_other_directory_is_refused_at_once(
     assert made.phase is Phase.REFUSED
 
 
-def test_a_node_that_cannot_be_read_is_refused() -> None:
+def test_undecodable_znode_prevents_registration() -> None:
     made = machine()
     assert made.on_unreadable("znode x cannot be used: why", sent_ms=5) is Do.REFUSE
     assert made.phase is Phase.REFUSED
@@ -221,7 +221,7 @@ steps = st.one_of(
 
 
 @given(st.lists(st.tuples(st.integers(0, 9000), steps)))
-def test_never_registered_longer_than_zookeeper_may_believe_it(
+def test_local_registration_never_outlasts_the_zookeeper_session(
     history: list[tuple[int, tuple[object, ...]]],
 ) -> None:
     made = machine()

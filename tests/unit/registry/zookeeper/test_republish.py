@@ -1,4 +1,4 @@
-"""A republish is cut into transactions that ZooKeeper takes."""
+"""Tests for splitting a republish into transactions within ZooKeeper's size limit."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -13,7 +13,7 @@ operations = st.one_of(
 
 
 @given(st.lists(operations, max_size=20))
-def test_batches_keep_order_and_fit(wanted: list[Op]) -> None:
+def test_batches_keep_their_order_and_fit_the_size_limit(wanted: list[Op]) -> None:
     made = batches(wanted)
     assert [operation for batch in made for operation in batch] == wanted
     for batch in made:
@@ -22,6 +22,6 @@ def test_batches_keep_order_and_fit(wanted: list[Op]) -> None:
         assert size <= BATCH_BYTES or len(batch) == 1
 
 
-def test_many_small_ones_are_cut_by_their_number() -> None:
+def test_small_operations_are_split_by_count() -> None:
     made = batches([Delete("/a")] * (BATCH_OPERATIONS * 2 + 1))
     assert [len(batch) for batch in made] == [BATCH_OPERATIONS, BATCH_OPERATIONS, 1]

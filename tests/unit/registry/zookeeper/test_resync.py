@@ -1,4 +1,4 @@
-"""The verdicts on a registry, and what a state becomes by what was read."""
+"""Tests for detecting a wiped or rolled-back registry and for merging changes."""
 
 import msgspec
 import pytest
@@ -17,7 +17,7 @@ def stamp(number: int) -> str:
 
 
 def journal(version: int, *, salt: int = 0, fork_at: int = 1 << 40) -> Journal:
-    """A journal of `version` changes; from `fork_at` on its stamps are salted."""
+    """Return a journal of `version` changes, with different stamps from `fork_at` onwards."""
     made = Journal()
     for number in range(1, version + 1):
         made = made.extended(
@@ -38,7 +38,7 @@ def known(version: int) -> Known:
         (known(5), "c", journal(5), Verdict.SAME),
         (known(5), "c", journal(7), Verdict.CHANGED),
         (known(5), "c", journal(68), Verdict.CHANGED),
-        (known(5), "c", journal(69), Verdict.GAP),  # entry 5 has left the journal
+        (known(5), "c", journal(69), Verdict.GAP),  # entry 5 is no longer in the journal
         (known(5), "c", journal(4), Verdict.ROLLED_BACK),
         (known(5), "c", journal(0), Verdict.ROLLED_BACK),
         (known(5), "c", journal(5, salt=1000, fork_at=5), Verdict.ROLLED_BACK),
@@ -51,7 +51,7 @@ def known(version: int) -> Known:
         (known(5), "c", None, Verdict.WIPED),
     ],
 )
-def test_the_table_of_verdicts(
+def test_sync_status_for_each_kind_of_registry(
     have: Known, cluster_id: str | None, found: Journal | None, verdict: Verdict
 ) -> None:
     judgement = judge(have, cluster_id, found)
@@ -59,14 +59,14 @@ def test_the_table_of_verdicts(
     assert bool(judgement.why) == verdict.is_lost
 
 
-def test_only_what_the_journal_names_since_is_read() -> None:
+def test_only_paths_changed_since_the_cached_version_are_read() -> None:
     assert judge(known(5), "c", journal(7)).paths == ("topics/t6", "topics/t7")
     twice = journal(5).extended(stamp(6), ["topics/a"]).extended(stamp(7), ["topics/a"])
     assert judge(known(5), "c", twice).paths == ("topics/a",)
 
 
 @given(st.integers(0, 100), st.integers(0, 100), st.integers(1, 100))
-def test_a_registry_that_forked_before_what_is_known_is_never_followed_by_its_journal(
+def test_diverged_registry_is_never_followed_incrementally(
     mine: int, theirs: int, fork_at: int
 ) -> None:
     judgement = judge(known(mine), "c", journal(theirs, salt=1000, fork_at=fork_at))
@@ -75,7 +75,7 @@ def test_a_registry_that_forked_before_what_is_known_is_never_followed_by_its_jo
         assert theirs >= mine
 
 
-def test_an_unreadable_node_leaves_what_is_known() -> None:
+def test_undecodable_znode_keeps_its_cached_value() -> None:
     old = RegistryState(3, {"a": topic("a", 1), "b": topic("b", 2)})
     found = merged(old, 9, {"topics/c": topic("c", 3)}, unreadable={"topics/a"}, everything=True)
     assert found.topics == {"a": topic("a", 1), "c": topic("c", 3)}
@@ -128,21 +128,21 @@ HERE = {"a-0", "broker.json"}
         (with_topics(topic("a", 7, version=2)), HERE, True),
     ],
 )
-def test_a_whole_registry_that_is_older(
+def test_full_read_detects_an_older_registry(
     there: RegistryState, names: set[str], is_older: bool
 ) -> None:
     why = rolled_back(with_topics(topic("a", 1)), there, broker_id=ME, names=names)
     assert bool(why) is is_older
-    assert not why or "put back" in why
+    assert not why or "rolled back" in why
 
 
-def test_a_generation_or_partition_that_went_back_is_older() -> None:
+def test_lower_generation_or_partition_count_is_a_rollback() -> None:
     mine = with_topics(topic("a", 1, generation=3, parts=2))
     for there in (topic("a", 1, generation=2, parts=2), topic("a", 1, generation=3)):
         assert rolled_back(mine, with_topics(there), broker_id=ME, names=HERE)
 
 
-def test_an_assignment_that_changed_without_a_new_generation_is_of_another_history() -> None:
+def test_different_replicas_in_the_same_generation_are_a_rollback() -> None:
     mine = with_topics(topic("a", 1, generation=3))
     moved = msgspec.structs.replace(topic("a", 1, version=50), partitions=(Assignment((2, ME), 3),))
     assert rolled_back(mine, with_topics(moved), broker_id=ME, names=HERE)
@@ -150,18 +150,18 @@ def test_an_assignment_that_changed_without_a_new_generation_is_of_another_histo
     assert not rolled_back(mine, with_topics(later), broker_id=ME, names=HERE)
 
 
-def test_a_topic_seen_deleted_needs_no_word_that_it_was() -> None:
+def test_topic_seen_as_deleting_needs_no_tombstone() -> None:
     seen = msgspec.structs.replace(topic("a", 1), state=TopicState.DELETING)
     there = with_topics(topic("a", 7, version=50))
     assert not rolled_back(with_topics(seen), there, broker_id=ME, names=HERE)
 
 
-def test_a_topic_of_others_that_is_gone_proves_nothing() -> None:
+def test_missing_topic_without_local_data_is_not_a_rollback() -> None:
     others = msgspec.structs.replace(topic("a", 1), partitions=(Assignment((2, 3)),))
     assert not rolled_back(with_topics(others), with_topics(), broker_id=ME, names=HERE)
 
 
-def test_the_lost_verdicts() -> None:
+def test_statuses_that_count_as_lost() -> None:
     assert {verdict for verdict in Verdict if verdict.is_lost} == {
         Verdict.WIPED,
         Verdict.FOREIGN,

@@ -1,4 +1,4 @@
-"""Content of znodes: it comes back, and nothing else passes."""
+"""Tests for encoding and validating znode data."""
 
 import json
 from collections.abc import Callable
@@ -33,17 +33,17 @@ DECODERS: list[Callable[[bytes], object]] = [
 
 
 @pytest.mark.parametrize("field", ["endpoint", "rack", "peer_endpoint", "software_version"])
-def test_what_no_broker_would_read_is_not_written(field: str) -> None:
+def test_data_that_would_not_decode_is_not_encoded(field: str) -> None:
     for text, fits in (("x" * 1024, True), ("x" * 1025, False), ("\udc80", False)):
         broker = msgspec.structs.replace(BrokerInfo(7, "h:1"), **{field: text})
         if fits:
             assert znodes.decode_broker(7, znodes.encode_broker(broker)) == broker
             continue
-        with pytest.raises(RegistryRefused, match="ids/7 would have content that no broker reads"):
+        with pytest.raises(RegistryRefused, match=r"cannot write invalid data to znode .*ids/7"):
             znodes.encode_broker(broker)
 
 
-def test_what_a_topic_looks_like() -> None:
+def test_topic_json_layout() -> None:
     data = znodes.encode_topic(_topic())
     assert json.loads(data) == {
         "format": 3,
@@ -59,7 +59,7 @@ def test_what_a_topic_looks_like() -> None:
     }
 
 
-def test_a_topic_of_format_1_names_no_directories() -> None:
+def test_format_1_topic_has_no_directories() -> None:
     fields = json.loads(znodes.encode_topic(_topic()))
     del fields["directories"]
     fields["partitions"] = [row[:3] for row in fields["partitions"]]
@@ -77,9 +77,7 @@ def test_ten_thousand_partitions_with_three_replicas_fit() -> None:
 
 
 @given(st.sampled_from(DECODERS), st.binary(max_size=200))
-def test_garbage_is_a_bad_znode_and_nothing_else(
-    decoder: Callable[[bytes], object], data: bytes
-) -> None:
+def test_garbage_raises_only_bad_znode(decoder: Callable[[bytes], object], data: bytes) -> None:
     with pytest.raises(BadZnode, match="znode /ringlog"):
         decoder(data)
 
@@ -91,7 +89,7 @@ JSON = st.recursive(
 
 
 @given(st.sampled_from(DECODERS), st.data())
-def test_fields_of_any_type_are_a_bad_znode_or_a_value(
+def test_arbitrary_field_values_decode_or_raise_bad_znode(
     decoder: Callable[[bytes], object], data: st.DataObject
 ) -> None:
     good = data.draw(
@@ -116,18 +114,18 @@ def test_fields_of_any_type_are_a_bad_znode_or_a_value(
 @pytest.mark.parametrize(
     ("change", "why"),
     [
-        ({"format": 4}, "a newer ringlog wrote it"),
+        ({"format": 4}, "written by a newer ringlog"),
         ({"more": 1}, "unknown field"),
         ({"partitions": []}, "length >= 1"),
-        ({"partitions": [[[], 0, False]]}, "are none"),
-        ({"partitions": [[[1, 1], 0, False]]}, "name a broker twice"),
+        ({"partitions": [[[], 0, False]]}, "is empty"),
+        ({"partitions": [[[1, 1], 0, False]]}, "contains a broker twice"),
         ({"partitions": [[[-1], 0, False]]}, ">= 0"),
         ({"partitions": [[[1], 0, False, [], 7]]}, "at most length 4"),
         ({"partitions": [[[1], 0, False, 7]]}, "Expected `array`"),
         ({"partitions": [[[1], 0, False, [-1]]]}, ">= 0"),
-        ({"partitions": [[[1], 0, False, [2]]]}, "name one of 2 that is not listed"),
-        ({"partitions": [[[1, 2], 0, False, [1]]]}, "not one for each replica"),
-        ({"partitions": [[[1, 2], 0, False, [1, 1]]]}, "not one for each replica"),
+        ({"partitions": [[[1], 0, False, [2]]]}, "out of range for 2 directories"),
+        ({"partitions": [[[1, 2], 0, False, [1]]]}, "do not give each replica its own"),
+        ({"partitions": [[[1, 2], 0, False, [1, 1]]]}, "do not give each replica its own"),
         ({"directories": ["d1", "d1"]}, "a data directory twice"),
         ({"directories": ["d1", ""]}, "length >= 1"),
         ({"directories": ["d1", "x" * 65]}, "length <= 64"),
@@ -141,38 +139,38 @@ def test_fields_of_any_type_are_a_bad_znode_or_a_value(
         ({"config": {"k": 5}}, "Expected `str`"),
     ],
 )
-def test_a_topic_that_is_not_as_it_should_be(change: dict[str, object], why: str) -> None:
+def test_invalid_topic_data_is_rejected(change: dict[str, object], why: str) -> None:
     fields = json.loads(znodes.encode_topic(_topic())) | change
     with pytest.raises(BadZnode, match="znode /ringlog/topics/orders") as info:
         znodes.decode_topic("orders", json.dumps(fields).encode())
     assert why in str(info.value)
 
 
-def test_a_topic_whose_name_is_none() -> None:
-    with pytest.raises(BadZnode, match="no topic name"):
+def test_invalid_topic_name_is_rejected() -> None:
+    with pytest.raises(BadZnode, match="invalid topic name"):
         znodes.decode_topic("..", znodes.encode_topic(_topic()))
 
 
-def test_a_deleted_topic_under_another_uuid() -> None:
+def test_tombstone_with_a_mismatched_uuid_is_rejected() -> None:
     data = znodes.encode_deleted(DeletedTopic(_topic(), (1,)))
-    with pytest.raises(BadZnode, match="it is about topic UUID"):
+    with pytest.raises(BadZnode, match="a different topic UUID"):
         znodes.decode_deleted("00" * 16, data)
 
 
-def test_a_node_at_the_size_cap_and_above() -> None:
+def test_size_limit_on_decoding() -> None:
     data = znodes.encode_cluster_id("c")
     assert znodes.decode_cluster_id(data.ljust(MAX_NODE_BYTES)) == "c"
-    with pytest.raises(BadZnode, match="at most 921600"):
+    with pytest.raises(BadZnode, match="the limit is 921600"):
         znodes.decode_cluster_id(data.ljust(MAX_NODE_BYTES + 1))
 
 
-def test_a_node_that_would_be_too_large_is_not_written() -> None:
+def test_size_limit_on_encoding() -> None:
     topic = msgspec.structs.replace(_topic(), config={"k": "x" * MAX_NODE_BYTES})
-    with pytest.raises(RegistryRefused, match="ZooKeeper takes 921600"):
+    with pytest.raises(RegistryRefused, match="the limit is 921600"):
         znodes.encode_topic(topic)
 
 
-def test_a_journal_keeps_the_newest_and_stays_whole() -> None:
+def test_journal_keeps_the_newest_entries_and_stays_valid() -> None:
     journal = Journal()
     for number in range(1, 200):
         journal = journal.extended(f"{number:016x}", [f"topics/t{number}"])
@@ -193,25 +191,25 @@ def test_a_journal_keeps_the_newest_and_stays_whole() -> None:
             "gap",
         ),
         (Journal(0, "", (JournalEntry(0, "", ()),)), "gap"),
-        (Journal(1, STAMP, (JournalEntry(1, "f" * 16, ()),)), "not its stamp"),
-        (Journal(1, "", ()), "not its stamp"),
-        (Journal(0, STAMP, ()), "not its stamp"),
-        (Journal(1, STAMP, (JournalEntry(1, STAMP, ("plans/1",)),)), "neither a topic's"),
-        (Journal(1, STAMP, (JournalEntry(1, STAMP, ("topics/..",)),)), "no topic name"),
-        (Journal(1, STAMP, (JournalEntry(1, STAMP, ("topics/a/b",)),)), "no topic name"),
-        (Journal(1, STAMP, (JournalEntry(1, STAMP, ("deleted/XY",)),)), "neither a topic's"),
+        (Journal(1, STAMP, (JournalEntry(1, "f" * 16, ()),)), "stamp does not match"),
+        (Journal(1, "", ()), "stamp does not match"),
+        (Journal(0, STAMP, ()), "stamp does not match"),
+        (Journal(1, STAMP, (JournalEntry(1, STAMP, ("plans/1",)),)), "not the path of a topic"),
+        (Journal(1, STAMP, (JournalEntry(1, STAMP, ("topics/..",)),)), "invalid topic name"),
+        (Journal(1, STAMP, (JournalEntry(1, STAMP, ("topics/a/b",)),)), "invalid topic name"),
+        (Journal(1, STAMP, (JournalEntry(1, STAMP, ("deleted/XY",)),)), "not the path of a topic"),
         (
             Journal(65, STAMP, tuple(JournalEntry(n, STAMP, ()) for n in range(1, 66))),
-            "at most 64",
+            "the limit is 64",
         ),
     ],
 )
-def test_a_journal_that_is_not_as_it_should_be(journal: Journal, why: str) -> None:
+def test_invalid_journal_is_rejected(journal: Journal, why: str) -> None:
     with pytest.raises(BadZnode, match=why):
         znodes.decode_journal(msgspec.json.encode(journal))
 
 
-def test_the_root_is_made_parents_first() -> None:
+def test_root_znodes_are_created_parents_first() -> None:
     operations = znodes.root_operations("c", 1, Journal())
     seen = {""}
     for operation in operations:
