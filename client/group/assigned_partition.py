@@ -14,8 +14,7 @@ Invariants:
 
 The main path through a partition that is held: first deliveries, in the order of the log.
 
-Owns what it passes over, and where it goes back to; it is the base of `Holding` and nothing of its
-own. Must not know verdicts, keys, or what comes again beside it.
+Owns what it passes over, and where it goes back to.
 
 Invariants:
     MPA1 Going back brings what was asked for, and nothing else that the path had passed.
@@ -23,8 +22,7 @@ Invariants:
 
 The side path through a partition that is held: what comes again, and what waits behind that.
 
-Owns where such a record is, and when it moves on; it is a base of `Holding` and nothing of its own.
-Must not know requests, or other partitions.
+Owns where such a record is, and when it moves on.
 
     a record is in     while it waits for               and goes on
     `lines`            an older one of its key          to `retries`, when that one is through
@@ -94,9 +92,17 @@ from ringlog.client.protocol.leader_epochs import NO_EPOCH
 from ringlog.client.record import Record
 from ringlog.storage.types import TopicPartition
 
+log = logging.getLogger("ringlog.client")
 
-class MainPath:
-    """See the module."""
+LOOK_MS = 500
+"""How often a ledger that holds records up is asked: dead letters and retention move it too."""
+
+MAX_DEFERRED = 10_000
+"""Records that wait for one of the same key, at which nothing more of a partition is read."""
+
+
+class Holding:
+    """See the module. Guarded by the lock of the consumer."""
 
     is_reported = False
     """Whether the application knows of the revocation."""
@@ -104,8 +110,48 @@ class MainPath:
     """What a commit under way names: the application itself passes what lies below."""
     _left = range(0)
     """What the last seek forward, or commit backward, has left behind the main path."""
+    begun = False
+    """Whether its ledger is known."""
+    begin_asked = False
+    is_sought = False
+    """Whether the application went elsewhere, and nobody has looked yet what that means."""
+    _ledger_end = 0
+    """Behind all that earlier owners have left in the ledger."""
+    _lacks_keys = False
+    """`retry_order` key: whether those of an earlier owner's failures are being looked up."""
+    _opens_until = 0
+    """End of what it has to begin with (SPA3)."""
+    revoked_ms = 0
+    rounds = 0
+    """How many rounds of verdicts were stored, or came too late."""
+    awaited_rounds = 0
+    """Up to so many somebody waits for them: those are sent without a pause."""
+    most = PORTION_BYTES
+    """Verdicts that may go at once; beyond a request's size it says nothing."""
+    refusal: RinglogError | None = None
+    """Why its verdicts were not taken, if the last answer said that."""
+    look_ms: int | None = None
+    """When to ask the coordinator, though there is nothing to tell."""
+    _named = NO_OFFSET, NO_OFFSET
+    """The last commit by name, and the committed offset that it led to."""
+    _stood_at = NO_OFFSET
+    """The committed offset before seeks moved it back, while nothing has come of them."""
 
-    def __init__(self, handed: Handed) -> None:
+    def __init__(
+        self, grant: Grant, handed: Handed, held: Held, settings: Callable[[], GroupSettings]
+    ) -> None:
+        """Begin with what was granted; `start` says where.
+
+        Args:
+            grant: what came from the coordinator.
+            handed: the partition's part of `held`.
+            held: what is handed out of all partitions.
+            settings: gives those of the group that are in force.
+        """
+        self.key = Key(grant.topic_uuid, grant.partition)
+        self._granted = grant.ledger
+
+        # The main path.
         self.handed = handed
         self.partition = handed.partition
         self.stamp = 0
@@ -114,23 +160,36 @@ class MainPath:
         self.committed = NO_OFFSET
         self.lost: list[Lost] = []
         """Fetched, and passed for being deleted; who tells of it empties it."""
-        self.begun = False
-        """Whether its ledger is known."""
-        self.begin_asked = False
         self.careful_until = 0
         self.told_end = 0
         self.lot = range(0)
         """What may be handed out below `careful_until`."""
         self.is_full = False
         self.is_revoked = False
-        self.is_sought = False
-        """Whether the application went elsewhere, and nobody has looked yet what that means."""
         self._skip: list[int] = []
         """Flat ranges above `committed` that the main path passes over."""
         self._has_sought = False
         """Whether the application went elsewhere, perhaps below the committed offset."""
-        self._ledger_end = 0
-        """Behind all that earlier owners have left in the ledger."""
+
+        # The side path.
+        self.lines = KeyLines()
+        """`retry_order` key: who waits for whom."""
+        self.retries: list[Due] = []
+        """What comes again, not yet asked for; ascending offsets."""
+        self.reading: Reading | None = None
+        """What is read of it beside the main path."""
+        self.sent: Round | None = None
+        """Verdicts on their way."""
+        self._held = held
+        self._settings = settings
+        self._was_block = False
+        """SPA5."""
+        self._inherited: list[Due] = []
+        """What had failed when this owner began; ascending offsets."""
+        self._harmless: set[int] = set()
+        """Careful records that have failed in a lot, and not killed this process."""
+
+    # -- The main path -----------------------------------------------------------------------
 
     @property
     def is_careful(self) -> bool:
@@ -216,36 +275,7 @@ class MainPath:
             at = min([end, *self._skip[place : place + 1]])
             self.lost.append(Lost(self.partition, start, at))
 
-
-MAX_DEFERRED = 10_000
-"""Records that wait for one of the same key, at which nothing more of a partition is read."""
-
-
-class SidePath(MainPath):
-    """See the module."""
-
-    def __init__(self, handed: Handed, held: Held, settings: Callable[[], GroupSettings]) -> None:
-        super().__init__(handed)
-        self.lines = KeyLines()
-        """`retry_order` key: who waits for whom."""
-        self.retries: list[Due] = []
-        """What comes again, not yet asked for; ascending offsets."""
-        self.reading: Reading | None = None
-        """What is read of it beside the main path."""
-        self.sent: Round | None = None
-        """Verdicts on their way."""
-        self._held = held
-        self._settings = settings
-        self._lacks_keys = False
-        """`retry_order` key: whether those of an earlier owner's failures are being looked up."""
-        self._was_block = False
-        """SPA5."""
-        self._inherited: list[Due] = []
-        """What had failed when this owner began; ascending offsets."""
-        self._opens_until = 0
-        """End of what it has to begin with (SPA3)."""
-        self._harmless: set[int] = set()
-        """Careful records that have failed in a lot, and not killed this process."""
+    # -- The side path -----------------------------------------------------------------------
 
     @property
     def is_shared(self) -> bool:
@@ -524,46 +554,7 @@ class SidePath(MainPath):
             if due.start < gone or not holds(out, due.start):
                 self.come_again(due)
 
-
-log = logging.getLogger("ringlog.client")
-
-LOOK_MS = 500
-"""How often a ledger that holds records up is asked: dead letters and retention move it too."""
-
-
-class Holding(SidePath):
-    """See the module. Guarded by the lock of the consumer."""
-
-    most = PORTION_BYTES
-    """Verdicts that may go at once; beyond a request's size it says nothing."""
-    refusal: RinglogError | None = None
-    """Why its verdicts were not taken, if the last answer said that."""
-    look_ms: int | None = None
-    """When to ask the coordinator, though there is nothing to tell."""
-    _named = NO_OFFSET, NO_OFFSET
-    """The last commit by name, and the committed offset that it led to."""
-    _stood_at = NO_OFFSET
-    """The committed offset before seeks moved it back, while nothing has come of them."""
-
-    def __init__(
-        self, grant: Grant, handed: Handed, held: Held, settings: Callable[[], GroupSettings]
-    ) -> None:
-        """Begin with what was granted; `start` says where.
-
-        Args:
-            grant: what came from the coordinator.
-            handed: the partition's part of `held`.
-            held: what is handed out of all partitions.
-            settings: gives those of the group that are in force.
-        """
-        super().__init__(handed, held, settings)
-        self.key = Key(grant.topic_uuid, grant.partition)
-        self._granted = grant.ledger
-        self.revoked_ms = 0
-        self.rounds = 0
-        """How many rounds of verdicts were stored, or came too late."""
-        self.awaited_rounds = 0
-        """Up to so many somebody waits for them: those are sent without a pause."""
+    # -- Commits and the ledger --------------------------------------------------------------
 
     def check_commit(self, offset: int) -> None:
         """Raise FencedMember where a commit may be of the deleted topic of this name (PST2)."""
