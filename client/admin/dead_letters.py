@@ -93,10 +93,10 @@ class DeadLetterCalls(GroupAdminCalls):
         topic: str,
         group_id: str,
         *,
-        match: Callable[[DeadLetter], object] | None,
-        rate: float | None,
-        dry_run: bool,
-        on_progress: Callable[[int, int], object] | None,
+        match: Callable[[DeadLetter], object] | None = None,
+        rate: float | None = None,
+        dry_run: bool = False,
+        on_progress: Callable[[int, int], object] | None = None,
     ) -> Steps[RedriveResult]:
         """See `Admin.redrive`."""
         _refuse_text(match)

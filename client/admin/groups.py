@@ -113,7 +113,7 @@ class GroupAdminCalls:
         _count_unnoticed_losses(found)
         return GroupInfo.of(found)
 
-    def alter_group(self, group_id: str, settings: Mapping[str, object]) -> Steps[None]:
+    def alter_group(self, group_id: str, **settings: object) -> Steps[None]:
         """See `Admin.alter_group`."""
         body = AlterGroupRequest(group_id, group_settings(settings))
         (yield from self._ask_coordinator(group_id, body)).expect(Done)
@@ -127,7 +127,13 @@ class GroupAdminCalls:
         answer.expect(Done)
 
     def reset_group(
-        self, group_id: str, topic: str, to: ResetTarget, *, force: bool, dry_run: bool = False
+        self,
+        group_id: str,
+        topic: str,
+        to: ResetTarget,
+        *,
+        force: bool = False,
+        dry_run: bool = False,
     ) -> Steps[dict[int, int]]:
         """See `Admin.reset_group`."""
         _check_target(to)

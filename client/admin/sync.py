@@ -342,7 +342,7 @@ class Admin(Uncopied):
             UnknownGroup, InvalidGroup: a value that no group can have; GroupNotEmpty:
             `group_mode` of a group with members; InvalidArgument: there is no such setting.
         """
-        self._run(self._calls.alter_group(group_id, settings))
+        self._run(self._calls.alter_group(group_id, **settings))
 
     def reset_group(
         self,
@@ -465,7 +465,7 @@ class Admin(Uncopied):
         )
 
     def _run(self, call: operations.Steps[T]) -> T:
-        return operations.run_steps(self._client, call)
+        return operations.run(self._client, None, call)
 
 
 def make_id() -> bytes:

@@ -8,34 +8,50 @@ Invariants:
     AA3 One that nobody refers to any more gives its connections and threads back.
 """
 
+import functools
 import os
 import sys
 import types
 import warnings
-from collections.abc import Callable, Mapping, Sequence
-from typing import Self, TypeVar
+from collections.abc import Callable, Coroutine, Sequence
+from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 
-from ringlog.client.admin.groups import ResetTarget
 from ringlog.client.admin.operations import AdminCalls
-from ringlog.client.admin.sync import make_id
-from ringlog.client.aio.io_loop import AsyncClient, run
-from ringlog.client.cluster_info import ClusterInfo, ClusterStatus, Plan
-from ringlog.client.group_info import DeadLetter, GroupInfo, GroupListing, RedriveResult
+from ringlog.client.admin.sync import Admin, make_id
+from ringlog.client.aio.io_loop import AsyncClient
+from ringlog.client.aio.operations import run
 from ringlog.client.network.engine import closed_error, monotonic_ms, wall_ms
 from ringlog.client.network.operations import Steps
-from ringlog.client.protocol.messages import DescribeBrokerResponse
-from ringlog.client.protocol.replicas import DigestReplicaResponse, ForceReplicaResponse
 from ringlog.client.runtime.config import ClientConfig, bootstrap_addresses
 from ringlog.client.runtime.no_copy import Uncopied
-from ringlog.client.topic_info import CreatedTopic, TopicInfo
 
+P = ParamSpec("P")
 T = TypeVar("T")
+
+
+def _awaited(
+    method: Callable[Concatenate[Admin, P], T],
+) -> Callable[Concatenate["AsyncAdmin", P], Coroutine[Any, Any, T]]:
+    """Make the coroutine version of an `Admin` method, with its signature, types and docstring.
+
+    The arguments are passed unchanged to the `AdminCalls` operation of the same name, which must
+    therefore have the same parameters and defaults.
+    """
+    name = method.__name__
+
+    @functools.wraps(method, assigned=("__name__", "__doc__", "__annotations__"))
+    async def call(self: "AsyncAdmin", /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return await self._run(getattr(self._calls, name)(*args, **kwargs))
+
+    call.__qualname__ = f"AsyncAdmin.{name}"
+    return call
 
 
 class AsyncAdmin(Uncopied):
     """Administration of a broker or cluster. Usable as a context manager, in one event loop.
 
-    Each call does what the one of the same name of `Admin` does, and raises the same.
+    Each call does what the one of the same name of `Admin` does, and raises the same. The
+    `match` and `on_progress` functions of `redrive` are called in the event loop.
     """
 
     def __init__(
@@ -95,184 +111,38 @@ class AsyncAdmin(Uncopied):
         """Give the connections back. Idempotent."""
         await self._client.close()
 
-    # -- topics -----------------------------------------------------------------------------
+    create_topic = _awaited(Admin.create_topic)
+    list_topics = _awaited(Admin.list_topics)
+    describe_topic = _awaited(Admin.describe_topic)
+    alter_topic = _awaited(Admin.alter_topic)
+    delete_topic = _awaited(Admin.delete_topic)
+    add_partitions = _awaited(Admin.add_partitions)
+    delete_records = _awaited(Admin.delete_records)
+    transfer_leader = _awaited(Admin.transfer_leader)
+    digest_replica = _awaited(Admin.digest_replica)
+    refetch_replica = _awaited(Admin.refetch_replica)
+    force_replica = _awaited(Admin.force_replica)
 
-    async def create_topic(
-        self,
-        name: str,
-        partitions: int = 1,
-        replication_factor: int | None = None,
-        config: Mapping[str, object] | None = None,
-    ) -> CreatedTopic:
-        """See `Admin.create_topic`."""
-        return await self._run(
-            self._calls.create_topic(name, partitions, replication_factor, config)
-        )
+    describe_cluster = _awaited(Admin.describe_cluster)
+    cluster_status = _awaited(Admin.cluster_status)
+    make_plan = _awaited(Admin.make_plan)
+    apply_plan = _awaited(Admin.apply_plan)
+    cancel_plan = _awaited(Admin.cancel_plan)
+    list_plans = _awaited(Admin.list_plans)
+    republish = _awaited(Admin.republish)
+    describe_broker = _awaited(Admin.describe_broker)
 
-    async def list_topics(self) -> list[str]:
-        """See `Admin.list_topics`."""
-        return await self._run(self._calls.list_topics())
+    list_groups = _awaited(Admin.list_groups)
+    describe_group = _awaited(Admin.describe_group)
+    # mypy objects that `**settings` could contain "self", but it still infers the right type.
+    alter_group = _awaited(Admin.alter_group)  # type: ignore[arg-type]  # see above
+    reset_group = _awaited(Admin.reset_group)
+    delete_group = _awaited(Admin.delete_group)
 
-    async def describe_topic(self, name: str) -> TopicInfo:
-        """See `Admin.describe_topic`."""
-        return await self._run(self._calls.describe_topic(name))
-
-    async def alter_topic(self, name: str, config: Mapping[str, object]) -> None:
-        """See `Admin.alter_topic`."""
-        await self._run(self._calls.alter_topic(name, config))
-
-    async def delete_topic(self, name: str) -> None:
-        """See `Admin.delete_topic`."""
-        await self._run(self._calls.delete_topic(name))
-
-    async def add_partitions(self, name: str, total: int) -> None:
-        """See `Admin.add_partitions`."""
-        await self._run(self._calls.add_partitions(name, total))
-
-    async def delete_records(self, topic: str, partition: int, before_offset: int) -> int:
-        """See `Admin.delete_records`."""
-        return await self._run(self._calls.delete_records(topic, partition, before_offset))
-
-    async def transfer_leader(self, topic: str, partition: int, broker_id: int) -> None:
-        """See `Admin.transfer_leader`."""
-        await self._run(self._calls.transfer_leader(topic, partition, broker_id))
-
-    async def digest_replica(
-        self,
-        topic: str,
-        partition: int,
-        broker_id: int,
-        offset: int = -1,
-        end_offset: int = 2**63 - 1,
-        max_bytes: int = 1 << 20,
-    ) -> DigestReplicaResponse:
-        """See `Admin.digest_replica`."""
-        return await self._run(
-            self._calls.digest_replica(topic, partition, broker_id, offset, end_offset, max_bytes)
-        )
-
-    async def refetch_replica(self, topic: str, partition: int, broker_id: int) -> None:
-        """See `Admin.refetch_replica`."""
-        await self._run(self._calls.refetch_replica(topic, partition, broker_id))
-
-    async def force_replica(
-        self, topic: str, partition: int, broker_id: int, seen: DigestReplicaResponse, reason: str
-    ) -> ForceReplicaResponse:
-        """See `Admin.force_replica`."""
-        return await self._run(self._calls.force_replica(topic, partition, broker_id, seen, reason))
-
-    # -- brokers ----------------------------------------------------------------------------
-
-    async def describe_cluster(self) -> ClusterInfo:
-        """See `Admin.describe_cluster`."""
-        return await self._run(self._calls.describe_cluster())
-
-    async def cluster_status(self) -> ClusterStatus:
-        """See `Admin.cluster_status`."""
-        return await self._run(self._calls.cluster_status())
-
-    async def make_plan(
-        self, kind: str, broker_id: int, by: int | None = None, weight: int | None = None
-    ) -> Plan:
-        """See `Admin.make_plan`."""
-        return await self._run(self._calls.make_plan(kind, broker_id, by, weight))
-
-    async def apply_plan(self, plan_id: str, max_bytes_per_second: int | None = None) -> Plan:
-        """See `Admin.apply_plan`."""
-        return await self._run(self._calls.apply_plan(plan_id, max_bytes_per_second))
-
-    async def cancel_plan(self, plan_id: str) -> Plan:
-        """See `Admin.cancel_plan`."""
-        return await self._run(self._calls.cancel_plan(plan_id))
-
-    async def list_plans(self) -> list[Plan]:
-        """See `Admin.list_plans`."""
-        return await self._run(self._calls.list_plans())
-
-    async def republish(self, broker: str | int) -> None:
-        """See `Admin.republish`."""
-        await self._run(self._calls.republish(broker))
-
-    async def describe_broker(self, broker: str | int) -> DescribeBrokerResponse:
-        """See `Admin.describe_broker`."""
-        return await self._run(self._calls.describe_broker(broker))
-
-    # -- groups -----------------------------------------------------------------------------
-
-    async def list_groups(self) -> list[GroupListing]:
-        """All consumer groups, sorted by id."""
-        return await self._run(self._calls.list_groups())
-
-    async def describe_group(self, group_id: str) -> GroupInfo:
-        """Members, offsets, lag, settings and health of a group. Raises UnknownGroup."""
-        return await self._run(self._calls.describe_group(group_id))
-
-    async def alter_group(self, group_id: str, **settings: object) -> None:
-        """Change settings of a group, by their names; `dead_letter_topic=None` turns it off.
-
-        Raises:
-            UnknownGroup, InvalidGroup: a value that no group can have; GroupNotEmpty:
-            `group_mode` of a group with members; InvalidArgument: there is no such setting.
-        """
-        await self._run(self._calls.alter_group(group_id, settings))
-
-    async def reset_group(
-        self,
-        group_id: str,
-        topic: str,
-        to: ResetTarget,
-        *,
-        force: bool = False,
-        dry_run: bool = False,
-    ) -> dict[int, int]:
-        """See `Admin.reset_group`."""
-        return await self._run(
-            self._calls.reset_group(group_id, topic, to, force=force, dry_run=dry_run)
-        )
-
-    async def delete_group(self, group_id: str) -> None:
-        """Forget a group without members, and its offsets. Raises UnknownGroup, GroupNotEmpty."""
-        await self._run(self._calls.delete_group(group_id))
-
-    # -- dead letters -----------------------------------------------------------------------
-
-    async def list_dead_letters(
-        self, topic: str, group_id: str, max_records: int | None = None, *, pending: bool = False
-    ) -> list[DeadLetter]:
-        """See `Admin.list_dead_letters`."""
-        return await self._run(
-            self._calls.list_dead_letters(topic, group_id, max_records, pending=pending)
-        )
-
-    async def count_dead_letters(self, topic: str, group_id: str, *, pending: bool = False) -> int:
-        """See `Admin.count_dead_letters`."""
-        return await self._run(self._calls.count_dead_letters(topic, group_id, pending=pending))
-
-    async def purge_dead_letters(self, topic: str, group_id: str) -> int:
-        """See `Admin.purge_dead_letters`."""
-        return await self._run(self._calls.purge_dead_letters(topic, group_id))
-
-    async def redrive(
-        self,
-        topic: str,
-        group_id: str,
-        *,
-        match: Callable[[DeadLetter], object] | None = None,
-        rate: float | None = None,
-        dry_run: bool = False,
-        on_progress: Callable[[int, int], object] | None = None,
-    ) -> RedriveResult:
-        """See `Admin.redrive`; the functions are called in the loop."""
-        return await self._run(
-            self._calls.redrive(
-                topic,
-                group_id,
-                match=match,
-                rate=rate,
-                dry_run=dry_run,
-                on_progress=on_progress,
-            )
-        )
+    list_dead_letters = _awaited(Admin.list_dead_letters)
+    count_dead_letters = _awaited(Admin.count_dead_letters)
+    purge_dead_letters = _awaited(Admin.purge_dead_letters)
+    redrive = _awaited(Admin.redrive)
 
     async def _run(self, call: Steps[T]) -> T:
-        return await run(self._client, call)
+        return await run(self._client, None, call)

@@ -42,7 +42,6 @@ import weakref
 from collections.abc import Callable, Sequence, Sized
 from contextlib import closing, suppress
 from functools import partial
-from typing import TypeVar
 
 from ringlog.client.aio import shutdown as at_loop_end
 from ringlog.client.aio.waiting import TURN_S, aside, begun, clock_s, give_up, running_loop, within
@@ -63,15 +62,12 @@ from ringlog.client.network.engine import (
     monotonic_ms,
     request_of,
 )
-from ringlog.client.network.operations import Steps
 from ringlog.client.network.requests import Answer, Request, Route
 from ringlog.client.network.zmq_transport import Wire, WireMaker
 from ringlog.client.protocol.messages import Message
 from ringlog.client.runtime.config import ClientConfig, split_address
 from ringlog.client.runtime.interpreter import refuse_at_shutdown
 from ringlog.storage.types import Buffer
-
-T = TypeVar("T")
 
 
 async def dial(
@@ -466,28 +462,6 @@ class AsyncClient(Engine):
         if self._maker.is_open:
             # It waits for what lingers, which no loop must; `close` may be awaited in another.
             self._left = aside(running_loop() or self._loop, self._maker.close, daemon=False)
-
-
-async def run(client: AsyncClient, steps: Steps[T]) -> T:
-    """Go through all steps of a call (`client.network.operations.run_steps`, awaited)."""
-    try:
-        wanted = next(steps)
-        while True:
-            try:
-                answers = await client.call_all(
-                    wanted.questions, timeout_ms=wanted.timeout_ms, retry=wanted.retry
-                )
-            except GeneratorExit:
-                # The loop is gone: there is nothing to wait by.
-                steps.close()
-                raise
-            except BaseException as error:  # noqa: BLE001 raised where it was yielded
-                wanted = steps.throw(error)
-            else:
-                wanted = steps.send(answers)
-    except StopIteration as end:
-        result: T = end.value
-        return result
 
 
 def _answered(future: "asyncio.Future[Answer]", answer: Answer, _now_ms: int) -> None:

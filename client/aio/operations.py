@@ -56,8 +56,8 @@ class LoopChanged(Monitor):  # type: ignore[misc]  # see there
         raise AssertionError(f"a wait of {timeout} s that would block the loop")
 
 
-async def run(client: AsyncCaller, changed: LoopChanged, waits: Waits[T]) -> T:
-    """Go through all of it."""
+async def run(client: AsyncCaller, changed: LoopChanged | None, waits: Waits[T]) -> T:
+    """Go through all of it. `changed` may be None if `waits` never yields `Until`."""
     try:
         wanted = next(waits)
         while True:
@@ -76,11 +76,14 @@ async def run(client: AsyncCaller, changed: LoopChanged, waits: Waits[T]) -> T:
         waits.close()  # also for an exit that strikes between two steps: it may hold the lock
 
 
-async def _wait(client: AsyncCaller, changed: LoopChanged, wanted: Ask | Until | Told) -> object:
+async def _wait(
+    client: AsyncCaller, changed: LoopChanged | None, wanted: Ask | Until | Told
+) -> object:
     match wanted:
         case Ask(questions, timeout_ms, retry):
             return await client.call_all(list(questions), timeout_ms=timeout_ms, retry=retry)
         case Until(until_ms):
+            assert changed is not None, "only a consumer waits for changes"
             await changed.word(until_ms)
         case Told(call):
             told = call()

@@ -12,7 +12,7 @@ Invariants:
 Calls of several questions, written once: a generator asks, whoever runs it waits.
 
 Owns the shape of such a call. Must not know threads or loops: `run` here blocks by the client it
-is given, `aio.client.run` awaits.
+is given, `aio.operations.run` awaits.
 
 Invariants:
     STP1 A generator gets exactly one answer per question it yields, in their order, and decides
@@ -58,24 +58,6 @@ def ask(route: Route, body: Message, *, timeout_ms: int, retry: bool = True) -> 
     """One question, as a step."""
     (answer,) = yield Ask([(route, body)], timeout_ms, retry)
     return answer
-
-
-def run_steps(client: Caller, steps: Steps[T]) -> T:
-    """Go through all steps; blocks."""
-    try:
-        wanted = next(steps)
-        while True:
-            try:
-                answers = client.call_all(
-                    wanted.questions, timeout_ms=wanted.timeout_ms, retry=wanted.retry
-                )
-            except BaseException as error:  # noqa: BLE001 raised where it was yielded
-                wanted = steps.throw(error)
-            else:
-                wanted = steps.send(answers)
-    except StopIteration as end:
-        result: T = end.value
-        return result
 
 
 class Changed(Protocol):
@@ -130,8 +112,8 @@ def is_cut(error: BaseException | None) -> bool:
     return not isinstance(error, Exception | SystemExit | GeneratorExit | None)
 
 
-def run(client: Caller, changed: Changed, waits: Waits[T]) -> T:
-    """Go through all of it; blocks."""
+def run(client: Caller, changed: Changed | None, waits: Waits[T]) -> T:
+    """Go through all of it; blocks. `changed` may be None if `waits` never yields `Until`."""
     try:
         wanted = next(waits)
         while True:
@@ -146,11 +128,12 @@ def run(client: Caller, changed: Changed, waits: Waits[T]) -> T:
         return result
 
 
-def _wait(client: Caller, changed: Changed, wanted: Ask | Until | Told) -> object:
+def _wait(client: Caller, changed: Changed | None, wanted: Ask | Until | Told) -> object:
     match wanted:
         case Ask(questions, timeout_ms, retry):
             return client.call_all(questions, timeout_ms=timeout_ms, retry=retry)
         case Until(until_ms):
+            assert changed is not None, "only a consumer waits for changes"
             changed.wait(max(0, until_ms - monotonic_ms()) / 1000)
         case Told(call):
             refuse_unrun("a callback", call())

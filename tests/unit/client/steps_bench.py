@@ -7,7 +7,7 @@ from ringlog.broker.groups.reconciler import RETARGET_MS
 from ringlog.client.admin.operations import AdminCalls
 from ringlog.client.errors import DeadlineExceeded
 from ringlog.client.network.engine import Question
-from ringlog.client.network.operations import Steps, run_steps
+from ringlog.client.network.operations import Steps, run
 from ringlog.client.network.requests import API_OF, Answer
 from ringlog.client.protocol.messages import Message
 from ringlog.storage.types import Buffer
@@ -36,7 +36,7 @@ class Desk:
 
     def go(self, call: Steps[T]) -> T:
         """Go through a call."""
-        return run_steps(self, call)
+        return run(self, None, call)
 
     def call_all(
         self, questions: Sequence[Question], *, timeout_ms: int, retry: bool = True

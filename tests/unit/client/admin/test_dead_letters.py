@@ -142,7 +142,7 @@ def test_letters_stay_in_reach_when_their_group_is_gone() -> None:
 def test_letters_stay_in_reach_when_the_next_ones_go_elsewhere() -> None:
     desk = Desk()
     parked(desk, 2)
-    desk.go(desk.calls.alter_group(GROUP, {"dead_letter_topic": "letters"}))
+    desk.go(desk.calls.alter_group(GROUP, dead_letter_topic="letters"))
     fill(desk.bench, 2)
     fail(desk, (2, 3), letters="letters")
     found = desk.go(desk.calls.list_dead_letters(TOPIC, GROUP))

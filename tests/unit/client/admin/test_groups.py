@@ -127,7 +127,7 @@ def test_an_answer_that_is_lost_leaves_a_reset_unknown_and_a_deletion_done() -> 
 
 def test_settings_are_altered_by_their_names() -> None:
     desk, _ = with_group()
-    desk.go(desk.calls.alter_group(GROUP, {"max_attempts": 9, "dead_letter_topic": None}))
+    desk.go(desk.calls.alter_group(GROUP, max_attempts=9, dead_letter_topic=None))
     settings = desk.go(desk.calls.describe_group(GROUP)).settings
     assert (settings["max_attempts"], settings["dead_letter_topic"]) == (9, "")
 

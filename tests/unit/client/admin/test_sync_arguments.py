@@ -27,6 +27,23 @@ def parameters(name: str, of: type = AdminCalls) -> list[inspect.Parameter]:
     return list(inspect.signature(getattr(of, name)).parameters.values())[1:]
 
 
+@pytest.mark.parametrize("name", NAMES)
+def test_an_async_method_has_the_signature_of_its_operation_and_the_docstring_of_admin(name):
+    method = getattr(AsyncAdmin, name)
+    assert parameters(name, AsyncAdmin) == parameters(name, AdminCalls)
+    assert inspect.iscoroutinefunction(method)
+    assert method.__doc__ == getattr(Admin, name).__doc__
+    assert (method.__module__, method.__qualname__) == (AsyncAdmin.__module__, f"AsyncAdmin.{name}")
+
+
+def test_autospec_of_async_admin_is_awaitable_and_checks_arguments():
+    admin = mock.create_autospec(AsyncAdmin, instance=True)
+    asyncio.run(admin.delete_topic("t"))
+    admin.delete_topic.assert_awaited_once_with("t")
+    with pytest.raises(TypeError):
+        admin.delete_topic()
+
+
 @pytest.mark.parametrize("facade", [Admin, AsyncAdmin])
 @pytest.mark.parametrize("name", [name for name in NAMES if name != "redrive"])
 def test_a_facade_runs_the_call_with_each_argument_in_its_place(facade: type, name: str) -> None:

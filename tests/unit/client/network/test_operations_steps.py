@@ -6,7 +6,7 @@ import pytest
 
 from ringlog.client.errors import UnknownTopic
 from ringlog.client.network.engine import Question
-from ringlog.client.network.operations import Ask, Steps, ask, run_steps
+from ringlog.client.network.operations import Ask, Steps, ask, run
 from ringlog.client.network.requests import ANY_BROKER, AT_CONTROLLER, Answer
 from ringlog.client.protocol.messages import Done, MetadataRequest
 
@@ -34,7 +34,7 @@ def three_steps() -> Steps[list[str]]:
 
 def test_answers_come_to_the_questions_in_order() -> None:
     told = Told()
-    assert run_steps(told, three_steps()) == ["0", "0", "1"]
+    assert run(told, None, three_steps()) == ["0", "0", "1"]
     assert told.asked == [
         ([(ANY_BROKER, BODY)], 5, True),
         ([(ANY_BROKER, BODY), (AT_CONTROLLER, BODY)], 7, False),
@@ -47,7 +47,7 @@ def test_a_call_without_questions_asks_nothing() -> None:
         return 3
 
     told = Told()
-    assert run_steps(told, nothing()) == 3
+    assert run(told, None, nothing()) == 3
     assert told.asked == []
 
 
@@ -57,4 +57,4 @@ def test_an_error_comes_out_of_the_call() -> None:
         raise UnknownTopic("no t")
 
     with pytest.raises(UnknownTopic):
-        run_steps(Told(), fails())
+        run(Told(), None, fails())
