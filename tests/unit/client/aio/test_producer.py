@@ -395,8 +395,10 @@ async def test_no_broker_is_named_within_the_bootstrap_time() -> None:
 @looped
 async def test_a_lone_record_does_not_sit_through_linger(broker: ScriptedBroker) -> None:
     async with AsyncBatchProducer(broker.address, linger_ms=60_000) as producer:
-        for _ in range(5):
-            await asyncio.wait_for((await producer.send("t", b"x")).result(), 30)
+        for offset in range(5):
+            stored = await asyncio.wait_for((await producer.send("t", b"x")).result(), 30)
+            assert stored.offset == offset
+            assert len(broker.logs["t", 0]) == offset + 1
 
 
 @looped
@@ -473,5 +475,11 @@ async def test_a_second_close_waits_for_what_the_first_still_sends(broker: Scrip
     assert all(await asyncio.gather(close(), close()))
 
 
-def test_one_whose_arguments_were_refused_has_nothing_to_close() -> None:
-    AsyncBatchProducer.__new__(AsyncBatchProducer).__del__()
+def test_one_whose_arguments_were_refused_has_nothing_to_close(monkeypatch) -> None:
+    abandoned = []
+    monkeypatch.setattr(producer_module.at_loop_end, "abandoned", lambda *a: abandoned.append(a))
+    producer = AsyncBatchProducer.__new__(AsyncBatchProducer)
+    with pytest.raises(InvalidArgument, match="linger_ms"):
+        producer.__init__("127.0.0.1:1", linger_ms=-1)
+    producer.__del__()
+    assert abandoned == []

@@ -102,7 +102,9 @@ def test_what_was_dropped_meanwhile_is_not_waited_for() -> None:
     world.assign(0)
     world.run()
     places = [world.place(0), world.place(1)]
-    settle(world, places, 60_000)
+    waits = await_positions(world.agent, world.fetcher, places, 60_000, world.check_open)
+    assert next(waits, "ended without a wait") == "ended without a wait"
+    assert list(world.fetcher.slots) == [world.place(0)]
 
 
 def test_an_end_that_is_asked_for_in_vain_is_called_no_position() -> None:

@@ -259,8 +259,9 @@ def test_batches_of_one_small_record_take_no_more_memory_than_the_buffer(is_enco
 
 def test_room_that_only_empty_slots_had_taken_is_not_waited_for() -> None:
     world = World(buffer_memory=1 << 20, batch_bytes=1 << 20, max_block_ms=0)
-    for partition in range(100):
-        world.add(bytes(10_000), partition=partition)
+    batches = [world.add(bytes(10_000), partition=number).batch for number in range(100)]
+    assert [batch.partition for batch in batches] == list(range(100))
+    assert all(batch.values[0] == bytes(10_000) and not batch.done for batch in batches)
 
 
 def test_nobody_waits_for_all_of_the_buffer() -> None:
