@@ -335,10 +335,11 @@ class AsyncConsumer(Reader):
                 return
 
     async def _iterate_in_group(self) -> AsyncIterator[Record]:
-        assert self._group is not None, "in a group"
-        pop, held, core = self._ahead.pop, self._marks, self._group.core
-        acks, loop = self._acks_after, _loop_here()
-        self._begin_loop(loop)
+        group = self._group
+        assert group is not None, "in a group"
+        pop, held, core = self._ahead.pop, self._marks, group.core
+        acks, loop = group.acks_after, _loop_here()
+        self._begin_loop(group, loop)
         turn_s = clock_s() + TURN_S
         while not self._closed:
             if clock_s() >= turn_s:
@@ -355,8 +356,8 @@ class AsyncConsumer(Reader):
                 yield record
                 if acks:
                     self.ack(record)
-                    if self._unsettled:
-                        self._ack_last_list()
+                    if group.unsettled:
+                        self._ack_last_list(group)
                 continue
             if not await self._fill():
                 return
@@ -408,10 +409,10 @@ class AsyncConsumer(Reader):
             What `poll` raises, and what a handler raises that is no `Exception`, such as
                 SystemExit: then nothing more is begun. What was begun is finished.
         """
-        self._in_group("run")
+        group = self._in_group("run")
         check_function("handler", handler, awaited=True)
         check_number("concurrency", concurrency, 1, 1_000)
-        self._begin_loop(_loop_here())
+        self._begin_loop(group, _loop_here())
         workers = AsyncWorkers(self, handler, concurrency, self._make_crew)
         self._cancels.append(workers.cancel)
         try:

@@ -1,6 +1,6 @@
 """The calls of consumers that mean something in a group: verdicts, commits, coming and going.
 
-Owns those calls; it is a base class of both consumers and nothing of its own. What may wait is a
+Both consumers make these calls through their `Group` object. What may wait is a
 generator (`client.network.operations`). The core is `client.group.member`. Must not know how
 records are fetched.
 
@@ -28,9 +28,8 @@ Invariants:
 
 What `poll` does in a group: a list is taken out, and its time begins.
 
-Owns that, and what `ack_policy` after says of the loop before; it is a base class of both
-consumers and nothing of its own. Must not know when a list has taken too long
-(`client.group.poll_timeout`).
+Owns that, and what `ack_policy` after says of the loop before. Must not know when a list has
+taken too long (`client.group.poll_timeout`).
 
 Invariants:
     LT1 No time runs for a list while it is made.
@@ -41,7 +40,6 @@ Invariants:
 
 import contextlib
 import logging
-import random
 import sys
 import types
 from collections import deque
@@ -49,45 +47,44 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Self
 
-from ringlog.client.consumer.config import ConsumerConfig
-from ringlog.client.consumer.iterations import LEFT, Loop, follow
+from ringlog.client.consumer.iterations import Loop
 from ringlog.client.consumer.poll_liveness import Presence
 from ringlog.client.consumer.poller import Poller
 from ringlog.client.consumer.scheduler import serving
-from ringlog.client.errors import DeadlineExceeded, InvalidArgument, error_from, reworded
-from ringlog.client.fetch.fetcher import RESETS, Fetcher
-from ringlog.client.fetch.io_driver import Callback, FetchAgent
+from ringlog.client.errors import (
+    DeadlineExceeded,
+    InvalidArgument,
+    RinglogError,
+    UnknownPartition,
+    error_from,
+    reworded,
+)
+from ringlog.client.fetch.io_driver import FetchAgent
 from ringlog.client.fetch.prefetch import Ahead
 from ringlog.client.group.ack_sender import unflushed, unstored
-from ringlog.client.group.failure_reasons import Reason, text_of
-from ringlog.client.group.in_flight import Held
-from ringlog.client.group.in_flight_blocks import ACKED
+from ringlog.client.group.assigned_partition import Holding
 from ringlog.client.group.io_driver import GroupAgent
 from ringlog.client.group.member import GroupCore
-from ringlog.client.group.membership import Member, MemberState
+from ringlog.client.group.membership import MemberState
 from ringlog.client.group.poll_timeout import Listing
 from ringlog.client.group.rebalance_listener import Callbacks
 from ringlog.client.network import shutdown as at_exit
-from ringlog.client.network.engine import Driver, forked_error, monotonic_ms
+from ringlog.client.network.engine import Driver, monotonic_ms
 from ringlog.client.network.operations import Told, Until, Waits, ask
-from ringlog.client.network.requests import Answer, AtLeader
+from ringlog.client.network.requests import PATIENCE_MS, Answer, AtLeader
 from ringlog.client.network.shutdown import is_cancellation
 from ringlog.client.protocol.chunking import portions
+from ringlog.client.protocol.group_admin import DescribeGroupRequest, DescribeGroupResponse
 from ringlog.client.protocol.groups import (
     GROUPS_TOPIC,
-    NACK,
-    REJECT,
     CommitOffsetsRequest,
     CommitOffsetsResponse,
     FetchCommittedRequest,
     FetchCommittedResponse,
     coordinator_partition,
 )
-from ringlog.client.protocol.messages import EARLIEST, LATEST, Message
+from ringlog.client.protocol.messages import Message
 from ringlog.client.record import Record
-from ringlog.client.runtime.arguments import check_record, named_partition, partition_numbers
-from ringlog.client.runtime.backoff import Backoff
-from ringlog.client.runtime.config import check_number, check_text
 from ringlog.storage.types import TopicPartition
 
 log = logging.getLogger("ringlog.client")
@@ -98,6 +95,12 @@ say goodbye, however they fare: else the group waits for it until its session en
 
 BEGINNINGS_MS = 1_000
 """So long it waits at most until its group has stored where it begins: a leader may be away."""
+
+MAX_DELAY_MS = 7 * 86_400_000
+"""The longest time that `nack` and `extend` accept."""
+
+FAR_MS = 2**62
+"""When the time of a list begins that is not whole yet."""
 
 WaitUntil = Callable[[Callable[[], bool], int], Waits[bool]]
 
@@ -150,149 +153,56 @@ def last_word(core: GroupCore, waits: LastWaits, until_ms: int) -> Waits[None]:
 
 
 def _has_begun(core: GroupCore) -> bool:
-    return all(one.begun or one.is_revoked for one in core.holdings.values())
+    return not any(map(_is_beginning, core.holdings.values()))
 
 
-MAX_DELAY_MS = 7 * 86_400_000
+class Group:
+    """The state and the operations of a consumer that has a group.
 
+    The consumer validates its arguments and then calls this object. The IO thread must not keep a
+    reference to it, because that would keep an abandoned consumer from being garbage-collected.
+    """
 
-class GroupCalls:
-    """See the module."""
-
-    _config: ConsumerConfig
-    _client: Driver
-    _fetcher: Fetcher
-    _agent: FetchAgent
-    _ahead: Ahead
-    _poller: Poller
-    _known_topics: dict[str, int]
-    _topic_uuids: dict[str, bytes]
-    _closed: bool
-    _group: GroupAgent | None
-    _presence: Presence
-    _marks: Held
-    _unsettled: Sequence[Record]
-    _given_amid: deque[Callable[[], bool]]
-    _is_dropped = False
-    """Whether it is closed because nobody refers to it any more."""
-    _leaves_failing = False
-    _loops: list[Loop[Any]]
-    _leaves: bool
-    """Whether somebody closes it: one alone says goodbye."""
-    _has_left: bool
-    _begun_amid: BaseException | None
-    """What was being handled when the consumer was made: that is another's. Kept until it closes,
-    for a later error could get the same `id`."""
-
-    def _check_open(self) -> None:
-        raise NotImplementedError
+    def __init__(
+        self,
+        client: Driver,
+        agent: FetchAgent,
+        core: GroupCore,
+        ahead: Ahead,
+        check_open: Callable[[], None],
+        *,
+        acks_after: bool = False,
+    ) -> None:
+        """The caller attaches `presence` and `driver` to the client."""
+        self.core = core
+        self.driver = GroupAgent(client, agent, core)
+        self.wake = self.driver.wake
+        self.presence = Presence(core, ahead, agent)
+        self.acks_after = core.held.acks_lists = acks_after
+        """Whether `ack_policy` is "after"."""
+        self.unsettled: Sequence[Record] = ()
+        """With `ack_policy="after"`, the records of the last poll. The next poll acks them."""
+        self.loops: list[Loop[Any]] = []
+        self._client = client
+        self._agent = agent
+        self._ahead = ahead
+        self._check_open = check_open
+        self._given_amid: deque[Callable[[], bool]] = deque()
+        self._leaves_failing = False
+        self._begun_amid = at_exit.error_in_flight()
+        """What was being handled when the consumer was made: that is another's. Kept until it
+        closes, for a later error could get the same `id`."""
 
     # -- Verdicts ----------------------------------------------------------------------------
 
-    def ack(self, record: Record) -> bool:
-        """The record was processed: it never comes again to this group.
-
-        It is known by its place and attempt, not by who handed it out: give it to its own consumer.
-
-        Returns:
-            False: it had a verdict already, or this member does not hold it any more.
-        """
-        held = self._marks
-        block = held.last
-        try:
-            place = record.offset - block.base
-        except (AttributeError, TypeError):
-            # Looked at only now: this runs once per record.
-            check_record("ack", record)
-            raise
-        if (
-            0 <= place < block.size
-            and record.partition == block.number
-            and record.topic == block.topic
-            and not block.marks[place]
-            and record.attempt == 1  # behind a reset, a retry of before may still be at work
-        ):
-            block.marks[place] = ACKED
-            if held.last is block:
-                return True
-            # Another thread gave a verdict elsewhere, or ends what is held.
-            with self._agent.changed:
-                return held.confirm(block, place)
-        check_record("ack", record)
-        group = self._in_group("ack")
-        if self._agent.changed.is_mine:
-            return self._give_later(partial(self.ack, record))
-        with self._agent.changed:
-            done = held.ack(record)
-            hurried = held.hurried
-        if hurried:
-            group.wake()
-        return done
-
-    def nack(self, record: Record, delay_ms: int | None = None, reason: Reason = "") -> bool:
-        """The record was not processed: it comes again, `max_attempts` deliveries in all.
-
-        Args:
-            record: as it was handed out.
-            delay_ms: wait so long before that; None: as the group's backoff says.
-            reason: a text or an exception; the dead letter tells its first 256 characters.
-
-        Returns:
-            False: as for `ack`.
-        """
-        check_record("nack", record)
-        if delay_ms is not None:
-            _refuse_reason(delay_ms)
-            check_number("delay_ms", delay_ms, 0, MAX_DELAY_MS)
-        return self._fail("nack", record, NACK, -1 if delay_ms is None else delay_ms, reason)
-
-    def reject(self, record: Record, reason: Reason = "") -> bool:
-        """The record can never be processed: it goes to the dead-letter topic at once.
-
-        In a group without one it is dropped; `describe_group` counts those as `rejected`.
-
-        Returns:
-            False: as for `ack`.
-        """
-        check_record("reject", record)
-        return self._fail("reject", record, REJECT, -1, reason)
-
-    def extend(self, record: Record, time_ms: int) -> bool:
-        """Give a record `time_ms` until its verdict, instead of `ack_timeout_ms`.
-
-        From now. If records before it in its list still wait for theirs, from the last of those.
-
-        Returns:
-            False: as for `ack`.
-        """
-        check_record("extend", record)
-        check_number("time_ms", time_ms, 0, MAX_DELAY_MS)
-        self._in_group("extend")
-        if self._agent.changed.is_mine:
-            return self._give_later(partial(self.extend, record, time_ms))
-        with self._agent.changed:
-            return self._marks.extend(record, monotonic_ms(), time_ms)
-
-    def _fail(self, call: str, record: Record, kind: int, delay_ms: int, reason: Reason) -> bool:
-        reason = text_of(reason)
-        group = self._in_group(call)
-        if self._agent.changed.is_mine:
-            return self._give_later(partial(self._fail, call, record, kind, delay_ms, reason))
-        with self._agent.changed:
-            done = self._marks.fail(record, kind, delay_ms, reason)
-            if done:
-                group.core.failed(record)
-        group.wake()
-        return done
-
-    def _give_later(self, verdict: Callable[[], bool]) -> bool:
+    def give_later(self, verdict: Callable[[], bool]) -> bool:
         """This thread is amid a call already, with things half done: the next call gives it."""
         self._given_amid.append(verdict)
         # Or the IO thread, if that is sooner.
-        self._client.post(self._give)
+        self._client.post(self.give)
         return True
 
-    def _give(self, _now_ms: int = 0) -> None:
+    def give(self, _now_ms: int = 0) -> None:
         """Give the verdicts that came amid a call, before another call settles these records."""
         for _ in range(len(self._given_amid)):
             with contextlib.suppress(IndexError):  # another thread was faster
@@ -300,83 +210,66 @@ class GroupCalls:
 
     # -- Offsets -----------------------------------------------------------------------------
 
-    def _do_commit(
-        self, offsets: Mapping[TopicPartition, int] | None, metadata: str
-    ) -> Waits[None]:
-        if offsets is not None:
-            offsets = partition_numbers("offsets", offsets, 2**63 - 1)
-        check_text("metadata", metadata)
-        group = self._in_group("commit")
+    def commit(self, offsets: Mapping[TopicPartition, int] | None, metadata: str) -> Waits[None]:
+        """See `Consumer.commit`."""
         self._check_open()
         self._client.refuse_io_thread("commit()")
-        if offsets and group.core.is_shared:
+        if offsets and self.core.is_shared:
             raise InvalidArgument(
                 "members of mode `shared` commit no offsets: others hold records below them",
                 hint="ack each record, or commit() without offsets; reset_group moves the group",
             )
-        self._give()
+        self.give()
         until_ms = monotonic_ms() + self._client.config.request_timeout_ms
         if offsets is None:
             self._ack_for_commit()
         with self._agent.changed:
-            if wanted := group.core.flush(monotonic_ms()):
-                yield from group.wait_until(lambda: group.core.is_flushed(wanted), until_ms)
-            if left := unflushed(group.core.holdings, wanted):
+            if wanted := self.core.flush(monotonic_ms()):
+                yield from self.driver.wait_until(lambda: self.core.is_flushed(wanted), until_ms)
+            if left := unflushed(self.core.holdings, wanted):
                 if (failure := self._agent.failure) is not None:
                     hint = "unless they had arrived, the group gets those records again"
                     raise reworded(failure, about="not all verdicts are confirmed", hint=hint)
                 raise DeadlineExceeded(
-                    unstored(left, group.core.line.trouble),
+                    unstored(left, self.core.line.trouble),
                     hint="they go on being sent; call commit() again to wait for them",
                 )
         if offsets:
             try:
-                yield from self._commit_at(group, offsets, metadata)
+                yield from self._commit_at(offsets, metadata)
             finally:
-                group.wake()  # what it has passed may have held others up
+                self.wake()  # what it has passed may have held others up
 
     def _ack_for_commit(self) -> None:
         """What `commit` says of records without a verdict (CA3)."""
         is_amid = sys.exception() is not None and sys.exception() is not self._begun_amid
-        if self._leaves_failing or (self._acks_after and is_amid):
+        if self._leaves_failing or (self.acks_after and is_amid):
             return
         with self._agent.changed:
-            held = self._marks
-            older = (one.at for one in self._loops if one.at and one.at is not held.current)
+            held = self.core.held
+            older = (one.at for one in self.loops if one.at and one.at is not held.current)
             held.ack_seen([*self._ahead.out_of_turn, *filter(held.is_open_alone, older)])
 
-    @property
-    def _acks_after(self) -> bool:
-        return self._config.group is not None and self._config.group.ack_policy == "after"
-
-    def _do_committed(self, topic: object, partition: int | None) -> Waits[int | None]:
-        where = named_partition(topic, partition)
-        return (yield from self._committed_in([where.topic])).get(where)
-
-    def _committed_here(self) -> Waits[dict[TopicPartition, int]]:
+    def committed_here(self) -> Waits[dict[TopicPartition, int]]:
         """First offset that is not settled, of each partition that is held and has one."""
         with self._agent.changed:
-            held = self._in_group("lag").core.assignment
-        found = yield from self._committed_in({one.topic for one in held})
+            held = self.core.assignment
+        found = yield from self.committed_in({one.topic for one in held})
         return {one: offset for one, offset in found.items() if one in held}
 
-    def _committed_in(self, topics: Iterable[str]) -> Waits[dict[TopicPartition, int]]:
+    def committed_in(self, topics: Iterable[str]) -> Waits[dict[TopicPartition, int]]:
         """The same of all partitions of some topics."""
-        body = FetchCommittedRequest(
-            self._in_group("committed").core.member.group_id, sorted(topics)
-        )
+        body = FetchCommittedRequest(self.core.member.group_id, sorted(topics))
         rows = (yield from self._ask_coordinator(body)).expect(FetchCommittedResponse).partitions
         return {
             TopicPartition(row.topic, row.partition): row.offset for row in rows if row.offset >= 0
         }
 
-    def _commit_at(
-        self, group: GroupAgent, offsets: Mapping[TopicPartition, int], metadata: str
-    ) -> Waits[None]:
-        member, named = group.core.member, []
+    def _commit_at(self, offsets: Mapping[TopicPartition, int], metadata: str) -> Waits[None]:
+        member, named = self.core.member, []
         with self._agent.changed:
             for place, offset in offsets.items():
-                named.append((group.core.holding_of(TopicPartition(*place)), offset))
+                named.append((self.core.holding_of(TopicPartition(*place)), offset))
                 named[-1][0].check_commit(offset)
             rows = [one.commit_row(offset, metadata) for one, offset in named]
         refusal = None
@@ -389,73 +282,31 @@ class GroupCalls:
                     one.commits_to = 0
                     if result.error is not None:
                         refusal = refusal or error_from(result.error)
-                    elif (
-                        result.ledger is not None and group.core.holdings.get(one.partition) is one
-                    ):
+                    elif result.ledger is not None and self.core.holdings.get(one.partition) is one:
                         one.on_committed(row, result.ledger, monotonic_ms())
         if refusal is not None:
             raise refusal
 
     # -- Membership --------------------------------------------------------------------------
 
-    def _enter_group(self, rng: random.Random) -> None:
-        """Make the core of a member, when there is a group; before the client runs."""
-        config, io_config = self._config.group, self._client.config
-        self._group, self._marks, self._unsettled = None, Held(), ()
-        self._given_amid, self._loops = deque(), []
-        self._leaves = self._has_left = False
-        if config is None:
-            return
-        self._begun_amid = at_exit.error_in_flight()
-        member = Member(
-            config.group_id,
-            io_config.client_id,
-            config.settings,
-            new_id=lambda: f"{rng.getrandbits(128):032x}",
-            backoff=Backoff(io_config.retry_backoff_ms, io_config.retry_backoff_max_ms),
-            rng=rng,
-        )
-        ranges = self._config.ranges_fetcher(io_config, rng)
-        core = GroupCore(
-            member,
-            self._fetcher,
-            ranges,
-            reset_ms=LATEST if RESETS[self._config.auto_offset_reset] == LATEST else EARLIEST,
-            request_timeout_ms=io_config.request_timeout_ms,
-        )
-        core.held.acks_lists = config.ack_policy == "after"
-        core.held.rejects_spoiled = self._config.deserialization_errors == "dead-letter"
-        if self._config.key_deserializer is not None:
-            core.held.keeps_keys = True
-            self._ahead.key_of = core.held.stored_key
-        self._marks, core.stock.ahead = core.held, self._ahead
-        self._agent.finders.append(ranges)
-        self._group = GroupAgent(self._client, self._agent, core)
-        self._presence = Presence(core, self._ahead, self._agent)
-        self._poller.join(self._group, member.group_id, ranges, self._presence)
-        # Before the group's side, whose turn lets records fail one by one.
-        self._client.attach(self._presence)
-        self._client.attach(self._group)
-
-    def _join_group(
-        self, topics: tuple[str, ...], on_assign: Callback | None, on_revoke: Callback | None
+    def join(
+        self, topics: tuple[str, ...], counts: dict[bytes, int], callbacks: Callbacks
     ) -> Waits[None]:
-        group = self._in_group("subscribe")
+        """Subscribe to `topics`; `counts` has their partition counts by topic UUID."""
         self._client.refuse_io_thread("subscribe()")
-        core, member = group.core, group.core.member
+        core, member = self.core, self.core.member
         until_ms = monotonic_ms() + self._client.config.request_timeout_ms
         with self._agent.changed:
             # One at a time: else one would hear the answer to the other.
             if core.subscribers and not (
-                yield from group.wait_until(lambda: not core.subscribers, until_ms)
+                yield from self.driver.wait_until(lambda: not core.subscribers, until_ms)
             ):
                 self._check_open()
                 raise DeadlineExceeded(
                     "another subscribe() of this consumer has not ended; nothing was changed",
                     hint="make one call after the other",
                 )
-            group.callbacks.offer(topics, Callbacks(on_assign, on_revoke))
-            counts = {self._topic_uuids[topic]: self._known_topics[topic] for topic in topics}
+            self.driver.callbacks.offer(topics, callbacks)
             core.join(topics, counts)
 
             def is_over() -> bool:
@@ -464,7 +315,7 @@ class GroupCalls:
 
             core.subscribers += 1
             try:
-                is_answered = yield from group.wait_until(is_over, until_ms)
+                is_answered = yield from self.driver.wait_until(is_over, until_ms)
             finally:
                 core.subscribers -= 1
                 self._agent.changed.notify_all()
@@ -482,43 +333,126 @@ class GroupCalls:
                 raise member.failure
             # The coordinator revokes the topics that were left only later.
             core.shut(self._ahead)
-        group.wake()
+        self.wake()
 
-    def _is_waited_for(self) -> bool:
-        """Whether this runs in a function that closing waits for; nothing more is begun then."""
-        if self._group is None or serving.get() is not self._ahead:
-            return False
+    def await_beginnings(self, partitions: list[TopicPartition]) -> Waits[None]:
+        """Until the group has stored where it begins: what is sent from then on is not passed.
+
+        The IO thread of whoever owns a partition sees to that; it needs no poll.
+        """
+        until_ms, pause_ms = monotonic_ms() + self._client.config.request_timeout_ms, 10
+        topics = {one.topic for one in partitions}
+        while missing := set(partitions).difference((yield from self.committed_in(topics))):
+            if monotonic_ms() >= until_ms:
+                log.warning("%s: its group has not begun yet, and may pass records", min(missing))
+                return
+            with self._agent.changed:
+                self._check_open()
+                yield Until(min(until_ms, monotonic_ms() + pause_ms))
+            pause_ms = min(2 * pause_ms, PATIENCE_MS)
+
+    def await_share(self) -> Waits[None]:
+        """Until this member has partitions and knows where they begin, or is to have none.
+
+        Where it is not known of one, that is raised: a lag without it would be too small.
+        """
+        core = self.core
+        beginning: list[Holding] = []
+
+        def is_known() -> bool:
+            beginning[:] = filter(_is_beginning, core.holdings.values())
+            for one in beginning:
+                if one.slot is not None and one.slot.trouble and not one.slot.trouble.retriable:
+                    raise reworded(
+                        one.slot.trouble, about=f"the lag of {one.partition} is not known"
+                    )
+            return bool(core.holdings) and not beginning
+
+        if not (yield from self._await_grant("lag", is_known)):
+            if beginning:
+                raise _not_begun(beginning[0], core.line.trouble)
+            raise _not_handed_out(core.member.group_id, "ask again")
+
+    def await_some(self) -> Waits[None]:
+        """Until this member has partitions of its topics; raises where it gets none.
+
+        Also until the group has begun in them: else a seek might decide where, or not, by chance.
+        """
+        core, member = self.core, self.core.member
+
+        def held() -> list[Holding]:
+            topics = set(member.topics)
+            return [one for one in core.holdings.values() if one.partition.topic in topics]
+
+        def has_begun() -> bool:
+            mine = held()
+            waiting = (one for one in mine if one.slot is not None and not one.slot.trouble)
+            return bool(mine) and not any(map(_is_beginning, waiting))
+
+        if core.is_shared or not member.topics:
+            return
+        is_in_time = yield from self._await_grant("seek", has_begun)
         with self._agent.changed:
-            self._group.core.stop()
-        return True
+            if held() or member.is_gone:
+                return
+        advice = "nothing was moved: seek in on_assign, or reset the group"
+        if not is_in_time:
+            raise _not_handed_out(member.group_id, advice)
+        raise UnknownPartition(
+            f"group {member.group_id!r} has no partition for this member: others hold all, and one "
+            "that has died keeps them for session_timeout_ms",
+            hint=advice,
+        )
 
-    def _is_first_to_leave(self) -> bool:
-        """Whether nobody closes it yet; who asks does, from now on."""
-        with self._agent.changed:
-            is_first, self._leaves = not self._leaves, True
-        return is_first
+    def _await_grant(self, call: str, is_enough: Callable[[], bool]) -> Waits[bool]:
+        """Until `is_enough`, or this member is to have no partition; False: neither in time.
 
-    def _await_end(self, until_ms: int) -> Waits[None]:
-        """Another thread or task closes it: wait for that."""
-        with self._agent.changed:
-            while not self._has_left and monotonic_ms() < until_ms:
-                yield Until(until_ms)
+        To be told of none says nothing yet: another member may still have to give them back.
+        """
+        self._client.refuse_io_thread(f"{call}()")
+        core, member = self.core, self.core.member
+        until_ms, pause_ms = monotonic_ms() + self._client.config.request_timeout_ms, 10
 
-    def _tell_end(self) -> None:
-        with self._agent.changed:
-            self._has_left = True
-            self._agent.changed.notify_all()
+        def is_over() -> bool:
+            self._check_open()
+            return is_enough() or member.is_gone
 
-    def _leave_group(
-        self, until_ms: int, cancels: Iterable[Callable[[], None]] = ()
+        while True:
+            with self._agent.changed:
+                if (
+                    yield from self.driver.wait_until(
+                        is_over, min(until_ms, monotonic_ms() + pause_ms)
+                    )
+                ):
+                    return True
+                has_some = bool(core.holdings)
+            if not (has_some or core.is_shared):
+                answer = yield from self._ask_coordinator(DescribeGroupRequest(member.group_id))
+                found = answer.expect(DescribeGroupResponse)
+                owned = {row.member_id: row.owned for row in found.members}
+                if found.state == "stable" and owned.get(member.member_id) == []:
+                    return True
+            if monotonic_ms() >= until_ms:
+                return False
+            pause_ms = min(2 * pause_ms, PATIENCE_MS)
+
+    def leave(
+        self,
+        until_ms: int,
+        cancels: Iterable[Callable[[], None]],
+        mark_closed: Callable[[], None],
+        *,
+        is_dropped: bool,
     ) -> Waits[None]:
-        """Send the verdicts, tell the application, and go. `cancels` end the handlers of `run`."""
-        group = self._in_group("close")
-        self._give()
-        core = group.core
-        reason = self._presence.why_left(self._begun_amid, is_dropped=self._is_dropped)
+        """Send the verdicts, tell the application, and go. `cancels` end the handlers of `run`.
+
+        `mark_closed` is called after `on_revoke`, which may still use the consumer.
+        """
+        self.give()
+        core = self.core
+        reason = self.presence.why_left(self._begun_amid, is_dropped=is_dropped)
         self._leaves_failing = reason is not None
-        with LastWaits(group.wait_until) as waits:
+        with LastWaits(self.driver.wait_until) as waits:
             with self._agent.changed:
                 core.stop()
                 if self._ahead.running and not self._client.is_io_thread:
@@ -527,7 +461,10 @@ class GroupCalls:
                     yield from waits.until(lambda: not self._ahead.running, half_ms, grace_ms=0)
                 for cancel in cancels:
                     cancel()  # before `on_revoke`, which may need what they hold
-                assigned, on_revoke = sorted(core.assignment), group.callbacks.in_force().on_revoke
+                assigned, on_revoke = (
+                    sorted(core.assignment),
+                    self.driver.callbacks.in_force().on_revoke,
+                )
             before = serving.get()
             try:
                 if assigned and on_revoke is not None:
@@ -535,93 +472,46 @@ class GroupCalls:
                     yield Told(partial(on_revoke, assigned))
             finally:
                 serving.set(before)
-                self._closed, self._begun_amid = True, None
+                mark_closed()
+                self._begun_amid = None
                 if core.member.state is not MemberState.OUT and not self._client.is_io_thread:
                     with self._agent.changed:
                         self._agent.changed.notify_all()
-                        self._presence.leave(reason)
+                        self.presence.leave(reason)
                         # Before the last verdicts are collected: none can come behind them.
-                        self._marks.end()
+                        self.core.held.end()
                         yield from last_word(core, waits, until_ms)
 
     def _ask_coordinator(self, body: Message) -> Waits[Answer]:
-        timeout_ms = self._client.config.request_timeout_ms
-        return ask(self._coordinator, body, timeout_ms=timeout_ms)
+        route = AtLeader(GROUPS_TOPIC, coordinator_partition(self.core.member.group_id))
+        return ask(route, body, timeout_ms=self._client.config.request_timeout_ms)
 
-    def _in_group(self, call: str) -> GroupAgent:
-        if self._group is None:
-            raise InvalidArgument(
-                f"{call}() needs a group, and this consumer has none",
-                hint="name the group with group_id",
-            )
-        if self._client.forked:
-            raise forked_error()
-        return self._group
+    # -- Polling -----------------------------------------------------------------------------
 
-    @property
-    def _coordinator(self) -> AtLeader:
-        config = self._config.group
-        assert config is not None, "in a group"
-        return AtLeader(GROUPS_TOPIC, coordinator_partition(config.group_id))
-
-
-def _refuse_reason(delay_ms: object) -> None:
-    if isinstance(delay_ms, str | BaseException):
-        raise InvalidArgument(
-            f"delay_ms is {delay_ms!r}, not an integer",
-            hint="give a reason by its name: nack(record, reason=error)",
-        )
-
-
-FAR_MS = 2**62
-"""When the time of a list begins that is not whole yet."""
-
-
-class ListCalls(GroupCalls):
-    """See the module."""
-
-    def _begin_loop(self, loop: Loop[Any]) -> None:
-        """An iteration takes its first step, or `run` begins (LT3)."""
-        if self._acks_after:
-            self._give()
-            with self._agent.changed:
-                left = list(filter(self._marks.is_open_alone, follow(self._loops, loop)))
-            for record in left:
-                self.nack(record, reason=LEFT)
-            self._ack_last_list()
-
-    def _poll_in_group(self, max_records: int, wait_ms: int) -> Waits[list[Record]]:
-        group, listing = self._in_group("poll"), Listing(FAR_MS, is_returned=False)
-        group.core.stock.list_size = max_records
-        self._give()
-        self._ack_last_list()
+    def poll(self, poller: Poller, max_records: int, wait_ms: int) -> Waits[list[Record]]:
+        """Take a list of records from `poller` and start its ack timeout."""
+        listing = Listing(FAR_MS, is_returned=False)
         try:
-            return (yield from self._take_list(group, listing, max_records, wait_ms))
+            return (yield from self._take_list(poller, listing, max_records, wait_ms))
         except (Exception, KeyboardInterrupt, SystemExit):
             with self._agent.changed:
-                group.core.give_back_list(listing, self._ahead)
+                self.core.give_back_list(listing, self._ahead)
             raise
 
-    def _ack_last_list(self) -> None:
-        """`ack_policy` after: before more is taken out, which may be the same records again."""
-        for record in self._unsettled:
-            self.ack(record)
-        self._unsettled = ()
-
     def _take_list(
-        self, group: GroupAgent, listing: Listing, max_records: int, wait_ms: int
+        self, poller: Poller, listing: Listing, max_records: int, wait_ms: int
     ) -> Waits[list[Record]]:
-        held = self._marks
+        held = self.core.held
 
         def note(begins: bool) -> None:  # noqa: FBT001 as the poller calls it
             held.listing = listing if begins else None
             listing.since_ms = FAR_MS if begins else monotonic_ms()
 
         until_ms = monotonic_ms() + wait_ms
-        while records := (yield from self._poller.poll(max_records, until_ms, note)):
-            if self._poller.was_slow:
+        while records := (yield from poller.poll(max_records, until_ms, note)):
+            if poller.was_slow:
                 with self._agent.changed:
-                    records = _still_held(group.core, records)
+                    records = _still_held(self.core, records)
             if records:
                 break
         if records:
@@ -630,11 +520,11 @@ class ListCalls(GroupCalls):
             listing.since_ms = monotonic_ms()
             listing.is_single = len(records) == 1
             held.current = records[-1]
-            if self._acks_after:
-                self._unsettled = tuple(records)  # the list is the application's
+            if self.acks_after:
+                self.unsettled = tuple(records)  # the list is the application's
             if held.acks_lists:
                 # One verdict for all of them, when each has had its time.
-                listing.since_ms += (len(records) - 1) * group.core.ack_timeout_ms
+                listing.since_ms += (len(records) - 1) * self.core.ack_timeout_ms
         listing.is_returned = True
         return records
 
@@ -644,3 +534,23 @@ def _still_held(core: GroupCore, records: list[Record]) -> list[Record]:
     wanted = set() if core.is_still(monotonic_ms()) else core.assignment - core.unwanted
     core.give_back([one for one in records if (one.topic, one.partition) not in wanted])
     return list(filter(core.held.is_open, records))
+
+
+def _is_beginning(holding: Holding) -> bool:
+    """Whether the group has yet to store where it begins there."""
+    return not (holding.begun or holding.is_revoked)
+
+
+def _not_handed_out(group_id: str, advice: str) -> DeadlineExceeded:
+    return DeadlineExceeded(
+        f"group {group_id!r} has not handed out its partitions yet",
+        hint=f"{advice}; ringlog group describe {group_id} shows who has them",
+    )
+
+
+def _not_begun(holding: Holding, trouble: RinglogError | None) -> DeadlineExceeded:
+    why = (holding.slot and holding.slot.trouble) or trouble
+    return DeadlineExceeded(
+        f"the lag of {holding.partition} is not known: {why.cause if why else 'no answer came'}",
+        hint="ask again; ringlog group describe tells of the other partitions",
+    )

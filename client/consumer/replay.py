@@ -14,8 +14,7 @@ Invariants:
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
-from ringlog.client.consumer.core import Reader
-from ringlog.client.consumer.positions import MAX_TIMESTAMP_MS
+from ringlog.client.consumer.core import MAX_TIMESTAMP_MS, Reader
 from ringlog.client.errors import (
     DeadlineExceeded,
     DeserializationFailed,

@@ -26,8 +26,9 @@ from ringlog.client.errors import DeserializationFailed
 from ringlog.client.fetch.prefetch import Ahead, Turn
 from ringlog.client.group.member import GroupCore
 from ringlog.client.group.processing_limits import MAX_ATTEMPTS, Limits, hanging, limits_of
+from ringlog.client.group.watchdog import give_leases_away, partitions_to_keep, report_hanging
 from ringlog.client.network.operations import Changed
-from ringlog.client.protocol.groups import REJECT, Hanging, PartitionSet
+from ringlog.client.protocol.groups import Hanging
 from ringlog.client.record import Record
 from ringlog.client.runtime.log_throttle import Pace
 from ringlog.storage.types import TopicPartition
@@ -162,38 +163,24 @@ class Crew:
             late_ms, lost_ms = self._late_ms(turn, limits), turn.since_ms + limits.lost_ms
             if late_ms <= now_ms:
                 late.append(turn)
-                if lost_ms <= now_ms and limits.kind == REJECT:
+                if limits.is_lost(turn.since_ms, now_ms):
                     self._ahead.let_by(turn)
             due += (late_ms, lost_ms)
         self._look_ms = min(when for when in due if when > now_ms)
         own = [turn for turn in late if all(turn is not one for one in self._left_behind)]
         found = self._hanging(late, limits) if len(own) == self._size else None
         if found != member.hanging:
-            if found is not None and member.hanging is None:
-                log.warning("group %s: %s: %s", member.group_id, found.why, found.hint)
-            member.hangs(found)
+            report_hanging(member, found, is_first=member.hanging is None)
             self._core.held.wants_turn = True
         return self._look_ms
 
     def _hanging(self, late: list[Turn], limits: Limits) -> Hanging:
         """What is said of it; in mode `shared` the others get what nobody has begun at once."""
         core = self._core
-        if core.is_shared:
-            core.held.give_away(self._ahead.drop(core.holdings.keys()))
-            for holding in core.holdings.values():
-                if holding.reading is not None:
-                    holding.reading.give_away()
-        busy_with = {
-            TopicPartition(record.topic, record.partition)
-            for _, record, _ in late
-            if core.held.late_ms(record) is not None
-        }
-        keeps = [
-            PartitionSet(one.topic, core.holdings[one].key.topic_uuid, [one.partition])
-            for one in sorted(busy_with & core.holdings.keys())
-        ]
+        give_leases_away(core, self._ahead, also_delivered=False)
+        in_flight = (record for _, record, _ in late if core.held.late_ms(record) is not None)
         first = min(late, key=attrgetter("since_ms"))
-        return hanging(first.record, keeps, limits.late_ms)
+        return hanging(first.record, partitions_to_keep(core, in_flight), limits.late_ms)
 
     def patience_ms(self, now_ms: int) -> int:
         """How long a handler that is not late yet may take; 0: nobody is to be waited for."""

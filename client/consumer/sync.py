@@ -242,10 +242,11 @@ class Consumer(Reader):
                 return
 
     def _iterate_in_group(self) -> Iterator[Record]:
-        assert self._group is not None, "in a group"
-        pop, held, core = self._ahead.pop, self._marks, self._group.core
-        acks, loop = self._acks_after, _loop_here()
-        self._begin_loop(loop)
+        group = self._group
+        assert group is not None, "in a group"
+        pop, held, core = self._ahead.pop, self._marks, group.core
+        acks, loop = group.acks_after, _loop_here()
+        self._begin_loop(group, loop)
         while not self._closed:
             if core.attention:
                 self._run(self._poller.report())
@@ -258,8 +259,8 @@ class Consumer(Reader):
                 yield record
                 if acks:
                     self.ack(record)
-                    if self._unsettled:
-                        self._ack_last_list()
+                    if group.unsettled:
+                        self._ack_last_list(group)
                 continue
             if not self._run(self._do_fill()):
                 return
@@ -324,10 +325,10 @@ class Consumer(Reader):
                 SystemExit: then nothing more is begun. What was begun is finished.
             RinglogError: the process may not start so many threads; the consumer stays open.
         """
-        self._in_group("run")
+        group = self._in_group("run")
         check_function("handler", handler)
         check_number("concurrency", concurrency, 1, 1_000)
-        self._begin_loop(_loop_here())
+        self._begin_loop(group, _loop_here())
         workers = Workers(self, handler, concurrency, self._make_crew, lambda: self._closes_soon)
         with workers as crew:
             self._run(self._do_feed(crew))

@@ -39,6 +39,10 @@ class Limits(NamedTuple):
     kind: int
     """Of the verdict on what is lost."""
 
+    def is_lost(self, since_ms: int, now_ms: int) -> bool:
+        """Whether the record of a call that began at `since_ms` is dead-lettered by now."""
+        return self.kind == REJECT and now_ms >= since_ms + self.lost_ms
+
 
 def limits_of(settings: GroupSettings) -> Limits:
     """Those that a group's settings make."""

@@ -15,12 +15,12 @@ from collections.abc import Callable, Sequence
 from enum import Enum, auto
 
 from ringlog.client.consumer.config import ConsumerConfig
-from ringlog.client.consumer.group_operations import GroupCalls
+from ringlog.client.consumer.core import Reader
+from ringlog.client.consumer.group_operations import Group
 from ringlog.client.consumer.record_decoder import HandOut
 from ringlog.client.fetch.fetcher import BehindEnd, Fetcher
 from ringlog.client.fetch.io_driver import FetchAgent
 from ringlog.client.fetch.prefetch import Ahead
-from ringlog.client.group.io_driver import GroupAgent
 from ringlog.client.group.member import GroupCore
 from ringlog.client.group.membership import Member, MemberState
 from ringlog.client.group.poll_timeout import Listing
@@ -57,7 +57,7 @@ class Habits(Enum):
     ITERATE = auto()
 
 
-class _Consumer(GroupCalls):
+class _Consumer(Reader):
     """The shipped calls on a simulated client."""
 
     def __init__(self, client: ClientProcess, config: ConsumerConfig, rng: random.Random) -> None:
@@ -71,7 +71,6 @@ class _Consumer(GroupCalls):
         )
         ranges = config.ranges_fetcher(client.config, rng)
         self._ahead = Ahead()
-        self._unsettled = ()
         self._known_topics, self._topic_uuids = {}, {}
         member = Member(
             group.group_id,
@@ -90,8 +89,8 @@ class _Consumer(GroupCalls):
         )
         self._marks = self.core.held
         self._agent.finders.append(ranges)
-        self._group = GroupAgent(client.as_client, self._agent, self.core)
-        client.attach(self._group)
+        self._group = Group(client.as_client, self._agent, self.core, self._ahead, self._check_open)
+        client.attach(self._group.driver)
         client.attach(self._agent)
         self.sources: Sequence[tuple[Fetcher, HandOut]] = [
             (fetcher, HandOut(fetcher, self._agent.changed, None, None))
@@ -105,7 +104,7 @@ class _Consumer(GroupCalls):
     def nudge(self) -> None:
         """As the thread that polls does."""
         assert self._group is not None, "in a group"
-        self._group.nudge()
+        self._group.driver.nudge()
 
 
 class GroupMember:
@@ -181,7 +180,7 @@ class GroupMember:
             self._on_gone(self)
 
     def close(self) -> None:
-        """Leave in order: `GroupCalls._leave_group` on virtual time."""
+        """Leave in order: `Group.leave` on virtual time."""
         if self._closes or self.is_gone:
             return
         self._closes = True

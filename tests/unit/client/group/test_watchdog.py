@@ -7,8 +7,8 @@ import pytest
 
 from ringlog.client.consumer.record_decoder import HandOut
 from ringlog.client.fetch.deserializing import Deserializing
-from ringlog.client.group.deserializer_watchdog import Overseer
 from ringlog.client.group.poll_timeout import Listing
+from ringlog.client.group.watchdog import Overseer
 from ringlog.client.protocol.groups import PartitionSet
 from tests.unit.client.group.group_world import joined
 from tests.unit.client.group.scripted_coordinator import UUID

@@ -1,12 +1,9 @@
-"""A deserializer that does not end: what becomes of its record, and of what its member holds.
+"""What a member does when a handler or a deserializer takes too long.
 
-Owns when that is said and done, on the IO thread: the one that polls is the one that hangs. The
-limits are those of a handler (`client.group.processing_limits`). Must not know requests.
-
-    it has been busy for                    its record               its member keeps
-    less than `max_processing_ms`           has its time             all
-    more: it is late                        has its time             that partition, and leases
-    `max_attempts` times as long: lost      goes to the dead letters nothing
+Both have the limits in `client.group.processing_limits` and use the functions here. `Crew.look`
+watches handlers from the thread that polls. `Overseer` watches deserializers from the IO thread,
+because they run on the thread that polls. While a deserializer is late, the member keeps that
+record's partition and its leases. Once the record is lost, it keeps nothing.
 
 Invariants:
     OV1 No other member gets the record before it is lost: that one would hang in it, too. Without
@@ -17,7 +14,7 @@ Invariants:
 """
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 
 from ringlog.client.errors import RinglogError
@@ -25,11 +22,48 @@ from ringlog.client.fetch.deserializing import HINT, TAKE_MS, Call, Deserializin
 from ringlog.client.fetch.prefetch import Ahead
 from ringlog.client.group.ack_timeout import put_off
 from ringlog.client.group.member import GroupCore
+from ringlog.client.group.membership import Member
 from ringlog.client.group.processing_limits import limits_of
 from ringlog.client.protocol.groups import REJECT, Hanging, PartitionSet
+from ringlog.client.record import Record
 from ringlog.storage.types import TopicPartition
 
 log = logging.getLogger("ringlog.client")
+
+
+def report_hanging(member: Member, found: Hanging | None, *, is_first: bool) -> None:
+    """Send `found` with the next heartbeat (None: recovered). Only the first report is logged."""
+    if found is not None and is_first:
+        log.warning("group %s: %s: %s", member.group_id, found.why, found.hint)
+    member.hangs(found)
+
+
+def partitions_to_keep(core: GroupCore, records: Iterable[Record]) -> list[PartitionSet]:
+    """The assigned partitions of `records`. Another member would hang on the same records."""
+    busy_with = {TopicPartition(record.topic, record.partition) for record in records}
+    return [
+        PartitionSet(one.topic, core.holdings[one].key.topic_uuid, [one.partition])
+        for one in sorted(busy_with & core.holdings.keys())
+    ]
+
+
+def give_leases_away(core: GroupCore, ahead: Ahead, *, also_delivered: bool) -> None:
+    """In mode `shared`, pass prefetched records on to other members.
+
+    The coordinator takes partitions from a member that hangs, but not leases. `also_delivered`
+    includes records that were delivered and that no handler is working on.
+    """
+    if not core.is_shared:
+        return
+    if also_delivered and core.held.listing is not None:
+        core.give_back_list(core.held.listing, ahead)
+    core.held.give_away(ahead.drop(core.holdings.keys()))
+    for holding in core.holdings.values():
+        for block in holding.handed.blocks if also_delivered else ():
+            if not block.extended:  # else a handler of `run` may be at work on it
+                holding.handed.give_back(block)
+        if holding.reading is not None:
+            holding.reading.give_away()
 
 
 class Overseer:
@@ -62,12 +96,14 @@ class Overseer:
             if call is None or now_ms < call.since_ms + limits.late_ms:
                 self._say(None)
                 return None if call is None else call.since_ms + limits.late_ms
-            lost_ms = call.since_ms + limits.lost_ms
-            is_lost = now_ms >= lost_ms and limits.kind == REJECT
-            if is_lost:
+            if limits.is_lost(call.since_ms, now_ms):
                 self._reject(call, call.why(limits.lost_ms))
-                self._give_leases_away()
-            self._say(Hanging(call.why(limits.late_ms), HINT, [] if is_lost else self._kept(call)))
+                give_leases_away(self._core, self._ahead, also_delivered=True)
+                keeps = []
+            else:
+                keeps = partitions_to_keep(self._core, [call.record])
+            self._say(Hanging(call.why(limits.late_ms), HINT, keeps))
+            lost_ms = call.since_ms + limits.lost_ms
             return lost_ms if now_ms < lost_ms else None
 
     def on_client_ended(self, error: RinglogError) -> None:
@@ -83,16 +119,9 @@ class Overseer:
         member = self._core.member
         if found == (self._said if found is None else member.hanging):
             return
-        if found is not None and self._said is None:
-            log.warning("group %s: %s: %s", member.group_id, found.why, found.hint)
+        report_hanging(member, found, is_first=self._said is None)
         self._said = found
-        member.hangs(found)
         self._wake()
-
-    def _kept(self, call: Call) -> list[PartitionSet]:
-        topic, number = call.record.topic, call.record.partition
-        holding = self._core.holdings.get(TopicPartition(topic, number))
-        return [] if holding is None else [PartitionSet(topic, holding.key.topic_uuid, [number])]
 
     def _reject(self, call: Call, why: str) -> None:
         """Nothing where that was done, or the record is not the next of its partition any more."""
@@ -107,18 +136,3 @@ class Overseer:
         self._core.give_back(before)
         held.hurried = True
         self._wake()
-
-    def _give_leases_away(self) -> None:
-        """Partitions are taken from a member that hangs; leases are not."""
-        core = self._core
-        if not core.is_shared:
-            return
-        if core.held.listing is not None:
-            core.give_back_list(core.held.listing, self._ahead)
-        core.held.give_away(self._ahead.drop(core.holdings.keys()))
-        for holding in core.holdings.values():
-            for block in holding.handed.blocks:
-                if not block.extended:  # else a handler of `run` may be at work on it
-                    holding.handed.give_back(block)
-            if holding.reading is not None:
-                holding.reading.give_away()
