@@ -1,1 +1,1 @@
-"""Consumer groups: who owns which partition, and what became of every record."""
+"""The consumer group coordinator: membership, acknowledgements, offsets and dead letters."""

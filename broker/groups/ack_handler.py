@@ -1,16 +1,15 @@
-"""Verdicts and leases of one group while this broker coordinates it.
+"""Handles the Settle (ack, nack, reject) and Acquire requests of one group.
 
-Owns who may say what about a partition, and the wait for ends that are not known yet. Must not know
-sessions, what a verdict leads to (`broker.groups.state.acks`), nor who gets which lease
-(`broker.groups.lease_handler`).
+This module validates the requests. `broker.groups.state.acks` decides what an acknowledgement
+changes, and `broker.groups.lease_handler` chooses the records to lease.
 
-Invariants:
-    DV1 A verdict counts only from the owner of the partition, since its grant or later; in mode
-        `shared` only from who holds a lease of all it is about.
-    DV2 What members claim beyond the high watermark, as a leader tells it, is not taken: a request
-        that goes beyond what is known waits for the leader to say more. If that takes too long the
-        member is told so, and sends it again: an answer without an error means that all is taken.
-        Leases and lots need no leader: a member could take no others while one is away.
+- An acknowledgement is accepted only from the partition's owner, with a member epoch at or after
+  its grant. In shared mode the member must hold a lease on every affected record.
+- Acknowledgements beyond the known high watermark are not applied. The request waits briefly for
+  the partition leader to report a higher one. If that times out, the member gets an error and
+  retries, so a response without an error means that everything was applied.
+- Leased records and suspected poison records are known to exist, so they can be acknowledged while
+  their leader is down. Otherwise they would block the member from getting other records.
 """
 
 from collections.abc import Callable, Iterable
@@ -43,12 +42,14 @@ from ringlog.client.protocol.groups import (
 )
 
 ENDS_PATIENCE_MS = 500
-"""How long verdicts wait for the leader of their partition to tell its high watermark. Less than a
-client's shortest attempt, or it would never hear why they are not taken."""
+"""Maximum time that acknowledgements wait for the partition leader to report its high watermark.
+
+This must be less than a client's shortest request timeout, so that the client receives the error.
+"""
 
 
 class _Early(msgspec.Struct):
-    """Verdicts that wait for ends."""
+    """A Settle request that is waiting for a higher high watermark."""
 
     request: SettleRequest
     reply: Reply
@@ -57,7 +58,7 @@ class _Early(msgspec.Struct):
 
 
 class Deliveries:
-    """See the module."""
+    """Validates and applies the acknowledgements and lease requests of one group."""
 
     def __init__(
         self,
@@ -66,7 +67,10 @@ class Deliveries:
         rewinds: Rewinds,
         park: Callable[[PartitionKey], None],
     ) -> None:
-        """Begin with what the ledgers hold. `park` is called where records wait for copies."""
+        """Resume from the group's ledgers.
+
+        `start_dead_letters` is called for each partition that has pending dead letters.
+        """
         self._desk = desk
         self._attendance = attendance
         self._park = park
@@ -78,10 +82,10 @@ class Deliveries:
         self._lending = Lending(desk, attendance, self._lots)
         self.on_topics_changed()
 
-    # -- verdicts --------------------------------------------------------------------------
+    # -- acknowledgements ------------------------------------------------------------------
 
     def settle(self, request: SettleRequest, reply: Reply) -> None:
-        """Take verdicts, once it is known that the records they are about are there."""
+        """Apply a member's acknowledgements once their records are known to exist."""
         self._attendance.check(request.member_id, request.member_epoch)
         due_ms = self._desk.shell.monotonic_ms() + ENDS_PATIENCE_MS
         self._settle_or_wait(_Early(request, reply, due_ms))
@@ -129,23 +133,26 @@ class Deliveries:
                     high_watermark=end,
                     judge=self._judge(),
                 )
-                # What is taken at the limit makes room: it counts before the rest is refused.
+                # Apply the accepted part before rejecting the rest, because it shrinks a full
+                # ledger.
                 self._change(settlement.commands)
                 if settlement.is_refused:
                     raise Busy(
-                        f"{ledger.unsettled_ranges} unsettled ranges wait behind offset "
-                        f"{ledger.committed}, which is the most",
-                        hint=f"settle the record at offset {ledger.committed}",
+                        f"{ledger.unsettled_ranges} offset ranges are waiting for the "
+                        f"unfinished record at offset {ledger.committed}, which is the "
+                        "limit",
+                        hint=f"ack, nack or reject the record at offset {ledger.committed}",
                     )
             self._name_lot(ledger, request, row.alone, end)
             if end < _end_of(row):
-                # The leader has died, say, and the next one has not told of its end yet.
+                # For example, the leader died and the new one has not reported its end offset yet.
                 trouble = self._desk.ends.trouble(key)
                 raise Busy(
-                    f"{self.group.name_of(key)}: verdicts go to offset {_end_of(row)}, and its "
-                    "leader has not told the coordinator that its log goes so far"
-                    + (f": {trouble.cause}" if trouble else ""),
-                    hint="they are sent again; see ringlog cluster status for the partition",
+                    f"{self.group.name_of(key)}: acknowledgements reach offset "
+                    f"{_end_of(row)}, but the partition leader has not confirmed that "
+                    "its log is that long" + (f": {trouble.cause}" if trouble else ""),
+                    hint="the client retries automatically; check the partition with "
+                    "ringlog cluster status",
                 )
         except BrokerError as error:
             return SettleResult(ledger.committed, [], [], ledger.is_full(), error.info())
@@ -154,7 +161,7 @@ class Deliveries:
     def _name_lot(
         self, ledger: Ledger, request: SettleRequest, offset: int, high_watermark: int
     ) -> None:
-        """`offset` is `SettlePartition.alone`."""
+        """Start or end an isolation batch, or end isolation, as `SettlePartition.alone` asks."""
         member_id, key = request.member_id, (ledger.topic_uuid, ledger.partition)
         if offset == NO_LOT:
             self._change(ledger.let_go(member_id))
@@ -201,68 +208,69 @@ class Deliveries:
         if missing is not None:
             start, end = missing
             raise FencedMember(
-                f"member {member_id} has no lease of offsets {start} to {end} (exclusive)",
-                hint="drop the records: they are delivered again",
+                f"member {member_id} does not hold a lease on offsets {start} to {end} (exclusive)",
+                hint="discard these records; they will be redelivered",
             )
 
     # -- leases ----------------------------------------------------------------------------
 
     def acquire(self, request: AcquireRequest, reply: Reply) -> None:
-        """Lease records to a member; wait while there are none."""
+        """Lease records to a member, waiting if none are available."""
         for key in self.group.ledgers:
             self._rewinds.follow(key)
         self._attendance.check(request.member_id, request.member_epoch)
         if not self._is_shared:
             raise InvalidRequest(
-                f"group {self.group_id!r} is {self.group.settings.group_mode}, records are "
-                f"acquired in mode shared only"
+                f"group {self.group_id!r} is in {self.group.settings.group_mode} mode, "
+                "but records can be acquired only in shared mode"
             )
         if request.max_records < 1:
-            raise InvalidRequest("max_records is below 1")
+            raise InvalidRequest("max_records must be at least 1")
         self._lending.acquire(request, reply)
 
-    # -- what happens elsewhere ------------------------------------------------------------
+    # -- events ----------------------------------------------------------------------------
 
     def on_ends(self, key: PartitionKey) -> None:
-        """A leader told where a partition begins and ends now."""
+        """Handle a new log start offset or high watermark reported by a partition leader."""
         self._pass_gone(key)
         self._look_at_early()
-        self._lending.feed_soon()  # a leader tells of many partitions at once
+        self._lending.feed_soon()  # one response may report many partitions
 
     def _pass_gone(self, key: PartitionKey) -> None:
-        """Nobody waits for what retention took."""
+        """Move the committed offset past records that retention has deleted."""
         ledger = self.group.ledger(key)
         ends = self._desk.ends_for(ledger)
-        # Until an owner was told the offset it stays: a reader that begins there meets the gap.
+        # Wait until an owner has been sent the old offset, so that it notices the gap when it
+        # fetches.
         is_met = self._is_shared or self._attendance.is_told(key)
         if ends is None or not is_met:
             return
         gone = ledger.gone(ends.log_start)
         missed = ledger.unsettled(0, ends.log_start) if gone and self._is_shared else ()
         gaps = [gap for start, end in missed for gap in ledger.leases.gaps(start, end)]
-        with suppress(BrokerError):  # what cannot be logged now is noticed again later
+        with suppress(BrokerError):  # if the append fails, a later call tries again
             self._change(gone)
             for gap in gaps:
                 self._lending.tell_gap(key, *gap)
 
     def on_topics_changed(self) -> None:
-        """What is to be copied may have a topic again, as far as this broker sees."""
+        """Resume pending dead letters, whose source topic may have become visible again."""
         for key, ledger in self.group.ledgers.items():
             if ledger.parking:
                 self._park(key)
 
     def on_settled(self) -> None:
-        """A dead letter was written: there may be more to hand out."""
+        """Serve waiting lease requests after a stored dead letter has freed ledger space."""
         self._lending.feed()
 
     def on_moved(self, keys: Iterable[PartitionKey]) -> None:
-        """Offsets were moved, perhaps below what there is."""
+        """Handle moved committed offsets, which may now be below the log start offset."""
         for key in keys:
             self._pass_gone(key)
         self._lending.feed()
 
     def drop(self, error: BrokerError) -> None:
-        """Answer everybody who waits with `error`; no timer calls any more."""
+        """Fail all waiting requests with `error` and cancel all timers."""
         self._lending.drop(error)
         early, self._early = self._early, []
         for each in early:
@@ -270,7 +278,7 @@ class Deliveries:
                 each.timer.cancel()
             each.reply.fail(error)
 
-    # -- details ---------------------------------------------------------------------------
+    # -- helpers ---------------------------------------------------------------------------
 
     @property
     def _is_shared(self) -> bool:
@@ -288,5 +296,5 @@ class Deliveries:
 
 
 def _end_of(row: SettlePartition) -> int:
-    """Exclusive end of all that a row is about; 0: it is about no record."""
+    """Return the exclusive end of the offsets that `row` refers to, or 0 if there are none."""
     return max(verdicts_end(row.acked, row.failed), row.alone + 1)

@@ -1,15 +1,14 @@
-"""What administrators ask of a group: lists, descriptions, settings, resets.
+"""Administrative operations on groups: list, describe, alter and reset.
 
-Owns what is shown and what is refused. Must not know replies; functions of the state alone.
+These functions read the group state and return a response or commands. They send no replies.
 
-Invariants:
-    GA1 What needs an idle group is refused while it has members, and names the way out.
-    GA2 A reset never moves offsets of a topic that was deleted, or made anew since; nor are those
-        of the old one told as the new one's.
-    GA3 A description has every partition that there is by now of each topic that the group has read
-        or subscribes to, begun or not: else its lag would leave out records that wait.
-    GA4 A group is described as `stuck`, with members or without, where a partition is damaged as a
-        whole, or at its committed offset. Lost records behind or ahead of that are not in its way.
+- An operation that needs an empty group is rejected while the group has members.
+- Offsets belong to a topic UUID. A reset of a deleted or recreated topic is rejected, and the old
+  topic's offsets are never reported for the new topic.
+- A description lists every current partition of each topic that the group has read or subscribes
+  to, even without a committed offset. Otherwise the lag would omit waiting records.
+- A group is described as `stuck`, even without members, if a partition is damaged as a whole or at
+  the committed offset. Damage at other offsets does not block the group.
 """
 
 from collections.abc import Callable, Sequence
@@ -48,7 +47,7 @@ AttendanceOf = Callable[[str], Attendance | None]
 def committed_offsets(
     desk: Desk, group: Group | None, request: FetchCommittedRequest
 ) -> FetchCommittedResponse:
-    """Committed offsets, of the topics named or all."""
+    """Return the committed offsets for the requested topics, or for all topics."""
     if group is None:
         return FetchCommittedResponse([])
     topics = desk.topics()
@@ -68,7 +67,7 @@ def committed_offsets(
 
 
 def list_groups(groups: Groups, attendance_of: AttendanceOf) -> ListGroupsResponse:
-    """One row for each group."""
+    """Return a summary of each group."""
     rows = []
     for group_id in groups:
         group = groups.get(group_id)
@@ -90,7 +89,7 @@ def list_groups(groups: Groups, attendance_of: AttendanceOf) -> ListGroupsRespon
 def describe(
     desk: Desk, group_id: str, group: Group, attendance: Attendance
 ) -> DescribeGroupResponse:
-    """Everything about a group."""
+    """Return a group's settings, members, partitions and health."""
     health = attendance.health()
     if health.state == "ok":
         health = _hanging(group, attendance) or health
@@ -120,13 +119,13 @@ def describe(
 
 
 def _damage(desk: Desk, rows: Sequence[GroupPartition]) -> Health | None:
-    """GA4. The member that meets it hears of it from the leader."""
+    """Return `stuck` if damage blocks a partition. Members learn of damage from its leader."""
     found = (desk.ends.damage_at((row.topic_uuid, row.partition), row.committed) for row in rows)
     return next((Health("stuck", one.cause, one.hint) for one in found if one is not None), None)
 
 
 def _hanging(group: Group, attendance: Attendance) -> Health | None:
-    """What members say whose handlers do not end; the others are not bothered with it."""
+    """Return the health implied by hung handlers, if any. Heartbeat responses omit this."""
     members = group.membership.members
     hanging = sorted(attendance.reconciler.hanging.items())
     if not hanging:
@@ -188,29 +187,35 @@ def _name_of(desk: Desk, group: Group, topic_uuid: bytes) -> str:
 
 
 def _trouble(desk: Desk, group_id: str, key: PartitionKey, ledger: Ledger) -> tuple[str, str]:
-    """(why the partition does not get on, what to do)."""
+    """Return (cause, hint) if the partition cannot make progress, or two empty strings."""
     failure = desk.parker.trouble(group_id, *key)
     if failure is not None:
-        return f"records cannot be parked: {failure.cause}", failure.hint
+        return f"records cannot be dead-lettered: {failure.cause}", failure.hint
     damage = desk.ends.damage_at(key, ledger.committed)
     if damage is not None:
         return damage.cause, damage.hint
     if ledger.is_full():
-        return (
-            f"{ledger.unsettled_ranges} unsettled ranges wait behind offset {ledger.committed}",
-            f"settle the record at offset {ledger.committed}",
+        cause = (
+            f"{ledger.unsettled_ranges} offset ranges are waiting for the unfinished "
+            f"record at offset {ledger.committed}"
         )
+        return cause, f"ack, nack or reject the record at offset {ledger.committed}"
     unknown = desk.ends.lasting_trouble(key) if desk.ends.known(key) else desk.ends.trouble(key)
     if unknown is not None:
-        return f"it is not known how far its log goes: {unknown.cause}", unknown.hint or NO_END_HINT
+        return (
+            f"the partition's end offset is unknown: {unknown.cause}",
+            unknown.hint or NO_END_HINT,
+        )
     return "", ""
 
 
 def alter(desk: Desk, request: AlterGroupRequest, group: Group) -> list[Command]:
-    """Change settings; the mode only while nobody is in.
+    """Return the commands that change a group's settings.
 
     Raises:
-        InvalidGroup, DeadLetterTopicTaken, GroupNotEmpty.
+        InvalidGroup: A setting is invalid.
+        DeadLetterTopicTaken: The new dead-letter topic name is already in use.
+        GroupNotEmpty: The mode would change while the group has members.
     """
     settings = altered(group.settings, request.settings)
     if settings.dead_letter_topic != group.settings.dead_letter_topic:
@@ -223,19 +228,23 @@ def alter(desk: Desk, request: AlterGroupRequest, group: Group) -> list[Command]
 def reset(
     desk: Desk, request: ResetGroupRequest, group: Group, epoch_of: Callable[[PartitionKey], int]
 ) -> tuple[list[Command], Sequence[PartitionKey]]:
-    """Commands that move offsets of a topic, and the partitions.
+    """Return the commands that reset offsets in a topic, and the affected partitions.
 
-    `epoch_of`: the leader epoch of the log that an offset is meant in.
+    `epoch_of` returns the leader epoch of the log that a partition's new offset refers to.
 
     Raises:
-        GroupNotEmpty: without `force`; StaleTopic, UnknownPartition, InvalidRequest.
+        GroupNotEmpty: The group has members and `force` is not set.
+        StaleTopic: The topic was deleted or recreated.
+        UnknownPartition: A partition does not exist.
+        InvalidRequest: A partition is listed twice, or an offset is invalid.
     """
     if not request.force:
         refuse_members(request.group_id, group, "be reset without force (--force)")
     shape = desk.topics().get(request.topic)
     if shape is None or shape.topic_uuid != request.topic_uuid:
         raise StaleTopic(
-            f"topic {request.topic!r} was deleted, or made anew", hint="look it up again"
+            f"topic {request.topic!r} was deleted or recreated",
+            hint="refresh the topic's metadata and retry",
         )
     commands = group.meet(request.topic, shape)
     keys: dict[PartitionKey, None] = {}
@@ -243,22 +252,22 @@ def reset(
         if not 0 <= row.partition < shape.partitions:
             raise UnknownPartition(
                 f"topic {request.topic!r} has no partition {row.partition}",
-                hint=f"it has {shape.partitions}",
+                hint=f"its partition count is {shape.partitions}",
             )
         key = (request.topic_uuid, row.partition)
         if key in keys:
-            raise InvalidRequest(f"partition {row.partition} is named twice")
+            raise InvalidRequest(f"partition {row.partition} is listed twice")
         keys[key] = None
         commands += group.ledger(key).commit(row.offset, -1, "", log_epoch=epoch_of(key))
     return commands, list(keys)
 
 
 def refuse_members(group_id: str, group: Group, what: str) -> None:
-    """Raise GroupNotEmpty where the group has members."""
+    """Raise GroupNotEmpty if the group has members."""
     count = len(group.membership)
     if count:
         members = "1 member" if count == 1 else f"{count} members"
         raise GroupNotEmpty(
             f"group {group_id!r} has {members} and cannot {what}",
-            hint="stop them first; ringlog group describe shows who they are",
+            hint="stop its consumers first; ringlog group describe lists them",
         )

@@ -1,16 +1,15 @@
-"""What the parts of a coordinator share: the log, the clocks, and who can be asked.
+"""Shared state and services of one group coordinator.
 
-Owns the order "append, apply, answer once committed". Must not know requests.
+Every state change follows the same order: append it to the group log, apply it in memory, reply.
 
-Invariants:
-    DK1 State changes only by commands that were appended in the same call; what was not appended
-        is not applied.
-    DK2 An answer leaves only once everything that was appended before it was made is committed;
-        with an error its outcome is unknown, and the error says so.
-    DK3 A ledger is judged by, and grows under, `ends_for` alone: none of a leader that it has yet
-        to follow. What it took from those would look lost (`broker.groups.truncation`). Its leases
-        and
-        its care it has from a leader that it did follow.
+- The state changes only through commands that were appended in the same call. If the append fails,
+  nothing is applied.
+- A reply is sent only after everything appended before it has committed. If that wait fails, the
+  error tells the client that the outcome is unknown.
+- Ledgers must be compared only with the offsets from `ends_for`, which hides those of a leader
+  epoch that the ledger has not been checked against yet. Progress based on those offsets would look
+  like lost records to `broker.groups.truncation`. A ledger's leases and suspect range always come
+  from an epoch that was checked.
 """
 
 import random
@@ -31,27 +30,28 @@ from ringlog.client.protocol.struct import Message
 
 
 class TopicBook(Protocol):
-    """What a coordinator knows of topics. Never waits."""
+    """A coordinator's view of topic metadata. No method blocks."""
 
     def topics(self) -> Mapping[str, TopicShape]:
-        """All that exist and are online, by name."""
+        """Return all online topics, by name."""
 
     def is_deleted(self, topic_uuid: bytes) -> bool:
-        """Whether it is sure that a topic is gone for good."""
+        """Return True if the topic is known to be deleted."""
 
     def has_letters(self, name: str, key: PartitionKey, group_id: str) -> bool:
-        """Whether topic `name` is there to take the dead letters of a partition and a group."""
+        """Return True if topic `name` can take this group's dead letters for partition `key`."""
 
     def check_letters(self, group_id: str, setting: str, names: Iterable[str]) -> None:
-        """See that dead letters of these topics can have a topic, made with the first of them.
+        """Check that a dead-letter topic can be created for each of these topics.
 
         Raises:
-            InvalidGroup, DeadLetterTopicTaken: they cannot.
+            InvalidGroup: A dead-letter topic would be invalid.
+            DeadLetterTopicTaken: The name of a dead-letter topic is already in use.
         """
 
 
 class Desk:
-    """One per coordinator. On the reactor thread."""
+    """The log, state and services shared by a coordinator's handlers. Reactor thread only."""
 
     def __init__(
         self,
@@ -65,17 +65,17 @@ class Desk:
         rng: random.Random,
         broker_id: int,
     ) -> None:
-        """Nothing is decided yet.
+        """Create the context.
 
         Args:
-            log: of the partition, replayed.
-            groups: the state that the replay made.
-            shell: clocks and timers.
-            book: which topics there are.
-            ends: of partitions that groups read.
-            parker: copies dead letters.
-            rng: jitter and producer ids.
-            broker_id: this broker.
+            log: The log of the `__groups` partition, already replayed.
+            groups: The state built by the replay.
+            shell: Clocks and timers.
+            book: Topic metadata.
+            ends: Tracks the start and end offsets of the partitions that groups read.
+            parker: Writes dead letters.
+            rng: Source of backoff jitter and producer ids.
+            broker_id: This broker's id.
         """
         self.log = log
         self.groups = groups
@@ -91,7 +91,11 @@ class Desk:
         self.is_dropped = False
 
     def ends_for(self, ledger: Ledger) -> Ends | None:
-        """What is known of its partition; None too until it has followed that leader (DK3)."""
+        """Return the start and end offsets of a ledger's partition, or None if unknown.
+
+        Also return None until the ledger has been checked for truncation against the current
+        leader.
+        """
         key = (ledger.topic_uuid, ledger.partition)
         epoch, own = self.ends.epoch(key), ledger.log_epoch
         if epoch is not None and own != NO_EPOCH and (epoch > own or epoch == NO_EPOCH):
@@ -99,16 +103,19 @@ class Desk:
         return self.ends.known(key)
 
     def sure_end(self, ledger: Ledger) -> int:
-        """Below this there are records: as its leader tells, or one told when they went out."""
+        """Return the offset below which records are known to exist.
+
+        Leases and suspect records count, because a leader confirmed them when they were delivered.
+        """
         ends = self.ends_for(ledger)
         told = 0 if ends is None else ends.high_watermark
         return max(told, ledger.careful_until, ledger.leases.end)
 
     def change(self, group_id: str, commands: Sequence[Command]) -> None:
-        """Append commands and apply them (DK1).
+        """Append commands to the group log and apply them in memory.
 
         Raises:
-            BrokerError: they were not appended; nothing has changed.
+            BrokerError: The append failed, and the state is unchanged.
         """
         if not commands:
             return
@@ -117,7 +124,7 @@ class Desk:
             self.groups.apply(group_id, command)
 
     def answer(self, reply: Reply, body: Message) -> None:
-        """Answer once everything up to now is committed (DK2)."""
+        """Send `body` once everything appended so far has committed."""
 
         def committed(error: BrokerError | None) -> None:
             if error is None:
@@ -128,7 +135,7 @@ class Desk:
         self.log.before_reply(self.log.end, committed)
 
     def answer_read(self, reply: Reply, make: Callable[[], Message]) -> None:
-        """Answer a question about the state once it is sure that this broker leads."""
+        """Reply to a read-only request after confirming that this broker is still the leader."""
 
         def confirmed(error: BrokerError | None) -> None:
             if error is None:
@@ -139,7 +146,7 @@ class Desk:
         self.log.confirm(confirmed)
 
     def answer_with(self, reply: Reply, make: Callable[[], Message]) -> None:
-        """`answer` with what `make` gives now; what it raises is the answer at once."""
+        """Reply with the result of `make()` after commit, or fail at once if it raises."""
         try:
             self.answer(reply, make())
         except BrokerError as refusal:

@@ -1,14 +1,13 @@
-"""Decides for all groups of one partition of `__groups`, for one term of leadership.
+"""The coordinator of all groups in one `__groups` partition, for one leadership term.
 
-Owns which group a request is for, and when one begins and ends. Must not know what members
-(`attendance`, `commits`), verdicts (`deliveries`) and administrators (`administration`) lead to.
+The coordinator creates and deletes groups, and routes each request to the group's handlers.
 
-Invariants:
-    CD1 A group begins with its first member and ends when it is deleted, or when it had no member
-        and no change for as long as offsets are kept. What it knows of a topic ends with that.
-        One that says which dead letters were brought back stays as long as their topic does: they
-        would be brought back again.
-    CD2 Once dropped nothing is decided any more, and nobody waits here.
+A group is created when its first member joins. It is removed when it is deleted, or when it has
+been empty for longer than the offset retention time. A group does not expire while it has pending
+dead letters. Its state for a topic is removed after that topic is deleted. A redrive group does not
+expire while its dead-letter topic exists, or the same dead letters would be redriven again.
+
+After `drop`, the coordinator makes no more changes and no request is left waiting.
 """
 
 import logging
@@ -59,13 +58,13 @@ from ringlog.client.protocol.messages import Done, Message
 _log = logging.getLogger(__name__)
 
 MAX_GROUPS = 10_000
-"""Groups of one partition of `__groups`."""
+"""Maximum number of groups in one partition of `__groups`."""
 
 EXPIRY_EVERY_MS = 600_000
 
 
 class _Seat:
-    """What is volatile of one group."""
+    """The request handlers of one group. Their state is not persisted."""
 
     __slots__ = ("_is_dropped", "attendance", "commits", "deliveries", "rewinds")
 
@@ -78,7 +77,7 @@ class _Seat:
             try:
                 self.rewinds.follow(key)
             except BrokerError:
-                # Not appended: too much waits for its commit, or this broker leads no more.
+                # The append failed because of uncommitted backlog or lost leadership. Retry later.
                 desk.shell.call_at(desk.shell.monotonic_ms() + AGAIN_MS, lambda: on_ends(key))
             else:
                 self.deliveries.on_ends(key)
@@ -93,7 +92,7 @@ class _Seat:
         self.commits = Commits(desk, self.attendance, self.rewinds, self.deliveries.on_moved)
 
     def drop(self, error: BrokerError) -> None:
-        """Answer everybody who waits."""
+        """Fail all waiting requests with `error`."""
         self._is_dropped = True
         self.attendance.drop(error)
         self.deliveries.drop(error)
@@ -102,12 +101,12 @@ class _Seat:
 
 
 class GroupCoordinator:
-    """See the module (`broker.groups.shards.Coordinator`)."""
+    """Serves the groups of one `__groups` partition. Implements `shards.Coordinator`."""
 
     def __init__(
         self, desk: Desk, retention_clock: RetentionClock, *, offsets_retention_ms: int
     ) -> None:
-        """Go on where the state in `desk` stands."""
+        """Resume from the replayed state in `context`."""
         self.desk = desk
         self._retention_clock = retention_clock
         self.letters = Letters(desk, self._on_settled, self._on_trouble, self._on_unread)
@@ -124,7 +123,7 @@ class GroupCoordinator:
     # -- members ---------------------------------------------------------------------------
 
     def heartbeat(self, request: GroupHeartbeatRequest, reply: Reply) -> None:
-        """Join, stay, reconcile, leave."""
+        """Handle a heartbeat, which joins, renews or leaves a membership."""
         group = self.desk.groups.get(request.group_id)
         is_leaving = request.member_epoch in {LEAVING, FAILING}
         if is_leaving and group is None:
@@ -144,21 +143,21 @@ class GroupCoordinator:
             seat.attendance.heartbeat(request, reply)
 
     def settle(self, request: SettleRequest, reply: Reply) -> None:
-        """Verdicts of a member."""
+        """Handle a member's acks, nacks and rejects."""
         self._member_seat(request.group_id, request.member_id).deliveries.settle(request, reply)
 
     def acquire(self, request: AcquireRequest, reply: Reply) -> None:
-        """Leases in mode `shared`."""
+        """Lease records to a member of a shared-mode group."""
         self._member_seat(request.group_id, request.member_id).deliveries.acquire(request, reply)
 
     def commit_offsets(self, request: CommitOffsetsRequest, reply: Reply) -> None:
-        """Move committed offsets."""
+        """Commit a member's offsets."""
         self._member_seat(request.group_id, request.member_id).commits.commit(request, reply)
 
     # -- administration --------------------------------------------------------------------
 
     def fetch_committed(self, request: FetchCommittedRequest, reply: Reply) -> None:
-        """Read committed offsets; a group that is not there has none."""
+        """Reply with a group's committed offsets. An unknown group has none."""
         desk, group_id = self.desk, request.group_id
         teller = desk if desk.groups.get(group_id) is None else self._seat(group_id).rewinds
         teller.answer_read(
@@ -166,12 +165,12 @@ class GroupCoordinator:
         )
 
     def list_groups(self, request: ListGroupsRequest, reply: Reply) -> None:
-        """All groups of this partition."""
+        """List the groups in this partition of `__groups`."""
         del request
         self.desk.answer_read(reply, lambda: list_groups(self.desk.groups, self._attendance))
 
     def describe(self, request: DescribeGroupRequest, reply: Reply) -> None:
-        """One group."""
+        """Describe one group."""
 
         def make() -> Message:
             group = self._group(request.group_id)
@@ -181,18 +180,18 @@ class GroupCoordinator:
         self._seat(request.group_id).rewinds.answer_read(reply, make)
 
     def alter(self, request: AlterGroupRequest, reply: Reply) -> None:
-        """Change settings."""
+        """Change a group's settings."""
         group = self._group(request.group_id)
         self.desk.change(request.group_id, alter(self.desk, request, group))
         self._seat(request.group_id).attendance.on_altered()
         self.desk.answer(reply, Done())
 
     def reset(self, request: ResetGroupRequest, reply: Reply) -> None:
-        """Move committed offsets of a topic, and tell whoever reads them."""
+        """Reset a group's offsets in one topic and notify the affected members."""
         self._seat(request.group_id).commits.reset(request, reply)
 
     def delete(self, request: DeleteGroupRequest, reply: Reply) -> None:
-        """Forget a group."""
+        """Delete an empty group."""
         group = self._group(request.group_id)
         refuse_members(request.group_id, group, "be deleted")
         self._forget(request.group_id)
@@ -201,13 +200,13 @@ class GroupCoordinator:
     # -- events ----------------------------------------------------------------------------
 
     def on_topics_changed(self) -> None:
-        """Topics were made, deleted, altered or have grown."""
+        """Notify all groups that topics were created, deleted, altered or given more partitions."""
         for seat in self._seats.values():
             seat.attendance.on_topics_changed()
             seat.deliveries.on_topics_changed()
 
     def drop(self, error: BrokerError) -> None:
-        """Decide nothing more, and answer everybody who waits with `error`."""
+        """Stop coordinating and fail all waiting requests with `error`."""
         self.desk.is_dropped = True
         self.desk.parker.drop()
         if self._expiry is not None:
@@ -217,19 +216,19 @@ class GroupCoordinator:
             seat.drop(error)
 
     def _on_settled(self, group_id: str) -> None:
-        """A copy was stored, or its record is gone: the ledger may have room again."""
+        """Handle a dead letter that was stored or whose record expired, freeing ledger space."""
         seat = self._seats.get(group_id)
         if seat is not None:
             seat.deliveries.on_settled()
 
     def _on_trouble(self, group_id: str) -> None:
-        """Dead letters cannot be written."""
+        """Notify a group's members that its dead letters cannot be written."""
         seat = self._seats.get(group_id)
         if seat is not None:
             seat.attendance.tell_health()
 
     def _on_unread(self, letter: Letter) -> None:
-        """A record is not there to be copied: its log may have lost it."""
+        """Check for log truncation, because the record to dead-letter could not be read."""
         seat = self._seats.get(letter.group_id)
         if seat is not None:
             seat.rewinds.catch_up([(letter.topic_uuid, letter.partition)])
@@ -239,16 +238,17 @@ class GroupCoordinator:
     def _make(self, request: GroupHeartbeatRequest) -> None:
         if len(self.desk.groups) >= MAX_GROUPS:
             raise LimitExceeded(
-                f"{MAX_GROUPS} groups are kept here, which is the most",
-                hint="delete those that are not used: ringlog group list, ringlog group delete",
+                f"this coordinator has reached the limit of {MAX_GROUPS} groups",
+                hint="delete unused groups with ringlog group list and ringlog group delete",
             )
         settings = altered(Settings(), request.settings)
         self.desk.change(request.group_id, [GroupMade(settings)])
 
     def _check_letters(self, request: GroupHeartbeatRequest, group: Group | None) -> None:
-        """Refuse a subscription whose dead letters could have no topic, before it begins.
+        """Reject a new subscription if its dead-letter topics could not be created.
 
-        One to topics that the group knows goes on: `health` tells what came in the way since.
+        Topics that the group already reads are always accepted. Conflicts that have appeared since
+        then are reported in the group's health.
         """
         topics = set(request.topics or ())
         if group is None:
@@ -257,7 +257,7 @@ class GroupCoordinator:
             return
         else:
             settings = group.settings
-            if settings.dead_letter_topic not in {AUTO, OFF}:  # one name is for one topic
+            if settings.dead_letter_topic not in {AUTO, OFF}:  # an explicit name serves one topic
                 topics |= group.membership.subscribed(but=request.member_id)
         self.desk.check_letters(request.group_id, settings.dead_letter_topic, topics)
 
@@ -265,14 +265,14 @@ class GroupCoordinator:
         group = self.desk.groups.get(group_id)
         if group is None:
             raise UnknownGroup(
-                f"group {group_id!r} does not exist", hint="ringlog group list shows all"
+                f"group {group_id!r} does not exist", hint="list the groups with ringlog group list"
             )
         return group
 
     def _member_seat(self, group_id: str, member_id: str) -> _Seat:
         if self.desk.groups.get(group_id) is None:
             raise UnknownMember(
-                f"group {group_id!r} does not exist, and member {member_id} is not in it",
+                f"group {group_id!r} does not exist, so member {member_id} is unknown",
                 hint="join again as a new member",
             )
         return self._seat(group_id)
@@ -308,8 +308,8 @@ class GroupCoordinator:
                 left = self._group(group_id).left_of(self.desk.is_deleted)
                 self.desk.change(group_id, [TopicForgotten(topic_uuid) for topic_uuid in left])
         except BrokerError as error:
-            # This broker leads no more, or the log is busy: whoever leads then looks again.
-            _log.debug("groups are not expired now: %s", error)
+            # Leadership was lost or the log is busy. The next expiry check tries again.
+            _log.debug("postponing group expiry: %s", error)
         self._expire_later()
 
     def _expired(self) -> Iterator[str]:

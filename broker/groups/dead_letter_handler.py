@@ -1,13 +1,12 @@
-"""What a coordinator does for dead letters: names the next one, logs numbers, settles.
+"""Connects the dead-letter writer to the group state.
 
-Owns the way from a ledger's parking records to letters and back. Must not know how a copy is made
-(`broker.groups.dead_letter_writer`).
+The handler picks the next record to dead-letter, logs its producer sequence and marks the record
+finished when the copy is stored. `broker.groups.dead_letter_writer` makes the copy.
 
-Invariants:
-    LT1 A letter names the record, its attempts and its reason as the log has them.
-    LT2 Without a dead-letter topic nothing is parked; what was parking when it was turned off
-        still goes to the topic that `auto` names.
-    LT3 Nothing is copied from a topic that was deleted.
+- A dead letter's attempt count and reason come from the group log.
+- Records that were already pending when dead letters were disabled still go to the default (`auto`)
+  dead-letter topic.
+- Nothing is copied from a deleted topic.
 """
 
 from collections.abc import Callable, Sequence
@@ -20,11 +19,11 @@ from ringlog.client.admin.dead_letter_topic import box_name
 from ringlog.client.errors import BrokerError, RinglogError
 
 OnGroup = Callable[[str], None]
-"""Gets the id of a group."""
+"""Callback that receives a group id."""
 
 
 class Letters:
-    """One per coordinator (`broker.groups.dead_letter_writer.Owner`)."""
+    """Implements `dead_letter_writer.DeadLetterSource` for one coordinator."""
 
     def __init__(
         self,
@@ -33,14 +32,21 @@ class Letters:
         on_trouble: OnGroup,
         on_unread: Callable[[Letter], None],
     ) -> None:
-        """Told are groups that settled a record or wait for copies in vain, and letters unread."""
+        """Create the handler.
+
+        Args:
+            desk: The coordinator's shared context.
+            on_settled: Called when a group's pending dead letter is finished.
+            on_trouble: Called when a group's dead letters start failing.
+            on_unread: Called when the record to copy cannot be read.
+        """
         self._desk = desk
         self._on_settled = on_settled
         self.troubled = on_trouble
         self.unread = on_unread
 
     def next_letter(self, group_id: str, topic_uuid: bytes, partition: int) -> Letter | None:
-        """The first record of a ledger that is to be copied."""
+        """Return the next record of a partition to dead-letter, or None."""
         group = self._desk.groups.get(group_id)
         ledger = group.ledgers.get((topic_uuid, partition)) if group is not None else None
         if group is None or ledger is None or self._desk.is_deleted(topic_uuid):
@@ -71,10 +77,10 @@ class Letters:
     def number_copy(
         self, letter: Letter, numbers: Numbers, on_done: Callable[[RinglogError | None], None]
     ) -> None:
-        """Log the numbers of a copy; `on_done` once that is committed, or never will be."""
+        """Log a copy's producer sequence, and call `on_done` when it commits or fails."""
         ledger = self._ledger(letter)
         if ledger is None:
-            gone = RinglogError(f"the group reads topic {letter.topic!r} no more")
+            gone = RinglogError(f"the group no longer reads topic {letter.topic!r}")
             self._desk.shell.post(lambda: on_done(gone))
             return
         try:
@@ -87,13 +93,13 @@ class Letters:
         self._desk.log.when_committed(self._desk.log.end, on_done)
 
     def parked(self, letter: Letter) -> None:
-        """The copy is stored: the record is settled. Raises BrokerError: not now."""
+        """Mark a record finished because its copy is stored. Raises BrokerError if not logged."""
         ledger = self._ledger(letter)
         if ledger is not None:
             self._log(letter, ledger.copied(letter.offset))
 
     def gone(self, letter: Letter, log_start: int) -> None:
-        """Retention took the record. Raises as `parked`."""
+        """Skip a record that retention deleted. Raises BrokerError if this cannot be logged."""
         ledger = self._ledger(letter)
         if ledger is not None:
             self._log(letter, ledger.gone(log_start))

@@ -1,27 +1,26 @@
-"""Dead letters: copies of records that will not be delivered again, one after another.
+"""Copies failed records to dead-letter topics, one at a time per group and partition.
 
-Owns the steps of a copy and their order. Must not know groups, nor how a question travels; the
-coordinator (`Owner`) writes what is decided into the log, and settles the record at the end.
+Each copy takes these steps. The coordinator logs the state changes through `DeadLetterSource`.
 
-    see to the topic ──▶ read the record ──▶ number the copy ──▶ write the copy ──▶ settle
-    (the controller)     (its leader)        (logged, committed)  (its leader, acks=all)
+1. If the dead-letter topic is missing or has too few partitions, ask the controller to create or
+   grow it.
+2. Fetch the record from its partition leader.
+3. Commit a producer id, epoch and sequence number for the copy to the group log. Retries reuse
+   them, so the copy is stored only once, even across coordinator failovers.
+4. Produce the copy with acks=all. It has the record's exact key, value and headers, followed by the
+   `ringlog.dlq.*` headers.
+5. Mark the record finished.
 
-Invariants:
-    PK1 A copy is written only with numbers (producer id, epoch, sequence) that are committed, and
-        again with the same however often: it is stored once, also over failovers in between.
-    PK2 A record is settled only once its copy is stored on a majority.
-    PK3 A copy holds the key, value and headers of the record, byte for byte; what is added stands
-        behind them.
-    PK4 A step that fails is tried again for ever, with a pause; meanwhile `trouble` says why, and
-        so it does while nobody answers. A record that retention took is reported as gone, never as
-        parked; nothing is gone but what lies below a log start, for all before it goes with it.
-    PK5 A dead-letter topic that is not there, or has fewer partitions than its source by now, is
-        made or grown by the controller before the copy: the first dead letter makes it.
-    PK6 A record of a later epoch than its ledger is not the one that failed, and is not copied: it
-        has taken the offset of one that the log has lost.
-    PK7 Batches are opened and copies made on a worker: a client decides how long that takes.
+A failed step is retried forever with backoff. `DeadLetterWriter.failure` reports the cause, and
+also reports a request that is slow to be answered.
 
-Source: KIP-1191 (dead letters of share groups) for the idea of the broker as the writer.
+A record that retention deleted is reported as expired, not as dead-lettered. This happens only
+below the log start offset, because all earlier records are skipped with it. A record from a later
+leader epoch than the group's ledger is not copied, since it has reused the offset of a lost record.
+
+Batches are decoded and encoded on a worker thread, because producers control how long that takes.
+
+The idea of letting the broker write dead letters comes from KIP-1191.
 """
 
 import random
@@ -61,7 +60,7 @@ from ringlog.storage.types import NO_TIMESTAMP, Buffer
 PREFIX = "ringlog.dlq."
 STEP_TIMEOUT_MS = 30_000
 SILENCE_MS = 3_000
-"""An answer that takes longer is trouble: it may yet come, or be an error after all."""
+"""Time after which an unanswered request is reported as a failure, although it keeps waiting."""
 FIRST_PAUSE_MS = 100
 LONGEST_PAUSE_MS = 5_000
 COUNTER_BITS = 20
@@ -71,7 +70,7 @@ T = TypeVar("T")
 
 
 class Numbers(NamedTuple):
-    """What makes a copy the same one when it is sent again."""
+    """The idempotent-producer fields that let the leader deduplicate a retried copy."""
 
     producer_id: int
     producer_epoch: int
@@ -79,7 +78,7 @@ class Numbers(NamedTuple):
 
 
 class Letter(NamedTuple):
-    """One record on its way to the dead letters."""
+    """A record that is waiting to be copied to a dead-letter topic."""
 
     topic: str
     topic_uuid: bytes
@@ -92,61 +91,61 @@ class Letter(NamedTuple):
     member_id: str
     parked_ms: int
     numbers: Numbers | None
-    """None: the copy was never numbered."""
+    """The producer sequence logged for the copy, or None if none has been assigned."""
     has_topic: bool = True
-    """Whether the dead-letter topic is there, has that partition, and is the group's own."""
+    """Whether the dead-letter topic exists, has this partition and belongs to the group."""
     log_epoch: int = NO_EPOCH
-    """Of its ledger: the record was written in this epoch or before."""
+    """The ledger's leader epoch. The failed record was written in this epoch or an earlier one."""
 
 
 class Owner(Protocol):
-    """The coordinator."""
+    """The coordinator operations that the dead-letter writer needs."""
 
     def next_letter(self, group_id: str, topic_uuid: bytes, partition: int) -> Letter | None:
-        """The first record of a ledger that is to be copied."""
+        """Return the next record of a partition to dead-letter, or None."""
 
     def number_copy(
         self, letter: Letter, numbers: Numbers, on_done: Callable[[RinglogError | None], None]
     ) -> None:
-        """Log the numbers; `on_done` once that is committed, or never will be."""
+        """Log a copy's producer sequence, and call `on_done` when it commits or fails."""
 
     def parked(self, letter: Letter) -> None:
-        """The copy is stored. Raises BrokerError: it cannot be logged now."""
+        """Record that the copy is stored. Raises BrokerError if this cannot be logged now."""
 
     def gone(self, letter: Letter, log_start: int) -> None:
-        """Retention took the record. Raises as `parked`."""
+        """Record that retention deleted the record. Raises BrokerError if not logged."""
 
     def unread(self, letter: Letter) -> None:
-        """The record could not be read; that is tried again, unless its copies are stopped."""
+        """Report that the record could not be read. The writer retries unless it is stopped."""
 
     def troubled(self, group_id: str) -> None:
-        """Copies of a group do not get on, since now."""
+        """Report that a group's dead letters have started failing."""
 
 
 class Clock(Protocol):
-    """What of `broker.runtime.interface.Shell` is needed."""
+    """The clock and timer methods of `broker.runtime.interface.Runtime`."""
 
     def now_ms(self) -> int:
-        """Wall clock, milliseconds since 1970."""
+        """Return the wall-clock time in milliseconds since the Unix epoch."""
 
     def monotonic_ms(self) -> int:
-        """Milliseconds."""
+        """Return the monotonic time in milliseconds."""
 
     def call_at(self, monotonic_ms: int, callback: Callable[[], None]) -> Timer:
-        """Call back then."""
+        """Schedule `callback` for the given monotonic time."""
 
 
 class Turns(Protocol):
-    """What of `broker.runtime.topic_tasks.TopicTurns` is needed."""
+    """Runs tasks on worker threads, taking turns between topics."""
 
     def run(
         self, topic: str, fn: Callable[[], T], on_done: Callable[[T | None, Exception | None], None]
     ) -> None:
-        """Call `fn` on a worker, then `on_done`."""
+        """Run `fn` on a worker thread, then pass its result or exception to `on_done`."""
 
 
 class Parker:
-    """See the module. One per coordinator, for the time it coordinates."""
+    """Writes the dead letters of one coordinator, for one leadership term."""
 
     def __init__(self, clock: Clock, courier: Courier, turns: Turns, rng: random.Random) -> None:
         self.clock = clock
@@ -157,7 +156,7 @@ class Parker:
         self._copiers: dict[tuple[str, bytes, int], _Copier] = {}
 
     def look(self, owner: Owner, group_id: str, topic_uuid: bytes, partition: int) -> None:
-        """See that what a ledger has to park is being copied."""
+        """Start copying a partition's pending dead letters, unless that is already in progress."""
         key = (group_id, topic_uuid, partition)
         if self.is_dropped or key in self._copiers:
             return
@@ -165,39 +164,39 @@ class Parker:
         copier.go_on()
 
     def trouble(self, group_id: str, topic_uuid: bytes, partition: int) -> RinglogError | None:
-        """Why a ledger's copies do not get on, if that is so."""
+        """Return the error that is blocking a partition's dead letters, or None."""
         copier = self._copiers.get((group_id, topic_uuid, partition))
         return copier.trouble if copier is not None else None
 
     def drop(self) -> None:
-        """Another broker goes on: take no further step."""
+        """Stop all copying permanently. The next coordinator resumes it."""
         self.is_dropped = True
         for copier in self._copiers.values():
             copier.stop()
         self._copiers.clear()
 
     def forget(self, group_id: str) -> None:
-        """A group is deleted: what is under way for it is nothing to the next one of its name."""
+        """Stop a deleted group's copies, so they cannot affect a new group with the same id."""
         for key in [key for key in self._copiers if key[0] == group_id]:
             self.stop(*key)
 
     def stop(self, group_id: str, topic_uuid: bytes, partition: int) -> None:
-        """Give up what is under way for a ledger; `look` begins anew, as after a failover."""
+        """Abandon a partition's copy in progress. `start` resumes from the logged state."""
         copier = self._copiers.pop((group_id, topic_uuid, partition), None)
         if copier is not None:
             copier.stop()
 
     def ended(self, key: tuple[str, bytes, int]) -> None:
-        """A ledger has nothing to copy any more."""
+        """Remove the copier of a partition that has no more pending dead letters."""
         self._copiers.pop(key, None)
 
     def new_producer_id(self) -> int:
-        """Make one as brokers draw them: random, with room for a counter."""
+        """Return a random producer id in the brokers' format, with the counter bits zero."""
         return self._rng.getrandbits(RANDOM_BITS) << COUNTER_BITS
 
 
 class _Copier:
-    """Copies of one ledger, one at a time."""
+    """Copies the pending dead letters of one group and partition, one at a time."""
 
     __slots__ = (
         "_is_packed", "_is_stopped", "_is_timeless", "_key", "_owner", "_parker", "_pause_ms",
@@ -215,11 +214,11 @@ class _Copier:
         self._is_stopped = False
         self._is_timeless = False
         self._is_packed = False
-        """Whether copies are compressed: their records may have been."""
+        """Whether to compress copies. Set once an uncompressed copy has been too large."""
         self._timer: Timer | None = None
 
     def go_on(self) -> None:
-        """Begin with the next record, if there is one."""
+        """Start copying the next pending record, if there is one."""
         self._timer = None
         letter = self._owner.next_letter(*self._key)
         if letter is None:
@@ -231,13 +230,13 @@ class _Copier:
             self._prepare(letter)
 
     def stop(self) -> None:
-        """Take no further step."""
+        """Stop copying and ignore any outstanding responses."""
         self._is_stopped = True
         if self._timer is not None:
             self._timer.cancel()
 
     def _prepare(self, letter: Letter) -> None:
-        """Have the controller see to the dead-letter topic, or say why it cannot (PK5)."""
+        """Ask the controller to create or grow the dead-letter topic, then read the record."""
         body = PrepareGroupRequest(
             letter.group_id, [letter.topic], letter.dead_letter_topic, STEP_TIMEOUT_MS
         )
@@ -247,7 +246,7 @@ class _Copier:
                 self._read(letter)
             else:
                 name = letter.dead_letter_topic
-                about = f"topic {name!r}, which takes the dead letters, cannot be made or grown"
+                about = f"cannot create or grow dead-letter topic {name!r}"
                 self._failed(letter, reworded(answer.error, about=about))
 
         self._ask(AT_CONTROLLER, body, (), prepared)
@@ -285,7 +284,7 @@ class _Copier:
                 self._take_new_producer()
             self._settle(partial(self._owner.gone, letter, letter.offset + 1))
         elif record is None:
-            # Compaction took it, or the leader does not know its high watermark yet.
+            # The record was compacted away, or the leader does not know its high watermark yet.
             self._unread(letter, RinglogError(f"offset {letter.offset} could not be read"))
         elif letter.numbers is None:
             self._number(letter, record)
@@ -303,7 +302,7 @@ class _Copier:
         )
 
     def _take_new_producer(self) -> None:
-        """A number was used up without a copy, or nobody remembers the earlier ones."""
+        """Switch to a new producer id, after a sequence was skipped or the leader forgot it."""
         self._producer_id = self._parker.new_producer_id()
         self._sequence = 0
 
@@ -339,16 +338,17 @@ class _Copier:
             if error is not None:
                 raise error_from(error)
         except OutOfOrderSequence:
-            # The dead-letter topic was made anew, or has forgotten this producer: what is there
-            # now does not hold the copy as far as anybody can tell.
+            # The dead-letter topic was recreated or has forgotten this producer. There is no
+            # evidence that it holds the copy, so write it again under a new producer id.
             self._take_new_producer()
             self._number(letter, record)
         except InvalidTimestamp as failure:
-            # The clocks of brokers are far apart: the letter says itself when it was parked.
+            # The brokers' clocks are far apart. Retry without a timestamp; the `parked_ms` header
+            # still gives the time.
             self._is_timeless = True
             self._failed(letter, failure)
         except BatchTooLarge as failure:
-            # The record came compressed, or its topic takes larger ones than it did.
+            # The original was compressed, or the source topic's size limit has been raised.
             name = letter.dead_letter_topic
             hint = f"ringlog topic alter {name} --config max.message.bytes=MORE"
             self._is_packed = True
@@ -362,7 +362,7 @@ class _Copier:
         try:
             log_it()
         except BrokerError as error:
-            # It must not be copied anew only because the log is busy.
+            # Retry only the log append. A busy group log is no reason to write the copy again.
             self._tell(error)
             self._pause(partial(self._settle, log_it))
             return
@@ -373,7 +373,7 @@ class _Copier:
     def _failed(self, letter: Letter, error: RinglogError) -> None:
         self._tell(error)
         if isinstance(error, BrokerError) and error.refresh_metadata:
-            # Told of one partition, not of the request: the client has not followed it.
+            # The client refreshes metadata for request errors, but not for partition errors.
             self._parker.courier.refresh([letter.topic, letter.dead_letter_topic])
         self._pause(self.go_on)
 
@@ -391,7 +391,7 @@ class _Copier:
     def _work(
         self, letter: Letter, what: str, fn: Callable[[], T], then: Callable[[T], None]
     ) -> None:
-        """Go on with what a worker makes of `fn` (PK7)."""
+        """Run `fn` on a worker thread and pass its result to `then`, or retry if it raises."""
 
         def done(result: T | None, error: Exception | None) -> None:
             if self._is_stopped:
@@ -429,7 +429,8 @@ def _silence(route: Route) -> RinglogError:
         else "controller"
     )
     return RinglogError(
-        f"the {who} has not answered for {SILENCE_MS // 1_000} s", hint="see ringlog cluster status"
+        f"the {who} has not responded for {SILENCE_MS // 1_000} s",
+        hint="see ringlog cluster status",
     )
 
 
@@ -439,16 +440,17 @@ def _cannot_be(what: str, error: Exception) -> RinglogError:
 
 
 def _refuse_another(letter: Letter, frame: Buffer) -> None:
-    """Raise RinglogError if another record has taken the offset (PK6)."""
+    """Raise RinglogError if the log was truncated and a newer record now has the offset."""
     if len(frame) and NO_EPOCH < letter.log_epoch < read_header(frame).leader_epoch:
         raise RinglogError(
             f"the log has lost the record at offset {letter.offset}",
-            hint="the group goes back by itself once the leader says where its log parts",
+            hint="the group rewinds automatically once the leader reports where its log was "
+            "truncated",
         )
 
 
 def _record_at(offset: int, frame: Buffer) -> Record | None:
-    """Of the first batch of an answer."""
+    """Return the record at `offset` in the first batch of a fetch response, or None."""
     records = decode_records(frame, from_offset=offset) if len(frame) else []
     return records[0] if records and records[0].offset == offset else None
 
@@ -456,9 +458,10 @@ def _record_at(offset: int, frame: Buffer) -> Record | None:
 def copy_of(
     record: Record, letter: Letter, numbers: Numbers, now_ms: int, compression: str | None = None
 ) -> bytes:
-    """The batch of one record that is written to the dead-letter topic (PK3).
+    """Encode the single-record batch to write to the dead-letter topic.
 
-    `now_ms`, the wall clock, is its time: one of the log may lie ahead of what leaders take.
+    `now_ms` must be the real wall-clock time. The group log's clock may be further ahead than
+    partition leaders accept.
     """
     added = {
         "topic": letter.topic,

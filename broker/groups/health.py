@@ -1,10 +1,7 @@
-"""How a group gets on, in words for its members and for whoever describes it.
+"""Computes the health of a group, for heartbeat responses and group descriptions.
 
-Owns what is in its way, and what helps. Must not know members, requests, or who hears of it.
-
-Invariants:
-    HW1 `stuck` is said where somebody has to act. What goes on by itself is `waiting`, and says
-        until when.
+A group is `stuck` if someone has to act. It is `waiting` if it will recover by itself, and the
+message then says what it is waiting for.
 """
 
 import datetime
@@ -19,7 +16,7 @@ from ringlog.client.group_info import NO_END_HINT, behind_end
 
 
 class Health(NamedTuple):
-    """`ok`, `waiting` or `stuck`; why, and what to do."""
+    """A state (`ok`, `waiting` or `stuck`) with its cause and a suggested action."""
 
     state: str
     why: str
@@ -30,7 +27,7 @@ HEALTHY = Health("ok", "", "")
 
 
 def condition_of(group_id: str, group: Group, desk: Desk, subscribed: Iterable[str]) -> Health:
-    """The worst that there is; `subscribed`: topics that members want."""
+    """Return the group's most severe problem, given the topics its members subscribe to."""
     if (full := desk.log.lack_of_room()) is not None:
         return Health("stuck", full.cause, full.hint)
     waits = HEALTHY
@@ -40,10 +37,10 @@ def condition_of(group_id: str, group: Group, desk: Desk, subscribed: Iterable[s
         if trouble is not None:
             count = ledger.parking.record_count
             letters = "1 record" if count == 1 else f"{count} records"
-            why = f"{letters} of {name} cannot be parked: {trouble.cause}"
+            why = f"{letters} of {name} cannot be dead-lettered: {trouble.cause}"
             if not isinstance(trouble, Busy | NotLeader | BrokerStopping):
                 return Health("stuck", why, trouble.hint)
-            waits = Health("waiting", why, "it is tried again within seconds")
+            waits = Health("waiting", why, "the broker retries within seconds")
         end = desk.ends.end_below(key, ledger.committed) if desk.ends_for(ledger) else None
         if end is not None:
             topic = group.topics.get(key[0], "")
@@ -60,8 +57,8 @@ def _condition_of_topics(desk: Desk, names: list[str]) -> Health | None:
     topics = desk.topics()
     for name in names:
         if name not in topics:
-            why = f"topic {name!r}, which members subscribe to, does not exist"
-            return Health("stuck", why, f"ringlog topic create {name}: they read it then")
+            why = f"subscribed topic {name!r} does not exist"
+            return Health("stuck", why, f"create it with ringlog topic create {name}")
     waits = None
     for name in names:
         for number in range(topics[name].partitions):
@@ -69,7 +66,7 @@ def _condition_of_topics(desk: Desk, names: list[str]) -> Health | None:
             if error is None:
                 continue
             why = f"{name}-{number} cannot be read: {error.cause}"
-            # Without a code nobody has answered.
+            # An error without a code means that no leader responded.
             if error.code and not error_from(error).retriable:
                 return Health("stuck", why, error.hint)
             waits = waits or Health("waiting", why, error.hint or NO_END_HINT)
@@ -77,23 +74,28 @@ def _condition_of_topics(desk: Desk, names: list[str]) -> Health | None:
 
 
 def _pause_of(name: str, ledger: Ledger, now_ms: int, ack_timeout_ms: int) -> Health:
-    """Why a partition with too many unsettled ranges stands where it does."""
+    """Explain why a partition that tracks too many offset ranges is paused."""
     oldest = ledger.committed
     why = (
-        f"{name} has {ledger.unsettled_ranges} unsettled ranges behind offset {oldest}, and pauses"
+        f"{name} is paused because {ledger.unsettled_ranges} offset ranges are waiting "
+        f"for the record at offset {oldest}"
     )
     for _, _, retry in ledger.retries.within(oldest, oldest + 1):
-        # Once it is due a member has it, or will in a moment.
+        # A retry that became due only recently is probably in flight, or about to be.
         if now_ms < retry.not_before_ms + ack_timeout_ms:
-            why += f": that record failed, and comes again at {_time(retry.not_before_ms)}"
-            return Health("waiting", why, "it goes on by itself once that record is processed")
-        # Its member may have thousands that were due as early.
-        why += f": that record failed, and is due since {_time(retry.not_before_ms)}"
-        return Health("waiting", why, "if that offset stays, see that a member polls the partition")
+            why += f": that record failed and will be retried at {_time(retry.not_before_ms)}"
+            return Health("waiting", why, "the partition resumes once that record is processed")
+        # Not necessarily stuck: the member may have thousands of equally overdue retries.
+        why += f": that record failed and its retry has been due since {_time(retry.not_before_ms)}"
+        return Health(
+            "waiting",
+            why,
+            "if the offset does not advance, check that a consumer polls the partition",
+        )
     if any(ledger.parking.within(oldest, oldest + 1)):
-        why += ": that record is on its way to the dead letters"
-        return Health("waiting", why, "it goes on by itself once that is there")
-    return Health("stuck", why, f"acknowledge, nack or reject the record at offset {oldest}")
+        why += ": that record is being copied to the dead-letter topic"
+        return Health("waiting", why, "the partition resumes once the copy is stored")
+    return Health("stuck", why, f"ack, nack or reject the record at offset {oldest}")
 
 
 def _time(time_ms: int) -> str:

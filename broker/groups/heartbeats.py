@@ -1,28 +1,17 @@
-"""Members of one group while this broker coordinates it: joins, heartbeats, sessions, goodbyes.
+"""Handles the joins, heartbeats, leave requests and session expiry of one group.
 
-Owns who waits for an answer and when somebody is put out. Must not know verdicts. Volatile: a new
-coordinator gives every member a whole session and tells it anew what it holds.
+Nothing here is persisted. A new coordinator gives every member a full session and sends it its
+assignment again.
 
-Invariants:
-    AT1 Of each member at most one heartbeat waits; a newer one, a change for it, or its deadline
-        answers it.
-    AT2 A member is put out only when nothing was heard of it for a session, or when it kept what
-        it was to give back for longer than a record may take.
-    AT3 A broker that stood still puts nobody out for its own silence. One that is behind with its
-        requests waits for the heartbeat that may be among them, for one more session at most.
-    AT4 Whoever is granted a partition is told its ledger with it, until it has named the epoch of
-        the grant; in mode `shared`, where no epoch grows, until it says that it holds all of it.
-
-Sessions: until when each member of a group must be heard of again.
-
-Owns the deadlines. Must not know what ends with a session, nor a clock. Volatile: a new
-coordinator gives every member a full session.
-
-Invariants:
-    GT1 A session ends `timeout_ms` after the last `touch`, not before.
-    GT2 The heap holds a time at or before each member's deadline, so `next_deadline_ms` is never
-        too late; stale times are passed over, and a touch costs no heap work unless the deadline
-        comes nearer.
+- Heartbeats are long polls, and each member has at most one waiting. It is answered when a newer
+  one arrives, when the member's assignment changes, or at its deadline.
+- A member is expelled only if it is silent for a whole session, or keeps a revoked partition for
+  longer than a record may take to process.
+- The broker's own delays do not expire members. After a stall, all sessions are renewed. While the
+  broker has a backlog of unread requests, expiry is postponed by up to one more session.
+- A granted partition is sent with its ledger until the member's heartbeat carries the epoch of the
+  grant. In shared mode, where epochs do not grow, ledgers are sent until the member reports holding
+  its whole assignment.
 """
 
 import heapq
@@ -67,11 +56,15 @@ class _Session(msgspec.Struct, gc=False):
     heard_ms: int
     deadline_ms: int
     listed_ms: int
-    """The time under which the heap has it."""
+    """The time of this session's entry in the heap."""
 
 
 class Sessions:
-    """Deadlines of the members of one group."""
+    """The session deadlines of one group's members.
+
+    The heap holds an entry at or before each member's deadline, and stale entries are skipped.
+    Renewing a session therefore needs no heap operation unless the deadline moves earlier.
+    """
 
     __slots__ = ("_heap", "_sessions")
 
@@ -80,11 +73,10 @@ class Sessions:
         self._heap: list[tuple[int, str]] = []
 
     def __len__(self) -> int:
-        """Number of sessions."""
         return len(self._sessions)
 
     def touch(self, member_id: str, now_ms: int, timeout_ms: int) -> None:
-        """The member was heard of (or is new): its session ends `timeout_ms` from now."""
+        """Start or renew a member's session, so that it expires `timeout_ms` from now."""
         deadline_ms = now_ms + timeout_ms
         session = self._sessions.get(member_id)
         if session is None:
@@ -98,15 +90,15 @@ class Sessions:
             heapq.heappush(self._heap, (deadline_ms, member_id))
 
     def forget(self, member_id: str) -> None:
-        """The member is out."""
+        """Remove a member's session."""
         self._sessions.pop(member_id, None)
 
     def idle_ms(self, member_id: str, now_ms: int) -> int:
-        """Time since the member was heard of."""
+        """Return the time since the member's session was last renewed."""
         return now_ms - self._sessions[member_id].heard_ms
 
     def expired(self, now_ms: int) -> list[str]:
-        """Members whose session is over, the earliest first. They stay until `forget`."""
+        """Return the expired members, earliest first. They are returned until `forget`."""
         found: dict[str, int] = {}
         while self._heap and self._heap[0][0] <= now_ms:
             listed_ms, member_id = heapq.heappop(self._heap)
@@ -124,7 +116,7 @@ class Sessions:
         return sorted(found, key=lambda member_id: (found[member_id], member_id))
 
     def next_deadline_ms(self) -> int | None:
-        """When to ask for `expired` again; None: there are no sessions."""
+        """Return when to call `expired` next, or None if there are no sessions."""
         while self._heap:
             listed_ms, member_id = self._heap[0]
             session = self._sessions.get(member_id)
@@ -138,18 +130,18 @@ MAX_MEMBERS = 10_000
 MAX_HEARTBEAT_MS = 5_000
 HEARTBEATS_PER_SESSION = 3
 LATE_MS = 500
-"""A timer that comes later than this shows that the broker stood still."""
+"""A timer that fires later than this indicates that the broker stalled."""
 
 UNKNOWN_HAND = 500
-"""Records that a member may have in hand as far as a new coordinator knows: one poll's."""
+"""Records assumed in flight (one poll's worth) if a member has not reported its position."""
 
 HEALTH_AGE_MS = 1_000
 AGAIN_MS = 100
-"""What could not be appended, or judged yet, is tried again after this."""
+"""Delay before retrying a failed append or a postponed session expiry."""
 
 
 class _Waiting(msgspec.Struct):
-    """A heartbeat that waits."""
+    """A heartbeat whose response is being delayed."""
 
     reply: Reply
     epoch: int
@@ -157,7 +149,7 @@ class _Waiting(msgspec.Struct):
 
 
 class Attendance:
-    """See the module."""
+    """Tracks the members of one group and sends them their assignments."""
 
     def __init__(
         self,
@@ -167,15 +159,16 @@ class Attendance:
         on_ends: OnEnds,
         park: Callable[[PartitionKey], None],
     ) -> None:
-        """Begin with the members that there are.
+        """Start a full session for each existing member.
 
-        `on_ends` hears of partitions they read; `park` is called where records wait for copies.
+        `on_ends` is called when the start or end offset of a consumed partition changes.
+        `start_dead_letters` is called for each partition that has new pending dead letters.
         """
         self.group_id = group_id
         self.group = group
         self.reconciler = Reconciler(group.membership)
         self.handed: dict[tuple[str, PartitionKey], int] = {}
-        """How far members have handed out records, as they say: by (member, partition)."""
+        """Exclusive end of the delivered offsets that members report, by (member, partition)."""
         self._desk = desk
         self._sessions = Sessions()
         self._waiting: dict[str, _Waiting] = {}
@@ -184,13 +177,13 @@ class Attendance:
         self._watched: set[PartitionKey] = set()
         self._watched_topics: Topics = {}
         self._health: tuple[int, Health] | None = None
-        """(when it was looked at, what was found)."""
+        """The cached health, with the monotonic time at which it was computed."""
         self._telling: Timer | None = None
         self._is_changed = False
         self._timer: Timer | None = None
         self._timer_ms = 0
         self._judged_ms = 0
-        """When sessions were looked at last: one that was over by then has been spared."""
+        """Time of the last expiry check. Sessions already overdue then were given more time."""
         now_ms = desk.shell.monotonic_ms()
         for member_id in group.membership.members:
             self._touch(member_id, now_ms)
@@ -200,15 +193,15 @@ class Attendance:
     # -- requests --------------------------------------------------------------------------
 
     def join(self, request: GroupHeartbeatRequest, reply: Reply) -> None:
-        """Let a member in and tell it its epoch; what it is to hold comes with the next answer."""
+        """Add a member and reply with its epoch. Its assignment may follow in a later reply."""
         group, now_ms = self.group, self._desk.shell.monotonic_ms()
         member_id = request.member_id
         if not request.topics:
-            raise InvalidRequest("a member that joins names the topics that it subscribes to")
+            raise InvalidRequest("a join request must list the topics to subscribe to")
         refuse_other(self.group_id, group.settings, request.settings)
         if len(group.membership) >= MAX_MEMBERS and member_id not in group.membership:
             raise LimitExceeded(
-                f"group {self.group_id!r} has {MAX_MEMBERS} members, which is the most",
+                f"group {self.group_id!r} has reached the limit of {MAX_MEMBERS} members",
                 hint="use fewer, larger consumers",
             )
         is_exclusive = group.settings.group_mode == "exclusive"
@@ -224,7 +217,7 @@ class Attendance:
         self._answer_or_wait(request, reply, wait_ms=0)
 
     def heartbeat(self, request: GroupHeartbeatRequest, reply: Reply) -> None:
-        """Take what a member says, and answer when there is something to say to it."""
+        """Process a heartbeat, and reply when the assignment changes or the wait ends."""
         group, now_ms = self.group, self._desk.shell.monotonic_ms()
         member_id, epoch = request.member_id, request.member_epoch
         group.membership.check(member_id, epoch)
@@ -245,7 +238,7 @@ class Attendance:
         self._answer_or_wait(request, reply, wait_ms=request.wait_ms)
 
     def leave(self, request: GroupHeartbeatRequest, reply: Reply) -> None:
-        """Let a member go; one that is out already is answered the same."""
+        """Remove a member. The request also succeeds if the member has already left."""
         member_id = request.member_id
         if member_id in self.group.membership and request.member_epoch == FAILING:
             self._lose(member_id, FAILED)
@@ -255,28 +248,29 @@ class Attendance:
         self._desk.answer(reply, GroupHeartbeatResponse(LEAVING, 0, self.group.settings.wire(), []))
 
     def dismiss(self, member_id: str) -> None:
-        """Put out a member that is in, and is not to blame: no attempt counts."""
+        """Remove a current member without charging an attempt to any of its records."""
         ledgers = self.group.ledgers.values()
         self._put_out(member_id, [one for each in ledgers for one in each.let_go(member_id)], LEFT)
         self.step()
 
     def check(self, member_id: str, epoch: int) -> None:
-        """See that a member that gives verdicts is in; it has been heard of then.
+        """Validate a member's id and epoch, and renew its session.
 
         Raises:
-            UnknownMember, FencedMember.
+            UnknownMember: The member is not in the group.
+            FencedMember: The epoch is invalid.
         """
         self.group.membership.check(member_id, epoch)
         self._touch(member_id, self._desk.shell.monotonic_ms())
 
     def idle_ms(self, member_id: str) -> int:
-        """Time since a member was heard of."""
+        """Return the time since the member's last request."""
         return self._sessions.idle_ms(member_id, self._desk.shell.monotonic_ms())
 
-    # -- what follows from events ----------------------------------------------------------
+    # -- events ----------------------------------------------------------------------------
 
     def step(self) -> None:
-        """Bring ownership nearer to the target and tell whom it concerns. After every event."""
+        """Advance the rebalance and notify the affected members. Call after every event."""
         desk, reconciler = self._desk, self.reconciler
         now_ms = desk.shell.monotonic_ms()
         reconciler.on_deadline(desk.topics(), self.group.settings, now_ms)
@@ -289,26 +283,29 @@ class Attendance:
         self._set_timer()
 
     def on_topics_changed(self) -> None:
-        """Topics were made, deleted or have grown."""
+        """Schedule a rebalance after topics were created, deleted or given more partitions."""
         if self.group.membership.members:
             self._note_change(self._desk.shell.monotonic_ms())
             self._set_timer()
 
     def on_altered(self) -> None:
-        """Settings were changed."""
+        """Rebalance after the group's settings changed."""
         self._note_change(self._desk.shell.monotonic_ms())
         self.step()
 
     def step_later(self) -> None:
-        """Take a first step, on a turn of its own."""
+        """Schedule the first `step` for a later event-loop iteration."""
         self._timer_ms = self._desk.shell.monotonic_ms()
         self._timer = self._desk.shell.call_at(self._timer_ms, self._due)
 
     def change_ledgers(self, commands: Sequence[Command], keys: Sequence[PartitionKey]) -> None:
-        """Carry out commands on partitions whose owners are to be told the ledgers anew.
+        """Apply commands and release the given partitions, in one log entry.
 
-        They lose them in the same entry: what they say of the old ledgers counts no more. The next
-        step grants them again. Raises BrokerError: nothing has changed.
+        The release fences acknowledgements that were based on the old ledgers. The next `step`
+        grants the partitions again, with the new ledgers.
+
+        Raises:
+            BrokerError: The append failed, and the state is unchanged.
         """
         owners = self.group.membership.owners
         released = [
@@ -319,7 +316,7 @@ class Attendance:
             self.step()
 
     def drop(self, error: BrokerError) -> None:
-        """Answer everybody who waits with `error`; no timer calls any more."""
+        """Fail all waiting heartbeats with `error` and cancel all timers."""
         for timer in (self._timer, self._telling):
             if timer is not None:
                 timer.cancel()
@@ -331,12 +328,12 @@ class Attendance:
         self._watched = set()
 
     def _due(self) -> None:
-        """A timer: sessions and revocations that are over, targets that are due."""
+        """Expel expired and overdue members, and compute a new target assignment if due."""
         self._timer = None
         now_ms = self._judged_ms = self._desk.shell.monotonic_ms()
         late_ms = now_ms - self._timer_ms
         if late_ms > LATE_MS:
-            # This broker stood still: heartbeats of that time still wait to be read.
+            # The broker stalled, so heartbeats sent during the stall may still be unread.
             for member_id in self.group.membership.members:
                 self._touch(member_id, now_ms)
         try:
@@ -346,11 +343,11 @@ class Attendance:
                 self._lose(member_id, REVOCATION_OVERDUE)
             self.step()
         except BrokerError:
-            # Not appended: too much waits for its commit, or this broker leads no more.
+            # The append failed because of uncommitted backlog or lost leadership. Retry later.
             self._set_timer(at_least_ms=now_ms + AGAIN_MS)
 
     def _heard_until_ms(self, now_ms: int) -> int:
-        """The time by which sessions are judged (AT3)."""
+        """Return the time to compare session deadlines with, allowing for unread requests."""
         return now_ms - min(self._desk.shell.behind_ms(), self.group.settings.session_timeout_ms)
 
     def _lose(self, member_id: str, reason: int) -> None:
@@ -374,8 +371,9 @@ class Attendance:
         ledger = self.group.ledger(key)
         ends = self._desk.ends_for(ledger)
         if ends is None:
-            return 0  # nobody reads what no leader tells of
-        # One that has not said yet: what it had beyond this is found by one more loss.
+            return 0  # without a known leader, assume that nothing was delivered
+        # Estimate for a member that has not reported its position. If the poison record lies beyond
+        # the estimate, finding it takes one more crash.
         unknown = ledger.careful_until or ledger.committed + UNKNOWN_HAND
         handed = self.handed.get((member_id, key), unknown)
         return min(handed, ends.high_watermark)
@@ -388,7 +386,7 @@ class Attendance:
         self._desk.change(self.group_id, commands)
         for row in first:
             if self._is_shared and isinstance(row, LetGo):
-                self._tell_ends((row.topic_uuid, row.partition))  # others may wait for records
+                self._tell_ends((row.topic_uuid, row.partition))  # other members may be waiting
         self._sessions.forget(member_id)
         self.reconciler.forget(member_id)
         self.handed = {key: end for key, end in self.handed.items() if key[0] != member_id}
@@ -410,14 +408,14 @@ class Attendance:
             for key in keys_of(row.topics)
         ]
         if self._is_shared:
-            # Leases of what it wants stay: it may not have heard of the partition yet.
+            # Keep leases in subscribed topics: the member may not know of the partition yet.
             topics, names = self._desk.topics(), group.membership.members[member_id].topics
             wanted = {topics[name].topic_uuid for name in names if name in topics}
             keys = [key for key in group.ledgers if key not in owned and key[0] not in wanted]
         let_go = [command for key in keys for command in group.ledger(key).let_go(member_id)]
         self._desk.change(self.group_id, [*let_go, *released])
 
-    # -- answers ---------------------------------------------------------------------------
+    # -- responses -------------------------------------------------------------------------
 
     def _answer_or_wait(
         self, request: GroupHeartbeatRequest, reply: Reply, *, wait_ms: int
@@ -425,8 +423,10 @@ class Attendance:
         member_id = request.member_id
         self._answer_waiting(member_id)
         if member_id not in self.group.membership:
-            # It was put out by what this very request led to.
-            reply.fail(UnknownMember(f"member {member_id} is out", hint="join again"))
+            # Processing this very request removed the member.
+            reply.fail(
+                UnknownMember(f"member {member_id} was removed from the group", hint="join again")
+            )
             return
         wait_ms = min(max(wait_ms, 0), MAX_HEARTBEAT_MS)
         if wait_ms == 0 or self.reconciler.is_news(member_id):
@@ -465,22 +465,22 @@ class Attendance:
         )
 
     def is_told(self, key: PartitionKey) -> bool:
-        """Whether the partition has an owner that knows it, and knows where it begins."""
+        """Return True if the partition has an owner that has been sent its current assignment."""
         owner = self.group.membership.owners.get(key)
         return owner is not None and not self.reconciler.is_news(owner)
 
     def _look_at_ends(self, key: PartitionKey) -> None:
-        """What retention took while nobody had the partition is counted when somebody has it."""
+        """Account for records that retention deleted while the partition had no owner."""
         ends = self._desk.ends.known(key)
         if ends is not None and self.group.ledger(key).gone(ends.log_start):
             self._tell_ends(key)
 
     def _tell_ends(self, key: PartitionKey) -> None:
-        """Have ends looked at that have not changed, on a turn of its own."""
+        """Schedule the `on_ends` callback for a partition, although its offsets are unchanged."""
         self._desk.shell.call_at(self._desk.shell.monotonic_ms(), lambda: self._on_ends(key))
 
     def health(self) -> Health:
-        """How the group gets on, looked at once a second at most."""
+        """Return the group's health, recomputed at most once a second."""
         now_ms = self._desk.shell.monotonic_ms()
         if self._health is None or now_ms - self._health[0] >= HEALTH_AGE_MS:
             condition = condition_of(self.group_id, self.group, self._desk, self._subscribed())
@@ -488,7 +488,7 @@ class Attendance:
         return self._health[1]
 
     def tell_health(self) -> None:
-        """Something stands still: members hear of it with the next look, not the next heartbeat."""
+        """Answer waiting heartbeats as soon as the cached health expires, to report a problem."""
         if self._telling is None:
             now_ms = self._desk.shell.monotonic_ms()
             due_ms = now_ms if self._health is None else self._health[0] + HEALTH_AGE_MS
@@ -499,7 +499,7 @@ class Attendance:
         for member_id in list(self._waiting):
             self._answer_waiting(member_id)
 
-    # -- details ---------------------------------------------------------------------------
+    # -- helpers ---------------------------------------------------------------------------
 
     @property
     def _is_shared(self) -> bool:
@@ -517,12 +517,12 @@ class Attendance:
             self.note_handed(member_id, (extent.topic_uuid, extent.partition), extent.end)
 
     def note_handed(self, member_id: str, key: PartitionKey, end: int) -> None:
-        """A member says how far it may have handed out records of a partition."""
+        """Record how far a member may have delivered a partition's records to the application."""
         if key in self.group.membership.members[member_id].owned:
             self.handed[member_id, key] = end
 
     def _watch(self) -> None:
-        """Follow the ends of what members read, or may still give verdicts on."""
+        """Track the end offsets of every topic that members subscribe to, own or lease from."""
         topics, group = self._desk.topics(), self.group
         names = self._subscribed()
         held = {key[0] for key in group.membership.owners}
@@ -541,14 +541,15 @@ class Attendance:
         for key, name in wanted.items():
             if key not in self._watched:
                 self._desk.ends.watch(name, *key, self._on_ends)
-                # Another group may have followed it to an epoch that this one has not heard of.
+                # Another group may already track the partition, at an epoch that is new to this
+                # group.
                 ledger, epoch = group.ledgers.get(key), self._desk.ends.epoch(key)
                 if ledger is not None and epoch not in {None, ledger.log_epoch}:
                     self._tell_ends(key)
         self._watched, self._watched_topics = set(wanted), read
 
     def _subscribed(self) -> set[str]:
-        """Topics that members want."""
+        """Return the topics that any member subscribes to."""
         return {name for member in self.group.membership.members.values() for name in member.topics}
 
     def _set_timer(self, at_least_ms: int = 0) -> None:
@@ -570,5 +571,5 @@ class Attendance:
 
 
 def interval_ms(settings: Settings) -> int:
-    """How long a heartbeat may wait, and so how often one comes at least."""
+    """Return the heartbeat interval, which is also the longest that a heartbeat may wait."""
     return min(settings.session_timeout_ms // HEARTBEATS_PER_SESSION, MAX_HEARTBEAT_MS)

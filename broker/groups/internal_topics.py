@@ -1,17 +1,14 @@
-"""Topics that the broker makes for consumer groups: `__groups`, and dead-letter topics.
+"""Names, settings and ownership of `__groups` and the dead-letter topics.
 
-Owns their names, settings, owners, and what refuses a group. Must not know where partitions are
-placed nor how a topic comes about (`broker.handlers.topics`).
+This module validates a request and lists the topics that it needs. `broker.handlers.topics` creates
+them afterwards, so a request that is rejected here creates nothing.
 
-A dead-letter topic belongs to one (topic UUID, group) for ever: the setting
-`ringlog.dead_letter_of` says to which, and no user can set it.
-
-Invariants:
-    IT1 What is refused here has made nothing.
-    IT2 A topic that exists is used only if its owner is the one that asks.
-    IT3 The same topic and group ask with the same request id: however often and from wherever, the
-        topic is made once.
-    IT4 There is no dead-letter topic of a dead-letter topic.
+- A dead-letter topic belongs permanently to one (topic UUID, group) pair. The owner is stored in
+  the setting `ringlog.dead_letter_of`, which users cannot set. An existing topic is used only if
+  its owner matches.
+- The creation request id is derived from the owner, so repeated or concurrent requests create the
+  topic only once.
+- A dead-letter topic cannot have a dead-letter topic of its own.
 """
 
 import hashlib
@@ -35,79 +32,85 @@ from ringlog.registry.model import (
 from ringlog.storage.types import MAX_TOPIC_NAME_LENGTH
 
 HEADERS_ROOM_BYTES = 64 << 10
-"""What a dead letter may be larger than its record: the headers that say where it comes from."""
+"""Extra batch size allowed in a dead-letter topic, for the headers added to each record."""
 
 MAX_TOPICS = 1_000
-"""Topics that one member may subscribe to."""
+"""Maximum number of topics that one member may subscribe to."""
 
 GROUPS_REQUEST_ID = b"ringlog __groups"
 GROUPS_CONFIG = {"retention.ms": "-1", "retention.bytes": "-1", "segment.bytes": str(16 << 20)}
 
 
 class Wanted(NamedTuple):
-    """A topic that is to be there."""
+    """The specification of a topic that must exist."""
 
     name: str
     partitions: int
     replication_factor: int
-    """-1: as many as a topic gets by default."""
+    """The number of replicas, or -1 for the default."""
     config: dict[str, str]
     request_id: bytes
-    """16 bytes, the same whoever asks (IT3)."""
+    """A deterministic 16-byte id that makes the creation idempotent."""
 
     @property
     def owner(self) -> str:
-        """See `DEAD_LETTER_OF`; empty: `__groups`."""
+        """The value of the `DEAD_LETTER_OF` setting. Empty for `__groups`."""
         return self.config.get(DEAD_LETTER_OF, "")
 
 
 def refuse_internal(name: str) -> None:
-    """Refuse what users may not make, change or write. Raises InvalidTopicName."""
+    """Raise InvalidTopicName if `name` is reserved for internal topics."""
     if name.startswith(INTERNAL_PREFIX):
         raise InvalidTopicName(
-            f"names that begin with {INTERNAL_PREFIX!r} are the broker's own: {name!r}",
+            f"topic names that begin with {INTERNAL_PREFIX!r} are reserved for internal "
+            f"topics: {name!r}",
             hint="choose another name",
         )
 
 
 def is_made_on_demand(name: str) -> bool:
-    """Whether a topic that somebody asks for may be made at once, as an ordinary one.
+    """Return True if a topic with this name may be auto-created.
 
-    One that is called like dead letters would be in the way of those.
+    Names with the dead-letter suffix are excluded, because they could block a real dead-letter
+    topic.
     """
     return not (name.startswith(INTERNAL_PREFIX) or name.endswith(DEAD_LETTER_SUFFIX))
 
 
 def check_group_id(group_id: str) -> None:
-    """Refuse what no group can be called. Raises InvalidGroup."""
+    """Raise InvalidGroup if `group_id` is not a valid group id."""
     try:
         check_topic_name(group_id)
     except BadTopicName as error:
         raise InvalidGroup(
-            f"{group_id[:MAX_TOPIC_NAME_LENGTH]!r} is no group id",
+            f"{group_id[:MAX_TOPIC_NAME_LENGTH]!r} is not a valid group id",
             hint=f"use 1 to {MAX_TOPIC_NAME_LENGTH} letters, digits, '.', '_' and '-'",
         ) from error
 
 
 def dead_letter_owner(topic_uuid: bytes, group_id: str) -> str:
-    """What `ringlog.dead_letter_of` says of a dead-letter topic."""
+    """Return the `ringlog.dead_letter_of` value for a source topic and a group."""
     return f"{topic_uuid.hex()}:{group_id}"
 
 
 def dead_letter_name(setting: str, topic: str, group_id: str) -> str:
-    """Name of the dead-letter topic of a topic and a group; empty: none. Raises InvalidGroup."""
+    """Return the name of the dead-letter topic, or "" if dead letters are disabled.
+
+    Raises:
+        InvalidGroup: The name would be invalid.
+    """
     if setting == OFF:
         return ""
     name = box_name(setting, topic, group_id)
     if name == topic:
         raise InvalidGroup(
             f"{name!r} cannot be the dead-letter topic of topic {topic!r}",
-            hint="name another topic, or leave dead_letter_topic out",
+            hint="choose another dead_letter_topic, or omit the setting",
         )
     if len(name) > MAX_TOPIC_NAME_LENGTH:
         raise InvalidGroup(
-            f"the dead-letter topic {name!r} would have {len(name)} characters, a topic has at "
-            f"most {MAX_TOPIC_NAME_LENGTH}",
+            f"the dead-letter topic name {name!r} would have {len(name)} characters, "
+            f"but the limit is {MAX_TOPIC_NAME_LENGTH}",
             hint="set dead_letter_topic to a shorter name, or use a shorter group_id",
         )
     check_letters_name(name)
@@ -117,22 +120,23 @@ def dead_letter_name(setting: str, topic: str, group_id: str) -> str:
 def wanted(
     request: PrepareGroupRequest, topics: Mapping[str, TopicInfo], *, max_batch_bytes: int
 ) -> tuple[list[Wanted], list[str]]:
-    """What has to be there for a group, and the dead-letter topic of each topic it names.
+    """Return the topics that a group needs, and each requested topic's dead-letter topic name.
 
     Args:
-        request: of a client.
-        topics: of the registry, by name.
-        max_batch_bytes: largest batch that a frame of this broker holds.
+        request: The group, its source topics and its `dead_letter_topic` setting.
+        topics: The registry's topics, by name.
+        max_batch_bytes: The largest batch that fits in one of this broker's frames.
 
     Raises:
-        UnknownTopic, StaleTopic: a topic that is not there, or not yet.
-        InvalidGroup: an id, a topic or a dead-letter name that cannot be.
-        DeadLetterTopicTaken: a topic of that name has another owner.
+        UnknownTopic: A source topic does not exist.
+        StaleTopic: A source topic is not online yet, or a needed topic is being deleted.
+        InvalidGroup: The group id, a source topic or a dead-letter topic name is invalid.
+        DeadLetterTopicTaken: An unrelated topic already has a dead-letter topic's name.
     """
     check_group_id(request.group_id)
     if len(request.topics) > MAX_TOPICS:
         raise InvalidGroup(
-            f"{len(request.topics)} topics are named, at most {MAX_TOPICS} can be",
+            f"the request lists {len(request.topics)} topics, but the limit is {MAX_TOPICS}",
             hint="use several groups",
         )
     needs = [Wanted(GROUPS_TOPIC, GROUP_PARTITIONS, -1, GROUPS_CONFIG, GROUPS_REQUEST_ID)]
@@ -152,7 +156,7 @@ def wanted(
 
 def _source(name: str, topics: Mapping[str, TopicInfo]) -> TopicInfo:
     if name.startswith(INTERNAL_PREFIX):
-        raise InvalidGroup(f"{name!r} is the broker's own: no group reads it")
+        raise InvalidGroup(f"{name!r} is an internal topic and cannot be read by a group")
     topic = topics.get(name)
     if topic is None or topic.state is TopicState.DELETING:
         raise unknown_topic(name)
@@ -164,9 +168,9 @@ def _source(name: str, topics: Mapping[str, TopicInfo]) -> TopicInfo:
 def _dead_letters(name: str, topic: TopicInfo, group_id: str, max_batch_bytes: int) -> Wanted:
     if DEAD_LETTER_OF in topic.config:
         raise InvalidGroup(
-            f"topic {topic.name!r} holds dead letters: there are no dead letters of dead letters",
-            hint="set dead_letter_topic=None for a group that reads it; its failing records are "
-            "then tried again without end",
+            f"topic {topic.name!r} is a dead-letter topic and cannot have one of its own",
+            hint="set dead_letter_topic=None for a group that reads it; failing records are "
+            "then retried forever",
         )
     owner = dead_letter_owner(topic.topic_uuid, group_id)
     largest = min(settings_of(topic).log.max_batch_bytes + HEADERS_ROOM_BYTES, max_batch_bytes)
@@ -186,16 +190,18 @@ def _check_apart(request: PrepareGroupRequest, needs: list[Wanted]) -> None:
     for need in needs:
         if owners.setdefault(folded_name(need.name), need.owner) != need.owner:
             raise InvalidGroup(
-                f"group {request.group_id!r} would have one dead-letter topic, {need.name!r}, for "
-                f"several topics",
-                hint="leave dead_letter_topic out: each topic gets one of its own",
+                f"group {request.group_id!r} cannot use one dead-letter topic, "
+                f"{need.name!r}, for several topics",
+                hint="omit dead_letter_topic, so that each topic gets its own",
             )
 
 
 def _check_owner(need: Wanted, topic: TopicInfo | None, topics: Mapping[str, TopicInfo]) -> None:
-    """Refuse a name that somebody else has (IT2). Raises DeadLetterTopicTaken, StaleTopic.
+    """Check that `topic`, an existing topic with the same or a colliding name, may be used.
 
-    `topic`: the one that has the name by now, or one that collides with it.
+    Raises:
+        DeadLetterTopicTaken: The topic has a different owner or spelling.
+        StaleTopic: The topic is being deleted.
     """
     if topic is None:
         return
@@ -203,17 +209,21 @@ def _check_owner(need: Wanted, topic: TopicInfo | None, topics: Mapping[str, Top
         raise StaleTopic(f"topic {topic.name!r} is being deleted", hint="try again in a moment")
     owner = owner_of(topic)
     if topic.name != need.name or owner != need.owner:
-        whose = f"holds those of {_named(owner, topics)}" if owner else "is ordinary"
+        whose = (
+            f"holds the dead letters of {_named(owner, topics)}"
+            if owner
+            else "is not a dead-letter topic"
+        )
         raise DeadLetterTopicTaken(
-            f"dead letters of {_named(need.owner, topics)} would go to {need.name!r}, and topic "
-            f"{topic.name!r} {whose}",
-            hint="set dead_letter_topic to another name; or, if its records are not needed any "
-            f"more: ringlog topic delete {topic.name}",
+            f"dead letters of {_named(need.owner, topics)} would go to {need.name!r}, "
+            f"but topic {topic.name!r} {whose}",
+            hint="set dead_letter_topic to another name or, if the existing topic is no "
+            f"longer needed, run ringlog topic delete {topic.name}",
         )
 
 
 def _named(owner: str, topics: Mapping[str, TopicInfo]) -> str:
-    """An owner as people know it."""
+    """Format a dead-letter topic's owner for an error message."""
     topic_uuid, _, group_id = owner.partition(":")
     names = (name for name, topic in topics.items() if topic.topic_uuid.hex() == topic_uuid)
     name = next(names, None)
@@ -222,5 +232,5 @@ def _named(owner: str, topics: Mapping[str, TopicInfo]) -> str:
 
 
 def owner_of(topic: TopicInfo) -> str:
-    """Whose dead letters a topic holds (`<topic UUID in hex>:<group>`); empty: nobody's."""
+    """Return a dead-letter topic's owner as `<topic UUID in hex>:<group>`, or "" for others."""
     return topic.config.get(DEAD_LETTER_OF, "")

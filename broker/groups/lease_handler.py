@@ -1,36 +1,14 @@
-"""Leases of one group in mode `shared`, and who waits for them.
+"""Leases records to the members of a shared-mode group.
 
-Owns the requests that wait, and the gaps that are not told yet. Must not know verdicts, of which
-partitions a lease is (`broker.groups.lease_handler`), nor of which records
-(`broker.groups.state.lease_policy`).
+`LeaseHandler` serves Acquire requests, `LeaseScheduler` chooses the partitions to lease from, and
+`broker.groups.state.lease_policy` chooses the records within a partition.
 
-Invariants:
-    LN1 Who waits for records is answered when there are some, at its deadline, or when it is put
-        out; at most one request of a member waits.
-    LN2 Nobody reads up to a gap: the next member that asks for records of that topic is told of
-        it, at most once.
-    LN3 Where one that waits gets nothing, the partitions are not searched again for others that
-        wait for the same: most workers of a pool are idle, and each event would cost them all.
-
-Of which partitions the next lease of a member is, in mode `shared`.
-
-Owns who is at which partition, and which has waited longest. Must not know ledgers or requests.
-Nothing of it is kept: another coordinator begins anywhere.
-
-A member downloads whole batches, and has room for those of a few partitions. So it stays with few,
-and goes on where its last lease ended (decision 76).
-
-Invariants:
-    ROT1 A member stays at one partition for each handler, `MAX_WIDTH` at most, for `TURN_MS` times
-         that number; handlers need several, for the records of one key wait for each other.
-         That time begins with its next request: before, it works off what it had from elsewhere.
-    ROT2 Then it goes to the one that has waited longest, to that of another member last. But
-         first to one that it has left to others for two rounds: they may be slow.
-    ROT3 Retries that are due, and then partitions with `FEW` records or what half a lease empties,
-         wait for no turn. They get that half before the others, so that they starve nobody either.
-    ROT4 A member that newly does without a partition gets one lease of all others: if a broker is
-         silent, it finds out about all its partitions at once.
-    ROT5 No lease is smaller for any of this.
+- A waiting request is answered when records become available, at its deadline, or when its member
+  is removed. Each member has at most one waiting request.
+- No member fetches its way into a gap left by retention, so each gap is reported explicitly, at
+  most once, to the next member that asks for records of that topic.
+- When one waiting request finds no records, the search is skipped for equivalent requests. Most
+  workers in a pool are idle, and every event would otherwise cost one search per worker.
 """
 
 from collections.abc import Callable, Collection, Container, Mapping
@@ -60,49 +38,69 @@ from ringlog.client.protocol.groups import NO_OFFSET, Acquired, AcquireRequest, 
 
 TURN_MS = 1_000
 MAX_WIDTH = 8
-"""Two answers of each fit into what a member buffers for leases."""
+"""Maximum partitions that a member works on at once.
+
+A member's lease buffer holds two fetch responses for each.
+"""
 
 FEW = 10
 
 Waiting = Mapping[PartitionKey, tuple[int, int]]
-"""Partitions that have records to give: how many are due retries, and how many fresh."""
+"""Maps each partition with available records to (due retries, new records)."""
 
 Give = Callable[[PartitionKey, int], int]
-"""Leases up to so many records of a partition; returns how much of the lease that has used."""
+"""Leases up to the given number of records from a partition and returns the quota used."""
 
 
 @dataclass
 class _Seat:
-    """What is remembered of one member."""
+    """The scheduling state of one member."""
 
     until_ms: dict[PartitionKey, int] = field(default_factory=dict)
-    """Where it is, and when that turn ends."""
+    """The member's current partitions, each with the end of its time slice."""
     new: set[PartitionKey] = field(default_factory=set)
-    """Those of them that it came to with its last lease."""
+    """The current partitions that were added by the member's latest lease."""
     left_ms: dict[PartitionKey, int] = field(default_factory=dict)
-    """Where it has seen others, and when, and has not been since."""
+    """Partitions that the member has left to other members, and since when."""
     paused: frozenset[PartitionKey] = frozenset()
     leases: int = 0
 
 
 class Rota:
-    """See the module. Times are of the monotonic clock."""
+    """Chooses the partitions for each member's next lease. Times are monotonic milliseconds.
+
+    A member fetches whole batches and can buffer those of only a few partitions. It therefore stays
+    on a few partitions and continues where its last lease ended. The state is not persisted.
+
+    - A member stays on one partition per handler, up to `MAX_WIDTH`, for `TIME_SLICE_MS` times that
+      number. Handlers need several partitions because records with the same key run one at a time.
+      The slice starts at the member's next request, since it is busy with earlier records until
+      then.
+    - The member then moves to the partition that has waited longest, avoiding those that other
+      members are on. A partition that it has left to others for two full rotations comes first,
+      because those members may be slow.
+    - Up to half of each lease goes first to due retries, and then to partitions that have at most
+      `SMALL_BACKLOG` records or that this half would empty. The limit prevents starvation.
+    - A member that has just paused a partition gets one lease spread over all the others. If a
+      broker is unresponsive, the member thus discovers all affected partitions at once.
+    - None of these rules makes a lease smaller.
+    """
 
     def __init__(self) -> None:
         self._seats: dict[str, _Seat] = {}
         self._served: dict[PartitionKey, int] = {}
-        """The higher, the later it was left with records to give."""
+        """A sequence number per partition, renewed each time it is served and not emptied."""
         self._serial = 0
 
     def keep(self, members: Collection[str]) -> None:
-        """Forget the others, once they would be too many."""
+        """Drop the state of departed members once there are more entries than members."""
         if len(self._seats) > len(members):
             self._seats = {name: seat for name, seat in self._seats.items() if name in members}
 
     def deal(
         self, request: AcquireRequest, waiting: Waiting, most: int, now_ms: int, give: Give
     ) -> None:
-        """Have up to `most` records given; among equals in the order of `waiting`."""
+        """Lease up to `most` records by calling `give`. Ties follow the order of `waiting`."""
         seat = self._seats.setdefault(request.member_id, _Seat())
         before, seat.paused = seat.paused, frozenset(request.paused)
         if not waiting:
@@ -110,7 +108,8 @@ class Rota:
         if seat.paused - before:
             spread(list(waiting), most, give)
             return
-        # A member that is at work asks a little after its turn has ended, and may stay then.
+        # A busy member's next request arrives shortly after its slice ends, so allow a grace
+        # period.
         taken = {
             key
             for other in self._seats.values()
@@ -118,8 +117,8 @@ class Rota:
             if other is not seat and now_ms < until_ms + TURN_MS
         }
         seat.leases += 1
-        half = (most + seat.leases % 2) // 2  # of leases of one record, every other
-        if len(waiting) > 1:  # else nobody is passed, and the lease would only come in two pieces
+        half = (most + seat.leases % 2) // 2  # round up every other time, for 1-record leases
+        if len(waiting) > 1:  # with one partition, prioritizing would only split the lease
             most -= _give_pressing(waiting, taken, half, give)
         width = min(max(request.handlers, 1), MAX_WIDTH)
         turns = seat.until_ms | dict.fromkeys(seat.new, now_ms + width * TURN_MS)
@@ -133,7 +132,7 @@ class Rota:
         def give_turn(key: PartitionKey, count: int) -> int:
             used = give(key, count)
             if used < count:
-                own.pop(key, None)  # it keeps its place in the line: it holds up nobody
+                own.pop(key, None)  # emptied, so it keeps its rank and delays no others
             else:
                 own.setdefault(key, now_ms + width * TURN_MS)
                 seat.left_ms.pop(key, None)
@@ -146,7 +145,7 @@ class Rota:
     def _line(
         self, seat: _Seat, waiting: Waiting, taken: Container[PartitionKey], now_ms: int
     ) -> list[PartitionKey]:
-        """Where a member is, and then where it goes (ROT2)."""
+        """Return the partitions in preference order, starting with the member's current ones."""
         own, before = seat.until_ms, seat.left_ms
         left = seat.left_ms = {
             key: before.get(key, now_ms)
@@ -169,7 +168,10 @@ class Rota:
 
 
 def spread(keys: list[PartitionKey], most: int, give: Give, width: int = 0) -> None:
-    """Equal parts of the first `width` that have records (0: of all), then what there is (ROT5)."""
+    """Lease `most` records in equal shares, then fill any remainder from all partitions.
+
+    The shares go to the first `width` partitions that have records, or to all if `width` is 0.
+    """
     share = -(-most // max(1, width or len(keys)))
     for portion in (share, most):
         for key in keys:
@@ -179,7 +181,7 @@ def spread(keys: list[PartitionKey], most: int, give: Give, width: int = 0) -> N
 
 
 def _give_pressing(waiting: Waiting, taken: Container[PartitionKey], most: int, give: Give) -> int:
-    """ROT3; returns how much of the lease that has used."""
+    """Lease due retries, then small backlogs, and return the quota used."""
     left = most
     for key, (due, _) in waiting.items():
         if due and left > 0:
@@ -197,7 +199,7 @@ _Holds = Literal["leases", "lot"]
 
 
 class _Hungry(msgspec.Struct):
-    """A member of mode `shared` that waits for records."""
+    """An Acquire request that is waiting for records."""
 
     request: AcquireRequest
     reply: Reply
@@ -205,7 +207,7 @@ class _Hungry(msgspec.Struct):
 
 
 class Lending:
-    """See the module."""
+    """Serves the Acquire requests of one shared-mode group."""
 
     def __init__(self, desk: Desk, attendance: Attendance, lots: Lots) -> None:
         self._desk = desk
@@ -213,13 +215,13 @@ class Lending:
         self._lots, self._rota = lots, Rota()
         self._hungry: dict[str, _Hungry] = {}
         self._gaps: dict[tuple[str, int], RangeSet] = {}
-        """Not told yet, by topic and partition."""
+        """Retention gaps that have not been reported yet, by topic and partition."""
         self._timer: Timer | None = None
         self._due_ms = 0
-        """When that feeds those that wait."""
+        """Monotonic time at which `_timer` fires."""
 
     def acquire(self, request: AcquireRequest, reply: Reply) -> None:
-        """Lease records to a member; wait while there are none."""
+        """Lease records to a member, waiting if none are available."""
         self._stop_waiting(request.member_id)
         member_id, shell = request.member_id, self._desk.shell
         ranges = self._untold(request) or self._lease(request, self._holders().get(member_id))
@@ -233,7 +235,7 @@ class Lending:
         self._await_retries()
 
     def feed(self) -> None:
-        """Give those that wait what there is by now."""
+        """Lease any available records to the waiting requests."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -248,19 +250,19 @@ class Lending:
             holds = holders.get(member_id)
             wish = members[member_id].topics, hungry.request.paused, holds
             if wish not in in_vain and not self._serve(hungry, holds):
-                in_vain.add(wish)  # LN3
+                in_vain.add(wish)  # skip the search for equivalent requests
         self._await_retries()
 
     def feed_soon(self) -> None:
-        """The same, once for all that is happening now."""
+        """Schedule `serve_waiting`, so that several events share one call."""
         self._feed_within(0)
 
     def tell_gap(self, key: PartitionKey, start: int, end: int) -> None:
-        """Records [start, end) were deleted, and nobody had them (LN2)."""
+        """Queue a report that retention deleted the unleased records [start, end)."""
         self._gaps.setdefault((self._group.topics[key[0]], key[1]), RangeSet()).add(start, end)
 
     def drop(self, error: BrokerError) -> None:
-        """Answer everybody who waits with `error`; no timer calls any more."""
+        """Fail all waiting requests with `error` and cancel all timers."""
         if self._timer is not None:
             self._timer.cancel()
         waiting, self._hungry = self._hungry, {}
@@ -269,7 +271,7 @@ class Lending:
             each.reply.fail(error)
 
     def _serve(self, hungry: _Hungry, holds: _Holds | None) -> bool:
-        """Answer one that waits; False: there is nothing for it."""
+        """Try to answer a waiting request. Return False if it has to keep waiting."""
         member_id = hungry.request.member_id
         try:
             body = self._offer(member_id, self._lease(hungry.request, holds))
@@ -284,7 +286,7 @@ class Lending:
         return True
 
     def _offer(self, member_id: str, ranges: list[Acquired]) -> AcquireResponse:
-        """Those, and the gaps that concern a member: they count as told."""
+        """Build a response with `ranges` and the member's gaps, which then count as reported."""
         topics = self._group.membership.members[member_id].topics
         places = [place for place in self._gaps if place[0] in topics]
         gaps = tuple(Gap(*place, *gap) for place in places for gap in self._gaps.pop(place))
@@ -295,7 +297,7 @@ class Lending:
         self._desk.answer(reply, body)
 
     def _holders(self) -> dict[str, _Holds]:
-        """Members that hold records."""
+        """Map each member with leases to "lot" if it holds an isolation batch, else "leases"."""
         found: dict[str, _Holds] = {}
         for ledger in self._group.ledgers.values():
             for _, _, lease in ledger.leases:
@@ -306,7 +308,7 @@ class Lending:
         return found
 
     def _lease(self, request: AcquireRequest, holds: _Holds | None) -> list[Acquired]:
-        """Lease what there is; of which partitions, `broker.groups.lease_handler` says."""
+        """Lease available records to a member from the partitions that the scheduler picks."""
         if holds == "lot":
             return []
         member_id, group, is_idle = request.member_id, self._group, holds is None
@@ -331,8 +333,8 @@ class Lending:
             if not any(row.is_alone for row in leased):
                 return sum(row.end - row.start for row in leased)
             self._lots.given(key, now_ms, member_id)
-            self.feed_soon()  # the others may go on
-            return most  # nothing beside a lot
+            self.feed_soon()  # other members no longer have to wait
+            return most  # an isolation batch uses the whole quota
 
         keys, wall_ms = self._open_to(request, is_idle=is_idle), self._desk.log.now_ms()
         if is_idle and keys and self._has_lot(keys[0]):
@@ -344,35 +346,36 @@ class Lending:
         return found
 
     def _end(self, key: PartitionKey) -> int:
-        """High watermark; NO_OFFSET: not known."""
+        """Return the partition's high watermark, or NO_OFFSET if it is unknown."""
         ends = self._desk.ends_for(self._group.ledger(key))
         return NO_OFFSET if ends is None else ends.high_watermark
 
     def _open_to(self, request: AcquireRequest, *, is_idle: bool) -> list[PartitionKey]:
-        """Partitions of which a member may get records now: lots come first."""
+        """Return the partitions that a member may lease from. Isolation batches come first."""
         paused = set(request.paused)
         keys = [key for key in self._keys_of(request.member_id) if key not in paused]
         careful = [key for key in keys if self._has_lot(key)]
         if is_idle or not careful:
             return careful or keys
-        # Until a lot is out: else no member might ever be idle, and nobody would take one.
+        # Busy members get nothing until an isolation batch is in flight. Otherwise no member might
+        # ever become idle and take one.
         leases = (lease for key in careful for *_, lease in self._group.ledger(key).leases)
         return keys if any(lease.is_alone for lease in leases) else []
 
     def _has_lot(self, key: PartitionKey) -> bool:
-        """Whether a partition has something to be given out alone now."""
+        """Return True if the partition has a suspected poison record ready for delivery."""
         ledger = self._group.ledger(key)
         now_ms = self._desk.log.now_ms()
         return ledger.has_begun and first_careful(ledger, self._end(key), now_ms) is not None
 
     def _untold(self, request: AcquireRequest) -> list[Acquired]:
-        """Leases whose answer did not arrive: nothing changes, they are told again."""
+        """Return the leases that the member does not know it holds, after a lost response."""
         if request.held is None:
             return []
         held: dict[PartitionKey, RangeSet] = {}
         for row in request.held:
             if len(row.ranges) % 2 or any(low >= high for low, high in pairwise(row.ranges)):
-                raise InvalidRequest("ranges in hand are not sorted, or touch, or are empty")
+                raise InvalidRequest("held ranges must be sorted, non-empty and non-adjacent")
             held[row.topic_uuid, row.partition] = RangeSet(row.ranges)
         return [
             Acquired(self._group.topics.get(key[0], ""), *key, row.start, row.end, row.attempt)
@@ -381,7 +384,7 @@ class Lending:
         ]
 
     def _keys_of(self, member_id: str) -> list[PartitionKey]:
-        """Partitions that a member may have records of; each time another one is the first."""
+        """Return the member's subscribed partitions, starting at a random one."""
         topics = self._desk.topics()
         shapes = [
             topics[name]
@@ -401,7 +404,7 @@ class Lending:
             self._answer(member_id, hungry.reply, AcquireResponse([]))
 
     def _await_retries(self) -> None:
-        """Look again when the next retry is due."""
+        """Schedule `serve_waiting` for the time of the next retry."""
         now_ms = self._desk.log.now_ms()
         times = (ledger.due.next_ms(now_ms) for ledger in self._group.ledgers.values())
         due_ms = min((time for time in times if time is not None), default=None)
@@ -419,7 +422,10 @@ class Lending:
 
 
 def isolating(group: Group, member_id: str) -> list[Ledger]:
-    """Ledgers that may keep records from a member until it has settled what it has; any mode."""
+    """Return the ledgers in which poison-record isolation may withhold records from a member.
+
+    The member must acknowledge its in-flight records to get more. This applies in every group mode.
+    """
     member = group.membership.members.get(member_id)
     if member is None:
         return []

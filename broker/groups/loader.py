@@ -1,35 +1,26 @@
-"""The state of all groups of a partition, made again from its log.
+"""The record format of `__groups`, and the replay that rebuilds group state from it.
 
-Owns how the log is read, slice by slice, and which records count. Must not know what commands do.
+Snapshots (Raft, section 7) are stored as ordinary records in the same log:
 
-Invariants:
-    RY1 What was replayed is the state after every committed record, or an error is told: nothing
-        is passed over, and no state that lacks something is ever handed out.
-    RY2 A snapshot counts only with its end; without one its parts are passed over, since the
-        records before it are still there.
-    RY3 The reactor never waits for a disk, and applies at most `SLICE_BYTES` of the log at a time
-        (a batch, or a snapshot, is applied whole).
-    RY4 A log that begins behind offset 0 begins with a snapshot.
-    RY5 Commands that cannot be applied cost the groups of this partition, never the broker.
-    RY6 What is damaged here is waited for as long as another replica may have it.
+    record           key       value                    header `snapshot`
+    commands         group id  commands                 none
+    snapshot begin   none      none                     b"begin"
+    snapshot part    group id  commands that rebuild    b"part"
+                               the group
+    snapshot end     none      none                     b"end"
 
-Source: Raft section 7 (log compaction), with the snapshot in the log itself.
+Every batch of a snapshot except the last holds at least `PART_BYTES`, and exceeds that by at most
+one record.
 
-Records of `__groups`: commands of one group, and snapshots of all groups of a partition.
-
-Owns keys, headers and batches. Must not know what commands do, nor how a log is read or written.
-
-    record           key       value                header `snapshot`
-    commands         group id  commands             none
-    snapshot begins  none      none                 b"begin"
-    its parts        group id  commands that make   b"part"
-                               a group from nothing
-    snapshot ends    none      none                 b"end"
-
-Invariants:
-    KR1 A record that this version cannot read raises `UnreadableCommands`: nothing is passed over.
-    KR2 A batch of a snapshot that is not its last part or end alone has at least `PART_BYTES`;
-        none is longer than that and one record.
+- A replay either applies every committed record or fails. A record that this version cannot read
+  raises `UnreadableCommands` and is never skipped.
+- A snapshot without its end record is ignored, since the records before it are still in the log.
+- A log whose start offset is above 0 must begin with a snapshot.
+- Reads run on worker threads. The reactor applies about `SLICE_BYTES` at a time, except that a
+  batch or a snapshot is applied whole.
+- A command that cannot be applied makes this partition's groups unavailable, but does not crash the
+  broker.
+- If the log is damaged, the replay waits for as long as another replica may be able to repair it.
 """
 
 import logging
@@ -63,27 +54,27 @@ BEGIN, PART, END = b"begin", b"part", b"end"
 
 
 class Entry(msgspec.Struct, frozen=True):
-    """One record. `mark` is empty, or `BEGIN`, `PART`, `END` of a snapshot."""
+    """One decoded record. `mark` is `BEGIN`, `PART` or `END` in a snapshot, and else empty."""
 
     offset: int
     mark: bytes
     group_id: str
     commands: Sequence[Command]
     batch_bytes: int
-    """Size of the batch that begins with it; 0 for the others of a batch."""
+    """Size of the batch if this is its first record, otherwise 0."""
     written_ms: int
-    """Wall clock of the coordinator that wrote it."""
+    """Wall-clock time of the coordinator that wrote the record."""
 
 
 def commands_batch(group_id: str, commands: Sequence[Command], now_ms: int) -> bytes:
-    """One batch with commands of one group. `now_ms` is the wall clock."""
+    """Encode one group's commands as a batch with the wall-clock timestamp `now_ms`."""
     return encode_batch([encode_commands(commands)], keys=[group_id.encode()], timestamps=now_ms)
 
 
 def snapshot_batches(
     parts: Iterable[tuple[str, Sequence[Command]]], now_ms: int
 ) -> Iterator[bytes]:
-    """Batches of a whole snapshot, in order; `parts` are (group id, commands that make it)."""
+    """Yield the batches of a complete snapshot from (group id, commands) pairs."""
     rows: list[tuple[bytes | None, bytes | None, bytes]] = [(None, None, BEGIN)]
     size_bytes = 0
     for group_id, commands in parts:
@@ -107,7 +98,7 @@ def _batch(rows: Sequence[tuple[bytes | None, bytes | None, bytes]], now_ms: int
 
 
 def read_entries(batch: Buffer, position: int, header: BatchHeader, first: int) -> list[Entry]:
-    """What the records of a batch from offset `first` on say. Raises UnreadableCommands."""
+    """Decode a batch's records, starting at offset `first`. Raises UnreadableCommands."""
     records = decode_records(batch, position, header, from_offset=first)
     size_bytes = header.size_bytes
     entries = []
@@ -125,7 +116,7 @@ def _entry(record: Record, size_bytes: int) -> Entry:
     if mark in {BEGIN, END}:
         return Entry(record.offset, mark, "", (), size_bytes, record.timestamp)
     if mark not in {b"", PART} or record.key is None or record.value is None:
-        raise UnreadableCommands("a record of a kind that this broker does not know")
+        raise UnreadableCommands("unknown record type")
     commands = decode_commands(record.value)
     group_id = record.key.decode()
     return Entry(record.offset, mark, group_id, commands, size_bytes, record.timestamp)
@@ -134,30 +125,30 @@ def _entry(record: Record, size_bytes: int) -> Entry:
 SLICE_BYTES = 64 << 10
 
 MENDING_MS = 200
-"""Between two looks at whether others have brought back what was damaged."""
+"""Interval between read attempts while damaged records are repaired from another replica."""
 
 
 class GroupState(Protocol):
-    """All groups of one partition, as a state machine: `broker.groups.state.group.Groups`."""
+    """The state machine of one `__groups` partition, implemented by `state.group.Groups`."""
 
     def apply(self, group_id: str, command: Command) -> None:
-        """Change the state. The same commands in the same order give the same state."""
+        """Apply a command. The same commands in the same order must give the same state."""
 
     def images(self) -> Iterable[tuple[str, Sequence[Command]]]:
-        """Commands that make this state from nothing, as (group id, at most about 1 MiB)."""
+        """Yield (group id, commands) pairs of at most about 1 MiB that rebuild this state."""
 
     def clear(self) -> None:
-        """Have no groups."""
+        """Remove all groups."""
 
 
 class Replay:
-    """One replay. Use `start` once; `cancel` any time. On the reactor thread.
+    """A single, cancellable replay of a `__groups` partition. Reactor thread only.
 
     Attributes:
-        commands: number applied since the last snapshot.
-        size_bytes: size of the batches read since the last snapshot.
-        snapshot_bytes: size of the batches of the last snapshot.
-        latest_ms: the latest time at which something was written, wall clock.
+        commands: Number of commands applied since the last snapshot.
+        size_bytes: Size of the batches read since the last snapshot.
+        snapshot_bytes: Size of the last snapshot.
+        latest_ms: The highest wall-clock timestamp in the log.
     """
 
     def __init__(
@@ -167,13 +158,13 @@ class Replay:
         state: GroupState,
         on_done: Callable[[BrokerError | None], None],
     ) -> None:
-        """Read nothing yet.
+        """Prepare a replay. Reading begins with `start`.
 
         Args:
-            shell: workers.
-            partition: led by this broker.
-            state: is cleared, then gets every command in order.
-            on_done: called once, unless cancelled.
+            shell: Provides worker threads and timers.
+            partition: The partition to read, which this broker leads.
+            state: The state to clear and rebuild.
+            on_done: Called once with None or an error, unless the replay is cancelled.
         """
         self.commands = self.size_bytes = self.snapshot_bytes = 0
         self.latest_ms = 0
@@ -188,12 +179,12 @@ class Replay:
         self._is_cancelled = False
 
     def start(self, end: Position) -> None:
-        """Read up to `end` (exclusive), which is committed and stored here."""
+        """Replay the log up to `end` (exclusive), which must be committed and stored locally."""
         self._end = end.offset
         self._restart()
 
     def cancel(self) -> None:
-        """Call back no more. Idempotent."""
+        """Stop the replay without calling `on_done`. Idempotent."""
         self._is_cancelled = True
 
     def _restart(self) -> None:
@@ -213,13 +204,15 @@ class Replay:
             self._partition.check_open()
             plan = self._partition.log.plan_read(self._offset, SLICE_BYTES, end=self._end)
         except OffsetOutOfRange:
-            self._restart()  # an earlier leader's move of the log start was carried out meanwhile
+            self._restart()  # a log start change made by an earlier leader just took effect
             return
         except (BrokerError, StorageError) as error:
             self._failed(error)
             return
         if plan is None:
-            self._done(InternalError(f"partition {self._partition.key} ends before its commit"))
+            self._done(
+                InternalError(f"partition {self._partition.key} ends before its commit position")
+            )
             return
         offset = self._offset
         self._shell.run(lambda: _read_slice(plan, offset), self._have_read)
@@ -230,25 +223,23 @@ class Replay:
         if error is not None:
             self._failed(error)
         elif entries is None:
-            self._read()  # the log changed under the plan
+            self._read()  # the log changed after the read was planned
         else:
             try:
                 self._take(entries)
             except UnreadableCommands as unreadable:
                 self._failed(unreadable)
                 return
-            # A bug there would end one broker after another, each as it comes to lead (RY5).
+            # An uncaught bug here would crash each broker in turn as it became the leader.
             except Exception as bug:  # noqa: BLE001
-                _log.exception("replay of partition %s", self._partition.key)
+                _log.exception("replay of partition %s failed", self._partition.key)
                 self._failed(bug)
                 return
             self._read()
 
     def _take(self, entries: list[Entry]) -> None:
         if self._offset == self._begin > 0 and entries[0].mark != BEGIN:
-            raise UnreadableCommands(
-                f"the log begins at offset {self._begin}, and not with a snapshot"
-            )
+            raise UnreadableCommands(f"the log starts at offset {self._begin} without a snapshot")
         for entry in entries:
             if entry.mark == BEGIN:
                 self._parts, self._snapshot_begin = [], self.size_bytes
@@ -284,8 +275,8 @@ class Replay:
         if isinstance(error, UnreadableCommands):
             self._done(
                 PartitionDamaged(
-                    f"partition {partition.key} cannot be read as commands of groups: {error}",
-                    hint="was it written by a newer ringlog? then upgrade this broker too",
+                    f"partition {partition.key} contains unreadable group state: {error}",
+                    hint="if a newer version of ringlog wrote it, upgrade this broker too",
                 )
             )
             return
@@ -304,12 +295,12 @@ class Replay:
 
 
 def _read_slice(plan: ReadPlan, offset: int) -> list[Entry] | None:
-    """On a worker: entries from `offset` on; None: plan again. Raises UnreadableCommands."""
+    """Read and decode entries from `offset` on a worker. Return None if the plan is stale."""
     result = plan.run(cached_only=False)
     if result is None:
         return None
     if not result.data:
-        raise UnreadableCommands(f"offset {offset} is committed and is not there")
+        raise UnreadableCommands(f"committed offset {offset} is missing from the log")
     entries = []
     for position, header in iter_batches(result.data):
         entries += read_entries(result.data, position, header, offset)

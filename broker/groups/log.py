@@ -1,27 +1,19 @@
-"""One partition of `__groups` while this broker leads it: what a coordinator's word rests on.
+"""The log of one `__groups` partition, for one term in which this broker leads it.
 
-Owns append, the wait for commits, replay and snapshots, for one term of leadership. Must not know
-what commands do, nor requests.
+`GroupLog` appends commands, waits for commits, replays the log and takes snapshots (Raft, sections
+7 and 8). The caller applies commands right after `append` succeeds. It then waits for the returned
+position with `when_committed`, or with `before_reply` if a client is waiting.
 
-    append(group, commands) -> position      the caller applies them at once, in the same call
-    when_committed(position) -> callback     what rests on them goes on here
-    before_reply(position) -> callback       a reply leaves here
-
-Invariants:
-    GL1 A command is appended before it is applied, and what was not appended is not applied.
-    GL2 `when_committed` calls back with None only if everything up to the position is committed
-        in this term or by it. With an error the outcome is unknown.
-    GL3 After `close`, and in another term, nothing is appended: state of an earlier term of
-        leadership is never written down.
-    GL4 The log start moves to a snapshot's begin only once its end is committed.
-    GL5 A snapshot is taken between two turns of the reactor, when all that is appended is applied.
-    GL6 Times of what is written only grow, whatever the clocks of brokers do.
-    GL7 Snapshots take no more of the log than commands do: none is begun before commands have
-        taken as much as the last snapshot.
-    GL8 No reply waits long for a commit that disks have no room for: it names them, and says that
-        the outcome is unknown. The term goes on, so whoever acts on the state waits on.
-
-Source: Raft sections 7 and 8.
+- A callback gets None only if everything up to its position has committed in this term. After an
+  error, the outcome is unknown.
+- Nothing is appended after `close` or in a later term, so stale state is never written.
+- A snapshot is taken between event-loop iterations, when every appended command has been applied.
+  The log start moves to its first record only after its last record has committed.
+- A snapshot waits until the commands since the previous one are at least as large as that one, so
+  snapshots take no more log space than commands do.
+- Timestamps in the log never decrease, whatever the brokers' clocks do.
+- If full disks block a commit, waiting replies soon fail with an error that names the disks and
+  says that the outcome is unknown. The term continues, so `when_committed` keeps waiting.
 """
 
 import logging
@@ -47,10 +39,10 @@ from ringlog.storage.types import Offset, Position
 SNAPSHOT_BYTES = 2 << 20
 SNAPSHOT_COMMANDS = 10_000
 MAX_UNCOMMITTED_BYTES = 8 << 20
-"""More is not appended while so much waits for its commit."""
+"""Appends are rejected while at least this many bytes are uncommitted."""
 
 ROOM_LOOK_MS = 500
-"""How often it is looked why replies wait: within a client's shortest attempt."""
+"""Interval between disk space checks while replies wait. Less than a client's shortest timeout."""
 
 Ended = Callable[[BrokerError | None], None]
 
@@ -58,17 +50,17 @@ _log = logging.getLogger(__name__)
 
 
 class Space(Protocol):
-    """What of `broker.replicas.manager.Partitions` is needed."""
+    """The disk space accounting that the group log needs from the partition manager."""
 
     def why_no_commands(self) -> BrokerError | None:
-        """None: there is room."""
+        """Return an error if there is too little disk space for group commands, else None."""
 
     def note_appended(self, partition: Partition, size_bytes: int) -> None:
-        """Count a batch."""
+        """Count an appended batch against the free disk space."""
 
 
 class Limits(NamedTuple):
-    """When a snapshot is due: at either, if GL7 lets it."""
+    """Snapshot thresholds. Reaching either one makes a snapshot due."""
 
     snapshot_bytes: int = SNAPSHOT_BYTES
     snapshot_commands: int = SNAPSHOT_COMMANDS
@@ -78,7 +70,7 @@ DEFAULT_LIMITS = Limits()
 
 
 class GroupLog:
-    """Made by `groups.shards` for each term that this broker leads. On the reactor thread."""
+    """The log of a `__groups` partition during one leadership term. Reactor thread only."""
 
     def __init__(
         self,
@@ -88,14 +80,14 @@ class GroupLog:
         space: Space,
         limits: Limits = DEFAULT_LIMITS,
     ) -> None:
-        """Begin a term; `replay` comes before anything else.
+        """Open the log for the current term. Call `replay` before any other method.
 
         Args:
-            partition: led by this broker now.
-            shell: clocks and workers.
-            state: all groups of the partition.
-            space: is asked for room, and told of every batch.
-            limits: of snapshots.
+            partition: The partition, which this broker currently leads.
+            shell: Clocks and worker threads.
+            state: The state of all groups in the partition.
+            space: Checked before each append and notified after it.
+            limits: Snapshot thresholds.
         """
         self._partition = partition
         self._shell = shell
@@ -113,12 +105,12 @@ class GroupLog:
         self._replies: dict[object, Ended] = {}
         self._room_look: Timer | None = None
         self._overdue = 0
-        """Waits whose replies have left without them (GL8)."""
+        """Number of commit waits whose replies have already failed for lack of disk space."""
 
     # -- replay ----------------------------------------------------------------------------
 
     def replay(self, on_done: Ended) -> None:
-        """Wait until this leader knows what is committed, and make the state from it."""
+        """Wait for this term's first entry to commit, then rebuild the state from the log."""
 
         def done(error: BrokerError | None) -> None:
             replay, self._replay = self._replay, None
@@ -128,7 +120,8 @@ class GroupLog:
                 self._set_clock(replay.latest_ms)
             on_done(error)
 
-        # The opening of this term is the last thing there: all before it commits with it.
+        # The last entry is the one that opened this term, and committing it commits all earlier
+        # ones.
         end = self._partition.log.end
         replay = self._replay = Replay(self._shell, self._partition, self._state, done)
 
@@ -138,7 +131,7 @@ class GroupLog:
             if error is not None:
                 done(error)
             else:
-                # A majority may hold it before this replica does.
+                # A majority may have stored the entry before this replica has.
                 self._partition.await_stored(end, _Wait(self, stored))
 
         def stored(error: BrokerError | None) -> None:
@@ -151,12 +144,12 @@ class GroupLog:
 
         self._partition.await_commit(end, _Wait(self, committed))
 
-    # -- the clock -------------------------------------------------------------------------
+    # -- clock -----------------------------------------------------------------------------
 
     def now_ms(self) -> int:
-        """Wall clock, milliseconds; in one log it only goes on, also from broker to broker.
+        """Return the wall-clock time in milliseconds, never going backwards, even on failover.
 
-        Times to come stand in the log: a clock that was set back would put them off for as long.
+        The log stores future retry times, which a clock that was set back would postpone.
         """
         since_ms = self._shell.monotonic_ms() - self._anchor_monotonic_ms
         self._set_clock(self._anchor_ms + since_ms)
@@ -170,37 +163,40 @@ class GroupLog:
 
     @property
     def end(self) -> Position:
-        """Position behind everything appended: a reply about the state waits for it."""
+        """The position after the last appended entry. Replies wait for it to commit."""
         return self._partition.log.end
 
     def lack_of_room(self) -> BrokerError | None:
-        """Why this broker's disk, or those of a majority, take no commands; None: they do."""
+        """Return an error if this broker or a majority lacks disk space for commands, or None."""
         partition = self._partition
         if partition.closed_by is None and (lack := partition.group.lack_of_room()):
-            return DiskFull(f"partition {partition.key} {lack}", hint="groups go on by themselves")
+            return DiskFull(
+                f"partition {partition.key} {lack}",
+                hint="groups resume automatically once space is available",
+            )
         full = self._space.why_no_commands()
         if full is None and partition.waits_for_space:
             cause = f"the broker's disk has no space for partition {partition.key}"
-            return DiskFull(cause, hint="free some there: groups go on by themselves")
+            return DiskFull(cause, hint="free some disk space; groups then resume automatically")
         return full
 
     def append(self, group_id: str, commands: Sequence[Command]) -> Position:
-        """Append commands of one group, as one batch; the caller applies them at once.
+        """Append one group's commands as a batch. The caller must apply them immediately.
 
         Returns:
-            The position to give to `when_committed`.
+            The position to pass to `when_committed`.
 
         Raises:
-            NotLeader: this broker leads no more, or is handing over.
-            Busy: too much waits for its commit.
-            DiskFull: only what deleting needs is free.
-            BrokerError: the partition is closed, or refuses it. Nothing was appended.
+            NotLeader: This broker has lost leadership or is transferring it.
+            Busy: Too many bytes are uncommitted.
+            DiskFull: The only free space left is reserved for deletions.
+            BrokerError: The partition is closed or rejected the batch. Nothing was appended.
         """
         if self._uncommitted_bytes >= MAX_UNCOMMITTED_BYTES:
             raise Busy(
-                f"{self._uncommitted_bytes} bytes of commands of partition {self._partition.key} "
-                f"wait for their commit",
-                hint="try again in a moment; if it lasts, a majority of brokers or a disk is slow",
+                f"partition {self._partition.key} has {self._uncommitted_bytes} bytes "
+                "of uncommitted group changes",
+                hint="retry in a moment; if this persists, check for slow brokers or disks",
             )
         if (full := self.lack_of_room()) is not None:
             raise full
@@ -230,28 +226,28 @@ class GroupLog:
         return end
 
     def _gone(self) -> BrokerError | None:
-        """Why this term is over, if it is: what is committed later is not this log's business."""
+        """Return an error if this log's leadership term has ended, otherwise None."""
         partition = self._partition
         if partition.closed_by is not None:
             return partition.closed_by
         if self._is_closed or not partition.is_leader or partition.leader_epoch != self._term:
             return NotLeader(
-                f"this broker does not lead partition {partition.key} any more",
+                f"this broker no longer leads partition {partition.key}",
                 hint="try again in a moment",
             )
         return None
 
     def release(self, size_bytes: int) -> None:
-        """A batch of `size_bytes` is committed, or never will be known to be."""
+        """Stop counting a batch as uncommitted, because it committed or its wait failed."""
         self._uncommitted_bytes -= size_bytes
 
     # -- waiting ---------------------------------------------------------------------------
 
     def when_committed(self, position: Position, callback: Ended) -> None:
-        """Call back, on a turn of its own, once `position` is committed or unknown for good.
+        """Call `callback` from the event loop once `position` commits or the wait fails.
 
-        Callbacks come in the order of their positions. What was appended never ends as refused:
-        another replica may hold it and lead.
+        Callbacks run in position order. An error means that the outcome is unknown, because another
+        replica may have the entry and become the leader.
         """
         gone = self._gone()
         if gone is not None:
@@ -264,9 +260,10 @@ class GroupLog:
         self._partition.await_commit(position, _Wait(self, told))
 
     def before_reply(self, position: Position, callback: Ended) -> None:
-        """`when_committed` for a client that waits: sooner where room is lacking (GL8)."""
+        """Wait like `when_committed`, but fail early if full disks are blocking the commit."""
         if self._overdue and (full := self.lack_of_room()) is not None:
-            # Clients ask again and again, and each wait would be kept until there is room.
+            # Fail at once. Clients keep retrying, and their waits would pile up until space is
+            # freed.
             self.ended(callback, _unknown(full))
             return
         key = object()
@@ -299,10 +296,10 @@ class GroupLog:
             callback(_unknown(full))
 
     def confirm(self, callback: Ended) -> None:
-        """Call back once it is sure that this broker leads and everything appended is committed.
+        """Call `callback` once leadership is confirmed and all appended entries have committed.
 
-        For reads: what the state says now was true at some moment after this call. With an error
-        it cannot be told. The answer may take as long as an election when a majority is away.
+        This makes reads linearizable. If a majority is unreachable, the error may take as long as
+        an election to arrive.
         """
         gone = self._gone()
         if gone is not None:
@@ -322,7 +319,7 @@ class GroupLog:
             self.ended(callback, error)
 
     def ended(self, callback: Ended, error: BrokerError | None) -> None:
-        """A wait has ended inside the partition: call back outside of it."""
+        """Queue a callback to run from the event loop, not from inside the partition's code."""
         self._ended.append((callback, error))
         if len(self._ended) == 1:
             self._shell.post(self._call_back)
@@ -333,7 +330,7 @@ class GroupLog:
             callback(error)
 
     def close(self) -> None:
-        """Append and replay nothing more. Waits go on and end by themselves."""
+        """Stop appending and replaying. Outstanding commit waits still complete."""
         self._is_closed = True
         if self._room_look is not None:
             self._room_look.cancel()
@@ -362,8 +359,8 @@ class GroupLog:
             for batch in snapshot_batches(self._state.images(), now_ms):
                 end = self._append(batch, now_ms)
         except BrokerError as error:
-            # The state is still in the log; the next one is due as if this had succeeded.
-            _log.warning("partition %s: no snapshot was taken: %s", partition.key, error)
+            # No state is lost. Schedule the next snapshot as if this one had succeeded.
+            _log.warning("partition %s: snapshot failed: %s", partition.key, error)
         else:
             self._last_snapshot_bytes = self._size_bytes
             self.when_committed(end, lambda error: self._snapshot_ended(begin, error))
@@ -372,15 +369,19 @@ class GroupLog:
 
     def _snapshot_ended(self, begin: Offset, error: BrokerError | None) -> None:
         if error is not None or self._is_closed:
-            return  # whoever leads next takes one
+            return  # the next leader takes its own snapshot
         try:
             self._partition.delete_records(begin, _Wait(self, _pass_over))
         except (BrokerError, StorageError) as refusal:
-            _log.debug("partition %s: the log start waits: %s", self._partition.key, refusal)
+            _log.debug(
+                "partition %s: could not advance the log start offset: %s",
+                self._partition.key,
+                refusal,
+            )
 
 
 class _Wait:
-    """A callback that waits in the partition (`broker.replicas.partition.Wait`)."""
+    """Adapts a callback to the `broker.replicas.partition.Wait` protocol."""
 
     __slots__ = ("_callback", "_log")
 
@@ -389,12 +390,12 @@ class _Wait:
         self._callback = callback
 
     def ended(self, error: BrokerError | None) -> None:
-        """What was waited for has come, or never will be known to have."""
+        """Queue the callback with the result of the wait."""
         self._log.ended(self._callback, error)
 
 
 class _Release:
-    """A batch that waits for its commit (`broker.replicas.partition.Wait`)."""
+    """A partition wait that removes a batch from the count of uncommitted bytes."""
 
     __slots__ = ("_log", "_size_bytes")
 
@@ -403,17 +404,17 @@ class _Release:
         self._size_bytes = size_bytes
 
     def ended(self, error: BrokerError | None) -> None:
-        """It is committed, or never will be known to be."""
+        """Release the batch's bytes, whether it committed or the wait failed."""
         del error
         self._log.release(self._size_bytes)
 
 
 def _unknown(error: BrokerError) -> BrokerError:
-    """What `error` means for what was appended."""
+    """Convert `error` to one that says that the outcome of an append is unknown."""
     if isinstance(error, RequestTimedOut | StorageFailed):
         return error
     return RequestTimedOut(f"{error.cause}; the outcome is unknown", hint=error.hint)
 
 
 def _pass_over(_error: BrokerError | None) -> None:
-    """The next snapshot moves the log start as well."""
+    """Ignore a failure to advance the log start offset. The next snapshot advances it."""

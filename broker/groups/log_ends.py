@@ -1,19 +1,15 @@
-"""Where the partitions that groups read begin and end, as their leaders say.
+"""Tracks the log start offset and high watermark of the partitions that groups read.
 
-Owns what is known, and the questions to leaders that keep it fresh. Must not know groups, nor
-how a question travels (`broker.network.internal_client`).
+The coordinator long-polls partition leaders with WatchEnds requests and caches the results.
 
-Invariants:
-    EN1 Ends are never taken from a member, only from a leader. They come down only by the word
-        of a leader of a later epoch: one that was replaced without knowing takes nothing back.
-    EN2 One question at a time waits at each leader; a busy leader is asked again after a pause,
-        so that the cost does not grow with the rate of records. Once another leads, that one is
-        asked, whatever waits at the one before: it may hang.
-    EN3 A leader that does not answer, or is not known, costs its own partitions their freshness
-        and nothing else.
-    EN4 What is known may be old. Who must not err on it asks anew: that answer is one which a
-        majority has confirmed after the question.
-    EN5 That a log has come back shorter is said only on such an answer.
+- Offsets come only from leaders, never from members. They decrease only when a leader with a later
+  epoch reports it, so a deposed leader cannot move them back.
+- Each partition is in one outstanding request at a time. A pause follows each response, so the cost
+  does not grow with the record rate. After a leader change, the new leader is asked at once,
+  because the old one may hang.
+- An unresponsive or unknown leader affects only its own partitions.
+- Cached offsets may be stale. `fetch_latest` returns end offsets that a majority confirmed after
+  the call. A log is reported as shortened only after such a confirmation.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -40,68 +36,71 @@ from ringlog.client.protocol.replicas import (
 )
 
 WAIT_MS = 5_000
-"""How long a leader holds a question back while nothing changes."""
+"""Maximum time that a leader delays its response while nothing changes."""
 
 PAUSE_MS = 25
-"""Between an answer and the next question."""
+"""Pause between a response and the next request."""
 
 FAILED_PAUSE_MS = 500
 ASK_TIMEOUT_MS = 3 * WAIT_MS + 5_000
 
 ANEW_TIMEOUT_MS = 3_000
-"""How long somebody waits for the answer to `EndsBook.ask_anew`."""
+"""Timeout of `LogEndTracker.fetch_latest`."""
 
 LEADERLESS_TIMEOUT_MS = 300
-"""The same where nobody leads, for a client that asks again: less than its shortest attempt."""
+"""Timeout of `fetch_latest` for a partition without a leader, if the client will retry.
+
+Less than a client's shortest request timeout.
+"""
 
 GLANCE_MS = 1_500
-"""How long somebody waits in `EndsBook.when_known`: time for a second and a third question."""
+"""Maximum wait in `LogEndTracker.when_known`, long enough for two retries."""
 
 LASTING_MS = 2_000
-"""So long a leader has been silent when that is more than an election."""
+"""A leader error that lasts this long is more than a normal election."""
 
-_NO_LEADER = ErrorInfo(0, "nobody leads it", "")
+_NO_LEADER = ErrorInfo(0, "the partition has no leader", "")
 
 Key = tuple[bytes, int]
-"""(topic UUID, partition)."""
+"""A partition, as (topic UUID, partition number)."""
 
 OnEnds = Callable[[Key], None]
 
 
 class NewEnd(NamedTuple):
-    """Where a partition ends, and the epoch of the leader that says so."""
+    """A partition's end offset, with the epoch of the leader that reported it."""
 
     offset: int
     epoch: int
 
 
 NewEnds = Mapping[Key, NewEnd | ErrorInfo]
-"""Where partitions end, or why nobody can tell."""
+"""Maps each partition to its end offset, or to the error that prevented the lookup."""
 
 
 class Ends(NamedTuple):
-    """What is readable: [`log_start`, `high_watermark`)."""
+    """A partition's readable offsets: [`log_start`, `high_watermark`)."""
 
     log_start: int
     high_watermark: int
 
 
 class Clock(Protocol):
-    """What of `broker.runtime.interface.Shell` is needed."""
+    """The clock and timer methods of `broker.runtime.interface.Runtime`."""
 
     def monotonic_ms(self) -> int:
-        """Milliseconds."""
+        """Return the monotonic time in milliseconds."""
 
     def call_at(self, monotonic_ms: int, callback: Callable[[], None]) -> Timer:
-        """Call back then."""
+        """Schedule `callback` for the given monotonic time."""
 
 
 LeadersOf = Callable[[str, bytes], Sequence[int | ErrorInfo]]
-"""(topic, UUID) -> by partition, as this broker knows it: the leader's id, or why none leads."""
+"""Takes a topic's name and UUID, and returns each partition's leader id or an error."""
 
 
 class _Watched:
-    """One partition."""
+    """The cached state of one watched partition."""
 
     __slots__ = ("asked_of", "ends", "epoch", "error", "error_ms", "is_doubted", "listeners",
                  "lost", "partition", "short_of", "starts", "told_end", "told_epoch", "topic",
@@ -113,22 +112,22 @@ class _Watched:
         self.partition = partition
         self.ends: Ends | None = None
         self.epoch = NO_EPOCH
-        """Of the leader whose log `ends` and `starts` are of."""
+        """Epoch of the leader that reported `ends` and `starts`."""
         self.starts: EpochOffsets = ()
         self.error: ErrorInfo | None = None
         self.error_ms = 0
-        """Since when there is one."""
+        """Monotonic time since which `error` has been set."""
         self.lost: Sequence[LostRange] = ()
         self.asked_of: int | None = None
-        """Broker at which a question about it waits."""
+        """The broker that has an outstanding request for this partition."""
         self.told_end: int | None = None
-        """High watermark of the last answer, also where that is lower than one before."""
+        """High watermark in the latest response, even if it is lower than the cached one."""
         self.told_epoch = NO_EPOCH
-        """Likewise."""
+        """Leader epoch in the latest response."""
         self.is_doubted = False
-        """Whether its end is being asked anew."""
+        """Whether a `fetch_latest` request is checking the end offset."""
         self.short_of: int | None = None
-        """An offset that its log was confirmed not to reach."""
+        """An offset that is confirmed to be beyond the end of the log."""
         self.listeners: set[OnEnds] = set()
 
     @property
@@ -137,7 +136,7 @@ class _Watched:
 
 
 class EndsBook:
-    """See the module. One per broker, on the reactor thread."""
+    """Caches partitions' start and end offsets for all coordinators. Reactor thread only."""
 
     def __init__(self, clock: Clock, courier: Courier, leaders_of: LeadersOf) -> None:
         self._clock = clock
@@ -148,42 +147,46 @@ class EndsBook:
         self._due_ms = 0
 
     def known(self, key: Key) -> Ends | None:
-        """What is known of a watched partition."""
+        """Return the cached offsets of a watched partition, or None."""
         row = self._watched.get(key)
         return row.ends if row is not None else None
 
     def epoch(self, key: Key) -> int | None:
-        """Leader epoch of what is known; None: nothing is. `NO_EPOCH`: its leader tells none."""
+        """Return the leader epoch of the cached offsets, or None if there are none.
+
+        The epoch is `NO_EPOCH` if the leader runs an older version that does not report it.
+        """
         row = self._watched.get(key)
         return row.epoch if row is not None and row.ends is not None else None
 
     def end_of(self, key: Key, epoch: int) -> int | None:
-        """Where an epoch ends in the log of that leader; None: it is not known to."""
+        """Return the offset at which `epoch` ends in the leader's log, or None if unknown."""
         row = self._watched.get(key)
         return None if row is None else end_of(row.starts, epoch)
 
     def has_lost(self, key: Key, read: EpochOffsets) -> bool:
-        """Whether that log has lost any of what was `read`.
+        """Return True if the leader's log has lost any of the records described by `read`.
 
-        Not while one of an earlier epoch answers: all that it serves might be refused.
+        Return False while the responding leader has an older epoch than the cached one, since
+        everything that it serves might otherwise be rejected.
         """
         row = self._watched.get(key)
         return row is not None and row.told_epoch == row.epoch and has_lost(row.starts, read)
 
     def trouble(self, key: Key) -> ErrorInfo | None:
-        """Why nothing newer is known, if that is so."""
+        """Return the error that is keeping a partition's offsets from being updated, or None."""
         row = self._watched.get(key)
         return row.error if row is not None else None
 
     def lasting_trouble(self, key: Key) -> ErrorInfo | None:
-        """The same, once it has lasted `LASTING_MS`."""
+        """Return the partition's error if it has persisted for `PERSISTENT_ERROR_MS`."""
         row = self._watched.get(key)
         if row is None or self._clock.monotonic_ms() < row.error_ms + LASTING_MS:
             return None
         return row.error
 
     def damage_at(self, key: Key, offset: int) -> ErrorInfo | None:
-        """The damage that who reads on from `offset` is answered with, if that is so."""
+        """Return the damage error that a fetch from `offset` would get, or None."""
         row = self._watched.get(key)
         if row is None:
             return None
@@ -195,9 +198,9 @@ class EndsBook:
         return next((one.error for one in row.lost if one.start <= at < one.end), None)
 
     def end_below(self, key: Key, offset: int) -> int | None:
-        """Where a watched partition ends, if that is below an `offset` that it had reached.
+        """Return the partition's end offset if the log is confirmed to end below `offset`.
 
-        None too while that is not sure (EN5): its leader is asked, and a later call tells.
+        If that is only suspected, ask the leader and return None. A later call returns the result.
         """
         row = self._watched.get(key)
         if row is None or row.told_end is None:
@@ -219,7 +222,7 @@ class EndsBook:
         return None
 
     def watch(self, topic: str, uuid: bytes, partition: int, on_ends: OnEnds) -> None:
-        """Follow a partition; `on_ends(key)` is called after each change. Idempotent."""
+        """Watch a partition and call `on_ends(key)` after each change. Idempotent."""
         key = (uuid, partition)
         row = self._watched.get(key)
         if row is None:
@@ -228,7 +231,7 @@ class EndsBook:
         row.listeners.add(on_ends)
 
     def forget(self, keys: Iterable[Key], on_ends: OnEnds) -> None:
-        """Follow no longer what nobody else follows."""
+        """Remove a listener, and stop watching the partitions that have no other listener."""
         for key in keys:
             row = self._watched.get(key)
             if row is not None:
@@ -237,10 +240,11 @@ class EndsBook:
                     del self._watched[key]
 
     def when_known(self, asked: Mapping[Key, str], then: Callable[[], None]) -> None:
-        """Follow partitions, named with their topics, until `then` has had a look at them.
+        """Call `then` once the offsets of these partitions are known, or after `BRIEF_WAIT_MS`.
 
-        That is once all are known, at once if they are, and after `GLANCE_MS` at the latest.
-        Nobody waits for a leader that is known not to answer.
+        `asked` maps partitions to topic names. They are watched until `then` returns. Partitions
+        that already have an error are not waited for, and `then` runs immediately if nothing is
+        missing.
         """
         missing = {key for key in asked if self.known(key) is None and self.trouble(key) is None}
         if not missing:
@@ -270,9 +274,10 @@ class EndsBook:
         *,
         is_patient: bool = True,
     ) -> None:
-        """Where partitions, named with their topics, end by now (EN4), watched or not.
+        """Ask the leaders for confirmed end offsets, bypassing the cache.
 
-        `is_patient`: whether an election is waited for.
+        `asked` maps partitions, watched or not, to topic names. If `wait_for_election` is False, a
+        partition without a leader fails quickly.
         """
         ends: dict[Key, NewEnd | ErrorInfo] = {}
 
@@ -287,10 +292,10 @@ class EndsBook:
                     self._courier.refresh([topic])
             else:
                 error = answer.error
-                why = ErrorInfo(0, "no answer came" if error is None else error.cause)
+                why = ErrorInfo(0, "no response was received" if error is None else error.cause)
                 ends.update(dict.fromkeys(keys, why))
                 if isinstance(error, BrokerError):
-                    ends[keys[0]] = error.info()  # it was sent by this one: the others may be sound
+                    ends[keys[0]] = error.info()  # the request was routed by this partition only
             if len(ends) == len(asked):
                 on_ends(ends)
 
@@ -311,14 +316,14 @@ class EndsBook:
             )
 
     def on_leaders_changed(self) -> None:
-        """Somebody else may lead by now what is followed."""
+        """Send new requests for the watched partitions whose leader has changed."""
         leader_of = self._finder()
         for row in self._watched.values():
             if row.asked_of is not None and row.asked_of != leader_of(row.topic, row.key):
                 row.asked_of = None
                 self._ask_within(0)
 
-    # -- asking ------------------------------------------------------------------------------
+    # -- requests --------------------------------------------------------------------------
 
     def _ask_within(self, pause_ms: int) -> None:
         due_ms = self._clock.monotonic_ms() + pause_ms
@@ -330,7 +335,7 @@ class EndsBook:
         self._timer = self._clock.call_at(due_ms, self._ask)
 
     def _ask(self) -> None:
-        """A question to each leader about what no question waits for."""
+        """Send each leader a request for its partitions that have none outstanding."""
         self._timer = None
         by_leader: dict[int, list[_Watched]] = {}
         is_leaderless = False
@@ -349,7 +354,7 @@ class EndsBook:
             self._ask_within(FAILED_PAUSE_MS)
 
     def _finder(self) -> Callable[[str, Key], int | ErrorInfo]:
-        """Finds leaders, and looks up each topic once."""
+        """Return a function that finds a partition's leader, looking up each topic only once."""
         found: dict[bytes, Sequence[int | ErrorInfo]] = {}
 
         def leader_of(topic: str, key: Key) -> int | ErrorInfo:
@@ -368,7 +373,7 @@ class EndsBook:
             partitions.append(
                 WatchedPartition(row.topic, row.uuid, row.partition, *ends, row.told_epoch)
             )
-        # What nothing is known of, or what failed, is not held up by what does not change.
+        # Do not long-poll if a partition is still unknown or has an error.
         wait_ms = WAIT_MS if all(row.ends and row.error is None for row in rows) else 0
 
         def answered(answer: Answer) -> None:

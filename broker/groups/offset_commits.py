@@ -1,20 +1,15 @@
-"""Committed offsets of one group as they are named, while this broker coordinates it.
+"""Handles the explicit offset commits and offset resets of one group.
 
-Owns which ones members may name, and the question how far a partition goes before one is taken,
-of a member or an administrator, that lies behind all that is known of it. Must not know verdicts
-(`broker.groups.ack_handler`), nor how a leader makes sure of its end.
-
-Invariants:
-    CE1 An offset is stored only where the log of its partition reaches it. One behind the end
-        would pass over records to come, and nobody would ever hear of them.
-    CE2 What is known of an end may be old: an offset is refused on the word of the leader alone,
-        asked after it was named. Where no leader gives it the member is told why, and to ask again;
-        but not where the partition is damaged, which waiting does not mend.
-    CE3 What hinders one partition does not hinder the others of the request, and each row of the
-        answer says what became of it. A request that is to be sent again is refused as a whole.
-    CE4 An offset is stored with the epoch of the end that it was held against, or a later one that
-        is known by then: else a change of leaders would look like a loss
-        (`broker.groups.truncation`).
+- An offset is stored only if the partition's log reaches it. An offset beyond the end would
+  silently skip future records.
+- The cached end offset may be stale, so an offset is rejected only after asking the leader. If no
+  leader responds, the member gets a retriable error. A damaged partition gives a permanent error
+  instead, because waiting does not repair it.
+- Each partition of a commit succeeds or fails separately. A request that the client should retry is
+  rejected as a whole.
+- An offset is stored with the leader epoch of the end offset that it was checked against, or with a
+  later known epoch. Otherwise `broker.groups.truncation` would mistake a leader change for lost
+  records.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -51,7 +46,7 @@ from ringlog.client.protocol.messages import Done
 
 
 class Commits:
-    """See the module."""
+    """Validates and stores the offsets that members commit and administrators reset."""
 
     def __init__(
         self,
@@ -60,7 +55,7 @@ class Commits:
         rewinds: Rewinds,
         on_moved: Callable[[Iterable[PartitionKey]], None],
     ) -> None:
-        """`on_moved` is told where offsets have moved: there may be records to hand out."""
+        """Create the handler. `on_moved` receives the partitions whose offsets have moved."""
         self._desk = desk
         self._attendance = attendance
         self._group = attendance.group
@@ -69,20 +64,21 @@ class Commits:
         self._waiting: set[Reply] = set()
 
     def commit(self, request: CommitOffsetsRequest, reply: Reply) -> None:
-        """A member moves committed offsets, or sets the first ones."""
+        """Commit a member's offsets, or set initial offsets if `only_first` is set."""
         self._attendance.check(request.member_id, request.member_epoch)
         asked = {
             (row.topic_uuid, row.partition): row.topic
             for row in request.partitions
             if self._is_far(request, row)
         }
-        # Of a first offset the refusal is in its row, and a redrive does not ask again.
+        # Initial offsets fail per partition and a redrive does not retry them, so wait for an
+        # election.
         go_on = partial(self._commit, request, reply)
         self._with_ends(reply, asked, go_on, is_patient=request.only_first)
 
     def reset(self, request: ResetGroupRequest, reply: Reply) -> None:
-        """An administrator moves those of a topic; whoever reads it is told."""
-        # What is refused anyway waits for nobody.
+        """Reset the group's offsets in one topic and notify the affected members."""
+        # Validate first, so that an invalid request does not wait for leaders.
         reset(self._desk, request, self._group, lambda _key: NO_EPOCH)
         asked = {
             (request.topic_uuid, row.partition): request.topic
@@ -92,7 +88,7 @@ class Commits:
         self._with_ends(reply, asked, partial(self._reset, request, reply), is_patient=False)
 
     def drop(self, error: BrokerError) -> None:
-        """Answer everybody who waits with `error`."""
+        """Fail all waiting requests with `error`."""
         waiting, self._waiting = self._waiting, set()
         for reply in waiting:
             reply.fail(error)
@@ -105,7 +101,7 @@ class Commits:
         *,
         is_patient: bool,
     ) -> None:
-        """Go on once leaders have told where partitions, named with their topics, end."""
+        """Fetch the end offsets of the partitions in `asked`, then call `proceed` with them."""
 
         def told(ends: NewEnds) -> None:
             if reply in self._waiting:
@@ -122,12 +118,12 @@ class Commits:
         self._desk.ends.ask_anew(asked, told, is_patient=is_patient)
 
     def _is_beyond(self, key: PartitionKey, offset: int) -> bool:
-        """Whether an offset lies behind all that is known of its partition."""
+        """Return True if `offset` is beyond the partition's cached high watermark."""
         ends = self._desk.ends.known(key)
         return offset > (0 if ends is None else ends.high_watermark)
 
     def _is_far(self, request: CommitOffsetsRequest, row: CommitPartition) -> bool:
-        """Whether that is so of an offset that counts."""
+        """Return True if a commit would be stored but is beyond the cached high watermark."""
         key = (row.topic_uuid, row.partition)
         ledger = self._group.ledgers.get(key)
         if request.only_first and ledger is not None and ledger.has_begun:
@@ -137,18 +133,19 @@ class Commits:
         try:
             self._check(request, row)
         except BrokerError:
-            return False  # it is refused for that, whatever the end
+            return False  # it will be rejected regardless of the end offset
         return True
 
     def _reset(self, request: ResetGroupRequest, reply: Reply, ends: NewEnds) -> None:
         if damage := next(filter(None, map(_damage_in, ends.values())), None):
-            raise damage  # before any that is silent: that would be waited for in vain
+            raise damage  # report this first, since retrying other errors would not help
         for row in request.partitions:
             key = (request.topic_uuid, row.partition)
             _refuse_beyond(request.topic, key, row.offset, ends)
             self._rewinds.follow(key)
             if self._group.ledger(key).parking and not self._is_told(ends, key):
-                # These outlive the reset, and would pass for records of its epoch.
+                # Pending dead letters survive the reset and would be attributed to its leader
+                # epoch.
                 self._rewinds.catch_up([key])
                 raise _silent(request.topic, row.partition, ends[key])
         commands, keys = reset(self._desk, request, self._group, partial(self._epoch_of, ends))
@@ -160,7 +157,7 @@ class Commits:
         self._rewinds.hear(request.member_id, request.member_epoch, request.partitions)
         self._attendance.check(request.member_id, request.member_epoch)
         if not request.only_first:
-            # Nothing is stored yet, and the client sends all of it again by itself.
+            # Nothing is stored yet, so it is safe to make the client retry the whole request.
             for row in request.partitions:
                 key = (row.topic_uuid, row.partition)
                 if not (self._is_told(ends, key) or _damage_in(ends[key])):
@@ -170,14 +167,17 @@ class Commits:
         self._on_moved((row.topic_uuid, row.partition) for row in request.partitions)
 
     def _is_told(self, ends: NewEnds, key: PartitionKey) -> bool:
-        """Whether its end is, if that was asked, and the ledger has followed that leader (RW1)."""
+        """Return True if no end offset was requested, or a usable one was received.
+
+        An end offset is usable once the ledger has been checked for truncation against its leader.
+        """
         if key not in ends:
             return True
         end, epoch = ends[key], self._group.ledger(key).log_epoch
         return isinstance(end, NewEnd) and (epoch == NO_EPOCH or end.epoch <= epoch)
 
     def _epoch_of(self, ends: NewEnds, key: PartitionKey) -> int:
-        """See CE4."""
+        """Return the leader epoch to store with a partition's new offset."""
         end, ledger, known = ends.get(key), self._group.ledger(key), self._desk.ends.epoch(key)
         if isinstance(end, NewEnd):
             return end.epoch if known is None or end.epoch == NO_EPOCH else max(end.epoch, known)
@@ -195,7 +195,7 @@ class Commits:
             if request.only_first:
                 commands = ledger.begin(row.offset, row.leader_epoch, log_epoch=epoch)
             else:
-                # What retention has passed meanwhile is no way back.
+                # Do not move the committed offset back into records that retention has deleted.
                 known = self._desk.ends_for(ledger)
                 log_start = (
                     0 if known is None or row.is_seek else min(known.log_start, ledger.committed)
@@ -207,44 +207,46 @@ class Commits:
             first = self._group.meet(row.topic, self._desk.topics()[row.topic])
             self._desk.change(self._attendance.group_id, [*first, *commands])
         except NotLeader:
-            raise  # the client asks the next coordinator for all of it: to repeat a row is harmless
+            raise  # the client resends everything to the next coordinator, which is harmless
         except BrokerError as error:
             return CommitResult(None, error.info())
         return CommitResult(self._group.ledger(key).view(self._desk.log.now_ms()))
 
     def _check(self, request: CommitOffsetsRequest, row: CommitPartition) -> None:
-        """Raise where the member may not speak for a partition, or there is none."""
+        """Raise an error if the partition does not exist or the member may not commit for it."""
         if self._group.settings.group_mode != "shared":
             key, name = (row.topic_uuid, row.partition), f"{row.topic}-{row.partition}"
             member_id, epoch = request.member_id, request.member_epoch
             self._group.membership.check_owner(member_id, epoch, key, name=name)
         elif not request.only_first:
             raise InvalidRequest(
-                "members of mode `shared` commit no offsets: others hold records below them",
-                hint="ack each record, or commit() without offsets; reset_group moves the group",
+                "offsets cannot be committed in shared mode, because other members may "
+                "hold earlier records",
+                hint="ack each record or call commit() without offsets; use reset_group to "
+                "move the group",
             )
         shape = self._desk.topics().get(row.topic)
         if shape is None or shape.topic_uuid != row.topic_uuid:
             raise FencedMember(
-                f"topic {row.topic!r} was deleted or made again",
-                hint="its offsets begin anew: subscribe again",
+                f"topic {row.topic!r} was deleted or recreated",
+                hint="its old offsets no longer apply; subscribe again",
             )
         if not 0 <= row.partition < shape.partitions:
             raise UnknownPartition(
                 f"topic {row.topic!r} has no partition {row.partition}",
-                hint=f"it has {shape.partitions}",
+                hint=f"its partition count is {shape.partitions}",
             )
 
 
 def _refuse_beyond(topic: str, key: PartitionKey, offset: int, ends: NewEnds) -> None:
-    """Raise OffsetOutOfRange behind an end that was asked for, or why nobody told it."""
+    """Raise an error if `offset` is beyond the fetched end offset, or the lookup failed."""
     end = ends.get(key, NewEnd(offset, NO_EPOCH))
     if isinstance(end, ErrorInfo):
         raise _damage_in(end) or _silent(topic, key[1], end)
     if offset > end.offset:
         raise OffsetOutOfRange(
-            f"offset {offset} of {topic}-{key[1]} lies behind its end, {end.offset}",
-            hint=f"name one up to {end.offset}: records to come would be passed over",
+            f"offset {offset} is beyond the end offset of {topic}-{key[1]}, which is {end.offset}",
+            hint=f"use an offset up to {end.offset}; a higher one would skip future records",
         )
 
 
@@ -257,6 +259,6 @@ def _damage_in(end: NewEnd | ErrorInfo) -> BrokerError | None:
 def _silent(topic: str, partition: int, end: NewEnd | ErrorInfo) -> Busy:
     why = f": {end.cause}" if isinstance(end, ErrorInfo) else ""
     return Busy(
-        f"the leader of {topic}-{partition} does not say how far its log goes{why}",
-        hint="try again; see ringlog cluster status for the partition",
+        f"the leader of {topic}-{partition} has not reported its end offset{why}",
+        hint="retry, and check the partition with ringlog cluster status",
     )

@@ -1,34 +1,23 @@
-"""From what members own to what they should own: the volatile half of membership.
+"""Moves partition ownership towards a target assignment, as in KIP-848.
 
-Owns the target, what each member is told by it, and since when a member owes a revocation. Must
-not know how ownership changes (`broker.groups.state.membership`), ledgers, the log or a clock. A
-new
-coordinator starts with an empty one.
+The target is not persisted. Each target is computed deterministically from the previous one, or
+from current ownership after a failover. Nothing is assigned or granted before the first target.
 
-A member is told what it owns *and* is to keep; what it is not told it gives back (`returned`),
-and then whoever is to have it gets it. A target starts from the one before, the first one from
-ownership: a revocation that a member was told of stands, for it has stopped there already, and
-what was meant for a member that is out is as good as free. In mode `shared` nobody owns anything:
-a member is told all it subscribes to.
+A member's assignment lists the partitions that it both owns and should keep. The member releases
+the others, and only then are they granted to their new owners. Without further changes, ownership
+reaches the target once all revocations are complete.
 
-The caller, after each event and after applying what it led to:
+- A revocation is not undone, because the member has already stopped consuming that partition. A
+  partition that was destined for a departed member counts as unassigned.
+- A member with hung handlers keeps the partitions that they are processing, and loses every
+  partition that another member can take.
+- In shared mode, partitions have no owners and each member is assigned all that it subscribes to.
 
-    a member, a subscription, a topic or a setting changed, or it has just begun:  note_change
-    at next_deadline_ms():  on_deadline; then members of overdue() are put out
-    last, always:           append and apply what reconcile() returns; then take_news()
+The caller drives the reconciler as follows:
 
-Invariants:
-    REC1 What is granted is free and in the target; so it is revoked before it is granted.
-    REC2 A member is told what it owns and the target leaves it, no more and no less.
-    REC3 Equal members, ownership and target before give the same target.
-    REC4 Without changes, once all revocations are answered, ownership equals the target.
-    REC5 Until the first target nothing is told and nothing granted.
-    REC6 A member whose handlers hang keeps what it says that they are busy with, and nothing else
-        that another member can have.
-    REC7 A target of another mode is replaced without a pause: by that of mode `shared` whoever
-        joins would be told to hold what it does not own.
-
-Source: KIP-848 (reconciliation, rebalance timeout).
+1. Call `note_change` at startup and when a member, subscription, topic or setting changes.
+2. At `next_deadline_ms()`, call `on_deadline` and expel the members that `overdue` returns.
+3. After every event, append and apply the result of `reconcile`, then call `take_changed`.
 """
 
 from collections.abc import Collection
@@ -44,21 +33,23 @@ from ringlog.broker.groups.state.settings import Settings
 from ringlog.client.protocol.groups import Grant, Hanging
 
 RETARGET_MS = 50
-"""Targets are made at most this often: members that start together are taken together."""
+"""Minimum interval between target computations, so that simultaneous joins share one."""
 
 ROWS_PER_MS = 5
-"""A large group pauses longer, a millisecond for so many members and partitions. A target looks at
-all of them: once that outlasts the pause, each join would find the next one due."""
+"""In a large group, the interval is 1 ms per this many members and partitions.
+
+If computing a target took longer than the interval, every join would trigger another computation.
+"""
 
 _Version = tuple[int, int, tuple[str, ...]]
-"""Of an assignment: epoch, targets that changed it, and in mode `shared` the subscription."""
+"""An assignment's version: member epoch, change count, and the subscription in shared mode."""
 
 _Debt = tuple[str, PartitionKey]
-"""A member, and a partition that it was told to give back."""
+"""A member and a partition that it must release."""
 
 
 class Reconciler:
-    """Drives one group to its target."""
+    """Computes one group's target assignment and the grants that lead to it."""
 
     __slots__ = (
         "_changed",
@@ -81,7 +72,7 @@ class Reconciler:
 
     def __init__(self, membership: Membership) -> None:
         self.hanging: dict[str, Hanging] = {}
-        """Members that can begin with nothing new, as they say."""
+        """Members that report hung handlers and cannot start new records."""
         self._membership = membership
         self._settings = Settings()
         self._target: Target | None = None
@@ -92,17 +83,17 @@ class Reconciler:
         self._targeted_ms: int | None = None
         self._due_ms: int | None = None
         self._debts: dict[_Debt, int] = {}
-        """Since when it has not."""
+        """Pending revocations, with the time at which each began."""
         self._overdue_ms: int | None = None
         self._turns: dict[str, int] = {}
         self._changed: set[str] = set()
         self._told: dict[str, _Version] = {}
         self._confirmed: dict[str, _Version] = {}
 
-    # -- A new target ----------------------------------------------------------------------
+    # -- Target assignment -----------------------------------------------------------------
 
     def note_change(self, now_ms: int) -> None:
-        """Members, subscriptions, topics or settings changed: a new target is due."""
+        """Schedule a new target, because members, subscriptions, topics or settings changed."""
         if self._due_ms is None:
             last_ms = self._targeted_ms
             rows = len(self._membership.members) + len(self._target or ())
@@ -110,13 +101,13 @@ class Reconciler:
             self._due_ms = now_ms if last_ms is None else max(now_ms, last_ms + pause_ms)
 
     def forget(self, member_id: str) -> None:
-        """A member is out: one that comes back under its id has been told nothing."""
+        """Forget a removed member, so that it starts afresh if it rejoins with the same id."""
         self.hanging.pop(member_id, None)
         for noted in (self._turns, self._told, self._confirmed):
             noted.pop(member_id, None)
 
     def note_hanging(self, member_id: str, hanging: Hanging | None) -> bool:
-        """What a member says of its handlers; whether that is news, and so a change."""
+        """Record a member's report of hung handlers, and return True if the report changed."""
         if self.hanging.get(member_id) == hanging:
             return False
         if hanging is None:
@@ -126,21 +117,21 @@ class Reconciler:
         return True
 
     def next_deadline_ms(self) -> int | None:
-        """When `on_deadline` and `overdue` are due; None: not before a `note_change`."""
+        """Return when to call `on_deadline` and `overdue`, or None if nothing is scheduled."""
         times = [time for time in (self._due_ms, self._overdue_ms) if time is not None]
         return min(times, default=None)
 
     def on_deadline(self, topics: Topics, settings: Settings, now_ms: int) -> None:
-        """Make a new target, if it is time.
+        """Compute a new target assignment if one is due.
 
-        `topics`: at least all that exist of what the members subscribe to. A topic that is not
-        there counts as deleted: a view that is not complete yet must not be passed.
+        `topics` must include every existing topic that a member subscribes to. A missing topic is
+        treated as deleted, so never pass an incomplete view.
         """
         if self._overdue_ms is not None and now_ms >= self._overdue_ms:
             self._set_debts(
                 {debt: since_ms for debt, since_ms in self._debts.items() if self._owes(debt)}
             )
-        is_of_other_mode = settings.group_mode != self._settings.group_mode  # REC7
+        is_of_other_mode = settings.group_mode != self._settings.group_mode
         if self._due_ms is None or (now_ms < self._due_ms and not is_of_other_mode):
             return
         members = self._membership.members
@@ -194,10 +185,10 @@ class Reconciler:
         self._debts = debts
         self._overdue_ms = min(debts.values()) + self._limit_ms if debts else None
 
-    # -- Towards it ------------------------------------------------------------------------
+    # -- Reconciliation --------------------------------------------------------------------
 
     def reconcile(self) -> list[MembershipCommand]:
-        """What ownership can come nearer to the target by now; the caller applies it at once."""
+        """Return the grants and releases that are possible now. Apply them immediately."""
         if self._target is None:
             return []
         members, owners = self._membership.members, self._membership.owners
@@ -221,16 +212,16 @@ class Reconciler:
         return commands
 
     def overdue(self, now_ms: int) -> list[str]:
-        """Members that kept for too long what they were to give back: handlers had their time."""
+        """Return the members that have kept a revoked partition past the revocation timeout."""
         if self._overdue_ms is None or now_ms < self._overdue_ms:
             return []
         late = (debt for debt, since in self._debts.items() if since + self._limit_ms <= now_ms)
         return sorted({debt[0] for debt in late if self._owes(debt)})
 
-    # -- What members are told -------------------------------------------------------------
+    # -- Member assignments ----------------------------------------------------------------
 
     def assignment(self, member_id: str) -> list[Grant] | None:
-        """All that a member is to hold, sorted, without ledgers; None: not known yet."""
+        """Return a member's sorted assignment without ledgers, or None before the first target."""
         if self._target is None:
             return None
         member = self._membership.members[member_id]
@@ -243,28 +234,29 @@ class Reconciler:
         )
 
     def take_news(self) -> set[str]:
-        """Members whose assignment has changed since this was last asked."""
+        """Return the members whose assignment has changed since the last call."""
         changed, self._changed = self._changed, set()
         return {member_id for member_id in changed if member_id in self._membership}
 
     def is_news(self, member_id: str) -> bool:
-        """Whether the assignment differs from what the member was last told: answer at once."""
+        """Return True if the member's assignment differs from the one last sent to it."""
         return self._target is not None and self._told.get(member_id) != self._version(member_id)
 
     def note_told(self, member_id: str) -> None:
-        """An answer with the assignment left. It may be lost, see `is_confirmed`."""
+        """Record that the assignment was sent. `is_confirmed` shows whether it arrived."""
         self._told[member_id] = self._version(member_id)
 
     def note_heard(
         self, member_id: str, epoch: int, owned: Collection[PartitionKey] | None
     ) -> None:
-        """A heartbeat came, with what the member holds, or None: as it said before.
+        """Mark the assignment confirmed if a heartbeat shows that the member holds exactly that.
 
-        One of an older epoch confirms nothing: it may have been under way for long.
+        `owned` is None if it is unchanged. A heartbeat with an older epoch confirms nothing,
+        because it may have been delayed.
         """
         member = self._membership.members[member_id]
         if self._is_shared and owned is not None:
-            # It may have given back what it has come to want again meanwhile.
+            # The member may have released a partition that it has since subscribed to again.
             self._confirmed.pop(member_id, None)
         if epoch != member.epoch or self.is_confirmed(member_id):
             return
@@ -272,18 +264,18 @@ class Reconciler:
             self._confirmed[member_id] = self._version(member_id)
 
     def is_confirmed(self, member_id: str) -> bool:
-        """Whether the member holds what it is to hold; else tell it in every answer."""
+        """Return True if the member holds its assignment. Until then, every response repeats it."""
         return self._confirmed.get(member_id) == self._version(member_id)
 
     @property
     def state(self) -> str:
-        """`empty`, `stable` or `reconciling`."""
+        """The group's state: `empty`, `stable` or `reconciling`."""
         if not self._membership.members:
             return "empty"
         settled = self._due_ms is None and self._target == self._membership.owners
         return "stable" if settled else "reconciling"
 
-    # -- Details ---------------------------------------------------------------------------
+    # -- Helpers ---------------------------------------------------------------------------
 
     @property
     def _is_shared(self) -> bool:
@@ -291,7 +283,7 @@ class Reconciler:
 
     @property
     def _limit_ms(self) -> int:
-        """Time for a revocation: the longest a handler may take, and a session on top."""
+        """The revocation timeout: the maximum processing time plus one session timeout."""
         return self._settings.max_processing_ms + self._settings.session_timeout_ms
 
     def _version(self, member_id: str) -> _Version:

@@ -1,10 +1,7 @@
-"""Everything about consumer groups that one broker has, put together.
+"""Wires together the consumer group components of one broker.
 
-Owns who is made once and lent to all coordinators: the courier, the book of ends, the view of
-topics. Must not know what any of them decides.
-
-Invariants:
-    OF1 A broker that coordinates no group has no client of its own, and asks nobody.
+The internal client, the end offset tracker and the topic metadata are shared by all coordinators. A
+broker that coordinates no groups opens no internal client and sends no requests.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -32,7 +29,7 @@ from ringlog.registry.model import RegistryState, TopicState
 
 
 class GroupOffice:
-    """One per broker. On the reactor thread."""
+    """A broker's consumer group service. Reactor thread only."""
 
     def __init__(
         self,
@@ -48,36 +45,36 @@ class GroupOffice:
         self._ends_handler = EndsHandler(
             context.shell, partitions, max_waiting=context.config.max_waiting_fetches
         )
-        # As for one thread, whatever there are: the others stay free for the disk.
+        # Use one worker thread at most, leaving the others free for disk I/O.
         self._turns = TopicTurns(context.shell, threads=1)
         self._seen: RegistryState | None = None
         self._topics: Mapping[str, TopicShape] = {}
         self._announced: Mapping[str, TopicShape] = {}
-        """As coordinators were told last: whoever asks for `topics` may see a change before."""
+        """The topics at the last notification to coordinators. `topics()` may already be newer."""
         self._uuids: frozenset[bytes] = frozenset()
-        """Of all topics that there are, online or not."""
+        """The UUIDs of all topics, including those that are not online."""
         self._host: GroupHost[Groups] = GroupHost(context.shell, partitions, Groups, self._appoint)
 
     def handlers(self) -> Mapping[ApiKey, Handler]:
-        """One handler for each request about groups but PrepareGroup."""
+        """Return the handlers for all group requests except PrepareGroup."""
         return {**self._host.handlers(), ApiKey.WATCH_ENDS: self._ends_handler.handle}
 
     def on_cluster_change(self) -> None:
-        """Topics, or who leads, have changed."""
+        """Handle a change of topics or partition leaders."""
         self._ends.on_leaders_changed()
         before, self._announced = self._announced, self.topics()
         if self._announced != before:
             self._host.on_topics_changed()
 
     def stop(self, error: BrokerError) -> None:
-        """Answer everybody who waits with `error`. Idempotent."""
+        """Stop the service and fail all waiting requests with `error`. Idempotent."""
         self._host.stop(error)
         self._context.courier.close()
 
     def _appoint(self, number: int, log: GroupLog, groups: Groups) -> GroupCoordinator:
         del number
         context = self._context
-        desk = Desk(
+        coordinator_context = Desk(
             log,
             groups,
             context.shell,
@@ -88,13 +85,13 @@ class GroupOffice:
             broker_id=context.broker_id,
         )
         return GroupCoordinator(
-            desk,
+            coordinator_context,
             self._retention_clock,
             offsets_retention_ms=context.config.group_offsets_retention_ms,
         )
 
     def topics(self) -> Mapping[str, TopicShape]:
-        """Topics that are online, as the registry was last seen."""
+        """Return the online topics in the latest registry view, by name."""
         view = self._context.registry.view()
         if view is not self._seen:
             self._seen = view
@@ -109,12 +106,12 @@ class GroupOffice:
         return self._topics
 
     def is_deleted(self, topic_uuid: bytes) -> bool:
-        """Only a registry that answers knows: what this broker saw last may be old."""
+        """Return True if the topic is gone. Without a registry connection, return False."""
         self.topics()
         return topic_uuid not in self._uuids and self._context.registry.membership().connected
 
     def has_letters(self, name: str, key: PartitionKey, group_id: str) -> bool:
-        """Not one of strangers (decision 35), nor one that has yet to grow."""
+        """Return True if topic `name` has this partition and is the group's dead-letter topic."""
         shape = self.topics().get(name)
         if shape is None or key[1] >= shape.partitions:
             return False
@@ -122,7 +119,7 @@ class GroupOffice:
         return owner_of(topic) == dead_letter_owner(key[0], group_id)
 
     def check_letters(self, group_id: str, setting: str, names: Iterable[str]) -> None:
-        """As the controller will, which makes them. Topics that are not there yet pass."""
+        """Run the controller's checks for creating dead-letter topics. Skip missing topics."""
         there = sorted(self.topics().keys() & set(names))
         wanted(
             PrepareGroupRequest(group_id, there, setting, 0),
@@ -131,7 +128,7 @@ class GroupOffice:
         )
 
     def _leaders_of(self, name: str, topic_uuid: bytes) -> Sequence[int | ErrorInfo]:
-        """Broker ids of the leaders of a topic's partitions, by number, or why there is none."""
+        """Return the leader's broker id, or an error, for each partition of a topic."""
         topic = self._context.registry.view().topics.get(name)
         if topic is None or topic.topic_uuid != topic_uuid:
             return ()

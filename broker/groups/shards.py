@@ -1,23 +1,20 @@
-"""The coordinators of this broker: one for each partition of `__groups` that it leads.
+"""Runs one coordinator for each `__groups` partition that this broker leads.
 
-Owns which partition has one, from when on and until when, and the way of a request to it. Must
-not know what a coordinator decides.
+Each request is routed by its group id. The result depends on the state of that partition:
 
-    | partition here             | coordinator                     | a request gets        |
-    |----------------------------|---------------------------------|-----------------------|
-    | led elsewhere              | none                            | NotLeader, with where |
-    | led here, not yet replayed | none                            | CoordinatorNotReady   |
-    | led here, replayed         | one, of this term               | its answer            |
-    | cannot be replayed         | none; told, and tried again     | why                   |
-    | lost, closed, stopping     | dropped, with an error for all  | NotLeader, or why     |
+    | partition                  | coordinator           | response                    |
+    |----------------------------|-----------------------|-----------------------------|
+    | led by another broker      | none                  | NotLeader, with the leader  |
+    | led here, still replaying  | none                  | CoordinatorNotReady         |
+    | led here, replayed         | one for this term     | the coordinator's response  |
+    | replay failed              | none; replay retried  | the replay error            |
+    | deposed, closed, stopping  | dropped               | NotLeader or the cause      |
 
-Invariants:
-    GH1 A coordinator serves one term of one partition; state never outlives that term.
-    GH2 A coordinator gets requests only for groups of its partition, after a whole replay.
-    GH3 Whoever waits at a coordinator that is dropped is answered.
-    GH4 A replay that failed is announced, until one succeeds or the term ends.
-    GH5 That a group is not there is told only once that is committed: a client that sends a delete
-        again takes it for success.
+- A coordinator and its state last for one leadership term. When it is dropped, all of its waiting
+  requests fail.
+- A failed replay is announced to the cluster until a replay succeeds or the term ends.
+- `UnknownGroup` is returned only after the log has committed, because a client that retries a
+  deletion treats that error as success.
 """
 
 import logging
@@ -58,7 +55,7 @@ from ringlog.client.protocol.messages import ApiKey
 from ringlog.storage.types import TopicPartition
 
 FIRST_PAUSE_MS, LONGEST_PAUSE_MS = 1_000, 60_000
-"""Between two tries of a replay; doubled each time."""
+"""Bounds of the exponential backoff between replay attempts."""
 
 S = TypeVar("S", bound=GroupState)
 
@@ -66,50 +63,50 @@ _log = logging.getLogger(__name__)
 
 
 class Coordinator(Protocol):
-    """Decides for all groups of one partition of `__groups`, for one term.
+    """Serves all groups of one `__groups` partition for one leadership term.
 
-    A `BrokerError` raised out of a request becomes its answer.
+    A `BrokerError` raised by a request method is sent as the response.
     """
 
     def heartbeat(self, request: GroupHeartbeatRequest, reply: Reply) -> None:
-        """Join, stay, reconcile, leave."""
+        """Handle a heartbeat, which joins, renews or leaves a membership."""
 
     def settle(self, request: SettleRequest, reply: Reply) -> None:
-        """Verdicts of a member."""
+        """Handle a member's acks, nacks and rejects."""
 
     def acquire(self, request: AcquireRequest, reply: Reply) -> None:
-        """Leases in mode `shared`."""
+        """Lease records to a member of a shared-mode group."""
 
     def commit_offsets(self, request: CommitOffsetsRequest, reply: Reply) -> None:
-        """Move committed offsets."""
+        """Commit a member's offsets."""
 
     def fetch_committed(self, request: FetchCommittedRequest, reply: Reply) -> None:
-        """Read committed offsets."""
+        """Reply with a group's committed offsets."""
 
     def list_groups(self, request: ListGroupsRequest, reply: Reply) -> None:
-        """All groups of this partition."""
+        """List the groups in this partition of `__groups`."""
 
     def describe(self, request: DescribeGroupRequest, reply: Reply) -> None:
-        """One group."""
+        """Describe one group."""
 
     def alter(self, request: AlterGroupRequest, reply: Reply) -> None:
-        """Change settings."""
+        """Change a group's settings."""
 
     def reset(self, request: ResetGroupRequest, reply: Reply) -> None:
-        """Move committed offsets of a topic."""
+        """Reset a group's offsets in one topic."""
 
     def delete(self, request: DeleteGroupRequest, reply: Reply) -> None:
-        """Forget a group."""
+        """Delete an empty group."""
 
     def on_topics_changed(self) -> None:
-        """Topics were made, deleted, altered or have grown."""
+        """Handle topics being created, deleted, altered or given more partitions."""
 
     def drop(self, error: BrokerError) -> None:
-        """Decide nothing more, and answer everybody who waits with `error`. Timers end."""
+        """Stop coordinating, cancel all timers and fail all waiting requests with `error`."""
 
 
 Appoint = Callable[[int, GroupLog, S], Coordinator]
-"""(partition of `__groups`, its log, all its groups) -> who decides for them."""
+"""Creates a coordinator from a `__groups` partition number, its log and its replayed state."""
 
 _CALLS: Mapping[ApiKey, Callable[[Coordinator], Callable[[Any, Reply], None]]] = {
     ApiKey.GROUP_HEARTBEAT: lambda coordinator: coordinator.heartbeat,
@@ -122,11 +119,11 @@ _CALLS: Mapping[ApiKey, Callable[[Coordinator], Callable[[Any, Reply], None]]] =
     ApiKey.RESET_GROUP: lambda coordinator: coordinator.reset,
     ApiKey.DELETE_GROUP: lambda coordinator: coordinator.delete,
 }
-"""Requests that name a group."""
+"""The coordinator method for each request that has a group id."""
 
 
 class _Seat:
-    """One term of one partition."""
+    """The log and coordinator of one partition during one leadership term."""
 
     __slots__ = ("coordinator", "failure", "log", "partition", "term")
 
@@ -139,7 +136,7 @@ class _Seat:
 
 
 class GroupHost(Generic[S]):
-    """One per broker, on the reactor thread."""
+    """Starts and stops a broker's coordinators and routes requests. Reactor thread only."""
 
     def __init__(
         self,
@@ -149,14 +146,14 @@ class GroupHost(Generic[S]):
         appoint: Appoint[S],
         limits: Limits = DEFAULT_LIMITS,
     ) -> None:
-        """Follow the partitions of `__groups` from now on.
+        """Start following leadership changes of the `__groups` partitions.
 
         Args:
-            shell: clocks and workers.
-            partitions: says which of them are led here.
-            new_state: makes an empty state for a replay.
-            appoint: makes a coordinator, once its state is there.
-            limits: of snapshots.
+            shell: Clocks and worker threads.
+            partitions: The partitions on this broker.
+            new_state: Creates an empty state for a replay.
+            appoint: Creates a coordinator after the replay.
+            limits: Snapshot thresholds.
         """
         self._shell = shell
         self._partitions = partitions
@@ -168,7 +165,7 @@ class GroupHost(Generic[S]):
         partitions.on_term = self._look
 
     def handlers(self) -> Mapping[ApiKey, Handler]:
-        """One handler for each request about groups, but PrepareGroup and WatchEnds."""
+        """Return the handlers for all group requests except PrepareGroup and WatchEnds."""
         table: dict[ApiKey, Handler] = {
             key: partial(self._for_group, call) for key, call in _CALLS.items()
         }
@@ -176,7 +173,7 @@ class GroupHost(Generic[S]):
         return table
 
     def coordinators(self) -> Mapping[int, Coordinator]:
-        """Those that decide, by partition of `__groups`."""
+        """Return the active coordinators, by `__groups` partition number."""
         return {
             number: seat.coordinator
             for number, seat in self._seats.items()
@@ -184,12 +181,12 @@ class GroupHost(Generic[S]):
         }
 
     def on_topics_changed(self) -> None:
-        """Pass it on to all coordinators."""
+        """Notify all coordinators that topics have changed."""
         for coordinator in self.coordinators().values():
             coordinator.on_topics_changed()
 
     def stop(self, error: BrokerError) -> None:
-        """Answer everybody who waits with `error`, and all requests to come. Idempotent."""
+        """Fail all waiting and future requests with `error`. Idempotent."""
         self._stopped = error
         for number in list(self._seats):
             self._drop(number, error)
@@ -199,7 +196,7 @@ class GroupHost(Generic[S]):
     def _for_group(
         self,
         call: Callable[[Coordinator], Callable[[Any, Reply], None]],
-        request: Any,  # noqa: ANN401  every one of them names a group
+        request: Any,  # noqa: ANN401  any request with a group_id
         frames: list[memoryview],
         reply: Reply,
         now_ms: int,
@@ -232,18 +229,18 @@ class GroupHost(Generic[S]):
             if seat.failure is not None:
                 raise seat.failure
             if (full := seat.log.lack_of_room()) is not None:
-                # The opening of its term may have no room either.
+                # Full disks may be blocking the commit of the term's first entry.
                 cause = f"partition {partition.key} has a new coordinator, which is not ready"
                 raise CoordinatorNotReady(f"{cause}: {full.cause}", hint=full.hint)
         raise CoordinatorNotReady(
-            f"partition {partition.key} has a new coordinator, which reads the state of its groups",
-            hint="try again in a moment; clients of ringlog do so by themselves",
+            f"partition {partition.key} has a new coordinator, which is loading its groups",
+            hint="retry in a moment; ringlog clients do this automatically",
         )
 
     # -- terms -----------------------------------------------------------------------------
 
     def _look(self, partition: Partition) -> None:
-        """Who leads a partition has changed, or it was closed."""
+        """Start or drop a coordinator after a partition changed leaders or was closed."""
         if partition.key.topic != GROUPS_TOPIC or self._stopped is not None:
             return
         number = partition.key.partition
@@ -258,12 +255,14 @@ class GroupHost(Generic[S]):
             self._take_seat(number, partition)
 
     def _elsewhere(self, key: TopicPartition) -> BrokerError:
-        """Where to ask instead; what is known of it in this moment may be old."""
+        """Return an error that redirects a client to the partition's last known leader."""
         try:
             self._partitions.find(key.topic, b"", key.partition)
         except BrokerError as error:
             return error
-        return NotLeader(f"partition {key} has a new coordinator", hint="look it up again")
+        return NotLeader(
+            f"partition {key} has a new coordinator", hint="refresh the metadata and retry"
+        )
 
     def _take_seat(self, number: int, partition: Partition, pause_ms: int = FIRST_PAUSE_MS) -> None:
         state = self._new_state()
@@ -296,7 +295,7 @@ class GroupHost(Generic[S]):
         log.replay(replayed)
 
     def _announce(self, partition: Partition, failure: BrokerError | None) -> None:
-        """Let all brokers know why a replay has failed, or that this is over (GH4)."""
+        """Announce a replay failure to all brokers, or withdraw it if `failure` is None."""
         unserved = self._partitions.unserved
         if failure is not None:
             unserved[partition] = CoordinatorNotReady(failure.cause, hint=failure.hint)
@@ -313,4 +312,4 @@ class GroupHost(Generic[S]):
 
 def _refuse_frames(frames: list[memoryview]) -> None:
     if frames:
-        raise InvalidRequest("a request about groups has no payload frames")
+        raise InvalidRequest("group requests must not have payload frames")

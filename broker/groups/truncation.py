@@ -1,20 +1,17 @@
-"""A group goes back where a log has lost records and given their offsets to new ones.
+"""Rewinds a group when a log has been truncated and its offsets reused, as in KIP-320.
 
-Owns which leader epoch a ledger is of, and what happens when a later one begins below what the
-ledger has, or a member has read. Must not know why a log has lost records, nor verdicts.
+Each ledger stores the leader epoch that its offsets refer to.
 
-Invariants:
-    RW1 A ledger takes a later epoch only together with forgetting all it has from the offset on at
-        which its own ends in that leader's log. Only a leader says where that is.
-    RW2 Whoever may have such records in hand loses the partition before the new ones are given out,
-        or with the first verdict or commit: those are of other records. No attempt counts.
-    RW3 What a member says it has read costs that member its partition at most, and moves no offset.
-    RW4 Where an epoch is not known, because an older broker leads or has coordinated, nothing is
-        taken back.
-    RW5 A ledger that no member reads follows when somebody asks about it, or its copies fail. No
-        copy that was begun before it went back settles anything after.
-
-Source: KIP-320; decision 0069.
+- A ledger moves to a later epoch only together with discarding its state beyond the offset at which
+  its old epoch ends in the new leader's log. Only a leader can supply that offset.
+- A member that may hold lost records loses the partition, either before the new records are
+  delivered or at its first acknowledgement or commit. No attempt is charged.
+- The offsets that a member claims to have read can cost it the partition, but never move the
+  group's offsets.
+- Nothing is rewound if an epoch is unknown because an older broker version leads the partition or
+  coordinated the group.
+- A ledger that no member reads is checked when it is queried or when its dead letters fail. A
+  dead-letter copy that began before a rewind cannot finish a record after it.
 """
 
 import logging
@@ -36,12 +33,12 @@ _log = logging.getLogger(__name__)
 
 
 class Rewinds:
-    """Of one group, while this broker coordinates it. Calls raise BrokerError: not logged."""
+    """Detects log truncation for one group. Methods raise BrokerError if an append fails."""
 
     def __init__(
         self, desk: Desk, attendance: Attendance, park: Callable[[PartitionKey], None]
     ) -> None:
-        """`park` is called where records may wait for copies."""
+        """Create the handler. `start_dead_letters` restarts a partition's copies after a rewind."""
         self._desk = desk
         self._attendance = attendance
         self._group = attendance.group
@@ -50,14 +47,17 @@ class Rewinds:
         self._is_dropped = False
 
     def follow(self, key: PartitionKey) -> None:
-        """Bring a ledger to the epoch of the ends that are known, before it is judged by them."""
+        """Move a ledger to the leader's current epoch, rewinding it if records were lost.
+
+        Call this before comparing the ledger with the partition's cached offsets.
+        """
         ledger, epoch = self._group.ledgers.get(key), self._desk.ends.epoch(key)
         if ledger is None or not ledger.has_begun or epoch is None or epoch == ledger.log_epoch:
             return
         if NO_EPOCH not in {epoch, ledger.log_epoch}:
             cut = self._desk.ends.end_of(key, ledger.log_epoch)
             if cut is None:
-                return  # it has heard of a later leader than the ends have
+                return  # the ledger's epoch is newer than the cached offsets
             if cut < _reach(ledger):
                 self._rewind(ledger, cut, epoch)
                 return
@@ -66,7 +66,7 @@ class Rewinds:
     def catch_up(
         self, keys: Iterable[PartitionKey], then: Callable[[], None] = lambda: None
     ) -> None:
-        """Follow leaders that nobody may be listening to (RW5), as far as they answer soon."""
+        """Check possibly unwatched partitions for truncation, waiting briefly for leaders."""
         group, topics = self._group, self._desk.topics()
         asked = {
             key: name
@@ -78,7 +78,7 @@ class Rewinds:
         def known() -> None:
             if self._is_dropped:
                 return
-            with suppress(BrokerError):  # a group is to be described also while its log is full
+            with suppress(BrokerError):  # describing a group must work even if appends fail
                 for key in asked:
                     self.follow(key)
             then()
@@ -86,13 +86,13 @@ class Rewinds:
         self._desk.ends.when_known(asked, known)
 
     def answer_read(self, reply: Reply, make: Callable[[], Message]) -> None:
-        """`Desk.answer_read` for offsets: they are to be of the logs that there are now."""
+        """Reply to a read-only request after confirming leadership and checking for truncation."""
 
         def answer() -> None:
             self._waiting.remove(reply)
             self._desk.answer_with(reply, make)
 
-        # In this order: ends that nobody listens to are kept only while `answer` runs.
+        # Confirm leadership first, because unwatched offsets stay cached only while `answer` runs.
         def confirmed(error: BrokerError | None) -> None:
             if self._is_dropped:
                 return
@@ -106,7 +106,7 @@ class Rewinds:
         self._desk.log.confirm(confirmed)
 
     def drop(self, error: BrokerError) -> None:
-        """Answer everybody who waits with `error`."""
+        """Fail all waiting requests with `error`."""
         self._is_dropped = True
         waiting, self._waiting = self._waiting, set()
         for reply in waiting:
@@ -115,7 +115,7 @@ class Rewinds:
     def hear(
         self, member_id: str, member_epoch: int, rows: Iterable[SettlePartition | CommitPartition]
     ) -> None:
-        """Before what a member says is judged: it is fenced where that is of lost records (RW2)."""
+        """Fence a member that has read lost records. Call this before applying its request."""
         for row in rows:
             key = (row.topic_uuid, row.partition)
             self.follow(key)
@@ -128,37 +128,40 @@ class Rewinds:
                 self._attendance.change_ledgers(self._group.ledger(key).let_go(member_id), [key])
 
     def refuse_lost(self, row: CommitPartition) -> None:
-        """Raise FencedMember where a commit may be of records lost under an earlier grant.
+        """Raise FencedMember if a commit may refer to lost records read under an earlier grant.
 
-        The grant stands: an application that commits in `on_revoke` would lose one after the other.
+        The member keeps the partition. Otherwise an application that commits in `on_revoke` would
+        lose every new grant in turn.
         """
         key = (row.topic_uuid, row.partition)
         committed = self._group.ledger(key).committed
         if self._desk.ends.has_lost(key, tuple(at for at in row.read_before if at[1] > committed)):
             raise FencedMember(
-                f"{row.topic}-{row.partition} has lost records below offset {row.offset}, and this "
-                "member has not got those that take their offsets",
-                hint="drop what was polled before, and poll: the new records come",
+                f"{row.topic}-{row.partition} has lost records below offset "
+                f"{row.offset}, and this member has not received the records that "
+                "replaced them",
+                hint="discard the records polled so far, then poll again to receive the new ones",
             )
 
     def _rewind(self, ledger: Ledger, cut: int, epoch: int) -> None:
         key, group = (ledger.topic_uuid, ledger.partition), self._group
         before, holders = ledger.committed, {lease.member_id for *_, lease in ledger.leases}
         if self._is_shared:
-            # They have no grant that could end: they join again, with nothing in hand.
+            # Shared mode has no grants to revoke, so the members must rejoin with no records in
+            # flight.
             for member_id, member in list(group.membership.members.items()):
                 if member_id in holders or group.topics.get(key[0]) in member.topics:
                     self._attendance.dismiss(member_id)
         let_go = [command for holder in sorted(holders) for command in ledger.let_go(holder)]
-        # What was said about an offset is not about a lower one.
+        # The commit's leader epoch and metadata do not apply to a lower offset.
         said = (ledger.leader_epoch, ledger.metadata) if before <= cut else (NO_EPOCH, "")
         back = OffsetCommitted(*key, min(before, cut), *said, log_epoch=epoch, cut=cut)
         self._attendance.change_ledgers([*let_go, back], [key])
         self._desk.parker.stop(self._attendance.group_id, *key)
         self._park(key)
         _log.warning(
-            "%s has lost its records from offset %d on: group %r, whose committed offset was %d, "
-            "gets those that take their offsets",
+            "%s has lost its records from offset %d on; rewinding group %r (committed "
+            "offset %d) to read the records that replace them",
             *(group.name_of(key), cut, self._attendance.group_id, before),
         )
 
@@ -168,6 +171,6 @@ class Rewinds:
 
 
 def _reach(ledger: Ledger) -> int:
-    """Exclusive end of all records of which a ledger says anything."""
+    """Return the exclusive end of all offsets for which the ledger has any state."""
     parts = (ledger.settled, ledger.retries, ledger.parking, ledger.leases)
     return max([ledger.committed, *(end for part in parts for end in part.flat()[-1:])])

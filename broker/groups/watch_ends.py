@@ -1,16 +1,12 @@
-"""WatchEnds: where the logs of partitions begin and end, told when it changes.
+"""Handles WatchEnds, the long poll by which coordinators follow start and end offsets.
 
-Owns the life of one request. Must not know who asks: coordinators of consumer groups do.
-
-Invariants:
-    HE1 What is told of a partition is of this broker's own time as its leader.
-    HE2 A wait ends at its deadline, at a change of a high watermark or a log start, or because a
-        partition went away.
-    HE3 A wait takes the place of a waiting fetch, and is refused where that would be.
-    HE4 Ends of another epoch than the one that is known are told at once, equal ones too, and with
-        the places where epochs begin: they may be of other records.
-    HE5 Records that are lost are told with every answer, and hasten none: who asks cannot say that
-        it knows of them, and would ask without end.
+- Offsets are reported only by the current leader, for its own term.
+- A request waits until its deadline, a change of high watermark or log start offset, or the loss of
+  a partition. It counts towards the limit on waiting fetches.
+- A new leader epoch is reported at once, with the start offset of each epoch. This holds even if
+  the offsets are unchanged, because they may now refer to different records.
+- Ranges lost to damage are included in every response but do not end the wait. The request cannot
+  say which ranges it already knows, so the caller would otherwise poll in a tight loop.
 """
 
 from typing import NamedTuple
@@ -33,11 +29,12 @@ from ringlog.storage.errors import DamagedLog, StorageError
 MAX_WATCHED = 100_000
 MAX_WAIT_MS = 30_000
 MAX_EPOCHS = 128
-"""Epochs that are told: a loss before them is taken for one where the first of them begins."""
+"""Maximum epochs in a response. An older truncation is treated as one at the first epoch's start.
+"""
 
 
 class EndsHandler:
-    """`handle` is the handler. One per broker."""
+    """A broker's handler for WatchEnds requests."""
 
     def __init__(self, shell: Shell, partitions: Partitions, *, max_waiting: int) -> None:
         self.shell = shell
@@ -47,16 +44,17 @@ class EndsHandler:
     def handle(
         self, request: WatchEndsRequest, frames: list[memoryview], reply: Reply, now_ms: int
     ) -> None:
-        """Tell what differs; wait while nothing does."""
+        """Reply with the partitions whose offsets differ from the request, waiting if none do."""
         del frames, now_ms
         if len(request.partitions) > MAX_WATCHED:
             raise InvalidRequest(
-                f"{len(request.partitions)} partitions at once", hint=f"at most {MAX_WATCHED}"
+                f"the request lists {len(request.partitions)} partitions",
+                hint=f"list at most {MAX_WATCHED}",
             )
         if len({(row.topic, row.topic_uuid, row.partition) for row in request.partitions}) < len(
             request.partitions
         ):
-            raise InvalidRequest("a partition is named twice", hint="name each once")
+            raise InvalidRequest("a partition is listed twice", hint="list each partition once")
         wait_ms = min(max(request.wait_ms, 0), MAX_WAIT_MS)
         _Watch(self, request, reply, self.shell.monotonic_ms() + wait_ms).look()
 
@@ -68,7 +66,7 @@ class _Found(NamedTuple):
 
 
 class _Watch:
-    """One request under way (`broker.replicas.manager.Sleeper`)."""
+    """One WatchEnds request in progress, registered as a waiting reader of its partitions."""
 
     __slots__ = ("_deadline_ms", "_entry", "_handler", "_reply", "_request", "_timer")
 
@@ -83,7 +81,7 @@ class _Watch:
         self._timer: Timer | None = None
 
     def look(self) -> None:
-        """Answer, or wait."""
+        """Reply if something changed or the deadline has passed, otherwise keep waiting."""
         found = self._look()
         shell, readers = self._handler.shell, self._handler.partitions.readers
         if found.changed or not found.watched or shell.monotonic_ms() >= self._deadline_ms:
@@ -125,7 +123,7 @@ class _Watch:
         return _Found(changed, watched, only_lost)
 
     def wake(self) -> None:
-        """An end moved, or a partition has gone."""
+        """Check again after an offset changed or a partition became unavailable."""
         self._entry = None
         self.look()
 

@@ -1,17 +1,16 @@
-"""What a member's verdicts lead to: settled, delivered again, or parked.
+"""Turns acks, nacks and rejects into commands that finish, retry or dead-letter records.
 
-Owns attempts, backoff and the cap on what a ledger keeps. Must not know who may give a verdict on
-a partition; for mode `shared` it says which records a member does not hold (`not_held`).
+The caller checks that the member may acknowledge the records, using `first_unleased` in shared
+mode.
 
-Invariants:
-    VD1 A failure counts only when it names the delivery that is the latest: a verdict that comes
-        twice, or after the record went on, changes nothing.
-    VD2 An acknowledgement always settles, however late, unless the record is parking: its copy
-        decides.
-    VD3 A record is parked only after `max_attempts` deliveries that failed, or rejected.
-        What its member did not get to comes again as the same delivery.
-    VD4 A ledger keeps less than twice the cap of ranges, and whatever lets the committed offset
-        advance is taken above that too.
+- A failure counts only if it refers to the record's latest delivery, so a duplicate or outdated one
+  changes nothing.
+- An ack finishes a record however late it arrives, unless the record is already being
+  dead-lettered.
+- A record is dead-lettered only after `max_attempts` failed deliveries or a reject. A record that
+  is returned unprocessed is redelivered with the same attempt number.
+- A ledger holds at most about twice `max_unsettled` ranges. Acknowledgements that help the
+  committed offset advance are accepted even at that limit.
 """
 
 import random
@@ -30,15 +29,15 @@ from ringlog.client.protocol.groups import GIVEN_BACK, REJECT, Failure
 
 MAX_DELAY_MS = MAX_ATTEMPT = 2**31 - 1
 GROUP_BACKOFF = -1
-"""`Failure.delay_ms` that leaves the wait to the group's settings."""
+"""The `Failure.delay_ms` value that selects the group's backoff settings."""
 AT_ONCE_MS = 0
-"""A time that has come by the clock of any coordinator."""
+"""A retry time that is in the past on every coordinator's clock."""
 _MAX_DOUBLINGS = 40
 _JITTER = 0.2
 
 
 class Judge(msgspec.Struct, frozen=True):
-    """What a decision depends on besides the ledger. `now_ms` is the wall clock."""
+    """The inputs to a decision other than the ledger. `now_ms` is wall-clock time."""
 
     settings: Settings
     now_ms: int
@@ -47,14 +46,14 @@ class Judge(msgspec.Struct, frozen=True):
 
 
 class Settlement(msgspec.Struct, frozen=True):
-    """Commands, and whether some verdicts were not taken because the ledger is at its limit."""
+    """The commands to apply, and whether a full ledger rejected some acknowledgements."""
 
     commands: list[AnyLedgerCommand]
     is_refused: bool = False
 
 
 def verdicts_end(acked: Sequence[int], failed: Sequence[Failure]) -> int:
-    """Exclusive end of all verdicts; 0: none. Above the high watermark: learn that anew first."""
+    """Return the exclusive end of all acked and failed ranges, or 0 if there are none."""
     return max([*acked[-1:], *(failure.end for failure in failed)], default=0)
 
 
@@ -67,10 +66,12 @@ def settle(
     high_watermark: int,
     judge: Judge,
 ) -> Settlement:
-    """Judge verdicts of a member that may give them.
+    """Return the commands for a member's acks and failures.
 
-    What lies below the committed offset or at and above `high_watermark` (exclusive end) passes
-    without effect. Raises InvalidRequest: ranges not sorted, or the ledger has not begun.
+    Offsets below the committed offset, or at or above `high_watermark`, are ignored.
+
+    Raises:
+        InvalidRequest: The ranges are malformed, or the partition has no committed offset.
     """
     failed = _checked(ledger, acked, failed)
     taken, is_refused = _new_acks(ledger, acked, high_watermark), False
@@ -98,10 +99,12 @@ def count_attempt(
     judge: Judge,
     may_park: bool,
 ) -> AnyLedgerCommand:
-    """Count the delivery of records [start, end) that are out as failed.
+    """Return the command that charges an attempt to the in-flight records [start, end).
 
-    All are out for the same time. Without `may_park` they come again. And at once, so that a crash
-    keeps the order; but for a killer that has had all its attempts and cannot be parked.
+    All of the records must have the same attempt number. They are retried without backoff, so that
+    a crash preserves their order. The exception is the last attempt with `may_dead_letter` set: the
+    records are then dead-lettered, or retried after the maximum backoff if dead letters are
+    disabled.
     """
     attempt = ledger.attempt_of(start)
     ranges = [start, end]
@@ -113,7 +116,7 @@ def count_attempt(
 
 
 def backoff_ms(attempt: int, judge: Judge) -> int:
-    """Wait after delivery `attempt` failed: doubled each time, +-20 %, never above the cap."""
+    """Return the delay after a failed attempt: exponential, with 20 % jitter, and capped."""
     settings = judge.settings
     doubled = settings.retry_backoff_ms << min(attempt - 1, _MAX_DOUBLINGS)
     capped = min(doubled, settings.retry_backoff_max_ms)
@@ -124,10 +127,12 @@ def backoff_ms(attempt: int, judge: Judge) -> int:
 def not_held(
     ledger: Ledger, member_id: str, acked: Sequence[int], failed: Sequence[Failure]
 ) -> tuple[int, int] | None:
-    """Mode `shared`: first records under a verdict that the member has no lease of.
+    """Return the first acknowledged range that a shared-mode member has not leased, or None.
 
-    Verdicts that would change nothing need none: a repeated request is answered as the first was.
-    Raises InvalidRequest: as `settle`.
+    Acknowledgements that would change nothing need no lease, so a retried request succeeds again.
+
+    Raises:
+        InvalidRequest: The ranges are malformed.
     """
     _checked_shape(acked, failed)
     for start, end in pairs(acked):
@@ -153,38 +158,38 @@ def _unleased(ledger: Ledger, member_id: str, start: int, end: int) -> tuple[int
 
 
 def _checked(ledger: Ledger, acked: Sequence[int], failed: Sequence[Failure]) -> list[Failure]:
-    """Failures in order. Raises InvalidRequest."""
+    """Validate a request against the ledger and return its failures sorted by offset."""
     if not ledger.has_begun:
         raise InvalidRequest(
-            "a verdict on a partition that the group has not begun",
-            hint="commit where it begins first (CommitOffsets with only_first)",
+            "cannot acknowledge records of a partition that has no committed offset",
+            hint="set the initial offset first (CommitOffsets with only_first)",
         )
     return _checked_shape(acked, failed)
 
 
 def _checked_shape(acked: Sequence[int], failed: Sequence[Failure]) -> list[Failure]:
-    """Failures in order. Raises InvalidRequest."""
+    """Validate the ranges, attempts and delays, and return the failures sorted by offset."""
     if len(acked) % 2 or any(low >= high for low, high in pairwise(acked)):
-        raise InvalidRequest("acknowledged ranges are empty, unsorted, or touch")
+        raise InvalidRequest("acknowledged ranges must be sorted, non-empty and non-adjacent")
     failed = sorted(failed, key=lambda failure: failure.start)
     if any(failure.start >= failure.end for failure in failed) or any(
         low.end > high.start for low, high in pairwise(failed)
     ):
-        raise InvalidRequest("failed ranges are empty or overlap")
+        raise InvalidRequest("failed ranges must be non-empty and must not overlap")
     if any(
         not (1 <= failure.attempt < MAX_ATTEMPT and failure.delay_ms >= GROUP_BACKOFF)
         or failure.delay_ms > MAX_DELAY_MS
         for failure in failed
     ):
         raise InvalidRequest(
-            f"a failure's attempt is not 1 to {MAX_ATTEMPT - 1}, or its delay_ms not "
-            f"{GROUP_BACKOFF} to {MAX_DELAY_MS}"
+            f"a failure's attempt must be 1 to {MAX_ATTEMPT - 1}, and its delay_ms must "
+            f"be {GROUP_BACKOFF} to {MAX_DELAY_MS}"
         )
     return failed
 
 
 def _new_acks(ledger: Ledger, acked: Sequence[int], high_watermark: int) -> list[int]:
-    """What of `acked` settles something. Settled parts within stay: they keep it in one piece."""
+    """Return the acked ranges that finish new records, without splitting at finished ones."""
     taken: list[int] = []
     for lowest, highest in pairs(acked):
         start, end = max(lowest, ledger.committed), min(highest, high_watermark)
@@ -198,7 +203,7 @@ def _new_acks(ledger: Ledger, acked: Sequence[int], high_watermark: int) -> list
 def _new_failures(
     ledger: Ledger, taken: list[int], failed: list[Failure], high_watermark: int
 ) -> list[tuple[Failure, list[int]]]:
-    """For each failure that counts the records it counts for, flat."""
+    """Return each effective failure with the flat ranges that it applies to."""
     if not failed:
         return []
     acked = RangeSet(taken)
@@ -217,7 +222,7 @@ def _new_failures(
 
 
 def _latest(ledger: Ledger, failure: Failure, start: int, end: int) -> Iterator[tuple[int, int]]:
-    """Parts of [start, end) whose latest delivery the failure is about (VD1)."""
+    """Yield the parts of [start, end) for which `failure` refers to the latest delivery."""
     for first, last in ledger.unsettled(start, end):
         at = first
         for begin, stop, waiting in ledger.retries.within(first, last):
@@ -233,9 +238,10 @@ def _latest(ledger: Ledger, failure: Failure, start: int, end: int) -> Iterator[
 def _within_limit(
     ledger: Ledger, taken: list[int], failures: list[tuple[Failure, list[int]]]
 ) -> tuple[list[int], list[tuple[Failure, list[int]]]]:
-    """What is taken at the limit: it moves the committed offset, joins ranges, or is the head.
+    """Return the acknowledgements that a full ledger still accepts.
 
-    The failure of the oldest record is taken too, or nothing would ever come after it.
+    These are acks that advance the committed offset or add no range, and a failure of the oldest
+    record, which could otherwise never be retried.
     """
     head = ledger.committed
     kept: list[int] = []
@@ -275,7 +281,7 @@ def _counted(
     *,
     delay_ms: int = GROUP_BACKOFF,
 ) -> AnyLedgerCommand:
-    """Delivery `attempt` failed: another one, or the dead letters after the last."""
+    """Return the command that retries a failed delivery, or dead-letters the last attempt."""
     is_last = attempt >= judge.settings.max_attempts
     if is_last and judge.settings.dead_letters:
         return _parking(ledger, ranges, attempt, reason, member_id, judge)

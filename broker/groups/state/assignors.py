@@ -1,42 +1,28 @@
-"""Who should own which partition: pure functions from subscriptions to a target.
+"""The `sticky` (KIP-54) and `roundrobin` partition assignors, as pure functions.
 
-Owns the two assignors, `sticky` and `roundrobin`. Must not know members beyond their ids and
-topics, epochs, nor how a target is reached (`broker.groups.reconciler`).
+Both assign every partition of a subscribed topic to one of its subscribers. The result does not
+depend on the iteration order of the arguments.
 
-Invariants:
-    ASG1 Every partition of a topic that somebody subscribes to is assigned, to a subscriber.
-    ASG2 Equal arguments give equal targets, whatever the order of mappings.
-    ASG3 `sticky`: members of equal subscriptions differ by at most one partition; the loads of all
-        are as level as the subscriptions allow.
-    ASG4 `sticky`: with equal subscriptions, or up to `MAX_EXACT_WORK`, no target that keeps ASG3
-        moves fewer partitions away from a `current` owner that subscribes to them.
+`sticky` balances the members as evenly as their subscriptions allow, and members with equal
+subscriptions differ by at most one partition. If all subscriptions are equal, or the group is
+within `MAX_EXACT_WORK`, no equally balanced assignment moves fewer partitions.
 
-Source: sticky assignment, Kafka KIP-54; round robin as in Kafka's RoundRobinAssignor.
+It groups members with equal subscriptions into *classes* and first decides how many partitions of
+each topic go to each class. That is a minimum-cost flow from topics to classes. The main cost is
+the sum of the squared member loads. A much smaller cost is charged for each partition that a class
+gives up. There are two solvers:
 
-How many partitions of each topic go to each class of members, so that loads are level.
+- `balance_exactly` starts from the current holdings and repeatedly moves partitions along the
+  cheapest path, until no path lowers the cost. No negative cycle exists between augmentations, so
+  the cheapest path is always found. It needs one search per moved partition. When each class has
+  one member, it minimizes movement.
+- `balance_quickly` moves single partitions from a topic's most loaded subscriber to its least
+  loaded one, then follows up to `MAX_CHAINS` longer paths. Within that limit it balances equally
+  well, but may move slightly more.
 
-Owns the arithmetic of counts: a class is a number of members with equal subscriptions. Must not
-know which member or which partition.
-
-Level loads are a flow of least cost from topics to classes: one more partition in a class costs
-more the higher its load. Little movement is a second cost, far below the first: one for each
-partition by which a count sinks under what the class holds.
-
-`exactly` starts from what classes hold and free partitions at any subscriber, which moves nothing,
-and sends partitions of loaded classes along the cheapest path through topics and classes, until no
-path saves cost. That is exact and takes a search for each partition. `nearly` moves by single steps
-from the most to the least loaded subscriber of a topic, then along paths where only a chain of
-steps levels loads: it is quick, as level, and moves little more.
-
-Invariants:
-    LV1 Counts of a topic add up to its partitions, and only subscribing classes have any.
-    LV2 No other counts have more level loads: sum of squares over all members, spread evenly
-        within each class. `nearly`: as far as `MAX_CHAINS` chains lead.
-    LV3 `exactly`, where each class is one member: no other counts as level move fewer partitions.
-    LV4 Between augmentations no cycle of negative cost exists, so each cheapest path is found.
-
-Source: successive shortest paths for convex costs (Ahuja, Magnanti, Orlin, "Network Flows", 14);
-least squares and the most level vector coincide (Frank, Murota, "Decreasing minimization").
+References: Ahuja, Magnanti and Orlin, "Network Flows", chapter 14 (successive shortest paths for
+convex costs); Frank and Murota, "Decreasing minimization" (least squares gives the most even
+loads).
 """
 
 import collections
@@ -47,14 +33,14 @@ from typing import NamedTuple
 import msgspec
 
 MAX_ROUNDS = 4
-"""Of single steps over all topics."""
+"""Maximum passes of single-partition moves over all topics."""
 
 MAX_CHAINS = 32
-"""A search each, which takes up to some milliseconds."""
+"""Maximum path searches in `balance_quickly`. Each takes up to a few milliseconds."""
 
 
 class Share(msgspec.Struct, frozen=True):
-    """A class: how many members, of which topics (sorted), and what they hold of each."""
+    """Members with the same subscription: their count, sorted topics and partitions per topic."""
 
     members: int
     topics: tuple[str, ...]
@@ -62,16 +48,16 @@ class Share(msgspec.Struct, frozen=True):
 
 
 Counts = dict[str, int]
-"""Partitions by topic."""
+"""Number of partitions, by topic."""
 
 Leveller = Callable[[Sequence[Share], Mapping[str, int]], list[Counts]]
-"""`exactly` or `nearly`."""
+"""The signature of `balance_exactly` and `balance_quickly`."""
 
 
 def exactly(shares: Sequence[Share], partitions: Mapping[str, int]) -> list[Counts]:
-    """Counts of each class: most level, then least moved.
+    """Return each class's partition counts, with the most even loads and the fewest moves.
 
-    `partitions[topic]` is at least what is held of it, and some class subscribes to it.
+    Each topic in `partitions` must have a subscriber, and at least as many partitions as are held.
     """
     flow = _Flow(shares, partitions, counts_moves=True)
     for name in sorted(partitions):
@@ -82,7 +68,7 @@ def exactly(shares: Sequence[Share], partitions: Mapping[str, int]) -> list[Coun
 
 
 def nearly(shares: Sequence[Share], partitions: Mapping[str, int]) -> list[Counts]:
-    """The same, with little movement instead of the least."""
+    """Return each class's partition counts, with even loads and few, but not minimal, moves."""
     if len(shares) == 1:
         return [{name: partitions[name] for name in shares[0].topics}]
     flow = _Flow(shares, partitions, counts_moves=False)
@@ -103,7 +89,7 @@ def nearly(shares: Sequence[Share], partitions: Mapping[str, int]) -> list[Count
 
 
 def _level_topic(flow: "_Flow", name: str) -> int:
-    """Move partitions of one topic while that levels loads. How many."""
+    """Move partitions of one topic while that evens out loads. Return the number moved."""
     takers = [(flow.level(number, 1), number) for number in flow.wanting[name]]
     givers = [
         (-flow.level(number), number) for number in flow.wanting[name] if flow.counts[number][name]
@@ -122,7 +108,7 @@ def _level_topic(flow: "_Flow", name: str) -> int:
 
 
 class _Flow:
-    """Counts, loads, and the residual graph that they imply."""
+    """The partition counts and loads of all member classes, which define the residual graph."""
 
     def __init__(
         self, shares: Sequence[Share], partitions: Mapping[str, int], *, counts_moves: bool
@@ -139,18 +125,18 @@ class _Flow:
             for name in share.topics:
                 self.wanting[name].append(number)
         self.unit = 4 * (len(shares) + len(partitions) + 1)
-        """Cost of one step of load: more than the moves of any path."""
+        """Cost of one unit of load, chosen to exceed the movement cost of any path."""
 
     def free(self, name: str) -> int:
-        """Partitions of a topic that no class holds."""
+        """Return the number of a topic's partitions that no class holds."""
         return self.partitions[name] - sum(share.held.get(name, 0) for share in self.shares)
 
     def level(self, number: int, more: int = 0) -> int:
-        """Load of the fullest member of a class, once it has `more`."""
+        """Return the load, minus one, of a class's busiest member with `more` partitions added."""
         return (self.loads[number] + more - 1) // self._size(number)
 
     def move(self, giver: int, name: str, taker: int, amount: int = 1) -> None:
-        """Change two counts of a topic; a free partition has no giver (-1)."""
+        """Move partitions of a topic between classes. `giver` is -1 for unassigned partitions."""
         if giver >= 0:
             self.counts[giver][name] -= amount
             self.loads[giver] -= amount
@@ -158,7 +144,7 @@ class _Flow:
         self.loads[taker] += amount
 
     def push_loaded(self) -> bool:
-        """Take some from a loaded class to a less loaded one, or save moves. False: at the best."""
+        """Move partitions along the cheapest path. Return False if no path lowers the cost."""
         search = _Search(self)
         for number, load in enumerate(self.loads):
             if load:
@@ -198,7 +184,7 @@ class _Flow:
 
 
 class _Search:
-    """Cheapest ways from the starts to every class (Bellman-Ford with a queue)."""
+    """Finds the cheapest path to every class, using Bellman-Ford with a queue."""
 
     def __init__(self, flow: _Flow) -> None:
         self.flow = flow
@@ -209,21 +195,21 @@ class _Search:
         self._queue: collections.deque[int | str] = collections.deque()
 
     def reach_class(self, number: int, cost: int, source: str) -> None:
-        """A class is reached from a topic, or is a start (empty)."""
+        """Relax the edge from topic `source` to a class. An empty `source` marks a start node."""
         if number not in self.classes or cost < self.classes[number]:
             self.classes[number] = cost
             self._into_class[number] = source
             self._queue.append(number)
 
     def reach_topic(self, name: str, cost: int, source: int) -> None:
-        """A topic is reached from a class."""
+        """Relax the edge from class `source` to a topic."""
         if name not in self.topics or cost < self.topics[name]:
             self.topics[name] = cost
             self._into_topic[name] = source
             self._queue.append(name)
 
     def run(self) -> None:
-        """Follow every arc until no way gets cheaper."""
+        """Relax edges until no path gets cheaper."""
         flow = self.flow
         move = 1 if flow.counts_moves else 0
         while self._queue:
@@ -241,7 +227,7 @@ class _Search:
                         self.reach_topic(name, cost + move * (count <= held.get(name, 0)), node)
 
     def path_to(self, end: int) -> list[tuple[int, str, int]]:
-        """Steps (giver, topic, taker) from a start to the class `end`."""
+        """Return the (giver, topic, taker) steps of the cheapest path to class `end`."""
         path: list[tuple[int, str, int]] = []
         taker = end
         while name := self._into_class[taker]:
@@ -253,37 +239,41 @@ class _Search:
 
 
 MAX_EXACT_WORK = 4_096
-"""Members times partitions, up to which members of unequal subscriptions are levelled one by one,
-which is exact (ASG4) and takes up to some 10 ms."""
+"""Largest members x partitions for which unequal subscriptions are balanced exactly, which takes up
+to about 10 ms.
+"""
 
 PartitionKey = tuple[bytes, int]
-"""Topic uuid and number of a partition."""
+"""A partition, as (topic UUID, partition number)."""
 
 Target = dict[PartitionKey, str]
-"""Member id by partition."""
+"""A target assignment, mapping each partition to a member id."""
 
 
 class TopicShape(NamedTuple):
-    """What a topic is at present."""
+    """A topic's UUID and current partition count."""
 
     topic_uuid: bytes
     partitions: int
 
 
 Subscriptions = Mapping[str, tuple[str, ...]]
-"""Topic names by member id."""
+"""Subscribed topic names, by member id."""
 
 Topics = Mapping[str, TopicShape]
-"""By name. A topic that is not in it does not exist."""
+"""All existing topics, by name."""
 
 Assignor = Callable[[Subscriptions, Topics, Mapping[PartitionKey, str]], Target]
-"""(subscriptions, topics, current owners) -> target. Owners may be out or unsubscribed."""
+"""Computes a target from subscriptions, topics and current owners.
+
+A current owner may have left or unsubscribed.
+"""
 
 
 def roundrobin(
     subscriptions: Subscriptions, topics: Topics, _current: Mapping[PartitionKey, str]
 ) -> Target:
-    """Partitions in order to members in turn, passing over those that do not subscribe."""
+    """Assign partitions to members in rotation, skipping members that do not subscribe."""
     members = sorted(subscriptions)
     wants = {member_id: set(names) for member_id, names in subscriptions.items()}
     target: Target = {}
@@ -300,7 +290,7 @@ def roundrobin(
 def sticky(
     subscriptions: Subscriptions, topics: Topics, current: Mapping[PartitionKey, str]
 ) -> Target:
-    """Level loads; of all ways there, one that moves little."""
+    """Balance the members' loads while moving few partitions from their current owners."""
     names = _wanted_topics(subscriptions, topics)
     partitions = {name: topics[name].partitions for name in names}
     classes = _classes(subscriptions, names)
@@ -335,7 +325,7 @@ def sticky(
 
 
 class _Class:
-    """Members of equal subscriptions, and which partitions are theirs so far."""
+    """Members with the same subscription, and the partitions assigned to them so far."""
 
     def __init__(self, topics: tuple[str, ...], members: list[str]) -> None:
         self.topics = topics
@@ -344,12 +334,12 @@ class _Class:
         self._quotas: dict[str, int] = {}
 
     def share(self) -> Share:
-        """As counts."""
+        """Return the class's member count, topics and partition counts."""
         held = collections.Counter(name for owned in self.owned.values() for name, _key in owned)
         return Share(len(self.owned), self.topics, held)
 
     def give_up(self, wanted: Counts, pool: dict[str, list[PartitionKey]]) -> None:
-        """Put into the pool what exceeds a member's quota, or the class's count of a topic."""
+        """Move partitions to `pool` if they exceed a member's quota or the class's topic count."""
         held = self.share().held
         spare = {name: max(0, held[name] - wanted[name]) for name in self.topics}
         least, more = divmod(sum(wanted.values()), len(self.owned))
@@ -375,7 +365,7 @@ class _Class:
         *,
         only_spare: bool,
     ) -> int:
-        """Take up to `most` from a member, evenly of its topics. The number taken."""
+        """Remove up to `most` partitions from a member, evenly by topic. Return how many."""
         if most <= 0:
             return 0
         dropped = 0
@@ -391,7 +381,7 @@ class _Class:
         return dropped
 
     def take(self, wanted: Counts, pool: dict[str, list[PartitionKey]]) -> None:
-        """Fill the members up to their quotas, in turn, with what the class wants of each topic."""
+        """Deal partitions from `pool` to the members until the class has its `wanted` counts."""
         held = self.share().held
         hungry = collections.deque(
             member_id
@@ -407,7 +397,7 @@ class _Class:
 
 
 def _classes(subscriptions: Subscriptions, names: list[str]) -> list[_Class]:
-    """Members grouped by what they subscribe to."""
+    """Group the members by subscription."""
     existing = set(names)
     grouped: dict[tuple[str, ...], list[str]] = {}
     for member_id in sorted(subscriptions):
@@ -418,12 +408,12 @@ def _classes(subscriptions: Subscriptions, names: list[str]) -> list[_Class]:
 
 
 def _alone(classes: list[_Class]) -> list[_Class]:
-    """Each member a class."""
+    """Split the classes so that each has a single member."""
     return [_Class(row.topics, [member_id]) for row in classes for member_id in row.owned]
 
 
 def _interleaved(owned: list[tuple[str, PartitionKey]]) -> list[tuple[str, PartitionKey]]:
-    """First the first of every topic, then the second of every topic, and so on."""
+    """Order partitions so that topics alternate: each topic's first, then each one's second."""
     seen: collections.Counter[str] = collections.Counter()
     ranked = []
     for name, key in sorted(owned):
@@ -433,7 +423,7 @@ def _interleaved(owned: list[tuple[str, PartitionKey]]) -> list[tuple[str, Parti
 
 
 def _wanted_topics(subscriptions: Subscriptions, topics: Topics) -> list[str]:
-    """Existing topics that somebody subscribes to, sorted."""
+    """Return the sorted names of the existing topics that have a subscriber."""
     return sorted({name for names in subscriptions.values() for name in names if name in topics})
 
 

@@ -1,17 +1,11 @@
-"""Commands: every change of a group, as it stands in the log of its `__groups` partition.
+"""The commands that change group state, and their encoding in the `__groups` log.
 
-Owns their fields and bytes. Must not know what a command does: whoever keeps the state it
-changes applies it.
+A record value is a format byte followed by a MessagePack array of commands. Each command is an
+array that starts with its tag: 1-19 for membership, 20-59 for ledgers, 60 and up for the group
+itself. Never reuse a tag, and add new fields only at the end, with defaults.
 
-The value of a record is a format byte and a MessagePack array of commands, each an array that
-begins with its tag: 1-19 membership, 20-59 ledger, 60 and up the group itself. Tags are never
-reused; new fields go to the end, with defaults.
-
-Invariants:
-    GC1 What is encoded here decodes to equal commands, in their order.
-    GC2 Anything else raises `UnreadableCommands`, and nothing else.
-    GC3 A command names everything that was decided: applying it needs no clock, no randomness
-        and no view of topics.
+A command contains the complete result of a decision, so applying it needs no clock, randomness or
+topic metadata. Decoding invalid bytes raises only `UnreadableCommands`.
 """
 
 from collections.abc import Sequence
@@ -27,58 +21,59 @@ FORMAT = 1
 
 
 class UnreadableCommands(Exception):
-    """A record value is not commands of a format known here."""
+    """A record value does not contain commands in a format that this version supports."""
 
 
 # -- Membership (`broker.groups.state.membership`) -----------------------------------------------
 
 LEFT, SESSION_ENDED, REVOCATION_OVERDUE, FAILED = range(4)
-"""Why a member is gone: it said so; no heartbeat came; it kept what it was to give back; a record
-was too much for it, and it cannot say which."""
+"""Reasons for `MemberLeft`: the member left cleanly, its session expired, it kept a revoked
+partition too long, or it failed and could not identify the record responsible.
+"""
 
 
 class Partitions(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """Partitions of one topic."""
+    """A set of partitions of one topic."""
 
     topic_uuid: bytes
     numbers: tuple[int, ...]
-    """Ascending."""
+    """Partition numbers in ascending order."""
 
 
 class MemberJoined(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=1):
-    """A member is in, with epoch 1 and without partitions."""
+    """Adds a member with epoch 1 and no partitions."""
 
     member_id: str
     client_id: str
     topics: tuple[str, ...]
-    """Subscription, sorted."""
+    """The subscribed topics, sorted."""
 
 
 class MemberSubscribed(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=2):
-    """A member wants other topics. What it owns it gives back by and by."""
+    """Changes a member's subscription. Its partitions are released separately."""
 
     member_id: str
     topics: tuple[str, ...]
 
 
 class MemberLeft(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=3):
-    """A member is out; all it owned is free."""
+    """Removes a member and frees its partitions."""
 
     member_id: str
     reason: int
 
 
 class PartitionsGranted(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=4):
-    """A member owns free partitions from now on. In mode `shared` only its epoch grows."""
+    """Grants unowned partitions to a member and raises its epoch."""
 
     member_id: str
     epoch: int
-    """The member's epoch from now on, and that of the grants."""
+    """The member's new epoch, which is also the epoch of these grants."""
     topics: tuple[Partitions, ...]
 
 
 class PartitionsReleased(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=5):
-    """A member owns these no longer: it gave them back, or their topic is gone."""
+    """Frees partitions that their owner released or whose topic was deleted."""
 
     member_id: str
     topics: tuple[Partitions, ...]
@@ -92,11 +87,13 @@ MembershipCommand = (
 
 
 class LedgerCommand(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """Base of those that change the ledger of one partition.
+    """Base class of the commands that change one partition's ledger.
 
-    Ranges are flat lists as on the wire. Times are wall-clock milliseconds of the coordinator.
-    `log_epoch` is the ledger's from then on (`broker.groups.truncation`). All commands that settle
-    have it, so that it is not known any more once a broker that knows none has settled anything.
+    Ranges are flat lists, as on the wire. Times are the coordinator's wall-clock milliseconds.
+
+    `log_epoch` sets the ledger's leader epoch (see `broker.groups.truncation`). The commands that
+    store acks and commits all carry it, so the epoch becomes unknown as soon as an older broker,
+    which omits the field, has written one.
     """
 
     topic_uuid: bytes
@@ -104,7 +101,7 @@ class LedgerCommand(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class Begun(LedgerCommand, frozen=True, gc=False, array_like=True, tag=20):
-    """The first committed offset; passed over where there is one."""
+    """Sets the initial committed offset. Ignored if the partition already has one."""
 
     offset: int
     leader_epoch: int
@@ -112,51 +109,54 @@ class Begun(LedgerCommand, frozen=True, gc=False, array_like=True, tag=20):
 
 
 class OffsetCommitted(LedgerCommand, frozen=True, gc=False, array_like=True, tag=21):
-    """Everything below `offset` is settled, nothing from it on; copies under way go on."""
+    """Sets the committed offset and clears the state above it, except pending dead letters."""
 
     offset: int
     leader_epoch: int
     metadata: str
     keeps: bool = False
-    """Whether what is known from `offset` on stays instead."""
+    """If True, the state at and above `offset` is kept."""
     log_epoch: int = NO_EPOCH
     cut: int | None = None
-    """The log has lost its records from there on: what is known below stays, and nothing else.
-    A broker that does not know this field forgets more, which comes twice then."""
+    """The offset at which the log was truncated.
+
+    Only the state below it is kept. An older broker that ignores this field discards more, which
+    causes duplicate deliveries.
+    """
 
 
 class Settled(LedgerCommand, frozen=True, gc=False, array_like=True, tag=22):
-    """Records that are done with."""
+    """Marks records as finished."""
 
     ranges: list[int]
     rejected: int = 0
-    """How many of them were rejected without a dead-letter topic."""
+    """Number of these records that were rejected while dead letters were disabled."""
     log_epoch: int = NO_EPOCH
 
 
 class Retried(LedgerCommand, frozen=True, gc=False, array_like=True, tag=23):
-    """Records that are to be delivered again, not before a time."""
+    """Schedules records for redelivery at or after `not_before_ms`."""
 
     ranges: list[int]
     attempt: int
-    """Number of the next delivery."""
+    """Attempt number of the next delivery."""
     not_before_ms: int
     reason: str
 
 
 class ParkingStarted(LedgerCommand, frozen=True, gc=False, array_like=True, tag=24):
-    """Records that go to the dead-letter topic; unsettled until `Parked`."""
+    """Queues records for the dead-letter topic. They are unfinished until `Parked`."""
 
     ranges: list[int]
     attempts: int
-    """Deliveries made."""
+    """Number of deliveries made."""
     reason: str
     member_id: str
     started_ms: int
 
 
 class CopyNumbered(LedgerCommand, frozen=True, gc=False, array_like=True, tag=25):
-    """The copy of a parking record has these numbers, however often it is sent."""
+    """Fixes the producer id, epoch and sequence that every retry of a dead-letter copy uses."""
 
     offset: int
     producer_id: int
@@ -165,43 +165,45 @@ class CopyNumbered(LedgerCommand, frozen=True, gc=False, array_like=True, tag=25
 
 
 class Parked(LedgerCommand, frozen=True, gc=False, array_like=True, tag=26):
-    """The copy is stored: the record is settled."""
+    """Finishes a record whose dead-letter copy has been stored."""
 
     offset: int
 
 
 class Gone(LedgerCommand, frozen=True, gc=False, array_like=True, tag=27):
-    """Retention took everything below `log_start`: what was unsettled there is lost."""
+    """Skips records that retention deleted below `log_start`. Unfinished ones count as lost."""
 
     log_start: int
 
 
 class Leased(LedgerCommand, frozen=True, gc=False, array_like=True, tag=28):
-    """A member holds records [start, end) until they are settled or it lets go."""
+    """Leases records [start, end) to a member until it acknowledges or releases them."""
 
     start: int
     end: int
     member_id: str
     attempt: int
-    """Number of this delivery."""
+    """Attempt number of this delivery."""
     is_alone: bool
-    """The member holds nothing else of the group: if it is lost, this was the cause."""
+    """True for an isolation batch: the member holds no other records, so these caused any crash."""
 
 
 class LetGo(LedgerCommand, frozen=True, gc=False, array_like=True, tag=29):
-    """A member holds nothing of the partition any more."""
+    """Ends all of a member's leases in the partition."""
 
     member_id: str
     careful_until: int
-    """Records below may have been in the hands of a lost member: from now on alone. 0: none."""
+    """Records below this offset become suspected poison records, to be delivered in isolation. 0 if
+    the member did not crash.
+    """
 
 
 class CareEnded(LedgerCommand, frozen=True, gc=False, array_like=True, tag=31):
-    """Nothing is handed out alone any more: a member cannot get on with that."""
+    """Abandons poison-record isolation, because a member cannot make progress under it."""
 
 
 class LedgerRestored(LedgerCommand, frozen=True, gc=False, array_like=True, tag=30):
-    """The numbers of a ledger in a snapshot; commands behind it bring its ranges."""
+    """Restores a ledger's scalar fields from a snapshot. Later commands restore its ranges."""
 
     committed: int
     leader_epoch: int
@@ -233,42 +235,42 @@ AnyLedgerCommand = (
 
 
 class GroupMade(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=60):
-    """A group begins, without members."""
+    """Creates an empty group."""
 
     settings: Settings
 
 
 class GroupAltered(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=61):
-    """Settings from now on."""
+    """Replaces the group's settings."""
 
     settings: Settings
 
 
 class GroupEmptied(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=62):
-    """The last member left. Until somebody joins the group's offsets may expire."""
+    """Records when the last member left, which starts the offset retention period."""
 
     at_ms: int
 
 
 class GroupDeleted(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=63):
-    """The group is forgotten, its ledgers with it."""
+    """Deletes the group and its ledgers."""
 
 
 class TopicNamed(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=64):
-    """What the topic of ledgers to come is called."""
+    """Records the name of a topic UUID that ledger commands refer to."""
 
     topic_uuid: bytes
     name: str
 
 
 class TopicForgotten(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=65):
-    """The topic was deleted, and its ledgers are of no more use."""
+    """Removes the ledgers of a deleted topic."""
 
     topic_uuid: bytes
 
 
 class TopicMet(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=66):
-    """What there was when the group first began with a topic of this name. Outlives the topic."""
+    """Records a topic's UUID and size when the group first read it. Kept after its deletion."""
 
     name: str
     topic_uuid: bytes
@@ -279,7 +281,7 @@ GroupCommand = (
     GroupMade | GroupAltered | GroupEmptied | GroupDeleted | TopicNamed | TopicForgotten | TopicMet
 )
 
-# -- All of them ---------------------------------------------------------------------------
+# -- Encoding ------------------------------------------------------------------------------
 
 Command = MembershipCommand | AnyLedgerCommand | GroupCommand
 
@@ -288,16 +290,18 @@ _DECODER = msgspec.msgpack.Decoder(list[Command])
 
 
 def encode_commands(commands: Sequence[Command]) -> bytes:
-    """The value of a record."""
+    """Encode commands as a record value."""
     return bytes((FORMAT,)) + _ENCODER.encode(commands)
 
 
 def decode_commands(value: Buffer) -> list[Command]:
-    """The commands of a record value. Raises UnreadableCommands."""
+    """Decode a record value into commands. Raises UnreadableCommands."""
     if not value or value[0] != FORMAT:
         found = f"format {value[0]}" if value else "no format"
-        raise UnreadableCommands(f"commands of {found}; this broker reads format {FORMAT}")
+        raise UnreadableCommands(
+            f"the commands have {found}, but this broker supports only format {FORMAT}"
+        )
     try:
         return _DECODER.decode(memoryview(value)[1:])
     except (msgspec.DecodeError, UnicodeDecodeError, InvalidGroup) as error:
-        raise UnreadableCommands(f"commands that cannot be read: {error}") from error
+        raise UnreadableCommands(f"cannot decode commands: {error}") from error

@@ -1,12 +1,8 @@
-"""Groups as a state machine: what their commands make of them.
+"""The replicated state machine: one group, and all groups of a `__groups` partition.
 
-Owns one group (settings, members, ledgers) and all groups of a partition of `__groups`. Must not
-know who decides, clocks, or the log; a replay and a coordinator change it through `apply` alone.
-
-Invariants:
-    GP1 The same commands in the same order give the same state; `images` gives commands that make
-        an equal one.
-    GP2 A command for a group that is not there makes nothing: only `GroupMade` does.
+Both the replay and the live coordinator change the state only through `apply`, so the same commands
+in the same order always give the same state. Commands for an unknown group are ignored, except for
+`GroupMade`.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -34,12 +30,15 @@ from ringlog.broker.groups.state.settings import Settings
 
 _PART_BYTES = 256 * 1024
 _COMMAND_BYTES = 400
-"""What most commands stay below; each bound of a range or partition takes up to 10 bytes more."""
+"""Upper estimate of a typical encoded command.
+
+Each range bound or partition number adds up to `_BOUND_BYTES`.
+"""
 _BOUND_BYTES = 10
 
 
 class Group:
-    """One group. Attributes are for reading; only `apply` changes them."""
+    """A group's settings, members and ledgers. Only `apply` may modify the attributes."""
 
     __slots__ = ("empty_since_ms", "ledgers", "membership", "met", "settings", "topics")
 
@@ -48,26 +47,27 @@ class Group:
         self.membership = Membership()
         self.ledgers: dict[PartitionKey, Ledger] = {}
         self.topics: dict[bytes, str] = {}
-        """Names of the ledgers' topics, by UUID."""
+        """Names of the topics that have ledgers, by UUID."""
         self.met: dict[str, TopicMet] = {}
-        """By name."""
+        """Each topic's UUID and partition count when the group first read it, by name."""
         self.empty_since_ms: int | None = None
-        """When the last member left, wall clock; None: there are members, or never were."""
+        """Wall-clock time at which the last member left. None if it has members or never had any.
+        """
 
     def ledger(self, key: PartitionKey) -> Ledger:
-        """The ledger of a partition; one that is not there yet is empty, and not kept."""
+        """Return a partition's ledger, or a temporary empty one if it has none."""
         return self.ledgers.get(key) or Ledger(*key)
 
     def topic_names(self) -> set[str]:
-        """Those of the ledgers, and those that members want and may have no offset in yet."""
+        """Return the topics that the group has offsets in or that a member subscribes to."""
         return self.membership.subscribed().union(self.topics.values())
 
     def name_of(self, key: PartitionKey) -> str:
-        """What people call a partition."""
+        """Return a partition's display name, such as `orders-0`."""
         return f"{self.topics.get(key[0], key[0].hex())}-{key[1]}"
 
     def meet(self, name: str, shape: TopicShape) -> list[Command]:
-        """What is to be logged before an offset of a topic is."""
+        """Return the commands that must be logged before the first offset in a topic."""
         commands: list[Command] = []
         if name not in self.met:
             commands.append(TopicMet(name, shape.topic_uuid, shape.partitions))
@@ -76,18 +76,18 @@ class Group:
         return commands
 
     def came_later(self, name: str, key: PartitionKey) -> bool:
-        """Whether a partition was added, or its topic made again, since the group began there."""
+        """Return True if the partition was created after the group first read this topic name."""
         met = self.met.get(name)
         return met is not None and (key[0] != met.topic_uuid or key[1] >= met.partitions)
 
     def left_of(self, is_deleted: Callable[[bytes], bool]) -> list[bytes]:
-        """Topics that were deleted and that no member holds any more."""
+        """Return the UUIDs of deleted topics in which no member still owns a partition."""
         known = {*self.topics, *(key[0] for key in self.ledgers)}
         held = {key[0] for key in self.membership.owners}
         return sorted(one for one in known - held if is_deleted(one))
 
     def apply(self, command: Command) -> None:
-        """Change what the command says."""
+        """Apply a command to the group."""
         match command:
             case LedgerCommand():
                 self._apply_to_ledger(command)
@@ -104,7 +104,7 @@ class Group:
                 for key in [key for key in self.ledgers if key[0] == topic_uuid]:
                     del self.ledgers[key]
             case GroupDeleted():
-                raise AssertionError("GroupDeleted is for all groups, not for one")
+                raise AssertionError("GroupDeleted must be applied to Groups, not to a Group")
             case _:
                 self._apply_to_members(command)
 
@@ -121,7 +121,7 @@ class Group:
         self.membership.apply(command)
 
     def image(self) -> Iterator[Command]:
-        """Commands that make an equal group."""
+        """Yield the commands that rebuild this group."""
         yield GroupMade(self.settings)
         if self.empty_since_ms is not None:
             yield GroupEmptied(self.empty_since_ms)
@@ -134,25 +134,24 @@ class Group:
 
 
 class Groups:
-    """All groups of one partition of `__groups` (`broker.groups.loader.GroupState`)."""
+    """All groups of one `__groups` partition. Implements `broker.groups.loader.GroupState`."""
 
     def __init__(self) -> None:
         self._groups: dict[str, Group] = {}
 
     def __len__(self) -> int:
-        """Number of groups."""
         return len(self._groups)
 
     def __iter__(self) -> Iterator[str]:
-        """Their ids, sorted."""
+        """Iterate over the group ids in sorted order."""
         return iter(sorted(self._groups))
 
     def get(self, group_id: str) -> Group | None:
-        """The group, if there is one."""
+        """Return the group, or None if it does not exist."""
         return self._groups.get(group_id)
 
     def apply(self, group_id: str, command: Command) -> None:
-        """Change what the command says."""
+        """Apply a command to the group with this id."""
         group = self._groups.get(group_id)
         if isinstance(command, GroupDeleted):
             self._groups.pop(group_id, None)
@@ -162,7 +161,7 @@ class Groups:
             self._groups[group_id] = Group(command.settings)
 
     def images(self) -> Iterator[tuple[str, Sequence[Command]]]:
-        """Commands that make all of it from nothing, by group, in parts below 1 MiB."""
+        """Yield (group id, commands) pairs, each below 1 MiB, that rebuild all groups."""
         for group_id in self:
             part: list[Command] = []
             size_bytes = 0
@@ -177,12 +176,12 @@ class Groups:
                 yield group_id, part
 
     def clear(self) -> None:
-        """Have no groups."""
+        """Remove all groups."""
         self._groups.clear()
 
 
 def _numbers_in(command: Command) -> int:
-    """Bounds and partitions that a command lists: what makes it large."""
+    """Return how many range bounds or partition numbers a command has, to estimate its size."""
     match command:
         case Settled():
             return len(command.ranges)

@@ -1,24 +1,23 @@
-"""Which records a member is given: leases of mode `shared`, and lots that are handed out alone.
+"""Chooses the records of one partition to lease: in shared mode, or as an isolation batch.
 
-Owns the choice. Must not know what a member holds in other partitions, but for being told whether
-it holds anything (`is_idle`).
+A record is *fresh* if it is not finished, being retried or being dead-lettered. Only unleased fresh
+records and due retries are leased.
 
-Below `careful_until` a record killed its consumer, and it is not known which. So a lot from there,
-a few records that are out for the first time or one that comes again, is given to a member that
-holds nothing else of the group, which gets nothing more until it is settled; while one is to be
-had, other members get nothing of the partition either; and while no lot is out, nothing of any
-other, so that one of them becomes idle (`broker.groups.lease_handler`).
+Records below `careful_until` are *suspects*: one of them may have crashed a consumer. They are
+leased in isolation batches of either several fresh records or a single retry. A batch goes to a
+member that holds no other records, and that member gets nothing more until it acknowledges the
+batch. While a batch is available, busy members get nothing from the partition, and
+`broker.groups.lease_handler` also withholds other partitions until one member is idle and takes it.
+A record in `Ledger.harmless` is no longer isolated.
 
-Invariants:
-    LE1 No record that is settled, parking, leased or not yet due is given out.
-    LE2 Below `careful_until` leases are alone, and a record that comes again is a lot of its own;
-        but not for ever: not one that is `Ledger.harmless`.
-    LE3 With `retry_order` `block` or `key` nothing fresh is given while a record is retrying.
-        (Keys are not known here; in the other modes the client keeps `key`.) One that was only
-        given back holds up nothing: members that are slow give back all the time.
-    LE4 Records that keep failing starve nobody: beyond `USUAL_ATTEMPTS` they go out in sweeps, and
-        for each a fresh record gets its turn. Before that retries are simply first: those soon end,
-        and fresh records that fail too would only lengthen their wait.
+With `retry_order` set to `block` or `key`, no fresh records are leased while a failed record awaits
+its retry. The coordinator does not know keys, so it treats `key` like `block`; in the other group
+modes the client enforces `key`. Records that were returned unprocessed block nothing, because slow
+members return records all the time.
+
+Retries normally come first: they soon end, and fresh records that also fail would only delay them.
+Beyond `USUAL_ATTEMPTS`, retries are leased in sweeps over the due offsets and each one earns a
+fresh record a turn, so that records that keep failing cannot starve the rest.
 """
 
 from ringlog.broker.groups.state.commands import AnyLedgerCommand, CareEnded, Leased, LetGo
@@ -42,8 +41,8 @@ def acquire(
 ) -> list[Leased]:
     """Choose up to `max_records` records below `high_watermark`: due retries, then fresh ones.
 
-    `is_idle`: the member holds nothing of the group (see `held_alone` for the other side).
-    `now_ms` is the wall clock. `most_alone`: records of a lot, in the place of `max_records`.
+    `is_idle` is True if the member holds no records in any partition. `now_ms` is wall-clock time.
+    For an isolation batch, `max_isolated` replaces `max_records` as the limit.
     """
     if not ledger.has_begun or max_records < 1:
         return []
@@ -62,12 +61,12 @@ def acquire(
         room = max_unsettled - ledger.unsettled_ranges - len(ledger.leases) - leases
         return _lease_fresh(ledger, member_id, most, high_watermark, room)
 
-    left = 0  # room behind the last retry of a sweep
+    left = 0  # quota left over after the last retry of a sweep
     if ledger.fresh_owed and (found := fresh(min(ledger.fresh_owed, max_records), 0)):
         if found[0].start < ledger.careful_until:
             found = lot(found[0].start)
     elif careful is not None:
-        # A lot costs far more than its one record: a whole lease is owed for it.
+        # An isolation batch is expensive, so fresh records are owed a whole lease in return.
         is_stubborn = ledger.attempt_of(careful) > USUAL_ATTEMPTS
         found, ledger.fresh_owed = lot(careful), max_records if is_stubborn else 0
     else:
@@ -81,10 +80,10 @@ def acquire(
 
 
 def to_give(ledger: Ledger, high_watermark: int, now_ms: int, most: int) -> tuple[int, int]:
-    """How many retries are due, counted up to `most`, and how many records may be fresh.
+    """Return the number of due retries (counted up to `most`) and an estimate of fresh records.
 
-    One that was only given back is as good as fresh. None of either while `high_watermark` is
-    negative: not known.
+    Records that were returned unprocessed count as fresh. Both numbers are 0 if `high_watermark` is
+    negative, meaning unknown.
     """
     if not ledger.has_begun or high_watermark < 0:
         return 0, 0
@@ -100,7 +99,7 @@ def to_give(ledger: Ledger, high_watermark: int, now_ms: int, most: int) -> tupl
 
 
 def _lease_due(ledger: Ledger, member_id: str, most: int, now_ms: int) -> tuple[list[Leased], int]:
-    """Retries up to the next that is a lot; and the room behind them, if they end the sweep."""
+    """Lease due retries up to the next suspect. Also return the quota left if the sweep ends."""
     found: list[Leased] = []
     for start, end in ledger.due.by(now_ms):
         stop = min(end, start + most, _next_suspect(ledger, start, end))
@@ -113,7 +112,7 @@ def _lease_due(ledger: Ledger, member_id: str, most: int, now_ms: int) -> tuple[
 
 
 def _next_suspect(ledger: Ledger, start: int, otherwise: int) -> int:
-    """First record from `start` on that is careful, and not known to be harmless."""
+    """Return the first offset from `start` that still needs isolation, or `otherwise`."""
     first = ledger.harmless.first_gap(start)
     return first if first < ledger.careful_until else otherwise
 
@@ -132,7 +131,7 @@ def _lease_fresh(
 
 
 def _count_turn(ledger: Ledger, found: list[Leased]) -> None:
-    """LE4."""
+    """Update the sweep position and the number of fresh records owed after a lease."""
     for each in found:
         if each.attempt > USUAL_ATTEMPTS:
             ledger.due.sweep_past(each.start, each.end)
@@ -144,12 +143,12 @@ def _count_turn(ledger: Ledger, found: list[Leased]) -> None:
 def hold_alone(
     ledger: Ledger, member_id: str, offset: int, *, high_watermark: int, most: int = 1
 ) -> list[AnyLedgerCommand]:
-    """Other modes: the owner is about to hand out the lot that begins at `offset`, nothing else.
+    """Return the commands that record an owner's isolation batch starting at `offset`.
 
-    A lot has up to `most` records, with others in between; `held_alone` tells it.
-
-    Ends every other lease: there is one owner. No commands: the record is settled, parking or at
-    or above `high_watermark`, or it was said already.
+    This is for ordered and exclusive mode. The batch has up to `most` records, which need not be
+    contiguous. All other leases end, since the partition has only one owner. The result is empty if
+    the batch is already recorded, or if the record is finished, being dead-lettered or not below
+    `high_watermark`.
     """
     lease = ledger.leases.get(offset)
     is_said = lease is not None and lease.is_alone and lease.member_id == member_id
@@ -164,15 +163,15 @@ def hold_alone(
     while True:
         end = _lot_end(ledger, start, high_watermark, most)
         commands.append(_lease(ledger, start, end, member_id, is_alone=True))
-        # It goes on behind what has had its turn: of those that waited for their key, no two may
-        # be neighbours.
+        # Continue past records that were already processed. Records that waited for their key may
+        # be scattered, with no two of them adjacent.
         most, start = most - (end - start), _first_fresh(ledger, end)
         if others or offset in ledger.retries or not most or start >= until:
             return commands
 
 
 def end_care(ledger: Ledger, member_id: str, *, is_shared: bool) -> list[AnyLedgerCommand]:
-    """A member does not settle before it has more: it gets that, and its lot is one no longer."""
+    """Return the commands that abandon isolation for a member that needs more records to ack."""
     commands: list[AnyLedgerCommand] = []
     if is_shared:
         commands += (_lease(ledger, *lot, member_id) for lot in held_alone(ledger, member_id))
@@ -184,7 +183,7 @@ def end_care(ledger: Ledger, member_id: str, *, is_shared: bool) -> list[AnyLedg
 
 
 def untold(ledger: Ledger, member_id: str, held: RangeSet) -> list[Leased]:
-    """Leases of a member that it does not know of: the answer was lost."""
+    """Return the member's leases that are missing from `held`, because a response was lost."""
     found = []
     for start, end, lease in ledger.leases:
         if lease.member_id == member_id:
@@ -197,7 +196,7 @@ def untold(ledger: Ledger, member_id: str, held: RangeSet) -> list[Leased]:
 
 
 def held_alone(ledger: Ledger, member_id: str) -> list[tuple[int, int]]:
-    """What is left of the lot that a member holds: it is given nothing else meanwhile."""
+    """Return the unacknowledged ranges of the member's isolation batch."""
     return [
         (start, end)
         for start, end, lease in ledger.leases
@@ -206,7 +205,7 @@ def held_alone(ledger: Ledger, member_id: str) -> list[tuple[int, int]]:
 
 
 def first_careful(ledger: Ledger, high_watermark: int, now_ms: int) -> int | None:
-    """First record to be given out alone now."""
+    """Return the offset of the first suspect record that can be delivered now, or None."""
     until = min(ledger.careful_until, high_watermark)
     if until <= ledger.committed:
         return None
@@ -216,14 +215,14 @@ def first_careful(ledger: Ledger, high_watermark: int, now_ms: int) -> int | Non
 
 
 def _lot_end(ledger: Ledger, start: int, high_watermark: int, most: int) -> int:
-    """Exclusive end of a lot: one that comes again may be the killer, and is a lot of its own."""
+    """Return an isolation batch's exclusive end. A retry may be the poison, so it goes alone."""
     if start in ledger.retries:
         return start + 1
     return min(start + most, _fresh_end(ledger, start, high_watermark))
 
 
 def _first_fresh(ledger: Ledger, offset: int | None = None) -> int:
-    """First record from `offset` on (None: of all) that is fresh and not leased."""
+    """Return the first fresh, unleased offset from `offset`, or in the whole ledger if None."""
     place = max(ledger.search_from, ledger.committed) if offset is None else offset
     while True:
         skipped = place
@@ -239,7 +238,7 @@ def _first_fresh(ledger: Ledger, offset: int | None = None) -> int:
 
 
 def _fresh_end(ledger: Ledger, start: int, limit: int) -> int:
-    """Exclusive end of the fresh records that begin at `start`."""
+    """Return the exclusive end of the run of fresh records that begins at `start`."""
     for taken in (ledger.settled, ledger.leases, ledger.retries, ledger.parking):
         following = taken.next_start(start)
         if following is not None:

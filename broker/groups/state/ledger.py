@@ -1,46 +1,27 @@
-"""What became of every record of one partition in one group.
+"""The ledger: a group's delivery state for every record of one partition.
 
-Owns the state and what each command does to it, and the decisions that take no judgement: begin,
-explicit commits, retention, copies. Must not know members' sessions, settings of the group, clocks
-or the log. Verdicts are judged in `verdicts`, records are given out in `leasing`, and who is to
-blame when a member is lost is decided in `losses`: all three only return commands.
+Each record at or above the committed offset is in exactly one of these states:
 
-A record from `committed` on is in one of these states:
+    settled    finished, but an older record is not (`settled`)
+    retrying   redelivered with a given attempt number after a given time (`retries`)
+    parking    being dead-lettered, and unfinished until the copy is stored (`parking`)
+    fresh      none of the above
 
-    settled    done with, waits for older records: `settled`
-    retrying   comes again with attempt n, not before a time: `retries`, until it is settled
-    parking    on its way to the dead-letter topic: `parking`, unsettled until its copy is stored
-    fresh      none of these
+Fresh and retrying records can also be leased (`leases`). In shared mode every in-flight record has
+a lease. In the other modes only isolation batches do, since the assignment acts as the lease.
 
-A lease (`leases`) lies over fresh and retrying records. In mode `shared` every record that is out
-is leased; in the others only one that is handed out alone, because the assignment is the lease.
+Only `apply` changes the state. The ledger's other methods, and the modules `acks`, `lease_policy`
+and `poison_isolation`, return commands. Repeating a decision returns none.
 
-Invariants:
-    LG1 `committed` passes a record only when it is settled, was lost by retention, or is below
-        an explicit commit.
-    LG2 Settled, retrying and parking records are disjoint; leases touch neither settled nor
-        parking ones. All are at or above `committed`, except copies that outlive a commit.
-    LG3 State follows from the commands alone, and has one shape: ledgers with equal contents are
-        equal, and their images too.
-    LG4 A decision about something that was decided before returns no command: repeated verdicts,
-        copies and losses change nothing.
-    LG5 The attempts of a record never shrink before it is settled, explicit commits aside.
-    LG6 A cut leaves nothing from its offset on, and all below as it was.
+- The committed offset passes a record only if it is finished, deleted by retention, or below an
+  explicit commit.
+- No state is kept below the committed offset, except for pending dead letters that an explicit
+  commit has passed.
+- The representation is canonical: ledgers with equal contents produce equal snapshots.
+- A record's attempt number never decreases, except through an explicit commit.
+- A truncation removes all state from its offset onwards and keeps the state below it.
 
-Source: KIP-932 (share-partition states), KIP-98 (numbers that make a copy stored once).
-
-Which retrying records may be given out by now, and when the next ones may.
-
-Owns an index of one ledger's retries by time: thousands may wait, and each event of a group in mode
-`shared` asks for those that are due. Must not know who holds records, nor what became of them.
-
-Invariants:
-    DU1 A record is due when it is retrying, its time has come, and nobody holds it.
-    DU2 It follows from retries and leases, and is no state. Where nobody asks nothing is kept.
-
-What a ledger keeps about records that are out, or on their way to the dead letters.
-
-Owns these values. Must not know the ledger.
+The states follow KIP-932, and the deduplication of dead letters follows KIP-98.
 """
 
 from collections.abc import Callable, Iterator
@@ -74,56 +55,62 @@ _SPARE = 64
 
 
 class Waiting(msgspec.Struct, frozen=True, gc=False):
-    """State of a retrying record."""
+    """The state of a record that is being retried."""
 
     attempt: int
-    """Number of the next delivery, or of the one that is out."""
+    """Attempt number of the next delivery, or of the one in flight."""
     not_before_ms: int
     reason: str
-    """Of the latest failure."""
+    """Reason for the latest failure."""
 
 
 class DueRetries:
-    """See the module. Whoever changes retries or leases says so, after the change."""
+    """An index of the retries whose time has come and that are not leased.
+
+    Thousands of retries may be waiting, and a shared-mode group needs the due ones after every
+    event. The index is derived from the retries and leases, is not persisted, and is built only
+    when queried. Call `put` or `cut` after each change to the retries or leases.
+    """
 
     __slots__ = ("_due", "_free", "_later", "_retries", "_sweep")
 
     def __init__(
         self, retries: Spans[Waiting], free: Callable[[int, int], Iterator[tuple[int, int]]]
     ) -> None:
-        """`free(start, end)`: the parts that nobody holds."""
+        """Create the index. `free(start, end)` yields the unleased parts of a range."""
         self._retries = retries
         self._free = free
         self._due = RangeSet()
         self._later: list[tuple[int, int, int]] | None = None
-        """Heap of (not before, start, end). None: nobody has asked yet."""
+        """Heap of (retry time, start, end), or None until the first query."""
         self._sweep = range(0)
-        """What is left of the sweep under way: `by` keeps to that while any of it is due."""
+        """The remaining offsets of the current sweep. `due_by` stays within them while any is due.
+        """
 
     def put(self, start: int, end: int) -> None:
-        """Records began to wait, or came back from who held them."""
+        """Index records that were scheduled for a retry or released from a lease."""
         self.cut(start, end)
         if self._later is None:
             return
         for first, last, waiting in self._retries.within(start, end):
             heappush(self._later, (waiting.not_before_ms, first, last))
         if len(self._later) > 2 * len(self._retries) + _SPARE:
-            self.clear()  # most of it is outdated, or nobody asks any more
+            self.clear()  # the heap is mostly stale, or is no longer being queried
 
     def cut(self, start: int, end: int) -> None:
-        """Records were given out, or retry no more."""
+        """Remove records that were leased or no longer need a retry."""
         if self._due:
             self._due.subtract(start, end)
 
     def clear(self) -> None:
-        """Begin anew when somebody asks."""
+        """Discard the index. The next query rebuilds it."""
         self._due.clear()
         self._later = None
 
     def by(self, now_ms: int) -> Iterator[tuple[int, int]]:
-        """What is due in this sweep, in order, in ranges of one attempt.
+        """Yield the due ranges of the current sweep in order, each with a single attempt number.
 
-        The ledger must not change meanwhile.
+        The ledger must not change during the iteration.
         """
         self._look(now_ms)
         sweep = self._sweep.start, self._sweep.stop
@@ -132,15 +119,15 @@ class DueRetries:
                 yield first, last
 
     def sweep_past(self, start: int, end: int) -> None:
-        """These are about to be given out. A sweep ends behind what was due when it began."""
+        """Advance the sweep past [start, end). A sweep ends after what was due when it began."""
         self._sweep = range(end, self._sweep.stop if start in self._sweep else self._due.end)
 
     def end_sweep(self) -> None:
-        """Nothing more of it is due."""
+        """End the current sweep."""
         self._sweep = range(0)
 
     def next_ms(self, now_ms: int) -> int | None:
-        """When to look again for more than is due now; None: nothing waits."""
+        """Return when the next retry may become due, or None if no later retry is scheduled."""
         later = self._look(now_ms)
         return later[0][0] if later else None
 
@@ -151,25 +138,25 @@ class DueRetries:
         while self._later and self._later[0][0] <= now_ms:
             _, start, end = heappop(self._later)
             for first, last, waiting in self._retries.within(start, end):
-                if waiting.not_before_ms <= now_ms:  # else it was put again since
+                if waiting.not_before_ms <= now_ms:  # otherwise it has been rescheduled
                     for free in self._free(first, last):
                         self._due.add(*free)
         return self._later
 
 
 class Doomed(msgspec.Struct, frozen=True, gc=False):
-    """State of a parking record."""
+    """The state of a record that is being dead-lettered."""
 
     attempts: int
-    """Deliveries made."""
+    """Number of deliveries made."""
     reason: str
     member_id: str
-    """Who had it last."""
+    """The member that last received the record."""
     started_ms: int
 
 
 class Lease(msgspec.Struct, frozen=True, gc=False):
-    """Who has a record."""
+    """A member's lease on a record. `is_alone` marks an isolation batch."""
 
     member_id: str
     attempt: int
@@ -177,7 +164,7 @@ class Lease(msgspec.Struct, frozen=True, gc=False):
 
 
 class CopyNumbers(msgspec.Struct, frozen=True, gc=False):
-    """What makes a repeated copy the same one."""
+    """The idempotent-producer fields that let the leader deduplicate a retried dead letter."""
 
     producer_id: int
     producer_epoch: int
@@ -185,7 +172,7 @@ class CopyNumbers(msgspec.Struct, frozen=True, gc=False):
 
 
 class Copy(msgspec.Struct, frozen=True):
-    """A record that is to be copied; `numbers` None: not numbered yet."""
+    """A record to copy to the dead-letter topic. `numbers` is None until they are logged."""
 
     offset: int
     why: Doomed
@@ -193,14 +180,14 @@ class Copy(msgspec.Struct, frozen=True):
 
 
 MAX_UNSETTLED = 10_000
-"""Ranges past the committed offset at which a partition pauses."""
+"""Number of ranges above the committed offset at which a partition pauses."""
 _MAX_OFFSET = 2**62
 _IMAGE_RANGES = 4_096
-"""Settled ranges of one command of an image: below 80 KiB."""
+"""Maximum finished ranges in one snapshot command, which keeps it below 80 KiB."""
 
 
 class Ledger:
-    """See the module. Attributes are for reading; only `apply` changes them."""
+    """A group's delivery state for one partition. Only `apply` may modify the stored state."""
 
     __slots__ = (
         "careful_until",
@@ -232,64 +219,66 @@ class Ledger:
         self.leader_epoch = -1
         self.metadata = ""
         self.log_epoch = NO_EPOCH
-        """Epoch of the leader in whose log these offsets are; `leader_epoch` is a member's word."""
+        """Leader epoch of the log that the offsets refer to. `leader_epoch` is what a member sent.
+        """
         self.careful_until = 0
-        """Exclusive end of the records that are handed out alone; 0: none are."""
+        """Exclusive end of the suspect records, which are delivered in isolation. 0 if none."""
         self.parked = 0
-        """Records whose copy was stored, ever."""
+        """Total number of records that were dead-lettered."""
         self.lost = 0
-        """Records that retention took unsettled, ever."""
+        """Total number of unfinished records that retention deleted."""
         self.rejected = 0
-        """Records rejected while there was no dead-letter topic, ever."""
+        """Total number of records rejected while dead letters were disabled."""
         self.rewound = 0
-        """Settled records that their log has lost, ever."""
+        """Total number of finished records that were lost in log truncations."""
         self.settled = RangeSet()
         self.retries: Spans[Waiting] = Spans()
         self.parking: Spans[Doomed] = Spans()
         self.copies: dict[int, CopyNumbers] = {}
         self.leases: Spans[Lease] = Spans()
         self.due = DueRetries(self.retries, self.leases.gaps)
-        """Retries by time. Follows from the rest, no state."""
+        """Index of the retries by time. Not persisted."""
         self.search_from = 0
-        """Nothing below is free: where `leasing` looks first. Follows from the rest, no state."""
+        """Search hint: no fresh, unleased record lies below this offset. Not persisted."""
         self.fresh_owed = 0
-        """Fresh records whose turn it is in `leasing`. No state: another coordinator owes none."""
+        """Number of fresh records to lease before more long-failing retries. Not persisted."""
         self.harmless = RangeSet()
-        """Careful records that have failed in a lot since the last loss, and killed nobody: they
-        are no lots in `leasing`. No state: another coordinator tries each once more."""
+        """Suspects that failed in isolation without a crash since the last crash, and so are leased
+        normally. Not persisted, so a new coordinator isolates each of them once more.
+        """
 
     # -- Reading ---------------------------------------------------------------------------
 
     @property
     def has_begun(self) -> bool:
-        """Whether there is a committed offset."""
+        """Whether the partition has a committed offset."""
         return self.committed != NO_OFFSET
 
     @property
     def unsettled_ranges(self) -> int:
-        """Ranges kept past the committed offset; leases come and go and do not count."""
+        """The number of ranges tracked above the committed offset, not counting leases."""
         return len(self.settled) + len(self.retries) + len(self.parking)
 
     def is_full(self, max_unsettled: int = MAX_UNSETTLED) -> bool:
-        """Whether nothing more may be handed out until the oldest records are settled."""
+        """Return True if delivery must pause until the oldest records are finished."""
         return self.unsettled_ranges >= max_unsettled
 
     def is_settled(self, start: int, end: int) -> bool:
-        """Whether all of [start, end), which is not empty, is done with."""
+        """Return True if every record in the non-empty range [start, end) is finished."""
         return end <= self.committed or self.settled.covers(max(start, self.committed), end)
 
     def attempt_of(self, offset: int) -> int:
-        """Number of a record's next delivery, or of the one that is out."""
+        """Return the attempt number of a record's next or in-flight delivery."""
         waiting = self.retries.get(offset)
         return 1 if waiting is None else waiting.attempt
 
     def unsettled(self, start: int, end: int) -> Iterator[tuple[int, int]]:
-        """Parts of [start, end) that are neither settled nor parking, in order."""
+        """Yield the parts of [start, end) that are neither finished nor being dead-lettered."""
         for first, last in self.settled.gaps(max(start, self.committed), end):
             yield from self.parking.gaps(first, last)
 
     def view(self, now_ms: int) -> LedgerView:
-        """What a new owner is told. `now_ms` is the wall clock."""
+        """Return the state to send to a new owner. `now_ms` is wall-clock time."""
         return LedgerView(
             committed=self.committed,
             leader_epoch=self.leader_epoch,
@@ -304,9 +293,10 @@ class Ledger:
         )
 
     def to_copy(self, most: int) -> list[Copy]:
-        """The first `most` records that wait for their copy.
+        """Return up to `most` records that are waiting to be dead-lettered.
 
-        Numbered ones come first: a leader knows a copy again only while few have followed it.
+        Those with a producer sequence come first, because a leader can deduplicate only recent
+        batches.
         """
         numbered = (
             Copy(offset, why, numbers)
@@ -322,7 +312,7 @@ class Ledger:
         return list(islice(chain(numbered, others), most))
 
     def image(self) -> list[AnyLedgerCommand]:
-        """Commands that make an equal ledger from a new one."""
+        """Return the commands that rebuild this ledger from an empty one."""
         key = (self.topic_uuid, self.partition)
         flat = self.settled.flat()
         return [
@@ -369,7 +359,7 @@ class Ledger:
     def begin(
         self, offset: int, leader_epoch: int, *, log_epoch: int = NO_EPOCH
     ) -> list[AnyLedgerCommand]:
-        """Start at `offset`, unless there is a committed offset already. Raises InvalidRequest."""
+        """Return the command that sets the initial offset, unless one is already committed."""
         _check_offset(offset)
         if self.has_begun:
             return []
@@ -384,26 +374,29 @@ class Ledger:
         keeps: bool = False,
         log_epoch: int = NO_EPOCH,
     ) -> list[AnyLedgerCommand]:
-        """Go on at `offset`, below or above: attempts and what is settled above are forgotten.
+        """Return the command that moves the committed offset forwards or backwards to `offset`.
 
-        Records that are parking are copied all the same. Leases end: whoever has records is to
-        be told (a new grant epoch), or its verdicts settle what was to be seen again.
-        `keeps`: unless it goes back, it settles what lies below and leaves all else as it is.
-        Raises InvalidRequest: no offset, or longer metadata than a ledger keeps.
+        By default the command clears all attempts, leases and finished ranges, but not pending dead
+        letters. The caller must then grant the partition in a new epoch, or late acks could finish
+        records that should be redelivered. With `keeps`, a forward move leaves the state above
+        `offset` unchanged.
+
+        Raises:
+            InvalidRequest: The offset is out of range or the metadata is too long.
         """
         _check_offset(offset)
         size_bytes = len(metadata.encode())
         if size_bytes > MAX_METADATA_BYTES:
             raise InvalidRequest(
-                f"metadata of a committed offset has {size_bytes} bytes",
-                hint=f"at most {MAX_METADATA_BYTES} are kept",
+                f"offset commit metadata is too long: {size_bytes} bytes",
+                hint=f"use at most {MAX_METADATA_BYTES} bytes",
             )
         keeps = keeps and self.has_begun and offset >= self.committed
         key = (self.topic_uuid, self.partition)
         return [OffsetCommitted(*key, offset, leader_epoch, metadata, keeps, log_epoch)]
 
     def gone(self, log_start: int) -> list[AnyLedgerCommand]:
-        """Retention took everything below `log_start`."""
+        """Return the command, if any, that skips records deleted below `log_start` by retention."""
         is_behind = self.has_begun and log_start > self.committed
         if is_behind or any(True for _ in self.parking.within(0, log_start)):
             return [Gone(self.topic_uuid, self.partition, log_start)]
@@ -412,7 +405,7 @@ class Ledger:
     def number_copy(
         self, offset: int, producer_id: int, producer_epoch: int, sequence: int
     ) -> list[AnyLedgerCommand]:
-        """Fix the numbers of a copy, before it is sent with them; anew if those were refused."""
+        """Return the command that sets or replaces the producer sequence of a dead-letter copy."""
         numbers = CopyNumbers(producer_id, producer_epoch, sequence)
         if offset not in self.parking or self.copies.get(offset) == numbers:
             return []
@@ -423,13 +416,13 @@ class Ledger:
         ]
 
     def copied(self, offset: int) -> list[AnyLedgerCommand]:
-        """The copy is stored."""
+        """Return the command that finishes a record whose dead-letter copy is stored."""
         if offset not in self.parking:
             return []
         return [Parked(self.topic_uuid, self.partition, offset)]
 
     def let_go(self, member_id: str) -> list[AnyLedgerCommand]:
-        """A member leaves cleanly, or gives the partition back: no attempt counts."""
+        """Return the command that ends a member's leases without charging an attempt."""
         if any(lease.member_id == member_id for _, _, lease in self.leases):
             return [LetGo(self.topic_uuid, self.partition, member_id, careful_until=0)]
         return []
@@ -437,7 +430,7 @@ class Ledger:
     # -- Applying --------------------------------------------------------------------------
 
     def apply(self, command: AnyLedgerCommand) -> None:
-        """Change what the command says: of this partition, decided against this very state."""
+        """Apply a command that was computed from this ledger's current state."""
         match command:
             case Settled():
                 for start, end in pairs(command.ranges):
@@ -515,7 +508,7 @@ class Ledger:
         for start, end in pairs(command.ranges):
             for first, last, lease in self.leases.within(start, end):
                 if lease.is_alone and command.attempt > lease.attempt:
-                    self.harmless.add(first, last)  # where a loss counted it, `LetGo` follows
+                    self.harmless.add(first, last)  # after a crash, `LetGo` clears this
             self.retries.put(start, end, waiting)
             self.leases.cut(start, end)
             self.due.put(start, end)
@@ -539,7 +532,7 @@ class Ledger:
         outlived = self.parking.within(0, min(end, self.committed))
         self.lost += sum(last - first for first, last, _ in outlived)
         if end > self.committed and self.has_begun:
-            gaps = self.settled.gaps(self.committed, end)  # whatever is parking there included
+            gaps = self.settled.gaps(self.committed, end)  # includes pending dead letters
             self.lost += sum(last - first for first, last in gaps)
         if end > 0:
             self.parking.cut(0, end)
@@ -573,7 +566,7 @@ class Ledger:
         self.rewound = command.rewound
 
     def _settle(self, start: int, end: int) -> None:
-        """Records [start, end) are done with, as far as they are not below `committed`."""
+        """Mark [start, end) as finished, ignoring offsets below the committed offset."""
         start = max(start, self.committed)
         if start < end:
             self._end(start, end)
@@ -584,7 +577,7 @@ class Ledger:
                 self.settled.add(start, end)
 
     def _advance(self) -> None:
-        """Pass what is settled; forget what only concerned records that are passed."""
+        """Move the committed offset past finished records, and drop the state that it passes."""
         if self.settled:
             self.committed = self.settled.first_gap(self.committed)
             self.settled.drop_below(self.committed)
@@ -592,7 +585,7 @@ class Ledger:
             self.careful_until = 0
 
     def _end(self, start: int, end: int) -> None:
-        """Records [start, end) are not delivered any more."""
+        """Remove the retries and leases of [start, end)."""
         if self.retries:
             self.retries.cut(start, end)
             self.due.cut(start, end)
@@ -601,11 +594,11 @@ class Ledger:
 
 def _check_offset(offset: int) -> None:
     if not 0 <= offset <= _MAX_OFFSET:
-        raise InvalidRequest(f"{offset} is no offset", hint="offsets count from 0")
+        raise InvalidRequest(f"{offset} is not a valid offset", hint="offsets start at 0")
 
 
 def _from(flat: list[int], lowest: int) -> list[int]:
-    """Flat ranges without what is below `lowest`."""
+    """Return the flat ranges with all offsets below `lowest` removed."""
     return [
         bound for start, end in pairs(flat) if end > lowest for bound in (max(start, lowest), end)
     ]

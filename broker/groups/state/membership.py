@@ -1,21 +1,12 @@
-"""Members of one group and which partitions each owns: the replicated part.
+"""The replicated membership of one group: members, their epochs and partition ownership.
 
-Owns members, their epochs and ownership. Must not know who should own what
-(`broker.groups.reconciler`), sessions, ledgers, clocks or the log: `join`, `subscribe`, `leave` and
-`returned` only decide, and `apply` does what the commands say, on the leader and in a replay alike.
+`join`, `subscribe`, `leave` and `release_missing` only return commands. `apply` makes the change,
+both on the leader and during replay.
 
-A grant bears the epoch that its member has from then on. A member that names an epoch has heard
-of every grant up to it; so a partition that it does not list as owned is given back only if it
-was granted by then, else the member has not heard of it yet.
-
-Invariants:
-    MS1 A partition has at most one owner, and is granted only while it has none.
-    MS2 A member's epoch only grows, and by every grant; the grant epochs of what it owns are at
-        most its own.
-    MS3 `owners` and what the members own are the same pairs.
-    MS4 State follows from the commands alone: equal commands, equal state, equal image.
-
-Source: KIP-848 (revocation before assignment, member epochs).
+As in KIP-848, a partition has at most one owner and is granted only while it has none. Every grant
+raises the member's epoch and is labelled with the new epoch. A member that sends an epoch has seen
+all grants up to it. A partition that is missing from a heartbeat therefore counts as released only
+if it was granted in that epoch or earlier.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
@@ -39,7 +30,7 @@ FIRST_EPOCH = 1
 
 
 class Member(msgspec.Struct):
-    """One member. `owned`: grant epoch by partition."""
+    """A group member. `owned` maps each of its partitions to the epoch of the grant."""
 
     client_id: str
     topics: tuple[str, ...]
@@ -48,7 +39,7 @@ class Member(msgspec.Struct):
 
 
 class Membership:
-    """Who is in a group and owns what. All of a group's life; changed by `apply` only."""
+    """The members of a group and the partitions that they own. Changed only by `apply`."""
 
     __slots__ = ("_free", "_members", "_owners")
 
@@ -57,49 +48,49 @@ class Membership:
         self._owners: dict[PartitionKey, str] = {}
         self._free: set[PartitionKey] = set()
 
-    # -- What is so ------------------------------------------------------------------------
+    # -- Reading ---------------------------------------------------------------------------
 
     @property
     def members(self) -> Mapping[str, Member]:
-        """By member id. To read only."""
+        """The members, by id. Read-only."""
         return self._members
 
     @property
     def owners(self) -> Mapping[PartitionKey, str]:
-        """Member id by partition. To read only."""
+        """The owner's member id, by partition. Read-only."""
         return self._owners
 
     @property
     def free(self) -> Collection[PartitionKey]:
-        """What lost its owner and has found no new one. A hint: not part of any image."""
+        """Partitions that were released and not granted again. A hint that snapshots omit."""
         return self._free
 
     def subscribed(self, *, but: str = "") -> set[str]:
-        """The topics that members want, `but` for the one with that id."""
+        """Return the subscribed topics of all members except the one whose id is `excluding`."""
         return {name for key, one in self._members.items() if key != but for name in one.topics}
 
     def __contains__(self, member_id: str) -> bool:
-        """Whether the member is in."""
         return member_id in self._members
 
     def __len__(self) -> int:
-        """Number of members."""
         return len(self._members)
 
     def check(self, member_id: str, epoch: int) -> Member:
-        """The member that a request names.
+        """Validate a request's member id and epoch, and return the member.
 
-        Raises: UnknownMember where it is out, FencedMember where no member had that epoch yet.
+        Raises:
+            UnknownMember: The member is not in the group.
+            FencedMember: The member has never had this epoch.
         """
         member = self._members.get(member_id)
         if member is None:
             raise UnknownMember(
-                f"member {member_id} is not in the group: it left or its session ended",
-                hint="join again as a new member; records that were not settled come again",
+                f"member {member_id} is not in the group: it left or its session expired",
+                hint="join again as a new member; unacknowledged records will be redelivered",
             )
         if not FIRST_EPOCH <= epoch <= member.epoch:
             raise FencedMember(
-                f"member {member_id} named epoch {epoch} and is in epoch {member.epoch}",
+                f"member {member_id} sent epoch {epoch}, but its current epoch is {member.epoch}",
                 hint="join again as a new member",
             )
         return member
@@ -107,64 +98,72 @@ class Membership:
     def check_owner(
         self, member_id: str, epoch: int, partition: PartitionKey, *, name: str
     ) -> None:
-        """Raise FencedMember where a verdict on `partition`, called `name`, is too late or early.
+        """Raise FencedMember unless the member has owned `partition` since `epoch` or earlier.
 
-        The member is in (`check`), and owns the partition since `epoch` or longer.
+        The member must already have passed `check`. `name` is the partition's name for error
+        messages.
         """
         granted = self._members[member_id].owned.get(partition)
         if granted is None:
             owner = self._owners.get(partition)
             raise FencedMember(
-                f"{name} is not member {member_id}'s in epoch {epoch}, "
-                + ("but nobody's" if owner is None else f"but member {owner}'s"),
-                hint="drop its records: another member has them or will get them",
+                f"member {member_id} (epoch {epoch}) does not own {name}; "
+                + ("it has no owner" if owner is None else f"its owner is member {owner}"),
+                hint="discard this partition's records; another member has them or will "
+                "receive them",
             )
         if epoch < granted:
             raise FencedMember(
-                f"{name} was granted to member {member_id} anew in epoch {granted}, and this is "
-                f"about epoch {epoch}: its offsets were reset, or another member had it meanwhile",
-                hint="drop its records: what is not settled comes again",
+                f"{name} was granted to member {member_id} again in epoch {granted}, "
+                f"but the request has epoch {epoch}: its offsets were reset, or another "
+                "member owned it in between",
+                hint="discard this partition's records; unacknowledged ones will be redelivered",
             )
 
-    # -- Decide ----------------------------------------------------------------------------
+    # -- Deciding --------------------------------------------------------------------------
 
     def join(
         self, member_id: str, client_id: str, topics: Iterable[str], *, exclusive: bool
     ) -> list[MembershipCommand]:
-        """Let a member in; one that is in already repeats itself. Raises GroupTaken."""
+        """Return the commands that add a member. A repeated join only updates the subscription.
+
+        Raises:
+            GroupTaken: The group is exclusive and already has another member.
+        """
         if member_id in self._members:
             return self.subscribe(member_id, topics)
         if exclusive and self._members:
             other, holder = next(iter(self._members.items()))
             raise GroupTaken(
-                f"the group is exclusive, and member {other} (client {holder.client_id!r}) is in",
-                hint="stop it, or wait until its session ends",
+                f"the group is exclusive and already has member {other} (client "
+                f"{holder.client_id!r})",
+                hint="stop that consumer, or wait until its session expires",
             )
         return [MemberJoined(member_id, client_id, tuple(sorted(set(topics))))]
 
     def subscribe(self, member_id: str, topics: Iterable[str]) -> list[MembershipCommand]:
-        """Change what a member wants."""
+        """Return the command that changes a member's subscription, if it differs."""
         wanted = tuple(sorted(set(topics)))
         if wanted == self._members[member_id].topics:
             return []
         return [MemberSubscribed(member_id, wanted)]
 
     def leave(self, member_id: str, reason: int) -> list[MembershipCommand]:
-        """Put a member out, if it is in."""
+        """Return the command that removes a member, if it is in the group."""
         return [MemberLeft(member_id, reason)] if member_id in self._members else []
 
     def returned(
         self, member_id: str, epoch: int, owned: Collection[PartitionKey]
     ) -> list[MembershipCommand]:
-        """What a member that knows the grants up to `epoch`, and holds only `owned`, gave back."""
+        """Return the command that frees partitions granted by `epoch` but missing from `owned`."""
         held = self._members[member_id].owned
         gone = [key for key, granted in held.items() if granted <= epoch and key not in owned]
         return [PartitionsReleased(member_id, by_topic(gone))] if gone else []
 
-    # -- Do --------------------------------------------------------------------------------
+    # -- Applying --------------------------------------------------------------------------
 
     def apply(self, command: MembershipCommand) -> None:
-        """Change the state as the command says."""
+        """Apply a membership command."""
         match command:
             case MemberJoined(member_id, client_id, topics):
                 assert member_id not in self._members
@@ -183,23 +182,23 @@ class Membership:
 
     def _grant(self, member_id: str, epoch: int, granted: Sequence[Partitions]) -> None:
         member = self._members[member_id]
-        assert epoch > member.epoch, "MS2: the epoch grows by every grant"
+        assert epoch > member.epoch, "every grant must raise the member epoch"
         member.epoch = epoch
         for key in keys_of(granted):
-            assert key not in self._owners, "MS1: granted only while it has no owner"
+            assert key not in self._owners, "the granted partition already has an owner"
             self._owners[key] = member_id
             member.owned[key] = epoch
             self._free.discard(key)
 
     def _release(self, key: PartitionKey, member_id: str) -> None:
         owner = self._owners.pop(key)
-        assert owner == member_id, "MS3: it was the member's"
+        assert owner == member_id, "the released partition belongs to another member"
         self._free.add(key)
 
     # -- Snapshots -------------------------------------------------------------------------
 
     def image(self) -> Iterator[MembershipCommand]:
-        """Commands that make an equal state: grants in the order of their epochs."""
+        """Yield the commands that rebuild this membership, with grants in epoch order."""
         for member_id in sorted(self._members):
             member = self._members[member_id]
             yield MemberJoined(member_id, member.client_id, member.topics)
@@ -213,7 +212,7 @@ class Membership:
 
 
 def by_topic(keys: Iterable[PartitionKey]) -> tuple[Partitions, ...]:
-    """Partitions as commands name them, sorted."""
+    """Group partition keys by topic, in the sorted form that commands use."""
     numbers: dict[bytes, list[int]] = {}
     for topic_uuid, number in sorted(keys):
         numbers.setdefault(topic_uuid, []).append(number)
@@ -221,10 +220,10 @@ def by_topic(keys: Iterable[PartitionKey]) -> tuple[Partitions, ...]:
 
 
 def keys_of(topics: Iterable[Partitions]) -> list[PartitionKey]:
-    """Partitions that commands name."""
+    """Flatten a command's partitions into partition keys."""
     return [(row.topic_uuid, number) for row in topics for number in row.numbers]
 
 
 def reported(owned: Iterable[PartitionSet]) -> set[PartitionKey]:
-    """Partitions that a heartbeat lists."""
+    """Flatten a heartbeat's partitions into partition keys."""
     return {(row.topic_uuid, number) for row in owned for number in row.partitions}

@@ -1,43 +1,22 @@
-"""Who is to blame when a member is lost: its session ended without a goodbye.
+"""Finds poison records: decides which records are charged an attempt when a member crashes.
 
-Owns crash isolation, over all partitions that the member had. Must not know sessions.
+A record that crashes its consumer must be found without dead-lettering a healthy one. The outcome
+depends on what the member had in flight, across all of its partitions:
 
-A record that kills its process must be found, and no neighbour may be parked in its place. So:
+- One isolated record. That record is the cause and is charged an attempt. Only in this case can a
+  crash dead-letter a record.
+- An isolation batch. Each of its unfinished records is charged an attempt and is then redelivered
+  alone, so that the next crash identifies the cause.
+- Anything else. The first record of each partition (of each lease in shared mode) is charged an
+  attempt. All records that may have been in flight become suspects (`careful_until`), and are
+  delivered in isolation batches from then on.
 
-* Held the member one record and nothing else, that was the cause. It counts an attempt, and nothing
-  else does.
-* Held it a lot and nothing else, the cause is in there: each of its records counts an attempt, but
-  is never parked for it. What comes again is careful and a lot of its own: the next loss tells.
-* Else any record that may have been in its hands can be the cause. The first of each partition (of
-  each lease in mode `shared`) counts an attempt, but is never parked for it; everything below the
-  end of what was out becomes careful: from now on handed out in lots, with nothing beside them.
+Retries that are not yet due cannot have been in flight and are not charged. Neither are suspects
+outside the current batch.
 
-Lots are of records that count no attempt yet. So the other two rules come to a record at most once:
-until it is settled it can be blamed for its own deeds only.
-
-Invariants:
-    LO1 Only a record that was held alone is parked for a loss.
-    LO2 Whatever may have been in the hands of a lost member is handed out in lots afterwards.
-    LO3 What still waits for its next delivery was in nobody's hands, and what is careful and in no
-        lot will be in one: they are not blamed.
-    LO4 Between two explicit commits a record counts at most one attempt for another's fault; where
-        care was given up, one more only behind a failure of its own.
-
-How many records of a lost member are handed out together, with nothing beside them.
-
-Owns the size of the next lot of each partition, and how often lots were done without. Must not know
-ledgers or sessions. Nothing of it is kept: another coordinator begins with one record again.
-
-Most members are lost for reasons of their own, and had thousands of records at hand; one by one
-these would take minutes. A killer among them costs one loss more than alone: its lot is told.
-
-Invariants:
-    LZ1 The first lot is one record. Lots double while they take `QUICK_MS` at most, or little
-        longer than the one before, as where the time goes into one write for all; else they halve:
-        while one is out, its member does nothing else. The turns of other partitions do not count.
-    LZ2 But no lot is too small to keep all handlers of a member at work.
-    LZ3 A member that does not settle before it has more does without lots `MAX_WAIVERS` times at
-        one committed offset: what it collects may be what kills it, and that has to end.
+A batch of several records contains only first attempts. Between explicit commits, a record is
+therefore charged at most once for a crash that another record caused. If isolation was abandoned,
+it can be charged once more, but only after a failure of its own.
 """
 
 from collections.abc import Iterator, Sequence
@@ -52,21 +31,24 @@ from ringlog.broker.groups.state.lease_policy import held_alone
 from ringlog.broker.groups.state.ledger import Ledger
 
 REASON = "its consumer was lost while it had this record"
+"""The failure reason for a crash. Do not reword it: it is compared with reasons in stored logs."""
 
 
 class Held(msgspec.Struct, frozen=True):
-    """A partition that the lost member had."""
+    """A partition that the crashed member owned or had leases in."""
 
     ledger: Ledger
     handed_end: int | None
-    """It may have handed out records below. Not known: the high watermark. None: mode `shared`,
-    the leases tell."""
+    """Exclusive end of the records that may have been delivered.
+
+    None in shared mode, where the leases show this.
+    """
 
 
 def lose(held: Sequence[Held], member_id: str, judge: Judge) -> list[AnyLedgerCommand]:
-    """Count attempts and end leases after a member was lost.
+    """Return the commands that charge attempts and end leases after a member crashed.
 
-    To be called once for a loss, with every partition that the member owned or had leases of.
+    Call this once per crash, with every partition that the member owned or had leases in.
     """
     lots = [held_alone(each.ledger, member_id) for each in held]
     alone = sum(end - start for lot in lots for start, end in lot)
@@ -81,7 +63,7 @@ def lose(held: Sequence[Held], member_id: str, judge: Judge) -> list[AnyLedgerCo
         else:
             firsts, until = _suspects(each, member_id, judge.now_ms)
             blamed = [(first, first + 1) for first in firsts if not _is_blamed(ledger, first)]
-        # Retention may have left one first delivery of a larger lot, and taken the killer.
+        # Retention may have deleted the poison record and left one healthy record of its batch.
         is_sure = alone == 1 and (lot[0][0] in ledger.retries or not ledger.lost)
         commands += (
             count_attempt(
@@ -95,13 +77,13 @@ def lose(held: Sequence[Held], member_id: str, judge: Judge) -> list[AnyLedgerCo
 
 
 def _is_blamed(ledger: Ledger, offset: int) -> bool:
-    """Whether the last attempt that a record counts is a loss's (LO4)."""
+    """Return True if the record's latest attempt was charged for a crash."""
     waiting = ledger.retries.get(offset)
     return waiting is not None and waiting.reason == REASON
 
 
 def _suspects(each: Held, member_id: str, now_ms: int) -> tuple[list[int], int]:
-    """The records to blame, and the end of all that may have been in the member's hands."""
+    """Return the offsets to charge, and the exclusive end of all possibly in-flight records."""
     ledger = each.ledger
     if each.handed_end is not None:
         first = next(_in_hand(ledger, each.handed_end, now_ms), None)
@@ -112,7 +94,7 @@ def _suspects(each: Held, member_id: str, now_ms: int) -> tuple[list[int], int]:
 
 
 def _in_hand(ledger: Ledger, handed_end: int, now_ms: int) -> Iterator[int]:
-    """First records of the ranges that the owner of a partition may have handed out, in order."""
+    """Yield the first offset of each range that the partition's owner may have had in flight."""
     lowest = max(ledger.committed, ledger.careful_until)
     for first, last in ledger.unsettled(lowest, handed_end):
         at = first
@@ -125,7 +107,7 @@ def _in_hand(ledger: Ledger, handed_end: int, now_ms: int) -> Iterator[int]:
 
 
 MAX_LOT = 500
-"""Records. Behind a loss they come one by one."""
+"""Maximum records in an isolation batch. After a crash they are delivered one by one."""
 
 QUICK_MS = 2_000
 MAX_WAIVERS = 3
@@ -136,33 +118,48 @@ class _Given(NamedTuple):
     member_id: str
     at_ms: int
     patience_ms: int
-    """It may take so long, and the next is still larger."""
+    """The next batch is larger if this one finishes within this time."""
     over_ms: int | None = None
-    """When its member went on to the next lot."""
+    """The time at which the member started its next batch."""
 
     def took_ms(self, now_ms: int) -> int:
         return (now_ms if self.over_ms is None else self.over_ms) - self.at_ms
 
 
 class Lots:
-    """See the module. Times are of the monotonic clock."""
+    """Sizes the isolation batches of each partition. Times are monotonic milliseconds.
+
+    Most crashes are unrelated to any record, and delivering thousands of suspects one by one would
+    take minutes. Using batches costs one extra crash if there really is a poison record.
+
+    The first batch has one record. The size doubles while a batch takes at most `FAST_BATCH_MS`, or
+    not much longer than the previous one, as with a bulk write. Otherwise it halves, because the
+    member can do nothing else during a batch. Time spent on other partitions is not counted, and a
+    batch is always large enough to keep all of the member's handlers busy.
+
+    A member that needs more records before it acknowledges may abandon isolation `MAX_WAIVERS`
+    times per committed offset. The limit stops a real poison record from crashing consumers
+    forever.
+
+    The state is not persisted, so a new coordinator starts again with one record.
+    """
 
     def __init__(self) -> None:
         self._last: dict[PartitionKey, _Given] = {}
         self._waivers: dict[PartitionKey, tuple[int, int]] = {}
-        """A committed offset, and how many there were at it."""
+        """Per partition, a committed offset and how often isolation was abandoned at it."""
 
     def size(self, key: PartitionKey, now_ms: int, handlers: int = 1) -> int:
-        """How many records the next lot of a partition may have, for so many at once."""
+        """Return the size of a partition's next batch, for a member with `handlers` handlers."""
         last = self._last.get(key)
         grown = 1
         if last is not None:
             grown = 2 * last.size if last.took_ms(now_ms) <= last.patience_ms else last.size // 2
-        # Nearly two for each: some wait for their key, or end sooner than others.
+        # Allow almost two records per handler, since some wait for their key or finish early.
         return min(max(1, grown, 2 * handlers - 1), MAX_LOT)
 
     def given(self, key: PartitionKey, now_ms: int, member_id: str) -> None:
-        """A lot of that size is out: the one before is settled, and so is that member's last."""
+        """Record that a batch was delivered, which also ends the member's previous batch."""
         for other, lot in self._last.items():
             if lot.over_ms is None and lot.member_id == member_id:
                 self._last[other] = lot._replace(over_ms=now_ms)
@@ -171,7 +168,7 @@ class Lots:
         self._last[key] = _Given(self.size(key, now_ms), member_id, now_ms, patience_ms)
 
     def waive(self, key: PartitionKey, committed: int) -> bool:
-        """Whether care may end once more, for a record of that partition; that is counted."""
+        """Count a request to abandon isolation, and return True if it is within the limit."""
         at, count = self._waivers.get(key, (committed, 0))
         count = count + 1 if at == committed else 1
         self._waivers[key] = committed, count

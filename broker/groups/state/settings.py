@@ -1,11 +1,7 @@
-"""Settings of a group: defaults, limits, and what a member may say of them.
+"""Group settings: defaults, validation, and comparison with the values that a member requests.
 
-Owns the values in force and how a wish is checked against them. Must not know members, ledgers
-nor where settings are kept.
-
-Invariants:
-    GS1 A `Settings` that exists is within its limits.
-    GS2 Members never change settings: one that names another value is refused, with both.
+A `Settings` instance is always valid. A joining member never changes an existing group's settings,
+and is rejected if it requests different values.
 """
 
 import msgspec
@@ -20,68 +16,88 @@ CHOICES = {
     "assignor": ("sticky", "roundrobin"),
     "retry_order": ("continue", "key", "block"),
 }
-"""Settings that are one of a few words."""
+"""The valid values of each setting that is an enumeration."""
 ALIASES = {"failover": "ordered"}
 OFF = ""
 AUTO = "auto"
 
 
 class Settings(msgspec.Struct, frozen=True, array_like=True):
-    """What is in force. Times in milliseconds. New fields go to the end, with defaults."""
+    """The settings of a group. They are stored, so add new fields at the end, with defaults."""
 
     group_mode: str = "ordered"
-    """`ordered`: each partition has one owner (`failover` is the same); `exclusive`: the group has
-    one member at a time; `shared`: members share partitions, record by record. Altered only while
-    nobody is in."""
+    """How members share the records.
+
+    `ordered` (alias `failover`): each partition has one owner. `exclusive`: the group has one
+    member at a time. `shared`: members lease individual records from the same partitions. Can be
+    changed only while the group is empty.
+    """
     assignor: str = "sticky"
-    """Who gets what: `sticky` moves as little as it can, `roundrobin` deals partitions in turn."""
+    """How partitions are assigned to members.
+
+    `sticky` moves as few partitions as possible, and `roundrobin` deals them out in rotation.
+    """
     max_attempts: int = USUAL_ATTEMPTS
-    """Deliveries of a record before it is parked, the first included."""
+    """Number of deliveries, including the first, before a record is dead-lettered."""
     retry_backoff_ms: int = 500
-    """Wait before the second delivery; doubled for each further one; each ±20 %, by chance."""
+    """Delay before the first retry. It doubles for each further retry, with ±20 % jitter."""
     retry_backoff_max_ms: int = 30_000
-    """The longest such wait; those that have reached it are up to 20 % shorter."""
+    """Maximum delay before a retry. Jitter shortens a delay at this limit by up to 20 %."""
     retry_order: str = "continue"
-    """What waits while a record is to come again: `continue`: nothing; `key`: later records of its
-    key; `block`: all later ones of its partition. In mode `shared` what members already have goes
-    on, whatever this says."""
+    """Which records wait while a failed record is retried.
+
+    `continue`: none. `key`: later records with the same key. `block`: all later records of the
+    partition. In `shared` mode, records that members have already leased never wait.
+    """
     ack_timeout_ms: int = 30_000
-    """Time for a verdict; `extend` gives a record more. What `poll` returned is worked on one after
-    the other: the next record's time begins with the verdict on the one before."""
+    """Time allowed to ack, nack or reject a record; `extend` sets a new deadline.
+
+    Records from one `poll` are assumed to be processed in order, so each record's timeout starts
+    when the previous one is acknowledged.
+    """
     max_processing_ms: int = 300_000
-    """Time for a handler of `run`; after `max_attempts` times that its record is parked. What
-    `poll` returned is given to others when one record took too long and nothing was heard for so
-    long after that."""
+    """Time allowed for a `run` handler.
+
+    After `max_attempts` times this long, its record is dead-lettered. With `poll`, the remaining
+    records return to the group if one record times out and nothing is acknowledged for this long
+    afterwards.
+    """
     session_timeout_ms: int = 10_000
-    """A member that is silent for so long is lost, and others get what it had."""
+    """A member that sends no heartbeat for this long is treated as crashed, and other members take
+    over its partitions and records.
+    """
     dead_letter_topic: str = AUTO
-    """`auto`: `<topic>.<group>.dlq`; a name; empty (for `Consumer`: None): there are none."""
+    """Name of the dead-letter topic.
+
+    `auto` means `<topic>.<group>.dlq`. An empty string (`None` for `Consumer`) disables dead
+    letters.
+    """
 
     def __post_init__(self) -> None:
-        """Check every value. Raises InvalidGroup."""
+        """Raise InvalidGroup if any value is invalid."""
         for name, known in CHOICES.items():
             _one_of(name, getattr(self, name), known)
         for name in LIMITS:
             check_limits(name, getattr(self, name))
         if self.retry_backoff_max_ms < self.retry_backoff_ms:
             raise InvalidGroup(
-                f"retry_backoff_max_ms is {self.retry_backoff_max_ms}, below retry_backoff_ms, "
-                f"which is {self.retry_backoff_ms}",
-                hint=f"set retry_backoff_max_ms to {self.retry_backoff_ms} or more with it",
+                f"retry_backoff_max_ms ({self.retry_backoff_max_ms}) is less than "
+                f"retry_backoff_ms ({self.retry_backoff_ms})",
+                hint=f"also set retry_backoff_max_ms to {self.retry_backoff_ms} or more",
             )
 
     @property
     def dead_letters(self) -> bool:
-        """Whether records that keep failing are parked."""
+        """Whether dead letters are enabled."""
         return self.dead_letter_topic != OFF
 
     def wire(self) -> GroupSettings:
-        """Every field named."""
+        """Return the settings as a wire message with every field set."""
         return GroupSettings(*(getattr(self, name) for name in self.__struct_fields__))
 
 
 def wished(wish: GroupSettings | None) -> dict[str, object]:
-    """What a request names, aliases replaced."""
+    """Return the settings that a request specifies, with aliases resolved."""
     if wish is None:
         return {}
     named = {name: getattr(wish, name) for name in wish.__struct_fields__}
@@ -91,7 +107,7 @@ def wished(wish: GroupSettings | None) -> dict[str, object]:
 
 
 def altered(settings: Settings, wish: GroupSettings | None) -> Settings:
-    """`settings` with what is wished. Raises InvalidGroup."""
+    """Return a copy of `settings` with the requested changes. Raises InvalidGroup."""
     named = wished(wish)
     letters = named.get("dead_letter_topic", AUTO)
     if letters not in {AUTO, OFF}:
@@ -100,25 +116,26 @@ def altered(settings: Settings, wish: GroupSettings | None) -> Settings:
 
 
 def check_letters_name(name: str) -> None:
-    """Refuse what no topic for dead letters can be named. Raises InvalidGroup."""
+    """Raise InvalidGroup if `name` is not a valid name for a dead-letter topic."""
     try:
         check_topic_name(name)
     except BadTopicName as error:
         raise InvalidGroup(f"dead_letter_topic: {error}", hint=error.hint) from error
     if name.startswith(INTERNAL_PREFIX):
         raise InvalidGroup(
-            f"dead_letter_topic: names that begin with {INTERNAL_PREFIX!r} are the broker's own: "
-            f"{name!r}",
+            f"dead_letter_topic: topic names that begin with {INTERNAL_PREFIX!r} are "
+            f"reserved for internal topics: {name!r}",
             hint="choose another name",
         )
 
 
 def refuse_other(group_id: str, settings: Settings, wish: GroupSettings | None) -> None:
-    """Refuse a member that names other values than those in force.
+    """Reject a member that requests settings different from the group's.
 
     Raises:
-        InvalidGroup: no group can have one of them, so that none is told to be changed to it.
-        GroupSettingsDiffer: this group has another.
+        InvalidGroup: A value is invalid. This is checked first, so that the hint never suggests
+            changing the group to an invalid value.
+        GroupSettingsDiffer: A value differs from the group's.
     """
     altered(settings, wish)
     for name, value in wished(wish).items():
@@ -126,12 +143,12 @@ def refuse_other(group_id: str, settings: Settings, wish: GroupSettings | None) 
         if value != stands:
             text = "off" if value == "" else value
             raise GroupSettingsDiffer(
-                f"group {group_id!r} has {name}={stands!r}, and this member names {value!r}",
-                hint=f"leave it out, name {stands!r}, or change the group: "
-                f"ringlog group alter {group_id} --config {name}={text}",
+                f"group {group_id!r} has {name}={stands!r}, but this member requested {value!r}",
+                hint=f"omit the setting, use {stands!r}, or change the group: ringlog group "
+                f"alter {group_id} --config {name}={text}",
             )
 
 
 def _one_of(name: str, value: str, known: tuple[str, ...]) -> None:
     if value not in known:
-        raise InvalidGroup(f"{name} is {value!r}", hint=f"one of {', '.join(known)}")
+        raise InvalidGroup(f"unknown {name} {value!r}", hint=f"valid values: {', '.join(known)}")

@@ -1,10 +1,7 @@
-"""Ranges of offsets that each carry a value.
+"""A map from offset ranges to values.
 
-Owns the arithmetic of sorted ranges with values. Must not know what a value says.
-
-Invariants:
-    SN1 Spans are half-open, not empty, sorted and disjoint.
-    SN2 Spans that touch have different values: equal maps have one shape.
+Spans are half-open, non-empty, sorted and disjoint. Adjacent spans with equal values are merged, so
+equal maps have the same representation.
 """
 
 from array import array
@@ -16,7 +13,7 @@ Value = TypeVar("Value")
 
 
 class Spans(Generic[Value]):
-    """A map from offsets to values that are never changed, only replaced."""
+    """A map from offsets to immutable values, stored as ranges."""
 
     __slots__ = ("_ends", "_starts", "_values")
 
@@ -26,7 +23,7 @@ class Spans(Generic[Value]):
         self._values: list[Value] = []
 
     def __len__(self) -> int:
-        """Number of spans."""
+        """Return the number of spans."""
         return len(self._values)
 
     def __contains__(self, offset: int) -> bool:
@@ -34,11 +31,11 @@ class Spans(Generic[Value]):
         return place > 0 and offset < self._ends[place - 1]
 
     def __iter__(self) -> Iterator[tuple[int, int, Value]]:
-        """Spans in order. The map must not change meanwhile."""
+        """Yield (start, end, value) in order. The map must not change during the iteration."""
         return zip(self._starts, self._ends, self._values, strict=True)
 
     def flat(self) -> list[int]:
-        """Bounds as they travel, without values: spans that touch are one range."""
+        """Return the ranges in the wire format [start, end, ...], merging adjacent spans."""
         flat: list[int] = []
         for start, end, _ in self:
             if flat and flat[-1] == start:
@@ -49,21 +46,21 @@ class Spans(Generic[Value]):
 
     @property
     def record_count(self) -> int:
-        """Number of offsets that have a value."""
+        """The number of offsets that have a value."""
         return sum(self._ends) - sum(self._starts)
 
     @property
     def end(self) -> int:
-        """Exclusive end of the last span; 0: there is none."""
+        """The exclusive end of the last span, or 0 if the map is empty."""
         return self._ends[-1] if self._ends else 0
 
     def get(self, offset: int) -> Value | None:
-        """The value of an offset."""
+        """Return the value at `offset`, or None."""
         place = bisect_right(self._starts, offset) - 1
         return self._values[place] if place >= 0 and offset < self._ends[place] else None
 
     def first_gap(self, offset: int) -> int:
-        """Lowest offset from `offset` on that has no value."""
+        """Return the lowest offset at or above `offset` that has no value."""
         place = bisect_right(self._ends, offset)
         while place < len(self._starts) and self._starts[place] <= offset:
             offset = self._ends[place]
@@ -71,12 +68,12 @@ class Spans(Generic[Value]):
         return offset
 
     def next_start(self, offset: int) -> int | None:
-        """Lowest start of a span that is above `offset`."""
+        """Return the start of the first span that begins above `offset`, or None."""
         place = bisect_right(self._starts, offset)
         return self._starts[place] if place < len(self._starts) else None
 
     def within(self, start: int, end: int) -> Iterator[tuple[int, int, Value]]:
-        """The parts of spans that lie in [start, end). The map must not change meanwhile."""
+        """Yield the spans clipped to [start, end). The map must not change while iterating."""
         place = bisect_right(self._ends, start)
         while place < len(self._starts) and self._starts[place] < end:
             yield (
@@ -87,7 +84,7 @@ class Spans(Generic[Value]):
             place += 1
 
     def gaps(self, start: int, end: int) -> Iterator[tuple[int, int]]:
-        """The parts of [start, end) without a value, in order. It must not change meanwhile."""
+        """Yield the parts of [start, end) with no value. Do not modify the map while iterating."""
         for taken, upto, _ in self.within(start, end):
             if start < taken:
                 yield start, taken
@@ -96,23 +93,23 @@ class Spans(Generic[Value]):
             yield start, end
 
     def cut(self, start: int, end: int) -> None:
-        """Forget the values of [start, end), which is not empty."""
+        """Remove the values in the non-empty range [start, end)."""
         place = bisect_right(self._ends, start)
         if place < len(self._starts) and self._starts[place] < end:
             self._replace(start, end, [])
 
     def put(self, start: int, end: int, value: Value) -> None:
-        """Give every offset of [start, end), which is not empty, this value."""
+        """Set every offset in the non-empty range [start, end) to `value`."""
         self._replace(start, end, [(start, end, value)])
 
     def clear(self) -> None:
-        """Forget everything."""
+        """Remove all spans."""
         del self._starts[:], self._ends[:]
         self._values.clear()
 
     def _replace(self, start: int, end: int, middle: list[tuple[int, int, Value]]) -> None:
-        """Put `middle` in the place of [start, end), joined with equal neighbours (SN2)."""
-        first = bisect_left(self._ends, start)  # spans that only touch take part: they may join
+        """Replace the spans in [start, end) with `middle`, merging equal neighbours."""
+        first = bisect_left(self._ends, start)  # include adjacent spans, which may merge
         last = bisect_right(self._starts, end)
         pieces: list[tuple[int, int, Value]] = []
         around = zip(

@@ -1,7 +1,7 @@
-"""Small stand-ins for what a partition of `__groups` serves: a state, and a coordinator.
+"""Minimal fakes of the group state and the coordinator, for testing the `__groups` log.
 
-`Tally` keeps the commands of each group, in order: equal tallies saw equal commands. `Clerk` is a
-coordinator that writes a command for each heartbeat and answers once that is committed.
+`FakeGroupState` stores each group's commands in order. `FakeCoordinator` appends one command per
+heartbeat and replies when it commits.
 """
 
 from collections.abc import Iterator, Sequence
@@ -22,12 +22,12 @@ SETTINGS = g.GroupSettings()
 
 
 class Tally:
-    """All groups: the commands of each (`broker.groups.loader.GroupState`)."""
+    """A `broker.groups.loader.GroupState` that stores the commands of each group."""
 
     def __init__(self) -> None:
         self.groups: dict[str, list[MemberJoined]] = {}
         self.part = 1_000
-        """Commands in one part of an image."""
+        """Number of commands in one snapshot part."""
 
     def apply(self, group_id: str, command: Command) -> None:
         if isinstance(command, MemberLeft):
@@ -46,17 +46,17 @@ class Tally:
 
 
 def joined(name: str) -> MemberJoined:
-    """A command that tells itself from others."""
+    """Return a command that is identified by `name`."""
     return MemberJoined(name, "client", ())
 
 
 def names(commands: Sequence[MemberJoined]) -> list[str]:
-    """What tells them apart."""
+    """Return the names that identify these commands."""
     return [command.member_id for command in commands]
 
 
 class Clerk:
-    """Writes down who knocks (`broker.groups.shards.Coordinator`)."""
+    """A `broker.groups.shards.Coordinator` that logs the member id of each heartbeat."""
 
     def __init__(self, number: int, log: GroupLog, state: Tally) -> None:
         self.number = number
@@ -105,19 +105,19 @@ class Clerk:
 
 
 def host_of(bench: Bench, limits: Limits = DEFAULT_LIMITS) -> GroupHost[Tally]:
-    """A host with clerks, in place of the one that the core has."""
+    """Replace the broker's coordinators with fake ones."""
     host = GroupHost(bench, bench.core.partitions, Tally, Clerk, limits)
     bench.handlers = {**bench.handlers, **host.handlers()}
     return host
 
 
 def prepared(bench: Bench) -> Bench:
-    """The same, with `__groups`."""
+    """Create the `__groups` topic and return `bench`."""
     bench.ask(ApiKey.PREPARE_GROUP, PREPARE, g.PrepareGroupResponse)
     return bench
 
 
 def knock(bench: Bench, group_id: str, member_id: str, wait_ms: int = 0) -> FakeReply:
-    """A heartbeat; nothing is run yet."""
+    """Send a heartbeat without running the event loop."""
     body = g.GroupHeartbeatRequest(group_id, member_id, 0, "client", wait_ms)
     return bench.send(ApiKey.GROUP_HEARTBEAT, body)

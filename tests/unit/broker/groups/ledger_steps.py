@@ -1,4 +1,4 @@
-"""A ledger and what is asked of it, each request decided and applied in one step."""
+"""Drives a ledger, computing and applying the commands of each request in one step."""
 
 import random
 from collections.abc import Sequence
@@ -15,14 +15,14 @@ UUID = b"0123456789abcdef"
 
 
 class Middle(random.Random):
-    """Draws the middle of every range: backoff without jitter."""
+    """A random source that returns the midpoint of each range, which removes backoff jitter."""
 
     def uniform(self, a: float, b: float) -> float:
         return (a + b) / 2
 
 
 class Steps:
-    """`now_ms` and `settings` may be set between steps."""
+    """A ledger under test. `now_ms` and `settings` may be changed between steps."""
 
     def __init__(self, settings: Settings | None = None, *, max_unsettled: int = 10_000) -> None:
         self.ledger = Ledger(UUID, 0)
@@ -85,7 +85,7 @@ class Steps:
 
     @property
     def retries(self) -> list[tuple[int, int, int, int]]:
-        """(start, end, attempt, not before)."""
+        """The retries, as (start, end, attempt, not_before_ms)."""
         return [
             (start, end, each.attempt, each.not_before_ms)
             for start, end, each in self.ledger.retries
@@ -111,5 +111,5 @@ def _plain(each: Leased) -> tuple[int, int, int, bool]:
 
 
 def holds(ledger: Ledger, member_id: str) -> bool:
-    """Whether a member holds records of the partition."""
+    """Return True if the member has any lease in the partition."""
     return any(lease.member_id == member_id for _, _, lease in ledger.leases)

@@ -1,4 +1,4 @@
-"""One broker core whose coordinators ask that very broker, and members as tests type them."""
+"""An in-process broker with real coordinators, and scripted group members."""
 
 import random
 from collections.abc import Callable, Sequence
@@ -21,7 +21,7 @@ TOPIC = "orders"
 
 
 class Replying(FakeReply):
-    """Tells when it was answered."""
+    """A fake reply that calls a callback when it is sent or fails."""
 
     def __init__(self, then: Callable[["Replying"], None]) -> None:
         super().__init__()
@@ -37,18 +37,18 @@ class Replying(FakeReply):
 
 
 class LoopCourier:
-    """Asks the broker it is in (`broker.network.internal_client.Courier`)."""
+    """An internal client that sends every request to its own broker."""
 
     def __init__(self) -> None:
         self.bench: Bench | None = None
         self.refuse: Callable[[m.Message], RinglogError | None] = lambda _body: None
-        """What to answer a request with instead of asking."""
+        """Returns an error with which to fail a request, or None to send it."""
         self.refreshed: list[list[str]] = []
         self.asked: list[m.Message] = []
         self.last_timeout_ms = 0
         self.closed = False
         self.hears_epochs = True
-        """False: leaders answer as those of an older version."""
+        """If False, leaders omit epochs from their responses, as older versions do."""
 
     def ask(
         self,
@@ -89,7 +89,7 @@ class LoopCourier:
 
 
 def office(partitions: int = 2, **settings: Any) -> tuple[Bench, LoopCourier, bytes]:
-    """A broker with a topic and `__groups`; its courier and the topic's UUID."""
+    """Start a broker with `TOPIC` and `__groups`. Return it, its client and the topic UUID."""
     courier = LoopCourier()
     bench = Bench(courier=courier, **settings)
     courier.bench = bench
@@ -100,7 +100,7 @@ def office(partitions: int = 2, **settings: Any) -> tuple[Bench, LoopCourier, by
 
 
 def fill(bench: Bench, count: int, partition: int = 0) -> None:
-    """Append records `0`, `1`, ... with a key and a header each."""
+    """Append records with the values `0`, `1`, ..., each with a key and a header."""
     values = [b"%d" % number for number in range(count)]
     batch = encode_batch(
         values, keys=[b"k" + value for value in values], headers=[(("h", b"x"),)] * count
@@ -109,7 +109,7 @@ def fill(bench: Bench, count: int, partition: int = 0) -> None:
 
 
 def records_of(bench: Bench, topic: str, partition: int = 0, start: int = 0) -> list[Record]:
-    """All records of a partition from an offset on."""
+    """Return the records of a partition, starting at offset `start`."""
     target = m.FetchPartition(topic, b"", partition, start, 1 << 20)
     reply = bench.send(m.ApiKey.FETCH, m.FetchRequest(0, 0, 1 << 20, [target]))
     bench.settle()
@@ -125,7 +125,7 @@ def records_of(bench: Bench, topic: str, partition: int = 0, start: int = 0) -> 
 
 
 def again(bench: Bench, courier: LoopCourier, mode: CrashMode = CrashMode.LOSE_ALL) -> Bench:
-    """The next life after a crash, with a courier of its own."""
+    """Crash the broker and restart it with the given internal client."""
     disk = bench.disk.crash(random.Random(1), mode)
     after = Bench(disk, life=bench.life + 1, start=False, courier=courier)
     after.wall_ms = bench.wall_ms
@@ -135,9 +135,9 @@ def again(bench: Bench, courier: LoopCourier, mode: CrashMode = CrashMode.LOSE_A
 
 
 def shortened() -> Bench:
-    """The life after a power cut: the group has settled 10 records, and the log has lost them.
+    """Return a broker that lost, in a power failure, 10 records that the group had finished.
 
-    Its leader tells no epochs, or the group would go back.
+    The leader reports no epochs, so the group does not rewind.
     """
     bench, _, topic_uuid = office(1)
     body = m.AlterTopicRequest(TOPIC, {"flush.policy": "os"}, 10_000)
@@ -157,7 +157,7 @@ def shortened() -> Bench:
 
 
 class User:
-    """One member, told what to say."""
+    """A group member whose requests are scripted by the test."""
 
     def __init__(self, bench: Bench, name: str = "m", group_id: str = GROUP) -> None:
         self.bench = bench
@@ -167,12 +167,12 @@ class User:
         self.held: dict[tuple[bytes, int], g.Grant] = {}
 
     def join(self, *topics: str, **settings: Any) -> g.GroupHeartbeatResponse:
-        """Join, and hear until there is an assignment."""
+        """Join the group and return the response."""
         wanted = g.GroupSettings(**settings)
         return self.beat(epoch=g.JOINING, topics=list(topics or (TOPIC,)), settings=wanted)
 
     def beat(self, epoch: int | None = None, **named: Any) -> g.GroupHeartbeatResponse:
-        """A heartbeat that does not wait."""
+        """Send a heartbeat with no wait, and return the response."""
         reply = self.send_beat(0, epoch=epoch, **named)
         self.bench.settle()
         return self.heard(reply)
@@ -184,13 +184,13 @@ class User:
         epoch: int | None = None,
         **named: Any,
     ) -> FakeReply:
-        """A heartbeat; nothing is run yet."""
+        """Send a heartbeat without running the event loop."""
         said = self.epoch if epoch is None else epoch
         body = g.GroupHeartbeatRequest(self.group_id, self.name, said, "client", wait_ms, **named)
         return self.bench.send(m.ApiKey.GROUP_HEARTBEAT, body)
 
     def heard(self, reply: FakeReply) -> g.GroupHeartbeatResponse:
-        """Take what was answered, as members do."""
+        """Update the member's epoch and assignment from a heartbeat response."""
         answer = reply.result(g.GroupHeartbeatResponse)
         self.epoch = answer.member_epoch
         if answer.assignment is not None:
@@ -198,16 +198,16 @@ class User:
         return answer
 
     def owned(self) -> list[g.PartitionSet]:
-        """What it holds, as it says."""
+        """Return the member's partitions in the form that a heartbeat reports them."""
         return [g.PartitionSet(row.topic, key[0], [key[1]]) for key, row in self.held.items()]
 
     @property
     def numbers(self) -> list[int]:
-        """Partitions it holds."""
+        """The numbers of the member's partitions, sorted."""
         return sorted(number for _, number in self.held)
 
     def begin(self, offset: int = 0) -> None:
-        """Set first offsets of all it holds."""
+        """Set the initial offset of each of the member's partitions."""
         rows = [
             g.CommitPartition(row.topic, *key, offset) for key, row in sorted(self.held.items())
         ]
@@ -225,7 +225,7 @@ class User:
         handed_end: int = 0,
         alone: int = g.NO_OFFSET,
     ) -> g.SettleResult:
-        """Verdicts on one partition."""
+        """Send acks and failures for one partition, and return the result."""
         reply = self.send_settle(
             topic_uuid, acked, failed, partition=partition, handed_end=handed_end, alone=alone
         )
@@ -242,7 +242,7 @@ class User:
         handed_end: int = 0,
         alone: int = g.NO_OFFSET,
     ) -> FakeReply:
-        """The same; nothing is run yet."""
+        """Send acks and failures without running the event loop."""
         row = g.SettlePartition(topic_uuid, partition, list(acked), list(failed), handed_end, alone)
         body = g.SettleRequest(self.group_id, self.name, self.epoch, [row])
         return self.bench.send(m.ApiKey.SETTLE, body)
@@ -250,13 +250,13 @@ class User:
     def acquire(
         self, most: int = 10, wait_ms: int = 0, held: list[g.HeldRanges] | None = None
     ) -> FakeReply:
-        """Ask for records of mode `shared`; nothing is run yet."""
+        """Send an Acquire request without running the event loop."""
         body = g.AcquireRequest(self.group_id, self.name, self.epoch, most, wait_ms, held)
         return self.bench.send(m.ApiKey.ACQUIRE, body)
 
 
 def shared_pair(bench: Bench) -> tuple[User, User]:
-    """Two members of mode `shared`, in a group that has begun and knows the ends."""
+    """Return two members of a shared-mode group whose initial and end offsets are known."""
     first, second = User(bench, "a"), User(bench, "b")
     first.join(group_mode="shared")
     second.join()
@@ -266,19 +266,19 @@ def shared_pair(bench: Bench) -> tuple[User, User]:
 
 
 def nack(start: int, attempt: int, *, kind: int = g.NACK, delay_ms: int = -1) -> g.Failure:
-    """A failure of one record."""
+    """Return a failure for the single record at offset `start`."""
     return g.Failure(start, start + 1, kind, delay_ms, "no good", attempt)
 
 
 def described(bench: Bench, group_id: str = GROUP) -> ga.DescribeGroupResponse:
-    """What an administrator sees."""
+    """Return the group's description."""
     return bench.ask(
         m.ApiKey.DESCRIBE_GROUP, ga.DescribeGroupRequest(group_id), ga.DescribeGroupResponse
     )
 
 
 def committed(bench: Bench) -> dict[int, int]:
-    """Committed offsets of the group in `TOPIC`, by partition."""
+    """Return the group's committed offsets in `TOPIC`, by partition."""
     body = g.FetchCommittedRequest(GROUP, [TOPIC])
     answer = bench.ask(m.ApiKey.FETCH_COMMITTED, body, g.FetchCommittedResponse)
     return {row.partition: row.offset for row in answer.partitions}

@@ -1,4 +1,4 @@
-"""Verdicts and leases, as members give and get them."""
+"""Settle and Acquire requests against a real coordinator."""
 
 import pytest
 
@@ -18,7 +18,7 @@ from tests.unit.broker.groups.office_bench import (
 )
 
 
-def test_acks_move_the_committed_offset_and_gaps_hold_it() -> None:
+def test_acks_advance_the_committed_offset_up_to_the_first_gap() -> None:
     bench, _, topic_uuid = office()
     fill(bench, 20)
     user = User(bench)
@@ -33,7 +33,7 @@ def test_acks_move_the_committed_offset_and_gaps_hold_it() -> None:
     assert [(row.partition, row.offset) for row in fetched.partitions] == [(0, 9), (1, 0)]
 
 
-def test_what_is_claimed_beyond_the_end_waits_for_the_leader_and_is_never_dropped() -> None:
+def test_ack_beyond_the_known_end_waits_and_is_never_silently_dropped() -> None:
     bench, _, topic_uuid = office()
     fill(bench, 5)
     user = User(bench)
@@ -45,8 +45,8 @@ def test_what_is_claimed_beyond_the_end_waits_for_the_leader_and_is_never_droppe
     fill(bench, 3)
     bench.advance(100)
     assert early.result(g.SettleResponse).results[0].committed == 8
-    # A leader has died, and the next one has not told of its end for long: the member is to know
-    # that its verdict does not stand, or the record is settled by nobody, ever.
+    # The leader died and the new one is slow to report its end offset. The member must learn that
+    # its ack was not applied, or the record would never be finished.
     late = user.send_settle(topic_uuid, [8, 11])
     bench.advance(3_100)
     (result,) = late.result(g.SettleResponse).results
@@ -58,7 +58,7 @@ def test_what_is_claimed_beyond_the_end_waits_for_the_leader_and_is_never_droppe
     assert user.settle(topic_uuid, [8, 11]).committed == 11
 
 
-def test_verdicts_of_who_does_not_own_the_partition_are_refused_by_name() -> None:
+def test_ack_from_a_non_owner_is_rejected_and_names_the_partition() -> None:
     bench, _, topic_uuid = office(1)
     fill(bench, 5)
     first, second = User(bench, "a"), User(bench, "b")
@@ -71,7 +71,7 @@ def test_verdicts_of_who_does_not_own_the_partition_are_refused_by_name() -> Non
     assert first.settle(topic_uuid, [0, 1]).committed == 1
 
 
-def test_a_goodbye_gives_leases_back_without_an_attempt() -> None:
+def test_leaving_releases_leases_without_charging_an_attempt() -> None:
     bench, _, _ = office(1)
     fill(bench, 10)
     first, second = shared_pair(bench)
@@ -84,7 +84,7 @@ def test_a_goodbye_gives_leases_back_without_an_attempt() -> None:
     assert [(row.start, row.end, row.attempt) for row in found] == [(0, 10, 1)]
 
 
-def test_a_record_that_was_named_alone_is_blamed_and_not_the_one_before() -> None:
+def test_crash_charges_the_isolated_record_and_not_the_previous_one() -> None:
     bench, _, topic_uuid = office(1)
     fill(bench, 10)
     first, second, third = (User(bench, name) for name in "abc")
@@ -101,7 +101,7 @@ def test_a_record_that_was_named_alone_is_blamed_and_not_the_one_before() -> Non
     assert [(row.start, row.end, row.attempt) for row in grant.ledger.retries] == [(2, 4, 2)]
 
 
-def test_lots_of_a_lost_member_grow_and_one_that_is_named_again_stays() -> None:
+def test_isolation_batches_grow_and_redeclaring_one_keeps_its_size() -> None:
     bench, _, topic_uuid = office(1)
     fill(bench, 20)
     first, second = User(bench, "a"), User(bench, "b")
@@ -114,23 +114,25 @@ def test_lots_of_a_lost_member_grow_and_one_that_is_named_again_stays() -> None:
     start = 3
     while start < 13:
         end = second.settle(topic_uuid, handed_end=13, alone=start).alone_end
-        assert second.settle(topic_uuid, handed_end=13, alone=start).alone_end == end, "named again"
+        assert second.settle(topic_uuid, handed_end=13, alone=start).alone_end == end, (
+            "redeclared batch"
+        )
         lots.append((start, end))
         assert second.settle(topic_uuid, [start, end], handed_end=13).error is None
         start = end
     assert lots == [(3, 4), (4, 6), (6, 11), (11, 13)]
 
 
-def test_acquiring_is_for_shared_groups() -> None:
+def test_acquire_requires_shared_mode() -> None:
     bench, _, _ = office()
     user = User(bench)
     user.join()
     reply = user.acquire()
-    with pytest.raises(InvalidRequest, match="in mode shared only"):
+    with pytest.raises(InvalidRequest, match="only in shared mode"):
         reply.result(g.AcquireResponse)
 
 
-def test_records_that_retention_took_count_as_lost() -> None:
+def test_records_deleted_by_retention_count_as_lost() -> None:
     bench, _, topic_uuid = office()
     fill(bench, 10)
     user = User(bench)
@@ -144,8 +146,8 @@ def test_records_that_retention_took_count_as_lost() -> None:
     assert (row.committed, row.lost) == (5, 4)
 
 
-def test_a_gap_of_which_nobody_was_told_is_met_by_the_next_owner() -> None:
-    """Else its records would be missing without a word: the offset would lie behind them."""
+def test_unreported_retention_gap_is_seen_by_the_next_owner() -> None:
+    """Otherwise the committed offset would silently move past the deleted records."""
     bench, _, topic_uuid = office(1)
     fill(bench, 10)
     first, second = User(bench, "a"), User(bench, "b")
@@ -168,7 +170,7 @@ def test_a_gap_of_which_nobody_was_told_is_met_by_the_next_owner() -> None:
 
 
 @pytest.mark.parametrize(("alone", "offset"), [(g.NO_OFFSET, 1), (g.NO_LOT, 0)])
-def test_a_lot_that_is_said_to_be_over_is_not_parked_for_the_next_crash(
+def test_released_isolation_batch_is_not_dead_lettered_by_the_next_crash(
     alone: int, offset: int
 ) -> None:
     bench, _, topic_uuid = office(1)
@@ -183,7 +185,7 @@ def test_a_lot_that_is_said_to_be_over_is_not_parked_for_the_next_crash(
 
 
 @pytest.mark.parametrize("mode", ["ordered", "shared"])
-def test_lots_and_leases_are_settled_though_no_leader_tells_of_its_end(
+def test_leases_and_isolation_batches_can_be_acked_without_a_leader(
     mode: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     bench, _, topic_uuid = office(1)
@@ -210,7 +212,7 @@ def test_lots_and_leases_are_settled_though_no_leader_tells_of_its_end(
     assert not beyond.done
 
 
-def test_verdicts_that_wait_for_a_leader_do_not_keep_the_others_of_their_request_long() -> None:
+def test_unavailable_partition_delays_other_acks_in_the_request_only_briefly() -> None:
     bench, _, topic_uuid = office(2)
     fill(bench, 5, 1)
     user = User(bench)

@@ -1,4 +1,4 @@
-"""What administrators ask of a group."""
+"""Administrative operations on groups."""
 
 import pytest
 
@@ -24,7 +24,7 @@ from tests.unit.broker.groups.office_bench import (
 )
 
 
-def test_a_reset_needs_an_idle_group_or_force_and_tells_the_owner() -> None:
+def test_reset_needs_an_empty_group_or_force_and_notifies_the_owner() -> None:
     bench, _, topic_uuid = office(2)
     fill(bench, 10)
     user = User(bench)
@@ -47,7 +47,7 @@ def test_a_reset_needs_an_idle_group_or_force_and_tells_the_owner() -> None:
     assert late.error is not None
 
 
-def test_a_reset_that_names_a_partition_twice_is_refused_and_nothing_is_logged() -> None:
+def test_reset_with_a_duplicate_partition_is_rejected_and_logs_nothing() -> None:
     bench, _, topic_uuid = office(2)
     user = User(bench)
     user.join()
@@ -55,11 +55,11 @@ def test_a_reset_that_names_a_partition_twice_is_refused_and_nothing_is_logged()
     user.beat(owned=user.owned())
     rows = [ga.ResetPartition(0, 0), ga.ResetPartition(0, 0)]
     body = ga.ResetGroupRequest(GROUP, TOPIC, topic_uuid, rows, force=True)
-    with pytest.raises(InvalidRequest, match="partition 0 is named twice"):
+    with pytest.raises(InvalidRequest, match="partition 0 is listed twice"):
         bench.ask(m.ApiKey.RESET_GROUP, body, m.Done)
 
 
-def test_what_is_rejected_without_dead_letters_is_counted() -> None:
+def test_rejects_without_dead_letters_are_counted() -> None:
     bench, _, topic_uuid = office(1)
     fill(bench, 3)
     user = User(bench)
@@ -70,7 +70,7 @@ def test_what_is_rejected_without_dead_letters_is_counted() -> None:
     assert (row.committed, row.rejected, row.parked) == (2, 1, 0)
 
 
-def test_settings_are_altered_and_the_mode_only_of_an_empty_group() -> None:
+def test_settings_can_be_altered_but_the_mode_only_while_empty() -> None:
     bench, _, _ = office()
     user = User(bench)
     user.join()
@@ -85,7 +85,7 @@ def test_settings_are_altered_and_the_mode_only_of_an_empty_group() -> None:
     assert described(bench).settings.group_mode == "shared"
 
 
-def test_what_is_told_of_a_topic_that_was_made_again_is_of_the_new_one() -> None:
+def test_recreated_topic_does_not_report_the_old_offsets() -> None:
     bench, _, old = office(1)
     fill(bench, 10)
     user = User(bench)
@@ -98,7 +98,7 @@ def test_what_is_told_of_a_topic_that_was_made_again_is_of_the_new_one() -> None
     user.beat(owned=[])
     found = described(bench)
     assert (found.health, found.partitions) == ("stuck", [])
-    assert "'orders', which members subscribe to, does not exist" in found.why
+    assert "subscribed topic 'orders' does not exist" in found.why
     new = bench.create(TOPIC, 1)
     bench.advance(2_000)
     user.beat()
@@ -110,7 +110,7 @@ def test_what_is_told_of_a_topic_that_was_made_again_is_of_the_new_one() -> None
     assert found.health == "ok"
 
 
-def test_partitions_that_came_while_nobody_was_in_are_told() -> None:
+def test_description_includes_partitions_added_while_the_group_was_empty() -> None:
     bench, _, old = office(1)
     user = User(bench)
     user.join()
@@ -132,14 +132,14 @@ def test_partitions_that_came_while_nobody_was_in_are_told() -> None:
     assert told() == [(new, 0, 0)]
 
 
-def test_partitions_that_no_member_has_begun_are_told() -> None:
+def test_description_includes_partitions_without_offsets() -> None:
     bench, _, _ = office(2)
     User(bench).join(group_mode="shared")
     rows = described(bench).partitions
     assert [(row.partition, row.committed) for row in rows] == [(0, -1), (1, -1)]
 
 
-def test_a_group_is_deleted_when_it_is_empty() -> None:
+def test_only_an_empty_group_can_be_deleted() -> None:
     bench, _, _ = office()
     user = User(bench)
     user.join()
@@ -152,7 +152,7 @@ def test_a_group_is_deleted_when_it_is_empty() -> None:
         described(bench)
 
 
-def test_a_reset_for_a_topic_that_was_made_anew_is_refused() -> None:
+def test_reset_of_a_recreated_topic_is_rejected() -> None:
     bench, _, _ = office()
     User(bench).join()
     body = ga.ResetGroupRequest(GROUP, TOPIC, bytes(16), [ga.ResetPartition(0, 0)], force=True)
@@ -160,18 +160,18 @@ def test_a_reset_for_a_topic_that_was_made_anew_is_refused() -> None:
         bench.ask(m.ApiKey.RESET_GROUP, body, m.Done)
 
 
-def test_what_was_only_given_back_is_not_counted_as_retrying() -> None:
+def test_returned_records_are_not_counted_as_retrying() -> None:
     bench, _, topic_uuid = office()
     fill(bench, 10)
     user = User(bench)
     user.join()
     user.begin()
     user.settle(topic_uuid, [], [nack(0, 1), nack(1, 1), nack(2, 1, kind=g.GIVEN_BACK)])
-    user.settle(topic_uuid, [], [nack(1, 2, kind=g.GIVEN_BACK)])  # it has failed before
+    user.settle(topic_uuid, [], [nack(1, 2, kind=g.GIVEN_BACK)])  # this record failed earlier
     assert described(bench).partitions[0].retrying == 2
 
 
-def test_one_topic_for_the_letters_of_two_is_refused_before_they_have_offsets() -> None:
+def test_shared_dead_letter_topic_is_rejected_before_offsets_exist() -> None:
     bench, _, _ = office()
     bench.create("other")
     User(bench).join(TOPIC, "other")
@@ -180,7 +180,7 @@ def test_one_topic_for_the_letters_of_two_is_refused_before_they_have_offsets() 
         bench.ask(m.ApiKey.ALTER_GROUP, body, m.Done)
 
 
-def test_one_topic_for_the_letters_of_two_is_refused_to_two_members_too() -> None:
+def test_shared_dead_letter_topic_is_rejected_across_members() -> None:
     bench, _, _ = office()
     bench.create("other")
     first = User(bench)

@@ -1,4 +1,4 @@
-"""Append, apply, answer once committed: the order that every part of a coordinator relies on."""
+"""The coordinator's order of operations: append, apply, and reply after the commit."""
 
 import pytest
 
@@ -10,7 +10,7 @@ from ringlog.client.protocol import messages as m
 from tests.unit.broker.groups.office_bench import GROUP, User, described, fill, office
 
 
-def test_an_answer_leaves_only_once_what_it_tells_is_committed() -> None:
+def test_reply_waits_for_the_commit() -> None:
     bench, _, _ = office()
     user = User(bench)
     bench.hold_flushes = True
@@ -22,7 +22,7 @@ def test_an_answer_leaves_only_once_what_it_tells_is_committed() -> None:
     assert user.heard(reply).member_epoch > 0
 
 
-def test_a_question_about_the_state_waits_for_what_was_appended_before_it() -> None:
+def test_read_waits_for_earlier_appends_to_commit() -> None:
     bench, _, topic_uuid = office()
     fill(bench, 7)
     user = User(bench)
@@ -42,7 +42,7 @@ def test_a_question_about_the_state_waits_for_what_was_appended_before_it() -> N
     assert [row.offset for row in rows] == [7, 0]
 
 
-def test_a_question_about_the_state_waits_until_it_is_sure_who_leads(
+def test_read_waits_for_leadership_confirmation(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     bench, _, _ = office()
@@ -60,7 +60,7 @@ def test_a_question_about_the_state_waits_until_it_is_sure_who_leads(
         replies[1].result(ga.DescribeGroupResponse)
 
 
-def test_what_is_not_appended_is_not_applied(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_append_is_not_applied(monkeypatch: pytest.MonkeyPatch) -> None:
     bench, _, _ = office()
     User(bench).join()
 

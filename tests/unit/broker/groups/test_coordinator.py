@@ -1,4 +1,4 @@
-"""The groups of a broker over restarts, expiry and the end."""
+"""Group lifecycle: restarts, expiry and shutdown."""
 
 import pytest
 
@@ -18,7 +18,7 @@ from tests.unit.broker.groups.office_bench import (
 )
 
 
-def test_state_survives_a_crash_and_members_go_on_without_joining_again() -> None:
+def test_state_survives_a_crash_and_members_need_not_rejoin() -> None:
     bench, courier, topic_uuid = office()
     fill(bench, 10)
     user = User(bench)
@@ -37,7 +37,7 @@ def test_state_survives_a_crash_and_members_go_on_without_joining_again() -> Non
     assert [row.member_id for row in found.members] == ["m"]
 
 
-def test_groups_without_members_end_when_their_offsets_expire() -> None:
+def test_empty_group_is_deleted_when_its_offsets_expire() -> None:
     bench, _, _ = office(group_offsets_retention_ms=3_600_000)
     user = User(bench)
     user.join()
@@ -50,7 +50,7 @@ def test_groups_without_members_end_when_their_offsets_expire() -> None:
         described(bench)
 
 
-def test_what_a_group_knows_of_a_deleted_topic_ends_with_it_unless_the_registry_is_away(
+def test_deleted_topic_is_forgotten_only_while_the_registry_is_connected(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     bench, courier, _ = office(2)
@@ -71,7 +71,7 @@ def test_what_a_group_knows_of_a_deleted_topic_ends_with_it_unless_the_registry_
     assert committed(again(bench, courier)) == {}
 
 
-def test_a_broker_that_stops_answers_whoever_waits() -> None:
+def test_stopping_broker_answers_waiting_requests() -> None:
     bench, courier, _ = office()
     user = User(bench)
     user.join()

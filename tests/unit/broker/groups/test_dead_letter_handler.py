@@ -1,4 +1,4 @@
-"""Dead letters: which records become some, and that each is stored once."""
+"""Which records are dead-lettered, and that each is stored exactly once."""
 
 import random
 from collections.abc import Callable
@@ -35,7 +35,7 @@ def refuse_copies(body: m.Message) -> DiskFull | None:
     return DiskFull("no room", hint="make some") if isinstance(body, m.ProduceRequest) else None
 
 
-def test_a_nack_comes_again_with_the_next_attempt_and_ends_as_a_dead_letter() -> None:
+def test_nacked_record_is_retried_and_finally_dead_lettered() -> None:
     bench, _, topic_uuid = office()
     fill(bench, 6)
     user = User(bench)
@@ -58,7 +58,7 @@ def test_a_nack_comes_again_with_the_next_attempt_and_ends_as_a_dead_letter() ->
 
 
 @pytest.mark.parametrize(("setting", "name"), [("auto", DLQ), ("letters", "letters")])
-def test_the_first_dead_letter_makes_their_topic(setting: str, name: str) -> None:
+def test_first_dead_letter_creates_the_topic(setting: str, name: str) -> None:
     bench, _, topic_uuid = office(1)
     fill(bench, 3)
     user = User(bench)
@@ -76,7 +76,7 @@ def test_the_first_dead_letter_makes_their_topic(setting: str, name: str) -> Non
     assert described(bench).health == "ok"
 
 
-def test_a_topic_that_cannot_be_made_settles_nothing_and_says_why() -> None:
+def test_failed_topic_creation_blocks_the_record_and_is_reported() -> None:
     bench, _, topic_uuid = office(1, max_topics=3)
     bench.create("other")
     fill(bench, 3)
@@ -88,18 +88,18 @@ def test_a_topic_that_cannot_be_made_settles_nothing_and_says_why() -> None:
     found = described(bench)
     (row,) = found.partitions
     assert (found.health, row.committed, row.parking) == ("stuck", 0, 1)
-    assert "or grown: there are 3 topics, max_topics is 3" in found.why
+    assert f"grow dead-letter topic '{DLQ}': there are 3 topics, max_topics is 3" in found.why
     bench.delete("other")
     bench.advance(LONGEST_PAUSE_MS)
     assert [row.value for row in records_of(bench, DLQ)] == [b"0"]
     assert described(bench).partitions[0].committed == 3
 
 
-def test_a_group_whose_dead_letters_would_go_among_strangers_does_not_begin() -> None:
+def test_join_is_rejected_if_the_dead_letter_topic_name_is_taken() -> None:
     bench, _, _ = office(1)
     bench.create(DLQ)
     user = User(bench)
-    with pytest.raises(DeadLetterTopicTaken, match="is ordinary"):
+    with pytest.raises(DeadLetterTopicTaken, match="is not a dead-letter topic"):
         user.join()
     with pytest.raises(UnknownGroup):
         described(bench)
@@ -111,7 +111,7 @@ def test_a_group_whose_dead_letters_would_go_among_strangers_does_not_begin() ->
     assert described(bench).settings.dead_letter_topic == "letters"
 
 
-def test_a_member_is_refused_what_can_have_no_dead_letters_and_goes_on_with_what_it_knows() -> None:
+def test_dead_letter_check_applies_only_to_new_subscriptions() -> None:
     bench, _, _ = office(1)
     bench.create("t" * 240)
     user = User(bench)
@@ -123,11 +123,11 @@ def test_a_member_is_refused_what_can_have_no_dead_letters_and_goes_on_with_what
     assert user.beat(epoch=g.JOINING, topics=[TOPIC]).health == "ok"
 
 
-def test_dead_letters_that_can_have_no_topic_wait_and_say_why() -> None:
+def test_dead_letters_with_an_invalid_topic_name_wait_and_are_reported() -> None:
     bench, _, _ = office(1)
     long = "t" * 240
     user = User(bench)
-    user.join(TOPIC, long, max_attempts=1)  # it is not there yet, so nobody can tell
+    user.join(TOPIC, long, max_attempts=1)  # the topic does not exist yet, so it is not checked
     topic_uuid = bench.create(long)
     bench.produce(encode_batch([b"0"]), topic=long)
     bench.advance(100)
@@ -138,7 +138,7 @@ def test_dead_letters_that_can_have_no_topic_wait_and_say_why() -> None:
     assert "would have 252 characters" in described(bench).why
 
 
-def test_dead_letters_of_partitions_that_a_topic_gained_are_stored() -> None:
+def test_dead_letters_of_added_partitions_are_stored() -> None:
     bench, _, topic_uuid = office(1)
     fill(bench, 1)
     user = User(bench)
@@ -156,7 +156,7 @@ def test_dead_letters_of_partitions_that_a_topic_gained_are_stored() -> None:
     assert [row.parked for row in described(bench).partitions] == [1, 0, 1]
 
 
-def test_a_record_that_fitted_its_topic_compressed_fits_the_dead_letters() -> None:
+def test_record_that_only_fits_compressed_is_dead_lettered() -> None:
     bench, _, _ = office(1)
     topic_uuid = bench.create("small", max_message_bytes="20000")
     bench.produce(encode_batch([b"y" * 1_000_000], compression="lz4"), topic="small")
@@ -168,7 +168,7 @@ def test_a_record_that_fitted_its_topic_compressed_fits_the_dead_letters() -> No
     assert [row.value for row in records_of(bench, f"small.{GROUP}.dlq")] == [b"y" * 1_000_000]
 
 
-def test_a_record_larger_than_dead_letters_may_be_names_the_setting() -> None:
+def test_oversized_dead_letter_reports_the_setting_to_raise() -> None:
     bench, _, _ = office(1)
     topic_uuid = bench.create("small", max_message_bytes="20000")
     request = g.PrepareGroupRequest(GROUP, ["small"], "auto", 10_000)
@@ -189,7 +189,7 @@ def test_a_record_larger_than_dead_letters_may_be_names_the_setting() -> None:
     assert [row.value for row in records_of(bench, letters)] == [value]
 
 
-def test_a_dead_letter_topic_that_was_deleted_is_made_again() -> None:
+def test_deleted_dead_letter_topic_is_recreated() -> None:
     bench, _, topic_uuid = office(1)
     fill(bench, 2)
     user = User(bench)
@@ -204,7 +204,7 @@ def test_a_dead_letter_topic_that_was_deleted_is_made_again() -> None:
     assert described(bench).health == "ok"
 
 
-def test_a_topic_that_a_broker_does_not_know_yet_keeps_its_dead_letters() -> None:
+def test_dead_letters_resume_when_the_broker_learns_of_their_source_topic() -> None:
     bench, courier, topic_uuid = office(1)
     fill(bench, 1)
     courier.refuse = lambda body: (
@@ -214,7 +214,7 @@ def test_a_topic_that_a_broker_does_not_know_yet_keeps_its_dead_letters() -> Non
     user.join(max_attempts=1)
     user.begin()
     user.settle(topic_uuid, [], [nack(0, 1)])
-    bench.core._groups._uuids = frozenset()  # as on a broker whose registry is behind
+    bench.core._groups._uuids = frozenset()  # as on a broker with a stale registry view
     bench.advance(LONGEST_PAUSE_MS)
     courier.refuse = lambda _body: None
     bench.advance(LONGEST_PAUSE_MS)
@@ -224,7 +224,7 @@ def test_a_topic_that_a_broker_does_not_know_yet_keeps_its_dead_letters() -> Non
     assert [row.value for row in records_of(bench, DLQ)] == [b"0"]
 
 
-def test_dead_letters_never_go_into_a_topic_of_somebody_else() -> None:
+def test_dead_letters_never_go_to_an_unrelated_topic() -> None:
     bench, _, topic_uuid = office(1)
     fill(bench, 1)
     user = User(bench)
@@ -234,7 +234,7 @@ def test_dead_letters_never_go_into_a_topic_of_somebody_else() -> None:
     user.settle(topic_uuid, [], [nack(0, 1)])
     bench.advance(2_000)
     assert records_of(bench, DLQ) == []
-    assert f"topic '{DLQ}' is ordinary" in described(bench).why
+    assert f"topic '{DLQ}' is not a dead-letter topic" in described(bench).why
     bench.delete(DLQ)
     user.beat()
     bench.advance(LONGEST_PAUSE_MS)
@@ -243,7 +243,7 @@ def test_dead_letters_never_go_into_a_topic_of_somebody_else() -> None:
     assert [row.value for row in records_of(bench, DLQ)] == [b"0"]
 
 
-def test_dead_letters_of_a_topic_that_was_made_again_never_go_among_those_of_the_old_one() -> None:
+def test_recreated_topic_does_not_reuse_the_old_dead_letter_topic() -> None:
     bench, _, topic_uuid = office(1)
     fill(bench, 1)
     user = User(bench)
@@ -267,7 +267,7 @@ def test_dead_letters_of_a_topic_that_was_made_again_never_go_among_those_of_the
         f"group '{GROUP}' and a topic that was deleted",
     )
     assert f"dead letters of {mine} would go to '{DLQ}'" in found.why
-    assert f"topic '{DLQ}' holds those of {old}" in found.why
+    assert f"topic '{DLQ}' holds the dead letters of {old}" in found.why
     assert f"ringlog topic delete {DLQ}" in found.hint
     bench.delete(DLQ)
     user.beat()
@@ -275,7 +275,7 @@ def test_dead_letters_of_a_topic_that_was_made_again_never_go_among_those_of_the
     assert [row.value for row in records_of(bench, DLQ)] == [b"0"]
 
 
-def test_dead_letters_of_a_topic_that_is_deleted_hold_up_nobody() -> None:
+def test_dead_letters_of_a_deleted_topic_block_nothing() -> None:
     bench, courier, topic_uuid = office(1)
     fill(bench, 1)
     courier.refuse = lambda body: (
@@ -286,7 +286,7 @@ def test_dead_letters_of_a_topic_that_is_deleted_hold_up_nobody() -> None:
     user.begin()
     user.settle(topic_uuid, [], [nack(0, 1)])
     bench.advance(1_000)
-    assert "cannot be parked" in described(bench).why
+    assert "cannot be dead-lettered" in described(bench).why
     bench.delete(TOPIC)
     user.beat(epoch=g.LEAVING)
     bench.advance(LONGEST_PAUSE_MS)
@@ -297,7 +297,7 @@ def test_dead_letters_of_a_topic_that_is_deleted_hold_up_nobody() -> None:
     assert committed(bench) == {}
 
 
-def test_members_that_wait_hear_of_dead_letters_that_cannot_be_written_within_a_second() -> None:
+def test_waiting_heartbeats_report_dead_letter_failures_within_a_second() -> None:
     bench, courier, topic_uuid = office(1)
     fill(bench, 1)
     courier.refuse = refuse_copies
@@ -311,7 +311,7 @@ def test_members_that_wait_hear_of_dead_letters_that_cannot_be_written_within_a_
     assert user.heard(waiting).health == "stuck"
 
 
-def test_a_dead_letter_topic_that_takes_nothing_blocks_settlement_and_says_why() -> None:
+def test_unwritable_dead_letter_topic_blocks_the_record_and_is_reported() -> None:
     bench, courier, topic_uuid = office()
     fill(bench, 3)
 
@@ -323,7 +323,7 @@ def test_a_dead_letter_topic_that_takes_nothing_blocks_settlement_and_says_why()
     bench.advance(2_000)
     found = described(bench)
     assert (found.health, found.partitions[0].committed) == ("stuck", 0)
-    assert "cannot be parked: no room" in found.why
+    assert "cannot be dead-lettered: no room" in found.why
     assert user.beat().health == "stuck"
     courier.refuse = lambda _body: None
     bench.advance(6_000)
@@ -332,7 +332,7 @@ def test_a_dead_letter_topic_that_takes_nothing_blocks_settlement_and_says_why()
 
 
 @pytest.mark.parametrize("at", ["begun", "made", "numbered", "written"])
-def test_a_copy_that_was_begun_by_an_earlier_coordinator_is_stored_once(at: str) -> None:
+def test_copy_started_by_a_previous_coordinator_is_stored_once(at: str) -> None:
     bench, courier, topic_uuid = office()
     fill(bench, 3)
     user = User(bench)
@@ -340,7 +340,7 @@ def test_a_copy_that_was_begun_by_an_earlier_coordinator_is_stored_once(at: str)
     user.begin()
 
     class Lost(Exception):
-        """The broker dies here."""
+        """Simulates a broker crash."""
 
     next_steps: dict[str, type[m.Message]] = {
         "begun": g.PrepareGroupRequest,
@@ -360,11 +360,11 @@ def test_a_copy_that_was_begun_by_an_earlier_coordinator_is_stored_once(at: str)
         send = bench.core.partitions.on_readable
 
         def readable(partition: object, size_bytes: int) -> None:
-            send(partition, size_bytes)  # type: ignore[arg-type]  # the very partition
+            send(partition, size_bytes)  # type: ignore[arg-type]  # it is a Partition
             if getattr(partition, "key").topic == DLQ and size_bytes:  # noqa: B009 any object
                 raise Lost
 
-        bench.core.partitions.on_readable = readable  # type: ignore[method-assign]  # it dies in this call
+        bench.core.partitions.on_readable = readable  # type: ignore[method-assign]  # crashes the broker
 
     def live_until_then() -> None:
         user.settle(topic_uuid, [], [nack(0, 1)])
@@ -379,7 +379,7 @@ def test_a_copy_that_was_begun_by_an_earlier_coordinator_is_stored_once(at: str)
     assert described(after).partitions[0].committed == 1
 
 
-def test_a_clock_that_was_set_back_puts_off_neither_retries_nor_copies() -> None:
+def test_clock_set_back_delays_neither_retries_nor_dead_letters() -> None:
     bench, courier, topic_uuid = office()
     fill(bench, 3)
     user = User(bench)
@@ -402,7 +402,7 @@ def test_a_clock_that_was_set_back_puts_off_neither_retries_nor_copies() -> None
 
 @pytest.mark.parametrize("step", [m.FetchRequest, m.ProduceRequest])
 @pytest.mark.parametrize("is_answered", [True, False])
-def test_a_copy_for_a_group_that_is_deleted_holds_up_no_other_of_its_name(
+def test_copy_for_a_deleted_group_does_not_block_a_new_group_with_its_id(
     monkeypatch: pytest.MonkeyPatch, step: type[m.Message], *, is_answered: bool
 ) -> None:
     bench, courier, topic_uuid = office(1)
@@ -435,7 +435,7 @@ def test_a_copy_for_a_group_that_is_deleted_holds_up_no_other_of_its_name(
     assert records_of(bench, DLQ)[-1].value == b"1"
 
 
-def test_back_pressure_on_dead_letters_asks_nobody_to_act() -> None:
+def test_backpressure_on_dead_letters_is_reported_as_waiting() -> None:
     bench, courier, topic_uuid = office(1)
     fill(bench, 1)
     courier.refuse = lambda body: Busy("much") if isinstance(body, m.ProduceRequest) else None
@@ -445,4 +445,7 @@ def test_back_pressure_on_dead_letters_asks_nobody_to_act() -> None:
     user.settle(topic_uuid, [], [nack(0, 1)])
     bench.advance(1_000)
     found = described(bench)
-    assert (found.health, found.why) == ("waiting", "1 record of orders-0 cannot be parked: much")
+    assert (found.health, found.why) == (
+        "waiting",
+        "1 record of orders-0 cannot be dead-lettered: much",
+    )

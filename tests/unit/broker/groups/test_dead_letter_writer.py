@@ -1,4 +1,4 @@
-"""Copies of records: steps, numbers, and what a failed step leads to."""
+"""The steps of a dead-letter copy, its producer sequence, and retries after failures."""
 
 import random
 from collections.abc import Callable, Sequence
@@ -43,7 +43,7 @@ SOURCE = encode_batch([b"a", b"b"], keys=[b"k", None], headers=[(("h", b"1"),)] 
 
 
 class World:
-    """Clock, courier and owner of one ledger with records to copy."""
+    """A fake clock, internal client and coordinator for one partition's dead letters."""
 
     def __init__(self, *offsets: int) -> None:
         self.clock_ms = 0
@@ -102,7 +102,7 @@ class World:
         self.refreshed.append(list(topics))
 
     def close(self) -> None:
-        """Nothing runs."""
+        """Do nothing."""
 
     def next_letter(self, group_id: str, topic_uuid: bytes, partition: int) -> Letter | None:
         if not self.waiting:
@@ -129,7 +129,7 @@ class World:
         self.log.append(f"gone below {log_start}")
 
     def unread(self, letter: Letter) -> None:
-        """No log of this world loses records."""
+        """Do nothing, since these tests never truncate a log."""
 
     def troubled(self, group_id: str) -> None:
         self.troubled_groups.append(group_id)
@@ -161,7 +161,7 @@ class World:
         return bytes(frames[0])
 
 
-def test_a_record_is_read_numbered_written_and_only_then_settled() -> None:
+def test_record_is_read_sequenced_and_written_before_it_is_finished() -> None:
     world = World(7)
     world.look()
     world.look()
@@ -176,7 +176,7 @@ def test_a_record_is_read_numbered_written_and_only_then_settled() -> None:
     assert world.asked == []
 
 
-def test_a_copy_says_where_it_comes_from_behind_its_own_headers() -> None:
+def test_origin_headers_follow_the_original_headers() -> None:
     record = Record(Offset(7), 55, None, b"\xff\x00", (("ringlog.dlq.topic", b"mine"), ("h", None)))
     letter = Letter("t", UUID, 3, 7, "g", "d", 4, "ä", "m", 99, None)
     (copied,) = decode_records(copy_of(record, letter, Numbers(5 << 20, 0, 2), 77))
@@ -199,7 +199,7 @@ def test_a_copy_says_where_it_comes_from_behind_its_own_headers() -> None:
     assert (copied.key, copied.value) == (None, b"\xff\x00")
 
 
-def test_copies_of_a_ledger_follow_one_another_under_one_producer() -> None:
+def test_copies_of_a_partition_are_sequential_and_share_a_producer_id() -> None:
     world = World(7, 8)
     world.look()
     headers = []
@@ -212,7 +212,7 @@ def test_copies_of_a_ledger_follow_one_another_under_one_producer() -> None:
     assert headers[0].producer_id % (1 << 20) == 0
 
 
-def test_numbers_that_were_logged_are_used_again() -> None:
+def test_logged_sequence_is_reused() -> None:
     world = World(7)
     world.numbers[7] = Numbers(77 << 20, 0, 5)
     world.look()
@@ -222,7 +222,7 @@ def test_numbers_that_were_logged_are_used_again() -> None:
     assert world.log == ["parked 7"]
 
 
-def test_a_step_that_fails_is_tried_again_with_a_growing_pause_and_says_why() -> None:
+def test_failed_step_is_reported_and_retried_with_backoff() -> None:
     world = World(7)
     world.look()
     pause_ms = FIRST_PAUSE_MS
@@ -242,7 +242,7 @@ def test_a_step_that_fails_is_tried_again_with_a_growing_pause_and_says_why() ->
     assert world.parker.trouble("g", UUID, 0) is None
 
 
-def test_who_does_not_answer_is_named_long_before_the_question_is_given_up() -> None:
+def test_slow_response_is_reported_before_the_request_times_out() -> None:
     world = World(7)
     world.look()
     world.advance(SILENCE_MS - 1)
@@ -250,19 +250,19 @@ def test_who_does_not_answer_is_named_long_before_the_question_is_given_up() -> 
     world.advance(1)
     trouble = world.parker.trouble("g", UUID, 0)
     assert trouble is not None
-    assert trouble.cause == "the leader of t-0 has not answered for 3 s"
+    assert trouble.cause == "the leader of t-0 has not responded for 3 s"
     assert world.troubled_groups == ["g"]
     world.refuse_read(DiskFull("no room"))
-    assert world.troubled_groups == ["g"], "that is known"
+    assert world.troubled_groups == ["g"], "the failure is reported only once"
     world.has_topic = False
     world.advance(FIRST_PAUSE_MS)
     world.advance(SILENCE_MS)
     trouble = world.parker.trouble("g", UUID, 0)
     assert trouble is not None
-    assert "the controller has not answered" in trouble.cause
+    assert "the controller has not responded" in trouble.cause
 
 
-def test_who_has_answered_is_not_waited_for() -> None:
+def test_answered_request_is_not_reported_as_slow() -> None:
     world = World(7)
     world.look()
     world.read()
@@ -270,16 +270,16 @@ def test_who_has_answered_is_not_waited_for() -> None:
     assert world.parker.trouble("g", UUID, 0) is None
 
 
-def test_a_topic_that_is_not_there_is_made_first_or_it_is_said_why_not() -> None:
+def test_missing_topic_is_created_first_or_the_failure_is_reported() -> None:
     world = World(7)
     world.has_topic = False
     world.look()
-    assert world.parker.trouble("g", UUID, 0) is None, "the first dead letter is no trouble"
+    assert world.parker.trouble("g", UUID, 0) is None, "creating the topic is not a failure"
     body, _, on_done = world.asked.pop()
     assert body == g.PrepareGroupRequest("g", ["t"], "t.g.dlq", STEP_TIMEOUT_MS)
     on_done(Answer(error=RegistryUnavailable("no registry")))
     assert isinstance(trouble := world.parker.trouble("g", UUID, 0), RegistryUnavailable)
-    assert trouble.cause.startswith("topic 't.g.dlq', which takes the dead letters, cannot be made")
+    assert trouble.cause.startswith("cannot create or grow dead-letter topic 't.g.dlq'")
     assert (world.log, world.asked) == ([], [])
     world.advance(FIRST_PAUSE_MS)
     _, _, on_done = world.asked.pop()
@@ -291,7 +291,7 @@ def test_a_topic_that_is_not_there_is_made_first_or_it_is_said_why_not() -> None
     assert world.parker.trouble("g", UUID, 0) is None
 
 
-def test_a_topic_that_went_meanwhile_is_looked_up_anew() -> None:
+def test_metadata_is_refreshed_when_the_topic_disappears() -> None:
     world = World(7)
     world.look()
     world.read()
@@ -304,7 +304,7 @@ def test_a_topic_that_went_meanwhile_is_looked_up_anew() -> None:
     assert isinstance(body, g.PrepareGroupRequest)
 
 
-def test_a_number_that_nobody_remembers_is_replaced() -> None:
+def test_forgotten_producer_id_is_replaced() -> None:
     world = World(7)
     world.look()
     world.read()
@@ -316,7 +316,7 @@ def test_a_number_that_nobody_remembers_is_replaced() -> None:
     assert read_header(world.write()).producer_id == world.numbers[7].producer_id
 
 
-def test_a_record_that_retention_took_is_gone_and_its_number_is_not_missed() -> None:
+def test_expired_record_is_skipped_and_the_next_copy_starts_a_new_sequence() -> None:
     world = World(7, 8)
     world.numbers[7] = Numbers(77 << 20, 0, 0)
     world.look()
@@ -327,7 +327,7 @@ def test_a_record_that_retention_took_is_gone_and_its_number_is_not_missed() -> 
     assert read_header(world.write()).base_sequence == 0
 
 
-def test_a_number_that_was_used_up_without_a_copy_leaves_no_gap_before_the_next() -> None:
+def test_unused_sequence_number_leaves_no_gap() -> None:
     world = World(7, 8)
     world.look()
     world.read()
@@ -335,7 +335,7 @@ def test_a_number_that_was_used_up_without_a_copy_leaves_no_gap_before_the_next(
     world.write(DiskFull("no room").info())
     world.advance(FIRST_PAUSE_MS)
     world.out_of_range(log_start=8)
-    assert world.parker.trouble("g", UUID, 0) is None, "the next has had none yet"
+    assert world.parker.trouble("g", UUID, 0) is None, "the next record has not failed"
     world.read()
     world.numbered()
     header = read_header(world.write())
@@ -344,7 +344,7 @@ def test_a_number_that_was_used_up_without_a_copy_leaves_no_gap_before_the_next(
 
 
 @pytest.mark.parametrize("frame", [b"", SOURCE[:-1], encode_batch([b"x"], base_offset=3)])
-def test_bytes_that_do_not_hold_the_record_are_trouble_and_nothing_is_written(frame: bytes) -> None:
+def test_response_without_the_record_is_a_failure_and_writes_nothing(frame: bytes) -> None:
     world = World(7)
     world.look()
     world.read(frame)
@@ -352,7 +352,7 @@ def test_bytes_that_do_not_hold_the_record_are_trouble_and_nothing_is_written(fr
     assert (world.log, world.asked) == ([], [])
 
 
-def test_a_number_that_could_not_be_logged_is_not_used() -> None:
+def test_sequence_that_could_not_be_logged_is_not_used() -> None:
     world = World(7)
     world.look()
     world.read()
@@ -360,7 +360,7 @@ def test_a_number_that_could_not_be_logged_is_not_used() -> None:
     assert world.asked == []
 
 
-def test_after_a_drop_no_step_is_taken() -> None:
+def test_dropped_writer_takes_no_further_steps() -> None:
     world = World(7)
     world.look()
     reading = world.asked[-1]
@@ -372,7 +372,7 @@ def test_after_a_drop_no_step_is_taken() -> None:
     assert reading is not None
 
 
-def test_a_partition_that_moved_is_looked_up_anew() -> None:
+def test_metadata_is_refreshed_when_a_partition_moves() -> None:
     world = World(7)
     world.look()
     world.read()
@@ -384,7 +384,7 @@ def test_a_partition_that_moved_is_looked_up_anew() -> None:
     assert world.refreshed == [["t", "t.g.dlq"]]
 
 
-def test_a_leader_whose_clock_is_far_behind_gets_a_copy_without_a_time() -> None:
+def test_copy_has_no_timestamp_if_the_leader_clock_is_far_behind() -> None:
     world = World(7)
     world.look()
     world.read()
@@ -397,7 +397,7 @@ def test_a_leader_whose_clock_is_far_behind_gets_a_copy_without_a_time() -> None
     assert (copied.timestamp, world.log[-1]) == (-1, "parked 7")
 
 
-def test_a_record_behind_the_end_of_who_is_asked_is_not_gone() -> None:
+def test_record_beyond_the_leader_end_offset_is_not_treated_as_expired() -> None:
     world = World(7)
     world.look()
     world.out_of_range(log_start=3)
@@ -407,7 +407,7 @@ def test_a_record_behind_the_end_of_who_is_asked_is_not_gone() -> None:
     assert world.log == ["number 7"]
 
 
-def test_a_copy_that_cannot_be_settled_yet_is_not_made_again(
+def test_copy_is_not_rewritten_when_logging_its_completion_fails(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def refuse(letter: Letter) -> None:
@@ -427,7 +427,7 @@ def test_a_copy_that_cannot_be_settled_yet_is_not_made_again(
     assert (world.log, world.asked) == (["number 7", "parked 7"], [])
 
 
-def test_a_copy_whose_number_was_not_stored_is_begun_again() -> None:
+def test_copy_restarts_if_its_sequence_was_not_committed() -> None:
     world = World(7)
     world.look()
     world.read()
@@ -442,7 +442,7 @@ def test_a_copy_whose_number_was_not_stored_is_begun_again() -> None:
 
 
 @pytest.mark.parametrize("jobs_before_the_drop", [0, 1, 2])
-def test_records_are_read_and_copied_by_workers_which_a_drop_overtakes(
+def test_decoding_and_encoding_run_on_workers_and_are_ignored_after_a_drop(
     monkeypatch: pytest.MonkeyPatch, jobs_before_the_drop: int
 ) -> None:
     world = World(7)
@@ -465,7 +465,9 @@ def test_records_are_read_and_copied_by_workers_which_a_drop_overtakes(
     assert world.log == ["number 7", "parked 7"]
 
 
-def test_a_record_with_no_room_for_more_headers_is_trouble(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_record_with_too_many_headers_is_reported_as_a_failure(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr("ringlog.storage.records.codec.MAX_HEADER_COUNT", 9)
     world = World(7)
     world.look()

@@ -1,4 +1,4 @@
-"""What is said of a group that stands still, and whether somebody has to act."""
+"""The health reported for a group that is not making progress."""
 
 from types import SimpleNamespace
 from typing import cast
@@ -25,7 +25,7 @@ from tests.unit.broker.groups.office_bench import (
 ALTERNATE = [edge for offset in range(2, 2 * MAX_UNSETTLED + 2, 2) for edge in (offset, offset + 1)]
 
 
-def test_a_partition_at_its_limit_says_what_its_oldest_record_waits_for() -> None:
+def test_paused_partition_reports_what_its_oldest_record_is_waiting_for() -> None:
     bench, _, topic_uuid = office(1)
     fill(bench, 2 * MAX_UNSETTLED + 2)
     user = User(bench)
@@ -36,24 +36,24 @@ def test_a_partition_at_its_limit_says_what_its_oldest_record_waits_for() -> Non
     found = described(bench)
     assert (found.health, found.hint) == (
         "stuck",
-        "acknowledge, nack or reject the record at offset 0",
+        "ack, nack or reject the record at offset 0",
     )
     assert user.settle(topic_uuid, [], [nack(0, 1, delay_ms=20_000)]).error is None
     bench.advance(1_000)
     found = described(bench)
     assert found.health == "waiting"
-    assert "that record failed, and comes again at 2" in found.why
+    assert "that record failed and will be retried at 2" in found.why
     for _ in range(12):
         bench.advance(5_000)
         user.beat()
     found = described(bench)
-    assert (found.health, "is due since" in found.why) == ("waiting", True)
+    assert (found.health, "has been due since" in found.why) == ("waiting", True)
     bench.advance(1_000)
     assert user.settle(topic_uuid, [0, 2]).error is None
     assert described(bench).health == "ok"
 
 
-def test_a_record_on_its_way_to_the_dead_letters_is_waited_for() -> None:
+def test_pending_dead_letter_is_reported_as_waiting() -> None:
     steps = Steps()
     steps.high_watermark = 2 * MAX_UNSETTLED + 2
     steps.settle(ALTERNATE, nack(0, 1, kind=REJECT))
@@ -64,22 +64,24 @@ def test_a_record_on_its_way_to_the_dead_letters_is_waited_for() -> None:
     desk = SimpleNamespace(parker=parker, topics=dict, ends_for=lambda _: None, log=log)
     found = condition_of("g", group, cast("Desk", desk), [])
     assert found.state == "waiting"
-    assert "on its way to the dead letters" in found.why
+    assert "being copied to the dead-letter topic" in found.why
     ignored = Steps()
     ignored.high_watermark = steps.high_watermark
     ignored.settle(ALTERNATE)
     group.ledgers = {(UUID, 1): ignored.ledger, **group.ledgers}
-    assert condition_of("g", group, cast("Desk", desk), []).state == "stuck", "it hides no other"
+    assert condition_of("g", group, cast("Desk", desk), []).state == "stuck", (
+        "waiting must not hide stuck"
+    )
 
 
-def test_a_log_that_came_back_shorter_is_told_until_the_group_is_reset() -> None:
-    """Where no epoch says from which offset on: else the group goes back by itself."""
+def test_shortened_log_is_reported_until_the_group_is_reset() -> None:
+    """This applies only without leader epochs. With them, the group rewinds automatically."""
     bench = shortened()
     fill(bench, 3)
     user = User(bench, "next")
     user.join()
     bench.advance(1_000)
-    user.beat()  # the first look asks the leader, the next one tells
+    user.beat()  # the first check asks the leader, and the next one reports the result
     bench.advance(1_000)
     told = user.beat()
     assert told.health == described(bench).health == "stuck"
@@ -92,7 +94,7 @@ def test_a_log_that_came_back_shorter_is_told_until_the_group_is_reset() -> None
     assert described(bench).health == "ok"
 
 
-def test_a_group_whose_coordinator_has_no_room_is_stuck() -> None:
+def test_group_is_stuck_when_its_coordinator_has_no_disk_space() -> None:
     bench, _, _ = office(1)
     user = User(bench)
     user.join()

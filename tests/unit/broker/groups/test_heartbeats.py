@@ -1,4 +1,4 @@
-"""Members of a group: joins, heartbeats, sessions, goodbyes."""
+"""Joins, heartbeats, session expiry and leave requests."""
 
 from contextlib import nullcontext
 
@@ -28,7 +28,7 @@ from tests.unit.broker.groups.office_bench import (
 )
 
 
-def test_a_first_member_gets_all_partitions_with_their_ledgers() -> None:
+def test_first_member_gets_all_partitions_with_their_ledgers() -> None:
     bench, _, topic_uuid = office(3)
     user = User(bench)
     answer = user.join()
@@ -39,7 +39,7 @@ def test_a_first_member_gets_all_partitions_with_their_ledgers() -> None:
     assert {key[0] for key in user.held} == {topic_uuid}
 
 
-def test_a_second_member_gets_its_share_once_the_first_has_given_it_back() -> None:
+def test_second_member_gets_its_share_after_the_first_releases_it() -> None:
     bench, _, _ = office(4)
     first, second = User(bench, "a"), User(bench, "b")
     first.join()
@@ -58,7 +58,7 @@ def test_a_second_member_gets_its_share_once_the_first_has_given_it_back() -> No
     assert not set(first.held) & set(second.held)
 
 
-def test_a_heartbeat_waits_until_its_time_is_up_and_a_newer_one_answers_it() -> None:
+def test_heartbeat_waits_until_its_deadline_or_a_newer_heartbeat() -> None:
     bench, _, _ = office()
     user = User(bench)
     user.join()
@@ -73,7 +73,7 @@ def test_a_heartbeat_waits_until_its_time_is_up_and_a_newer_one_answers_it() -> 
     assert waiting.done
 
 
-def test_who_is_silent_for_a_session_is_put_out_and_told_so() -> None:
+def test_silent_member_expires_and_is_told_to_rejoin() -> None:
     bench, _, _ = office()
     first, second = User(bench, "a"), User(bench, "b")
     first.join(session_timeout_ms=2_000)
@@ -87,7 +87,7 @@ def test_who_is_silent_for_a_session_is_put_out_and_told_so() -> None:
         first.beat()
 
 
-def test_a_goodbye_frees_at_once_and_can_be_said_twice() -> None:
+def test_leave_frees_partitions_immediately_and_is_idempotent() -> None:
     bench, _, _ = office()
     first, second = User(bench, "a"), User(bench, "b")
     first.join()
@@ -99,23 +99,23 @@ def test_a_goodbye_frees_at_once_and_can_be_said_twice() -> None:
     assert second.numbers == [0, 1]
 
 
-def test_settings_are_the_first_members_and_others_are_refused_with_both_values() -> None:
+def test_first_member_sets_the_settings_and_a_mismatch_shows_both_values() -> None:
     bench, _, _ = office()
     User(bench, "a").join(max_attempts=7, group_mode="failover")
-    with pytest.raises(GroupSettingsDiffer, match="max_attempts=7, and this member names 8"):
+    with pytest.raises(GroupSettingsDiffer, match="max_attempts=7, but this member requested 8"):
         User(bench, "b").join(max_attempts=8)
     assert User(bench, "c").join().settings.max_attempts == 7
     assert User(bench, "d").join(group_mode="ordered").settings.group_mode == "ordered"
 
 
-def test_an_exclusive_group_takes_one_member() -> None:
+def test_exclusive_group_accepts_one_member() -> None:
     bench, _, _ = office()
     User(bench, "a").join(group_mode="exclusive")
     with pytest.raises(GroupTaken, match="client 'client'"):
         User(bench, "b").join()
 
 
-def test_a_lost_member_counts_an_attempt_for_its_first_record_and_the_next_is_careful() -> None:
+def test_expiry_charges_the_first_record_and_makes_the_rest_suspects() -> None:
     bench, _, topic_uuid = office(1)
     fill(bench, 10)
     first, second = User(bench, "a"), User(bench, "b")
@@ -135,7 +135,7 @@ def test_a_lost_member_counts_an_attempt_for_its_first_record_and_the_next_is_ca
     assert second.settle(topic_uuid, [2, 3], handed_end=3).committed == 3
 
 
-def test_who_leaves_because_of_an_unknown_record_is_judged_like_a_lost_one_at_once() -> None:
+def test_leaving_with_a_failure_is_treated_as_a_crash() -> None:
     bench, _, topic_uuid = office(1)
     fill(bench, 10)
     first, second = User(bench, "a"), User(bench, "b")
@@ -153,7 +153,7 @@ def test_who_leaves_because_of_an_unknown_record_is_judged_like_a_lost_one_at_on
     assert [(row.start, row.attempt) for row in grant.ledger.retries] == [(2, 2)]
 
 
-def test_a_record_whose_last_attempt_cost_its_member_is_copied_at_once() -> None:
+def test_crash_on_the_last_attempt_dead_letters_the_record_immediately() -> None:
     bench, _, topic_uuid = office(1)
     fill(bench, 10)
     first, second = User(bench, "a"), User(bench, "b")
@@ -169,7 +169,7 @@ def test_a_record_whose_last_attempt_cost_its_member_is_copied_at_once() -> None
     assert (letter.value, dict(letter.headers)["ringlog.dlq.attempts"]) == (b"2", b"2")
 
 
-def test_a_broker_that_stood_still_puts_nobody_out_for_it() -> None:
+def test_broker_stall_expires_no_members() -> None:
     bench, _, _ = office()
     user = User(bench)
     user.join(session_timeout_ms=2_000)
@@ -183,7 +183,7 @@ def test_a_broker_that_stood_still_puts_nobody_out_for_it() -> None:
         user.beat()
 
 
-def test_a_member_that_has_not_said_how_far_it_is_had_nothing_behind_what_is_careful() -> None:
+def test_member_without_a_reported_position_does_not_extend_the_suspect_range() -> None:
     bench, _, topic_uuid = office(1)
     fill(bench, 10)
     first, second, third = (User(bench, name) for name in "abc")
@@ -201,7 +201,7 @@ def test_a_member_that_has_not_said_how_far_it_is_had_nothing_behind_what_is_car
 
 
 @pytest.mark.parametrize("handed_end", [0, 10_000])
-def test_no_member_had_more_in_hand_than_there_is(handed_end: int) -> None:
+def test_in_flight_estimate_is_limited_to_the_high_watermark(handed_end: int) -> None:
     bench, _, topic_uuid = office(1)
     fill(bench, 10)
     first, second = User(bench, "a"), User(bench, "b")
@@ -218,7 +218,7 @@ def test_no_member_had_more_in_hand_than_there_is(handed_end: int) -> None:
 
 
 def sharing(user: User, *topics: str) -> User:
-    """A member of mode `shared` that has begun, and has said what it holds."""
+    """Return a shared-mode member that has set initial offsets and confirmed its assignment."""
     user.join(*topics, group_mode="shared")
     user.begin()
     user.beat(owned=user.owned())
@@ -226,7 +226,7 @@ def sharing(user: User, *topics: str) -> User:
 
 
 @pytest.mark.parametrize("how", ["grown", "made again", "subscribed", "given back"])
-def test_in_mode_shared_what_comes_later_is_told_with_its_ledger(how: str) -> None:
+def test_shared_mode_sends_new_partitions_with_their_ledgers(how: str) -> None:
     bench, _, topic_uuid = office(1)
     other = bench.create("other")
     user = sharing(User(bench))
@@ -247,7 +247,7 @@ def test_in_mode_shared_what_comes_later_is_told_with_its_ledger(how: str) -> No
     assert user.held[key].ledger is not None
 
 
-def test_in_mode_shared_leases_go_back_with_a_topic_that_is_wanted_no_more() -> None:
+def test_unsubscribing_in_shared_mode_releases_the_leases_of_that_topic() -> None:
     bench, _, _ = office(1)
     bench.create("other")
     fill(bench, 3)
@@ -261,17 +261,17 @@ def test_in_mode_shared_leases_go_back_with_a_topic_that_is_wanted_no_more() -> 
     bench.advance(100)
     assert leased(first) == [(0, 3, 1)]
     first.beat(topics=["other"], owned=first.owned())
-    assert leased(second) == [], "verdicts may still come"
+    assert leased(second) == [], "acks may still arrive"
     first.beat(owned=first.owned())
     assert (leased(first), leased(second)) == ([], [(0, 3, 1)])
 
 
 @pytest.mark.parametrize("mode", ["ordered", "shared"])
-def test_what_came_after_a_group_began_with_a_topic_is_read_from_its_start(mode: str) -> None:
+def test_partitions_added_later_are_read_from_the_start(mode: str) -> None:
     bench, courier, topic_uuid = office(2)
     user = User(bench)
     user.join(group_mode=mode)
-    del user.held[topic_uuid, 1]  # was there from the first, and nobody has begun with it
+    del user.held[topic_uuid, 1]  # an original partition that has no committed offset
     user.begin()
     user.beat(epoch=g.LEAVING)
 
@@ -295,7 +295,7 @@ def test_what_came_after_a_group_began_with_a_topic_is_read_from_its_start(mode:
     ("behind_ms", "caught_up_ms", "is_in"),
     [(2_900, 0, True), (3_200, 0, False), (1_500, 200, False)],
 )
-def test_a_broker_that_is_behind_waits_one_more_session_for_a_heartbeat(
+def test_request_backlog_postpones_expiry_by_at_most_one_session(
     behind_ms: int, caught_up_ms: int, *, is_in: bool
 ) -> None:
     bench, _, _ = office()
@@ -310,7 +310,7 @@ def test_a_broker_that_is_behind_waits_one_more_session_for_a_heartbeat(
         user.beat()
 
 
-def test_verdicts_keep_a_member_in_as_heartbeats_do() -> None:
+def test_acks_renew_the_session() -> None:
     bench, _, topic_uuid = office(1)
     fill(bench, 4)
     user = User(bench)
@@ -321,18 +321,18 @@ def test_verdicts_keep_a_member_in_as_heartbeats_do() -> None:
         assert user.settle(topic_uuid, [end - 1, end]).committed == end
 
 
-def test_a_join_needs_topics_and_room(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_join_needs_topics_and_respects_the_member_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("ringlog.broker.groups.heartbeats.MAX_MEMBERS", 1)
     bench, _, _ = office()
     for _ in range(2):
         User(bench, "a").join()
     with pytest.raises(LimitExceeded):
         User(bench, "b").join()
-    with pytest.raises(InvalidRequest, match="names the topics"):
+    with pytest.raises(InvalidRequest, match="must list the topics"):
         User(bench, "a").beat(epoch=g.JOINING, topics=[], settings=g.GroupSettings())
 
 
-def test_a_group_waits_while_some_members_hang_and_is_stuck_when_all_do() -> None:
+def test_group_is_waiting_if_some_members_hang_and_stuck_if_all_do() -> None:
     bench, _, _ = office()
     users = [User(bench, "a"), User(bench, "b")]
     for user in users:
@@ -348,7 +348,7 @@ def test_a_group_waits_while_some_members_hang_and_is_stuck_when_all_do() -> Non
     ]
 
 
-def test_a_member_that_never_gives_back_is_put_out() -> None:
+def test_member_that_never_releases_a_revoked_partition_is_expelled() -> None:
     bench, _, _ = office()
     first, second = User(bench, "a"), User(bench, "b")
     first.join()
@@ -365,7 +365,7 @@ def test_a_member_that_never_gives_back_is_put_out() -> None:
 
 
 @pytest.mark.parametrize("mode", ["ordered", "exclusive"])
-def test_who_joins_right_behind_a_change_of_mode_owns_what_it_is_told(mode: str) -> None:
+def test_member_joining_right_after_a_mode_change_owns_its_assignment(mode: str) -> None:
     bench, _, topic_uuid = office(1)
     fill(bench, 3)
     first, second = User(bench, "a"), User(bench, "b")

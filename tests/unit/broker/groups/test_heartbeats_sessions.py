@@ -1,11 +1,11 @@
-"""When sessions end, and that asking is cheap."""
+"""Session deadlines, and the cost of tracking them."""
 
 import random
 
 from ringlog.broker.groups.heartbeats import Sessions
 
 
-def test_a_session_ends_a_timeout_after_the_last_touch_and_not_before() -> None:
+def test_session_expires_exactly_one_timeout_after_the_last_touch() -> None:
     sessions = Sessions()
     sessions.touch("a", 1_000, 500)
     sessions.touch("a", 1_400, 500)
@@ -13,7 +13,7 @@ def test_a_session_ends_a_timeout_after_the_last_touch_and_not_before() -> None:
     assert sessions.expired(1_900) == ["a"]
 
 
-def test_expired_members_are_named_until_they_are_forgotten_the_earliest_first() -> None:
+def test_expired_members_are_listed_earliest_first_until_forgotten() -> None:
     sessions = Sessions()
     sessions.touch("late", 0, 300)
     sessions.touch("early", 0, 200)
@@ -28,7 +28,7 @@ def test_expired_members_are_named_until_they_are_forgotten_the_earliest_first()
     assert len(sessions) == 1
 
 
-def test_a_shorter_timeout_brings_the_deadline_nearer_and_a_longer_one_pushes_it_away() -> None:
+def test_changed_timeout_moves_the_deadline() -> None:
     sessions = Sessions()
     sessions.touch("a", 0, 1_000)
     sessions.touch("a", 10, 100)
@@ -38,7 +38,7 @@ def test_a_shorter_timeout_brings_the_deadline_nearer_and_a_longer_one_pushes_it
     assert sessions.next_deadline_ms() == 5_020
 
 
-def test_an_expired_member_that_is_heard_of_again_lives_on() -> None:
+def test_touch_revives_an_expired_session() -> None:
     sessions = Sessions()
     sessions.touch("a", 0, 100)
     assert sessions.expired(100) == ["a"]
@@ -47,7 +47,7 @@ def test_an_expired_member_that_is_heard_of_again_lives_on() -> None:
     assert sessions.expired(250) == ["a"]
 
 
-def test_a_member_that_comes_back_at_the_same_time_is_named_once() -> None:
+def test_member_that_rejoins_with_the_same_deadline_is_listed_once() -> None:
     sessions = Sessions()
     sessions.touch("a", 0, 100)
     sessions.forget("a")
@@ -55,7 +55,7 @@ def test_a_member_that_comes_back_at_the_same_time_is_named_once() -> None:
     assert sessions.expired(100) == ["a"]
 
 
-def test_without_sessions_there_is_no_deadline() -> None:
+def test_no_sessions_means_no_deadline() -> None:
     sessions = Sessions()
     assert sessions.next_deadline_ms() is None
     sessions.touch("a", 0, 100)
@@ -64,14 +64,14 @@ def test_without_sessions_there_is_no_deadline() -> None:
     assert sessions.expired(1_000) == []
 
 
-def test_idle_time_is_since_the_last_touch() -> None:
+def test_idle_time_counts_from_the_last_touch() -> None:
     sessions = Sessions()
     sessions.touch("a", 100, 1_000)
     sessions.touch("a", 300, 1_000)
     assert sessions.idle_ms("a", 450) == 150
 
 
-def test_it_agrees_with_a_dictionary_of_deadlines() -> None:
+def test_sessions_match_a_dictionary_of_deadlines() -> None:
     rng = random.Random(7)
     sessions = Sessions()
     deadlines: dict[str, int] = {}
@@ -93,7 +93,7 @@ def test_it_agrees_with_a_dictionary_of_deadlines() -> None:
         assert sessions.expired(now_ms) == sorted(over, key=lambda name: (deadlines[name], name))
 
 
-def test_touching_many_members_again_and_again_grows_no_heap() -> None:
+def test_repeated_touches_do_not_grow_the_heap() -> None:
     sessions = Sessions()
     for turn in range(10):
         for number in range(100):

@@ -1,4 +1,4 @@
-"""PREPARE_GROUP: which topics a group needs, whose they are, and that they are there afterwards."""
+"""PrepareGroup requests: creation and ownership of `__groups` and dead-letter topics."""
 
 import random
 
@@ -70,17 +70,17 @@ def topics(bench: Bench) -> dict[str, TopicInfo]:
 
 
 @pytest.mark.parametrize("group_id", ["billing", "a.b-c_d", "x" * 249])
-def test_group_ids_have_the_alphabet_of_topic_names(group_id: str) -> None:
+def test_group_ids_use_the_same_characters_as_topic_names(group_id: str) -> None:
     check_group_id(group_id)
 
 
 @pytest.mark.parametrize("group_id", ["", ".", "..", "a b", "a/b", "ä", "x" * 250, "a\n"])
-def test_other_ids_are_refused(group_id: str) -> None:
-    with pytest.raises(InvalidGroup, match="is no group id"):
+def test_invalid_group_ids_are_rejected(group_id: str) -> None:
+    with pytest.raises(InvalidGroup, match="is not a valid group id"):
         check_group_id(group_id)
 
 
-def test_a_dead_letter_topic_is_called_after_topic_and_group_or_as_named() -> None:
+def test_dead_letter_topic_has_the_default_or_configured_name() -> None:
     assert dead_letter_name("auto", "orders", "billing") == "orders.billing.dlq"
     assert dead_letter_name("bad-orders", "orders", "billing") == "bad-orders"
     assert dead_letter_name("", "orders", "billing") == ""
@@ -90,16 +90,16 @@ def test_a_dead_letter_topic_is_called_after_topic_and_group_or_as_named() -> No
     ("setting", "topic"),
     [("__x", "t"), ("t", "t"), ("a b", "t"), ("auto", "t" * 244), ("x" * 250, "t")],
 )
-def test_names_that_cannot_be_are_refused(setting: str, topic: str) -> None:
+def test_invalid_dead_letter_topic_names_are_rejected(setting: str, topic: str) -> None:
     with pytest.raises(InvalidGroup):
         dead_letter_name(setting, topic, "g")
 
 
-def test_the_longest_name_that_fits_is_taken() -> None:
+def test_longest_valid_name_is_accepted() -> None:
     assert len(dead_letter_name("auto", "t" * 243, "g")) == 249
 
 
-def test_what_is_called_like_the_brokers_own_is_not_the_users() -> None:
+def test_internal_names_are_reserved() -> None:
     refuse_internal("orders.g.dlq")
     with pytest.raises(InvalidTopicName):
         refuse_internal(GROUPS_TOPIC)
@@ -108,10 +108,10 @@ def test_what_is_called_like_the_brokers_own_is_not_the_users() -> None:
     assert not is_made_on_demand("orders.g.dlq")
 
 
-# -- what is made --------------------------------------------------------------------------
+# -- creation ------------------------------------------------------------------------------
 
 
-def test_the_topic_of_groups_is_made_once(bench: Bench) -> None:
+def test_groups_topic_is_created_once(bench: Bench) -> None:
     assert prepare(bench) == []
     made = topics(bench)[GROUPS_TOPIC]
     assert made.state is TopicState.ONLINE
@@ -122,7 +122,7 @@ def test_the_topic_of_groups_is_made_once(bench: Bench) -> None:
     assert topics(bench) == {GROUPS_TOPIC: made}
 
 
-def test_a_dead_letter_topic_is_made_like_its_topic_with_an_owner(bench: Bench) -> None:
+def test_dead_letter_topic_mirrors_its_source_and_has_an_owner(bench: Bench) -> None:
     uuid = bench.create("orders", 3, max_message_bytes="20000", retention_ms="5000")
     assert prepare(bench, "orders", group_id="billing") == ["orders.billing.dlq"]
     described = bench.describe("orders.billing.dlq")
@@ -134,20 +134,20 @@ def test_a_dead_letter_topic_is_made_like_its_topic_with_an_owner(bench: Bench) 
     assert bench.produce(batch(), topic="orders.billing.dlq", partition=2) == [0]
 
 
-def test_a_dead_letter_batch_is_never_larger_than_a_frame() -> None:
+def test_dead_letter_batch_limit_never_exceeds_the_frame_size() -> None:
     bench = Bench(max_message_bytes=100_000)
     bench.create(max_message_bytes="90000")
     prepare(bench, "t")
     assert bench.describe("t.g.dlq").config["max.message.bytes"] == "100000"
 
 
-def test_a_weak_topic_has_lasting_dead_letters(bench: Bench) -> None:
+def test_in_memory_topic_gets_a_durable_dead_letter_topic(bench: Bench) -> None:
     bench.create(storage="memory")
     prepare(bench, "t")
     assert bench.describe("t.g.dlq").config["storage"] == "wal"
 
 
-def test_asking_again_makes_nothing_and_a_restart_keeps_it(bench: Bench) -> None:
+def test_repeated_request_creates_nothing_even_after_a_restart(bench: Bench) -> None:
     bench.create("a")
     bench.create("b", 2)
     assert prepare(bench, "a", "b") == ["a.g.dlq", "b.g.dlq"]
@@ -159,7 +159,7 @@ def test_asking_again_makes_nothing_and_a_restart_keeps_it(bench: Bench) -> None
     assert owner_of(topics(bench)["a.g.dlq"]).endswith(":g")
 
 
-def test_two_that_ask_at_once_get_the_same_topics(bench: Bench) -> None:
+def test_concurrent_requests_get_the_same_topics(bench: Bench) -> None:
     bench.create()
     replies = [send(bench, "t") for _ in range(3)]
     bench.settle()
@@ -168,7 +168,7 @@ def test_two_that_ask_at_once_get_the_same_topics(bench: Bench) -> None:
     assert set(topics(bench)) == {"t", "t.g.dlq", GROUPS_TOPIC}
 
 
-def test_it_is_answered_only_once_all_is_online(bench: Bench) -> None:
+def test_response_waits_until_all_topics_are_online(bench: Bench) -> None:
     bench.create()
     reply = send(bench, "t")
     while not reply.done:
@@ -179,19 +179,19 @@ def test_it_is_answered_only_once_all_is_online(bench: Bench) -> None:
     assert len(topics(bench)) == 3
 
 
-def test_without_dead_letters_none_are_made(bench: Bench) -> None:
+def test_no_topic_is_created_when_dead_letters_are_disabled(bench: Bench) -> None:
     bench.create()
     assert prepare(bench, "t", dead_letters="") == [""]
     assert set(topics(bench)) == {"t", GROUPS_TOPIC}
 
 
-def test_a_named_topic_is_made_under_that_name(bench: Bench) -> None:
+def test_configured_dead_letter_topic_name_is_used(bench: Bench) -> None:
     bench.create()
     assert prepare(bench, "t", dead_letters="letters") == ["letters"]
     assert owner_of(topics(bench)["letters"]).endswith(":g")
 
 
-def test_a_topic_that_grew_has_its_dead_letters_grow(bench: Bench) -> None:
+def test_dead_letter_topic_grows_with_its_source(bench: Bench) -> None:
     bench.create(partitions=2)
     prepare(bench, "t")
     bench.ask(m.ApiKey.ADD_PARTITIONS, m.AddPartitionsRequest("t", 5, TIMEOUT_MS), m.Done)
@@ -200,13 +200,13 @@ def test_a_topic_that_grew_has_its_dead_letters_grow(bench: Bench) -> None:
     assert bench.produce(batch(), topic="t.g.dlq", partition=4) == [0]
 
 
-# -- what is refused -----------------------------------------------------------------------
+# -- rejections ----------------------------------------------------------------------------
 
 
 def refused(
     bench: Bench, *names: str, group_id: str = "g", dead_letters: str = "auto"
 ) -> BrokerError:
-    """The error; nothing was made."""
+    """Return the request's error, checking that no topic was created."""
     before = topics(bench)
     with pytest.raises(BrokerError) as refusal:
         prepare(bench, *names, group_id=group_id, dead_letters=dead_letters)
@@ -214,7 +214,7 @@ def refused(
     return refusal.value
 
 
-def test_unknown_topics_and_impossible_groups_are_refused(bench: Bench) -> None:
+def test_unknown_topics_and_invalid_groups_are_rejected(bench: Bench) -> None:
     bench.create()
     assert isinstance(refused(bench, "t", "nope"), UnknownTopic)
     assert isinstance(refused(bench, "t", group_id="a b"), InvalidGroup)
@@ -223,7 +223,7 @@ def test_unknown_topics_and_impossible_groups_are_refused(bench: Bench) -> None:
     assert isinstance(refused(bench, *["t"] * (MAX_TOPICS + 1)), InvalidGroup)
 
 
-def test_a_name_too_long_for_dead_letters_is_refused_with_its_length(bench: Bench) -> None:
+def test_overlong_dead_letter_topic_name_is_rejected_with_its_length(bench: Bench) -> None:
     bench.create("t" * 240)
     error = refused(bench, "t" * 240, group_id="billing")
     assert isinstance(error, InvalidGroup)
@@ -231,7 +231,7 @@ def test_a_name_too_long_for_dead_letters_is_refused_with_its_length(bench: Benc
     assert "dead_letter_topic" in error.hint
 
 
-def test_there_are_no_dead_letters_of_dead_letters(bench: Bench) -> None:
+def test_dead_letter_topic_cannot_have_its_own(bench: Bench) -> None:
     bench.create()
     prepare(bench, "t")
     error = refused(bench, "t.g.dlq", group_id="h")
@@ -240,15 +240,15 @@ def test_there_are_no_dead_letters_of_dead_letters(bench: Bench) -> None:
     assert prepare(bench, "t.g.dlq", group_id="h", dead_letters="") == [""]
 
 
-def test_an_ordinary_topic_is_never_taken_for_dead_letters(bench: Bench) -> None:
+def test_ordinary_topic_is_never_used_for_dead_letters(bench: Bench) -> None:
     bench.create()
     bench.create("t.g.dlq")
     error = refused(bench, "t")
     assert isinstance(error, DeadLetterTopicTaken)
-    assert "is ordinary" in error.cause
+    assert "is not a dead-letter topic" in error.cause
 
 
-def test_anothers_dead_letters_are_never_taken(bench: Bench) -> None:
+def test_dead_letter_topic_of_another_owner_is_never_used(bench: Bench) -> None:
     bench.create()
     bench.create("u")
     prepare(bench, "t", dead_letters="letters")
@@ -256,20 +256,20 @@ def test_anothers_dead_letters_are_never_taken(bench: Bench) -> None:
         error = refused(bench, *names, group_id=group_id, dead_letters="letters")
         assert isinstance(error, DeadLetterTopicTaken)
         assert f"of group '{group_id}' and topic '{names[0]}' would go to 'letters'" in error.cause
-        assert "holds those of group 'g' and topic 't'" in error.cause
-    # A topic that was made again is another one.
+        assert "holds the dead letters of group 'g' and topic 't'" in error.cause
+    # A recreated topic counts as a different owner.
     bench.delete("t")
     bench.create("t")
     assert isinstance(refused(bench, "t", dead_letters="letters"), DeadLetterTopicTaken)
 
 
-def test_a_name_that_collides_is_taken_too(bench: Bench) -> None:
+def test_colliding_name_counts_as_taken(bench: Bench) -> None:
     bench.create()
     prepare(bench, "t", group_id="a.b")
     assert isinstance(refused(bench, "t", group_id="a_b"), DeadLetterTopicTaken)
 
 
-def test_one_named_topic_does_not_hold_the_dead_letters_of_two(bench: Bench) -> None:
+def test_two_topics_cannot_share_a_dead_letter_topic(bench: Bench) -> None:
     bench.create("a")
     bench.create("b")
     error = refused(bench, "a", "b", dead_letters="letters")
@@ -277,7 +277,7 @@ def test_one_named_topic_does_not_hold_the_dead_letters_of_two(bench: Bench) -> 
     assert "several topics" in error.cause
 
 
-def test_users_cannot_say_whose_dead_letters_a_topic_holds(bench: Bench) -> None:
+def test_users_cannot_set_the_dead_letter_owner(bench: Bench) -> None:
     mine = m.CreateTopicRequest("u", 1, -1, {"ringlog.dead_letter_of": "x"}, b"", TIMEOUT_MS)
     with pytest.raises(InvalidConfig, match="no topic setting"):
         bench.ask(m.ApiKey.CREATE_TOPIC, mine, m.CreateTopicResponse)
@@ -286,12 +286,12 @@ def test_users_cannot_say_whose_dead_letters_a_topic_holds(bench: Bench) -> None
     body = m.AlterTopicRequest("t.g.dlq", {"ringlog.dead_letter_of": None}, TIMEOUT_MS)
     with pytest.raises(InvalidConfig, match="no topic setting"):
         bench.ask(m.ApiKey.ALTER_TOPIC, body, m.Done)
-    # Other settings of it can be changed, and the owner stays.
+    # Changing the topic's other settings keeps the owner.
     bench.alter("t.g.dlq", segment_bytes="20000")
     assert owner_of(topics(bench)["t.g.dlq"]).endswith(":g")
 
 
-def test_a_topic_on_its_way_out_is_waited_for(bench: Bench) -> None:
+def test_topic_being_deleted_gives_a_retriable_error(bench: Bench) -> None:
     bench.create()
     prepare(bench, "t")
     bench.hold_flushes = bench.hold_calls = True
@@ -300,7 +300,7 @@ def test_a_topic_on_its_way_out_is_waited_for(bench: Bench) -> None:
         send(bench, "t").result(g.PrepareGroupResponse)
 
 
-def test_caps_count_for_dead_letters_and_not_for_groups() -> None:
+def test_topic_limits_apply_to_dead_letter_topics_but_not_the_groups_topic() -> None:
     bench = Bench(max_topics=1, max_partitions=3)
     bench.create(partitions=2)
     assert isinstance(_error(bench, "t"), LimitExceeded)
@@ -313,7 +313,7 @@ def _error(bench: Bench, *names: str) -> BrokerError:
     return refusal.value
 
 
-def test_the_deadline_says_that_the_outcome_is_unknown(bench: Bench) -> None:
+def test_timeout_reports_an_unknown_outcome(bench: Bench) -> None:
     bench.hold_calls = True
     reply = send(bench, timeout_ms=50)
     bench.advance(50)
@@ -325,14 +325,14 @@ def test_the_deadline_says_that_the_outcome_is_unknown(bench: Bench) -> None:
     assert prepare(bench) == []
 
 
-# -- who may touch them --------------------------------------------------------------------
+# -- client access -------------------------------------------------------------------------
 
 
-def test_clients_read_the_topic_of_groups_and_change_nothing_of_it(bench: Bench) -> None:
+def test_groups_topic_is_read_only_for_clients(bench: Bench) -> None:
     prepare(bench)
     uuid = topics(bench)[GROUPS_TOPIC].topic_uuid
     assert bench.fetch(topic=GROUPS_TOPIC) == []
-    with pytest.raises(InvalidTopicName, match="the broker's own"):
+    with pytest.raises(InvalidTopicName, match="reserved for internal topics"):
         bench.produce(batch(), topic=GROUPS_TOPIC, uuid=uuid)
     with pytest.raises(InvalidTopicName):
         bench.delete_records(0, topic=GROUPS_TOPIC)
@@ -347,7 +347,7 @@ def test_clients_read_the_topic_of_groups_and_change_nothing_of_it(bench: Bench)
     assert bench.partition(GROUPS_TOPIC).log.end.offset == 0
 
 
-def test_lists_of_topics_leave_it_out_and_name_dead_letters(bench: Bench) -> None:
+def test_topic_listing_hides_the_groups_topic_and_marks_dead_letter_topics(bench: Bench) -> None:
     bench.create()
     prepare(bench, "t")
     answer = bench.ask(m.ApiKey.METADATA, m.MetadataRequest(None), m.MetadataResponse)
@@ -356,7 +356,7 @@ def test_lists_of_topics_leave_it_out_and_name_dead_letters(bench: Bench) -> Non
     assert len(named.topics[0].partitions) == GROUP_PARTITIONS
 
 
-def test_what_a_group_needs_is_not_made_by_asking_for_its_name() -> None:
+def test_internal_and_dead_letter_topics_are_not_auto_created() -> None:
     bench = Bench(auto_create_topics=True)
     body = m.MetadataRequest([GROUPS_TOPIC, "t.g.dlq", "t"])
     found = bench.ask(m.ApiKey.METADATA, body, m.MetadataResponse).topics
@@ -384,14 +384,14 @@ def create(cluster: ClusterBench, name: str, partitions: int, factor: int) -> No
     reply.result(m.CreateTopicResponse)
 
 
-def test_the_controller_makes_them_with_the_replicas_that_fit() -> None:
+def test_controller_creates_the_topics_with_suitable_replication() -> None:
     cluster = ClusterBench(3, rng=random.Random(5))
     create(cluster, "t", 4, 2)
     assert ask_cluster(cluster, cluster.controller, "t") == ["t.g.dlq"]
     assert {len(row.replicas) for row in cluster.topic(GROUPS_TOPIC).partitions} == {3}
     letters = cluster.topic("t.g.dlq").partitions
     assert [len(row.replicas) for row in letters] == [2] * 4
-    # Every broker knows the leader of every partition when the answer comes.
+    # Every broker knows every partition's leader by the time of the response.
     for bench in cluster.brokers.values():
         metadata = m.MetadataRequest([GROUPS_TOPIC, "t.g.dlq"])
         reply = bench.send(m.ApiKey.METADATA, metadata)
@@ -406,7 +406,7 @@ def test_two_brokers_get_two_replicas() -> None:
     assert {len(row.replicas) for row in cluster.topic(GROUPS_TOPIC).partitions} == {2}
 
 
-def test_others_say_who_the_controller_is() -> None:
+def test_non_controller_redirects_to_the_controller() -> None:
     cluster = ClusterBench(2)
     other = next(b for b in cluster.brokers.values() if b is not cluster.controller)
     with pytest.raises(NotController) as refusal:
@@ -415,7 +415,7 @@ def test_others_say_who_the_controller_is() -> None:
     assert GROUPS_TOPIC not in cluster.shared.state.topics
 
 
-def test_with_a_broker_away_a_group_that_has_its_topics_goes_on_and_a_new_one_is_told() -> None:
+def test_broker_outage_blocks_only_groups_that_need_new_topics() -> None:
     cluster = ClusterBench(3)
     create(cluster, "t", 1, 3)
     ask_cluster(cluster, cluster.controller, "t")
@@ -430,7 +430,7 @@ def test_with_a_broker_away_a_group_that_has_its_topics_goes_on_and_a_new_one_is
     assert "ask" not in str(caught.value)
 
 
-def test_the_topic_of_groups_gets_no_fewer_replicas_because_a_broker_is_away() -> None:
+def test_broker_outage_does_not_lower_the_replication_of_the_groups_topic() -> None:
     cluster = ClusterBench(3)
     create(cluster, "t", 1, 3)
     away = next(n for n in cluster.brokers if n != cluster.shared.controller_id)
@@ -445,6 +445,6 @@ def test_the_topic_of_groups_gets_no_fewer_replicas_because_a_broker_is_away() -
     assert GROUPS_TOPIC not in cluster.shared.state.topics
 
 
-def test_negative_deadlines_are_refused(bench: Bench) -> None:
+def test_negative_timeout_is_rejected(bench: Bench) -> None:
     with pytest.raises(InvalidRequest):
         send(bench, timeout_ms=-1).result(g.PrepareGroupResponse)

@@ -1,4 +1,4 @@
-"""Leases, and who waits for them."""
+"""Shared-mode leases and waiting Acquire requests."""
 
 from unittest.mock import Mock
 
@@ -22,7 +22,7 @@ from tests.unit.broker.groups.office_bench import (
 
 
 def beside_a_silent_one(bench: Bench, count: int) -> tuple[User, User]:
-    """Two that have yet to join a member which asks for `count` records, and is lost in 1 s."""
+    """Return two unjoined members, after a third with a 1 s session acquires `count` records."""
     lost = User(bench, "a")
     lost.join(group_mode="shared", session_timeout_ms=1_000)
     lost.begin()
@@ -57,7 +57,7 @@ def test_shared_members_lease_different_records_and_wait_for_more() -> None:
     assert (retry.start, retry.end, retry.attempt) == (3, 4, 2)
 
 
-def test_of_a_member_one_request_for_records_waits() -> None:
+def test_only_one_acquire_per_member_waits() -> None:
     bench, _, _ = office(1)
     user = User(bench)
     user.join(group_mode="shared")
@@ -69,7 +69,7 @@ def test_of_a_member_one_request_for_records_waits() -> None:
     assert not newer.done
 
 
-def test_shared_members_get_lots_of_a_lost_one_and_nothing_beside_them() -> None:
+def test_records_of_an_expired_member_are_leased_in_isolation_batches() -> None:
     bench, _, topic_uuid = office(1)
     fill(bench, 20)
     first, second = User(bench, "a"), User(bench, "b")
@@ -90,7 +90,7 @@ def test_shared_members_get_lots_of_a_lost_one_and_nothing_beside_them() -> None
     assert lots == [(0, 1), (1, 3), (3, 7), (7, 8), (8, 20)]
 
 
-def test_busy_members_get_nothing_until_one_of_them_has_taken_a_lot() -> None:
+def test_busy_members_get_nothing_until_an_isolation_batch_is_taken() -> None:
     bench, _, topic_uuid = office(2)
     fill(bench, 4)
     one, other = beside_a_silent_one(bench, 4)
@@ -111,7 +111,7 @@ def test_busy_members_get_nothing_until_one_of_them_has_taken_a_lot() -> None:
     assert [(row.partition, row.start) for row in given] == [(0, 0), (1, 2)]
 
 
-def test_leases_whose_answer_was_lost_are_told_again_and_no_others() -> None:
+def test_only_leases_from_a_lost_response_are_resent() -> None:
     bench, _, topic_uuid = office(1)
     fill(bench, 10)
     user = User(bench)
@@ -130,13 +130,13 @@ def test_leases_whose_answer_was_lost_are_told_again_and_no_others() -> None:
         bench.settle()
         found = reply.result(g.AcquireResponse).ranges
         assert [(row.start, row.end) for row in found] == ranges
-    with pytest.raises(InvalidRequest, match="in hand"):
+    with pytest.raises(InvalidRequest, match="held ranges"):
         user.acquire(4, held=[g.HeldRanges(topic_uuid, 0, [4, 1])]).result(g.AcquireResponse)
 
 
 @pytest.mark.parametrize("waits", [False, True])
-def test_in_mode_shared_a_gap_is_told_once(*, waits: bool) -> None:
-    """But for what is leased: who has that has read it, or meets the gap itself."""
+def test_retention_gap_is_reported_once(*, waits: bool) -> None:
+    """Leased records are excluded: their holder has read them or will see the gap itself."""
     bench, _, topic_uuid = office(1)
     fill(bench, 5)
     user = User(bench)
@@ -156,7 +156,7 @@ def test_in_mode_shared_a_gap_is_told_once(*, waits: bool) -> None:
 
 
 def pool(bench: Bench, size: int) -> list[User]:
-    """Members of mode `shared`, in a group that has begun."""
+    """Return members of a shared-mode group that has initial offsets."""
     users = [User(bench, f"m{number}") for number in range(size)]
     for user in users:
         user.join(group_mode="shared")
@@ -166,18 +166,18 @@ def pool(bench: Bench, size: int) -> list[User]:
 
 
 def leased(reply: FakeReply) -> list[tuple[str, int]]:
-    """Topic and partition of each range; none while it waits."""
+    """Return the topic and partition of each leased range, or nothing if the request waits."""
     ranges = reply.result(g.AcquireResponse).ranges if reply.done else []
     return [(one.topic, one.partition) for one in ranges]
 
 
 @pytest.mark.parametrize("jobs", [1, 10])
-def test_a_job_costs_no_search_for_each_idle_member_nor_for_each_partition_that_is_told_of(
+def test_new_record_does_not_cost_a_search_per_idle_member_or_partition(
     monkeypatch: pytest.MonkeyPatch, jobs: int
 ) -> None:
     bench, _, _ = office(10)
     replies = [user.acquire(10, 9_000) for user in pool(bench, 30)]
-    fill(bench, 1)  # behind this the leader is not asked for a moment
+    fill(bench, 1)  # the coordinator now pauses before it polls the leader again
     searches = Mock(wraps=lease_policy.to_give)
     bench.advance(1)
     monkeypatch.setattr(lease_handler, "to_give", searches)
@@ -188,7 +188,7 @@ def test_a_job_costs_no_search_for_each_idle_member_nor_for_each_partition_that_
     assert searches.call_count <= 10 * (sum(one.done for one in replies) + 1)
 
 
-def test_one_that_waits_in_vain_keeps_nothing_from_those_with_other_wishes() -> None:
+def test_unserved_request_does_not_block_requests_for_other_partitions() -> None:
     bench, _, topic_uuid = office(1)
     bench.create("other", 1)
     pausing, wanting = pool(bench, 2)
@@ -203,7 +203,7 @@ def test_one_that_waits_in_vain_keeps_nothing_from_those_with_other_wishes() -> 
     assert [leased(one) for one in replies] == [[], [], [(TOPIC, 0)]]
 
 
-def test_a_busy_member_that_waits_keeps_no_lot_from_an_idle_one_behind_it() -> None:
+def test_waiting_busy_member_does_not_keep_an_isolation_batch_from_an_idle_one() -> None:
     bench, _, _ = office(1)
     fill(bench, 2)
     busy, idle = beside_a_silent_one(bench, 1)
@@ -217,7 +217,7 @@ def test_a_busy_member_that_waits_keeps_no_lot_from_an_idle_one_behind_it() -> N
     assert [leased(one) for one in replies] == [[], [(TOPIC, 0)]]
 
 
-def test_what_a_member_leaves_behind_goes_at_once_to_one_that_waits() -> None:
+def test_records_of_a_departed_member_go_to_a_waiting_member_immediately() -> None:
     bench, _, _ = office(1)
     fill(bench, 1)
     leaving, staying = pool(bench, 2)

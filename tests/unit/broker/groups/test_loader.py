@@ -1,4 +1,4 @@
-"""Replay: the state after every committed record, or an error; never something in between."""
+"""A replay either rebuilds the state from every committed record or fails."""
 
 from itertools import pairwise
 
@@ -41,7 +41,7 @@ def write(bench: Bench, partition: Partition, *batches: bytes) -> None:
 
 
 def replay(bench: Bench, partition: Partition) -> tuple[Tally, Replay]:
-    """A whole replay that succeeds."""
+    """Run a replay that is expected to succeed."""
     state, ends = Tally(), list[BrokerError | None]()
     state.apply("stale", joined("x"))
     one = Replay(bench, partition, state, ends.append)
@@ -52,7 +52,7 @@ def replay(bench: Bench, partition: Partition) -> tuple[Tally, Replay]:
 
 
 def refused(bench: Bench, partition: Partition) -> BrokerError:
-    """The error of a replay that fails."""
+    """Run a replay that is expected to fail, and return its error."""
     ends: list[BrokerError | None] = []
     Replay(bench, partition, Tally(), ends.append).start(partition.log.end)
     bench.settle()
@@ -61,13 +61,13 @@ def refused(bench: Bench, partition: Partition) -> BrokerError:
     return error
 
 
-def test_an_empty_log_is_an_empty_state(bench: Bench, partition: Partition) -> None:
+def test_empty_log_gives_an_empty_state(bench: Bench, partition: Partition) -> None:
     state, one = replay(bench, partition)
     assert state.groups == {}
     assert (one.commands, one.size_bytes, one.snapshot_bytes) == (0, 0, 0)
 
 
-def test_it_reads_slice_by_slice_and_lets_others_run_between(
+def test_replay_reads_in_slices_and_yields_between_them(
     bench: Bench, partition: Partition, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "SLICE_BYTES", 1_000)
@@ -84,7 +84,7 @@ def test_it_reads_slice_by_slice_and_lets_others_run_between(
     assert 0 < max(after - before for before, after in pairwise(sizes)) <= most
 
 
-def test_a_snapshot_replaces_what_was_before_it(bench: Bench, partition: Partition) -> None:
+def test_snapshot_replaces_earlier_state(bench: Bench, partition: Partition) -> None:
     before = commands_batch("old", [joined("x")], NOW_MS)
     snapshot = list(snapshot_batches(PARTS, NOW_MS))
     after = commands_batch("g", [joined("d")], NOW_MS)
@@ -98,33 +98,35 @@ def test_a_snapshot_replaces_what_was_before_it(bench: Bench, partition: Partiti
     assert one.snapshot_bytes == sum(map(len, snapshot))
 
 
-def test_a_snapshot_in_many_batches_counts_only_with_its_end(
+def test_multi_batch_snapshot_needs_its_end_record(
     bench: Bench, partition: Partition, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("ringlog.broker.groups.loader.PART_BYTES", 1)
     *parts, end = snapshot_batches(PARTS, NOW_MS)
     write(bench, partition, commands_batch("old", [joined("x")], NOW_MS), *parts)
     assert set(replay(bench, partition)[0].groups) == {"old"}
-    # An end without a begin of its own: what came between has ended that snapshot.
+    # The end record is ignored, because a command in between aborted that snapshot.
     write(bench, partition, commands_batch("old", [joined("y")], NOW_MS), *parts[1:], end)
     state = replay(bench, partition)[0]
     assert {group: names(rows) for group, rows in state.groups.items()} == {"old": ["x", "y"]}
-    # A second begin makes the first one void.
+    # A second begin record discards the first snapshot.
     write(bench, partition, parts[0], *parts, end)
     assert set(replay(bench, partition)[0].groups) == {"g", "h"}
 
 
-def test_a_log_that_lost_its_begin_is_refused(bench: Bench, partition: Partition) -> None:
+def test_trimmed_log_without_a_leading_snapshot_is_rejected(
+    bench: Bench, partition: Partition
+) -> None:
     write(bench, partition, *(commands_batch("g", [joined(n)], NOW_MS) for n in "abc"))
     partition.delete_records(Offset(1), Waiter())
     bench.settle()
     assert partition.log.log_start == 1
     error = refused(bench, partition)
     assert isinstance(error, PartitionDamaged)
-    assert "begins at offset 1, and not with a snapshot" in error.cause
+    assert "starts at offset 1 without a snapshot" in error.cause
 
 
-def test_a_snapshot_is_a_begin(bench: Bench, partition: Partition) -> None:
+def test_trimmed_log_may_start_with_a_snapshot(bench: Bench, partition: Partition) -> None:
     write(bench, partition, commands_batch("old", [joined("x")], NOW_MS))
     write(bench, partition, *snapshot_batches(PARTS, NOW_MS))
     partition.delete_records(Offset(1), Waiter())
@@ -132,16 +134,16 @@ def test_a_snapshot_is_a_begin(bench: Bench, partition: Partition) -> None:
     assert set(replay(bench, partition)[0].groups) == {"g", "h"}
 
 
-def test_what_cannot_be_read_is_refused_with_its_offset(bench: Bench, partition: Partition) -> None:
+def test_unreadable_record_is_reported_with_its_offset(bench: Bench, partition: Partition) -> None:
     write(bench, partition, commands_batch("g", [joined("a")], NOW_MS))
     write(bench, partition, encode_batch([b"\x09 of a newer version"], keys=[b"g"]))
     error = refused(bench, partition)
     assert isinstance(error, PartitionDamaged)
-    assert "offset 1: commands of format 9" in error.cause
+    assert "offset 1: the commands have format 9" in error.cause
     assert "upgrade" in error.hint
 
 
-def test_commands_that_cannot_be_applied_cost_the_groups_and_not_the_broker(
+def test_failing_command_fails_the_replay_without_crashing_the_broker(
     bench: Bench, partition: Partition, caplog: pytest.LogCaptureFixture
 ) -> None:
     write(bench, partition, commands_batch("g", [GroupEmptied(1)], NOW_MS))
@@ -150,7 +152,7 @@ def test_commands_that_cannot_be_applied_cost_the_groups_and_not_the_broker(
     assert "replay of partition __groups-3" in caplog.text
 
 
-def test_a_log_start_that_moves_under_it_makes_it_begin_anew(
+def test_replay_restarts_when_the_log_start_moves(
     bench: Bench, partition: Partition, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "SLICE_BYTES", 1)
@@ -173,7 +175,7 @@ def test_a_log_start_that_moves_under_it_makes_it_begin_anew(
     }
 
 
-def test_a_plan_that_is_stale_is_made_again(
+def test_stale_read_is_planned_again(
     bench: Bench, partition: Partition, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write(bench, partition, commands_batch("g", [joined("a")], NOW_MS))
@@ -188,7 +190,7 @@ def test_a_plan_that_is_stale_is_made_again(
     assert len(runs) == 3
 
 
-def test_damage_is_told_and_costs_the_partition(bench: Bench, partition: Partition) -> None:
+def test_damage_is_reported_and_fails_the_partition(bench: Bench, partition: Partition) -> None:
     write(bench, partition, commands_batch("g", [joined("a")], NOW_MS))
     bench.disk.damage(f"{GROUPS_TOPIC}-3/{0:020d}.log", 65, b"\xff\xff")
     error = refused(bench, partition)
@@ -196,8 +198,8 @@ def test_damage_is_told_and_costs_the_partition(bench: Bench, partition: Partiti
     assert isinstance(partition.closed_by, PartitionDamaged)
 
 
-def test_a_replay_survives_every_crash_of_a_snapshotting_log() -> None:
-    """Whatever reached the disk, what is replayed is a prefix that holds all that was committed."""
+def test_replay_succeeds_after_a_crash_at_any_point_of_a_snapshot() -> None:
+    """Whatever reached the disk, the replayed prefix includes everything that was committed."""
     for seed in range(25):
         bench = prepared(Bench())
         desk = Desk(bench, Limits(1 << 40, 7)).ready()

@@ -1,4 +1,4 @@
-"""The log of one partition of groups: what is appended is replayed, in this term and no other."""
+"""The log of a `__groups` partition: appends, commits, replay and snapshots."""
 
 import itertools
 from contextlib import nullcontext
@@ -27,7 +27,7 @@ NEVER = Limits(1 << 40, 1 << 40)
 
 
 class Desk:
-    """A log with a state that follows it."""
+    """A group log together with the state that its commands are applied to."""
 
     def __init__(self, bench: Bench, limits: Limits = NEVER) -> None:
         self.bench = bench
@@ -60,7 +60,7 @@ def bench() -> Bench:
     return prepared(Bench())
 
 
-def test_what_was_appended_is_replayed_in_order(bench: Bench) -> None:
+def test_appended_commands_are_replayed_in_order(bench: Bench) -> None:
     desk = Desk(bench).ready()
     desk.put("g", "a", "b")
     desk.put("h", "c")
@@ -71,7 +71,7 @@ def test_what_was_appended_is_replayed_in_order(bench: Bench) -> None:
     assert names(again.state.groups["g"]) == ["a", "b", "d"]
 
 
-def test_a_position_is_called_back_once_it_is_committed_and_not_before(bench: Bench) -> None:
+def test_callback_runs_only_after_the_commit(bench: Bench) -> None:
     desk = Desk(bench).ready()
     bench.hold_flushes = True
     ends: list[tuple[str, BrokerError | None]] = []
@@ -85,8 +85,8 @@ def test_a_position_is_called_back_once_it_is_committed_and_not_before(bench: Be
     assert ends == [("first", None), ("second", None)]
 
 
-def test_its_clock_only_goes_on_whatever_the_wall_clock_does(bench: Bench) -> None:
-    """A retry that was put off by a clock that is wrong would wait for as long."""
+def test_log_clock_never_goes_backwards(bench: Bench) -> None:
+    """A clock that was set back would otherwise postpone retries by the same amount."""
     log = Desk(bench).ready().log
     times = [log.now_ms()]
     for step_ms in (3_600_000, -3_600_000, 0):
@@ -100,7 +100,7 @@ def test_its_clock_only_goes_on_whatever_the_wall_clock_does(bench: Bench) -> No
     ]
 
 
-def test_a_callback_has_a_turn_of_its_own(bench: Bench) -> None:
+def test_callback_runs_in_a_later_event_loop_iteration(bench: Bench) -> None:
     desk = Desk(bench).ready()
     ends: list[BrokerError | None] = []
     bench.hold_calls = True
@@ -108,14 +108,14 @@ def test_a_callback_has_a_turn_of_its_own(bench: Bench) -> None:
     desk.log.when_committed(end, ends.append)
     bench.settle()
     assert desk.partition.high_watermark == end.offset
-    desk.log.when_committed(end, ends.append)  # committed already
+    desk.log.when_committed(end, ends.append)  # already committed
     assert ends == []
     bench.hold_calls = False
     bench.settle()
     assert ends == [None, None]
 
 
-def test_a_replay_waits_for_the_commit_of_its_term_and_for_this_disk(
+def test_replay_waits_for_the_term_to_commit_and_for_the_local_flush(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     Desk(bench).ready().fill(2)
@@ -140,7 +140,7 @@ def test_a_replay_waits_for_the_commit_of_its_term_and_for_this_disk(
 
 
 @pytest.mark.parametrize("name", ["await_commit", "await_stored"])
-def test_a_replay_whose_term_ends_says_so(
+def test_replay_fails_when_its_term_ends(
     bench: Bench, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     error = NotLeader("it is over")
@@ -151,7 +151,7 @@ def test_a_replay_whose_term_ends_says_so(
     assert desk.replayed == [error]
 
 
-def test_a_callback_may_append(bench: Bench) -> None:
+def test_callback_may_append(bench: Bench) -> None:
     desk = Desk(bench).ready()
     ends: list[BrokerError | None] = []
 
@@ -165,7 +165,7 @@ def test_a_callback_may_append(bench: Bench) -> None:
     assert names(Desk(bench.restarted()).ready().state.groups["g"]) == ["a", "b"]
 
 
-def test_what_was_not_committed_is_gone_after_a_crash_and_nothing_else(bench: Bench) -> None:
+def test_crash_loses_only_uncommitted_commands(bench: Bench) -> None:
     desk = Desk(bench).ready()
     desk.fill(3)
     bench.hold_flushes = True
@@ -174,7 +174,7 @@ def test_what_was_not_committed_is_gone_after_a_crash_and_nothing_else(bench: Be
     assert names(again.state.groups["g"]) == ["0-0", "1-0", "2-0"]
 
 
-def test_a_confirmation_waits_for_all_that_is_appended(bench: Bench) -> None:
+def test_confirm_waits_for_all_appended_commands(bench: Bench) -> None:
     desk = Desk(bench).ready()
     bench.hold_flushes = True
     ends: list[BrokerError | None] = []
@@ -187,7 +187,7 @@ def test_a_confirmation_waits_for_all_that_is_appended(bench: Bench) -> None:
     assert ends == [None]
 
 
-def test_what_was_appended_never_ends_as_refused(bench: Bench) -> None:
+def test_failed_commit_wait_reports_an_unknown_outcome(bench: Bench) -> None:
     desk = Desk(bench).ready()
     bench.hold_flushes = True
     ends: list[BrokerError | None] = []
@@ -199,7 +199,7 @@ def test_what_was_appended_never_ends_as_refused(bench: Bench) -> None:
     assert "outcome is unknown" in error.cause
 
 
-def test_a_closed_log_appends_nothing_and_promises_nothing(bench: Bench) -> None:
+def test_closed_log_fails_appends_and_commit_waits(bench: Bench) -> None:
     desk = Desk(bench).ready()
     desk.put("g", "a")
     bench.settle()
@@ -215,7 +215,7 @@ def test_a_closed_log_appends_nothing_and_promises_nothing(bench: Bench) -> None
     assert desk.log.end == end
 
 
-def test_a_replay_that_is_closed_calls_nobody(bench: Bench) -> None:
+def test_closing_cancels_the_replay_callback(bench: Bench) -> None:
     Desk(bench).ready().fill(3)
     bench = bench.restarted()
     for steps in range(6):
@@ -232,7 +232,7 @@ def test_a_replay_that_is_closed_calls_nobody(bench: Bench) -> None:
         raise AssertionError("no replay came to its end")
 
 
-def test_too_much_uncommitted_is_refused_and_changes_nothing(
+def test_append_is_rejected_when_too_much_is_uncommitted(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     size_bytes = len(commands_batch("g", [joined("a")], 1))
@@ -242,7 +242,7 @@ def test_too_much_uncommitted_is_refused_and_changes_nothing(
     for name in "abc":
         desk.put("g", name)
     end = desk.log.end
-    with pytest.raises(Busy, match="wait for their commit"):
+    with pytest.raises(Busy, match="uncommitted group changes"):
         desk.put("g", "refused")
     assert names(desk.state.groups["g"]) == ["a", "b", "c"]
     assert desk.log.end == end
@@ -252,7 +252,7 @@ def test_too_much_uncommitted_is_refused_and_changes_nothing(
 
 
 @pytest.mark.parametrize("free_bytes", [1_000, 999, 250, 249])
-def test_what_deleting_needs_is_left_by_leaders_and_followers(
+def test_leaders_and_followers_keep_disk_space_reserved_for_deletions(
     bench: Bench, free_bytes: int
 ) -> None:
     desk, space = Desk(bench).ready(), bench.core.partitions.space
@@ -268,7 +268,7 @@ def test_what_deleting_needs_is_left_by_leaders_and_followers(
 # -- snapshots -----------------------------------------------------------------------------
 
 
-def test_after_enough_commands_a_snapshot_lets_the_log_start_move(bench: Bench) -> None:
+def test_command_count_triggers_a_snapshot_and_advances_the_log_start(bench: Bench) -> None:
     desk = Desk(bench, Limits(1 << 40, 10)).ready()
     desk.fill(9)
     assert desk.partition.log.log_start == 0
@@ -281,22 +281,22 @@ def test_after_enough_commands_a_snapshot_lets_the_log_start_move(bench: Bench) 
     assert sum(map(len, again.state.groups.values())) == 11
 
 
-def test_after_enough_bytes_too(bench: Bench) -> None:
+def test_byte_count_triggers_a_snapshot(bench: Bench) -> None:
     desk = Desk(bench, Limits(1_000, 1 << 40)).ready()
     while desk.partition.log.log_start == 0:
         desk.fill(1)
         assert len(desk.state.groups["g"]) < 20
 
 
-def test_a_snapshot_waits_until_what_is_appended_is_applied(bench: Bench) -> None:
+def test_snapshot_waits_until_appended_commands_are_applied(bench: Bench) -> None:
     desk = Desk(bench, Limits(1 << 40, 1)).ready()
-    desk.put("g", "a")  # due inside, before it is applied
+    desk.put("g", "a")  # the snapshot becomes due during the append
     bench.settle()
     assert desk.partition.log.log_start == 1
     assert names(Desk(bench.restarted()).ready().state.groups["g"]) == ["a"]
 
 
-def test_snapshots_take_no_more_of_the_log_than_commands(bench: Bench) -> None:
+def test_snapshots_use_no_more_log_space_than_commands(bench: Bench) -> None:
     desk = Desk(bench, Limits(1 << 40, 10)).ready()
     desk.fill(1, each=2_000)
     sizes = []
@@ -305,11 +305,11 @@ def test_snapshots_take_no_more_of_the_log_than_commands(bench: Bench) -> None:
         desk.put("g", str(number))
         bench.settle()
         sizes.append(desk.partition.log.end.offset - before - 1)
-    # Each took about as many bytes as 300 commands did; one in 600 is the most.
+    # Each snapshot is about as large as 300 commands, so expect at most one per 600.
     assert sum(size > 0 for size in sizes) in {1, 2, 3}
 
 
-def test_a_snapshot_without_its_end_is_passed_over(bench: Bench) -> None:
+def test_incomplete_snapshot_is_ignored(bench: Bench) -> None:
     desk = Desk(bench, Limits(1 << 40, 10)).ready()
     desk.fill(9)
     before = {group: list(rows) for group, rows in desk.state.groups.items()}
@@ -319,7 +319,7 @@ def test_a_snapshot_without_its_end_is_passed_over(bench: Bench) -> None:
     def produce(batch: bytes, now_ms: int) -> object:
         nonlocal batches
         batches += 1
-        if batches == 4:  # the command, then two batches of the snapshot
+        if batches == 4:  # the command, then two snapshot batches
             raise NotLeader("a planted end")
         return original(batch, now_ms)
 
@@ -339,7 +339,7 @@ def test_a_snapshot_without_its_end_is_passed_over(bench: Bench) -> None:
     assert len(again.state.groups["g"]) == len(before["g"]) + 1
 
 
-def test_a_crash_before_the_log_start_moves_costs_nothing(bench: Bench) -> None:
+def test_crash_before_the_log_start_moves_loses_nothing(bench: Bench) -> None:
     desk = Desk(bench, Limits(1 << 40, 10)).ready()
     desk.fill(9)
     with pytest.MonkeyPatch.context() as patch:
@@ -350,14 +350,14 @@ def test_a_crash_before_the_log_start_moves_costs_nothing(bench: Bench) -> None:
     bench.settle()
     again = Desk(bench.restarted(), Limits(1 << 40, 10)).ready()
     assert again.state.groups == desk.state.groups
-    # What is due counts from the snapshot, not from the begin.
+    # The thresholds count from the last snapshot, not from the log start.
     again.fill(8)
     assert again.partition.log.log_start == 0
     again.fill(1)
     assert again.partition.log.log_start > 20
 
 
-def test_the_log_start_waits_for_the_end_of_the_snapshot_to_commit(bench: Bench) -> None:
+def test_log_start_moves_only_after_the_snapshot_commits(bench: Bench) -> None:
     desk = Desk(bench, Limits(1 << 40, 10)).ready()
     desk.fill(9)
     bench.hold_flushes = True

@@ -1,4 +1,4 @@
-"""Ends of partitions: who is asked, how often, and what is believed."""
+"""Tracking of partition end offsets: which leaders are polled, when, and what is cached."""
 
 from collections.abc import Callable, Sequence
 
@@ -27,7 +27,7 @@ AWAY = LeaderNotAvailable("nobody leads it: broker 2 is not there").info()
 
 
 class World:
-    """A clock, a courier that keeps questions, and leaders."""
+    """A fake clock, an internal client that records requests, and partition leaders."""
 
     def __init__(self) -> None:
         self.now_ms = 0
@@ -35,7 +35,7 @@ class World:
         self.refreshed: list[list[str]] = []
         self.asked: list[tuple[int, WatchEndsRequest, OnAnswer]] = []
         self.questions: list[tuple[AtLeader, Message, OnAnswer]] = []
-        """Asked anew, besides."""
+        """Requests sent by `fetch_latest`."""
         self.leaders: list[int | ErrorInfo] = [1, 1, 2]
         self.news: list[Key] = []
         self.book = EndsBook(self, self, lambda _topic, _uuid: self.leaders)
@@ -67,7 +67,7 @@ class World:
         self.refreshed.append(list(topics))
 
     def close(self) -> None:
-        """Nothing runs."""
+        """Do nothing."""
 
     def advance(self, by_ms: int) -> None:
         self.now_ms += by_ms
@@ -85,7 +85,7 @@ class World:
         on_done(Answer(body=WatchEndsResponse(list(changed))))
 
 
-def test_each_leader_is_asked_once_about_all_it_leads_and_at_once_where_nothing_is_known() -> None:
+def test_each_leader_gets_one_request_with_no_wait_for_unknown_partitions() -> None:
     world = World()
     world.watch(0, 1, 2)
     world.advance(1)
@@ -97,7 +97,7 @@ def test_each_leader_is_asked_once_about_all_it_leads_and_at_once_where_nothing_
     assert len(world.asked) == 2
 
 
-def test_what_a_leader_tells_is_known_and_who_follows_hears_of_it() -> None:
+def test_reported_offsets_are_cached_and_listeners_are_notified() -> None:
     world = World()
     world.watch(0)
     world.advance(1)
@@ -118,7 +118,7 @@ def test_what_a_leader_tells_is_known_and_who_follows_hears_of_it() -> None:
     assert world.news == [(UUID, 0)]
 
 
-def test_a_leader_that_was_replaced_takes_nothing_back() -> None:
+def test_deposed_leader_cannot_lower_the_offsets() -> None:
     world = World()
     world.watch(0)
     world.advance(1)
@@ -129,7 +129,7 @@ def test_a_leader_that_was_replaced_takes_nothing_back() -> None:
     assert world.news == [(UUID, 0)]
 
 
-def test_an_error_is_kept_until_the_leader_answers_again() -> None:
+def test_error_is_kept_until_the_leader_responds_again() -> None:
     world = World()
     world.watch(0, 1)
     world.advance(1)
@@ -144,7 +144,7 @@ def test_an_error_is_kept_until_the_leader_answers_again() -> None:
     assert world.book.trouble((UUID, 0)) is None
 
 
-def test_a_broker_that_does_not_answer_and_a_partition_without_a_leader_are_asked_again() -> None:
+def test_unresponsive_and_missing_leaders_are_retried() -> None:
     world = World()
     world.leaders = [1, AWAY]
     world.watch(0, 1)
@@ -162,7 +162,7 @@ def test_a_broker_that_does_not_answer_and_a_partition_without_a_leader_are_aske
     assert len(body.partitions) == 2
 
 
-def test_what_nobody_follows_any_more_is_forgotten() -> None:
+def test_partition_without_listeners_is_forgotten() -> None:
     world = World()
     world.watch(0, 1)
     other: list[Key] = []
@@ -175,7 +175,7 @@ def test_what_nobody_follows_any_more_is_forgotten() -> None:
     assert (world.news, other) == ([], [(UUID, 1)])
 
 
-def test_who_asks_anew_is_told_what_the_leader_says_now_or_that_nobody_can_tell() -> None:
+def test_fetch_latest_returns_the_current_end_or_an_error() -> None:
     world = World()
     told: list[NewEnds] = []
     key = (UUID, 1)
@@ -190,11 +190,11 @@ def test_who_asks_anew_is_told_what_the_leader_says_now_or_that_nobody_can_tell(
         assert body == m.ListOffsetsRequest([m.ListOffsetsPartition("t", UUID, 1, m.LATEST)])
         on_done(answer)
     assert told == [{key: NewEnd(9, -1)}, {key: ErrorInfo(11, "no")}, {key: ErrorInfo(0, "away")}]
-    # Others lead by now: without a new look the next question would go the same way.
+    # The leaders have changed. Without a metadata refresh, the next request would be misrouted too.
     assert world.refreshed == [["t"]]
 
 
-def test_damage_that_ends_a_question_is_of_the_partition_by_which_it_was_sent() -> None:
+def test_request_level_damage_error_applies_only_to_the_routing_partition() -> None:
     world, damage = World(), PartitionDamaged("t-0 is damaged")
     world.leaders = [1, 1]
     told: list[NewEnds] = []
@@ -203,7 +203,7 @@ def test_damage_that_ends_a_question_is_of_the_partition_by_which_it_was_sent() 
     assert told == [{(UUID, 0): damage.info(), (UUID, 1): ErrorInfo(0, damage.cause)}]
 
 
-def test_a_log_is_called_shorter_only_when_that_is_confirmed() -> None:
+def test_shortened_log_is_reported_only_after_confirmation() -> None:
     world, key = World(), (UUID, 0)
     world.watch(0)
     for end in (10, 3):
@@ -220,10 +220,10 @@ def test_a_log_is_called_shorter_only_when_that_is_confirmed() -> None:
         assert world.questions == []
     assert world.book.end_below(key, 10) == 3
     assert world.book.end_below(key, 3) is None
-    assert world.book.end_below(key, 10) is None, "what was confirmed is of the past"
+    assert world.book.end_below(key, 10) is None, "the confirmation is outdated"
 
 
-def test_each_leader_is_asked_once_for_many_and_all_is_told_together() -> None:
+def test_fetch_latest_sends_one_request_per_leader_and_combines_the_results() -> None:
     world = World()
     world.leaders = [1, 2, 1, AWAY, AWAY]
     told: list[NewEnds] = []
@@ -239,7 +239,7 @@ def test_each_leader_is_asked_once_for_many_and_all_is_told_together() -> None:
     assert told == [{(UUID, number): NewEnd(number, -1) for number in range(5)}]
 
 
-def test_the_next_leader_is_asked_at_once_whatever_waits_at_one_that_hangs() -> None:
+def test_new_leader_is_polled_immediately_even_if_the_old_one_hangs() -> None:
     world = World()
     world.watch(0, 1, 2)
     world.advance(1)
@@ -247,19 +247,19 @@ def test_the_next_leader_is_asked_at_once_whatever_waits_at_one_that_hangs() -> 
     world.asked.clear()
     world.book.on_leaders_changed()
     world.advance(1)
-    assert world.asked == [], "who still leads is not asked twice"
+    assert world.asked == [], "an unchanged leader is not polled twice"
     world.leaders = [2, AWAY, 2]
     world.book.on_leaders_changed()
     world.advance(1)
     ((leader, body, _),) = world.asked
     assert (leader, [row.partition for row in body.partitions]) == (2, [0])
     hung(Answer(error=NoBrokerReachable("away"), sent=True))
-    assert world.book.trouble((UUID, 0)) is None, "another is asked"
+    assert world.book.trouble((UUID, 0)) is None, "the new leader is polled"
     world.answer(PartitionEnds(0, 5, 9))
     assert world.book.known((UUID, 0)) == Ends(5, 9)
 
 
-def test_a_leader_is_looked_for_until_there_is_one_though_nothing_else_happens() -> None:
+def test_leader_lookup_is_retried_until_there_is_a_leader() -> None:
     world = World()
     world.leaders = [AWAY]
     world.watch(0)
@@ -270,7 +270,7 @@ def test_a_leader_is_looked_for_until_there_is_one_though_nothing_else_happens()
     assert [leader for leader, _, _ in world.asked] == [2]
 
 
-def test_ends_come_down_by_a_later_epoch_alone() -> None:
+def test_only_a_later_epoch_can_lower_the_offsets() -> None:
     world, key, starts = World(), (UUID, 0), ((1, 0), (3, 5))
     world.watch(0)
 
@@ -284,12 +284,12 @@ def test_ends_come_down_by_a_later_epoch_alone() -> None:
     assert world.book.has_lost(key, ((1, 9),))
     assert tell(PartitionEnds(0, 0, 4, None, 1, starts[:1])) == (Ends(0, 7), 3)
     assert world.book.end_of(key, 1) == 5
-    assert not world.book.has_lost(key, ((1, 9),)), "that leader may be the only one there is"
+    assert not world.book.has_lost(key, ((1, 9),)), "the older leader may be the only one"
     assert tell(PartitionEnds(0, 0, 8)) == (Ends(0, 8), -1), "an older version leads"
     assert world.book.end_of(key, 1) is None
 
 
-def test_a_partition_without_a_leader_is_in_trouble_until_one_answers() -> None:
+def test_leaderless_partition_has_an_error_until_a_leader_responds() -> None:
     world = World()
     world.watch(0)
     world.advance(1)

@@ -1,4 +1,4 @@
-"""Committed offsets, as members name them: none behind an end, none refused for old news."""
+"""Offset commits and resets are checked against the leader's current end offset."""
 
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -43,7 +43,7 @@ from tests.unit.broker.groups.office_bench import (
 
 
 def with_member(**settings: Any) -> tuple[Bench, LoopCourier, User]:
-    """Five records in each of two partitions, read by a group from their beginning."""
+    """Set up two partitions of five records each, and a member that starts at offset 0."""
     bench, courier, _ = office(2)
     for number in (0, 1):
         fill(bench, 5, number)
@@ -55,7 +55,7 @@ def with_member(**settings: Any) -> tuple[Bench, LoopCourier, User]:
 
 
 def work_off(user: User) -> None:
-    """Mode `shared`: lease and acknowledge all there is."""
+    """Lease and ack all available records in shared mode."""
     user.acquire()
     user.bench.settle()
     for topic_uuid, number in user.held:
@@ -63,7 +63,7 @@ def work_off(user: User) -> None:
 
 
 def send_commit(user: User, offsets: dict[int, int], *, only_first: bool = False) -> FakeReply:
-    """Name offsets by partition; nothing is run yet."""
+    """Send a commit of offsets, given by partition, without running the event loop."""
     ((topic_uuid, _), *_) = user.held
     rows = [g.CommitPartition(TOPIC, topic_uuid, number, at) for number, at in offsets.items()]
     body = g.CommitOffsetsRequest(GROUP, user.name, user.epoch, rows, only_first)
@@ -71,7 +71,7 @@ def send_commit(user: User, offsets: dict[int, int], *, only_first: bool = False
 
 
 def commit(user: User, offsets: dict[int, int], *, only_first: bool = False) -> list[object]:
-    """For each partition the offset in force, or the kind of error."""
+    """Commit offsets, and return each partition's resulting offset or error type."""
     reply = send_commit(user, offsets, only_first=only_first)
     user.bench.settle()
     told: list[object] = []
@@ -85,7 +85,7 @@ def commit(user: User, offsets: dict[int, int], *, only_first: bool = False) -> 
 
 
 def deaf_to(*kinds: type[m.Message]) -> Callable[[m.Message], RinglogError | None]:
-    """Leaders that do not answer such questions."""
+    """Make leaders fail requests of the given types."""
 
     def refuse(body: m.Message) -> RinglogError | None:
         return NoBrokerReachable("away") if isinstance(body, kinds) else None
@@ -93,7 +93,7 @@ def deaf_to(*kinds: type[m.Message]) -> Callable[[m.Message], RinglogError | Non
     return refuse
 
 
-def test_an_offset_behind_the_end_is_refused_with_both_and_the_others_are_stored() -> None:
+def test_offset_beyond_the_end_is_rejected_and_other_partitions_are_stored() -> None:
     bench, _, user = with_member()
     reply = send_commit(user, {0: 50, 1: 3})
     bench.settle()
@@ -101,27 +101,27 @@ def test_an_offset_behind_the_end_is_refused_with_both_and_the_others_are_stored
     assert refused.error is not None
     error = error_from(refused.error)
     assert isinstance(error, OffsetOutOfRange)
-    assert error.cause == "offset 50 of orders-0 lies behind its end, 5"
+    assert error.cause == "offset 50 is beyond the end offset of orders-0, which is 5"
     assert stored.error is None
     assert committed(bench) == {0: 0, 1: 3}
     assert commit(user, {0: 5}) == [5]
 
 
-def test_what_was_read_is_committed_though_the_coordinator_has_not_heard_of_it() -> None:
+def test_commit_beyond_a_stale_cached_end_is_accepted() -> None:
     bench, courier, user = with_member()
     courier.refuse = deaf_to(WatchEndsRequest)
-    bench.advance(WAIT_MS + 100)  # the question that waits
+    bench.advance(WAIT_MS + 100)  # let the outstanding long poll end
     fill(bench, 3)
     assert commit(user, {0: 8}) == [8]
     assert commit(user, {0: 9}) == [OffsetOutOfRange]
 
 
-def test_while_no_leader_tells_nothing_is_stored_and_the_client_asks_again() -> None:
+def test_commit_without_a_leader_stores_nothing_and_is_retriable() -> None:
     bench, courier, user = with_member()
     courier.refuse = deaf_to(WatchEndsRequest, m.ListOffsetsRequest)
-    bench.advance(WAIT_MS + 100)  # the question that waits
+    bench.advance(WAIT_MS + 100)  # let the outstanding long poll end
     fill(bench, 3)
-    with pytest.raises(Busy, match="orders-0 does not say how far") as error:
+    with pytest.raises(Busy, match="orders-0 has not reported its end offset") as error:
         commit(user, {1: 3, 0: 8})
     assert error.value.retriable
     assert committed(bench) == {0: 0, 1: 0}
@@ -129,7 +129,7 @@ def test_while_no_leader_tells_nothing_is_stored_and_the_client_asks_again() -> 
     assert commit(user, {1: 3, 0: 8}) == [3, 8]
 
 
-def test_a_beginning_behind_the_end_is_refused_and_one_without_a_leader_holds_up_no_other() -> None:
+def test_invalid_or_leaderless_initial_offset_fails_only_its_partition() -> None:
     bench, courier, _ = office(3)
     fill(bench, 5, 1)
     user = User(bench)
@@ -138,17 +138,17 @@ def test_a_beginning_behind_the_end_is_refused_and_one_without_a_leader_holds_up
     assert commit(user, {0: 50, 1: 5}, only_first=True) == [OffsetOutOfRange, 5]
     courier.refuse = deaf_to(m.ListOffsetsRequest)
     assert commit(user, {0: 50, 2: 0}, only_first=True) == [Busy, 0]
-    # Where a group has begun it is told so, whatever this member would have begun with.
+    # An existing committed offset is returned, whatever initial offset the member proposes.
     assert commit(user, {1: 50}, only_first=True) == [5]
 
 
-def test_in_mode_shared_no_member_commits_an_offset() -> None:
+def test_shared_mode_rejects_offset_commits() -> None:
     bench, _, user = with_member(group_mode="shared")
     assert commit(user, {0: 2, 1: 50}) == [InvalidRequest, InvalidRequest]
     assert committed(bench) == {0: 0, 1: 0}
 
 
-def test_a_partition_that_the_topic_does_not_have_is_refused_in_mode_shared_too() -> None:
+def test_shared_mode_rejects_an_unknown_partition() -> None:
     bench, courier, user = with_member(group_mode="shared")
     courier.asked.clear()
     assert commit(user, {7: 3, 1: 2}, only_first=True) == [UnknownPartition, 0]
@@ -156,7 +156,7 @@ def test_a_partition_that_the_topic_does_not_have_is_refused_in_mode_shared_too(
     assert not any(isinstance(body, m.ListOffsetsRequest) for body in courier.asked)
 
 
-def test_a_reset_behind_the_end_is_refused_whoever_asks_and_moves_nothing() -> None:
+def test_reset_beyond_the_end_is_rejected_and_changes_nothing() -> None:
     bench, courier, user = with_member()
     ((topic_uuid, _), *_) = user.held
 
@@ -165,20 +165,22 @@ def test_a_reset_behind_the_end_is_refused_whoever_asks_and_moves_nothing() -> N
         body = ga.ResetGroupRequest(GROUP, TOPIC, topic_uuid, rows, force=True)
         return bench.ask(m.ApiKey.RESET_GROUP, body, m.Done)
 
-    with pytest.raises(OffsetOutOfRange, match="offset 6 of orders-1 lies behind its end, 5"):
+    with pytest.raises(
+        OffsetOutOfRange, match="offset 6 is beyond the end offset of orders-1, which is 5"
+    ):
         move(3, 6)
     assert committed(bench) == {0: 0, 1: 0}
     courier.refuse = deaf_to(WatchEndsRequest, m.ListOffsetsRequest)
-    bench.advance(WAIT_MS + 100)  # the question that waits
+    bench.advance(WAIT_MS + 100)  # let the outstanding long poll end
     fill(bench, 3)
-    with pytest.raises(Busy, match="orders-0 does not say how far its log goes: away"):
+    with pytest.raises(Busy, match="orders-0 has not reported its end offset: away"):
         move(8, 5)
     courier.refuse = lambda _body: None
     move(8, 5)
     assert committed(bench) == {0: 8, 1: 5}
 
 
-def test_a_reset_that_is_refused_anyway_waits_for_no_leader() -> None:
+def test_invalid_reset_does_not_wait_for_a_leader() -> None:
     bench, courier, user = with_member()
     ((topic_uuid, _), *_) = user.held
     body = ga.ResetGroupRequest(GROUP, TOPIC, topic_uuid, [ga.ResetPartition(0, 8)], force=False)
@@ -187,7 +189,7 @@ def test_a_reset_that_is_refused_anyway_waits_for_no_leader() -> None:
         bench.ask(m.ApiKey.RESET_GROUP, body, m.Done)
 
 
-def test_that_nobody_leads_is_told_within_the_shortest_attempt_of_who_asks_again(
+def test_missing_leader_is_reported_within_the_shortest_client_timeout(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     bench, courier, user = with_member()
@@ -206,7 +208,7 @@ def test_that_nobody_leads_is_told_within_the_shortest_attempt_of_who_asks_again
     assert max(map(waited_ms, calls)) < MIN_ATTEMPT_MS
 
 
-def test_damage_is_named_at_once_and_keeps_no_other_offset_from_being_stored() -> None:
+def test_damage_is_reported_immediately_and_other_offsets_are_stored() -> None:
     bench, _, user = with_member()
     ((topic_uuid, _), *_) = user.held
     bench.core.partitions.damage(bench.partition(TOPIC, 0), PartitionDamaged("planted"))
@@ -216,8 +218,8 @@ def test_damage_is_named_at_once_and_keeps_no_other_offset_from_being_stored() -
     assert commit(user, {0: 6, 1: 3}) == [PartitionDamaged, 3]
 
 
-def test_a_reset_and_the_loss_of_the_owner_are_one_entry(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A coordinator that dies in between would take verdicts on what is to be read once more."""
+def test_reset_and_partition_release_are_one_log_entry(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a failover in between would accept acks for records that should be reread."""
     bench, _, user = with_member()
     ((topic_uuid, _), *_) = user.held
     entries, append = [], GroupLog.append
@@ -233,7 +235,7 @@ def test_a_reset_and_the_loss_of_the_owner_are_one_entry(monkeypatch: pytest.Mon
     assert OffsetCommitted in entries[0]
 
 
-def test_who_waits_for_records_gets_those_that_a_reset_brings_back() -> None:
+def test_waiting_acquire_gets_the_records_that_a_reset_rewinds_to() -> None:
     bench, _, user = with_member(group_mode="shared")
     ((topic_uuid, _), *_) = user.held
     work_off(user)
@@ -246,7 +248,7 @@ def test_who_waits_for_records_gets_those_that_a_reset_brings_back() -> None:
     assert (found.partition, found.start, found.end) == (0, 2, 5)
 
 
-def test_a_shared_group_that_is_reset_below_the_log_start_waits_for_nothing_there() -> None:
+def test_shared_group_reset_below_the_log_start_skips_the_deleted_records() -> None:
     bench, _, user = with_member(group_mode="shared")
     ((topic_uuid, _), *_) = user.held
     work_off(user)
@@ -258,7 +260,7 @@ def test_a_shared_group_that_is_reset_below_the_log_start_waits_for_nothing_ther
     assert committed(bench)[0] == 4
 
 
-def test_a_commit_that_retention_has_passed_undoes_no_verdict() -> None:
+def test_commit_below_the_log_start_does_not_undo_acks() -> None:
     bench, _, user = with_member()
     ((topic_uuid, _), *_) = user.held
     user.settle(topic_uuid, [3, 5])
@@ -269,28 +271,28 @@ def test_a_commit_that_retention_has_passed_undoes_no_verdict() -> None:
     assert user.settle(topic_uuid, [2, 3]).committed == 5
 
 
-def test_whoever_waits_for_an_end_is_answered_when_the_coordinator_goes() -> None:
+def test_commit_waiting_for_an_end_offset_fails_when_the_coordinator_stops() -> None:
     bench, courier, user = with_member()
     asked: list[OnAnswer] = []
 
     def keep(*_: object, on_done: OnAnswer, **__: object) -> None:
         asked.append(on_done)
 
-    ask, courier.ask = courier.ask, keep  # type: ignore[method-assign]  # silence
+    ask, courier.ask = courier.ask, keep  # type: ignore[method-assign]  # never responds
     waiting = send_commit(user, {0: 50})
     bench.settle()
     assert not waiting.done
-    courier.ask = ask  # type: ignore[method-assign]  # as it was
+    courier.ask = ask  # type: ignore[method-assign]  # restore
     bench.stop()
     assert isinstance(waiting.error, BrokerStopping)
     (late,) = asked
     late(Answer(error=NoBrokerReachable("too late for anybody")))
 
 
-def test_a_commit_while_the_coordinator_leaves_is_refused_whole(
+def test_commit_during_a_leadership_transfer_fails_as_a_whole(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """So that the client asks the next one, instead of telling the application."""
+    """The client then retries at the next coordinator instead of raising an error."""
     _, _, user = with_member()
 
     def leaves(*_: object) -> None:

@@ -1,4 +1,4 @@
-"""From ownership to the target, step by step."""
+"""Reconciliation of partition ownership with the target assignment."""
 
 from collections.abc import Iterable
 
@@ -18,7 +18,7 @@ ORDERS, USERS, NEW = b"o" * 16, b"u" * 16, b"n" * 16
 
 
 class Group:
-    """A membership and its reconciler, with time that only this moves."""
+    """A membership and its reconciler, with a manual clock."""
 
     def __init__(self, *member_ids: str, settings: Settings | None = None) -> None:
         self.topics = {"orders": TopicShape(ORDERS, 4)}
@@ -39,14 +39,14 @@ class Group:
         self.apply(self.membership.join(member_id, "client", wanted, exclusive=False))
 
     def change(self, ms: int = RETARGET_MS) -> None:
-        """Something changed; a target later everything that follows is done."""
+        """Note a change, advance to the next target and apply the resulting commands."""
         self.now_ms += ms
         self.reconciler.note_change(self.now_ms)
         self.reconciler.on_deadline(self.topics, self.settings, self.now_ms)
         self.apply(self.reconciler.reconcile())
 
     def holds(self, member_id: str, *keys: PartitionKey) -> None:
-        """A heartbeat of the member's present epoch says what it holds."""
+        """Simulate a heartbeat that reports the member's partitions in its current epoch."""
         epoch = self.membership.members[member_id].epoch
         self.apply(self.membership.returned(member_id, epoch, keys))
         self.apply(self.reconciler.reconcile())
@@ -62,7 +62,7 @@ def orders(*numbers: int) -> list[PartitionKey]:
     return [(ORDERS, number) for number in numbers]
 
 
-def test_until_the_first_target_nothing_is_told_or_granted() -> None:
+def test_nothing_is_assigned_before_the_first_target() -> None:
     group = Group()
     group.join("a")
     reconciler = Reconciler(group.membership)
@@ -74,7 +74,7 @@ def test_until_the_first_target_nothing_is_told_or_granted() -> None:
     assert reconciler.assignment("a") is None
 
 
-def test_a_target_is_made_at_once_and_the_next_one_a_while_later() -> None:
+def test_first_target_is_immediate_and_the_next_is_delayed() -> None:
     group = Group("a")
     made_ms = group.now_ms
     group.reconciler.note_change(made_ms + 10)
@@ -87,7 +87,7 @@ def test_a_target_is_made_at_once_and_the_next_one_a_while_later() -> None:
     assert group.told("a") == orders(0, 1)
 
 
-def test_all_grants_of_a_member_are_one_command_with_its_next_epoch() -> None:
+def test_grants_to_a_member_are_one_command_with_its_next_epoch() -> None:
     group = Group()
     group.join("a")
     group.reconciler.note_change(group.now_ms)
@@ -96,7 +96,7 @@ def test_all_grants_of_a_member_are_one_command_with_its_next_epoch() -> None:
     assert group.reconciler.reconcile() == group.reconciler.reconcile()
 
 
-def test_a_partition_changes_hands_only_after_it_was_given_back() -> None:
+def test_partition_moves_only_after_it_is_released() -> None:
     group = Group("a")
     group.join("b")
     group.change()
@@ -112,7 +112,7 @@ def test_a_partition_changes_hands_only_after_it_was_given_back() -> None:
     assert group.reconciler.state == "stable"
 
 
-def test_grants_are_named_by_topic_with_the_epoch_of_each() -> None:
+def test_assignment_lists_each_grant_with_its_topic_and_epoch() -> None:
     group = Group("a")
     group.topics["orders"] = TopicShape(ORDERS, 5)
     group.change()
@@ -123,7 +123,7 @@ def test_grants_are_named_by_topic_with_the_epoch_of_each() -> None:
     ]
 
 
-def test_who_left_is_replaced_at_the_next_target() -> None:
+def test_departed_member_is_replaced_at_the_next_target() -> None:
     group = Group("a", "b")
     group.apply(group.membership.leave("b", SESSION_ENDED))
     group.apply(group.reconciler.reconcile())
@@ -132,7 +132,7 @@ def test_who_left_is_replaced_at_the_next_target() -> None:
     assert group.told("a") == orders(0, 1, 2, 3)
 
 
-def test_nothing_is_granted_to_a_member_that_no_longer_wants_it() -> None:
+def test_nothing_is_granted_after_unsubscribing() -> None:
     group = Group("a")
     group.join("b", "orders")
     group.change()
@@ -143,7 +143,7 @@ def test_nothing_is_granted_to_a_member_that_no_longer_wants_it() -> None:
     assert group.told("a") == orders(0, 1, 2, 3)
 
 
-def test_a_revocation_stands_when_the_member_it_was_for_dies() -> None:
+def test_revocation_stands_when_the_intended_owner_dies() -> None:
     group = Group("a")
     group.settings = Settings(assignor="roundrobin")
     group.join("b")
@@ -157,7 +157,7 @@ def test_a_revocation_stands_when_the_member_it_was_for_dies() -> None:
     assert group.told("a") == orders(0, 2)
 
 
-def test_a_deleted_topic_is_nobodys_at_once_and_a_new_one_of_its_name_is_granted() -> None:
+def test_deleted_topic_is_released_immediately_and_a_recreated_one_is_granted() -> None:
     group = Group("a")
     group.topics["orders"] = TopicShape(NEW, 2)
     group.now_ms += RETARGET_MS
@@ -175,7 +175,7 @@ def test_a_deleted_topic_is_nobodys_at_once_and_a_new_one_of_its_name_is_granted
     assert group.reconciler.next_deadline_ms() is None
 
 
-def test_a_member_that_keeps_what_it_owes_is_named_after_the_longest_a_record_may_take() -> None:
+def test_member_is_overdue_after_the_revocation_timeout() -> None:
     settings = Settings(max_processing_ms=5_000, session_timeout_ms=1_000)
     group = Group("a", settings=settings)
     group.join("b")
@@ -191,7 +191,7 @@ def test_a_member_that_keeps_what_it_owes_is_named_after_the_longest_a_record_ma
     assert group.reconciler.next_deadline_ms() is None
 
 
-def test_a_later_revocation_has_its_own_time() -> None:
+def test_later_revocation_has_its_own_deadline() -> None:
     settings = Settings(max_processing_ms=5_000, session_timeout_ms=1_000)
     group = Group("a", settings=settings)
     group.join("b")
@@ -206,7 +206,7 @@ def test_a_later_revocation_has_its_own_time() -> None:
     assert group.reconciler.overdue(first_ms + 10_000) == ["a", "b"]
 
 
-def test_so_has_one_that_comes_while_the_earlier_is_still_owed() -> None:
+def test_overlapping_revocations_have_separate_deadlines() -> None:
     group = Group("a", settings=Settings(max_processing_ms=5_000, session_timeout_ms=1_000))
     group.join("b")
     group.change()
@@ -218,7 +218,7 @@ def test_so_has_one_that_comes_while_the_earlier_is_still_owed() -> None:
     assert [group.reconciler.overdue(first_ms + ms) for ms in (6_000, 10_000)] == [[], ["a"]]
 
 
-def test_news_is_what_a_member_was_not_told_and_is_taken_once() -> None:
+def test_assignment_change_is_reported_once() -> None:
     group = Group("a")
     assert group.reconciler.take_news() == {"a"}
     assert group.reconciler.take_news() == set()
@@ -233,7 +233,7 @@ def test_news_is_what_a_member_was_not_told_and_is_taken_once() -> None:
     assert group.reconciler.take_news() == {"b"}
 
 
-def test_who_keeps_everything_gets_no_news() -> None:
+def test_unaffected_member_is_not_notified() -> None:
     group = Group("a", "b")
     group.reconciler.note_told("a")
     group.reconciler.take_news()
@@ -244,30 +244,30 @@ def test_who_keeps_everything_gets_no_news() -> None:
     assert not group.reconciler.is_news("a")
 
 
-def test_a_member_is_told_again_until_it_holds_what_it_was_told() -> None:
+def test_assignment_is_resent_until_the_member_confirms_it() -> None:
     group = Group("a")
     reconciler = group.reconciler
     reconciler.note_told("a")
     assert not reconciler.is_confirmed("a")
     reconciler.note_heard("a", 1, orders(0, 1, 2, 3))
-    assert not reconciler.is_confirmed("a"), "of an older epoch"
+    assert not reconciler.is_confirmed("a"), "the epoch is outdated"
     reconciler.note_heard("a", 2, orders(0, 1, 2))
-    assert not reconciler.is_confirmed("a"), "not all"
+    assert not reconciler.is_confirmed("a"), "a partition is missing"
     reconciler.note_heard("a", 2, orders(0, 1, 2, 3))
     assert reconciler.is_confirmed("a")
     group.join("b")
     group.change()
     reconciler.note_heard("a", 2, None)
-    assert not reconciler.is_confirmed("a"), "it owes two"
+    assert not reconciler.is_confirmed("a"), "two revocations are pending"
 
 
-def test_a_member_that_owes_nothing_and_knows_its_epoch_need_not_list_what_it_holds() -> None:
+def test_current_epoch_confirms_an_assignment_without_revocations() -> None:
     group = Group("a")
     group.reconciler.note_heard("a", 2, None)
     assert group.reconciler.is_confirmed("a")
 
 
-def test_in_mode_shared_everybody_is_told_everything_it_wants_and_owns_nothing() -> None:
+def test_shared_mode_assigns_all_subscribed_partitions_without_ownership() -> None:
     group = Group("a", "b", settings=Settings(group_mode="shared"))
     group.topics["users"] = TopicShape(USERS, 1)
     group.join("c", "orders", "users")
@@ -286,7 +286,7 @@ def test_in_mode_shared_everybody_is_told_everything_it_wants_and_owns_nothing()
     assert group.reconciler.is_confirmed("a")
 
 
-def test_the_state_of_a_group() -> None:
+def test_group_state_is_empty_stable_or_reconciling() -> None:
     group = Group()
     assert group.reconciler.state == "empty"
     group.join("a")
@@ -296,7 +296,7 @@ def test_the_state_of_a_group() -> None:
     assert group.reconciler.state == "stable"
 
 
-def test_the_assignor_is_that_of_the_settings() -> None:
+def test_configured_assignor_is_used() -> None:
     group = Group("a")
     group.settings = Settings(assignor="roundrobin")
     group.join("b")
@@ -304,7 +304,7 @@ def test_the_assignor_is_that_of_the_settings() -> None:
     assert group.told("a") == orders(0, 2)
 
 
-def test_a_new_coordinator_begins_with_what_is_owned() -> None:
+def test_new_coordinator_starts_from_current_ownership() -> None:
     group = Group("a", "b")
     before = group.told("a")
     group.reconciler = Reconciler(group.membership)
@@ -313,7 +313,7 @@ def test_a_new_coordinator_begins_with_what_is_owned() -> None:
     assert group.reconciler.is_news("a")
 
 
-def test_who_hangs_keeps_what_it_is_busy_with_and_others_get_the_rest() -> None:
+def test_hung_member_keeps_only_the_partitions_it_is_processing() -> None:
     group = Group("a", "b")
     group.holds("a", *group.told("a"))
     group.holds("b", *group.told("b"))
@@ -332,7 +332,7 @@ def test_who_hangs_keeps_what_it_is_busy_with_and_others_get_the_rest() -> None:
     assert len(group.told("a")) == 2
 
 
-def test_where_all_hang_everything_stays_where_it_is() -> None:
+def test_nothing_moves_when_all_members_hang() -> None:
     group = Group("a", "b")
     before = group.told("a"), group.told("b")
     for member_id in "ab":
@@ -341,7 +341,7 @@ def test_where_all_hang_everything_stays_where_it_is() -> None:
     assert (group.told("a"), group.told("b")) == before
 
 
-def test_a_large_group_pauses_longer_between_two_targets() -> None:
+def test_large_group_waits_longer_between_targets() -> None:
     group = Group(*map(str, range(1_000)))
     group.topics = {"orders": TopicShape(ORDERS, 1_000)}
     group.change(1_000)

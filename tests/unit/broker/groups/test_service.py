@@ -1,4 +1,4 @@
-"""What is lent to coordinators: topics that are online, leaders, and an end for all."""
+"""The services that coordinators share: topic metadata, leader lookup and shutdown."""
 
 import pytest
 
@@ -8,13 +8,13 @@ from tests.unit.broker.core_bench import Bench
 from tests.unit.broker.groups.office_bench import TOPIC, User, office
 
 
-def test_a_broker_without_groups_asks_nobody() -> None:
+def test_broker_without_groups_sends_no_requests() -> None:
     bench, courier, _ = office()
     bench.advance(60_000)
     assert courier.asked == []
 
 
-def test_a_topic_that_grows_is_shared_out_anew() -> None:
+def test_added_partitions_trigger_a_rebalance() -> None:
     bench, _, _ = office(2)
     user = User(bench)
     user.join()
@@ -24,7 +24,9 @@ def test_a_topic_that_grows_is_shared_out_anew() -> None:
     assert user.numbers == [0, 1, 2, 3, 4]
 
 
-def test_so_it_is_where_somebody_has_seen_that_first(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_added_partitions_trigger_a_rebalance_even_if_the_metadata_was_read_first(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     told = GroupOffice.on_cluster_change
 
     def asked_before(office: GroupOffice) -> None:
@@ -32,10 +34,10 @@ def test_so_it_is_where_somebody_has_seen_that_first(monkeypatch: pytest.MonkeyP
         told(office)
 
     monkeypatch.setattr(GroupOffice, "on_cluster_change", asked_before)
-    test_a_topic_that_grows_is_shared_out_anew()
+    test_added_partitions_trigger_a_rebalance()
 
 
-def test_a_topic_that_is_deleted_is_taken_back_and_its_next_life_is_another() -> None:
+def test_deleted_topic_is_revoked_and_a_recreated_one_is_treated_as_new() -> None:
     bench, _, topic_uuid = office(1)
     user = User(bench)
     user.join()
@@ -54,7 +56,7 @@ def test_a_topic_that_is_deleted_is_taken_back_and_its_next_life_is_another() ->
     assert grant.ledger.committed == -1
 
 
-def test_stopping_twice_is_once() -> None:
+def test_stop_is_idempotent() -> None:
     bench, courier, _ = office()
     bench.stop()
     assert courier.closed

@@ -1,4 +1,4 @@
-"""Who coordinates which groups, from when on and until when."""
+"""Starting and dropping coordinators as the leadership of `__groups` partitions changes."""
 
 import random
 from collections.abc import Mapping
@@ -58,14 +58,14 @@ def members(host: GroupHost[Tally], group_id: str = GROUP) -> list[str]:
     return names(clerk.state.groups.get(group_id, []))
 
 
-def test_before_the_topic_is_there_nobody_coordinates() -> None:
+def test_no_coordinator_exists_before_the_groups_topic() -> None:
     bench = Bench()
     host_of(bench)
     with pytest.raises(UnknownTopic):
         ask(bench)
 
 
-def test_every_partition_gets_a_coordinator_that_answers_for_its_groups() -> None:
+def test_each_partition_gets_a_coordinator_for_its_groups() -> None:
     bench = Bench()
     host = host_of(bench)
     prepared(bench)
@@ -75,7 +75,7 @@ def test_every_partition_gets_a_coordinator_that_answers_for_its_groups() -> Non
         assert members(host, f"group-{number}") == ["m"]
 
 
-def test_a_restart_replays() -> None:
+def test_restart_replays_the_log() -> None:
     bench = Bench()
     host_of(bench)
     prepared(bench)
@@ -88,7 +88,7 @@ def test_a_restart_replays() -> None:
     assert members(host) == ["a", "b", "c"]
 
 
-def test_an_unreadable_partition_says_why_and_the_others_go_on() -> None:
+def test_unreadable_partition_reports_its_error_and_others_keep_working() -> None:
     bench = prepared(Bench())
     bench.partition(GROUPS_TOPIC, NUMBER).produce(encode_batch([b"\x09"], keys=[b"g"]), NOW_MS)
     bench.stop()
@@ -101,14 +101,14 @@ def test_an_unreadable_partition_says_why_and_the_others_go_on() -> None:
 
 
 @pytest.mark.parametrize("group_id", ["", "a/b", ".", "x" * 250])
-def test_impossible_group_ids_are_refused(group_id: str) -> None:
+def test_invalid_group_ids_are_rejected(group_id: str) -> None:
     bench = Bench()
     host_of(bench)
     with pytest.raises(InvalidGroup):
         ask(prepared(bench), group_id)
 
 
-def test_payload_frames_are_refused() -> None:
+def test_payload_frames_are_rejected() -> None:
     bench = Bench()
     host_of(bench)
     body = g.GroupHeartbeatRequest(GROUP, "m", 0, "c", 0)
@@ -132,7 +132,7 @@ def test_groups_are_listed_by_partition() -> None:
         listed(bench, 16)
 
 
-def test_changes_of_topics_are_passed_on() -> None:
+def test_topic_changes_are_forwarded_to_coordinators() -> None:
     bench = Bench()
     host = host_of(bench)
     host.on_topics_changed()
@@ -144,10 +144,10 @@ def test_changes_of_topics_are_passed_on() -> None:
 def clerks(host: GroupHost[Tally]) -> Mapping[int, Clerk]:
     found = host.coordinators()
     assert all(isinstance(clerk, Clerk) for clerk in found.values())
-    return found  # type: ignore[return-value]  # as was just asserted
+    return found  # type: ignore[return-value]  # asserted above
 
 
-def test_a_stop_answers_who_waits_and_who_comes() -> None:
+def test_stop_fails_waiting_and_later_requests() -> None:
     bench = Bench()
     host = host_of(bench)
     parked = knock(prepared(bench), GROUP, "m", wait_ms=1000)
@@ -160,12 +160,12 @@ def test_a_stop_answers_who_waits_and_who_comes() -> None:
             reply.result(g.GroupHeartbeatResponse)
     host.stop(BrokerStopping("again"))
     assert host.coordinators() == {}
-    # Nor does the coordinator that was let go of write anything, whatever it still has to do.
+    # The dropped coordinator cannot append either, even if it has unfinished work.
     with pytest.raises(NotLeader):
         clerk.log.append(GROUP, [joined("late")])
 
 
-def test_a_new_term_is_a_new_coordinator(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_new_term_gets_a_new_coordinator(monkeypatch: pytest.MonkeyPatch) -> None:
     bench = Bench()
     host = host_of(bench)
     ask(prepared(bench))
@@ -182,7 +182,7 @@ def test_a_new_term_is_a_new_coordinator(monkeypatch: pytest.MonkeyPatch) -> Non
     assert members(host) == ["m"]
 
 
-def test_a_partition_that_is_closed_loses_its_coordinator() -> None:
+def test_closed_partition_loses_its_coordinator() -> None:
     bench = Bench()
     host = host_of(bench)
     parked = knock(prepared(bench), GROUP, "m", wait_ms=1000)
@@ -200,7 +200,7 @@ def test_a_partition_that_is_closed_loses_its_coordinator() -> None:
 
 
 class Offices(ClusterBench):
-    """Three brokers with clerks, and `__groups`."""
+    """Three brokers with fake coordinators and the `__groups` topic."""
 
     def __init__(self, rng: random.Random | None = None, limits: Limits = DEFAULT_LIMITS) -> None:
         self._limits = limits
@@ -235,7 +235,7 @@ class Offices(ClusterBench):
         return reply.result(g.GroupHeartbeatResponse)
 
 
-def test_in_a_cluster_each_partition_has_one_coordinator_and_others_say_where() -> None:
+def test_each_partition_has_one_coordinator_and_other_brokers_redirect() -> None:
     cluster = Offices()
     seats = [number for host in cluster.hosts.values() for number in host.coordinators()]
     assert sorted(seats) == list(range(g.GROUP_PARTITIONS))
@@ -248,7 +248,7 @@ def test_in_a_cluster_each_partition_has_one_coordinator_and_others_say_where() 
         assert refusal.value.endpoint == f"b{leader}:5555"
 
 
-def test_after_a_kill_the_next_leader_has_all_that_was_acknowledged() -> None:
+def test_new_leader_has_every_acknowledged_command_after_a_kill() -> None:
     cluster = Offices()
     for name in "abc":
         cluster.ask(name, cluster.leader())
@@ -266,7 +266,7 @@ def test_after_a_kill_the_next_leader_has_all_that_was_acknowledged() -> None:
     assert members(cluster.hosts[cluster.leader()]) == ["a", "b", "c", "d"]
 
 
-def test_a_coordinator_refuses_what_its_followers_would_soon_not_store(
+def test_coordinator_rejects_changes_when_followers_are_nearly_out_of_space(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     cluster = Offices()
@@ -290,7 +290,7 @@ def test_a_coordinator_refuses_what_its_followers_would_soon_not_store(
     assert members(cluster.hosts[leader]) == ["in the reserve", "again"]
 
 
-def test_nobody_is_answered_before_the_replay_is_whole() -> None:
+def test_requests_are_not_served_until_the_replay_finishes() -> None:
     cluster = Offices()
     for name in "abc":
         cluster.ask(name, cluster.leader())
@@ -310,7 +310,7 @@ def test_nobody_is_answered_before_the_replay_is_whole() -> None:
     raise AssertionError("nobody leads")
 
 
-def test_a_leader_that_is_cut_off_is_dropped_and_takes_its_word_back() -> None:
+def test_isolated_leader_is_dropped_and_its_uncommitted_state_discarded() -> None:
     cluster = Offices()
     first = cluster.leader()
     cluster.ask("a", first)
@@ -318,7 +318,7 @@ def test_a_leader_that_is_cut_off_is_dropped_and_takes_its_word_back() -> None:
     parked = cluster.knock("p", first, wait_ms=1000)
     for other in set(cluster.brokers) - {first}:
         cluster.part(first, other)
-    lost = cluster.knock("lost", first)  # appended and applied, never committed
+    lost = cluster.knock("lost", first)  # appended and applied, but never committed
     cluster.advance(6000)
     assert names(clerk.state.groups[GROUP]) == ["a", "lost"]
     assert len(clerk.dropped) == 1
@@ -331,13 +331,13 @@ def test_a_leader_that_is_cut_off_is_dropped_and_takes_its_word_back() -> None:
     for other in set(cluster.brokers) - {first}:
         cluster.join(first, other)
     cluster.advance(3000)
-    # It leads again, in a later term: from the log, not from what it had.
+    # When it leads again in a later term, its state comes from the log, not from memory.
     cluster.kill(second)
     cluster.advance(5000)
     assert members(cluster.hosts[cluster.leader()]) == ["a", "b"]
 
 
-def test_a_hand_over_moves_the_coordinator_and_answers_who_waits() -> None:
+def test_leadership_transfer_moves_the_coordinator_and_fails_waiting_requests() -> None:
     cluster = Offices()
     first = cluster.leader()
     cluster.ask("a", first)
@@ -351,7 +351,7 @@ def test_a_hand_over_moves_the_coordinator_and_answers_who_waits() -> None:
     assert members(cluster.hosts[other]) == ["a"]
 
 
-def test_a_coordinator_that_meets_damage_waits_until_others_have_mended_it() -> None:
+def test_replay_waits_for_damage_to_be_repaired_from_a_replica() -> None:
     cluster = Offices()
     first = cluster.leader()
     for name in "abc":
@@ -369,8 +369,8 @@ def test_a_coordinator_that_meets_damage_waits_until_others_have_mended_it() -> 
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_no_acknowledged_command_is_lost_whoever_dies(seed: int) -> None:
-    """A snapshot after every fourth command, under kills at any moment."""
+def test_no_acknowledged_command_is_lost_under_kills(seed: int) -> None:
+    """Take a snapshot every four commands while killing brokers at arbitrary moments."""
     rng = random.Random(seed)
     cluster = Offices(random.Random(seed + 100), Limits(1, 4))
     open_replies: list[tuple[str, FakeReply]] = []
@@ -400,7 +400,7 @@ def test_no_acknowledged_command_is_lost_whoever_dies(seed: int) -> None:
     assert len(found) == len(set(found))
 
 
-def test_a_replay_that_failed_is_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_replay_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_what: object) -> None:
         tries.append(None)
         raise AccessRefused("too many open files")
@@ -415,13 +415,13 @@ def test_a_replay_that_failed_is_tried_again(monkeypatch: pytest.MonkeyPatch) ->
     cluster.advance(500)
     assert NUMBER not in cluster.hosts[other].coordinators()
     cluster.advance(2_000)
-    assert len(tries) == 2, "pauses double"
+    assert len(tries) == 2, "the backoff doubles"
     monkeypatch.undo()
     cluster.advance(1_500)
     assert members(cluster.hosts[other]) == ["a"]
 
 
-def test_the_partitions_of_other_topics_are_nothing_to_coordinators() -> None:
+def test_partitions_of_other_topics_are_ignored() -> None:
     bench = Bench()
     host = host_of(bench)
     prepared(bench)

@@ -1,4 +1,4 @@
-"""A partition of `__groups` that cannot be replayed: who hears of it, and the way out."""
+"""Reporting and recovery when a `__groups` partition cannot be replayed."""
 
 import msgspec
 import pytest
@@ -32,7 +32,7 @@ def hand_over(cluster: Offices) -> int:
 
 
 @pytest.mark.parametrize("is_tried_again", [True, False])
-def test_every_broker_tells_of_it_until_somebody_coordinates(
+def test_every_broker_reports_the_failure_until_a_coordinator_starts(
     monkeypatch: pytest.MonkeyPatch, *, is_tried_again: bool
 ) -> None:
     def refuse(*_what: object) -> None:
@@ -58,7 +58,7 @@ def test_every_broker_tells_of_it_until_somebody_coordinates(
     assert not cluster.brokers[other].core.partitions.unserved
 
 
-def test_commands_that_no_replica_has_name_a_way_out_that_works() -> None:
+def test_commands_lost_on_all_replicas_give_a_working_recovery_hint() -> None:
     cluster = Offices()
     path = f"{FOLDER}/{segment_name(Offset(0), '.log')}"
     cluster.ask("kept", cluster.leader())

@@ -1,4 +1,4 @@
-"""Groups go back where a log has lost records, and nowhere else."""
+"""Groups rewind when a log has lost records, and only then."""
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -43,13 +43,13 @@ from tests.unit.broker.groups.office_bench import (
 )
 
 OLD = ((1, 20),)
-"""What a member has read of the first life."""
+"""The epoch and end offset that a member read before the crash."""
 
 DLQ = f"{TOPIC}.{GROUP}.dlq"
 
 
 class Lives:
-    """A log of 20 records in epoch 1, of which 10 are flushed, and a member that has begun."""
+    """A log with 20 records in epoch 1, only 10 of them flushed, and a member reading it."""
 
     def __init__(self, mode: str = "ordered", *, policy: str = "os") -> None:
         self.bench, self.courier, self.uuid = office(1)
@@ -61,7 +61,7 @@ class Lives:
         self.user.begin()
 
     def power_cut(self, new: int = 25, courier: LoopCourier | None = None) -> None:
-        """The next life, and new records in it."""
+        """Simulate a power failure, restart the broker and produce new records."""
         self.courier = courier or LoopCourier()
         self.bench = self.user.bench = again(self.bench, self.courier)
         fill(self.bench, new)
@@ -91,19 +91,19 @@ class Lives:
 
     @property
     def progress(self) -> tuple[int, int]:
-        """(committed, rewound)."""
+        """The partition's (committed offset, rewound count)."""
         (row,) = described(self.bench).partitions
         return row.committed, row.rewound
 
     def granted(self) -> g.LedgerView | None:
-        """The ledger that the member is told next; None: it has no new grant."""
+        """Return the ledger in the member's next grant, or None if it gets no new grant."""
         before = self.user.epoch
         self.user.beat()
         return self.user.held[self.uuid, 0].ledger if self.user.epoch > before else None
 
 
 def deaf_to(kind: type[m.Message], courier: LoopCourier | None = None) -> LoopCourier:
-    """Requests of that kind reach nobody."""
+    """Return an internal client that fails requests of the given type."""
     courier = courier or LoopCourier()
     courier.refuse = lambda body: Busy("later") if isinstance(body, kind) else None
     return courier
@@ -112,7 +112,7 @@ def deaf_to(kind: type[m.Message], courier: LoopCourier | None = None) -> LoopCo
 def hold_back(
     monkeypatch: pytest.MonkeyPatch, courier: LoopCourier, kind: type[m.Message]
 ) -> list[Callable[[], None]]:
-    """The first answer to a request of that kind comes when what is in the list is called."""
+    """Delay the first response to this request type until the returned callback is called."""
     ask = courier.ask
     late: list[Callable[[], None]] = []
     held: list[m.Message] = []
@@ -129,7 +129,7 @@ def hold_back(
 
 
 def refuse(monkeypatch: pytest.MonkeyPatch, kind: type[Command]) -> None:
-    """Commands of that kind cannot be logged."""
+    """Make appends of the given command type fail."""
     change = Desk.change
 
     def unless(desk: Desk, group_id: str, commands: Sequence[Command]) -> None:
@@ -141,20 +141,20 @@ def refuse(monkeypatch: pytest.MonkeyPatch, kind: type[Command]) -> None:
 
 
 @pytest.mark.parametrize("new", [3, 10, 25])
-def test_an_idle_group_goes_back_to_the_first_new_record_however_many_there_are(
+def test_idle_group_rewinds_to_the_first_new_record(
     new: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     lives = Lives()
     lives.user.settle(lives.uuid, [0, 20])
     lives.leave()
     lives.power_cut(new)
-    lives.power_cut(1)  # the loss lies two epochs back
+    lives.power_cut(1)  # the truncation is now two epochs old
     lives.join()
     assert lives.progress == (10, 10)
     assert "orders-0 has lost its records from offset 10 on" in caplog.text
 
 
-def test_so_it_does_where_another_group_has_followed_the_log_before() -> None:
+def test_group_rewinds_when_another_group_already_watches_the_partition() -> None:
     lives = Lives()
     lives.user.settle(lives.uuid, [0, 20])
     lives.leave()
@@ -165,7 +165,7 @@ def test_so_it_does_where_another_group_has_followed_the_log_before() -> None:
     assert lives.progress == (10, 10)
 
 
-def test_an_owner_is_granted_anew_with_what_was_known_below_the_loss() -> None:
+def test_owner_gets_a_new_grant_with_the_state_below_the_truncation() -> None:
     lives = Lives()
     lives.user.settle(lives.uuid, [0, 4, 5, 15], [nack(4, 1), nack(15, 1)])
     lives.power_cut()
@@ -177,28 +177,30 @@ def test_an_owner_is_granted_anew_with_what_was_known_below_the_loss() -> None:
     lives.bench.alter(TOPIC, **{"flush.policy": "majority"})
     fill(lives.bench, 1)
     lives.power_cut()
-    assert (lives.granted(), lives.progress) == (None, (35, 5)), "once, and it is remembered"
+    assert (lives.granted(), lives.progress) == (None, (35, 5)), (
+        "the rewind happens once and is stored"
+    )
 
 
 @pytest.mark.parametrize("by_name", [False, True])
-def test_lost_records_in_the_hands_of_an_owner_settle_no_new_ones(*, by_name: bool) -> None:
+def test_acks_for_lost_records_do_not_apply_to_new_ones(*, by_name: bool) -> None:
     lives = Lives()
     lives.power_cut()
-    assert lives.granted() is None, "the ledger has nothing of them"
+    assert lives.granted() is None, "the ledger has no state for them"
     if by_name:
         error = lives.commit(20, OLD).result(g.CommitOffsetsResponse).results[0].error
     else:
         error = lives.ack([0, 20], OLD).result(g.SettleResponse).results[0].error
     assert error is not None
     assert isinstance(error_from(error), FencedMember)
-    lives.ack([0, 20], OLD)  # sent twice: the new grant stands
+    lives.ack([0, 20], OLD)  # a duplicate, which must not revoke the new grant
     epoch = lives.user.epoch
     assert lives.granted() is not None
     assert (lives.user.epoch, lives.progress) == (epoch + 1, (0, 0))
 
 
 @pytest.mark.parametrize("leased", [5, 20])
-def test_in_mode_shared_who_has_leased_or_fetched_lost_records_joins_again(leased: int) -> None:
+def test_shared_member_that_leased_or_fetched_lost_records_must_rejoin(leased: int) -> None:
     lives = Lives("shared")
     lives.user.acquire(leased)
     lives.bench.settle()
@@ -211,7 +213,7 @@ def test_in_mode_shared_who_has_leased_or_fetched_lost_records_joins_again(lease
     assert [(one.start, one.end, one.attempt) for one in ranges] == [(0, 35, 1)]
 
 
-def test_a_new_leader_that_has_lost_nothing_costs_nobody_anything() -> None:
+def test_leader_change_without_data_loss_rewinds_nothing() -> None:
     lives = Lives(policy="majority")
     lives.user.settle(lives.uuid, [0, 15])
     for end in (45, 70):
@@ -220,7 +222,7 @@ def test_a_new_leader_that_has_lost_nothing_costs_nobody_anything() -> None:
         assert (lives.granted(), lives.progress) == (None, (end, 0))
 
 
-def test_a_reset_behind_a_change_of_leaders_stands() -> None:
+def test_reset_after_a_leader_change_is_kept() -> None:
     lives = Lives(policy="majority")
     lives.leave()
     lives.power_cut()
@@ -230,7 +232,7 @@ def test_a_reset_behind_a_change_of_leaders_stands() -> None:
     assert lives.progress == (40, 0)
 
 
-def test_an_offset_that_was_reset_to_is_taken_back_by_a_later_loss() -> None:
+def test_reset_offset_is_rewound_by_a_later_truncation() -> None:
     lives = Lives()
     lives.leave()
     reset = ga.ResetGroupRequest(GROUP, TOPIC, lives.uuid, [ga.ResetPartition(0, 20)], force=False)
@@ -240,7 +242,7 @@ def test_an_offset_that_was_reset_to_is_taken_back_by_a_later_loss() -> None:
     assert lives.progress == (10, 10)
 
 
-def test_a_commit_ahead_waits_until_the_ledger_has_followed_its_leader() -> None:
+def test_forward_commit_waits_for_the_truncation_check() -> None:
     lives, courier = Lives(policy="majority"), deaf_to(WatchEndsRequest)
     lives.power_cut(courier=courier)
     assert isinstance(lives.commit(40).error, Busy)
@@ -251,7 +253,7 @@ def test_a_commit_ahead_waits_until_the_ledger_has_followed_its_leader() -> None
     assert lives.progress == (40, 0)
 
 
-def test_what_was_settled_under_a_leader_that_tells_no_epoch_is_not_taken_back() -> None:
+def test_nothing_is_rewound_if_the_leader_reported_no_epoch() -> None:
     lives, courier = Lives(policy="majority"), LoopCourier()
     courier.hears_epochs = False
     lives.power_cut(courier=courier)
@@ -260,7 +262,7 @@ def test_what_was_settled_under_a_leader_that_tells_no_epoch_is_not_taken_back()
     assert lives.progress == (45, 0)
 
 
-def test_a_rewind_that_cannot_be_logged_is_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rewind_is_retried_if_it_cannot_be_logged(monkeypatch: pytest.MonkeyPatch) -> None:
     lives = Lives()
     lives.user.settle(lives.uuid, [0, 20])
     refuse(monkeypatch, OffsetCommitted)
@@ -274,15 +276,15 @@ def test_a_rewind_that_cannot_be_logged_is_tried_again(monkeypatch: pytest.Monke
     assert lives.progress == (10, 10)
 
 
-def test_nothing_is_leased_before_the_ledger_has_followed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Else the leases would look like those of lost records."""
+def test_nothing_is_leased_before_the_truncation_check(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise the leases would look like leases on lost records."""
     lives = Lives("shared", policy="majority")
     refuse(monkeypatch, Settled)
     lives.power_cut()
     assert isinstance(lives.user.acquire(100).error, Busy)
 
 
-def test_news_of_one_partition_leases_nothing_of_another_that_has_yet_to_follow() -> None:
+def test_update_for_one_partition_leases_nothing_from_an_unchecked_one() -> None:
     bench, _, _ = office(2)
     user = User(bench)
     user.join(group_mode="shared")
@@ -293,12 +295,12 @@ def test_news_of_one_partition_leases_nothing_of_another_that_has_yet_to_follow(
         fill(bench, 3, partition)
     waiting = user.acquire(100, wait_ms=5_000)
     courier.refuse = lambda _body: None
-    bench.advance(1_000)  # one answer tells of both
+    bench.advance(1_000)  # one response reports both partitions
     assert waiting.result(g.AcquireResponse).ranges
-    assert len(described(bench).members) == 1, "nothing was lost, so nobody is put out"
+    assert len(described(bench).members) == 1, "nothing was lost, so no member is removed"
 
 
-def test_an_end_that_was_told_before_a_change_of_leaders_takes_no_ledger_back_to_that_epoch(
+def test_end_offset_from_an_old_leader_does_not_lower_the_ledger_epoch(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     lives, courier = Lives(policy="majority"), deaf_to(WatchEndsRequest)
@@ -323,7 +325,7 @@ def test_an_end_that_was_told_before_a_change_of_leaders_takes_no_ledger_back_to
 
 
 def parking_lives() -> Lives:
-    """A group without members that has yet to copy records 8 to 11."""
+    """Set up an empty group that has yet to dead-letter records 8 to 11."""
     lives = Lives()
     deaf_to(m.FetchRequest, lives.courier)
     lives.user.settle(lives.uuid, [0, 8], [nack(at, 1, kind=g.REJECT) for at in range(8, 12)])
@@ -332,10 +334,10 @@ def parking_lives() -> Lives:
 
 
 @pytest.mark.parametrize("new", [0, 25])
-def test_a_group_without_members_copies_what_failed_and_not_what_took_its_offset(new: int) -> None:
+def test_empty_group_does_not_dead_letter_records_that_reused_lost_offsets(new: int) -> None:
     lives, courier = parking_lives(), deaf_to(g.PrepareGroupRequest)
     lives.bench.advance(100)
-    lives.bench.delete(DLQ)  # so nothing is read before the new records are there
+    lives.bench.delete(DLQ)  # so that nothing is read before the new records exist
     lives.bench = again(lives.bench, courier)
     if new:
         fill(lives.bench, new)
@@ -344,10 +346,10 @@ def test_a_group_without_members_copies_what_failed_and_not_what_took_its_offset
     assert [one.value for one in records_of(lives.bench, DLQ)] == [b"8", b"9"]
     asked = len(courier.asked)
     lives.bench.advance(4 * LONGEST_PAUSE_MS)
-    assert len(courier.asked) == asked, "nothing is left to copy, and nobody listens on"
+    assert len(courier.asked) == asked, "no copies or watches remain"
 
 
-def test_a_reset_does_not_make_lost_records_that_are_parking_pass_for_new_ones() -> None:
+def test_reset_does_not_attribute_lost_pending_dead_letters_to_new_records() -> None:
     lives, courier = parking_lives(), deaf_to(g.PrepareGroupRequest)
     lives.bench.advance(100)
     lives.bench.delete(DLQ)
@@ -362,14 +364,14 @@ def test_a_reset_does_not_make_lost_records_that_are_parking_pass_for_new_ones()
     assert [one.value for one in records_of(lives.bench, DLQ)] == [b"8", b"9"]
 
 
-def test_a_copy_of_a_lost_record_that_is_under_way_settles_no_new_one(
+def test_in_progress_copy_of_a_lost_record_does_not_finish_a_new_one(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     lives = Lives()
     late = hold_back(monkeypatch, lives.courier, m.ProduceRequest)
     lives.user.settle(lives.uuid, [0, 12], [nack(12, 1, kind=g.REJECT)])
     lives.bench.advance(100)
-    # The coordinator lives on, as in a cluster, and hears of a leader that has only 10 of them.
+    # The coordinator survives, as in a cluster, and learns of a leader with only 10 records.
     monkeypatch.setattr(EndsBook, "epoch", lambda _book, _key: 2)
     monkeypatch.setattr(EndsBook, "end_of", lambda _book, _key, _epoch: 10)
     assert lives.progress == (10, 2)
@@ -381,7 +383,7 @@ def test_a_copy_of_a_lost_record_that_is_under_way_settles_no_new_one(
 
 
 @pytest.mark.parametrize("by_describe", [False, True])
-def test_a_group_without_members_goes_back_when_it_is_asked_about(*, by_describe: bool) -> None:
+def test_empty_group_rewinds_when_it_is_queried(*, by_describe: bool) -> None:
     lives = Lives()
     lives.user.settle(lives.uuid, [0, 20])
     lives.leave()
@@ -389,10 +391,10 @@ def test_a_group_without_members_goes_back_when_it_is_asked_about(*, by_describe
     assert (lives.progress[0] if by_describe else committed(lives.bench)[0]) == 10
 
 
-def test_it_is_told_with_its_ends_though_the_lead_takes_time_to_confirm(
+def test_description_has_end_offsets_when_leadership_confirmation_is_slow(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """As with replicas on other brokers."""
+    """Confirmation takes time when the partition has replicas on other brokers."""
     lives = Lives()
     lives.leave()
     lives.power_cut()
@@ -406,7 +408,7 @@ def test_it_is_told_with_its_ends_though_the_lead_takes_time_to_confirm(
 
 
 @pytest.mark.parametrize("stops", [False, True])
-def test_who_asks_about_it_waits_only_a_moment_for_a_silent_leader(*, stops: bool) -> None:
+def test_query_waits_only_briefly_for_an_unresponsive_leader(*, stops: bool) -> None:
     lives = Lives()
     lives.leave()
     lives.power_cut(courier=deaf_to(WatchEndsRequest))
@@ -420,7 +422,7 @@ def test_who_asks_about_it_waits_only_a_moment_for_a_silent_leader(*, stops: boo
         assert reply.result(ga.DescribeGroupResponse).partitions[0].committed == 0
 
 
-def test_a_cut_leaves_nothing_from_its_offset_on_and_an_image_says_the_same() -> None:
+def test_truncation_clears_state_from_its_offset_and_snapshots_agree() -> None:
     steps = ledger_steps.Steps()
     rejected = [ledger_steps.failure(at, None, g.REJECT) for at in (3, 13)]
     steps.settle([1, 3, 8, 12], *rejected, ledger_steps.nack(4), ledger_steps.nack(14))
@@ -440,10 +442,10 @@ def test_a_cut_leaves_nothing_from_its_offset_on_and_an_image_says_the_same() ->
         assert (ledger.log_epoch, ledger.rewound) == (5, 2)
     copy = Ledger(ledger_steps.UUID, 0)
     copy.apply(steps.ledger.image()[0])
-    assert copy.log_epoch == 5, "also where no settled ranges follow"
+    assert copy.log_epoch == 5, "even without finished ranges"
 
 
-def test_what_an_older_coordinator_settles_leaves_the_epoch_unknown() -> None:
+def test_ack_logged_by_an_older_coordinator_makes_the_epoch_unknown() -> None:
     ledger = ledger_steps.Steps().ledger
     ledger.apply(Settled(ledger_steps.UUID, 0, [], log_epoch=3))
     older = encode_commands([])[:1] + msgspec.msgpack.encode(
@@ -458,7 +460,7 @@ def test_what_an_older_coordinator_settles_leaves_the_epoch_unknown() -> None:
 @pytest.mark.parametrize(
     ("committed", "before", "is_taken"), [(0, 20, False), (0, 10, True), (20, 20, True)]
 )
-def test_a_commit_that_would_pass_new_records_for_lost_ones_is_refused_and_the_grant_stands(
+def test_commit_that_would_skip_new_records_is_rejected_but_keeps_the_grant(
     committed: int, before: int, *, is_taken: bool
 ) -> None:
     lives = Lives()
@@ -472,7 +474,7 @@ def test_a_commit_that_would_pass_new_records_for_lost_ones_is_refused_and_the_g
     assert lives.granted() is None
 
 
-def test_a_grant_says_which_log_its_offsets_are_of() -> None:
+def test_grant_includes_the_log_epoch() -> None:
     lives = Lives()
     lives.commit(20)
     lives.power_cut()

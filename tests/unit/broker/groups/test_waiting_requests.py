@@ -1,4 +1,4 @@
-"""Requests that a coordinator holds back: each is answered once, whatever ends its wait."""
+"""Each request that waits at a coordinator is answered exactly once."""
 
 import pytest
 
@@ -8,7 +8,7 @@ from tests.unit.broker.groups.office_bench import User, fill, nack, office
 
 
 def sharing() -> tuple[User, bytes]:
-    """A member of mode `shared` that has leased the only record, and the topic's UUID."""
+    """Return a shared-mode member that has leased the only record, and the topic's UUID."""
     bench, _, topic_uuid = office(1)
     fill(bench, 1)
     user = User(bench)
@@ -21,7 +21,7 @@ def sharing() -> tuple[User, bytes]:
     return user, topic_uuid
 
 
-def test_a_stop_answers_all_that_wait_and_leaves_nothing_to_do() -> None:
+def test_stop_answers_all_waiting_requests_and_leaves_no_work() -> None:
     user, topic_uuid = sharing()
     user.settle(topic_uuid, [], [nack(0, 1, delay_ms=60_000)])
     waiting = [user.acquire(1, 3_000), user.send_settle(topic_uuid, [1, 5]), user.send_beat(3_000)]
@@ -33,7 +33,7 @@ def test_a_stop_answers_all_that_wait_and_leaves_nothing_to_do() -> None:
     assert user.bench.timers.next_deadline_ms() is None
 
 
-def test_a_verdict_that_is_never_stored_is_answered_with_the_reason() -> None:
+def test_ack_that_is_never_stored_gets_an_error() -> None:
     user, topic_uuid = sharing()
     user.bench.hold_flushes = True
     reply = user.send_settle(topic_uuid, [0, 1])
@@ -43,7 +43,7 @@ def test_a_verdict_that_is_never_stored_is_answered_with_the_reason() -> None:
     assert reply.error is not None
 
 
-def test_what_waits_of_a_member_that_has_left_gets_nothing() -> None:
+def test_waiting_acquire_of_a_departed_member_gets_no_records() -> None:
     user, topic_uuid = sharing()
     hungry, early = user.acquire(1, 3_000), user.send_settle(topic_uuid, [1, 5])
     user.beat(epoch=g.LEAVING)
@@ -54,7 +54,7 @@ def test_what_waits_of_a_member_that_has_left_gets_nothing() -> None:
 
 
 @pytest.mark.parametrize("records", [0, 1])
-def test_the_time_of_a_wait_that_is_over_does_not_end_the_next(records: int) -> None:
+def test_deadline_of_a_finished_wait_does_not_end_the_next_one(records: int) -> None:
     user, _ = sharing()
     first = [user.acquire(1, 1_000), user.send_beat(1_000)]
     if records:
@@ -67,7 +67,7 @@ def test_the_time_of_a_wait_that_is_over_does_not_end_the_next(records: int) -> 
     assert all(reply.done for reply in second)
 
 
-def test_a_wait_ends_when_a_retry_is_due() -> None:
+def test_wait_ends_when_a_retry_is_due() -> None:
     user, topic_uuid = sharing()
     user.settle(topic_uuid, [], [nack(0, 1, delay_ms=70)])
     reply = user.acquire(1, 3_000)
@@ -75,7 +75,7 @@ def test_a_wait_ends_when_a_retry_is_due() -> None:
     assert [row.attempt for row in reply.result(g.AcquireResponse).ranges] == [2]
 
 
-def test_nobody_waits_for_no_record_or_with_an_empty_range() -> None:
+def test_acquire_for_zero_records_or_with_an_empty_range_is_rejected() -> None:
     user, topic_uuid = sharing()
     for reply in (user.acquire(0), user.acquire(held=[g.HeldRanges(topic_uuid, 0, [0, 0])])):
         assert isinstance(reply.error, InvalidRequest)

@@ -1,4 +1,4 @@
-"""WatchEnds: what differs is told at once, the rest when it changes."""
+"""WatchEnds reports differing offsets immediately and otherwise waits for a change."""
 
 import pytest
 
@@ -21,7 +21,7 @@ def changed(reply: FakeReply) -> list[tuple[int, int, int]]:
     return [(row.index, row.log_start, row.high_watermark) for row in rows]
 
 
-def test_what_differs_is_told_at_once() -> None:
+def test_differing_offsets_are_reported_immediately() -> None:
     bench = Bench()
     bench.create("a")
     bench.create("b")
@@ -30,7 +30,7 @@ def test_what_differs_is_told_at_once() -> None:
     assert changed(reply) == [(1, 0, 2)]
 
 
-def test_no_more_wait_than_fetches_may_and_what_differs_is_told_still() -> None:
+def test_waits_count_towards_the_fetch_limit_but_changes_are_still_reported() -> None:
     bench = Bench(max_waiting_fetches=2)
     bench.create("a")
     waiting = [watch(bench, ("a", 0, 0)), bench.send_fetch(topic="a", max_wait_ms=1_000)]
@@ -41,7 +41,7 @@ def test_no_more_wait_than_fetches_may_and_what_differs_is_told_still() -> None:
     assert changed(watch(bench, ("a", -1, -1))) == [(0, 0, 0)]
 
 
-def test_a_change_ends_the_wait() -> None:
+def test_change_ends_the_wait() -> None:
     bench = Bench()
     bench.create("a")
     reply = watch(bench, ("a", 0, 0))
@@ -51,7 +51,7 @@ def test_a_change_ends_the_wait() -> None:
     assert changed(reply) == [(0, 0, 1)]
 
 
-def test_a_wait_ends_when_the_log_start_moves_and_at_its_deadline() -> None:
+def test_wait_ends_when_the_log_start_moves_or_at_the_deadline() -> None:
     bench = Bench()
     bench.create("a")
     bench.produce(encode_batch([b"1", b"2"]), topic="a")
@@ -64,7 +64,7 @@ def test_a_wait_ends_when_the_log_start_moves_and_at_its_deadline() -> None:
     assert changed(idle) == []
 
 
-def test_a_partition_that_is_not_here_says_so_and_one_that_goes_ends_the_wait() -> None:
+def test_missing_partition_is_reported_and_a_removed_one_ends_the_wait() -> None:
     bench = Bench()
     bench.create("a")
     (row,) = watch(bench, ("nope", 0, 0)).result(WatchEndsResponse).changed
@@ -75,13 +75,13 @@ def test_a_partition_that_is_not_here_says_so_and_one_that_goes_ends_the_wait() 
     assert reply.result(WatchEndsResponse).changed[0].error is not None
 
 
-def test_too_many_at_once_are_refused() -> None:
+def test_too_many_partitions_are_rejected() -> None:
     bench = Bench()
     reply = watch(bench, *[("a", 0, 0)] * 100_001)
     assert isinstance(reply.error, InvalidRequest)
 
 
-def test_a_new_epoch_is_news_though_the_ends_are_equal_and_comes_with_the_places_of_all() -> None:
+def test_new_epoch_is_reported_with_epoch_starts_even_if_offsets_are_equal() -> None:
     bench = Bench()
     bench.create("a")
     bench.produce(encode_batch([b"1", b"2"]), topic="a")
@@ -96,10 +96,10 @@ def test_a_new_epoch_is_news_though_the_ends_are_equal_and_comes_with_the_places
     (row,) = ask(1, 3).result(WatchEndsResponse).changed
     assert (row.leader_epoch, row.starts) == (3, ())
     assert not ask(2, 3).done
-    assert not ask(2, None).done, "a coordinator of an older version would ask without end"
+    assert not ask(2, None).done, "an older coordinator would poll in a tight loop"
 
 
-def test_lost_records_are_told_with_every_answer_and_hasten_none() -> None:
+def test_lost_ranges_are_in_every_response_but_do_not_end_the_wait() -> None:
     brokers = Brokers()
     for number in (1, 2, 3):
         damage_now(brokers, number, FIRST)
@@ -107,7 +107,7 @@ def test_lost_records_are_told_with_every_answer_and_hasten_none() -> None:
     with pytest.raises(LeaderNotAvailable):
         served(bench)
     (row,) = watch(bench, ("t", -1, -1)).result(WatchEndsResponse).changed
-    assert row.lost == (), "others may have them"
+    assert row.lost == (), "another replica may have them"
     brokers.advance(5_000)
     reply = watch(bench, ("t", 0, len(VALUES)))
     assert not reply.done

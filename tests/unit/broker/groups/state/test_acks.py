@@ -1,4 +1,4 @@
-"""What verdicts lead to: attempts, backoff, the dead letters, and the cap."""
+"""Effects of acks, nacks and rejects: attempts, backoff, dead letters and the range limit."""
 
 import random
 
@@ -17,7 +17,7 @@ OFF = Settings(dead_letter_topic="")
 
 
 @pytest.mark.parametrize("kind", [NACK, ACK_TIMEOUT])
-def test_the_fourth_failure_parks(kind: int) -> None:
+def test_fourth_failure_dead_letters_the_record(kind: int) -> None:
     steps = Steps()
     waits = []
     for attempt in (1, 2, 3):
@@ -31,24 +31,24 @@ def test_the_fourth_failure_parks(kind: int) -> None:
     assert steps.retries == []
 
 
-def test_a_rejected_record_is_parked_at_once() -> None:
+def test_rejected_record_is_dead_lettered_immediately() -> None:
     steps = Steps()
     (command,) = steps.settle([], failure(5, 7, REJECT)).commands
     assert command == ParkingStarted(UUID, 0, [5, 7], 1, "why", "m", steps.now_ms)
 
 
-def test_without_dead_letters_a_record_comes_again_for_ever_and_a_rejected_one_is_done() -> None:
+def test_without_dead_letters_nacks_retry_forever_and_rejects_are_dropped() -> None:
     steps = Steps(OFF)
     for attempt in range(1, 30):
         steps.settle([], nack(5, attempt=attempt))
-    assert steps.retries == [(5, 6, 30, steps.now_ms + 27_000)]  # amid 80 and 100 % of the cap
+    assert steps.retries == [(5, 6, 30, steps.now_ms + 27_000)]  # 90 % of the maximum backoff
     steps.settle([], failure(7, 9, REJECT))
     assert (steps.ledger.settled.flat(), steps.ledger.rejected) == ([7, 9], 2)
     steps.settle([], failure(7, 9, REJECT))
     assert steps.ledger.rejected == 2
 
 
-def test_what_nobody_got_to_comes_again_as_the_same_delivery() -> None:
+def test_returned_record_keeps_its_attempt_number() -> None:
     steps = Steps()
     for _ in range(6):
         steps.settle([], failure(5, 9, GIVEN_BACK))
@@ -58,13 +58,13 @@ def test_what_nobody_got_to_comes_again_as_the_same_delivery() -> None:
     assert steps.retries == [(5, 6, 2, steps.now_ms), (6, 9, 1, steps.now_ms)]
 
 
-def test_a_delay_that_is_named_wins_over_the_backoff() -> None:
+def test_explicit_delay_overrides_backoff() -> None:
     steps = Steps()
     steps.settle([], nack(5, delay_ms=0), nack(6, delay_ms=90_000))
     assert [retry[3] - steps.now_ms for retry in steps.retries] == [0, 90_000]
 
 
-def test_backoff_has_a_cap_and_jitter_of_a_fifth() -> None:
+def test_backoff_is_capped_and_has_20_percent_jitter() -> None:
     rng = random.Random(3)
     judge = Judge(Settings(), 0, rng)
     for attempt, middle in ((1, 500), (3, 2_000), (7, 30_000), (2**31, 30_000)):
@@ -72,12 +72,12 @@ def test_backoff_has_a_cap_and_jitter_of_a_fifth() -> None:
         assert middle * 0.8 <= min(waits) < middle * 0.85
         most = min(middle * 1.2, 30_000)
         assert most * 0.96 < max(waits) <= most
-        assert waits.count(max(waits)) < 20, "they do not gather at the cap"
+        assert waits.count(max(waits)) < 20, "delays must not cluster at the maximum"
     near = Judge(Settings(retry_backoff_ms=29_000), 0, rng)
     assert max(backoff_ms(1, near) for _ in range(400)) <= 30_000
 
 
-def test_one_draw_for_a_range() -> None:
+def test_jitter_is_drawn_once_per_failed_range() -> None:
     class Once(random.Random):
         drawn = 0
 
@@ -100,7 +100,7 @@ def test_one_draw_for_a_range() -> None:
     assert rng.drawn == 2
 
 
-def test_a_verdict_that_comes_twice_counts_once() -> None:
+def test_duplicate_acknowledgement_counts_once() -> None:
     steps = Steps()
     failed = [nack(0, 5, delay_ms=0), failure(7, None, REJECT)]
     assert len(steps.settle([9, 12], *failed).commands) == 3
@@ -108,7 +108,7 @@ def test_a_verdict_that_comes_twice_counts_once() -> None:
     assert steps.settle([9, 12], *failed).commands == []
 
 
-def test_a_late_ack_settles_and_a_late_failure_does_not_count() -> None:
+def test_late_ack_is_applied_and_late_failure_is_ignored() -> None:
     steps = Steps()
     steps.settle([], failure(5, None, ACK_TIMEOUT))
     assert steps.settle([], nack(5, attempt=1)).commands == []
@@ -116,7 +116,7 @@ def test_a_late_ack_settles_and_a_late_failure_does_not_count() -> None:
     assert (steps.retries, steps.ledger.settled.flat()) == ([], [5, 6])
 
 
-def test_a_failure_over_records_with_different_attempts_counts_where_it_is_the_latest() -> None:
+def test_failure_applies_only_to_records_whose_latest_attempt_it_names() -> None:
     steps = Steps()
     steps.settle([], nack(4, 6, delay_ms=0))
     steps.settle([], nack(2, 9, delay_ms=10))
@@ -127,14 +127,14 @@ def test_a_failure_over_records_with_different_attempts_counts_where_it_is_the_l
     assert steps.retries == [(2, 9, 3, now + 20)]
 
 
-def test_an_ack_wins_over_a_failure_in_the_same_request() -> None:
+def test_ack_overrides_failure_in_the_same_request() -> None:
     steps = Steps()
     steps.settle([5, 7], nack(4, 9, delay_ms=0))
     assert [retry[:2] for retry in steps.retries] == [(4, 5), (7, 9)]
     assert steps.ledger.settled.flat() == [5, 7]
 
 
-def test_verdicts_end_at_the_high_watermark() -> None:
+def test_acknowledgements_beyond_the_high_watermark_are_ignored() -> None:
     steps = Steps()
     steps.high_watermark = 10
     (settled, _) = steps.settle([8, 2**62], nack(4, 6), nack(10, 2**62)).commands
@@ -145,14 +145,14 @@ def test_verdicts_end_at_the_high_watermark() -> None:
     assert verdicts_end([], []) == 0
 
 
-def test_settled_ranges_within_an_ack_do_not_cut_it_up() -> None:
+def test_ack_is_not_split_by_finished_ranges() -> None:
     steps = Steps()
     steps.settle([2, 3, 5, 6])
     (command,) = steps.settle([1, 9]).commands
     assert command == Settled(UUID, 0, [1, 9])
 
 
-def test_an_ack_around_a_parking_record_counts_once_and_leaves_it() -> None:
+def test_ack_skips_a_record_that_is_being_dead_lettered() -> None:
     steps = Steps()
     steps.settle([], failure(4, None, REJECT))
     (command,) = steps.settle([2, 9]).commands
@@ -160,7 +160,7 @@ def test_an_ack_around_a_parking_record_counts_once_and_leaves_it() -> None:
     assert steps.settle([2, 9]).commands == []
 
 
-def test_a_reason_is_kept_in_part() -> None:
+def test_long_failure_reason_is_truncated() -> None:
     steps = Steps()
     steps.settle([], Failure(0, 1, NACK, -1, "x" * 1_000, 1))
     waiting = steps.ledger.retries.get(0)
@@ -183,7 +183,7 @@ def test_a_reason_is_kept_in_part() -> None:
         ([], [nack(5, delay_ms=2**31)]),
     ],
 )
-def test_what_is_no_verdict_is_refused(acked: list[int], failed: list[Failure]) -> None:
+def test_malformed_acknowledgements_are_rejected(acked: list[int], failed: list[Failure]) -> None:
     steps = Steps()
     image = steps.ledger.image()
     with pytest.raises(InvalidRequest):
@@ -191,14 +191,14 @@ def test_what_is_no_verdict_is_refused(acked: list[int], failed: list[Failure]) 
     assert steps.ledger.image() == image
 
 
-def test_failures_may_come_in_any_order() -> None:
+def test_failures_may_be_unsorted() -> None:
     steps = Steps()
     steps.settle([], nack(7, delay_ms=0), nack(5, delay_ms=0))
     assert [retry[:2] for retry in steps.retries] == [(5, 6), (7, 8)]
 
 
-def test_a_verdict_before_the_beginning_is_refused() -> None:
-    with pytest.raises(InvalidRequest, match="has not begun"):
+def test_ack_without_an_initial_offset_is_rejected() -> None:
+    with pytest.raises(InvalidRequest, match="has no committed offset"):
         settle(
             Ledger(UUID, 0),
             [0, 1],
@@ -209,25 +209,25 @@ def test_a_verdict_before_the_beginning_is_refused() -> None:
         )
 
 
-# -- The cap -------------------------------------------------------------------------------
+# -- Range limit ---------------------------------------------------------------------------
 
 
 def full() -> Steps:
-    """A ledger at twice its cap of 4: records 2, 4 ... 16 are settled."""
+    """Return a ledger at twice its limit of 4 ranges, with records 2, 4, ... 16 finished."""
     steps = Steps(max_unsettled=4)
     assert not steps.settle([bound for at in range(2, 18, 2) for bound in (at, at + 1)]).is_refused
     assert steps.ledger.unsettled_ranges == 8
     return steps
 
 
-def test_at_the_limit_another_range_is_refused() -> None:
+def test_full_ledger_rejects_a_new_range() -> None:
     for failed in ([], [nack(20)], [failure(20, None, REJECT)]):
         steps = full()
         outcome = steps.settle([] if failed else [30, 31], *failed)
         assert (outcome.commands, outcome.is_refused) == ([], True)
 
 
-def test_at_the_limit_whatever_joins_or_moves_the_committed_offset_is_taken() -> None:
+def test_full_ledger_accepts_acks_that_merge_ranges_or_advance_the_offset() -> None:
     steps = full()
     outcome = steps.settle([0, 1, 3, 4, 20, 21])
     assert outcome.commands == [Settled(UUID, 0, [0, 1, 3, 4])]
@@ -236,7 +236,7 @@ def test_at_the_limit_whatever_joins_or_moves_the_committed_offset_is_taken() ->
     assert steps.ledger.committed == 5
 
 
-def test_at_the_limit_the_oldest_record_may_fail() -> None:
+def test_full_ledger_accepts_a_failure_of_the_oldest_record() -> None:
     steps = full()
     outcome = steps.settle([0, 1], nack(1), nack(20))
     assert outcome.is_refused
@@ -244,7 +244,7 @@ def test_at_the_limit_the_oldest_record_may_fail() -> None:
     assert steps.ledger.committed == 1
 
 
-def test_refused_verdicts_pass_in_the_end() -> None:
+def test_rejected_acks_eventually_succeed_when_retried() -> None:
     steps = Steps(max_unsettled=3)
     rng = random.Random(1)
     offsets = rng.sample(range(200), 200)
@@ -273,10 +273,10 @@ def _flat(offsets: list[int]) -> list[int]:
     return flat
 
 
-# -- Who holds what, in mode `shared` -----------------------------------------------------
+# -- Lease checks in shared mode -----------------------------------------------------------
 
 
-def test_a_verdict_needs_a_lease_of_all_it_changes() -> None:
+def test_acknowledgement_needs_a_lease_on_every_changed_record() -> None:
     steps = Steps()
     steps.acquire(5, "m")
     steps.acquire(5, "n")
@@ -290,12 +290,12 @@ def test_a_verdict_needs_a_lease_of_all_it_changes() -> None:
     assert not_held(steps.ledger, "m", [0, 9], []) == (5, 9)
 
 
-def test_ranges_without_an_end_are_refused_before_leases_are_looked_at() -> None:
+def test_range_without_an_end_is_rejected_before_the_lease_check() -> None:
     with pytest.raises(InvalidRequest):
         not_held(Steps().ledger, "m", [3], [])
 
 
-def test_a_repeated_verdict_needs_no_lease() -> None:
+def test_repeated_acknowledgement_needs_no_lease() -> None:
     steps = Steps()
     steps.acquire(9)
     acked, failed = [0, 2], [nack(4), failure(6, None, REJECT)]
@@ -304,7 +304,7 @@ def test_a_repeated_verdict_needs_no_lease() -> None:
     assert not_held(steps.ledger, "m", [4, 5], []) == (4, 5)
 
 
-def test_leases_of_several_deliveries_side_by_side_are_held() -> None:
+def test_acknowledgement_may_span_adjacent_leases() -> None:
     steps = Steps()
     steps.settle([], nack(1, delay_ms=0))
     steps.acquire(4)

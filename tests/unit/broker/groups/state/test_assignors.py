@@ -1,4 +1,4 @@
-"""Targets by example; against brute force in tests/property/test_assignors.py."""
+"""Example assignments. tests/property/test_assignors.py compares with brute force."""
 
 import pytest
 
@@ -20,13 +20,13 @@ def of(target: Target, member_id: str) -> set[PartitionKey]:
     return {key for key, owner in target.items() if owner == member_id}
 
 
-def test_a_first_target_spreads_every_topic() -> None:
+def test_initial_assignment_spreads_every_topic() -> None:
     target = sticky({"a": BOTH, "b": BOTH}, TOPICS, {})
     for member_id in "ab":
         assert sorted(uuid for uuid, _n in of(target, member_id)) == [ORDERS] * 2 + [USERS] * 2
 
 
-def test_a_newcomer_gets_its_share_of_every_topic_and_the_others_keep_the_rest() -> None:
+def test_new_member_gets_a_share_of_every_topic_and_nothing_else_moves() -> None:
     before = sticky({"a": BOTH}, TOPICS, {})
     after = sticky({"a": BOTH, "b": BOTH}, TOPICS, before)
     assert sorted(uuid for uuid, _n in of(after, "b")) == [ORDERS] * 2 + [USERS] * 2
@@ -36,7 +36,7 @@ def test_a_newcomer_gets_its_share_of_every_topic_and_the_others_keep_the_rest()
     assert len(of(third, "c")) == 2
 
 
-def test_who_leaves_is_replaced_without_moving_anything_else() -> None:
+def test_only_the_partitions_of_a_departed_member_move() -> None:
     members = dict.fromkeys("abcd", BOTH)
     before = sticky(members, TOPICS, {})
     del members["b"]
@@ -45,7 +45,7 @@ def test_who_leaves_is_replaced_without_moving_anything_else() -> None:
     assert max(len(of(after, member_id)) for member_id in members) == 3
 
 
-def test_a_chain_of_moves_levels_members_that_share_no_topic() -> None:
+def test_chain_of_moves_balances_members_with_no_common_topic() -> None:
     topics = {"x": TopicShape(b"x" * 16, 3), "y": TopicShape(b"y" * 16, 1)}
     subscriptions = {"a": ("x",), "b": ("x", "y"), "c": ("y",)}
     current = {**{(b"x" * 16, n): "a" for n in range(3)}, (b"y" * 16, 0): "b"}
@@ -54,7 +54,7 @@ def test_a_chain_of_moves_levels_members_that_share_no_topic() -> None:
     assert of(target, "c") == {(b"y" * 16, 0)}
 
 
-def test_who_must_give_up_gives_what_its_class_must_give_up(
+def test_overloaded_member_gives_up_the_topic_that_its_class_must_shed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(assignors, "MAX_EXACT_WORK", 0)
@@ -64,7 +64,7 @@ def test_who_must_give_up_gives_what_its_class_must_give_up(
     assert [key for key, owner in current.items() if target[key] != owner] == [(b"y" * 16, 0)]
 
 
-def test_few_members_are_taken_one_by_one_where_their_class_would_move_more() -> None:
+def test_small_group_is_balanced_per_member_to_minimize_moves() -> None:
     topics = {"x": TopicShape(b"x" * 16, 1), "y": TopicShape(b"y" * 16, 2)}
     subscriptions = {"a": ("x", "y"), "b": ("x", "y"), "c": ("x",), "d": ("y",)}
     current = {(b"x" * 16, 0): "b", (b"y" * 16, 0): "a", (b"y" * 16, 1): "a"}
@@ -72,20 +72,20 @@ def test_few_members_are_taken_one_by_one_where_their_class_would_move_more() ->
     assert sum(target[key] != owner for key, owner in current.items()) == 1
 
 
-def test_round_robin_goes_on_with_the_next_member_at_the_next_topic() -> None:
+def test_round_robin_continues_its_rotation_across_topics() -> None:
     topics = {"orders": TopicShape(ORDERS, 3), "users": TopicShape(USERS, 3)}
     target = roundrobin({"b": BOTH, "a": BOTH}, topics, {})
     assert of(target, "a") == {(ORDERS, 0), (ORDERS, 2), (USERS, 1)}
     assert of(target, "b") == {(ORDERS, 1), (USERS, 0), (USERS, 2)}
 
 
-def test_round_robin_passes_over_who_does_not_subscribe() -> None:
+def test_round_robin_skips_unsubscribed_members() -> None:
     target = roundrobin({"a": ("orders",), "b": BOTH}, TOPICS, {})
     assert {uuid for uuid, _n in of(target, "a")} == {ORDERS}
     assert len(of(target, "b")) == 6
 
 
-def test_topics_that_nobody_wants_or_that_are_not_there_are_left_out() -> None:
+def test_unsubscribed_and_missing_topics_are_not_assigned() -> None:
     for assignor in (sticky, roundrobin):
         target = assignor({"a": ("orders", "gone")}, TOPICS, {(USERS, 0): "a"})
         assert target.keys() == {(ORDERS, n) for n in range(4)}

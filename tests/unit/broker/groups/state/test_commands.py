@@ -1,4 +1,4 @@
-"""Bytes of commands: what is written is read again, and nothing else is."""
+"""Encoding and decoding of group commands."""
 
 import msgspec
 import pytest
@@ -31,14 +31,14 @@ COMMANDS: list[Command] = [
 ]
 
 
-def test_membership_commands_come_back_in_their_order() -> None:
+def test_membership_commands_round_trip_in_order() -> None:
     value = encode_commands(COMMANDS)
     assert value[0] == FORMAT
     assert decode_commands(value) == COMMANDS
     assert decode_commands(memoryview(value)) == COMMANDS
 
 
-def test_a_grant_costs_its_ids_and_a_few_bytes() -> None:
+def test_encoded_grant_is_compact() -> None:
     grant = PartitionsGranted(MEMBER, 2, (Partitions(b"u" * 16, (7,)),))
     assert len(encode_commands([grant])) <= len(MEMBER) + 16 + 14
 
@@ -68,7 +68,7 @@ def test_a_grant_costs_its_ids_and_a_few_bytes() -> None:
         "no text",
     ],
 )
-def test_anything_else_is_unreadable(value: bytes) -> None:
+def test_invalid_bytes_are_unreadable(value: bytes) -> None:
     with pytest.raises(UnreadableCommands):
         decode_commands(value)
 
@@ -102,6 +102,6 @@ STORED: list[tuple[list[object], Command]] = [
 ]
 
 
-def test_what_lies_on_disks_in_format_1_keeps_its_meaning() -> None:
+def test_stored_format_1_bytes_still_decode() -> None:
     for row, command in STORED:
         assert decode_commands(b"\x01" + msgspec.msgpack.encode([row])) == [command]

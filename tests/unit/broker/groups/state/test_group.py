@@ -1,4 +1,4 @@
-"""Groups as a state machine: what commands make, and images that make the same."""
+"""The group state machine and its snapshots."""
 
 from ringlog.broker.groups.state.commands import (
     LEFT,
@@ -48,7 +48,7 @@ def image(groups: Groups) -> list[tuple[str, Command]]:
     return [(name, command) for name, part in groups.images() for command in part]
 
 
-def test_an_image_makes_an_equal_state() -> None:
+def test_snapshot_rebuilds_an_equal_state() -> None:
     groups = made(LIFE)
     again = Groups()
     for group_id, command in image(groups):
@@ -63,7 +63,7 @@ def test_an_image_makes_an_equal_state() -> None:
     assert group.ledgers[UUID, 0].committed == 5
 
 
-def test_a_large_image_comes_in_parts() -> None:
+def test_large_snapshot_is_split_into_parts() -> None:
     ranges = [offset for start in range(0, 300_000, 3) for offset in (start + 10, start + 11)]
     groups = made([*LIFE[:8], Settled(UUID, 0, ranges)])
     parts = list(groups.images())
@@ -75,7 +75,7 @@ def test_a_large_image_comes_in_parts() -> None:
     assert image(again) == image(groups)
 
 
-def test_a_group_is_empty_since_its_last_member_left() -> None:
+def test_group_records_when_its_last_member_left() -> None:
     groups = made([*LIFE, MemberLeft("a", LEFT), MemberLeft("b", LEFT), GroupEmptied(77)])
     group = groups.get("g")
     assert group is not None
@@ -84,14 +84,14 @@ def test_a_group_is_empty_since_its_last_member_left() -> None:
     assert group.empty_since_ms is None
 
 
-def test_nothing_is_made_of_commands_for_a_group_that_is_not_there() -> None:
+def test_commands_for_an_unknown_group_are_ignored() -> None:
     groups = made(LIFE[1:])
     assert len(groups) == 0
     groups = made([*LIFE, GroupDeleted(), GroupDeleted(), *LIFE[1:]])
     assert list(groups) == []
 
 
-def test_a_ledger_that_is_asked_for_is_not_kept() -> None:
+def test_looking_up_a_missing_ledger_does_not_store_it() -> None:
     groups = made(LIFE)
     group = groups.get("g")
     assert group is not None

@@ -1,4 +1,4 @@
-"""What a member is given: mode `shared`, and records that go out alone."""
+"""Choosing records for shared-mode leases and isolation batches."""
 
 from collections import Counter
 
@@ -11,7 +11,7 @@ from ringlog.client.protocol.groups import GIVEN_BACK, REJECT
 from tests.unit.broker.groups.ledger_steps import UUID, Steps, failure, holds, nack
 
 
-def test_fresh_records_go_out_once_and_in_order() -> None:
+def test_fresh_records_are_leased_once_and_in_order() -> None:
     steps = Steps()
     steps.high_watermark = 12
     assert steps.acquire(5) == [(0, 5, 1, False)]
@@ -20,7 +20,7 @@ def test_fresh_records_go_out_once_and_in_order() -> None:
     assert steps.acquire(5) == []
 
 
-def test_what_is_settled_parking_or_waiting_is_stepped_over() -> None:
+def test_finished_dead_lettered_and_backing_off_records_are_skipped() -> None:
     steps = Steps()
     steps.settle([1, 2, 8, 9], nack(3), failure(5, None, REJECT))
     assert steps.acquire(6) == [
@@ -32,7 +32,7 @@ def test_what_is_settled_parking_or_waiting_is_stepped_over() -> None:
     ]
 
 
-def test_retries_that_are_due_go_first() -> None:
+def test_due_retries_are_leased_first() -> None:
     steps = Steps()
     steps.acquire(9)
     steps.settle([], nack(3, 6), nack(7))
@@ -44,7 +44,7 @@ def test_retries_that_are_due_go_first() -> None:
     assert steps.ledger.due.next_ms(steps.now_ms) is None
 
 
-def test_what_was_given_back_comes_first_and_holds_up_nothing() -> None:
+def test_returned_records_are_leased_first_and_block_nothing() -> None:
     steps = Steps(Settings(retry_order="key"))
     steps.acquire(2)
     steps.settle([], failure(1, None, GIVEN_BACK))
@@ -52,7 +52,7 @@ def test_what_was_given_back_comes_first_and_holds_up_nothing() -> None:
     assert steps.acquire(1, "o") == [(2, 3, 1, False)]
 
 
-def test_an_attempt_is_kept_through_a_clean_leave() -> None:
+def test_clean_leave_keeps_the_attempt_number() -> None:
     steps = Steps()
     steps.settle([], nack(0, delay_ms=0))
     assert steps.acquire(1) == [(0, 1, 2, False)]
@@ -61,7 +61,7 @@ def test_an_attempt_is_kept_through_a_clean_leave() -> None:
 
 
 @pytest.mark.parametrize("retry_order", ["block", "key"])
-def test_in_order_nothing_fresh_goes_out_while_a_record_is_retrying(retry_order: str) -> None:
+def test_ordered_retries_block_fresh_records(retry_order: str) -> None:
     steps = Steps(Settings(retry_order=retry_order))
     steps.acquire(2)
     steps.settle([1, 2], nack(0))
@@ -73,7 +73,7 @@ def test_in_order_nothing_fresh_goes_out_while_a_record_is_retrying(retry_order:
     assert steps.acquire(1, "n") == [(2, 3, 1, False)]
 
 
-def test_a_full_ledger_gives_nothing_fresh() -> None:
+def test_full_ledger_leases_no_fresh_records() -> None:
     steps = Steps(max_unsettled=3)
     steps.acquire(1)
     steps.acquire(1, "n")
@@ -84,12 +84,12 @@ def test_a_full_ledger_gives_nothing_fresh() -> None:
     assert steps.acquire(1, "o") == [(3, 4, 1, False)]
 
 
-def test_careful_records_go_out_alone_to_who_holds_nothing() -> None:
+def test_suspects_are_leased_in_isolation_to_idle_members() -> None:
     steps = Steps()
     steps.acquire(4, "lost")
     steps.acquire(2, "busy")
     steps.lose(None, "lost")
-    assert steps.acquire(9, "busy") == [], "it is to become idle"
+    assert steps.acquire(9, "busy") == [], "the member must become idle first"
     assert steps.acquire(9) == [(0, 1, 2, True)]
     assert held_alone(steps.ledger, "m") == [(0, 1)]
     assert held_alone(steps.ledger, "busy") == []
@@ -98,34 +98,34 @@ def test_careful_records_go_out_alone_to_who_holds_nothing() -> None:
     assert steps.acquire(9, "n") == [(2, 3, 1, True)]
     steps.settle([2, 3])
     assert steps.acquire(9, "m") == [(3, 4, 1, True)]
-    assert steps.acquire(3, "busy") == [(6, 9, 1, False)], "no careful one is to be had"
+    assert steps.acquire(3, "busy") == [(6, 9, 1, False)], "no suspect is available"
 
 
-def test_careful_records_that_wait_hold_nobody_up() -> None:
+def test_suspects_in_backoff_block_nothing() -> None:
     steps = Steps()
     steps.acquire(1, "lost")
     steps.lose(None, "lost")
     assert steps.ledger.careful_until == 1
     assert steps.acquire(1) == [(0, 1, 2, True)]
     steps.settle([], nack(0, attempt=2))
-    steps.ledger.harmless.clear()  # as for another coordinator
+    steps.ledger.harmless.clear()  # as after a coordinator failover
     assert steps.acquire(2) == [(1, 3, 1, False)]
     steps.now_ms += 60_000
     assert steps.acquire(2) == []
     assert steps.acquire(2, "n") == [(0, 1, 3, True)]
 
 
-def test_nothing_is_given_before_the_beginning() -> None:
+def test_nothing_is_leased_without_an_initial_offset() -> None:
     ledger = Ledger(UUID, 0)
     given = acquire(ledger, "m", 5, is_idle=True, high_watermark=9, settings=Settings(), now_ms=0)
     assert given == []
     assert hold_alone(ledger, "m", 0, high_watermark=9) == []
     steps = Steps()
     steps.settle([], nack(3, delay_ms=0))
-    assert steps.acquire(0) == [], "nobody asked for anything"
+    assert steps.acquire(0) == [], "zero records were requested"
 
 
-def test_the_owner_says_which_record_goes_out_alone() -> None:
+def test_owner_declares_its_isolated_record() -> None:
     steps = Steps()
     steps.hold(5)
     assert held_alone(steps.ledger, "m") == [(5, 6)]
@@ -141,14 +141,12 @@ def test_the_owner_says_which_record_goes_out_alone() -> None:
 
 
 @pytest.mark.parametrize("is_shared", [True, False])
-def test_a_lot_has_fresh_records_in_a_row_and_one_that_comes_again_is_its_own(
-    *, is_shared: bool
-) -> None:
+def test_isolation_batch_has_consecutive_fresh_records_or_one_retry(*, is_shared: bool) -> None:
     steps = Steps()
     steps.most_alone = 4
     steps.acquire(12, "lost")
     steps.settle([8, 9], nack(0, delay_ms=0))
-    steps.lose(None, "lost")  # blames the first of each lease
+    steps.lose(None, "lost")  # charges the first record of each lease
     steps.now_ms += 60_000
     for start, end in ((0, 1), (1, 2), (2, 6), (6, 8), (9, 10), (10, 12)):
         if is_shared:
@@ -162,7 +160,7 @@ def test_a_lot_has_fresh_records_in_a_row_and_one_that_comes_again_is_its_own(
         steps.run(steps.ledger.let_go("m"))
 
 
-def test_what_nobody_may_have_is_not_held() -> None:
+def test_undeliverable_record_cannot_be_isolated() -> None:
     steps = Steps()
     steps.settle([0, 2, 4, 5], failure(7, None, REJECT))
     for offset in (-1, 1, 4, 7, 1_000, 2**63):
@@ -170,8 +168,8 @@ def test_what_nobody_may_have_is_not_held() -> None:
     assert steps.leases == []
 
 
-def test_where_to_look_is_no_state() -> None:
-    """A ledger made from an image gives out the same as the one that made it."""
+def test_search_hint_does_not_affect_leases() -> None:
+    """A ledger rebuilt from a snapshot leases the same records as the original."""
     steps = Steps()
     steps.acquire(20, "lost")
     steps.settle([3, 5])
@@ -185,10 +183,10 @@ def test_where_to_look_is_no_state() -> None:
 @pytest.mark.parametrize("most", [1, 3, 21])
 @pytest.mark.parametrize("crashed", [0, 10, 20, 30])
 @pytest.mark.parametrize("settings", [Settings(dead_letter_topic=""), Settings(max_attempts=1_000)])
-def test_records_that_keep_failing_starve_nobody(
+def test_records_that_keep_failing_do_not_starve_others(
     most: int, crashed: int, settings: Settings
 ) -> None:
-    """The first twenty fail for ever and are due at once; one in ten of the others fails thrice."""
+    """The first 20 always fail and are due at once. A tenth of the rest fail three times."""
     steps = Steps(settings)
     if crashed:
         steps.acquire(crashed, "lost")
@@ -209,7 +207,7 @@ def test_records_that_keep_failing_starve_nobody(
     assert min(given[at] for at in range(20)) >= 6
 
 
-def test_a_turn_that_no_fresh_record_can_take_holds_up_no_retry() -> None:
+def test_retry_is_not_delayed_when_no_fresh_record_can_be_leased() -> None:
     steps = Steps(Settings(retry_order="block", dead_letter_topic=""))
     for attempt in range(1, 7):
         assert steps.acquire(1) == [(0, 1, attempt, False)]
@@ -217,7 +215,7 @@ def test_a_turn_that_no_fresh_record_can_take_holds_up_no_retry() -> None:
 
 
 def failing_all(settings: Settings, deliveries: int) -> list[int]:
-    """Offsets as they are delivered, where everything fails and is due at once."""
+    """Return the offsets in delivery order when every record fails and is due at once."""
     steps, given = Steps(settings), []
     for _ in range(deliveries):
         ((at, _, attempt, _),) = steps.acquire(1)
@@ -226,17 +224,17 @@ def failing_all(settings: Settings, deliveries: int) -> list[int]:
     return given
 
 
-def test_the_usual_retries_wait_for_no_fresh_record() -> None:
+def test_early_retries_do_not_wait_for_fresh_records() -> None:
     assert failing_all(Settings(), 12) == [0] * 4 + [1] * 4 + [2] * 4
 
 
-def test_a_sweep_does_not_chase_what_fails_ahead_of_it() -> None:
+def test_sweep_ends_even_if_later_records_keep_failing() -> None:
     given = failing_all(Settings(dead_letter_topic="", max_attempts=1), 1_200)
     assert 0 in given[200:]
 
 
 def failed_often(count: int) -> Steps:
-    """So many records have failed four times, and were in the hands of a member that was lost."""
+    """Return a ledger whose records failed four times and were then in flight during a crash."""
     steps = Steps(Settings(max_attempts=20))
     steps.settle([], nack(0, count, attempt=4, delay_ms=0))
     assert steps.acquire(count, "lost") == [(0, count, 5, False)]
@@ -245,14 +243,14 @@ def failed_often(count: int) -> Steps:
     return steps
 
 
-def test_a_whole_lease_is_owed_for_the_lot_of_a_record_that_keeps_failing() -> None:
+def test_isolating_a_long_failing_record_owes_fresh_records_a_whole_lease() -> None:
     steps = failed_often(2)
     assert steps.acquire(9) == [(0, 1, 6, True)]
     steps.settle([], nack(0, attempt=6))
     assert steps.acquire(20) == [(2, 12, 1, False)]
 
 
-def test_one_that_keeps_failing_is_a_lot_once_for_each_loss_and_not_blamed_beside_others() -> None:
+def test_long_failing_record_is_isolated_once_per_crash() -> None:
     steps = failed_often(1)
     steps.high_watermark = 1
     for attempt in (6, 8):
@@ -264,7 +262,7 @@ def test_one_that_keeps_failing_is_a_lot_once_for_each_loss_and_not_blamed_besid
         steps.lose(None, "lost")
 
 
-def test_a_lot_that_is_given_back_or_kills_stays_one() -> None:
+def test_record_stays_isolated_if_it_is_returned_or_crashes_its_member() -> None:
     steps = failed_often(1)
     steps.high_watermark = 1
     assert steps.acquire(9) == [(0, 1, 6, True)]
@@ -274,7 +272,7 @@ def test_a_lot_that_is_given_back_or_kills_stays_one() -> None:
     assert steps.acquire(9) == [(0, 1, 7, True)]
 
 
-def test_no_suspect_goes_out_beside_harmless_ones_nor_waits_for_them() -> None:
+def test_harmless_records_are_not_leased_with_suspects_and_do_not_delay_them() -> None:
     steps = failed_often(3)
     steps.high_watermark = 3
     steps.ledger.harmless.add(0, 2)
@@ -283,7 +281,7 @@ def test_no_suspect_goes_out_beside_harmless_ones_nor_waits_for_them() -> None:
     assert steps.acquire(9) == [(2, 3, 5, True)]
 
 
-def test_a_lot_that_is_named_goes_on_behind_what_has_had_its_turn() -> None:
+def test_declared_isolation_batch_skips_processed_records() -> None:
     steps = Steps()
     steps.settle([2, 3, 4, 6, 7, 8, 10, 11], nack(0, delay_ms=0), nack(9))
     steps.lose(12)
@@ -291,4 +289,4 @@ def test_a_lot_that_is_named_goes_on_behind_what_has_had_its_turn() -> None:
     steps.hold(1)
     assert held_alone(steps.ledger, "m") == [(1, 2), (3, 4), (6, 7), (8, 9), (11, 12)]
     steps.hold(1, "n")
-    assert held_alone(steps.ledger, "n") == [(1, 2)], "those that m had would not be in it"
+    assert held_alone(steps.ledger, "n") == [(1, 2)], "the previous owner's batch cannot be skipped"

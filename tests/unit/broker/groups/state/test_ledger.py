@@ -1,4 +1,4 @@
-"""What each command does to a ledger, one at a time; the twin does the rest."""
+"""The effect of each ledger command. tests/property covers sequences of commands."""
 
 import pytest
 
@@ -9,18 +9,18 @@ from ringlog.client.protocol.groups import MAX_METADATA_BYTES, REJECT, Retry
 from tests.unit.broker.groups.ledger_steps import UUID, Steps, failure, nack
 
 
-def test_a_beginning_is_only_for_the_first() -> None:
+def test_only_the_first_initial_offset_counts() -> None:
     ledger = Ledger(UUID, 0)
     assert not ledger.has_begun
     (begun,) = ledger.begin(7, 2)
     ledger.apply(begun)
     assert (ledger.committed, ledger.leader_epoch) == (7, 2)
     assert ledger.begin(9, 3) == []
-    ledger.apply(Begun(UUID, 0, 9, 3))  # two decided before either was applied
+    ledger.apply(Begun(UUID, 0, 9, 3))  # both were computed before either was applied
     assert (ledger.committed, ledger.leader_epoch) == (7, 2)
 
 
-def test_committed_goes_over_what_is_settled_without_a_gap() -> None:
+def test_committed_offset_advances_over_contiguous_finished_records() -> None:
     steps = Steps()
     steps.settle([3, 5, 6, 8])
     assert (steps.ledger.committed, steps.ledger.settled.flat()) == (0, [3, 5, 6, 8])
@@ -29,19 +29,19 @@ def test_committed_goes_over_what_is_settled_without_a_gap() -> None:
     assert steps.ledger.unsettled_ranges == 1
 
 
-def test_committed_stays_below_a_retrying_and_a_parking_record() -> None:
+def test_committed_offset_stops_at_a_retry_or_pending_dead_letter() -> None:
     steps = Steps()
     steps.settle([1, 3, 4, 9], nack(0), failure(3, None, REJECT))
     assert steps.ledger.committed == 0
     steps.settle([0, 1])
     assert steps.ledger.committed == 3
     steps.settle([3, 4])
-    assert steps.ledger.committed == 3, "an ack does not settle what is being copied"
+    assert steps.ledger.committed == 3, "an ack does not finish a pending dead letter"
     steps.run(steps.ledger.copied(3))
     assert (steps.ledger.committed, steps.ledger.parked) == (9, 1)
 
 
-def test_a_commit_forgets_what_is_above_and_settles_what_is_below() -> None:
+def test_commit_finishes_lower_records_and_clears_higher_state() -> None:
     steps = Steps()
     steps.settle([3, 5], nack(7), failure(9, None, REJECT))
     steps.lose(20)
@@ -57,7 +57,7 @@ def test_a_commit_forgets_what_is_above_and_settles_what_is_below() -> None:
     assert steps.acquire(100)[0] == (2, 9, 1, False)
 
 
-def test_a_copy_outlives_a_commit_above_it_and_does_not_bring_it_back() -> None:
+def test_pending_dead_letter_survives_a_higher_commit_without_rewinding_it() -> None:
     steps = Steps()
     steps.settle([], failure(4, None, REJECT))
     steps.run(steps.ledger.commit(9, 1, ""))
@@ -68,7 +68,7 @@ def test_a_copy_outlives_a_commit_above_it_and_does_not_bring_it_back() -> None:
     assert steps.ledger.unsettled_ranges == 0
 
 
-def test_a_commit_to_where_a_copy_was_stored_goes_on_behind_it() -> None:
+def test_stored_dead_letter_advances_a_commit_at_its_offset() -> None:
     steps = Steps()
     steps.settle([], failure(4, None, REJECT))
     steps.run(steps.ledger.commit(4, 1, ""))
@@ -77,22 +77,22 @@ def test_a_commit_to_where_a_copy_was_stored_goes_on_behind_it() -> None:
 
 
 @pytest.mark.parametrize("offset", [-1, 2**62 + 1])
-def test_no_offset_is_refused(offset: int) -> None:
+def test_invalid_offset_is_rejected(offset: int) -> None:
     steps = Steps()
-    with pytest.raises(InvalidRequest, match="no offset"):
+    with pytest.raises(InvalidRequest, match="not a valid offset"):
         steps.ledger.commit(offset, 1, "")
-    with pytest.raises(InvalidRequest, match="no offset"):
+    with pytest.raises(InvalidRequest, match="not a valid offset"):
         steps.ledger.begin(offset, 1)
 
 
-def test_metadata_has_a_limit_in_bytes() -> None:
+def test_metadata_is_limited_in_bytes() -> None:
     steps = Steps()
     steps.ledger.commit(1, 1, "é" * (MAX_METADATA_BYTES // 2))
     with pytest.raises(InvalidRequest, match="4098 bytes"):
         steps.ledger.commit(1, 1, "é" * (MAX_METADATA_BYTES // 2 + 1))
 
 
-def test_what_retention_took_unsettled_is_lost_and_counted() -> None:
+def test_unfinished_records_deleted_by_retention_count_as_lost() -> None:
     steps = Steps()
     steps.settle([2, 4], nack(5, 7), failure(8, None, REJECT))
     steps.run(steps.ledger.gone(10))
@@ -101,7 +101,7 @@ def test_what_retention_took_unsettled_is_lost_and_counted() -> None:
     assert steps.ledger.gone(10) == []
 
 
-def test_retention_takes_copies_that_outlived_a_commit() -> None:
+def test_retention_removes_pending_dead_letters_below_the_committed_offset() -> None:
     steps = Steps()
     steps.settle([], failure(4, 6, REJECT))
     steps.run(steps.ledger.number_copy(4, 7, 0, 1))
@@ -112,7 +112,7 @@ def test_retention_takes_copies_that_outlived_a_commit() -> None:
     assert steps.ledger.committed == 20
 
 
-def test_retention_below_everything_is_no_news() -> None:
+def test_retention_below_the_committed_offset_changes_nothing() -> None:
     steps = Steps()
     steps.settle([0, 5])
     assert steps.ledger.gone(5) == []
@@ -122,7 +122,7 @@ def test_retention_below_everything_is_no_news() -> None:
     assert (unbegun.committed, unbegun.lost) == (-1, 0)
 
 
-def test_a_copy_that_may_be_stored_is_overtaken_by_no_other() -> None:
+def test_dead_letter_with_a_sequence_is_copied_first() -> None:
     steps = Steps()
     steps.settle([], failure(4, None, REJECT))
     steps.run(steps.ledger.number_copy(4, 70, 0, 0))
@@ -130,7 +130,7 @@ def test_a_copy_that_may_be_stored_is_overtaken_by_no_other() -> None:
     assert [each.offset for each in steps.ledger.to_copy(9)] == [4, 1, 2]
 
 
-def test_a_copy_has_the_numbers_that_were_logged_last() -> None:
+def test_dead_letter_uses_the_last_logged_sequence() -> None:
     steps = Steps()
     steps.settle([], failure(4, 6, REJECT))
     (first, second) = steps.ledger.to_copy(2)
@@ -139,12 +139,12 @@ def test_a_copy_has_the_numbers_that_were_logged_last() -> None:
     steps.run(steps.ledger.number_copy(4, 69, 1, 4))
     steps.run(steps.ledger.number_copy(4, 70, 1, 5))
     assert steps.ledger.to_copy(1)[0].numbers == CopyNumbers(70, 1, 5)
-    assert steps.ledger.number_copy(9, 70, 1, 6) == [], "nothing is parking there"
+    assert steps.ledger.number_copy(9, 70, 1, 6) == [], "no dead letter is pending there"
     steps.run(steps.ledger.copied(4))
     assert steps.ledger.copies == {}
 
 
-def test_a_view_says_what_a_new_owner_needs() -> None:
+def test_view_has_the_state_that_a_new_owner_needs() -> None:
     steps = Steps()
     steps.settle([4, 6], nack(1, 3, delay_ms=700), failure(8, None, REJECT))
     steps.now_ms += 200
@@ -156,7 +156,7 @@ def test_a_view_says_what_a_new_owner_needs() -> None:
     assert steps.ledger.view(0).careful_until == 30
 
 
-def test_an_image_makes_an_equal_ledger() -> None:
+def test_snapshot_rebuilds_an_equal_ledger() -> None:
     steps = Steps()
     steps.settle([4, 6, 11, 12], nack(1), nack(2, 3, attempt=2), failure(8, None, REJECT))
     steps.run(steps.ledger.number_copy(8, 1, 2, 3))
@@ -166,12 +166,12 @@ def test_an_image_makes_an_equal_ledger() -> None:
     image = steps.ledger.image()
     made = Ledger(UUID, 0)
     for command in decode_commands(encode_commands(image)):
-        made.apply(command)  # type: ignore[arg-type]  # an image has only those of a ledger
+        made.apply(command)  # type: ignore[arg-type]  # the snapshot has only ledger commands
     assert made.image() == image
     assert made.view(5) == steps.ledger.view(5)
 
 
-def test_an_image_of_many_ranges_is_in_pieces() -> None:
+def test_snapshot_of_many_ranges_is_split() -> None:
     steps = Steps()
     steps.high_watermark = 100_000
     steps.settle([bound for at in range(1, 20_000, 2) for bound in (at, at + 1)])
@@ -180,7 +180,7 @@ def test_an_image_of_many_ranges_is_in_pieces() -> None:
     assert max(len(encode_commands([each])) for each in image) < 80 << 10
 
 
-def test_full_is_a_matter_of_ranges() -> None:
+def test_ledger_limit_counts_ranges() -> None:
     steps = Steps()
     steps.settle([2, 3], nack(4), failure(6, None, REJECT))
     assert steps.ledger.is_full(3)
@@ -188,7 +188,7 @@ def test_full_is_a_matter_of_ranges() -> None:
     assert not steps.ledger.is_full()
 
 
-def test_whoever_lets_go_is_not_blamed() -> None:
+def test_releasing_leases_charges_no_attempt() -> None:
     steps = Steps()
     steps.acquire(5)
     steps.acquire(5, "n")
@@ -198,7 +198,7 @@ def test_whoever_lets_go_is_not_blamed() -> None:
     assert steps.acquire(5, "o") == [(0, 5, 1, False)]
 
 
-def test_careful_ends_where_everything_is_through() -> None:
+def test_isolation_ends_when_all_suspects_are_finished() -> None:
     steps = Steps()
     steps.lose(4)
     steps.settle([0, 3])

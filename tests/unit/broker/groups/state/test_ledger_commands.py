@@ -1,4 +1,4 @@
-"""Commands of ledgers: bytes there and back, and tags that stay what they are."""
+"""Encoding of ledger commands, and stability of their tags."""
 
 from ringlog.broker.groups.state.commands import (
     AnyLedgerCommand,
@@ -32,18 +32,18 @@ TAGGED: dict[int, AnyLedgerCommand] = {
     29: LetGo(*KEY, "m" * 32, 0),
     30: LedgerRestored(*KEY, -1, -1, "", 9, 1, 2, 3),
 }
-"""A tag is for ever: logs of older versions have it."""
+"""Tags must never change, because logs written by older versions contain them."""
 
 
-def test_every_ledger_command_comes_back() -> None:
+def test_every_ledger_command_round_trips() -> None:
     commands = list(TAGGED.values())
     assert decode_commands(encode_commands(commands)) == commands
 
 
-def test_tags_stay() -> None:
+def test_tags_are_stable() -> None:
     for tag, command in TAGGED.items():
         assert encode_commands([command])[2:4][-1] == tag
 
 
-def test_an_ack_costs_its_bounds_and_the_partition() -> None:
+def test_encoded_ack_is_compact() -> None:
     assert len(encode_commands([Settled(*KEY, [2**40, 2**40 + 500])])) <= 48

@@ -1,4 +1,4 @@
-"""Which retries are due, found without a look at all of them."""
+"""The index of due retries, which avoids scanning all of them."""
 
 from collections.abc import Iterator
 
@@ -10,7 +10,7 @@ from tests.unit.broker.groups.ledger_steps import Steps, nack
 
 
 class WalkedSpans(Spans[Waiting]):
-    """Counts how often all of it was looked at."""
+    """Spans that count how often they are scanned in full."""
 
     walks = 0
 
@@ -19,7 +19,7 @@ class WalkedSpans(Spans[Waiting]):
         return super().__iter__()
 
 
-def test_retries_are_walked_once_however_often_somebody_asks() -> None:
+def test_repeated_queries_scan_the_retries_once() -> None:
     retries = WalkedSpans()
     due = DueRetries(retries, lambda start, end: iter([(start, end)]))
     for number in range(100):
@@ -30,8 +30,8 @@ def test_retries_are_walked_once_however_often_somebody_asks() -> None:
     assert retries.walks == 1
 
 
-def test_what_is_due_already_wakes_nobody_again() -> None:
-    """A member that may not have it yet would be looked after every millisecond."""
+def test_retry_that_is_already_due_schedules_no_wakeup() -> None:
+    """Otherwise a member that cannot take the retry yet would be checked every millisecond."""
     steps = Steps()
     steps.settle([], nack(0, delay_ms=0), nack(1, delay_ms=700))
     due = steps.ledger.due
@@ -40,7 +40,7 @@ def test_what_is_due_already_wakes_nobody_again() -> None:
     assert due.next_ms(steps.now_ms + 700) is None
 
 
-def test_what_is_held_is_not_due_until_it_is_given_back() -> None:
+def test_leased_retry_is_not_due_until_it_is_released() -> None:
     steps = Steps()
     steps.settle([], nack(0, 3, delay_ms=0))
     due = steps.ledger.due
@@ -54,17 +54,17 @@ def test_what_is_held_is_not_due_until_it_is_given_back() -> None:
     assert list(due.by(steps.now_ms)) == [(2, 3)]
 
 
-def test_where_nobody_asks_any_more_nothing_piles_up() -> None:
+def test_index_does_not_grow_when_it_is_not_queried() -> None:
     steps = Steps()
     due = steps.ledger.due
     assert due.next_ms(steps.now_ms) is None
     for offset in range(1, 200):
         steps.settle([], nack(offset, delay_ms=60_000))
         steps.settle([offset, offset + 1])
-    assert due.next_ms(steps.now_ms) is None, "it is told of what was settled long ago"
+    assert due.next_ms(steps.now_ms) is None, "finished records must leave the index"
 
 
-def test_what_changed_while_it_waited_is_seen_when_its_time_comes() -> None:
+def test_change_during_backoff_is_seen_when_the_retry_is_due() -> None:
     steps = Steps()
     due = steps.ledger.due
     steps.settle([], nack(0, 3, delay_ms=100))
@@ -81,7 +81,7 @@ def test_what_changed_while_it_waited_is_seen_when_its_time_comes() -> None:
     assert due.next_ms(steps.now_ms) is None
 
 
-def test_what_retention_took_is_looked_at_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_retries_deleted_by_retention_leave_the_index(monkeypatch: pytest.MonkeyPatch) -> None:
     steps = Steps()
     steps.settle([], nack(0, delay_ms=0), nack(2, delay_ms=0), nack(4, delay_ms=0))
     due = steps.ledger.due

@@ -1,4 +1,4 @@
-"""What members may do, and what commands make of it."""
+"""Membership validation and the effects of membership commands."""
 
 import pytest
 
@@ -32,7 +32,7 @@ def group(*commands: MembershipCommand) -> Membership:
 
 
 def two() -> Membership:
-    """`a` owns orders 0 since epoch 2 and 1 since 3, `b` owns users 0."""
+    """`a` owns orders-0 since epoch 2 and orders-1 since epoch 3. `b` owns users-0."""
     return group(
         MemberJoined("a", "client a", ("orders",)),
         MemberJoined("b", "client b", ("users",)),
@@ -42,7 +42,7 @@ def two() -> Membership:
     )
 
 
-def test_a_member_joins_with_epoch_one_and_its_topics_sorted() -> None:
+def test_member_joins_with_epoch_one_and_sorted_topics() -> None:
     membership = Membership()
     (command,) = membership.join("a", "client", ["users", "orders", "users"], exclusive=False)
     assert command == MemberJoined("a", "client", ("orders", "users"))
@@ -52,7 +52,7 @@ def test_a_member_joins_with_epoch_one_and_its_topics_sorted() -> None:
     assert len(membership) == 1
 
 
-def test_a_repeated_join_changes_nothing_but_the_topics() -> None:
+def test_repeated_join_only_updates_the_subscription() -> None:
     membership = two()
     assert membership.join("a", "client a", ["orders"], exclusive=True) == []
     assert membership.join("a", "client a", ["users"], exclusive=False) == [
@@ -60,39 +60,39 @@ def test_a_repeated_join_changes_nothing_but_the_topics() -> None:
     ]
 
 
-def test_an_exclusive_group_refuses_the_second_member_and_names_the_first() -> None:
+def test_exclusive_group_rejects_a_second_member_and_names_the_first() -> None:
     membership = group(MemberJoined("a", "client a", ("orders",)))
-    with pytest.raises(GroupTaken, match=r"member a \(client 'client a'\) is in"):
+    with pytest.raises(GroupTaken, match=r"already has member a \(client 'client a'\)"):
         membership.join("b", "client b", ["orders"], exclusive=True)
     membership.apply(MemberLeft("a", LEFT))
     assert membership.join("b", "client b", ["orders"], exclusive=True)
 
 
-def test_members_that_are_out_or_name_an_epoch_to_come_are_refused() -> None:
+def test_unknown_member_or_future_epoch_is_rejected() -> None:
     membership = two()
     assert membership.check("a", 3) is membership.members["a"]
     assert membership.check("a", 1).epoch == 3
     for epoch in (0, 4):
-        with pytest.raises(FencedMember, match=f"named epoch {epoch} and is in epoch 3"):
+        with pytest.raises(FencedMember, match=f"sent epoch {epoch}, but its current epoch is 3"):
             membership.check("a", epoch)
     with pytest.raises(UnknownMember):
         membership.check("c", 1)
 
 
-def test_a_verdict_counts_from_the_owner_since_the_epoch_of_its_grant() -> None:
+def test_owner_check_needs_the_epoch_of_the_grant_or_later() -> None:
     membership = two()
     for epoch, number in ((2, 0), (3, 0), (3, 1)):
         membership.check_owner("a", epoch, (ORDERS, number), name="")
     for member_id, epoch, key, why in (
-        ("a", 2, (ORDERS, 1), "p-1 was granted to member a anew in epoch 3.* about epoch 2"),
-        ("b", 2, (ORDERS, 0), "p-1 is not member b's in epoch 2, but member a's"),
-        ("a", 3, (USERS, 0), "p-1 is not member a's in epoch 3, but member b's"),
+        ("a", 2, (ORDERS, 1), "p-1 was granted to member a again in epoch 3.* has epoch 2"),
+        ("b", 2, (ORDERS, 0), r"member b \(epoch 2\) does not own p-1; its owner is member a"),
+        ("a", 3, (USERS, 0), r"member a \(epoch 3\) does not own p-1; its owner is member b"),
     ):
         with pytest.raises(FencedMember, match=why):
             membership.check_owner(member_id, epoch, key, name="p-1")
 
 
-def test_what_a_member_no_longer_lists_is_released_if_it_knew_of_the_grant() -> None:
+def test_unlisted_partition_is_released_if_the_member_knew_of_the_grant() -> None:
     membership = two()
     assert membership.returned("a", 3, {(ORDERS, 0), (ORDERS, 1)}) == []
     assert membership.returned("a", 3, {(ORDERS, 1), (USERS, 0)}) == [
@@ -104,7 +104,7 @@ def test_what_a_member_no_longer_lists_is_released_if_it_knew_of_the_grant() -> 
     ]
 
 
-def test_released_partitions_are_free_until_somebody_else_is_granted_them() -> None:
+def test_released_partitions_are_free_until_granted_again() -> None:
     membership = two()
     membership.apply(PartitionsReleased("a", by_topic([(ORDERS, 0)])))
     assert (ORDERS, 0) not in membership.owners
@@ -114,7 +114,7 @@ def test_released_partitions_are_free_until_somebody_else_is_granted_them() -> N
     assert set(membership.free) == set()
 
 
-def test_a_member_that_left_frees_all_it_owned() -> None:
+def test_leaving_frees_all_owned_partitions() -> None:
     membership = two()
     assert membership.leave("a", LEFT) == [MemberLeft("a", LEFT)]
     membership.apply(MemberLeft("a", LEFT))
@@ -123,7 +123,7 @@ def test_a_member_that_left_frees_all_it_owned() -> None:
     assert membership.leave("a", LEFT) == []
 
 
-def test_a_new_subscription_takes_nothing_away_by_itself() -> None:
+def test_subscription_change_does_not_release_partitions() -> None:
     membership = two()
     assert membership.subscribe("a", ["orders"]) == []
     for command in membership.subscribe("a", ["users"]):
@@ -142,12 +142,12 @@ def test_a_new_subscription_takes_nothing_away_by_itself() -> None:
     ],
     ids=["owned", "epoch that does not grow", "not its own", "in already"],
 )
-def test_commands_that_no_decision_gives_are_refused(command: MembershipCommand) -> None:
+def test_inconsistent_commands_are_rejected(command: MembershipCommand) -> None:
     with pytest.raises((AssertionError, KeyError)):
         two().apply(command)
 
 
-def test_the_image_makes_an_equal_membership_epochs_of_grants_included() -> None:
+def test_snapshot_rebuilds_the_membership_with_grant_epochs() -> None:
     membership = two()
     membership.apply(PartitionsReleased("a", by_topic([(ORDERS, 1)])))
     copy = group(*membership.image())
@@ -159,13 +159,13 @@ def test_the_image_makes_an_equal_membership_epochs_of_grants_included() -> None
     assert (ORDERS, 1) not in membership.members["a"].owned
 
 
-def test_members_do_not_share_what_they_own() -> None:
+def test_each_member_has_its_own_set_of_owned_partitions() -> None:
     membership = group(MemberJoined("a", "", ()), MemberJoined("b", "", ()))
     membership.apply(grant("a", 2, (ORDERS, 0)))
     assert membership.members["b"].owned == {}
 
 
-def test_partitions_are_named_by_topic_and_sorted() -> None:
+def test_partitions_are_grouped_by_topic_and_sorted() -> None:
     keys = [(USERS, 1), (ORDERS, 10), (ORDERS, 9)]
     assert by_topic(keys) == (Partitions(ORDERS, (9, 10)), Partitions(USERS, (1,)))
     assert keys_of(by_topic(keys)) == sorted(keys)

@@ -1,4 +1,4 @@
-"""Who is blamed when a member is lost."""
+"""Which records are charged an attempt when a member crashes."""
 
 import pytest
 
@@ -11,7 +11,7 @@ from ringlog.broker.groups.state.settings import Settings
 from tests.unit.broker.groups.ledger_steps import UUID, Steps, nack
 
 
-def test_the_first_unsettled_record_counts_an_attempt_and_the_rest_is_careful() -> None:
+def test_first_unfinished_record_is_charged_and_the_rest_become_suspects() -> None:
     steps = Steps()
     steps.settle([0, 3, 5, 6])
     steps.lose(9)
@@ -22,28 +22,28 @@ def test_the_first_unsettled_record_counts_an_attempt_and_the_rest_is_careful() 
     assert waiting.reason == REASON
 
 
-def test_a_record_that_waits_was_in_nobodys_hands() -> None:
+def test_retry_in_backoff_is_not_charged() -> None:
     steps = Steps()
     steps.settle([], nack(0, 2))
     steps.lose(4)
     assert [retry[:3] for retry in steps.retries] == [(0, 2, 2), (2, 3, 2)]
 
 
-def test_a_retry_that_is_due_is_blamed() -> None:
+def test_due_retry_is_charged() -> None:
     steps = Steps()
     steps.settle([], nack(0, delay_ms=0))
     steps.lose(4)
     assert [retry[:3] for retry in steps.retries] == [(0, 1, 3)]
 
 
-def test_who_had_nothing_in_hand_leaves_no_trace() -> None:
+def test_crash_with_nothing_in_flight_changes_nothing() -> None:
     steps = Steps()
     steps.settle([0, 4], nack(4))
     assert steps.lose(5) == []
     assert steps.lose(0) == []
 
 
-def test_one_among_many_is_never_parked_for_a_loss() -> None:
+def test_crash_with_several_records_in_flight_dead_letters_none() -> None:
     steps = Steps(Settings(max_attempts=1))
     steps.lose(4)
     steps.lose(6)
@@ -51,7 +51,7 @@ def test_one_among_many_is_never_parked_for_a_loss() -> None:
     assert len(steps.ledger.parking) == 0
 
 
-def test_a_record_that_was_held_alone_is_parked() -> None:
+def test_crash_on_an_isolated_record_dead_letters_it() -> None:
     steps = Steps(Settings(max_attempts=1))
     steps.hold(2)
     parking, let_go = steps.lose(4)
@@ -59,7 +59,7 @@ def test_a_record_that_was_held_alone_is_parked() -> None:
     assert let_go == LetGo(UUID, 0, "m", 3)
 
 
-def test_what_is_careful_and_not_held_was_in_nobodys_hands() -> None:
+def test_suspect_outside_the_isolation_batch_is_not_charged() -> None:
     steps = Steps()
     steps.lose(4)
     steps.now_ms += 60_000
@@ -69,9 +69,9 @@ def test_what_is_careful_and_not_held_was_in_nobodys_hands() -> None:
     assert steps.ledger.careful_until == 6
 
 
-def test_a_record_alone_is_parked_after_its_last_attempt_and_its_neighbours_are_not() -> None:
+def test_poison_record_is_dead_lettered_without_its_neighbours() -> None:
     steps = Steps()
-    steps.lose(9)  # of the record 4, but who knows
+    steps.lose(9)  # caused by record 4, which the coordinator cannot know yet
     for attempt in range(1, 5):
         steps.hold(4)
         assert steps.ledger.attempt_of(4) == attempt
@@ -82,7 +82,7 @@ def test_a_record_alone_is_parked_after_its_last_attempt_and_its_neighbours_are_
     assert steps.leases == []
 
 
-def test_of_a_lot_all_that_is_left_counts_an_attempt_and_nothing_is_parked() -> None:
+def test_crash_in_a_batch_charges_its_unfinished_records_and_dead_letters_none() -> None:
     steps = Steps(Settings(max_attempts=2))
     steps.lose(9)
     steps.most_alone = 5
@@ -94,10 +94,10 @@ def test_of_a_lot_all_that_is_left_counts_an_attempt_and_nothing_is_parked() -> 
     assert steps.ledger.careful_until == 9
     steps.hold(3)
     steps.lose(9)
-    assert steps.ledger.parking.flat() == [3, 4], "this time it was alone"
+    assert steps.ledger.parking.flat() == [3, 4], "now it was isolated"
 
 
-def test_the_last_of_a_lot_that_is_left_was_alone() -> None:
+def test_last_unfinished_record_of_a_batch_counts_as_isolated() -> None:
     steps = Steps(Settings(max_attempts=1))
     steps.most_alone = 3
     steps.hold(0)
@@ -106,7 +106,7 @@ def test_the_last_of_a_lot_that_is_left_was_alone() -> None:
     assert steps.ledger.parking.flat() == [2, 3]
 
 
-def test_the_one_that_retention_has_left_of_a_lot_was_not_alone() -> None:
+def test_last_record_left_by_retention_does_not_count_as_isolated() -> None:
     steps = Steps(Settings(max_attempts=1))
     steps.most_alone = 3
     steps.hold(0)
@@ -115,10 +115,10 @@ def test_the_one_that_retention_has_left_of_a_lot_was_not_alone() -> None:
     assert steps.ledger.parking.flat() == []
     steps.hold(2)
     steps.lose(9)
-    assert steps.ledger.parking.flat() == [2, 3], "this time it was"
+    assert steps.ledger.parking.flat() == [2, 3], "now it was isolated"
 
 
-def test_a_record_alone_stays_careful() -> None:
+def test_isolated_record_stays_a_suspect_after_a_crash() -> None:
     steps = Steps()
     steps.hold(7)
     steps.lose(20)
@@ -126,7 +126,7 @@ def test_a_record_alone_stays_careful() -> None:
 
 
 @pytest.mark.parametrize("is_first", [True, False])
-def test_a_record_alone_acquits_the_other_partitions(is_first: bool) -> None:
+def test_crash_on_an_isolated_record_does_not_charge_other_partitions(is_first: bool) -> None:
     alone, other = Ledger(UUID, 0), Ledger(UUID, 1)
     for ledger in (alone, other):
         ledger.apply(ledger.begin(0, 1)[0])
@@ -139,7 +139,7 @@ def test_a_record_alone_acquits_the_other_partitions(is_first: bool) -> None:
     assert [type(each) for each in commands if each.partition == 0] == [Retried, LetGo]
 
 
-def test_one_record_of_each_of_two_partitions_proves_nothing() -> None:
+def test_one_record_in_each_of_two_partitions_is_not_isolated() -> None:
     ledgers = [Ledger(UUID, 0), Ledger(UUID, 1)]
     judge = Steps(Settings(max_attempts=1)).judge
     for ledger in ledgers:
@@ -149,7 +149,7 @@ def test_one_record_of_each_of_two_partitions_proves_nothing() -> None:
     assert [each.careful_until for each in commands if isinstance(each, LetGo)] == [1, 1]
 
 
-def test_every_lease_of_a_lost_member_counts_an_attempt_once() -> None:
+def test_each_lease_of_a_crashed_member_is_charged_once() -> None:
     steps = Steps()
     steps.acquire(3)
     steps.acquire(2, "n")
@@ -161,7 +161,7 @@ def test_every_lease_of_a_lost_member_counts_an_attempt_once() -> None:
     assert steps.lose(None) == []
 
 
-def test_a_lease_that_is_alone_is_proof() -> None:
+def test_isolated_lease_identifies_the_poison_record() -> None:
     steps = Steps(Settings(max_attempts=1))
     steps.acquire(1)
     steps.lose(None)
@@ -172,16 +172,16 @@ def test_a_lease_that_is_alone_is_proof() -> None:
     assert steps.ledger.parking.flat() == [0, 1]
 
 
-def test_without_dead_letters_a_killer_comes_again_for_ever() -> None:
+def test_without_dead_letters_a_poison_record_is_retried_forever() -> None:
     steps = Steps(Settings(dead_letter_topic=""))
     for attempt in range(1, 12):
         steps.hold(0)
         assert steps.ledger.attempt_of(0) == attempt
         steps.lose(1)
-    assert steps.retries == [(0, 1, 12, steps.now_ms + 27_000)]  # amid 80 and 100 % of the cap
+    assert steps.retries == [(0, 1, 12, steps.now_ms + 27_000)]  # 90 % of the maximum backoff
 
 
-def test_where_care_was_given_up_only_a_failure_of_its_own_lets_a_record_be_blamed_again() -> None:
+def test_after_abandoned_isolation_a_record_is_charged_again_only_if_it_failed() -> None:
     steps = Steps(Settings(max_attempts=9))
     for attempt in (2, 2):
         steps.lose(9)

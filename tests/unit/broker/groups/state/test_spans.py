@@ -1,4 +1,4 @@
-"""Spans against dictionaries, and their one shape."""
+"""Compares Spans with a dictionary, and checks that its representation is canonical."""
 
 import random
 from itertools import pairwise
@@ -22,7 +22,7 @@ def assert_shape(spans: Spans[str]) -> None:
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_spans_are_a_dictionary(seed: int) -> None:
+def test_spans_behave_like_a_dictionary(seed: int) -> None:
     rng = random.Random(seed)
     spans, twin = Spans[str](), dict[int, str]()
     for _ in range(60):
@@ -55,18 +55,18 @@ def test_spans_are_a_dictionary(seed: int) -> None:
 
 def pairwise_flat(spans: Spans[str]) -> list[tuple[int, int]]:
     flat = spans.flat()
-    assert flat == sorted(set(flat)), "ranges that touch travel as one"
+    assert flat == sorted(set(flat)), "adjacent ranges are merged"
     return list(zip(flat[::2], flat[1::2], strict=True))
 
 
-def test_next_start_is_above() -> None:
+def test_next_start_is_strictly_above_the_offset() -> None:
     spans = Spans[str]()
     spans.put(3, 5, "x")
     spans.put(5, 6, "y")
     assert [spans.next_start(at) for at in (2, 3, 5)] == [3, 5, None]
 
 
-def test_equal_neighbours_join() -> None:
+def test_equal_neighbours_are_merged() -> None:
     spans = Spans[str]()
     for start in (1, 3, 2):
         spans.put(start, start + 1, "x")

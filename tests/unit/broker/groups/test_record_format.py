@@ -1,4 +1,4 @@
-"""Records of `__groups`: what is written reads back, anything else is refused."""
+"""The record format of `__groups`."""
 
 from collections.abc import Sequence
 
@@ -26,19 +26,19 @@ def entries(batch: bytes, first: int = 0) -> list[Entry]:
     return read_entries(batch, 0, read_header(batch), first)
 
 
-def test_commands_of_a_group_read_back() -> None:
+def test_group_commands_round_trip() -> None:
     commands = [joined("a"), joined("b")]
     batch = commands_batch("g", commands, NOW_MS)
     assert entries(batch) == [Entry(0, b"", "g", commands, len(batch), NOW_MS)]
     assert read_header(batch).max_timestamp == NOW_MS
 
 
-def test_a_snapshot_of_nothing_is_a_begin_and_an_end() -> None:
+def test_empty_snapshot_has_only_begin_and_end_records() -> None:
     (batch,) = snapshot_batches([], NOW_MS)
     assert [entry.mark for entry in entries(batch)] == [BEGIN, END]
 
 
-def test_a_snapshot_stands_in_batches_of_bounded_size_and_order() -> None:
+def test_snapshot_is_split_into_ordered_batches_of_bounded_size() -> None:
     row = [joined("m" * 20_000)]
     size = len(encode_commands(row))
     parts: list[tuple[str, Sequence[Command]]] = [
@@ -53,11 +53,11 @@ def test_a_snapshot_stands_in_batches_of_bounded_size_and_order() -> None:
         sum(len(encode_commands(e.commands)) for e in entries(b) if e.commands) for b in batches
     ]
     assert all(PART_BYTES <= total < PART_BYTES + size for total in sizes[:-1])
-    # The size of a batch is counted once, with its first record.
+    # A batch's size is counted once, on its first record.
     assert sum(entry.batch_bytes for entry in found) == sum(map(len, batches))
 
 
-def test_a_log_start_inside_a_batch_leaves_what_is_before_it_out() -> None:
+def test_records_before_a_mid_batch_log_start_are_skipped() -> None:
     (batch,) = snapshot_batches([("a", [joined("x")]), ("b", [joined("y")])], NOW_MS)
     assert [entry.offset for entry in entries(batch, first=2)] == [2, 3]
 
@@ -73,6 +73,6 @@ def test_a_log_start_inside_a_batch_leaves_what_is_before_it_out() -> None:
         encode_batch([encode_commands([])], keys=[b"g"], headers=[(("snapshot", b"new"),)]),
     ],
 )
-def test_what_is_not_known_is_refused_with_its_offset(batch: bytes) -> None:
+def test_unknown_record_is_rejected_with_its_offset(batch: bytes) -> None:
     with pytest.raises(UnreadableCommands, match="offset 0: "):
         entries(batch)

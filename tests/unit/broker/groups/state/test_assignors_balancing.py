@@ -1,4 +1,4 @@
-"""Counts for classes of members."""
+"""Balancing partition counts between classes of members with equal subscriptions."""
 
 import random
 
@@ -9,33 +9,33 @@ from ringlog.broker.groups.state.assignors import Share, exactly, nearly
 
 
 @pytest.mark.parametrize("level", [exactly, nearly])
-def test_free_partitions_go_by_the_number_of_members(level: assignors.Leveller) -> None:
+def test_unassigned_partitions_are_split_by_member_count(level: assignors.Leveller) -> None:
     shares = [Share(3, ("x",), {}), Share(1, ("x",), {})]
     assert level(shares, {"x": 8}) == [{"x": 6}, {"x": 2}]
 
 
 @pytest.mark.parametrize("level", [exactly, nearly])
-def test_a_level_state_stays(level: assignors.Leveller) -> None:
+def test_balanced_counts_do_not_change(level: assignors.Leveller) -> None:
     shares = [Share(1, ("x", "y"), {"x": 1, "y": 2}), Share(1, ("x", "y"), {"x": 2, "y": 2})]
     assert level(shares, {"x": 3, "y": 4}) == [{"x": 1, "y": 2}, {"x": 2, "y": 2}]
 
 
 CHAIN = [Share(1, ("x",), {"x": 2}), Share(1, ("x", "y"), {"y": 1}), Share(1, ("y",), {})]
-"""No single step levels these loads of 2, 1 and 0."""
+"""Classes with loads of 2, 1 and 0, which no single move can balance."""
 
 
 @pytest.mark.parametrize("level", [exactly, nearly])
-def test_a_chain_reaches_who_shares_no_topic(level: assignors.Leveller) -> None:
+def test_chain_of_moves_reaches_a_class_with_no_common_topic(level: assignors.Leveller) -> None:
     assert level(CHAIN, {"x": 2, "y": 1}) == [{"x": 1}, {"x": 1, "y": 0}, {"y": 1}]
 
 
-def test_without_chains_that_is_as_near_as_it_comes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_loads_stay_uneven_when_chains_are_disabled(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(assignors, "MAX_CHAINS", 0)
     counts = nearly(CHAIN, {"x": 2, "y": 1})
     assert [sum(row.values()) for row in counts] == [2, 1, 0]
 
 
-def test_of_equally_level_counts_the_exact_ones_move_least() -> None:
+def test_exact_solver_picks_the_balanced_counts_with_fewest_moves() -> None:
     shares = [Share(1, ("x", "y"), {"x": 2}), Share(1, ("x", "y"), {"y": 2}), Share(1, ("x",), {})]
     counts = exactly(shares, {"x": 3, "y": 2})
     assert counts == [{"x": 2, "y": 0}, {"x": 0, "y": 2}, {"x": 1}]
@@ -47,8 +47,10 @@ def test_large_moves_need_no_chains() -> None:
 
 
 @pytest.mark.parametrize("rounds", [0, 1])
-def test_one_topic_is_levelled_without_chains(monkeypatch: pytest.MonkeyPatch, rounds: int) -> None:
-    """What is free by its handing out alone, what is held in one round."""
+def test_single_topic_is_balanced_without_chains(
+    monkeypatch: pytest.MonkeyPatch, rounds: int
+) -> None:
+    """Unassigned partitions need no balancing round, and held partitions need one."""
     monkeypatch.setattr(assignors, "MAX_CHAINS", 0)
     monkeypatch.setattr(assignors, "MAX_ROUNDS", rounds)
     rng = random.Random(1)

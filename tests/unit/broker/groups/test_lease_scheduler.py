@@ -1,4 +1,4 @@
-"""Of which partitions leases are."""
+"""How the lease scheduler chooses partitions."""
 
 from collections import Counter
 
@@ -13,7 +13,7 @@ MANY = 1_000_000
 
 
 class World:
-    """Partitions of which only counts are known."""
+    """A scheduler over partitions that are modelled only as record counts."""
 
     def __init__(self, *fresh: int) -> None:
         self.rota = Rota()
@@ -44,7 +44,7 @@ class World:
 
 @pytest.mark.parametrize("most", [1, 500])
 @pytest.mark.parametrize("handlers", [1, 4, 100])
-def test_a_member_stays_with_few_partitions_and_each_has_its_turn(most: int, handlers: int) -> None:
+def test_member_stays_on_few_partitions_and_rotates_through_all(most: int, handlers: int) -> None:
     world, width = World(*[MANY] * 40), min(handlers, MAX_WIDTH)
     seen: list[int] = []
     for _ in range(2 * 40 // width):
@@ -59,10 +59,10 @@ def test_a_member_stays_with_few_partitions_and_each_has_its_turn(most: int, han
     assert sorted(seen[:40]) == sorted(seen[40:]) == list(range(40))
 
 
-def test_a_turn_is_not_used_up_by_what_the_member_had_from_elsewhere() -> None:
+def test_time_slice_is_not_used_up_by_earlier_records() -> None:
     world = World(MANY, MANY)
     assert world.lease(1) == {0: 1}
-    world.now_ms += 5 * TURN_MS  # a long job was in hand
+    world.now_ms += 5 * TURN_MS  # the member was busy with a long job
     assert world.lease(1) == {0: 1}
     world.now_ms += TURN_MS - 1
     assert world.lease(1) == {0: 1}
@@ -70,7 +70,7 @@ def test_a_turn_is_not_used_up_by_what_the_member_had_from_elsewhere() -> None:
     assert world.lease(1) == {1: 1}
 
 
-def test_members_keep_out_of_each_others_way_while_nothing_waits() -> None:
+def test_members_avoid_partitions_that_others_are_on() -> None:
     world, at = World(*[MANY] * 4), dict[str, set[int]]()
     for _ in range(5):
         for member in "abbb":
@@ -102,14 +102,14 @@ def test_the_last_few_records_are_not_left_to_a_slow_member() -> None:
     assert world.lease(100, "quick")[0] == FEW
 
 
-def test_a_few_records_wait_for_no_turn_however_small_leases_are() -> None:
+def test_small_backlog_is_served_promptly_even_with_tiny_leases() -> None:
     world = World(*[MANY] * 40, FEW)
     for _ in range(2 * FEW):
         world.lease(1)
     assert world.fresh[-1] == 0
 
 
-def test_retries_and_light_traffic_wait_for_no_turn() -> None:
+def test_retries_and_small_backlogs_do_not_wait_for_a_time_slice() -> None:
     world = World(MANY, MANY, MANY, 0, 0)
     assert world.lease(20) == {0: 20}
     world.due[2], world.fresh[3], world.fresh[4] = 3, 1, 2
@@ -118,13 +118,13 @@ def test_retries_and_light_traffic_wait_for_no_turn() -> None:
 
 
 @pytest.mark.parametrize("most", [1, 10])
-def test_retries_without_end_starve_no_other_partition(most: int) -> None:
+def test_endless_retries_do_not_starve_other_partitions(most: int) -> None:
     world = World(MANY, 0)
     world.due[1] = MANY
     assert world.lease(most) + world.lease(most) == {0: most, 1: most}
 
 
-def test_who_gives_a_partition_up_tries_all_others_once() -> None:
+def test_pausing_a_partition_spreads_one_lease_over_all_others() -> None:
     world = World(*[MANY] * 5)
     assert world.lease(8) == {0: 8}
     assert world.lease(8, paused=(0,)) == {1: 2, 2: 2, 3: 2, 4: 2}
@@ -150,7 +150,7 @@ class Backlog:
         ]
 
 
-def test_the_coordinator_goes_on_where_a_lease_ended_and_retries_come_between() -> None:
+def test_next_lease_continues_the_previous_one_with_retries_interleaved() -> None:
     backlog = Backlog()
     ((first, *span),) = backlog.lease(20)
     assert (span, backlog.lease(80)) == ([0, 20], [(first, 20, 100)])
@@ -159,7 +159,7 @@ def test_the_coordinator_goes_on_where_a_lease_ended_and_retries_come_between() 
     assert backlog.lease(20) == [(first, 3, 4), (second, 20, 39)]
 
 
-def test_what_was_given_back_waits_for_its_turn_and_has_it() -> None:
+def test_returned_records_are_leased_in_their_partitions_time_slice() -> None:
     backlog = Backlog()
     ((first, _, _),) = backlog.lease(100)
     ((second, _, _),) = backlog.lease(20)

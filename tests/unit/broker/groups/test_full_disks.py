@@ -1,4 +1,4 @@
-"""What waits for a commit that disks have no room for is answered, and names them."""
+"""Requests whose commit is blocked by full disks fail with an error that names the disks."""
 
 import pytest
 
@@ -26,10 +26,10 @@ RESERVE_BYTES = 1 << 30
 
 
 def leave_free(bench: Bench, free_bytes: int) -> None:
-    """It knows at once; the others hear of it with its next measurement."""
+    """Set a broker's free space. Other brokers learn of it at its next measurement."""
     space = bench.core.partitions.space
     space.reserve_bytes = RESERVE_BYTES
-    bench.disk.free_bytes = lambda: free_bytes  # type: ignore[method-assign]  # as a test double
+    bench.disk.free_bytes = lambda: free_bytes  # type: ignore[method-assign]  # test double
     space.measured(free_bytes, space.begin_measurement(0))
 
 
@@ -38,7 +38,7 @@ def seats(bench: Bench) -> dict[int, GroupLog]:
 
 
 class Three(ClusterBench):
-    """Three brokers, and a group that has had a member."""
+    """Three brokers and a group that has had a member."""
 
     def __init__(self) -> None:
         super().__init__(3, leader_balance_interval_ms=600_000)
@@ -69,7 +69,7 @@ class Three(ClusterBench):
         return [row.trouble for row in status.troubles if row.partition == NUMBER]
 
 
-def test_a_command_that_cannot_commit_is_unknown_and_nothing_shows_it_until_it_has() -> None:
+def test_blocked_commit_has_an_unknown_outcome_and_stays_invisible_until_it_commits() -> None:
     cluster = Three()
     partition = cluster.bench.partition(g.GROUPS_TOPIC, NUMBER)
     cluster.leave_followers(0)
@@ -85,17 +85,17 @@ def test_a_command_that_cannot_commit_is_unknown_and_nothing_shows_it_until_it_h
     for error in errors:
         assert isinstance(error, RequestTimedOut)
         assert "no disk space on brokers {}, {}".format(*cluster.followers) in error.cause
-    assert partition.commit_waits == waits, "who asks again leaves nothing behind"
+    assert partition.commit_waits == waits, "retries must not pile up waits"
     log.when_committed(log.end, acted.append)
     cluster.advance(2 * ROOM_LOOK_MS)
-    assert acted == [], "a dead letter would be sent under numbers that are not committed"
+    assert acted == [], "a dead letter would be sent with an uncommitted sequence"
     cluster.leave_followers(2 * RESERVE_BYTES)
     cluster.advance(2_000)
     assert acted == [None]
     assert isinstance(cluster.answered(cluster.delete()), UnknownGroup)
 
 
-def test_a_new_coordinator_that_waits_for_room_says_so() -> None:
+def test_new_coordinator_reports_that_it_is_waiting_for_disk_space() -> None:
     cluster = Three()
     heir, full = cluster.followers
     leave_free(cluster.brokers[full], 0)
@@ -108,7 +108,7 @@ def test_a_new_coordinator_that_waits_for_room_says_so() -> None:
     assert f"no disk space on broker {full}" in error.cause
 
 
-def test_where_nobody_leads_the_full_disks_are_named() -> None:
+def test_full_disks_are_named_when_there_is_no_leader() -> None:
     cluster = Three()
     left, gone = cluster.followers
     cluster.bench = cluster.brokers[left]
@@ -121,7 +121,7 @@ def test_where_nobody_leads_the_full_disks_are_named() -> None:
     assert trouble.endswith(f"; no disk space on broker {left}")
 
 
-def test_the_status_lists_groups_that_are_refused_and_not_those_in_the_reserve() -> None:
+def test_status_reports_blocked_groups_only_once_the_reserve_runs_low() -> None:
     cluster, refuses = Three(), "refuses the commits and joins of its groups: no disk space on"
     cluster.leave_followers(10 << 20)
     cluster.advance(1_500)
@@ -131,10 +131,10 @@ def test_the_status_lists_groups_that_are_refused_and_not_those_in_the_reserve()
     assert cluster.troubles() == []
     leave_free(cluster.bench, 10 << 20)
     cluster.advance(1_500)
-    assert cluster.troubles() == [f"{refuses} broker {cluster.leader}"], "nobody takes over"
+    assert cluster.troubles() == [f"{refuses} broker {cluster.leader}"], "leadership does not move"
 
 
-def test_a_disk_that_refuses_a_command_is_named_whatever_was_measured(
+def test_write_failure_names_the_full_disk_despite_the_measured_space(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     bench, _, _ = office()
@@ -148,8 +148,8 @@ def test_a_disk_that_refuses_a_command_is_named_whatever_was_measured(
         reply.result(g.GroupHeartbeatResponse)
 
 
-def test_behind_a_restart_verdicts_hear_of_the_disk_within_one_attempt() -> None:
-    """The ledger cannot follow the new epoch of its leader, so no end counts for it."""
+def test_acks_after_a_restart_get_disk_full_within_one_request_timeout() -> None:
+    """The ledger cannot log its leader's new epoch, so it has no usable end offset."""
     bench, _, topic_uuid = office(1)
     fill(bench, 5)
     user = User(bench)
