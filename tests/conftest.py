@@ -17,8 +17,10 @@ from hypothesis import HealthCheck, Phase, settings
 
 from ringlog.tools.launch.ports import keep_to_share
 from ringlog.tools.launch.signals import ASKED_TO_END, children_tied
-from tests.complaints.clients import Clients
-from tests.zookeeper_process import ZooKeeperProcess, ZooKeeperRoom
+from tests.fixtures.broker import InProcessBroker
+from tests.fixtures.clients import Clients
+from tests.fixtures.registries import Registries
+from tests.fixtures.zookeeper import ZooKeeperChroot, ZooKeeperProcess
 
 settings.register_profile(
     "gate",
@@ -73,6 +75,13 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
         return (yield)
 
 
+@pytest.fixture
+def broker(tmp_path: Path) -> Iterator[InProcessBroker]:
+    """A new broker with default settings, running in this process."""
+    with InProcessBroker(tmp_path) as running:
+        yield running
+
+
 @pytest.fixture(scope="session")
 def shared_zookeeper(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ZooKeeperProcess]:
     """One ZooKeeper for all tests of this process that ask for it, started with the first."""
@@ -81,10 +90,10 @@ def shared_zookeeper(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ZooKe
 
 
 @pytest.fixture
-def zookeeper(shared_zookeeper: ZooKeeperProcess) -> ZooKeeperRoom:
+def zookeeper(shared_zookeeper: ZooKeeperProcess) -> ZooKeeperChroot:
     """An empty chroot of its own in the shared ZooKeeper. No test may kill that server."""
     name = f"test-{uuid.uuid4().hex}"
-    return ZooKeeperRoom(shared_zookeeper, shared_zookeeper.make_chroot(name))
+    return ZooKeeperChroot(shared_zookeeper, shared_zookeeper.make_chroot(name))
 
 
 @pytest.fixture
@@ -92,6 +101,14 @@ def own_zookeeper(tmp_path: Path) -> Iterator[ZooKeeperProcess]:
     """A ZooKeeper that this test may kill, wipe and restore."""
     with ZooKeeperProcess(tmp_path / "zookeeper") as server:
         yield server
+
+
+@pytest.fixture
+def registries(zookeeper: ZooKeeperChroot) -> Iterator[Registries]:
+    """Opens broker registries in a chroot that already has a cluster id."""
+    with Registries(zookeeper.hosts) as made:
+        made.fetch()
+        yield made
 
 
 @pytest.fixture

@@ -10,8 +10,8 @@ from ringlog.client import Admin
 from ringlog.client.cluster_info import Plan
 from ringlog.client.errors import RegistryUnavailable, RinglogError
 from tests.cluster.chaos_world import BROKERS, PARTITIONS, RESERVE_BYTES, TOPIC, ChaosWorld, filler
-from tests.cluster.registry_world import until
 from tests.cluster.troubled_broker import Troubles
+from tests.fixtures.waiting import until
 
 HOUR_MS = 3_600_000
 ELECTION_S = 2.0

@@ -15,15 +15,15 @@ from ringlog.tools.launch.local_cluster import LocalCluster
 from ringlog.tools.launch.ports import HOST
 from ringlog.tools.soak.soak import Part
 from tests.cluster import troubled_broker
-from tests.cluster.fault_world import (
+from tests.cluster.network_lab import HUB, NetworkLab, run
+from tests.cluster.troubled_broker import Troubles
+from tests.fixtures.clusters import (
     SHORT_SESSION,
     await_whole,
     create_topic,
     go_on_without_zookeeper,
 )
-from tests.cluster.network_lab import HUB, NetworkLab, run
-from tests.cluster.troubled_broker import Troubles
-from tests.zookeeper_process import ZooKeeperProcess
+from tests.fixtures.zookeeper import ZooKeeperProcess
 
 BROKERS = (1, 2, 3)
 TOPIC = "chaos"

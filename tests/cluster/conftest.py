@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 
 from ringlog.tools.launch.local_cluster import LocalCluster
-from tests.cluster.cli_process import CliBroker
-from tests.cluster.replicated_cluster import ReplicatedWorld, replicated_world
-from tests.cutting_proxy import CuttingProxy
-from tests.zookeeper_process import ZooKeeperRoom
+from tests.fixtures.cutting_proxy import CuttingProxy
+from tests.fixtures.processes import CliBroker
+from tests.fixtures.replicated_cluster import ReplicatedWorld, replicated_world
+from tests.fixtures.zookeeper import ZooKeeperChroot
 
 
 @pytest.fixture(scope="session")
@@ -30,14 +30,14 @@ def cluster(replicas: ReplicatedWorld) -> Iterator[LocalCluster]:
 
 
 @pytest.fixture
-def broker(tmp_path: Path) -> Iterator[CliBroker]:
-    """One that stands alone, for a test that ends it and starts it again."""
+def broker_process(tmp_path: Path) -> Iterator[CliBroker]:
+    """A standalone broker process, for a test that runs commands or kills and restarts it."""
     with CliBroker(tmp_path) as made:
         yield made
 
 
 @pytest.fixture
-def proxy(zookeeper: ZooKeeperRoom) -> Iterator[CuttingProxy]:
+def proxy(zookeeper: ZooKeeperChroot) -> Iterator[CuttingProxy]:
     """Before ZooKeeper."""
     with CuttingProxy(zookeeper.server.address) as made:
         yield made

@@ -11,13 +11,11 @@ import json
 import subprocess
 import sys
 import time
-from pathlib import Path
 from typing import Any, NamedTuple, Self
 
 from ringlog.client import AsyncConsumer, TopicPartition
-from tests.cluster.cli_process import environment
-
-ROOT = Path(__file__).parents[2]
+from tests.fixtures.paths import ROOT
+from tests.fixtures.processes import environment
 
 CONNECT_TIMEOUT_MS = 60_000
 REQUEST_TIMEOUT_MS = 120_000

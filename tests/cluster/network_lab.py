@@ -5,11 +5,12 @@ and all of it is gone with that process. Whoever made the lab is a host, too, at
 """
 
 import subprocess
-import time
 from collections.abc import Iterable
 from pathlib import Path
 from types import TracebackType
 from typing import Self
+
+from tests.fixtures.waiting import until
 
 HUB = "10.99.0.1"
 NOBODY = "02:00:00:00:00:99"
@@ -99,10 +100,8 @@ class NetworkLab:
         holder = subprocess.Popen(("unshare", "--net", "sleep", "infinity"))
         self._holders[host] = holder
         space = Path(f"/proc/{holder.pid}/ns/net")
-        deadline = time.monotonic() + START_S
-        while space.readlink() == Path("/proc/self/ns/net").readlink():
-            assert time.monotonic() < deadline, "no network namespace"
-            time.sleep(0.005)
+        ours = Path("/proc/self/ns/net").readlink()
+        until(lambda: space.readlink() != ours, "a network namespace", patience_s=START_S)
         cable = ("type", "veth", "peer", "name", "eth0", "netns", str(holder.pid))
         run("ip", "link", "add", f"port{host}", *cable)
         run("ip", "link", "set", f"port{host}", "master", "switch", "up")

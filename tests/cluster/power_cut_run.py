@@ -32,17 +32,17 @@ from ringlog.tools.soak.load import Load
 from ringlog.tools.soak.reading import read_from
 from ringlog.tools.soak.soak import Soak
 from tests.cluster.chaos_world import BROKERS, SETTINGS, TOPIC, programs_of, troubles_path
-from tests.cluster.cli_process import CliBroker
 from tests.cluster.crash_disk import CrashDisk, mount, unmount
-from tests.cluster.fault_world import (
+from tests.cluster.network_lab import run as run_command
+from tests.cluster.troubled_broker import Troubles, write
+from tests.fixtures.clusters import (
     await_whole,
     create_topic,
     end_session_of,
     go_on_without_zookeeper,
 )
-from tests.cluster.network_lab import run as run_command
-from tests.cluster.troubled_broker import Troubles, write
-from tests.zookeeper_process import ZooKeeperProcess
+from tests.fixtures.processes import CliBroker
+from tests.fixtures.zookeeper import ZooKeeperProcess
 
 PARTITIONS = 3
 MODES = ("alone", "alone-os", "cluster", "cluster-lies")

@@ -9,10 +9,9 @@ from typing import Self
 
 from ringlog.client import BatchProducer, Delivery
 from ringlog.client.errors import RinglogError
-from tests.cluster import cluster_clients as ask
-from tests.cluster.registry_world import until
+from tests.fixtures import cluster_queries as ask
+from tests.fixtures.waiting import PATIENCE_S, until
 
-PATIENCE_S = 60.0
 PACE_S = 0.02
 """Between two rounds: a gap is told with this much of an error."""
 
@@ -62,7 +61,7 @@ class SteadyLoad:
     def advance(self, rounds: int = 20) -> None:
         """Return when that many rounds that had not begun yet are acknowledged."""
         goal = self._sent + rounds
-        until(lambda: self._is_at(goal), patience_s=PATIENCE_S)
+        until(lambda: self._is_at(goal))
 
     def gaps_ms(self, since_s: float) -> list[float]:
         """By partition, the longest time between two acknowledgements, the later after `since_s`.

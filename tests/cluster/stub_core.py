@@ -27,6 +27,7 @@ from ringlog.client.protocol.messages import (
 from ringlog.storage.errors import StorageError
 from ringlog.storage.fs.interface import File
 from ringlog.storage.types import TopicPartition
+from tests.fixtures.broker import InProcessBroker
 
 
 class StubJob:
@@ -147,3 +148,13 @@ class StubCore:
 
 def _nothing() -> None:
     pass
+
+
+class StubBroker(InProcessBroker):
+    """The real server around a `StubCore`, which is `core` once the start has begun."""
+
+    core: StubCore
+
+    def _build_core(self, context: Context) -> StubCore:
+        self.core = StubCore(context)
+        return self.core

@@ -8,7 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.repo.source_tree import ROOT
+from tests.fixtures.paths import ROOT
 
 PATIENCE_S = 30
 WAITS_WITH_A_BROKER = """

@@ -7,16 +7,15 @@ from ringlog.client import BatchProducer, Delivery
 from ringlog.client.errors import DeadlineExceeded
 from ringlog.client.producer.config import Acks
 from ringlog.tools.launch.local_cluster import LocalCluster
-from tests.cluster import cluster_clients as ask
-from tests.cluster.registry_world import until
-from tests.cluster.replicated_cluster import (
+from tests.fixtures import cluster_queries as ask
+from tests.fixtures.replicated_cluster import (
     BROKERS,
-    PATIENCE_S,
     await_equal_replicas,
     leaders,
     make_topic,
     values_in,
 )
+from tests.fixtures.waiting import PATIENCE_S, until
 
 ACKS: tuple[Acks, ...] = (0, 1, "all")
 ATTEMPTS = 10
@@ -73,7 +72,7 @@ def test_acks_say_who_must_have_a_record(cluster: LocalCluster) -> None:
     finally:
         for producer in producers.values():
             producer.close(PATIENCE_S)
-    until(lambda: b"all-" + name in values_of(cluster), patience_s=PATIENCE_S)
+    until(lambda: b"all-" + name in values_of(cluster))
     # One that was sent without acknowledgement may come last.
     until(
         lambda: values_in(await_equal_replicas(cluster, "acks")) == values_of(cluster),

@@ -23,9 +23,9 @@ from ringlog.client.errors import (
 )
 from ringlog.client.protocol.messages import Message, ProduceResponse
 from ringlog.storage.types import Buffer
-from tests.cluster.cli_process import CliBroker
 from tests.cluster.test_producer_broker import records_of
-from tests.features.broker_on_loopback import broker_on_loopback
+from tests.fixtures.broker import InProcessBroker
+from tests.fixtures.processes import CliBroker
 from tests.looped import looped
 
 PATIENCE_S = 20
@@ -42,10 +42,10 @@ async def take(consumer: AsyncConsumer, count: int) -> list[Record]:
 
 @looped
 async def test_kill_9_under_a_producer_and_a_consumer_loses_and_doubles_nothing(
-    broker: CliBroker,
+    broker_process: CliBroker,
 ) -> None:
     """Three kills while batches are under way; the port stays the same."""
-    address = broker.address
+    address = broker_process.address
     async with AsyncAdmin(address) as admin:
         await admin.create_topic("orders", partitions=2)
     deliveries: list[AsyncDelivery] = []
@@ -77,8 +77,8 @@ async def test_kill_9_under_a_producer_and_a_consumer_loses_and_doubles_nothing(
         while not (len(deliveries) > begun + 2000 and deliveries[begun].done()):
             assert not sending.done()
             await asyncio.sleep(0.01)
-        await asyncio.to_thread(broker.kill)
-        await asyncio.to_thread(broker.start)
+        await asyncio.to_thread(broker_process.kill)
+        await asyncio.to_thread(broker_process.start)
     sending.cancel()
     await asyncio.wait([sending])
     await producer.close(timeout=60)
@@ -113,12 +113,12 @@ async def test_idempotence_holds_when_answers_get_lost_and_awaits_are_cancelled(
         real(reply, body, frames)
 
     monkeypatch.setattr(PeerReply, "send", lossy)
-    with broker_on_loopback(tmp_path) as endpoint:
-        async with AsyncAdmin(str(endpoint)) as admin:
+    with InProcessBroker(tmp_path) as broker:
+        async with AsyncAdmin(broker.address) as admin:
             await admin.create_topic("orders")
         taken: list[bytes] = []
         async with AsyncBatchProducer(
-            str(endpoint), batch_size=10, request_timeout_ms=150, linger_ms=1
+            broker.address, batch_size=10, request_timeout_ms=150, linger_ms=1
         ) as producer:
             for number in range(300):
                 value = b"%d" % number
@@ -137,154 +137,151 @@ async def test_idempotence_holds_when_answers_get_lost_and_awaits_are_cancelled(
                     await asyncio.wait([waiting])
                     await sending.result()
         assert len(answers) > 12
-        stored = await asyncio.to_thread(records_of, str(endpoint), "orders")
+        stored = await asyncio.to_thread(records_of, broker.address, "orders")
         assert [record.value for record in stored] == taken
         assert len(taken) >= 150
 
 
 @looped
-async def test_administration_of_a_topic(tmp_path: Path) -> None:
-    with broker_on_loopback(tmp_path) as endpoint:
-        async with AsyncAdmin(str(endpoint)) as admin, AsyncBatchProducer(str(endpoint)) as sender:
-            await admin.create_topic("orders", 2, config={"retention.ms": 86_400_000})
-            with pytest.raises(TopicExists):
-                await admin.create_topic("orders")
-            with pytest.raises(InvalidConfig):
-                await admin.create_topic("other", config={"no.such.setting": 1})
-            await admin.alter_topic("orders", {"retention.ms": None})
-            await admin.add_partitions("orders", 3)
-            sent = [await sender.send("orders", b"x", partition=2) for _ in range(10)]
-            assert [meta.offset for meta in await asyncio.gather(*sent)] == list(range(10))
-            assert await admin.delete_records("orders", 2, 4) == 4
-            topic = await admin.describe_topic("orders")
-            assert (topic.overrides, topic.partitions[2].log_start) == ((), 4)
-            cluster = await admin.describe_cluster()
-            facts = await admin.describe_broker(cluster.brokers[0].broker_id)
-            assert (await admin.describe_broker(str(endpoint))).pid == facts.pid
-            await admin.delete_topic("orders")
-            assert await admin.list_topics() == []
-            with pytest.raises(UnknownTopic):
-                await admin.describe_topic("orders")
+async def test_administration_of_a_topic(broker: InProcessBroker) -> None:
+    async with AsyncAdmin(broker.address) as admin, AsyncBatchProducer(broker.address) as sender:
+        await admin.create_topic("orders", 2, config={"retention.ms": 86_400_000})
+        with pytest.raises(TopicExists):
+            await admin.create_topic("orders")
+        with pytest.raises(InvalidConfig):
+            await admin.create_topic("other", config={"no.such.setting": 1})
+        await admin.alter_topic("orders", {"retention.ms": None})
+        await admin.add_partitions("orders", 3)
+        sent = [await sender.send("orders", b"x", partition=2) for _ in range(10)]
+        assert [meta.offset for meta in await asyncio.gather(*sent)] == list(range(10))
+        assert await admin.delete_records("orders", 2, 4) == 4
+        topic = await admin.describe_topic("orders")
+        assert (topic.overrides, topic.partitions[2].log_start) == ((), 4)
+        cluster = await admin.describe_cluster()
+        facts = await admin.describe_broker(cluster.brokers[0].broker_id)
+        assert (await admin.describe_broker(broker.address)).pid == facts.pid
+        await admin.delete_topic("orders")
+        assert await admin.list_topics() == []
+        with pytest.raises(UnknownTopic):
+            await admin.describe_topic("orders")
 
 
 @looped
-async def test_reading_seeking_and_replaying(tmp_path: Path) -> None:
-    with broker_on_loopback(tmp_path) as endpoint:
-        address = str(endpoint)
-        async with AsyncAdmin(address) as admin, AsyncBatchProducer(address) as sender:
-            await admin.create_topic("t", partitions=3)
-            for number in range(300):
-                await sender.send(
-                    "t", b"%d" % number, partition=number % 3, timestamp_ms=1000 * (number // 3)
-                )
-            await sender.flush()
-            async with AsyncConsumer(
-                "t", bootstrap_servers=address, auto_offset_reset="earliest"
-            ) as consumer:
-                records = await take(consumer, 300)
-                for partition in range(3):
-                    mine = [one.offset for one in records if one.partition == partition]
-                    assert mine == list(range(100))
-                assert set((await consumer.lag()).values()) == {0}
-                await consumer.seek_to_timestamp(95_000)
-                assert len(await take(consumer, 15)) == 15
-                await consumer.seek_to_end()
-                assert await consumer.poll(0.05) == []
-                await (await sender.send("t", b"late", partition=1))
-                assert (await take(consumer, 1))[0].offset == 100
-                seen = [one async for one in consumer.replay("t", 10_000, 20_000)]
-                assert len(seen) == 30
-                await admin.delete_records("t", 0, 50)
-                consumer.seek("t", 0, 10)
-                assert (await take(consumer, 1))[0].offset == 50
-            strict = AsyncConsumer("t", bootstrap_servers=address, auto_offset_reset="none")
-            await strict.assign([TopicPartition("t", 0)])
-            strict.seek("t", 0, 10)
-            with pytest.raises(OffsetOutOfRange):
-                await strict.poll(PATIENCE_S)
-            await strict.close()
+async def test_reading_seeking_and_replaying(broker: InProcessBroker) -> None:
+    address = broker.address
+    async with AsyncAdmin(address) as admin, AsyncBatchProducer(address) as sender:
+        await admin.create_topic("t", partitions=3)
+        for number in range(300):
+            await sender.send(
+                "t", b"%d" % number, partition=number % 3, timestamp_ms=1000 * (number // 3)
+            )
+        await sender.flush()
+        async with AsyncConsumer(
+            "t", bootstrap_servers=address, auto_offset_reset="earliest"
+        ) as consumer:
+            records = await take(consumer, 300)
+            for partition in range(3):
+                mine = [one.offset for one in records if one.partition == partition]
+                assert mine == list(range(100))
+            assert set((await consumer.lag()).values()) == {0}
+            await consumer.seek_to_timestamp(95_000)
+            assert len(await take(consumer, 15)) == 15
+            await consumer.seek_to_end()
+            assert await consumer.poll(0.05) == []
+            await (await sender.send("t", b"late", partition=1))
+            assert (await take(consumer, 1))[0].offset == 100
+            seen = [one async for one in consumer.replay("t", 10_000, 20_000)]
+            assert len(seen) == 30
+            await admin.delete_records("t", 0, 50)
+            consumer.seek("t", 0, 10)
+            assert (await take(consumer, 1))[0].offset == 50
+        strict = AsyncConsumer("t", bootstrap_servers=address, auto_offset_reset="none")
+        await strict.assign([TopicPartition("t", 0)])
+        strict.seek("t", 0, 10)
+        with pytest.raises(OffsetOutOfRange):
+            await strict.poll(PATIENCE_S)
+        await strict.close()
 
 
 @looped
-async def test_a_group_goes_on_where_its_last_member_settled(tmp_path: Path) -> None:
-    with broker_on_loopback(tmp_path) as endpoint:
-        address = str(endpoint)
-        async with AsyncAdmin(address) as admin, AsyncBatchProducer(address) as sender:
-            await admin.create_topic("t", 3)
-            for number in range(300):
-                await sender.send("t", b"%d" % number, partition=number % 3)
-            await sender.flush()
-            seen: list[object] = []
-            async with AsyncConsumer("t", group_id="g", bootstrap_servers=address) as member:
-                async for record in member:
-                    seen.append(record.value)
-                    assert member.ack(record)
-                    if len(seen) == 100:
-                        break
-                await member.commit()
-                ends = [await member.committed("t", partition) for partition in range(3)]
-                assert sum(end or 0 for end in ends) == 100
-            all_seen = asyncio.Event()
-
-            async def handle(record: Record) -> None:
-                await asyncio.sleep(0)
+async def test_a_group_goes_on_where_its_last_member_settled(broker: InProcessBroker) -> None:
+    address = broker.address
+    async with AsyncAdmin(address) as admin, AsyncBatchProducer(address) as sender:
+        await admin.create_topic("t", 3)
+        for number in range(300):
+            await sender.send("t", b"%d" % number, partition=number % 3)
+        await sender.flush()
+        seen: list[object] = []
+        async with AsyncConsumer("t", group_id="g", bootstrap_servers=address) as member:
+            async for record in member:
                 seen.append(record.value)
-                if len(seen) == 300:
-                    all_seen.set()
+                assert member.ack(record)
+                if len(seen) == 100:
+                    break
+            await member.commit()
+            ends = [await member.committed("t", partition) for partition in range(3)]
+            assert sum(end or 0 for end in ends) == 100
+        all_seen = asyncio.Event()
 
-            async with AsyncConsumer("t", group_id="g", bootstrap_servers=address) as member:
-                running = asyncio.create_task(member.run(handle, concurrency=4))
-                await asyncio.wait_for(all_seen.wait(), PATIENCE_S)
-                await asyncio.wait_for(member.close(), PATIENCE_S)
-                await running
-            assert len(set(seen)) == len(seen) == 300
-            (listed,) = await admin.list_groups()
-            assert (listed.group_id, listed.members) == ("g", 0)
+        async def handle(record: Record) -> None:
+            await asyncio.sleep(0)
+            seen.append(record.value)
+            if len(seen) == 300:
+                all_seen.set()
+
+        async with AsyncConsumer("t", group_id="g", bootstrap_servers=address) as member:
+            running = asyncio.create_task(member.run(handle, concurrency=4))
+            await asyncio.wait_for(all_seen.wait(), PATIENCE_S)
+            await asyncio.wait_for(member.close(), PATIENCE_S)
+            await running
+        assert len(set(seen)) == len(seen) == 300
+        (listed,) = await admin.list_groups()
+        assert (listed.group_id, listed.members) == ("g", 0)
 
 
 @looped
 async def test_a_handler_that_is_cancelled_leaves_its_record_to_the_next_member(
-    tmp_path: Path,
+    broker: InProcessBroker,
 ) -> None:
-    with broker_on_loopback(tmp_path) as endpoint:
-        address = str(endpoint)
-        async with AsyncAdmin(address) as admin, AsyncBatchProducer(address) as sender:
-            await admin.create_topic("t")
-            await sender.send("t", b"x")
-            await sender.flush()
-        begun = asyncio.Event()
-
-        async def handle(_record: Record) -> None:
-            begun.set()
-            await asyncio.sleep(600)
-
-        async with AsyncConsumer("t", group_id="g", bootstrap_servers=address) as member:
-            running = asyncio.create_task(member.run(handle))
-            await asyncio.wait_for(begun.wait(), PATIENCE_S)
-            running.cancel()
-            await asyncio.wait([running])
-        async with AsyncConsumer("t", group_id="g", bootstrap_servers=address) as member:
-            (record,) = await take(member, 1)
-            assert (record.value, record.attempt) == (b"x", 1)
-
-
-@looped
-async def test_a_batch_over_the_topics_limit_is_divided_until_it_fits(tmp_path: Path) -> None:
-    with broker_on_loopback(tmp_path) as endpoint:
-        async with AsyncAdmin(str(endpoint)) as admin:
-            await admin.create_topic("small", config={"max.message.bytes": 2_000})
-        async with AsyncBatchProducer(str(endpoint)) as producer:
-            deliveries = [await producer.send("small", b"%0500d" % number) for number in range(60)]
-            large = await producer.send("small", b"x" * 5_000)
-            await producer.flush(30)
-            assert [(await one).offset for one in deliveries] == list(range(60))
-            with pytest.raises(BatchTooLarge, match=r"max\.message\.bytes"):
-                await large
-
-
-@looped
-async def test_a_graceful_restart_with_both_open(broker: CliBroker) -> None:
     address = broker.address
+    async with AsyncAdmin(address) as admin, AsyncBatchProducer(address) as sender:
+        await admin.create_topic("t")
+        await sender.send("t", b"x")
+        await sender.flush()
+    begun = asyncio.Event()
+
+    async def handle(_record: Record) -> None:
+        begun.set()
+        await asyncio.sleep(600)
+
+    async with AsyncConsumer("t", group_id="g", bootstrap_servers=address) as member:
+        running = asyncio.create_task(member.run(handle))
+        await asyncio.wait_for(begun.wait(), PATIENCE_S)
+        running.cancel()
+        await asyncio.wait([running])
+    async with AsyncConsumer("t", group_id="g", bootstrap_servers=address) as member:
+        (record,) = await take(member, 1)
+        assert (record.value, record.attempt) == (b"x", 1)
+
+
+@looped
+async def test_a_batch_over_the_topics_limit_is_divided_until_it_fits(
+    broker: InProcessBroker,
+) -> None:
+    async with AsyncAdmin(broker.address) as admin:
+        await admin.create_topic("small", config={"max.message.bytes": 2_000})
+    async with AsyncBatchProducer(broker.address) as producer:
+        deliveries = [await producer.send("small", b"%0500d" % number) for number in range(60)]
+        large = await producer.send("small", b"x" * 5_000)
+        await producer.flush(30)
+        assert [(await one).offset for one in deliveries] == list(range(60))
+        with pytest.raises(BatchTooLarge, match=r"max\.message\.bytes"):
+            await large
+
+
+@looped
+async def test_a_graceful_restart_with_both_open(broker_process: CliBroker) -> None:
+    address = broker_process.address
     async with AsyncAdmin(address) as admin:
         await admin.create_topic("orders")
     async with (
@@ -297,9 +294,9 @@ async def test_a_graceful_restart_with_both_open(broker: CliBroker) -> None:
         ) as consumer,
     ):
         first = await (await producer.send("orders", b"first"))
-        await asyncio.to_thread(broker.stop)
+        await asyncio.to_thread(broker_process.stop)
         second = await producer.send("orders", b"second")
-        await asyncio.to_thread(broker.start)
+        await asyncio.to_thread(broker_process.start)
         assert (first.offset, (await second.result(30)).offset) == (0, 1)
         assert [one.value for one in await take(consumer, 2)] == [b"first", b"second"]
 
@@ -315,9 +312,9 @@ def test_a_member_may_be_closed_behind_its_loop(
         member.ack(*await take(member, 1))
         return member
 
-    with broker_on_loopback(tmp_path) as endpoint:
+    with InProcessBroker(tmp_path) as broker:
         loop = asyncio.new_event_loop()
-        member = loop.run_until_complete(work(str(endpoint)))
+        member = loop.run_until_complete(work(broker.address))
         loop.close()
         asyncio.run(member.close())
     assert "records may come again" in caplog.text

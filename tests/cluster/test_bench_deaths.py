@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.cli_process import PATIENCE_S, environment, running
-from tests.complaints.clients import until_so
+from tests.fixtures.processes import environment, running
+from tests.fixtures.waiting import PATIENCE_S, until
 
 
 def children_of(pid: int) -> dict[int, str]:
@@ -40,7 +40,7 @@ def test_a_process_that_is_killed_is_named(
     endless = "--records", "1", "--runs", "1000000", "--value-bytes", "0"  # any disk has room
     with running("bench", typed, *endless, shell=shell) as bench:
         try:
-            until_so(lambda: any(tmp_path.glob("*/raw*.log")), "the last of them serves")
+            until(lambda: any(tmp_path.glob("*/raw*.log")), "the last of them serves")
             started = children_of(bench.pid)
             (victim,) = (pid for pid, line in started.items() if word in line)
             os.kill(victim, signal.SIGKILL)
@@ -53,5 +53,5 @@ def test_a_process_that_is_killed_is_named(
     assert said.decode().splitlines()[-1].startswith(told)
     assert said.count(b" (process ") == 1, "those that were ended behind it are not named"
     assert b"Traceback" not in said
-    until_so(lambda: not any(map(command_line, started)), "all have ended")
+    until(lambda: not any(map(command_line, started)), "all have ended")
     assert not list(tmp_path.iterdir())

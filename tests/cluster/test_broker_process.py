@@ -16,11 +16,10 @@ from ringlog.client.errors import ErrorCode
 from ringlog.client.protocol import messages as m
 from ringlog.client.protocol.framing import ResponseHeader
 from ringlog.storage.records.codec import encode_batch
-from tests.cluster.core_client import CoreClient
+from tests.fixtures.paths import ROOT
+from tests.fixtures.waiting import PATIENCE_S
+from tests.fixtures.wire_client import WireClient
 from tests.unit.broker.runtime.test_stdio import full_pipe
-
-ROOT = Path(__file__).parents[2]
-PATIENCE_S = 60
 
 PROGRAM = """
 import json, os, sys
@@ -62,8 +61,12 @@ sys.exit(server.run(BrokerConfig(**json.loads(sys.argv[1]))))
 """
 
 
-class BrokerProcess:
-    """`server.run` in a process of its own."""
+class PipedServer:
+    """`server.run` in a child process, with its standard output and error on separate pipes.
+
+    `ringlog.tools.launch` cannot be used here: it writes both to one log file, and these tests
+    check each stream, also when nobody reads it.
+    """
 
     def __init__(self, directory: Path, *, environment: dict[str, str] | None = None,
                  stderr: int = subprocess.PIPE, **settings: object) -> None:  # fmt: skip
@@ -98,8 +101,8 @@ class BrokerProcess:
 @pytest.mark.usefixtures("no_ignored_signals")
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
 def test_a_signal_stops_it_gracefully_with_exit_code_0(tmp_path: Path, number: int) -> None:
-    broker = BrokerProcess(tmp_path)
-    with CoreClient(broker.endpoint()) as client:
+    broker = PipedServer(tmp_path)
+    with WireClient(broker.endpoint()) as client:
         client.create_topic("orders")
         broker.process.send_signal(number)
         code, stderr = broker.end()
@@ -113,7 +116,7 @@ def test_a_signal_stops_it_gracefully_with_exit_code_0(tmp_path: Path, number: i
 def test_a_terminal_that_is_closed_stops_it_gracefully_however_often_that_is_said(
     tmp_path: Path,
 ) -> None:
-    broker = BrokerProcess(tmp_path, environment={"HANG_STOP": "1"}, stop_timeout_ms=1_000)
+    broker = PipedServer(tmp_path, environment={"HANG_STOP": "1"}, stop_timeout_ms=1_000)
     broker.endpoint()
     broker.process.send_signal(signal.SIGHUP)
     wait_for_stop(broker)
@@ -125,10 +128,10 @@ def test_a_terminal_that_is_closed_stops_it_gracefully_however_often_that_is_sai
 def test_what_nohup_has_it_ignore_stays_ignored(tmp_path: Path) -> None:
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
-        broker = BrokerProcess(tmp_path)
+        broker = PipedServer(tmp_path)
     finally:
         signal.signal(signal.SIGHUP, before)
-    with CoreClient(broker.endpoint()) as client:
+    with WireClient(broker.endpoint()) as client:
         broker.process.send_signal(signal.SIGHUP)
         client.create_topic("orders")
     broker.process.terminate()
@@ -136,7 +139,7 @@ def test_what_nohup_has_it_ignore_stays_ignored(tmp_path: Path) -> None:
 
 
 def test_what_it_prints_at_start(tmp_path: Path) -> None:
-    broker = BrokerProcess(tmp_path)
+    broker = PipedServer(tmp_path)
     assert broker.process.stdout is not None
     lines = [broker.process.stdout.readline().strip() for _ in range(3)]
     assert lines[0] == f"data directory {tmp_path / 'data'}"
@@ -148,7 +151,7 @@ def test_what_it_prints_at_start(tmp_path: Path) -> None:
 
 
 def test_a_second_signal_ends_it_at_once(tmp_path: Path) -> None:
-    broker = BrokerProcess(tmp_path, environment={"HANG_STOP": "1"})
+    broker = PipedServer(tmp_path, environment={"HANG_STOP": "1"})
     broker.endpoint()
     broker.process.terminate()
     wait_for_stop(broker)
@@ -158,15 +161,15 @@ def test_a_second_signal_ends_it_at_once(tmp_path: Path) -> None:
 
 def test_it_serves_and_stops_in_order_while_nobody_reads_its_log(tmp_path: Path) -> None:
     with full_pipe() as (_, unread):
-        broker = BrokerProcess(tmp_path, environment={"TELL": "1"}, stderr=unread.fileno())
-        with CoreClient(broker.endpoint()) as client:
+        broker = PipedServer(tmp_path, environment={"TELL": "1"}, stderr=unread.fileno())
+        with WireClient(broker.endpoint()) as client:
             client.create_topic("orders")
         broker.process.terminate()
         assert broker.end()[0] == 0
 
 
 def test_a_stop_ends_though_the_reactor_is_stuck_and_says_so(tmp_path: Path) -> None:
-    broker = BrokerProcess(tmp_path, environment={"STICK": "1"}, stop_timeout_ms=100)
+    broker = PipedServer(tmp_path, environment={"STICK": "1"}, stop_timeout_ms=100)
     broker.endpoint()
     broker.process.terminate()
     code, stderr = broker.end()
@@ -174,7 +177,7 @@ def test_a_stop_ends_though_the_reactor_is_stuck_and_says_so(tmp_path: Path) -> 
 
 
 def test_a_fatal_error_ends_it_though_the_reactor_is_stuck_and_is_told(tmp_path: Path) -> None:
-    broker = BrokerProcess(tmp_path, environment={"STICK": "fatal"}, stop_timeout_ms=100)
+    broker = PipedServer(tmp_path, environment={"STICK": "fatal"}, stop_timeout_ms=100)
     code, stderr = broker.end()
     assert (code, stderr.splitlines()[-1]) == (1, "ringlog broker: planted EIO")
 
@@ -182,14 +185,14 @@ def test_a_fatal_error_ends_it_though_the_reactor_is_stuck_and_is_told(tmp_path:
 def test_a_second_signal_needs_neither_the_reactor_nor_a_reader(tmp_path: Path) -> None:
     with full_pipe() as (_, unread):
         environment = {"STICK": "1", "TELL": "1"}
-        broker = BrokerProcess(tmp_path, environment=environment, stderr=unread.fileno())
+        broker = PipedServer(tmp_path, environment=environment, stderr=unread.fileno())
         broker.endpoint()
         broker.process.terminate()
         broker.process.send_signal(signal.SIGINT)
         assert broker.end()[0] - 128 in {signal.SIGINT, signal.SIGTERM}
 
 
-def wait_for_stop(broker: BrokerProcess) -> None:
+def wait_for_stop(broker: PipedServer) -> None:
     """Read its log until it says that it stops."""
     assert broker.process.stderr is not None
     for line in broker.process.stderr:
@@ -199,8 +202,8 @@ def wait_for_stop(broker: BrokerProcess) -> None:
 
 def test_a_failed_flush_ends_it_with_1_and_one_line_that_says_why(tmp_path: Path) -> None:
     broken_from_now_on = tmp_path / "broken"
-    broker = BrokerProcess(tmp_path, environment={"BREAK_SYNC": str(broken_from_now_on)})
-    with CoreClient(broker.endpoint()) as client:
+    broker = PipedServer(tmp_path, environment={"BREAK_SYNC": str(broken_from_now_on)})
+    with WireClient(broker.endpoint()) as client:
         client.create_topic("orders")
         broken_from_now_on.touch()
         request = m.ProduceRequest(-1, 10_000, [m.ProducePartition("orders", b"", 0)])
@@ -230,7 +233,7 @@ def batch() -> bytes:
 
 def test_a_failed_start_is_one_line_with_a_way_out(tmp_path: Path) -> None:
     # An address set aside for documentation: never this machine's.
-    code, stderr = BrokerProcess(tmp_path, listen="192.0.2.1:5555", insecure=True).end()
+    code, stderr = PipedServer(tmp_path, listen="192.0.2.1:5555", insecure=True).end()
     assert code == 1
     (line,) = stderr.strip().splitlines()
     assert "cannot listen on 192.0.2.1:5555" in line
@@ -238,15 +241,15 @@ def test_a_failed_start_is_one_line_with_a_way_out(tmp_path: Path) -> None:
 
 
 def test_two_processes_never_share_a_directory(tmp_path: Path) -> None:
-    first = BrokerProcess(tmp_path)
+    first = PipedServer(tmp_path)
     first.endpoint()
-    code, stderr = BrokerProcess(tmp_path).end()
+    code, stderr = PipedServer(tmp_path).end()
     assert code == 1
     assert str(first.process.pid) in stderr
     first.process.kill()
     first.end()
     # A killed broker leaves no lock behind.
-    second = BrokerProcess(tmp_path)
+    second = PipedServer(tmp_path)
     second.endpoint()
     second.process.terminate()
     assert second.end()[0] == 0

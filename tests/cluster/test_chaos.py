@@ -13,7 +13,8 @@ import pytest
 
 from tests.cluster import sandbox
 from tests.cluster.chaos_scenarios import SCENARIOS
-from tests.cluster.cli_process import ROOT, environment
+from tests.fixtures.paths import ROOT
+from tests.fixtures.processes import environment
 
 GATE_S = 1.0
 """One round lasts longer."""

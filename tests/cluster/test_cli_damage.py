@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.cli_process import CliBroker, ringlog
+from tests.fixtures.processes import CliBroker, ringlog
 
 ALL = b"one a\none b\ntwo a\ntwo b\nthree a\nthree b\n"
 SEGMENT = "00000000000000000000.log"

@@ -7,7 +7,7 @@ import pytest
 
 from ringlog.client import Admin, BatchProducer, Consumer, TopicPartition
 from ringlog.client.errors import PartitionDamaged
-from tests.cluster.cli_process import CliBroker
+from tests.fixtures.processes import CliBroker
 
 BAD, GOOD = TopicPartition("t", 0), TopicPartition("t", 1)
 QUICK_S = 10

@@ -5,7 +5,7 @@ import socket
 from pathlib import Path
 
 from ringlog.storage.fs.local import RealDirectory
-from tests.cluster.cli_process import CliBroker, Result, ringlog
+from tests.fixtures.processes import CliBroker, Result, ringlog
 
 
 def rows_of(result: Result) -> dict[tuple[str, str], dict[str, str]]:

@@ -6,7 +6,7 @@ import pytest
 
 from ringlog.client import BatchProducer
 from ringlog.client.errors import RecordTooLarge
-from tests.cluster.cli_process import CliBroker, ringlog
+from tests.fixtures.processes import CliBroker, ringlog
 
 
 @pytest.fixture(scope="module")

@@ -10,15 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.cli_process import (
-    PATIENCE_S,
-    ROOT,
-    CliBroker,
-    Result,
-    command,
-    environment,
-    ringlog,
-)
+from tests.fixtures.paths import ROOT
+from tests.fixtures.processes import CliBroker, Result, command, environment, ringlog
+from tests.fixtures.waiting import PATIENCE_S
 
 
 @pytest.fixture(scope="module")

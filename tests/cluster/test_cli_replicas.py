@@ -7,17 +7,18 @@ from pathlib import Path
 import pytest
 
 from ringlog.tools.launch.local_cluster import LocalCluster
-from tests.cluster import cluster_clients as ask
-from tests.cluster.cli_process import ringlog
-from tests.cluster.fault_world import end_session_of
-from tests.zookeeper_process import ZooKeeperRoom
+from tests.fixtures import cluster_queries as ask
+from tests.fixtures.clusters import cluster_of, end_session_of
+from tests.fixtures.processes import ringlog
+from tests.fixtures.waiting import until
+from tests.fixtures.zookeeper import ZooKeeperChroot
 
 pytestmark = pytest.mark.cluster
 
 
 @pytest.fixture
-def cluster(tmp_path: Path, zookeeper: ZooKeeperRoom) -> Iterator[LocalCluster]:
-    with ask.cluster_of(tmp_path, zookeeper.hosts, 3) as running:
+def cluster(tmp_path: Path, zookeeper: ZooKeeperChroot) -> Iterator[LocalCluster]:
+    with cluster_of(tmp_path, zookeeper.hosts, 3) as running:
         yield running
 
 
@@ -41,7 +42,7 @@ def test_three_replicas_unless_told_otherwise_and_each_one_is_shown(cluster: Loc
     made = topic(cluster, "create", "orders", "--partitions", "3")
     assert made == (0, "", "created orders with 3 partitions of 3 replicas\n")
     wanted = ["following", "following", "leading"]
-    ask.until(
+    until(
         lambda: [sorted(row.values()) for row in conditions(cluster, "orders")] == [wanted] * 3,
         "each partition is led by one and followed by two",
     )
@@ -50,11 +51,11 @@ def test_three_replicas_unless_told_otherwise_and_each_one_is_shown(cluster: Loc
     assert max(map(led.count, led)) <= 2  # of three partitions
     cluster.kill_broker(3)
     end_session_of(cluster.broker(3))
-    ask.until(
+    until(
         lambda: all(row[3] == "not there" for row in conditions(cluster, "orders")),
         "the dead broker is missed",
     )
-    ask.until(
+    until(
         lambda: all("leading" in row.values() for row in conditions(cluster, "orders")),
         "the others lead",
     )

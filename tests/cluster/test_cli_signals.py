@@ -11,8 +11,9 @@ import pytest
 
 from ringlog.client import Admin
 from ringlog.tools.launch.signals import SAME_S
-from tests.cluster.cli_process import PATIENCE_S, ROOT, CliBroker, command, environment
-from tests.cluster.registry_world import until
+from tests.fixtures.paths import ROOT
+from tests.fixtures.processes import CliBroker, command, environment
+from tests.fixtures.waiting import PATIENCE_S, until
 
 pytestmark = pytest.mark.usefixtures("no_ignored_signals")
 

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from ringlog.client import Admin, BatchProducer, Consumer
-from tests.cluster.cli_process import PATIENCE_S, CliBroker, command, environment, running
-from tests.complaints.clients import until_so
+from tests.fixtures.processes import CliBroker, command, environment, running
+from tests.fixtures.waiting import PATIENCE_S, until
 
 
 @pytest.fixture
@@ -26,10 +26,11 @@ def broker(tmp_path: Path) -> Iterator[CliBroker]:
 
 def until_stored(broker: CliBroker, records: int) -> None:
     """Wait until `lines` holds so many records."""
-    deadline = time.monotonic() + PATIENCE_S
     with Admin(broker.address) as admin:
-        while admin.describe_topic("lines").partitions[0].high_watermark < records:
-            assert time.monotonic() < deadline, "the records did not arrive"
+        until(
+            lambda: admin.describe_topic("lines").partitions[0].high_watermark >= records,
+            f"{records} stored records",
+        )
 
 
 def finish(process: "subprocess.Popen[bytes]") -> tuple[int, bytes, bytes]:
@@ -242,7 +243,7 @@ def test_dead_letters_are_read_in_a_group(broker: CliBroker) -> None:
     broker.output_of("produce", "lines", stdin=b"bad\n")
     with Consumer("lines", group_id="g", bootstrap_servers=broker.address) as consumer:
         consumer.reject(consumer.poll(PATIENCE_S)[0])
-        until_so(lambda: consumer.committed("lines", 0) == 1, "it is parked")
+        until(lambda: consumer.committed("lines", 0) == 1, "it is parked")
     typed = ("consume", "lines.g.dlq", "--until-end", "--group")
     assert broker.output_of(*typed, "new") == b"bad\n"
     hint = broker.run(*typed, "g").stderr.decode().partition("or: ringlog ")[2]

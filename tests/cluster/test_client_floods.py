@@ -11,8 +11,9 @@ from pathlib import Path
 
 from ringlog.client import Admin, BatchProducer
 from ringlog.client.producer.config import MAX_IN_FLIGHT
-from tests.cluster.cli_process import CliBroker
-from tests.cluster.peer_strangers import PING, RESET, shaken_hands, until, zmtp
+from tests.fixtures.processes import CliBroker
+from tests.fixtures.raw_sockets import PING, RESET, shaken_hands, zmtp
+from tests.fixtures.waiting import until
 
 MIB = 1 << 20
 SMALL = b"\x00\x01x"

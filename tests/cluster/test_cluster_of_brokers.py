@@ -11,11 +11,12 @@ from ringlog.client import BatchProducer, Consumer, DeadlineExceeded, LeaderNotA
 from ringlog.client.errors import DeliveryUnknown, RinglogError, error_from
 from ringlog.storage.records.codec import encode_batch
 from ringlog.tools.launch.local_cluster import LocalCluster
-from tests.cluster import cluster_clients as ask
-from tests.cluster.core_client import CoreClient
-from tests.cluster.fault_world import end_session_of, make_topic, start_killed
 from tests.cluster.log_files import real_files
-from tests.zookeeper_process import ZooKeeperRoom
+from tests.fixtures import cluster_queries as ask
+from tests.fixtures.clusters import cluster_of, end_session_of, make_topic, start_killed
+from tests.fixtures.waiting import until
+from tests.fixtures.wire_client import WireClient
+from tests.fixtures.zookeeper import ZooKeeperChroot
 
 PARTITIONS = 24
 BOUND = math.ceil(1.25 * PARTITIONS / 3)
@@ -26,8 +27,8 @@ Places = list[tuple[int, int]]
 
 
 @pytest.fixture
-def cluster(tmp_path: Path, zookeeper: ZooKeeperRoom) -> Iterator[LocalCluster]:
-    with ask.cluster_of(tmp_path / "cluster", zookeeper.hosts, 3) as cluster:
+def cluster(tmp_path: Path, zookeeper: ZooKeeperChroot) -> Iterator[LocalCluster]:
+    with cluster_of(tmp_path / "cluster", zookeeper.hosts, 3) as cluster:
         yield cluster
 
 
@@ -107,12 +108,12 @@ def check_others_serve(producer: BatchProducer, consumer: Consumer, others: list
         left.difference_update((row.partition, row.offset) for row in consumer.poll(0.1))
         return not left
 
-    ask.until(read, "the records of the other partitions are read")
+    until(read, "the records of the other partitions are read")
 
 
 def check_missed_by_name(address: str, others: list[int], dead: int) -> None:
     """A broker says of each of the dead one's partitions who is missed, others keep leaders."""
-    ask.until(lambda: ask.leaders(address, "orders").count(-1) > 0, "the dead one is missed")
+    until(lambda: ask.leaders(address, "orders").count(-1) > 0, "the dead one is missed")
     rows = ask.partitions(address, "orders")
     assert [row.partition for row in rows if row.leader >= 0] == others
     for row in rows:
@@ -130,9 +131,9 @@ def check_missed_by_name(address: str, others: list[int], dead: int) -> None:
 
 def refusal_of(address: str, number: int) -> RinglogError:
     batch = encode_batch([b"refused"], timestamps=1_700_000_000_000)
-    with CoreClient(address) as client, pytest.raises(RinglogError) as refused:
+    with WireClient(address) as client, pytest.raises(RinglogError) as refused:
         client.produce("orders", batch, partition=number)
-    with CoreClient(address) as client, pytest.raises(type(refused.value)):
+    with WireClient(address) as client, pytest.raises(type(refused.value)):
         client.fetch("orders", 0, partition=number)
     return refused.value
 
@@ -161,7 +162,7 @@ def test_a_killed_broker_is_missed_by_name_and_the_others_go_on(cluster: LocalCl
         for address in survivors:
             check_missed_by_name(address, others, dead)
         told = f"held by broker {dead} (not there)"
-        ask.until(lambda: told in consumer.health().why, "the consumer says who is missed")
+        until(lambda: told in consumer.health().why, "the consumer says who is missed")
         assert (consumer.health().state, consumer.health().halted) == ("waiting", ())
         lost = [impatient.send("orders", b"lost", partition=number) for number in missing]
         for number, delivery in zip(missing, lost, strict=True):
@@ -175,7 +176,7 @@ def test_a_killed_broker_is_missed_by_name_and_the_others_go_on(cluster: LocalCl
         start_killed(cluster, dead)
         assert all(delivery.result(60).offset > 0 for delivery in open_ones)
         check_others_serve(producer, consumer, list(range(PARTITIONS)))
-        ask.until(lambda: consumer.health().state == "ok", "the consumer is well again")
+        until(lambda: consumer.health().state == "ok", "the consumer is well again")
     assert [row.leader for row in ask.led(survivors[0], "orders")] == leaders
     while_dead = {
         number: [b"on"] * 11 if number in others else [b"off"] for number in range(PARTITIONS)

@@ -5,15 +5,9 @@ import json
 from ringlog.storage.records.batch import read_header
 from ringlog.storage.records.codec import decode_records, encode_batch
 from ringlog.tools.launch.local_cluster import LocalCluster
-from tests.cluster.cli_process import Result, ringlog
-from tests.cluster.registry_world import until
-from tests.cluster.replicated_cluster import (
-    BROKERS,
-    PATIENCE_S,
-    await_equal_replicas,
-    leaders,
-    make_topic,
-)
+from tests.fixtures.processes import Result, ringlog
+from tests.fixtures.replicated_cluster import BROKERS, await_equal_replicas, leaders, make_topic
+from tests.fixtures.waiting import until
 
 
 def compare(cluster: LocalCluster, topic: str, *options: str) -> Result:
@@ -36,7 +30,7 @@ def test_a_replica_that_differs_is_named_and_fetched_anew(cluster: LocalCluster)
     (path,) = (cluster.broker(odd).data / "compared-0").glob("*.log")
     with path.open("r+b") as file:
         file.write(twin(before))
-    until(lambda: compare(cluster, "compared").returncode == 6, patience_s=PATIENCE_S)
+    until(lambda: compare(cluster, "compared").returncode == 6)
     (row,) = json.loads(compare(cluster, "compared", "--json").stdout)
     assert [one["odd"] for one in row["differences"]] == [[odd]]
     assert row["differences"][0]["first_offset"] == 0
@@ -45,7 +39,7 @@ def test_a_replica_that_differs_is_named_and_fetched_anew(cluster: LocalCluster)
     asked = ringlog("cluster", "refetch", *place, "-b", cluster.bootstrap_servers)
     assert asked.returncode == 0, asked.stderr
     assert await_equal_replicas(cluster, "compared") == before
-    until(lambda: compare(cluster, "compared").returncode == 0, patience_s=PATIENCE_S)
+    until(lambda: compare(cluster, "compared").returncode == 0)
 
 
 def twin(segment: bytes) -> bytes:

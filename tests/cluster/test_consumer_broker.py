@@ -1,11 +1,8 @@
 """The consumer against a real broker: what an application sees."""
 
-import contextlib
 import os
 import threading
 from collections import Counter
-from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
@@ -21,16 +18,9 @@ from ringlog.client.errors import (
     UnknownTopic,
 )
 from ringlog.client.fetch.fetcher import Lost
-from tests.cluster.cli_process import CliBroker
-from tests.features.broker_on_loopback import broker_on_loopback
-
-PATIENCE_S = 60
-
-
-@contextlib.contextmanager
-def serving(folder: Path) -> Iterator[str]:
-    with broker_on_loopback(folder) as endpoint:
-        yield str(endpoint)
+from tests.fixtures.broker import InProcessBroker
+from tests.fixtures.processes import CliBroker
+from tests.fixtures.waiting import PATIENCE_S
 
 
 def fill(address: str, topic: str, count: int, partitions: int = 1) -> None:
@@ -58,109 +48,106 @@ def take(consumer: Consumer, count: int) -> list[Record]:
     return records
 
 
-def test_all_records_of_all_partitions_in_order(tmp_path: Path) -> None:
-    with serving(tmp_path) as address:
-        fill(address, "many", 100, partitions=5)
-        with Consumer("many", bootstrap_servers=address, auto_offset_reset="earliest") as consumer:
-            records = take(consumer, 500)
-            assert all(r.value == b"%d:%d" % (r.partition, r.offset) for r in records)
-            assert Counter(r.partition for r in records) == dict.fromkeys(range(5), 100)
-            for partition in range(5):
-                offsets = [r.offset for r in records if r.partition == partition]
-                assert offsets == list(range(100))
-            assert consumer.poll(0.1) == []
-            assert set(consumer.lag().values()) == {0}
-            assert consumer.health().state == "ok"
+def test_all_records_of_all_partitions_in_order(broker: InProcessBroker) -> None:
+    fill(broker.address, "many", 100, partitions=5)
+    with Consumer(
+        "many", bootstrap_servers=broker.address, auto_offset_reset="earliest"
+    ) as consumer:
+        records = take(consumer, 500)
+        assert all(r.value == b"%d:%d" % (r.partition, r.offset) for r in records)
+        assert Counter(r.partition for r in records) == dict.fromkeys(range(5), 100)
+        for partition in range(5):
+            offsets = [r.offset for r in records if r.partition == partition]
+            assert offsets == list(range(100))
+        assert consumer.poll(0.1) == []
+        assert set(consumer.lag().values()) == {0}
+        assert consumer.health().state == "ok"
 
 
-def test_the_latest_is_fixed_when_the_constructor_returns(tmp_path: Path) -> None:
-    with serving(tmp_path) as address:
-        fill(address, "t", 10)
-        with Consumer("t", bootstrap_servers=address) as consumer, BatchProducer(address) as sender:
-            sender.send("t", b"new").result(PATIENCE_S)
-            assert [r.value for r in take(consumer, 1)] == [b"new"]
+def test_the_latest_is_fixed_when_the_constructor_returns(broker: InProcessBroker) -> None:
+    fill(broker.address, "t", 10)
+    with (
+        Consumer("t", bootstrap_servers=broker.address) as consumer,
+        BatchProducer(broker.address) as sender,
+    ):
+        sender.send("t", b"new").result(PATIENCE_S)
+        assert [r.value for r in take(consumer, 1)] == [b"new"]
 
 
-def test_seek_pause_and_positions(tmp_path: Path) -> None:
-    with serving(tmp_path) as address:
-        fill(address, "t", 50, partitions=2)
-        one, two = TopicPartition("t", 0), TopicPartition("t", 1)
-        with Consumer(bootstrap_servers=address, auto_offset_reset="earliest") as consumer:
-            consumer.assign([one, two])
-            consumer.pause(two)
-            assert {r.partition for r in take(consumer, 50)} == {0}
-            assert consumer.poll(0.1) == []
-            assert consumer.paused == {two}
-            assert (consumer.position(*one), consumer.position(*two)) == (50, 0)
-            consumer.seek("t", 0, 45)
-            assert [r.offset for r in take(consumer, 5)] == [45, 46, 47, 48, 49]
-            consumer.seek_to_timestamp(20_000, one)
-            assert take(consumer, 1)[0].offset == 20
-            consumer.seek_to_end(one)
-            assert consumer.position(*one) == 50
-            consumer.seek_to_beginning(one)
-            assert take(consumer, 1)[0].offset == 0
-            consumer.resume(two)
-            consumer.seek_to_end(one)
-            assert {r.partition for r in take(consumer, 50)} == {1}
-            assert consumer.offsets_for_times({one: 30_000, two: 10**9}) == {one: 30, two: None}
-            assert consumer.end_offsets([one]) == {one: 50}
-            assert consumer.beginning_offsets([two]) == {two: 0}
+def test_seek_pause_and_positions(broker: InProcessBroker) -> None:
+    fill(broker.address, "t", 50, partitions=2)
+    one, two = TopicPartition("t", 0), TopicPartition("t", 1)
+    with Consumer(bootstrap_servers=broker.address, auto_offset_reset="earliest") as consumer:
+        consumer.assign([one, two])
+        consumer.pause(two)
+        assert {r.partition for r in take(consumer, 50)} == {0}
+        assert consumer.poll(0.1) == []
+        assert consumer.paused == {two}
+        assert (consumer.position(*one), consumer.position(*two)) == (50, 0)
+        consumer.seek("t", 0, 45)
+        assert [r.offset for r in take(consumer, 5)] == [45, 46, 47, 48, 49]
+        consumer.seek_to_timestamp(20_000, one)
+        assert take(consumer, 1)[0].offset == 20
+        consumer.seek_to_end(one)
+        assert consumer.position(*one) == 50
+        consumer.seek_to_beginning(one)
+        assert take(consumer, 1)[0].offset == 0
+        consumer.resume(two)
+        consumer.seek_to_end(one)
+        assert {r.partition for r in take(consumer, 50)} == {1}
+        assert consumer.offsets_for_times({one: 30_000, two: 10**9}) == {one: 30, two: None}
+        assert consumer.end_offsets([one]) == {one: 50}
+        assert consumer.beginning_offsets([two]) == {two: 0}
 
 
-def test_iteration_moves_the_position_record_by_record(tmp_path: Path) -> None:
-    with serving(tmp_path) as address:
-        fill(address, "t", 30)
-        with Consumer("t", bootstrap_servers=address, auto_offset_reset="earliest") as consumer:
-            for record in consumer:
-                assert consumer.position("t", 0) == record.offset + 1
-                if record.offset == 4:
-                    consumer.seek("t", 0, 20)
-                if record.offset == 22:
-                    consumer.pause()
-                    assert consumer.poll(0.1) == []
-                    consumer.resume()
-                if record.offset == 29:
-                    break
-                assert record.offset in {*range(5), *range(20, 30)}
+def test_iteration_moves_the_position_record_by_record(broker: InProcessBroker) -> None:
+    fill(broker.address, "t", 30)
+    with Consumer("t", bootstrap_servers=broker.address, auto_offset_reset="earliest") as consumer:
+        for record in consumer:
+            assert consumer.position("t", 0) == record.offset + 1
+            if record.offset == 4:
+                consumer.seek("t", 0, 20)
+            if record.offset == 22:
+                consumer.pause()
+                assert consumer.poll(0.1) == []
+                consumer.resume()
+            if record.offset == 29:
+                break
+            assert record.offset in {*range(5), *range(20, 30)}
 
 
-def test_replay_is_bounded_and_beside_the_positions(tmp_path: Path) -> None:
-    with serving(tmp_path) as address:
-        fill(address, "t", 40, partitions=2)
-        with Consumer("t", bootstrap_servers=address) as consumer:
-            by_offset = [
-                (r.partition, r.offset) for r in consumer.replay("t", {0: 35}, {0: 38, 1: 2})
-            ]
-            assert sorted(by_offset) == [(0, 35), (0, 36), (0, 37), (1, 0), (1, 1)]
-            by_time = [r.offset for r in consumer.replay("t", 10_000, 12_000)]
-            assert sorted(by_time) == [10, 10, 11, 11]
-            assert len(list(consumer.replay("t"))) == 80
-            assert consumer.position("t", 0) == 40
+def test_replay_is_bounded_and_beside_the_positions(broker: InProcessBroker) -> None:
+    fill(broker.address, "t", 40, partitions=2)
+    with Consumer("t", bootstrap_servers=broker.address) as consumer:
+        by_offset = [(r.partition, r.offset) for r in consumer.replay("t", {0: 35}, {0: 38, 1: 2})]
+        assert sorted(by_offset) == [(0, 35), (0, 36), (0, 37), (1, 0), (1, 1)]
+        by_time = [r.offset for r in consumer.replay("t", 10_000, 12_000)]
+        assert sorted(by_time) == [10, 10, 11, 11]
+        assert len(list(consumer.replay("t"))) == 80
+        assert consumer.position("t", 0) == 40
 
 
-def test_a_lost_range_is_an_event(tmp_path: Path) -> None:
-    with serving(tmp_path) as address:
-        fill(address, "t", 20)
-        with Admin(address) as admin:
-            admin.delete_records("t", 0, 12)
-        seen: list[Lost] = []
-        with Consumer(
-            "t", bootstrap_servers=address, auto_offset_reset="earliest", on_lost=seen.append
-        ) as consumer:
-            consumer.seek("t", 0, 3)
-            assert take(consumer, 1)[0].offset == 12
-            assert seen == [Lost(TopicPartition("t", 0), 3, 12)]
-        with Consumer("t", bootstrap_servers=address, auto_offset_reset="none") as consumer:
-            consumer.seek("t", 0, 3)
-            with pytest.raises(OffsetOutOfRange, match="12"):
-                consumer.poll(PATIENCE_S)
-            assert consumer.health().state == "stuck"
-            consumer.seek("t", 0, 19)
-            assert take(consumer, 1)[0].offset == 19
+def test_a_lost_range_is_an_event(broker: InProcessBroker) -> None:
+    fill(broker.address, "t", 20)
+    with Admin(broker.address) as admin:
+        admin.delete_records("t", 0, 12)
+    seen: list[Lost] = []
+    with Consumer(
+        "t", bootstrap_servers=broker.address, auto_offset_reset="earliest", on_lost=seen.append
+    ) as consumer:
+        consumer.seek("t", 0, 3)
+        assert take(consumer, 1)[0].offset == 12
+        assert seen == [Lost(TopicPartition("t", 0), 3, 12)]
+    with Consumer("t", bootstrap_servers=broker.address, auto_offset_reset="none") as consumer:
+        consumer.seek("t", 0, 3)
+        with pytest.raises(OffsetOutOfRange, match="12"):
+            consumer.poll(PATIENCE_S)
+        assert consumer.health().state == "stuck"
+        consumer.seek("t", 0, 19)
+        assert take(consumer, 1)[0].offset == 19
 
 
-def test_a_deserializer_that_raises_stops_before_its_record(tmp_path: Path) -> None:
+def test_a_deserializer_that_raises_stops_before_its_record(broker: InProcessBroker) -> None:
     def picky(value: bytes | None) -> str:
         assert value is not None
         if value == b"0:5":
@@ -168,10 +155,9 @@ def test_a_deserializer_that_raises_stops_before_its_record(tmp_path: Path) -> N
         return value.decode()
 
     with (
-        serving(tmp_path) as address,
-        Consumer(bootstrap_servers=address, value_deserializer=picky) as consumer,
+        Consumer(bootstrap_servers=broker.address, value_deserializer=picky) as consumer,
     ):
-        fill(address, "t", 8)
+        fill(broker.address, "t", 8)
         consumer.subscribe("t")
         consumer.seek_to_beginning()
         assert [r.value for r in take(consumer, 5)] == [f"0:{number}" for number in range(5)]
@@ -184,44 +170,43 @@ def test_a_deserializer_that_raises_stops_before_its_record(tmp_path: Path) -> N
         assert [r.value for r in take(consumer, 2)] == ["0:6", "0:7"]
 
 
-def test_new_partitions_are_read_from_their_first_record(tmp_path: Path) -> None:
-    with serving(tmp_path) as address:
-        fill(address, "t", 1)
-        assigned: list[list[TopicPartition]] = []
-        with Consumer(bootstrap_servers=address, metadata_max_age_ms=100) as consumer:
-            consumer.subscribe("t", on_assign=assigned.append)
-            with Admin(address) as admin:
-                admin.add_partitions("t", 3)
-            with BatchProducer(address) as producer:
-                producer.send("t", b"early", partition=2).result(PATIENCE_S)
-            assert [(r.partition, r.offset) for r in take(consumer, 1)] == [(2, 0)]
-            assert [TopicPartition("t", 1), TopicPartition("t", 2)] in assigned
+def test_new_partitions_are_read_from_their_first_record(broker: InProcessBroker) -> None:
+    fill(broker.address, "t", 1)
+    assigned: list[list[TopicPartition]] = []
+    with Consumer(bootstrap_servers=broker.address, metadata_max_age_ms=100) as consumer:
+        consumer.subscribe("t", on_assign=assigned.append)
+        with Admin(broker.address) as admin:
+            admin.add_partitions("t", 3)
+        with BatchProducer(broker.address) as producer:
+            producer.send("t", b"early", partition=2).result(PATIENCE_S)
+        assert [(r.partition, r.offset) for r in take(consumer, 1)] == [(2, 0)]
+        assert [TopicPartition("t", 1), TopicPartition("t", 2)] in assigned
 
 
-def test_kill_9_of_the_broker_under_a_consumer(broker: CliBroker) -> None:
-    fill(broker.address, "t", 500)
+def test_kill_9_of_the_broker_under_a_consumer(broker_process: CliBroker) -> None:
+    fill(broker_process.address, "t", 500)
     with Consumer(
         "t",
-        bootstrap_servers=broker.address,
+        bootstrap_servers=broker_process.address,
         auto_offset_reset="earliest",
         max_partition_fetch_bytes=500,
     ) as consumer:
         records = take(consumer, 50)
-        broker.kill()
-        broker.start()
+        broker_process.kill()
+        broker_process.start()
         records += take(consumer, 450)
         assert [r.offset for r in records] == list(range(500))
 
 
-def test_damaged_bytes_never_reach_the_application(broker: CliBroker) -> None:
-    address = broker.address
+def test_damaged_bytes_never_reach_the_application(broker_process: CliBroker) -> None:
+    address = broker_process.address
     fill(address, "good", 5)
     fill(address, "bad", 500)
     with Consumer(
         ["bad", "good"], bootstrap_servers=address, auto_offset_reset="earliest"
     ) as consumer:
         take(consumer, 505)
-        (segment,) = broker.data.glob("bad-0/*.log")
+        (segment,) = broker_process.data.glob("bad-0/*.log")
         with segment.open("r+b") as file:
             file.seek(segment.stat().st_size // 2)
             byte = file.read(1)
@@ -244,52 +229,50 @@ def test_damaged_bytes_never_reach_the_application(broker: CliBroker) -> None:
         take(consumer, 5 - goods)
 
 
-def test_arguments_and_ends(tmp_path: Path) -> None:
-    with serving(tmp_path) as address:
-        with pytest.raises(UnknownTopic, match="ringlog topic create"):
-            Consumer("nope", bootstrap_servers=address)
-        with pytest.raises(UnknownTopic, match="ringlog topic create"):
-            Consumer("nope", bootstrap_servers=address, group_id="g")
-        with pytest.raises(InvalidArgument, match="earliest, latest, none"):
-            Consumer(
-                "nope",
-                bootstrap_servers=address,
-                auto_offset_reset="middle",  # type: ignore[arg-type]  # wrong on purpose
-            )
-        consumer = Consumer(bootstrap_servers=address)
-        with pytest.raises(UnknownPartition, match="assign or subscribe"):
-            consumer.seek("t", 0, 0)
-        fill(address, "t", 1)
-        consumer.subscribe("t")
-        failed: list[RinglogError] = []
+def test_arguments_and_ends(broker: InProcessBroker) -> None:
+    with pytest.raises(UnknownTopic, match="ringlog topic create"):
+        Consumer("nope", bootstrap_servers=broker.address)
+    with pytest.raises(UnknownTopic, match="ringlog topic create"):
+        Consumer("nope", bootstrap_servers=broker.address, group_id="g")
+    with pytest.raises(InvalidArgument, match="earliest, latest, none"):
+        Consumer(
+            "nope",
+            bootstrap_servers=broker.address,
+            auto_offset_reset="middle",  # type: ignore[arg-type]  # wrong on purpose
+        )
+    consumer = Consumer(bootstrap_servers=broker.address)
+    with pytest.raises(UnknownPartition, match="assign or subscribe"):
+        consumer.seek("t", 0, 0)
+    fill(broker.address, "t", 1)
+    consumer.subscribe("t")
+    failed: list[RinglogError] = []
 
-        def wait() -> None:
-            try:
-                consumer.poll(PATIENCE_S)
-            except ClientClosed as error:
-                failed.append(error)
+    def wait() -> None:
+        try:
+            consumer.poll(PATIENCE_S)
+        except ClientClosed as error:
+            failed.append(error)
 
-        waiter = threading.Thread(target=wait)
-        waiter.start()
-        consumer.close()
-        waiter.join(PATIENCE_S)
-        assert len(failed) == 1
-        consumer.close()
+    waiter = threading.Thread(target=wait)
+    waiter.start()
+    consumer.close()
+    waiter.join(PATIENCE_S)
+    assert len(failed) == 1
+    consumer.close()
 
 
 @pytest.mark.parametrize("is_replay", [False, True])
 def test_leases_and_replays_do_not_wait_for_fetch_min_bytes(
-    tmp_path: Path, is_replay: bool
+    broker: InProcessBroker, is_replay: bool
 ) -> None:
-    with serving(tmp_path) as address:
-        fill(address, "few", 20)
-        with Consumer(
-            "few",
-            bootstrap_servers=address,
-            group_id="g",
-            group_mode="shared",
-            fetch_min_bytes=1 << 20,
-            fetch_max_wait_ms=60_000,
-            request_timeout_ms=15_000,
-        ) as consumer:
-            assert list(consumer.replay("few")) if is_replay else consumer.poll(15)
+    fill(broker.address, "few", 20)
+    with Consumer(
+        "few",
+        bootstrap_servers=broker.address,
+        group_id="g",
+        group_mode="shared",
+        fetch_min_bytes=1 << 20,
+        fetch_max_wait_ms=60_000,
+        request_timeout_ms=15_000,
+    ) as consumer:
+        assert list(consumer.replay("few")) if is_replay else consumer.poll(15)

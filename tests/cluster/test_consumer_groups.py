@@ -14,10 +14,10 @@ from ringlog.client.errors import UnknownGroup
 from ringlog.client.group_info import DeadLetter, GroupProgress
 from ringlog.client.protocol.groups import GROUPS_TOPIC, coordinator_partition
 from ringlog.tools.launch.local_cluster import LocalCluster
-from tests.cluster.registry_world import until
-from tests.cluster.replicated_cluster import leaders, make_topic, replicated_cluster
 from tests.cluster.steady_load import SteadyLoad
-from tests.zookeeper_process import ZooKeeperProcess
+from tests.fixtures.replicated_cluster import leaders, make_topic, replicated_cluster
+from tests.fixtures.waiting import until
+from tests.fixtures.zookeeper import ZooKeeperProcess
 
 PATIENCE_S = 90
 BACKOFF_MS = 50

@@ -11,15 +11,12 @@ from kazoo.client import KazooClient
 from ringlog.client import Admin
 from ringlog.client.protocol import messages as m
 from ringlog.tools.launch.local_cluster import LocalCluster
-from tests.cluster.core_client import CoreClient
-from tests.cluster.fault_world import (
+from tests.fixtures.clusters import (
     LONG_SESSION,
     PARTITIONS,
-    PATIENCE_S,
     await_whole,
     directories,
     end_session_of,
-    looking,
     make_topic,
     read,
     send,
@@ -27,21 +24,22 @@ from tests.cluster.fault_world import (
     status_of,
     topic_node,
 )
-from tests.cluster.registry_world import until
-from tests.zookeeper_process import ZooKeeperRoom
+from tests.fixtures.waiting import PATIENCE_S, until
+from tests.fixtures.wire_client import WireClient
+from tests.fixtures.zookeeper import ZooKeeperChroot, zookeeper_client
 
 
 @pytest.fixture
-def cluster(tmp_path: Path, zookeeper: ZooKeeperRoom) -> Iterator[LocalCluster]:
+def cluster(tmp_path: Path, zookeeper: ZooKeeperChroot) -> Iterator[LocalCluster]:
     with LocalCluster(tmp_path, zookeeper.hosts, settings=LONG_SESSION) as made:
         yield made
 
 
 def test_brokers_race_for_the_office_and_one_wins_each_epoch(
-    cluster: LocalCluster, zookeeper: ZooKeeperRoom
+    cluster: LocalCluster, zookeeper: ZooKeeperChroot
 ) -> None:
     make_topic(cluster)
-    with looking(zookeeper.hosts) as client:
+    with zookeeper_client(zookeeper.hosts) as client:
         first, epoch = -1, -1
         for _ in range(2):
             first = await_whole(cluster)
@@ -62,13 +60,13 @@ def test_brokers_race_for_the_office_and_one_wins_each_epoch(
 
 
 def test_the_controller_dies_in_the_middle_of_a_create(
-    cluster: LocalCluster, zookeeper: ZooKeeperRoom
+    cluster: LocalCluster, zookeeper: ZooKeeperChroot
 ) -> None:
     first = await_whole(cluster)
     waited_for = next(number for number in (1, 2, 3) if number != first)
     witness = ({1, 2, 3} - {first, waited_for}).pop()
     with (
-        looking(zookeeper.hosts) as client,
+        zookeeper_client(zookeeper.hosts) as client,
         ThreadPoolExecutor(1) as aside,
         cluster.admin() as admin,
     ):
@@ -93,7 +91,7 @@ def test_the_controller_dies_in_the_middle_of_a_create(
         # This client may pause still before it dials the broker that was away.
         until(
             lambda: not any(row.error for row in admin.describe_topic("orders").partitions),
-            seen=lambda: admin.describe_topic("orders"),
+            what=lambda: admin.describe_topic("orders"),
         )
         assert status_of(cluster.broker(witness).address).is_healthy
     send(cluster.addresses, b"whole")
@@ -101,15 +99,15 @@ def test_the_controller_dies_in_the_middle_of_a_create(
 
 
 def test_the_controller_and_who_asked_die_and_nothing_is_left_half_made(
-    cluster: LocalCluster, zookeeper: ZooKeeperRoom
+    cluster: LocalCluster, zookeeper: ZooKeeperChroot
 ) -> None:
     first = await_whole(cluster)
     silent = next(number for number in (1, 2, 3) if number != first)
     request = m.CreateTopicRequest("orders", PARTITIONS, 1, {}, b"r" * 16, 30_000)
-    with looking(zookeeper.hosts) as client:
+    with zookeeper_client(zookeeper.hosts) as client:
         # It never says that it has made its parts. Had all said so, the topic would be online.
         cluster.pause_broker(silent)
-        with CoreClient(cluster.broker(first).address) as asking:
+        with WireClient(cluster.broker(first).address) as asking:
             asking.send(m.ApiKey.CREATE_TOPIC, request)
             until(lambda: topic_node(client, "orders"))
         for broker_id in (silent, first):

@@ -16,8 +16,8 @@ from ringlog.client.errors import (
 from ringlog.client.protocol import messages as m
 from ringlog.storage.records.codec import Record, encode_batch
 from ringlog.storage.types import Offset
-from tests.cluster.cli_process import CliBroker
-from tests.cluster.core_client import CoreClient, records_in
+from tests.fixtures.processes import CliBroker
+from tests.fixtures.wire_client import WireClient, records_in
 
 
 def batch(*values: bytes, sequence: int | None = None) -> bytes:
@@ -29,7 +29,7 @@ def batch(*values: bytes, sequence: int | None = None) -> bytes:
     )
 
 
-def read_all(client: CoreClient, topic: str, offset: int = 0) -> list[Record]:
+def read_all(client: WireClient, topic: str, offset: int = 0) -> list[Record]:
     records: list[Record] = []
     while True:
         _result, data = client.fetch(topic, offset)
@@ -39,8 +39,8 @@ def read_all(client: CoreClient, topic: str, offset: int = 0) -> list[Record]:
         offset = records[-1].offset + 1
 
 
-def test_records_go_in_and_come_out_in_order(broker: CliBroker) -> None:
-    with CoreClient(broker.address) as client:
+def test_records_go_in_and_come_out_in_order(broker_process: CliBroker) -> None:
+    with WireClient(broker_process.address) as client:
         uuid = client.create_topic("orders", 2, {"segment.bytes": "16384"})
         sent = [b"%d" % i * 50 for i in range(200)]
         for i in range(0, 200, 4):
@@ -60,8 +60,8 @@ def test_records_go_in_and_come_out_in_order(broker: CliBroker) -> None:
         assert client.list_offset("orders", m.LATEST) == 200
 
 
-def test_a_long_poll_ends_with_the_record_it_waited_for(broker: CliBroker) -> None:
-    with CoreClient(broker.address) as reader, CoreClient(broker.address) as writer:
+def test_a_long_poll_ends_with_the_record_it_waited_for(broker_process: CliBroker) -> None:
+    with WireClient(broker_process.address) as reader, WireClient(broker_process.address) as writer:
         writer.create_topic("t")
         target = m.FetchPartition("t", b"", 0, 0, 1 << 20)
         reader.send(m.ApiKey.FETCH, m.FetchRequest(20_000, 1, 1 << 20, [target]))
@@ -74,8 +74,8 @@ def test_a_long_poll_ends_with_the_record_it_waited_for(broker: CliBroker) -> No
         assert [record.value for record in records_in(frames[0])] == [b"woken"]
 
 
-def test_a_topic_made_again_after_a_delete_is_another_one(broker: CliBroker) -> None:
-    with CoreClient(broker.address) as client:
+def test_a_topic_made_again_after_a_delete_is_another_one(broker_process: CliBroker) -> None:
+    with WireClient(broker_process.address) as client:
         old = client.create_topic("t")
         client.produce("t", batch(b"old"))
         client.delete_topic("t")
@@ -86,9 +86,9 @@ def test_a_topic_made_again_after_a_delete_is_another_one(broker: CliBroker) -> 
         with pytest.raises(StaleTopic):
             client.produce("t", batch(b"x"), topic_uuid=old)
         client.produce("t", batch(b"new"))
-    broker.stop()
-    broker.start()
-    with CoreClient(broker.address) as client:
+    broker_process.stop()
+    broker_process.start()
+    with WireClient(broker_process.address) as client:
         assert [record.value for record in read_all(client, "t")] == [b"new"]
         assert client.describe_topic("t").topic_uuid == new
 
@@ -97,7 +97,7 @@ def value_of(sequence: int) -> bytes:
     return b"%d" % sequence + b"x" * 100
 
 
-def send_until_killed(client: CoreClient, first: int, count: int) -> dict[int, int]:
+def send_until_killed(client: WireClient, first: int, count: int) -> dict[int, int]:
     """Produce `count` batches, eight in flight; returns offset -> sequence of those acked."""
     acked: dict[int, int] = {}
     waiting: dict[int, int] = {}
@@ -113,18 +113,20 @@ def send_until_killed(client: CoreClient, first: int, count: int) -> dict[int, i
     return acked
 
 
-def test_kill_9_loses_no_acked_record_and_duplicates_are_still_known(broker: CliBroker) -> None:
+def test_kill_9_loses_no_acked_record_and_duplicates_are_still_known(
+    broker_process: CliBroker,
+) -> None:
     acked: dict[int, int] = {}
     for life in range(3):
-        with CoreClient(broker.address) as client:
+        with WireClient(broker_process.address) as client:
             if life == 0:
                 client.create_topic("t", 1, {"segment.bytes": "16384"})
             # Up to seven batches behind the last ack may be stored or not: all are sent again.
             first = max(acked.values(), default=-1) + 1
             acked |= send_until_killed(client, first, 300)
-        broker.kill()
-        broker.start()
-    with CoreClient(broker.address) as client:
+        broker_process.kill()
+        broker_process.start()
+    with WireClient(broker_process.address) as client:
         stored = {record.offset: record.value for record in read_all(client, "t")}
         for offset, sequence in acked.items():
             assert stored[Offset(offset)] == value_of(sequence)

@@ -8,8 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.test_zookeeper_process import connected
-from tests.cutting_proxy import (
+from tests.fixtures.cutting_proxy import (
     TO_CLIENT,
     TO_SERVER,
     CuttingProxy,
@@ -17,7 +16,7 @@ from tests.cutting_proxy import (
     contains,
     zookeeper_reply_to,
 )
-from tests.zookeeper_process import ZooKeeperProcess, ZooKeeperRoom
+from tests.fixtures.zookeeper import ZooKeeperChroot, ZooKeeperProcess, zookeeper_client
 
 PATIENCE_S = 30
 SILENCE_S = 0.2
@@ -299,8 +298,8 @@ def test_z3_in_a_black_hole_the_server_ends_the_session(own_zookeeper: ZooKeeper
     """The base of faults row Z3: the node is gone while the client hears nothing of it."""
     with (
         CuttingProxy(own_zookeeper.address) as proxy,
-        connected(proxy.address, timeout_s=1.0) as client,
-        connected(own_zookeeper.address) as observer,
+        zookeeper_client(proxy.address, timeout_s=1.0) as client,
+        zookeeper_client(own_zookeeper.address) as observer,
     ):
         client.create("/held", ephemeral=True)
         gone = threading.Event()
@@ -311,12 +310,12 @@ def test_z3_in_a_black_hole_the_server_ends_the_session(own_zookeeper: ZooKeeper
         proxy.restore()
 
 
-def test_z6_a_create_whose_reply_is_lost_was_done(zookeeper: ZooKeeperRoom) -> None:
+def test_z6_a_create_whose_reply_is_lost_was_done(zookeeper: ZooKeeperChroot) -> None:
     """The base of faults row Z6: ConnectionLoss, and yet the node is there."""
     exceptions: Any = importlib.import_module("kazoo.exceptions")
     address = zookeeper.server.address
     chroot = zookeeper.hosts.removeprefix(address)
-    with CuttingProxy(address) as proxy, connected(proxy.address + chroot) as client:
+    with CuttingProxy(address) as proxy, zookeeper_client(proxy.address + chroot) as client:
         lost = proxy.lose_reply(*zookeeper_reply_to(b"/orders"))
         with pytest.raises(exceptions.ConnectionLoss):
             client.create("/orders", b"x")
@@ -324,11 +323,11 @@ def test_z6_a_create_whose_reply_is_lost_was_done(zookeeper: ZooKeeperRoom) -> N
         assert client.retry(client.get, "/orders")[0] == b"x"
 
 
-def test_a_create_whose_request_is_lost_was_not_done(zookeeper: ZooKeeperRoom) -> None:
+def test_a_create_whose_request_is_lost_was_not_done(zookeeper: ZooKeeperChroot) -> None:
     exceptions: Any = importlib.import_module("kazoo.exceptions")
     address = zookeeper.server.address
     chroot = zookeeper.hosts.removeprefix(address)
-    with CuttingProxy(address) as proxy, connected(proxy.address + chroot) as client:
+    with CuttingProxy(address) as proxy, zookeeper_client(proxy.address + chroot) as client:
         proxy.lose_request(contains(b"/orders"))
         with pytest.raises(exceptions.ConnectionLoss):
             client.create("/orders", b"x")

@@ -18,7 +18,8 @@ import pytest
 
 from ringlog.tools.bench.stats import percentile
 from ringlog.tools.launch.local_cluster import LocalCluster
-from tests.cluster.replicated_cluster import (
+from tests.cluster.steady_load import SteadyLoad
+from tests.fixtures.replicated_cluster import (
     BROKERS,
     ReplicatedWorld,
     await_in_step,
@@ -27,8 +28,7 @@ from tests.cluster.replicated_cluster import (
     leaders,
     make_topic,
 )
-from tests.cluster.steady_load import SteadyLoad
-from tests.zookeeper_process import ZooKeeperProcess
+from tests.fixtures.zookeeper import ZooKeeperProcess
 
 R = TypeVar("R")
 

@@ -10,13 +10,13 @@ from ringlog.client.errors import InvalidTopicName
 from ringlog.client.protocol import messages as m
 from ringlog.client.protocol.groups import GROUPS_TOPIC, coordinator_partition
 from ringlog.tools.launch.local_cluster import LocalCluster
-from tests.cluster import cluster_clients as ask
-from tests.cluster.cli_process import CliBroker
-from tests.cluster.core_client import CoreClient
-from tests.cluster.fault_world import await_whole, create_topic
 from tests.cluster.group_member import Caller, Member
-from tests.cluster.replicated_cluster import busiest_leader, leaders, replicated_cluster
-from tests.zookeeper_process import ZooKeeperRoom
+from tests.fixtures import cluster_queries as ask
+from tests.fixtures.clusters import await_whole, create_topic
+from tests.fixtures.processes import CliBroker
+from tests.fixtures.replicated_cluster import busiest_leader, leaders, replicated_cluster
+from tests.fixtures.wire_client import WireClient
+from tests.fixtures.zookeeper import ZooKeeperChroot
 
 GROUPS = tuple(f"group-{number}" for number in range(24))
 """Their coordinators lie on every broker."""
@@ -27,7 +27,7 @@ SNAPSHOT_COMMITS = 320
 
 
 def log_starts(address: str, partition: int) -> int:
-    with CoreClient(address) as client:
+    with WireClient(address) as client:
         target = m.ListOffsetsPartition(GROUPS_TOPIC, b"", partition, m.EARLIEST)
         body = m.ListOffsetsRequest([target])
         answer, _ = client.call(m.ApiKey.LIST_OFFSETS, body, m.ListOffsetsResponse)
@@ -42,26 +42,28 @@ def fill(addresses: Sequence[str], partitions: int, records: int) -> None:
 
 
 @pytest.mark.cluster
-def test_a_broker_alone_keeps_its_groups_over_kill_and_stop(broker: CliBroker) -> None:
-    with Admin(broker.address) as admin:
+def test_a_broker_alone_keeps_its_groups_over_kill_and_stop(broker_process: CliBroker) -> None:
+    with Admin(broker_process.address) as admin:
         admin.create_topic("t", partitions=2)
-    fill([broker.address], 2, SNAPSHOT_COMMITS)
-    with Caller([broker.address]) as caller:
+    fill([broker_process.address], 2, SNAPSHOT_COMMITS)
+    with Caller([broker_process.address]) as caller:
         caller.prepare("g")
         member = Member(caller, "g", "t")
         member.commit(5, "five")
         for number in range(SNAPSHOT_COMMITS):
             member.commit(number, METADATA)
-        assert log_starts(broker.address, coordinator_partition("g")) > SNAPSHOT_COMMITS // 4
-        broker.kill()
-        broker.start()
+        assert (
+            log_starts(broker_process.address, coordinator_partition("g")) > SNAPSHOT_COMMITS // 4
+        )
+        broker_process.kill()
+        broker_process.start()
         last = (SNAPSHOT_COMMITS - 1, METADATA)
         assert caller.committed("g") == dict.fromkeys((0, 1), last)
         member.commit(1, "back")  # it is still a member, in its epoch
-        broker.stop()
-        broker.start()
+        broker_process.stop()
+        broker_process.start()
         assert caller.committed("g") == dict.fromkeys((0, 1), (1, "back"))
-        with Admin(broker.address) as admin:
+        with Admin(broker_process.address) as admin:
             assert admin.list_topics() == ["t"]
             with pytest.raises(InvalidTopicName):
                 admin.delete_topic(GROUPS_TOPIC)
@@ -84,7 +86,7 @@ def kill_and_look(cluster: LocalCluster, caller: Caller, offset: int) -> None:
 
 @pytest.mark.cluster
 def test_after_kills_of_coordinators_the_next_ones_have_all_that_was_answered(
-    tmp_path: Path, zookeeper: ZooKeeperRoom
+    tmp_path: Path, zookeeper: ZooKeeperChroot
 ) -> None:
     with replicated_cluster(tmp_path, zookeeper.hosts) as cluster:
         create_topic(cluster, "t", 1, 3)

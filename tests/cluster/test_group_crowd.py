@@ -13,9 +13,9 @@ import pytest
 
 from ringlog.tools.bench.process_usage import usage_of
 from ringlog.tools.launch.local_cluster import LocalCluster
-from tests.cluster import cluster_clients as ask
 from tests.cluster.crowd_of_members import Crowd
-from tests.cluster.replicated_cluster import make_topic, replicated_world
+from tests.fixtures import cluster_queries as ask
+from tests.fixtures.replicated_cluster import make_topic, replicated_world
 
 MEMBERS = 1_000
 """And as many partitions."""
@@ -23,6 +23,8 @@ PROCESSES = 4
 LOOK_S = 0.25
 STABLE_S = 3.0
 """So long nothing may change before it counts as settled."""
+TARGET_S = 10.0
+"""The assignment must be complete this soon after the last member has joined."""
 PATIENCE_S = 240.0
 
 
@@ -117,4 +119,9 @@ def test_a_crowd_settles(
             "elections": terms(cluster, name) - terms_before,
             "load": round(os.getloadavg()[0]),
         }
+        with cluster.admin() as admin:
+            group = admin.describe_group(name)
     sys.stdout.write(json.dumps(row) + "\n")
+    owned = sorted([one.partition for one in member.partitions] for member in group.members)
+    assert owned == [[number] for number in range(MEMBERS)]
+    assert (settled_ns - joined_ns) / 1e9 <= TARGET_S

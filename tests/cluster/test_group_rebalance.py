@@ -12,10 +12,10 @@ from typing import NamedTuple
 import pytest
 
 from ringlog.tools.launch.local_cluster import LocalCluster
-from tests.cluster.registry_world import until
-from tests.cluster.replicated_cluster import make_topic
 from tests.cluster.steady_load import SteadyLoad
 from tests.cluster.working_member import Row, Worker
+from tests.fixtures.replicated_cluster import make_topic
+from tests.fixtures.waiting import until
 
 PARTITIONS = 12
 MEMBERS = 6

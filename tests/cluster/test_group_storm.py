@@ -13,10 +13,10 @@ import pytest
 
 from ringlog.client.group_info import GroupInfo, GroupProgress
 from ringlog.tools.launch.local_cluster import LocalCluster
-from tests.cluster.registry_world import until
-from tests.cluster.replicated_cluster import BROKERS, await_in_step, make_topic
 from tests.cluster.steady_load import SteadyLoad
 from tests.cluster.working_member import Worker
+from tests.fixtures.replicated_cluster import BROKERS, await_in_step, make_topic
+from tests.fixtures.waiting import until
 
 PARTITIONS = 12
 MEMBERS = 6

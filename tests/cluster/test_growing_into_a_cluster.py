@@ -11,10 +11,11 @@ from ringlog.client.topic_info import TopicInfo
 from ringlog.tools.launch.broker_process import BrokerFailed
 from ringlog.tools.launch.local_cluster import BrokerPlace, LocalBroker, LocalCluster
 from ringlog.tools.launch.ports import HOST, free_port
-from tests.cluster import cluster_clients as ask
-from tests.cluster.cli_process import CliBroker, ringlog
-from tests.cluster.fault_world import LONG_SESSION, end_session_of
-from tests.zookeeper_process import ZooKeeperRoom
+from tests.fixtures import cluster_queries as ask
+from tests.fixtures.clusters import LONG_SESSION, end_session_of
+from tests.fixtures.processes import CliBroker, ringlog
+from tests.fixtures.waiting import until
+from tests.fixtures.zookeeper import ZooKeeperChroot
 
 RECORDS = 2000
 TOPICS: dict[str, tuple[int, dict[str, object]]] = {
@@ -83,7 +84,7 @@ def topics_of(address: str, names: tuple[str, ...] = SURVIVE) -> list[TopicInfo]
 
 
 def test_topics_records_and_running_clients_go_on_in_the_cluster(
-    alone: CliBroker, tmp_path: Path, zookeeper: ZooKeeperRoom
+    alone: CliBroker, tmp_path: Path, zookeeper: ZooKeeperChroot
 ) -> None:
     fill(alone.address)
     before = topics_of(alone.address)
@@ -108,7 +109,7 @@ def test_topics_records_and_running_clients_go_on_in_the_cluster(
                 first.start()
             # A position of before, and a producer of before, go on where they were.
             assert producer.send("plain", b"on").result(30).offset == RECORDS
-            ask.until(lambda: consumer.poll(0.1), "the running consumer reads on")
+            until(lambda: consumer.poll(0.1), "the running consumer reads on")
             assert consumer.position("plain", 0) == RECORDS + 1
             assert producer.send("memory", b"anew").result(30).topic == "memory"
             check_second_broker(tmp_path, zookeeper.hosts, alone.address)
@@ -147,7 +148,7 @@ def check_second_broker(folder: Path, zookeeper: str, address: str) -> None:
 
 
 def test_a_name_that_the_cluster_has_keeps_it_alone(
-    alone: CliBroker, tmp_path: Path, zookeeper: ZooKeeperRoom
+    alone: CliBroker, tmp_path: Path, zookeeper: ZooKeeperChroot
 ) -> None:
     alone.output_of("topic", "create", "Orders.eu", "--partitions", "2")
     alone.output_of("topic", "create", "other")
@@ -166,7 +167,7 @@ def test_a_name_that_the_cluster_has_keeps_it_alone(
         assert "delete one of the two" in joining.log()
         with cluster.admin() as admin:
             assert admin.list_topics() == ["orders_eu"]
-            ask.until(
+            until(
                 lambda: [row.broker_id for row in admin.describe_cluster().brokers] == [1],
                 "the refused one is not registered",
             )

@@ -24,21 +24,22 @@ from ringlog.client.protocol.messages import (
     VersionsRequest,
     VersionsResponse,
 )
-from tests.cluster.peer_strangers import PING, shaken_hands, zmtp
-from tests.cluster.raw_client import Broker, RawClient, until
+from tests.cluster.stub_core import StubBroker
+from tests.fixtures.raw_sockets import PING, shaken_hands, zmtp
+from tests.fixtures.waiting import until
+from tests.fixtures.wire_client import WireClient
 
 HELLO = VersionsRequest("test", "0")
 METADATA = MetadataRequest(["topic-a", "topic-b"])
 
 
 @contextlib.contextmanager
-def serving(directory: Path, **settings: object) -> Iterator[Broker]:
+def serving(directory: Path, **settings: object) -> Iterator[StubBroker]:
     """A broker that must still serve an honest client at the end, without an internal error."""
-    broker = Broker(directory, **settings)
-    with broker.running():
+    with StubBroker(directory, **settings) as broker:
         yield broker
         with broker.client() as honest:
-            honest.call(ApiKey.VERSIONS, HELLO, VersionsResponse)
+            honest.call_next(ApiKey.VERSIONS, HELLO, VersionsResponse)
         dispatcher = broker.server._dispatcher
         assert dispatcher is not None
         assert dispatcher.internal_errors == 0
@@ -53,7 +54,7 @@ def valid_header() -> bytes:
 # -- Malformed bodies (W4) ---------------------------------------------------------------
 
 
-def answered(client: RawClient, count: int) -> list[framing.ResponseHeader]:
+def answered(client: WireClient, count: int) -> list[framing.ResponseHeader]:
     return [client.receive()[0] for _ in range(count)]
 
 
@@ -61,7 +62,7 @@ def test_every_truncation_of_a_request_is_answered(tmp_path: Path) -> None:
     header = valid_header()
     with serving(tmp_path) as broker, broker.client() as client:
         for end in range(len(header)):
-            client.send([header[:end]])
+            client.send_frames([header[:end]])
         errors = [response.error for response in answered(client, len(header))]
         assert all(error is not None for error in errors)
         assert {error.code for error in errors if error} == {ErrorCode.INVALID_REQUEST}
@@ -74,17 +75,17 @@ def test_every_flipped_bit_of_a_request_is_answered(tmp_path: Path) -> None:
             for bit in range(8):
                 flipped = bytearray(header)
                 flipped[place] ^= 1 << bit
-                client.send([bytes(flipped)])
+                client.send_frames([bytes(flipped)])
             answered(client, 8)
 
 
 def test_trailing_junk_and_random_bytes_are_answered(tmp_path: Path) -> None:
     rng = random.Random(7)
     with serving(tmp_path) as broker, broker.client() as client:
-        client.send([valid_header() + b"\x00"])
-        assert client.refusal()[0] == ErrorCode.INVALID_REQUEST
+        client.send_frames([valid_header() + b"\x00"])
+        assert client.receive_error()[0] == ErrorCode.INVALID_REQUEST
         for _ in range(500):
-            client.send([rng.randbytes(rng.randrange(64))])
+            client.send_frames([rng.randbytes(rng.randrange(64))])
             client.receive()
 
 
@@ -100,7 +101,7 @@ def test_wrong_values_in_every_field_of_the_header_are_answered(
         for place in range(4):
             fields: list[object] = [int(ApiKey.METADATA), 0, 1, METADATA]
             fields[place] = value
-            client.send([msgspec.msgpack.encode(fields)])
+            client.send_frames([msgspec.msgpack.encode(fields)])
             client.receive()
 
 
@@ -120,18 +121,18 @@ def test_wrong_values_in_every_field_of_the_header_are_answered(
 )
 def test_lengths_that_lie_and_deep_nesting_are_answered(tmp_path: Path, header: bytes) -> None:
     with serving(tmp_path) as broker, broker.client() as client:
-        client.send([header])
-        assert client.refusal()[0] == ErrorCode.INVALID_REQUEST
+        client.send_frames([header])
+        assert client.receive_error()[0] == ErrorCode.INVALID_REQUEST
 
 
 def test_an_unknown_api_and_a_future_version_are_answered(tmp_path: Path) -> None:
     with serving(tmp_path) as broker, broker.client() as client:
-        client.send([framing.encode_request(999, 0, 1, METADATA)])
-        code, cause = client.refusal()
+        client.send_frames([framing.encode_request(999, 0, 1, METADATA)])
+        code, cause = client.receive_error()
         assert code == ErrorCode.UNSUPPORTED_VERSION
         assert "METADATA" in cause
-        client.request(ApiKey.METADATA, METADATA, version=9)
-        code, cause = client.refusal()
+        client.send(ApiKey.METADATA, METADATA, version=9)
+        code, cause = client.receive_error()
         assert code == ErrorCode.UNSUPPORTED_VERSION
         assert "0 to 0" in cause
 
@@ -143,23 +144,23 @@ def test_300_000_empty_frames_are_drained_and_refused_while_others_are_served(
     tmp_path: Path,
 ) -> None:
     with serving(tmp_path) as broker, broker.client() as flood, broker.client() as honest:
-        honest.call(ApiKey.VERSIONS, HELLO, VersionsResponse)
+        honest.call_next(ApiKey.VERSIONS, HELLO, VersionsResponse)
         header = framing.encode_request(int(ApiKey.PRODUCE), 0, 77, METADATA)
-        flood.send([header, *[b""] * 300_000])
-        honest.call(ApiKey.VERSIONS, HELLO, VersionsResponse)
+        flood.send_frames([header, *[b""] * 300_000])
+        honest.call_next(ApiKey.VERSIONS, HELLO, VersionsResponse)
         response, _ = flood.receive()
         assert response.correlation_id == 77
         assert response.error is not None
         assert response.error.code == ErrorCode.INVALID_REQUEST
         assert "1024 payload frames" in response.error.cause
-        flood.call(ApiKey.VERSIONS, HELLO, VersionsResponse)
+        flood.call_next(ApiKey.VERSIONS, HELLO, VersionsResponse)
 
 
 @pytest.mark.parametrize(("frames", "refused"), [(1024, False), (1025, True)])
 def test_the_cap_on_frames_is_exact(tmp_path: Path, frames: int, refused: bool) -> None:
     request = ProduceRequest(-1, 1000, [])
     with serving(tmp_path) as broker, broker.client() as client:
-        client.request(ApiKey.PRODUCE, request, [b"x"] * frames)
+        client.send(ApiKey.PRODUCE, request, [b"x"] * frames)
         response, _ = client.receive()
         assert (response.error is not None) == refused
 
@@ -174,27 +175,26 @@ def test_a_message_over_the_bytes_of_a_session_is_refused_without_being_kept(
     }  # fmt: skip
     with serving(tmp_path, **settings) as broker, broker.client() as client:
         request = ProduceRequest(-1, 1000, [])
-        client.request(ApiKey.PRODUCE, request, [bytes(600_000)] * 10)
-        code, cause = client.refusal()
+        client.send(ApiKey.PRODUCE, request, [bytes(600_000)] * 10)
+        code, cause = client.receive_error()
         assert code == ErrorCode.INVALID_REQUEST
         assert "1048576 payload bytes" in cause
-        client.request(ApiKey.PRODUCE, request, [bytes(600_000)])
+        client.send(ApiKey.PRODUCE, request, [bytes(600_000)])
         response, _ = client.receive()
         assert response.error is None
 
 
 def test_a_frame_over_the_limit_ends_the_connection_only(tmp_path: Path) -> None:
     with serving(tmp_path, max_message_bytes=1 << 20) as broker, broker.client() as client:
-        client.send([valid_header(), bytes((1 << 20) + 1)])
-        with pytest.raises(TimeoutError):
-            client.receive(patience_ms=300)
+        client.send_frames([valid_header(), bytes((1 << 20) + 1)])
+        assert client.is_silent(300)
 
 
 def test_too_many_requests_at_once_get_busy(tmp_path: Path) -> None:
     with serving(tmp_path, max_session_requests=16) as broker, broker.client() as client:
         for _ in range(18):
-            client.request(ApiKey.FETCH, FetchRequest(600_000, 1, 1, []))
-        assert [client.refusal()[0] for _ in range(2)] == [ErrorCode.BUSY] * 2
+            client.send(ApiKey.FETCH, FetchRequest(600_000, 1, 1, []))
+        assert [client.receive_error()[0] for _ in range(2)] == [ErrorCode.BUSY] * 2
         broker.core.answer_soon()
         assert [client.receive()[0].error for _ in range(16)] == [None] * 16
 
@@ -215,14 +215,14 @@ def test_a_slow_reader_is_bounded_and_others_are_served(tmp_path: Path) -> None:
         sessions = broker.server._reactor.sessions
         with broker.client(slow_reader_options()) as slow, broker.client() as honest:
             for _ in range(100):
-                slow.request(ApiKey.FETCH, FetchRequest(0, 1, reply_bytes, []))
+                slow.send(ApiKey.FETCH, FetchRequest(0, 1, reply_bytes, []))
             for _ in range(20):
-                honest.call(ApiKey.VERSIONS, HELLO, VersionsResponse)
+                honest.call_next(ApiKey.VERSIONS, HELLO, VersionsResponse)
             assert sessions.outbound_bytes <= (11 << 20) + reply_bytes + 512
             # What was promised arrives in order once it reads; the rest was refused or counted.
             correlations: list[int] = []
             while len(correlations) + sessions.drops.outbound_full < 100:
-                if slow.socket.poll(50):  # another may have been dropped meanwhile
+                if not slow.is_silent(50):  # another may have been dropped meanwhile
                     correlations.append(slow.receive()[0].correlation_id)
             assert len(set(correlations)) == len(correlations)
             assert sessions.drops.outbound_full + sessions.refused > 0
@@ -240,7 +240,7 @@ def test_those_who_fill_the_room_for_replies_and_take_nothing_lose_their_connect
         request = framing.encode_request(
             int(ApiKey.FETCH), 0, 1, FetchRequest(0, 1, reply_bytes, [])
         )
-        deaf = [stack.enter_context(shaken_hands(str(broker.endpoint))) for _ in range(3)]
+        deaf = [stack.enter_context(shaken_hands(broker.address)) for _ in range(3)]
         for connection in deaf:
             connection.sendall(zmtp(request, more=False))
 
@@ -251,9 +251,9 @@ def test_those_who_fill_the_room_for_replies_and_take_nothing_lose_their_connect
             is_one_ended = len(broker.server._reactor.connections) <= len(deaf)
             return is_one_ended and sessions.room_bytes(b"anybody") > 0
 
-        honest.call(ApiKey.VERSIONS, HELLO, VersionsResponse)
+        honest.call_next(ApiKey.VERSIONS, HELLO, VersionsResponse)
         until(has_room_again)
-        honest.call(ApiKey.VERSIONS, HELLO, VersionsResponse)
+        honest.call_next(ApiKey.VERSIONS, HELLO, VersionsResponse)
 
 
 def test_replies_to_a_vanished_client_are_dropped_and_counted(tmp_path: Path) -> None:
@@ -261,8 +261,8 @@ def test_replies_to_a_vanished_client_are_dropped_and_counted(tmp_path: Path) ->
         sessions = broker.server._reactor.sessions
         with broker.client() as client:
             for _ in range(3):
-                client.request(ApiKey.FETCH, FetchRequest(600_000, 1, 1, []))
-            client.call(ApiKey.VERSIONS, HELLO, VersionsResponse)
+                client.send(ApiKey.FETCH, FetchRequest(600_000, 1, 1, []))
+            client.call_next(ApiKey.VERSIONS, HELLO, VersionsResponse)
         until(lambda: len(broker.server._reactor.connections) == 0)
         broker.core.answer_soon()
         until(lambda: sessions.drops.vanished == 3)
@@ -273,8 +273,8 @@ def test_a_handler_can_tell_whose_connection_has_ended(tmp_path: Path) -> None:
     with serving(tmp_path) as broker, broker.client() as staying:
         with broker.client() as leaving:
             for client in (staying, leaving):
-                client.request(ApiKey.FETCH, FetchRequest(600_000, 1, 1, []))
-                client.call(ApiKey.VERSIONS, HELLO, VersionsResponse)
+                client.send(ApiKey.FETCH, FetchRequest(600_000, 1, 1, []))
+                client.call_next(ApiKey.VERSIONS, HELLO, VersionsResponse)
             first, second = (reply for reply, _ in broker.core.waiting.values())
             assert first.sender != second.sender
             assert (first.is_awaited, second.is_awaited) == (True, True)
@@ -308,7 +308,7 @@ def test_a_second_client_with_the_same_routing_id_gets_nobody_s_replies(tmp_path
 # -- Peers that are no peers (W5, W6) ----------------------------------------------------
 
 
-def connect(broker: Broker) -> socket.socket:
+def connect(broker: StubBroker) -> socket.socket:
     return socket.create_connection((broker.endpoint.address, broker.endpoint.port), timeout=20)
 
 
@@ -331,7 +331,7 @@ def test_a_stranger_is_hung_up_on_within_the_handshake_time(tmp_path: Path, text
 
 def test_a_silent_stranger_is_hung_up_on_and_a_silent_client_is_not(tmp_path: Path) -> None:
     with serving(tmp_path, heartbeat_interval_ms=100) as broker, broker.client() as idle:
-        idle.call(ApiKey.VERSIONS, HELLO, VersionsResponse)
+        idle.call_next(ApiKey.VERSIONS, HELLO, VersionsResponse)
         connections = broker.server._reactor.connections
         with connect(broker) as stranger:
             stranger.sendall(b"GET / HTTP/1.1\r\n")
@@ -340,7 +340,7 @@ def test_a_silent_stranger_is_hung_up_on_and_a_silent_client_is_not(tmp_path: Pa
                     pass
         until(lambda: connections.strangers == 1)
         until(lambda: len(connections) == 1)
-        idle.call(ApiKey.VERSIONS, HELLO, VersionsResponse)
+        idle.call_next(ApiKey.VERSIONS, HELLO, VersionsResponse)
 
 
 def test_connections_over_the_cap_are_closed_and_the_rest_is_served(tmp_path: Path) -> None:
@@ -348,7 +348,7 @@ def test_connections_over_the_cap_are_closed_and_the_rest_is_served(tmp_path: Pa
         reactor = broker.server._reactor
         with contextlib.ExitStack() as stack:
             honest = stack.enter_context(broker.client())
-            honest.call(ApiKey.VERSIONS, HELLO, VersionsResponse)
+            honest.call_next(ApiKey.VERSIONS, HELLO, VersionsResponse)
             flood = [stack.enter_context(connect(broker)) for _ in range(20)]
             closed = 0
             for stranger in flood[2:]:
@@ -358,7 +358,7 @@ def test_connections_over_the_cap_are_closed_and_the_rest_is_served(tmp_path: Pa
                 closed += 1
             assert closed == 18
             until(lambda: reactor.connections.refused >= 18)
-            honest.call(ApiKey.VERSIONS, HELLO, VersionsResponse)
+            honest.call_next(ApiKey.VERSIONS, HELLO, VersionsResponse)
         until(lambda: len(reactor.connections) == 0)
 
 
@@ -367,7 +367,7 @@ def test_nothing_is_left_of_a_flood_of_requests_from_many_peers(tmp_path: Path) 
         for _ in range(20):
             with broker.client() as client:
                 for _ in range(50):
-                    client.request(ApiKey.PRODUCE, produce_nothing(), [b"x"])
+                    client.send(ApiKey.PRODUCE, produce_nothing(), [b"x"])
                 client.receive()
         sessions = broker.server._reactor.sessions
         until(lambda: len(sessions) == 0 and len(broker.server._reactor.connections) == 0)

@@ -9,14 +9,14 @@ import pytest
 from ringlog.tools.launch.broker_process import BrokerFailed
 from ringlog.tools.launch.local_cluster import LocalCluster
 from ringlog.tools.launch.ports import is_free
-from tests.cluster.fault_world import LONG_SESSION, start_killed
-from tests.cluster.registry_world import until
-from tests.cutting_proxy import CuttingProxy
-from tests.zookeeper_process import ZooKeeperRoom
+from tests.fixtures.clusters import LONG_SESSION, start_killed
+from tests.fixtures.cutting_proxy import CuttingProxy
+from tests.fixtures.waiting import until
+from tests.fixtures.zookeeper import ZooKeeperChroot
 
 
 @pytest.fixture
-def cluster(tmp_path: Path, zookeeper: ZooKeeperRoom) -> Iterator[LocalCluster]:
+def cluster(tmp_path: Path, zookeeper: ZooKeeperChroot) -> Iterator[LocalCluster]:
     with LocalCluster(tmp_path, zookeeper.hosts, brokers=2, settings=LONG_SESSION) as cluster:
         yield cluster
 
@@ -88,7 +88,7 @@ def test_who_died_by_itself_is_known_and_no_stop_hides_it(cluster: LocalCluster)
     assert cluster.died() == []
 
 
-def test_a_failing_test_shows_the_brokers_logs(tmp_path: Path, zookeeper: ZooKeeperRoom) -> None:
+def test_a_failing_test_shows_the_brokers_logs(tmp_path: Path, zookeeper: ZooKeeperChroot) -> None:
     cluster = LocalCluster(tmp_path, zookeeper.hosts, brokers=1)
 
     def fail_inside() -> None:
@@ -105,7 +105,7 @@ def test_a_failing_test_shows_the_brokers_logs(tmp_path: Path, zookeeper: ZooKee
 
 
 def test_a_broker_that_does_not_start_leaves_no_other_behind(
-    tmp_path: Path, zookeeper: ZooKeeperRoom
+    tmp_path: Path, zookeeper: ZooKeeperChroot
 ) -> None:
     (tmp_path / "broker-2").write_text("no folder")
     cluster = LocalCluster(tmp_path, zookeeper.hosts, brokers=2)
@@ -115,7 +115,7 @@ def test_a_broker_that_does_not_start_leaves_no_other_behind(
 
 
 def test_one_broker_may_see_zookeeper_through_a_proxy(
-    tmp_path: Path, zookeeper: ZooKeeperRoom
+    tmp_path: Path, zookeeper: ZooKeeperChroot
 ) -> None:
     address = zookeeper.server.address
     with CuttingProxy(address) as proxy:
@@ -124,7 +124,7 @@ def test_one_broker_may_see_zookeeper_through_a_proxy(
             until(lambda: proxy.connections == 1)
 
 
-def test_settings_and_options_reach_the_brokers(tmp_path: Path, zookeeper: ZooKeeperRoom) -> None:
+def test_settings_and_options_reach_the_brokers(tmp_path: Path, zookeeper: ZooKeeperChroot) -> None:
     cluster = LocalCluster(
         tmp_path,
         zookeeper.hosts,

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from ringlog.tools.launch.broker_process import BrokerFailed
-from tests.cluster.cli_process import CliBroker, Result, ringlog
-from tests.cluster.peer_strangers import until
+from tests.fixtures.processes import CliBroker, Result, ringlog
+from tests.fixtures.waiting import until
 
 
 @pytest.fixture(scope="module")

@@ -13,8 +13,8 @@ import pytest
 
 from ringlog.client import Admin, BatchProducer
 from ringlog.tools.bench.process_usage import usage_of
-from tests.cluster import cluster_clients as ask
-from tests.cluster.cli_process import CliBroker
+from tests.fixtures import cluster_queries as ask
+from tests.fixtures.processes import CliBroker
 
 TOPIC, FEW, MANY = "many", 2_000, 10_000
 LONGEST_S = 1_200

@@ -10,9 +10,9 @@ import pytest
 
 from ringlog.broker.groups.state.ledger import MAX_UNSETTLED
 from ringlog.client import Admin, BatchProducer, Consumer, Record
-from tests.cluster.cli_process import CliBroker
-from tests.cluster.registry_world import until
 from tests.cluster.test_memory_over_time import resident
+from tests.fixtures.processes import CliBroker
+from tests.fixtures.waiting import until
 
 TOPIC = "t"
 PARTITIONS = 16

@@ -13,8 +13,9 @@ import pytest
 
 from ringlog.client import Admin
 from ringlog.tools.bench.process_usage import usage_of
-from tests.cluster.cli_process import ROOT, CliBroker
 from tests.cluster.mixed_load import SETTINGS, TOPIC
+from tests.fixtures.paths import ROOT
+from tests.fixtures.processes import CliBroker
 
 ROLES = ("produce", "consume", "administer")
 EARLY_S, LATE_S, LOOK_S = 120, 600, 20

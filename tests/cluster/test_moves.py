@@ -18,7 +18,8 @@ from ringlog.client.cluster_info import Plan
 from ringlog.client.errors import BrokerError
 from ringlog.tools.bench.stats import percentile
 from ringlog.tools.launch.local_cluster import LocalCluster
-from tests.cluster.fault_world import (
+from tests.cluster.steady_load import SteadyLoad
+from tests.fixtures.clusters import (
     SHORT_SESSION,
     administer,
     await_whole,
@@ -26,14 +27,12 @@ from tests.cluster.fault_world import (
     end_session_of,
     start_killed,
 )
-from tests.cluster.registry_world import until
-from tests.cluster.replicated_cluster import make_topic
-from tests.cluster.steady_load import SteadyLoad
-from tests.zookeeper_process import ZooKeeperProcess
+from tests.fixtures.replicated_cluster import make_topic
+from tests.fixtures.waiting import PATIENCE_S, until
+from tests.fixtures.zookeeper import ZooKeeperProcess
 
 BROKERS = 4
 PARTITIONS = 4
-PATIENCE_S = 60.0
 
 BULK_PARTITIONS = 8
 BULK_BYTES = 32 << 20
@@ -99,7 +98,7 @@ def holders(cluster: LocalCluster, topic: str) -> list[set[int]]:
         whole = all(sorted(row.conditions) == ["following"] * 2 + ["leading"] for row in rows)
         return [set(row.replicas) for row in rows] if whole else None
 
-    return until(are_whole, patience_s=PATIENCE_S)
+    return until(are_whole)
 
 
 def test_a_broker_is_emptied_and_filled_again_under_load(cluster: LocalCluster) -> None:

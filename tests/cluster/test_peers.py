@@ -23,7 +23,9 @@ from ringlog.client.protocol.framing import MAX_FRAME_BYTES
 from ringlog.registry.model import BrokerInfo
 from ringlog.storage.types import Buffer
 from tests.cluster.mesh_node import LOOPBACK, TOPIC, MeshNode, leading, running
-from tests.cluster.peer_strangers import dealer, hello, is_hung_up, process, shaken_hands, until
+from tests.cluster.mesh_peers import hello, process
+from tests.fixtures.raw_sockets import dealer, is_hung_up, shaken_hands
+from tests.fixtures.waiting import until
 
 NEVER_MS = 600_000
 

@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from tests.cluster import sandbox
-from tests.cluster.cli_process import ROOT, environment
+from tests.fixtures.paths import ROOT
+from tests.fixtures.processes import environment
 
 MOST_S = 900.0
 

@@ -21,17 +21,17 @@ from ringlog.client.protocol.messages import Message, ProduceResponse
 from ringlog.storage.records.codec import Record
 from ringlog.storage.types import Buffer
 from ringlog.tools.launch.ports import free_port
-from tests.cluster.cli_process import CliBroker
-from tests.cluster.core_client import CoreClient, records_in
-from tests.complaints.clients import make_topic, read
-from tests.features.broker_on_loopback import broker_on_loopback
-from tests.ipv6 import held_up, needs_ipv6
+from tests.fixtures.broker import InProcessBroker
+from tests.fixtures.clients import make_topic, read
+from tests.fixtures.ipv6 import held_up, needs_ipv6
+from tests.fixtures.processes import CliBroker
+from tests.fixtures.wire_client import WireClient, records_in
 
 
 def records_of(address: str, topic: str, partition: int = 0) -> list[Record]:
     """Everything a partition holds, read without the code under test."""
     found: list[Record] = []
-    with CoreClient(address) as client:
+    with WireClient(address) as client:
         while True:
             _, data = client.fetch(topic, len(found), partition=partition)
             records = records_in(data)
@@ -40,9 +40,9 @@ def records_of(address: str, topic: str, partition: int = 0) -> list[Record]:
             found += records
 
 
-def test_kill_9_under_a_producer_loses_and_doubles_nothing(broker: CliBroker) -> None:
+def test_kill_9_under_a_producer_loses_and_doubles_nothing(broker_process: CliBroker) -> None:
     """Three kills while four batches and more are under way; the port stays the same."""
-    address = broker.address
+    address = broker_process.address
     with Admin(address) as admin:
         admin.create_topic("orders", partitions=2)
     producer = BatchProducer(address, batch_size=64, retry_backoff_max_ms=200)
@@ -66,8 +66,8 @@ def test_kill_9_under_a_producer_loses_and_doubles_nothing(broker: CliBroker) ->
             while not (len(deliveries) > begun + 3000 and deliveries[begun].done()):
                 go_on.wait(0.01)
                 worker.join(0.01)
-            broker.kill()
-            broker.start()
+            broker_process.kill()
+            broker_process.start()
     finally:
         go_on.clear()
         worker.join(60)
@@ -80,12 +80,11 @@ def test_kill_9_under_a_producer_loses_and_doubles_nothing(broker: CliBroker) ->
     assert offsets == [number // 2 for number in range(len(deliveries))]
 
 
-def test_without_acks_nothing_that_a_broker_refuses_is_dropped(tmp_path: Path) -> None:
+def test_without_acks_nothing_that_a_broker_refuses_is_dropped(broker: InProcessBroker) -> None:
     values = [b"%0500d" % number for number in range(100)]
     with (
-        broker_on_loopback(tmp_path) as endpoint,
-        Admin(str(endpoint)) as admin,
-        BatchProducer(str(endpoint), acks=0, batch_size=9) as producer,
+        Admin(broker.address) as admin,
+        BatchProducer(broker.address, acks=0, batch_size=9) as producer,
     ):
         admin.create_topic("small")
         producer.send("small", b"old").result(30)
@@ -94,55 +93,55 @@ def test_without_acks_nothing_that_a_broker_refuses_is_dropped(tmp_path: Path) -
         sent = [producer.send("small", value) for value in values]
         assert isinstance(producer.send("small", bytes(5_000)).exception(30), BatchTooLarge)
         assert [one.exception(30) for one in sent] == [None] * len(values)
-        with BatchProducer(str(endpoint)) as flushing:
+        with BatchProducer(broker.address) as flushing:
             flushing.send("small", b"last").result(30)
-        assert [one.value for one in records_of(str(endpoint), "small")] == [*values, b"last"]
+        assert [one.value for one in records_of(broker.address, "small")] == [*values, b"last"]
 
 
 @pytest.mark.parametrize("settings", [{}, {"acks": 0}, {"enable_idempotence": False}], ids=str)
-def test_records_that_are_refused_fail_alone(tmp_path: Path, settings: dict[str, Any]) -> None:
+def test_records_that_are_refused_fail_alone(
+    broker: InProcessBroker, settings: dict[str, Any]
+) -> None:
     faults = {3: InvalidTimestamp, 5: BatchTooLarge}
-    with broker_on_loopback(tmp_path) as endpoint:
-        with Admin(str(endpoint)) as admin:
-            admin.create_topic("small", config={"max.message.bytes": 2_000})
-        with BatchProducer(str(endpoint), batch_size=50, **settings) as producer:
-            sent = [
-                producer.send(
-                    "small",
-                    (b"%d" % number).zfill(2_000 if number % 7 == 5 else 0),
-                    timestamp_ms=2**47 if number % 7 == 3 else None,
-                )
-                for number in range(300)
-            ]
-        ends = [type(one.exception(0)) for one in sent]
-        assert ends == [faults.get(number % 7, type(None)) for number in range(300)]
-        with BatchProducer(str(endpoint)) as flushing:
-            flushing.send("small", b"300").result(30)
-        stored = [record.value for record in records_of(str(endpoint), "small")]
-        assert stored == [b"%d" % number for number in range(301) if number % 7 not in faults]
+    with Admin(broker.address) as admin:
+        admin.create_topic("small", config={"max.message.bytes": 2_000})
+    with BatchProducer(broker.address, batch_size=50, **settings) as producer:
+        sent = [
+            producer.send(
+                "small",
+                (b"%d" % number).zfill(2_000 if number % 7 == 5 else 0),
+                timestamp_ms=2**47 if number % 7 == 3 else None,
+            )
+            for number in range(300)
+        ]
+    ends = [type(one.exception(0)) for one in sent]
+    assert ends == [faults.get(number % 7, type(None)) for number in range(300)]
+    with BatchProducer(broker.address) as flushing:
+        flushing.send("small", b"300").result(30)
+    stored = [record.value for record in records_of(broker.address, "small")]
+    assert stored == [b"%d" % number for number in range(301) if number % 7 not in faults]
 
 
-def test_a_batch_over_the_topics_limit_is_divided_until_it_fits(tmp_path: Path) -> None:
-    with broker_on_loopback(tmp_path) as endpoint:
-        with Admin(str(endpoint)) as admin:
-            admin.create_topic("small", config={"max.message.bytes": 2_000})
-        with BatchProducer(str(endpoint)) as producer:
-            deliveries = [producer.send("small", b"%0500d" % number) for number in range(60)]
-            large = producer.send("small", b"x" * 5_000)
-            after = producer.send("small", b"after")
-            producer.flush(30)
-            assert [one.result().offset for one in deliveries] == list(range(60))
-            with pytest.raises(BatchTooLarge, match=r"max\.message\.bytes"):
-                large.result()
-            assert after.result().offset == 60
-        values = [record.value for record in records_of(str(endpoint), "small")]
-        assert values == [*(b"%0500d" % number for number in range(60)), b"after"]
+def test_a_batch_over_the_topics_limit_is_divided_until_it_fits(broker: InProcessBroker) -> None:
+    with Admin(broker.address) as admin:
+        admin.create_topic("small", config={"max.message.bytes": 2_000})
+    with BatchProducer(broker.address) as producer:
+        deliveries = [producer.send("small", b"%0500d" % number) for number in range(60)]
+        large = producer.send("small", b"x" * 5_000)
+        after = producer.send("small", b"after")
+        producer.flush(30)
+        assert [one.result().offset for one in deliveries] == list(range(60))
+        with pytest.raises(BatchTooLarge, match=r"max\.message\.bytes"):
+            large.result()
+        assert after.result().offset == 60
+    values = [record.value for record in records_of(broker.address, "small")]
+    assert values == [*(b"%0500d" % number for number in range(60)), b"after"]
 
 
-def test_a_topic_deleted_and_made_again_gets_what_follows(tmp_path: Path) -> None:
-    with broker_on_loopback(tmp_path) as endpoint, Admin(str(endpoint)) as admin:
+def test_a_topic_deleted_and_made_again_gets_what_follows(broker: InProcessBroker) -> None:
+    with Admin(broker.address) as admin:
         admin.create_topic("orders")
-        with BatchProducer(str(endpoint)) as producer:
+        with BatchProducer(broker.address) as producer:
             for number in range(5):
                 assert producer.send("orders", b"old").result(30).offset == number
             admin.delete_topic("orders")
@@ -153,8 +152,8 @@ def test_a_topic_deleted_and_made_again_gets_what_follows(tmp_path: Path) -> Non
                 producer.send("orders", b"gone").result(30)
 
 
-def test_administration_of_a_topic(tmp_path: Path) -> None:
-    with broker_on_loopback(tmp_path) as endpoint, Admin(str(endpoint)) as admin:
+def test_administration_of_a_topic(broker: InProcessBroker) -> None:
+    with Admin(broker.address) as admin:
         admin.create_topic("orders", partitions=2, config={"retention.ms": 86_400_000})
         assert admin.list_topics() == ["orders"]
         with pytest.raises(TopicExists):
@@ -169,7 +168,7 @@ def test_administration_of_a_topic(tmp_path: Path) -> None:
         admin.alter_topic("orders", {"retention.ms": None})
         assert admin.describe_topic("orders").overrides == ()
         admin.add_partitions("orders", 3)
-        with BatchProducer(str(endpoint)) as producer:
+        with BatchProducer(broker.address) as producer:
             for _ in range(10):
                 producer.send("orders", b"x", partition=2).result(30)
         partition = admin.describe_topic("orders").partitions[2]
@@ -177,8 +176,8 @@ def test_administration_of_a_topic(tmp_path: Path) -> None:
         assert admin.delete_records("orders", 2, 4) == 4
         assert admin.describe_topic("orders").partitions[2].log_start == 4
         cluster = admin.describe_cluster()
-        assert [broker.endpoint for broker in cluster.brokers] == [str(endpoint)]
-        facts = admin.describe_broker(str(endpoint))
+        assert [described.endpoint for described in cluster.brokers] == [broker.address]
+        facts = admin.describe_broker(broker.address)
         assert facts.cluster_id == cluster.cluster_id
         assert facts.pid == admin.describe_broker(cluster.brokers[0].broker_id).pid
         admin.delete_topic("orders")
@@ -233,10 +232,10 @@ def test_idempotence_holds_when_answers_get_lost(
         send(reply, body, frames)
 
     monkeypatch.setattr(PeerReply, "send", lossy)
-    with broker_on_loopback(tmp_path) as endpoint:
-        with Admin(str(endpoint)) as admin:
+    with InProcessBroker(tmp_path) as broker:
+        with Admin(broker.address) as admin:
             admin.create_topic("orders")
-        producer = BatchProducer(str(endpoint), batch_size=10, request_timeout_ms=150, linger_ms=1)
+        producer = BatchProducer(broker.address, batch_size=10, request_timeout_ms=150, linger_ms=1)
         with producer:
             deliveries = []
             for number in range(300):
@@ -246,7 +245,7 @@ def test_idempotence_holds_when_answers_get_lost(
             producer.flush(60)
         assert len(answers) > 12
         assert [one.result().offset for one in deliveries] == list(range(300))
-        stored = [record.value for record in records_of(str(endpoint), "orders")]
+        stored = [record.value for record in records_of(broker.address, "orders")]
         assert stored == [b"%d" % number for number in range(300)]
 
 
@@ -255,9 +254,9 @@ def test_no_batch_of_records_that_fit_is_refused_for_the_topics_limit(
 ) -> None:
     # As after an attempt without an answer: what is refused cannot be divided.
     monkeypatch.setattr("ringlog.client.producer.sender.split_batch", lambda *_: ())
-    with broker_on_loopback(tmp_path) as endpoint:
-        with Admin(str(endpoint)) as admin:
+    with InProcessBroker(tmp_path) as broker:
+        with Admin(broker.address) as admin:
             admin.create_topic("small", config={"max.message.bytes": 2_000})
-        with BatchProducer(str(endpoint)) as producer:
+        with BatchProducer(broker.address) as producer:
             deliveries = [producer.send("small", bytes(500)) for _ in range(200)]
         assert [one.result(0).offset for one in deliveries] == list(range(200))

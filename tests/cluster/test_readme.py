@@ -13,10 +13,10 @@ import pytest
 
 from ringlog.client import Admin, BatchProducer
 from ringlog.tools.launch.ports import HOST, free_port
-from tests.cluster.registry_world import until
-from tests.zookeeper_process import ZooKeeperRoom
+from tests.fixtures.paths import ROOT
+from tests.fixtures.waiting import until
+from tests.fixtures.zookeeper import ZooKeeperChroot
 
-ROOT = Path(__file__).resolve().parents[2]
 GUIDES = ("README.md", "docs/groups.md", "docs/cluster.md")
 BLOCK = re.compile(r"^```(console|python|sh)\n(.*?)^```", re.MULTILINE | re.DOTALL)
 # Run by other means: the environment has ringlog already, and these run themselves.
@@ -200,7 +200,7 @@ def test_who_writes_in_bulk_does_so_also_while_records_trickle(tmp_path: Path) -
         assert 0 < int(subprocess.check_output(words, env=environment(address))) < 200
 
 
-def test_the_brokers_of_the_cluster_meet(tmp_path: Path, zookeeper: ZooKeeperRoom) -> None:
+def test_the_brokers_of_the_cluster_meet(tmp_path: Path, zookeeper: ZooKeeperChroot) -> None:
     (block,) = [block for block in blocks("sh") if "--zookeeper" in block]
     addresses = [free_address(), free_address()]
     with ExitStack() as running:

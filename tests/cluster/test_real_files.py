@@ -3,24 +3,17 @@
 import json
 import random
 from collections import Counter, defaultdict
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from tests.cluster.cli_process import CliBroker, ringlog
 from tests.cluster.log_files import FOLDER, real_files
+from tests.fixtures.processes import CliBroker, ringlog
 
 
 def as_it_comes_back(content: bytes) -> bytes:
     """What a consumer writes of a file: the file, its last line ended."""
     return content if content.endswith(b"\n") or not content else content + b"\n"
-
-
-@pytest.fixture
-def broker(tmp_path: Path) -> Iterator[CliBroker]:
-    with CliBroker(tmp_path) as running:
-        yield running
 
 
 def test_there_are_files_to_send() -> None:
@@ -30,23 +23,23 @@ def test_there_are_files_to_send() -> None:
 
 @pytest.mark.parametrize("compression", ["none", "lz4"])
 def test_files_come_back_as_they_were_also_after_kill_9(
-    broker: CliBroker, compression: str
+    broker_process: CliBroker, compression: str
 ) -> None:
     files = {f"file-{number}": path for number, path in enumerate(real_files())}
     for topic, path in files.items():
-        broker.output_of("topic", "create", topic)
-        broker.output_of("produce", topic, "--file", path, "--compression", compression)
-        assert broker.everything_in(topic) == as_it_comes_back(path.read_bytes())
-    broker.kill()
-    broker.start()
+        broker_process.output_of("topic", "create", topic)
+        broker_process.output_of("produce", topic, "--file", path, "--compression", compression)
+        assert broker_process.everything_in(topic) == as_it_comes_back(path.read_bytes())
+    broker_process.kill()
+    broker_process.start()
     for topic, path in files.items():
-        assert broker.everything_in(topic) == as_it_comes_back(path.read_bytes())
-    broker.stop()
-    dumped = ringlog("log", "dump", broker.data, "--json")
+        assert broker_process.everything_in(topic) == as_it_comes_back(path.read_bytes())
+    broker_process.stop()
+    dumped = ringlog("log", "dump", broker_process.data, "--json")
     codecs = {json.loads(line)["codec"] for line in dumped.stdout.splitlines()}
     # A batch that compression makes no smaller is sent as it is: one of few records may be.
     assert compression in codecs <= {"none", compression}
-    assert ringlog("log", "verify", broker.data).returncode == 0
+    assert ringlog("log", "verify", broker_process.data).returncode == 0
 
 
 def binary_content() -> bytes:
@@ -69,17 +62,17 @@ def binary_content() -> bytes:
 
 @pytest.mark.parametrize("compression", ["none", "lz4"])
 def test_a_binary_file_comes_back_as_it_was(
-    broker: CliBroker, tmp_path: Path, compression: str
+    broker_process: CliBroker, tmp_path: Path, compression: str
 ) -> None:
     content = binary_content()
     path = tmp_path / "binary"
     path.write_bytes(content)
-    broker.output_of("topic", "create", "binary")
-    broker.output_of("produce", "binary", "--file", path, "--compression", compression)
-    assert broker.everything_in("binary") == content + b"\n"
-    broker.kill()
-    broker.start()
-    assert broker.everything_in("binary") == content + b"\n"
+    broker_process.output_of("topic", "create", "binary")
+    broker_process.output_of("produce", "binary", "--file", path, "--compression", compression)
+    assert broker_process.everything_in("binary") == content + b"\n"
+    broker_process.kill()
+    broker_process.start()
+    assert broker_process.everything_in("binary") == content + b"\n"
 
 
 def keyed_lines() -> list[bytes]:
@@ -96,23 +89,23 @@ def by_key(lines: list[bytes]) -> dict[bytes, list[bytes]]:
 
 
 def test_lines_with_keys_over_16_partitions_are_equal_and_in_order_per_key(
-    broker: CliBroker,
+    broker_process: CliBroker,
 ) -> None:
     lines = keyed_lines()
     content = b"".join(line + b"\n" for line in lines)
-    broker.output_of("topic", "create", "keyed", "--partitions", "16")
-    broker.output_of("produce", "keyed", "--key-separator", ":", stdin=content)
+    broker_process.output_of("topic", "create", "keyed", "--partitions", "16")
+    broker_process.output_of("produce", "keyed", "--key-separator", ":", stdin=content)
     for _ in range(2):
-        found = broker.everything_in("keyed", "--print-key", "--key-separator", ":")
+        found = broker_process.everything_in("keyed", "--print-key", "--key-separator", ":")
         came = found.removesuffix(b"\n").split(b"\n")
         assert Counter(came) == Counter(lines)
         assert by_key(came) == by_key(lines)
-        broker.kill()
-        broker.start()
+        broker_process.kill()
+        broker_process.start()
     used: set[bytes] = set()
     for partition in range(16):
         option = ("--partition", str(partition), "--print-key", "--key-separator", ":")
-        found = broker.everything_in("keyed", *option)
+        found = broker_process.everything_in("keyed", *option)
         keys = set(by_key(found.removesuffix(b"\n").split(b"\n")))
         assert not keys & used, "a key is in two partitions"
         used |= keys

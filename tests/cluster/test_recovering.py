@@ -7,18 +7,17 @@ from pathlib import Path
 import pytest
 
 from ringlog.tools.launch.local_cluster import LocalCluster
-from tests.cluster.cli_process import Result, ringlog
-from tests.cluster.fault_world import end_session_of
-from tests.cluster.registry_world import until
-from tests.cluster.replicated_cluster import (
+from tests.fixtures.clusters import end_session_of
+from tests.fixtures.processes import Result, ringlog
+from tests.fixtures.replicated_cluster import (
     BROKERS,
-    PATIENCE_S,
     await_equal_replicas,
     await_in_step,
     leaders,
     make_topic,
     replicated_world,
 )
+from tests.fixtures.waiting import until
 
 
 @pytest.fixture
@@ -49,7 +48,7 @@ def test_a_partition_goes_on_from_the_replica_that_is_left(cluster: LocalCluster
     def recover(*options: str) -> Result:
         return ringlog("cluster", "recover", "lost", "-b", address, *options)
 
-    until(lambda: b"has no leader" in recover().stdout, patience_s=PATIENCE_S)
+    until(lambda: b"has no leader" in recover().stdout)
     told = recover()
     assert told.returncode == 1
     assert f"go on from broker {left} LOSES every record from offset 1000".encode() in told.stdout

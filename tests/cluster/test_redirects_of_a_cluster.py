@@ -12,15 +12,16 @@ from ringlog.client.protocol import messages as m
 from ringlog.storage.records.codec import encode_batch
 from ringlog.tools.launch.local_cluster import LocalBroker, LocalCluster
 from ringlog.tools.launch.ports import HOST, free_port
-from tests.cluster import cluster_clients as ask
-from tests.cluster.core_client import CoreClient
-from tests.cluster.fault_world import end_session_of
-from tests.zookeeper_process import ZooKeeperRoom
+from tests.fixtures import cluster_queries as ask
+from tests.fixtures.clusters import cluster_of, end_session_of
+from tests.fixtures.waiting import until
+from tests.fixtures.wire_client import WireClient
+from tests.fixtures.zookeeper import ZooKeeperChroot
 
 PARTITIONS = 12
 BATCH = encode_batch([b"raw"], timestamps=1_700_000_000_000)
 
-REQUESTS: dict[str, Callable[[CoreClient, int], object]] = {
+REQUESTS: dict[str, Callable[[WireClient, int], object]] = {
     "produce": lambda client, number: client.produce("orders", BATCH, partition=number),
     "fetch": lambda client, number: client.fetch("orders", 0, partition=number),
     "list offsets": lambda client, number: client.list_offset("orders", m.LATEST, partition=number),
@@ -29,8 +30,8 @@ REQUESTS: dict[str, Callable[[CoreClient, int], object]] = {
 
 
 @pytest.fixture
-def cluster(tmp_path: Path, zookeeper: ZooKeeperRoom) -> Iterator[LocalCluster]:
-    with ask.cluster_of(tmp_path / "cluster", zookeeper.hosts, 3) as cluster:
+def cluster(tmp_path: Path, zookeeper: ZooKeeperChroot) -> Iterator[LocalCluster]:
+    with cluster_of(tmp_path / "cluster", zookeeper.hosts, 3) as cluster:
         yield cluster
 
 
@@ -40,7 +41,7 @@ def test_the_wrong_broker_names_the_right_one_for_every_request(cluster: LocalCl
     rows = ask.led(cluster.addresses[0], "orders")
     for broker in cluster.brokers:
         assert ask.led(broker.address, "orders") == rows
-        with CoreClient(broker.address) as client:
+        with WireClient(broker.address) as client:
             for row, request in product(rows, REQUESTS):
                 if row.leader == broker.place.broker_id:
                     REQUESTS[request](client, row.partition)
@@ -59,11 +60,11 @@ def test_the_wrong_broker_names_the_controller(cluster: LocalCluster) -> None:
     for broker in cluster.brokers:
         if broker.place.broker_id == controller:
             continue
-        with CoreClient(broker.address) as client, pytest.raises(NotController) as refused:
+        with WireClient(broker.address) as client, pytest.raises(NotController) as refused:
             client.create_topic("elsewhere")
         right = cluster.broker(controller).place
         assert (refused.value.broker_id, refused.value.endpoint) == (controller, right.address)
-    with CoreClient(cluster.broker(controller).address) as client:
+    with WireClient(cluster.broker(controller).address) as client:
         client.create_topic("here")
     assert len(ask.led(cluster.addresses[0], "here")) == 1
 
@@ -105,7 +106,7 @@ def _read_until(consumer: Consumer, came: dict[int, list[object]], count: int) -
             came.setdefault(record.partition, []).append(record.value)
         return sum(map(len, came.values())) >= count
 
-    ask.until(is_read, f"{count} records are read")
+    until(is_read, f"{count} records are read")
 
 
 def test_running_clients_follow_a_broker_to_other_ports(cluster: LocalCluster) -> None:

@@ -12,15 +12,16 @@ from ringlog.client import InvalidReplicationFactor
 from ringlog.tools.launch.broker_process import BrokerFailed
 from ringlog.tools.launch.local_cluster import BrokerPlace, LocalBroker, LocalCluster
 from ringlog.tools.launch.ports import HOST, free_port
-from tests.cluster import cluster_clients as ask
-from tests.cluster.cli_process import ringlog
-from tests.cluster.fault_world import end_session_of
-from tests.zookeeper_process import ZooKeeperRoom
+from tests.fixtures import cluster_queries as ask
+from tests.fixtures.clusters import cluster_of, end_session_of
+from tests.fixtures.processes import ringlog
+from tests.fixtures.waiting import until
+from tests.fixtures.zookeeper import ZooKeeperChroot
 
 
 @pytest.fixture
-def cluster(tmp_path: Path, zookeeper: ZooKeeperRoom) -> Iterator[LocalCluster]:
-    with ask.cluster_of(tmp_path / "cluster", zookeeper.hosts, 1) as cluster:
+def cluster(tmp_path: Path, zookeeper: ZooKeeperChroot) -> Iterator[LocalCluster]:
+    with cluster_of(tmp_path / "cluster", zookeeper.hosts, 1) as cluster:
         with cluster.admin() as admin:
             admin.create_topic("orders")
         yield cluster
@@ -73,7 +74,7 @@ def start_beside_a_dead_session(cluster: LocalCluster, told: str) -> None:
     """
     broker = cluster.broker(1)
     broker.spawn()
-    ask.until(lambda: told in broker.log(), f"it tells: {told}")
+    until(lambda: told in broker.log(), f"it tells: {told}")
     assert "listening on" not in broker.log()
     end_session_of(broker)
     broker.wait_until_ready()
@@ -104,7 +105,7 @@ def test_the_directory_of_another_broker_is_refused(cluster: LocalCluster) -> No
 
 
 def test_the_directory_of_another_cluster_is_refused(
-    cluster: LocalCluster, tmp_path: Path, zookeeper: ZooKeeperRoom
+    cluster: LocalCluster, tmp_path: Path, zookeeper: ZooKeeperChroot
 ) -> None:
     elsewhere = zookeeper.server.make_chroot(f"other-{tmp_path.name}-{free_port()}")
     cluster.stop_broker(1)
@@ -126,7 +127,7 @@ def test_a_new_broker_without_zookeeper_gives_up_and_leaves_nothing(tmp_path: Pa
     assert not place.data.exists()
 
 
-def test_a_port_that_somebody_has_is_named(tmp_path: Path, zookeeper: ZooKeeperRoom) -> None:
+def test_a_port_that_somebody_has_is_named(tmp_path: Path, zookeeper: ZooKeeperChroot) -> None:
     place = place_in(tmp_path, zookeeper.hosts, 1)
     with socket.create_server((HOST, int(place.peer_address.rpartition(":")[2]))):
         line = refusal(place)

@@ -13,13 +13,12 @@ from ringlog.storage.fs.local import RealDirectory
 from ringlog.storage.state.partition_identity import load_partition_identity
 from ringlog.storage.state.raft_state import MAY_VOTE, RaftState, load_raft_state
 from ringlog.tools.launch.local_cluster import LocalCluster
-from tests.cluster import cluster_clients as ask
-from tests.cluster.cli_process import ringlog
-from tests.cluster.fault_world import end_session_of
-from tests.cluster.registry_world import until
-from tests.cluster.replicated_cluster import (
+from tests.cluster.steady_load import SteadyLoad
+from tests.fixtures import cluster_queries as ask
+from tests.fixtures.clusters import end_session_of
+from tests.fixtures.processes import ringlog
+from tests.fixtures.replicated_cluster import (
     BROKERS,
-    PATIENCE_S,
     await_equal_replicas,
     await_in_step,
     flip_a_byte,
@@ -28,7 +27,7 @@ from tests.cluster.replicated_cluster import (
     make_topic,
     values_in,
 )
-from tests.cluster.steady_load import SteadyLoad
+from tests.fixtures.waiting import PATIENCE_S, until
 
 RECORDS = 500
 
@@ -109,7 +108,7 @@ def test_a_flipped_byte_of_a_follower_is_fetched_again_and_never_served(
     await_in_step(cluster, "flipped")
     # It has its vote back in the very term in which it lost its log.
     hand_over(cluster, "flipped", 0, damaged)
-    until(lambda: leaders(cluster, "flipped") == [damaged], patience_s=PATIENCE_S)
+    until(lambda: leaders(cluster, "flipped") == [damaged])
     assert stored(cluster, "flipped") == values
 
 
@@ -128,7 +127,7 @@ def test_followers_damaged_one_after_the_other_and_then_the_leader_starts_again(
         cluster.start_broker(damaged)
         assert await_equal_replicas(cluster, "in-turn") == before
         assert raft_state(place).life == 1
-        until(partial(may_vote, place), patience_s=PATIENCE_S)
+        until(partial(may_vote, place))
     cluster.kill_broker(leader)
     assert stored(cluster, "in-turn") == values
     cluster.start_broker(leader)

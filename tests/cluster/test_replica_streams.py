@@ -29,17 +29,10 @@ from ringlog.replication.messages import (
 )
 from ringlog.storage.types import Buffer, Offset, Position
 from tests.cluster.mesh_node import TOPIC, EchoReplica, MeshNode, running
-from tests.cluster.peer_strangers import (
-    PING,
-    RESET,
-    dealer,
-    hello,
-    process,
-    shaken_hands,
-    until,
-    zmtp,
-)
-from tests.cutting_proxy import CuttingProxy
+from tests.cluster.mesh_peers import hello, process
+from tests.fixtures.cutting_proxy import CuttingProxy
+from tests.fixtures.raw_sockets import PING, RESET, dealer, shaken_hands, zmtp
+from tests.fixtures.waiting import until
 from tests.unit.broker.replica_bench import RecordingReplica, directory
 
 MIB = 1 << 20

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster import cluster_clients as ask
-from tests.cluster.fault_world import create_topic, end_session_of
-from tests.cluster.replicated_cluster import flip_a_byte
 from tests.cluster.steady_load import SteadyLoad
-from tests.zookeeper_process import ZooKeeperRoom
+from tests.fixtures import cluster_queries as ask
+from tests.fixtures.clusters import cluster_of, create_topic, end_session_of
+from tests.fixtures.replicated_cluster import flip_a_byte
+from tests.fixtures.zookeeper import ZooKeeperChroot
 
 BROKERS = 5
 
@@ -20,10 +20,10 @@ BROKERS = 5
 @pytest.mark.timeout(280)
 @pytest.mark.parametrize("is_flipped", [False, True])
 def test_d07_a_crash_between_two_majorities_costs_no_record(
-    tmp_path: Path, zookeeper: ZooKeeperRoom, *, is_flipped: bool
+    tmp_path: Path, zookeeper: ZooKeeperChroot, *, is_flipped: bool
 ) -> None:
     """The one that ends is in both majorities; perhaps a bit of its disk turns over, too."""
-    with ask.cluster_of(tmp_path, zookeeper.hosts, BROKERS) as cluster:
+    with cluster_of(tmp_path, zookeeper.hosts, BROKERS) as cluster:
         create_topic(cluster, "five", 1, BROKERS)
         leader = ask.led(cluster.addresses[0], "five")[0].leader
         followers = [number for number in range(1, BROKERS + 1) if number != leader]

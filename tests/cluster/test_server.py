@@ -28,9 +28,10 @@ from ringlog.client.protocol.messages import (
     VersionsResponse,
 )
 from ringlog.storage.errors import DirectoryInUse, LogDirFailed, WrongDirectory
-from tests.cluster.raw_client import Broker, RawClient, until
-from tests.cluster.stub_core import StubCore
-from tests.ipv6 import needs_ipv6
+from tests.cluster.stub_core import StubBroker, StubCore
+from tests.fixtures.ipv6 import needs_ipv6
+from tests.fixtures.waiting import until
+from tests.fixtures.wire_client import WireClient
 from tests.unit.broker.runtime.test_stdio import full_pipe
 
 HELLO = VersionsRequest("test", "0")
@@ -41,10 +42,10 @@ def produce(acks: int = -1, partitions: int = 1) -> ProduceRequest:
     return ProduceRequest(acks, 1000, [ProducePartition("t", b"", 0)] * partitions)
 
 
-def waiting_fetch(client: RawClient, broker: Broker) -> int:
+def waiting_fetch(client: WireClient, broker: StubBroker) -> int:
     """Send a fetch that waits and make sure that it has arrived."""
-    correlation = client.request(ApiKey.FETCH, FetchRequest(FOR_EVER_MS, 1, 1, []))
-    client.call(ApiKey.VERSIONS, HELLO, VersionsResponse)
+    correlation = client.send(ApiKey.FETCH, FetchRequest(FOR_EVER_MS, 1, 1, []))
+    client.call_next(ApiKey.VERSIONS, HELLO, VersionsResponse)
     assert broker.core.waiting
     return correlation
 
@@ -53,18 +54,16 @@ def waiting_fetch(client: RawClient, broker: Broker) -> int:
 
 
 def test_versions_names_the_broker_and_every_api_it_serves(tmp_path: Path) -> None:
-    broker = Broker(tmp_path)
-    with broker.running(), broker.client() as client:
-        answer = client.call(ApiKey.VERSIONS, HELLO, VersionsResponse)
+    with StubBroker(tmp_path) as broker, broker.client() as client:
+        answer = client.call_next(ApiKey.VERSIONS, HELLO, VersionsResponse)
         assert answer.cluster_id == broker.core.context.cluster_id
         assert {row.api_key for row in answer.apis} == {0, 1, 3, 8, 9, 10}
         assert answer.max_message_bytes == broker.config.max_message_bytes
 
 
 def test_a_produce_is_answered_after_its_flush(tmp_path: Path) -> None:
-    broker = Broker(tmp_path)
-    with broker.running(), broker.client() as client:
-        answer = client.call(
+    with StubBroker(tmp_path) as broker, broker.client() as client:
+        answer = client.call_next(
             ApiKey.PRODUCE, produce(partitions=2), ProduceResponse, [b"abc", bytes(1 << 20)]
         )
         assert [result.base_offset for result in answer.results] == [3, 1 << 20]
@@ -72,10 +71,9 @@ def test_a_produce_is_answered_after_its_flush(tmp_path: Path) -> None:
 
 
 def test_large_frames_are_not_copied_in_and_small_ones_keep_nothing_alive(tmp_path: Path) -> None:
-    broker = Broker(tmp_path)
-    with broker.running(), broker.client() as client:
+    with StubBroker(tmp_path) as broker, broker.client() as client:
         frames = [b"small", bytes(100_000)]
-        client.call(ApiKey.PRODUCE, produce(partitions=2), ProduceResponse, frames)
+        client.call_next(ApiKey.PRODUCE, produce(partitions=2), ProduceResponse, frames)
         assert broker.core.frames == [("bytes", 5), ("Frame", 100_000)]
 
 
@@ -86,20 +84,21 @@ def test_many_answers_at_once_wait_for_room_and_for_no_clock(
     # zmq_poll may take in a signal between two looks of its own, and tell nobody: once in thousands
     # of runs the sweep is needed, but a reactor that lives by it would need dozens of them.
     monkeypatch.setattr(reactor, "SWEEP_INTERVAL_MS", 15_000)
-    broker = Broker(tmp_path, heartbeat_interval_ms=FOR_EVER_MS)
-    with broker.running(), broker.client() as client:
+    with (
+        StubBroker(tmp_path, heartbeat_interval_ms=FOR_EVER_MS) as broker,
+        broker.client() as client,
+    ):
         fetch = FetchRequest(FOR_EVER_MS, 1, 1, [])
-        sent = [client.request(ApiKey.FETCH, fetch) for _ in range(200)]
-        client.call(ApiKey.VERSIONS, HELLO, VersionsResponse)
+        sent = [client.send(ApiKey.FETCH, fetch) for _ in range(200)]
+        client.call_next(ApiKey.VERSIONS, HELLO, VersionsResponse)
         broker.core.answer_soon()
         assert [client.receive()[0].correlation_id for _ in sent] == sent
 
 
 def test_large_replies_arrive_whole_and_give_their_credit_back(tmp_path: Path) -> None:
-    broker = Broker(tmp_path)
-    with broker.running(), broker.client() as client:
+    with StubBroker(tmp_path) as broker, broker.client() as client:
         for _ in range(3):
-            client.request(ApiKey.FETCH, FetchRequest(0, 1, 8 << 20, []))
+            client.send(ApiKey.FETCH, FetchRequest(0, 1, 8 << 20, []))
             _, frames = client.receive()
             assert frames == [bytes(8 << 20)]
         # A waiting fetch is answered by the stop; by then all credit is back.
@@ -110,14 +109,13 @@ def test_large_replies_arrive_whole_and_give_their_credit_back(tmp_path: Path) -
 def test_a_bug_in_a_handler_is_answered_and_the_broker_goes_on(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    broker = Broker(tmp_path)
-    with broker.running(), broker.client() as client:
-        client.request(ApiKey.LIST_OFFSETS, ListOffsetsRequest([]))
-        code, cause = client.refusal()
+    with StubBroker(tmp_path) as broker, broker.client() as client:
+        client.send(ApiKey.LIST_OFFSETS, ListOffsetsRequest([]))
+        code, cause = client.receive_error()
         assert code == ErrorCode.INTERNAL
         assert "ZeroDivisionError" in cause
         assert "planted bug" in caplog.text
-        client.call(ApiKey.VERSIONS, HELLO, VersionsResponse)
+        client.call_next(ApiKey.VERSIONS, HELLO, VersionsResponse)
 
 
 # -- Start --------------------------------------------------------------------------------
@@ -125,61 +123,60 @@ def test_a_bug_in_a_handler_is_answered_and_the_broker_goes_on(
 
 def test_it_announces_where_it_listens_and_writes_the_ready_file(tmp_path: Path) -> None:
     ready = tmp_path / "ready"
-    broker = Broker(tmp_path, ready_file=str(ready))
-    with broker.running():
+    with StubBroker(tmp_path, ready_file=str(ready)) as broker:
         assert broker.lines[-1] == f"listening on {broker.endpoint}"
         assert f"data directory {tmp_path / 'data'}" in broker.lines
         assert ready.read_text(encoding="utf-8") == f"{broker.endpoint}\n"
-        assert broker.core.context.advertise == str(broker.endpoint)
+        assert broker.core.context.advertise == broker.address
     assert not ready.exists()
 
 
 @needs_ipv6
 def test_ipv6_loopback_works(tmp_path: Path) -> None:
-    broker = Broker(tmp_path, listen="[::1]:0")
+    broker = StubBroker(tmp_path, listen="[::1]:0")
     broker.server.start()
     with broker.client({zmq.IPV6: 1}) as client:
-        client.call(ApiKey.VERSIONS, HELLO, VersionsResponse)
+        client.call_next(ApiKey.VERSIONS, HELLO, VersionsResponse)
     assert broker.server.stop() == EXIT_OK
 
 
 def test_a_second_broker_on_the_same_directory_is_refused_before_it_listens(
     tmp_path: Path,
 ) -> None:
-    first, second = Broker(tmp_path), Broker(tmp_path)
-    with first.running():
+    first, second = StubBroker(tmp_path), StubBroker(tmp_path)
+    with first:
         with pytest.raises(DirectoryInUse):
             second.server.start()
         assert second.server.endpoint is None
         assert second.server.wait() == EXIT_FAILED
         with first.client() as client:
-            client.call(ApiKey.VERSIONS, HELLO, VersionsResponse)
-    with Broker(tmp_path).running():
+            client.call_next(ApiKey.VERSIONS, HELLO, VersionsResponse)
+    with StubBroker(tmp_path):
         pass
 
 
 def test_a_port_that_is_taken_is_refused_with_a_way_out(tmp_path: Path) -> None:
-    first = Broker(tmp_path / "1")
-    with first.running():
-        second = Broker(tmp_path / "2", listen=str(first.endpoint))
+    first = StubBroker(tmp_path / "1")
+    with first:
+        second = StubBroker(tmp_path / "2", listen=str(first.endpoint))
         with pytest.raises(ListenFailed) as caught:
             second.server.start()
         assert str(first.endpoint) in caught.value.cause
         assert "--listen" in caught.value.hint
     # The lock was given back all the same.
-    with Broker(tmp_path / "2").running():
+    with StubBroker(tmp_path / "2"):
         pass
 
 
 def test_a_directory_of_another_broker_is_refused(tmp_path: Path) -> None:
-    with Broker(tmp_path).running():
+    with StubBroker(tmp_path):
         pass
     with pytest.raises(WrongDirectory):
-        Broker(tmp_path, broker_id=1, zookeeper="127.0.0.1:1").server.start()
+        StubBroker(tmp_path, broker_id=1, zookeeper="127.0.0.1:1").server.start()
 
 
 def test_a_core_that_cannot_start_ends_the_start(tmp_path: Path) -> None:
-    broker = Broker(tmp_path)
+    broker = StubBroker(tmp_path)
     build = broker.server._build_core
 
     def broken(context: object) -> object:
@@ -197,12 +194,12 @@ def test_a_core_that_cannot_start_ends_the_start(tmp_path: Path) -> None:
 def test_a_start_that_fails_leaves_nothing_behind(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    broker = Broker(tmp_path)
+    broker = StubBroker(tmp_path)
     monkeypatch.setattr("ringlog.broker.server.raise_file_limit", lambda: 100)
     with pytest.raises(ConfigError, match="100 open files"):
         broker.server.start()
     monkeypatch.undo()
-    with Broker(tmp_path).running():
+    with StubBroker(tmp_path):
         pass
 
 
@@ -210,7 +207,7 @@ def test_a_start_that_fails_leaves_nothing_behind(
 
 
 def test_a_graceful_stop_answers_who_waits_and_exits_0(tmp_path: Path) -> None:
-    broker = Broker(tmp_path)
+    broker = StubBroker(tmp_path)
     broker.server.start()
     with broker.client() as client:
         correlation = waiting_fetch(client, broker)
@@ -223,22 +220,22 @@ def test_a_graceful_stop_answers_who_waits_and_exits_0(tmp_path: Path) -> None:
 
 
 def test_while_it_stops_writes_are_refused_and_reads_are_not(tmp_path: Path) -> None:
-    broker = Broker(tmp_path)
+    broker = StubBroker(tmp_path)
     broker.server.start()
     with broker.client() as client:
-        client.call(ApiKey.VERSIONS, HELLO, VersionsResponse)
+        client.call_next(ApiKey.VERSIONS, HELLO, VersionsResponse)
         broker.core.stop_hangs = True
         broker.server.request_stop()
         assert broker.core.stop_seen.wait(20)
-        client.request(ApiKey.DELETE_TOPIC, DeleteTopicRequest("t", b"", 1000))
-        assert client.refusal()[0] == ErrorCode.BROKER_STOPPING
-        client.call(ApiKey.METADATA, MetadataRequest(["t"]), MetadataResponse)
+        client.send(ApiKey.DELETE_TOPIC, DeleteTopicRequest("t", b"", 1000))
+        assert client.receive_error()[0] == ErrorCode.BROKER_STOPPING
+        client.call_next(ApiKey.METADATA, MetadataRequest(["t"]), MetadataResponse)
         broker.core.finish_stop()
         assert broker.server.wait() == EXIT_OK
 
 
 def test_a_stop_that_takes_too_long_ends_anyway_and_says_so(tmp_path: Path) -> None:
-    broker = Broker(tmp_path, stop_timeout_ms=100)
+    broker = StubBroker(tmp_path, stop_timeout_ms=100)
     broker.server.start()
     broker.core.stop_hangs = True
     assert broker.server.stop() == EXIT_FAILED
@@ -248,7 +245,7 @@ def test_a_stop_that_takes_too_long_ends_anyway_and_says_so(tmp_path: Path) -> N
 
 
 def test_an_end_that_a_disk_holds_up_is_given_up_on(tmp_path: Path) -> None:
-    broker = Broker(tmp_path, stop_timeout_ms=100)
+    broker = StubBroker(tmp_path, stop_timeout_ms=100)
     gave_up, disk_answers = threading.Event(), threading.Event()
     broker.server._give_up = lambda wait_s: threading.Timer(wait_s, gave_up.set).start()
     broker.server.start()
@@ -288,7 +285,7 @@ def test_a_stop_during_the_start_does_not_wait_for_its_end(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(StubCore, "start", lambda _core, _on_done: None)  # it never ends
-    broker = Broker(tmp_path)
+    broker = StubBroker(tmp_path)
     broker.server.request_stop()
     assert broker.server.serve() == EXIT_OK
     assert broker.core.stopped
@@ -299,14 +296,14 @@ def test_a_stop_during_the_start_does_not_wait_for_its_end(
 
 
 def test_a_failed_flush_answers_storage_failed_and_ends_with_1(tmp_path: Path) -> None:
-    broker = Broker(tmp_path)
+    broker = StubBroker(tmp_path)
     broker.server.start()
     with broker.client() as client:
-        client.call(ApiKey.VERSIONS, HELLO, VersionsResponse)
+        client.call_next(ApiKey.VERSIONS, HELLO, VersionsResponse)
         broker.core.flush_failure = LogDirFailed("orders-0/0.log: EIO", hint="restart the broker")
         waiting_fetch(client, broker)
-        client.request(ApiKey.PRODUCE, produce(), [b"x"])
-        answers = [client.refusal() for _ in range(2)]
+        client.send(ApiKey.PRODUCE, produce(), [b"x"])
+        answers = [client.receive_error() for _ in range(2)]
         assert {code for code, _ in answers} == {ErrorCode.STORAGE_FAILED}
         assert all("orders-0/0.log: EIO" in cause for _, cause in answers)
     assert broker.server.wait() == EXIT_FAILED
@@ -318,20 +315,20 @@ def test_a_failed_flush_answers_storage_failed_and_ends_with_1(tmp_path: Path) -
 def test_a_broken_callback_ends_the_broker(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    broker = Broker(tmp_path)
+    broker = StubBroker(tmp_path)
     broker.server.start()
     shell = broker.core.context.shell
     with broker.client() as client:
         waiting_fetch(client, broker)
         shell.run(lambda: None, lambda _result, _error: broker.core.frames[99])
-        assert client.refusal()[0] == ErrorCode.STORAGE_FAILED
+        assert client.receive_error()[0] == ErrorCode.STORAGE_FAILED
     assert broker.server.wait() == EXIT_FAILED
     assert isinstance(broker.server.failure, IndexError)
     assert "Traceback" in caplog.text
 
 
 def test_an_error_while_waiters_are_told_still_ends_the_broker(tmp_path: Path) -> None:
-    broker = Broker(tmp_path)
+    broker = StubBroker(tmp_path)
     broker.server.start()
     broker.core.abandon_fails = True
     broker.server.fatal(LogDirFailed("first"))

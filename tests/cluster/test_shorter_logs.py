@@ -17,8 +17,8 @@ from ringlog.client import (
     TopicPartition,
 )
 from ringlog.tools.launch.broker_process import BrokerProcess
-from tests.cluster.cli_process import CliBroker, ringlog
-from tests.cluster.registry_world import until
+from tests.fixtures.processes import CliBroker, ringlog
+from tests.fixtures.waiting import until
 
 TOPIC = "orders"
 KEPT, OLD_END = 10, 20
@@ -44,7 +44,7 @@ def read(consumer: Consumer, wanted: list[bytes], *, acks: bool) -> None:
                 consumer.ack(record)
         return not missing
 
-    until(has_all, patience_s=20, seen=lambda: f"for {sorted(missing)}")
+    until(has_all, patience_s=20, what=lambda: sorted(missing))
 
 
 def segment_of(broker: BrokerProcess) -> Path:
@@ -79,14 +79,14 @@ def refill_unseen(broker: BrokerProcess, count: int) -> list[bytes]:
 
 @pytest.mark.parametrize(("lose", "count"), [(power_cut, 25), (repair, 5)])
 def test_no_reader_passes_over_the_records_that_took_lost_offsets(
-    broker: CliBroker, lose: Callable[[BrokerProcess, int], None], count: int
+    broker_process: CliBroker, lose: Callable[[BrokerProcess, int], None], count: int
 ) -> None:
     """With 25 the log has grown past its old end when anybody looks, with 5 it is still shorter."""
-    address = broker.address
+    address = broker_process.address
     with Admin(bootstrap_servers=address) as admin, ExitStack() as stack:
         admin.create_topic(TOPIC, 1, config={"flush.policy": "os"})
         old = produce(address, "kept", KEPT)
-        kept_bytes = segment_of(broker).stat().st_size
+        kept_bytes = segment_of(broker_process).stat().st_size
         old += produce(address, "lost", OLD_END - KEPT)
 
         def reader(group_id: str | None, mode: str | None = None) -> Consumer:
@@ -108,8 +108,8 @@ def test_no_reader_passes_over_the_records_that_took_lost_offsets(
         read(plain, old, acks=False)
         read(slow, old, acks=False)  # its ledger knows nothing of what it has in hand
 
-        lose(broker, kept_bytes)
-        new = refill_unseen(broker, count)
+        lose(broker_process, kept_bytes)
+        new = refill_unseen(broker_process, count)
 
         with pytest.raises(LogDiverged, match=f"seek to offset {KEPT} "):
             read(plain, new, acks=False)
@@ -136,13 +136,13 @@ def in_hand(consumer: Consumer, value: bytes) -> Record:
 
 @pytest.mark.parametrize("mode", ["ordered", "shared"])
 def test_what_is_said_of_lost_records_is_not_taken_for_new_ones(
-    broker: CliBroker, mode: str
+    broker_process: CliBroker, mode: str
 ) -> None:
-    address, partition = broker.address, TopicPartition(TOPIC, 0)
+    address, partition = broker_process.address, TopicPartition(TOPIC, 0)
     with Admin(bootstrap_servers=address) as admin:
         admin.create_topic(TOPIC, 1, config={"flush.policy": "os"})
     produce(address, "kept", KEPT)
-    kept_bytes = segment_of(broker).stat().st_size
+    kept_bytes = segment_of(broker_process).stat().st_size
     last = produce(address, "lost", OLD_END - KEPT)[-1]
     commits: list[bool] = []
 
@@ -157,8 +157,8 @@ def test_what_is_said_of_lost_records_is_not_taken_for_new_ones(
         lost = in_hand(consumer, last)
         if mode == "ordered":
             consumer.subscribe(TOPIC, on_assign=commit)
-        power_cut(broker, kept_bytes)
-        new = in_hand(consumer, refill_unseen(broker, 25)[lost.offset - KEPT])
+        power_cut(broker_process, kept_bytes)
+        new = in_hand(consumer, refill_unseen(broker_process, 25)[lost.offset - KEPT])
         assert (consumer.ack(lost), consumer.reject(lost)) == (False, False)
         assert consumer.ack(new)
         if mode == "ordered":
@@ -167,8 +167,10 @@ def test_what_is_said_of_lost_records_is_not_taken_for_new_ones(
             assert commits[-1]
 
 
-def test_a_group_goes_back_with_the_backup_that_holds_it(broker: CliBroker, tmp_path: Path) -> None:
-    address = broker.address
+def test_a_group_goes_back_with_the_backup_that_holds_it(
+    broker_process: CliBroker, tmp_path: Path
+) -> None:
+    address = broker_process.address
     with Admin(bootstrap_servers=address) as admin:
         admin.create_topic(TOPIC, 1)
 
@@ -178,12 +180,12 @@ def test_a_group_goes_back_with_the_backup_that_holds_it(broker: CliBroker, tmp_
             consumer.commit()
 
     consume(produce(address, "kept", KEPT))
-    broker.stop()
-    backup = shutil.copytree(broker.data, tmp_path / "backup")
-    broker.start()
+    broker_process.stop()
+    backup = shutil.copytree(broker_process.data, tmp_path / "backup")
+    broker_process.start()
     consume(produce(address, "lost", OLD_END - KEPT))
-    broker.stop()
-    shutil.rmtree(broker.data)
-    backup.rename(broker.data)
-    broker.start()
+    broker_process.stop()
+    shutil.rmtree(broker_process.data)
+    backup.rename(broker_process.data)
+    broker_process.start()
     consume(produce(address, "new", 25))

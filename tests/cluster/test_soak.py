@@ -13,8 +13,8 @@ from ringlog.tools.history.journal import Journal
 from ringlog.tools.history.report import judge_file
 from ringlog.tools.soak.load import Load
 from ringlog.tools.soak.soak import Soak
-from tests.cluster.cli_process import CliBroker, command
-from tests.cluster.registry_world import until
+from tests.fixtures.processes import CliBroker, command
+from tests.fixtures.waiting import until
 
 
 def topics(broker: CliBroker) -> list[str]:

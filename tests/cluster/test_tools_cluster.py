@@ -16,10 +16,10 @@ from ringlog.client.admin.sync import Admin
 from ringlog.tools.launch.cluster_command import ClusterRun
 from ringlog.tools.launch.local_cluster import PORTS_PER_BROKER, LocalCluster
 from ringlog.tools.launch.ports import free_port, is_free
-from tests.cluster.registry_world import until
-from tests.zookeeper_process import ZooKeeperRoom
+from tests.fixtures.paths import ROOT
+from tests.fixtures.waiting import until
+from tests.fixtures.zookeeper import ZooKeeperChroot
 
-ROOT = Path(__file__).parents[2]
 PATIENCE_S = 90
 
 
@@ -120,7 +120,7 @@ def test_a_cluster_starts_ends_in_order_and_goes_on_where_it_was(tmp_path: Path)
 
 
 def test_a_broker_that_dies_is_reported_and_the_others_stay(
-    tmp_path: Path, zookeeper: ZooKeeperRoom
+    tmp_path: Path, zookeeper: ZooKeeperChroot
 ) -> None:
     base = free_base_port(2)
     options = ["--brokers", "2", "--base-port", str(base), "--zookeeper", zookeeper.hosts]
@@ -149,7 +149,7 @@ def test_a_broker_that_dies_is_reported_and_the_others_stay(
 
 
 def test_a_cluster_of_which_all_died_is_at_its_end(
-    tmp_path: Path, zookeeper: ZooKeeperRoom
+    tmp_path: Path, zookeeper: ZooKeeperChroot
 ) -> None:
     base = free_base_port(1)
     options = ["--brokers", "1", "--base-port", str(base), "--zookeeper", zookeeper.hosts]
@@ -163,7 +163,7 @@ def test_a_cluster_of_which_all_died_is_at_its_end(
 
 def test_one_that_died_before_the_watch_began_is_reported(
     tmp_path: Path,
-    zookeeper: ZooKeeperRoom,
+    zookeeper: ZooKeeperChroot,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
@@ -180,7 +180,7 @@ def test_one_that_died_before_the_watch_began_is_reported(
 
 
 def test_a_broker_that_cannot_start_is_shown_with_its_log_and_all_others_end(
-    tmp_path: Path, zookeeper: ZooKeeperRoom
+    tmp_path: Path, zookeeper: ZooKeeperChroot
 ) -> None:
     (tmp_path / "broker-2").write_text("no folder")
     base = free_base_port(2)

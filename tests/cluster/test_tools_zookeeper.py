@@ -11,11 +11,9 @@ import pytest
 
 from ringlog.tools.launch.ports import free_port
 from ringlog.tools.launch.zookeeper_server import ZooKeeperServer
-from tests.cluster.registry_world import until
-from tests.zookeeper_process import ZooKeeperProcess
-
-ROOT = Path(__file__).parents[2]
-PATIENCE_S = 60
+from tests.fixtures.paths import ROOT
+from tests.fixtures.waiting import PATIENCE_S, until
+from tests.fixtures.zookeeper import ZooKeeperProcess
 
 
 @contextmanager

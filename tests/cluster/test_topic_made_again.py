@@ -27,10 +27,11 @@ from ringlog.storage.fs.local import RealDirectory
 from ringlog.storage.records.codec import encode_batch
 from ringlog.storage.state.partition_identity import load_partition_identity
 from ringlog.tools.launch.local_cluster import LocalBroker, LocalCluster
-from tests.cluster import cluster_clients as ask
-from tests.cluster.core_client import CoreClient
-from tests.cluster.fault_world import end_session_of, looking, topic_node
-from tests.zookeeper_process import ZooKeeperRoom
+from tests.fixtures import cluster_queries as ask
+from tests.fixtures.clusters import cluster_of, end_session_of, topic_node
+from tests.fixtures.waiting import PATIENCE_S, until
+from tests.fixtures.wire_client import WireClient
+from tests.fixtures.zookeeper import ZooKeeperChroot, zookeeper_client
 
 PARTITIONS = 6
 KEPT = 10 * PARTITIONS
@@ -41,8 +42,8 @@ Life = dict[int, list[bytes]]
 
 
 @pytest.fixture
-def cluster(tmp_path: Path, zookeeper: ZooKeeperRoom) -> Iterator[LocalCluster]:
-    with ask.cluster_of(tmp_path / "cluster", zookeeper.hosts, 3) as cluster:
+def cluster(tmp_path: Path, zookeeper: ZooKeeperChroot) -> Iterator[LocalCluster]:
+    with cluster_of(tmp_path / "cluster", zookeeper.hosts, 3) as cluster:
         yield cluster
 
 
@@ -77,13 +78,11 @@ class Traffic:
 
     def until_acknowledged(self, since: int, count: int) -> None:
         """Wait until the broker has stored `count` records sent at place `since` or behind."""
-        ask.until(
-            lambda: len(acknowledged(self.sent[since:])) >= count, "the producer gets through"
-        )
+        until(lambda: len(acknowledged(self.sent[since:])) >= count, "the producer gets through")
 
     def until_read(self, value: bytes) -> None:
         """Wait until the consumer has been given a value."""
-        ask.until(
+        until(
             lambda: any(value in rows for rows in list(self.lives[-1].values())),
             f"the consumer reads {value!r}",
         )
@@ -176,7 +175,7 @@ def test_records_of_one_are_never_taken_for_records_of_the_next(cluster: LocalCl
                 cluster.start_broker(dead)
             for address in cluster.addresses:
                 check_holds(address, [*kept, *of_now], of_before)
-    ask.until(lambda: not held_back(cluster), "no broker holds anything deleted")
+    until(lambda: not held_back(cluster), "no broker holds anything deleted")
     assert len(set(uuids)) == len(uuids)
     on_disk = sum((uuids_on_disk(broker) for broker in cluster.brokers), Counter())
     assert on_disk == {uuids[-1]: PARTITIONS}
@@ -229,9 +228,9 @@ def test_a_broker_that_was_dead_comes_back_without_what_was_deleted_meanwhile(
         replicas = {row.leader for row in ask.led(survivor.place.address, "orders")}
         assert replicas == {1, 2, 3} - {dead}
         cluster.start_broker(dead)
-        ask.until(lambda: not held_back(cluster), "the dead one has put aside what it held")
+        until(lambda: not held_back(cluster), "the dead one has put aside what it held")
         assert uuids_on_disk(cluster.broker(dead)) == {}
-        ask.until(
+        until(
             lambda: not list(cluster.broker(dead).data.glob("*.deleted")),
             "the files are removed",
         )
@@ -239,25 +238,25 @@ def test_a_broker_that_was_dead_comes_back_without_what_was_deleted_meanwhile(
 
 
 def test_a_topic_is_made_at_once_where_a_broker_has_just_died(
-    cluster: LocalCluster, zookeeper: ZooKeeperRoom
+    cluster: LocalCluster, zookeeper: ZooKeeperChroot
 ) -> None:
     controller = ask.controller(cluster.addresses[0])
     dead = next(one.place.broker_id for one in cluster.brokers if one.place.broker_id != controller)
     with (
         cluster.admin() as admin,
-        looking(zookeeper.hosts) as client,
+        zookeeper_client(zookeeper.hosts) as client,
         ThreadPoolExecutor(1) as aside,
     ):
         # Registered until its session ends: partitions are placed on it, and are taken back.
         cluster.kill_broker(dead)
         made = aside.submit(admin.create_topic, "orders", PARTITIONS, 1)
-        ask.until(lambda: topic_node(client, "orders"), "the first attempt is registered")
+        until(lambda: topic_node(client, "orders"), "the first attempt is registered")
         end_session_of(cluster.broker(dead))
-        made.result(ask.PATIENCE_S)
+        made.result(PATIENCE_S)
     address = cluster.broker(controller).address
     assert {row.leader for row in ask.led(address, "orders")} == {1, 2, 3} - {dead}
     cluster.start_broker(dead)
-    ask.until(lambda: not held_back(cluster), "nothing of the first attempt is left")
+    until(lambda: not held_back(cluster), "nothing of the first attempt is left")
     assert not list(cluster.broker(dead).data.glob("orders-*"))
 
 
@@ -279,9 +278,9 @@ def test_who_missed_the_change_is_told_and_not_given_records_of_the_other(
             producer.send("orders", b"new", partition=number).result(30)
         consumer.resume(*consumer.assignment)
         with pytest.raises((StaleTopic, UnknownTopic)):
-            ask.until(lambda: consumer.poll(0.1), "records of a topic it never asked for")
+            until(lambda: consumer.poll(0.1), "records of a topic it never asked for")
         for row in ask.led(cluster.addresses[0], "orders"):
-            with CoreClient(cluster.broker(row.leader).place.address) as client:
+            with WireClient(cluster.broker(row.leader).place.address) as client:
                 with pytest.raises(StaleTopic):
                     client.fetch("orders", 0, partition=row.partition, topic_uuid=old)
                 with pytest.raises(StaleTopic):

@@ -10,10 +10,10 @@ import pytest
 
 from ringlog.broker.peers.transport import MAX_PEER_CONNECTIONS
 from ringlog.tools.launch.local_cluster import LocalBroker, LocalCluster
-from tests.cluster.fault_world import PATIENCE_S, SHORT_SESSION, await_whole, make_topic, read, send
-from tests.cluster.registry_world import until
-from tests.cutting_proxy import CuttingProxy
-from tests.zookeeper_process import ZooKeeperRoom
+from tests.fixtures.clusters import SHORT_SESSION, await_whole, make_topic, read, send
+from tests.fixtures.cutting_proxy import CuttingProxy
+from tests.fixtures.waiting import PATIENCE_S, until
+from tests.fixtures.zookeeper import ZooKeeperChroot
 
 FEW_FILES = 16
 """Fewer than a broker holds for good, and more than it polls: poll(2) refuses more than that."""
@@ -21,7 +21,7 @@ FEW_FILES = 16
 
 @pytest.fixture
 def cluster(
-    tmp_path: Path, zookeeper: ZooKeeperRoom, proxy: CuttingProxy
+    tmp_path: Path, zookeeper: ZooKeeperChroot, proxy: CuttingProxy
 ) -> Iterator[LocalCluster]:
     """Of one broker, which sees ZooKeeper through the proxy."""
     hosts = f"{proxy.address}/{zookeeper.hosts.partition('/')[2]}"
@@ -76,7 +76,7 @@ def test_strangers_are_counted_while_a_start_waits_for_zookeeper(
     broker.spawn()
     with ExitStack() as stack:
         for _ in range(MAX_PEER_CONNECTIONS + 1):
-            stack.enter_context(until(lambda: stranger_at(broker), patience_s=PATIENCE_S))
-        until(lambda: "closed a new connection" in broker.log(), patience_s=PATIENCE_S)
+            stack.enter_context(until(lambda: stranger_at(broker)))
+        until(lambda: "closed a new connection" in broker.log())
         proxy.restore()
         broker.wait_until_ready()

@@ -12,20 +12,16 @@ from kazoo.client import KazooClient
 from ringlog.client import Admin
 from ringlog.client.errors import RegistryUnavailable, TopicExists
 from ringlog.tools.launch.local_cluster import LocalCluster
-from tests.cluster.cli_process import ringlog
-from tests.cluster.fault_world import (
+from tests.cluster.traffic import Traffic
+from tests.fixtures.clusters import (
     FAST_S,
     LONG_SESSION,
     PARTITIONS,
-    PATIENCE_S,
     SHORT_SESSION,
-    SHORT_SESSION_MS,
-    Traffic,
     await_whole,
     create_topic,
     end_session_of,
     go_on_without_zookeeper,
-    looking,
     make_topic,
     read,
     refusal,
@@ -35,14 +31,21 @@ from tests.cluster.fault_world import (
     status_of,
     topic_node,
 )
-from tests.cluster.registry_world import RENEWED_SOON_MS, until
-from tests.cutting_proxy import CuttingProxy, zookeeper_reply_to
-from tests.zookeeper_process import ZooKeeperProcess, ZooKeeperRoom
+from tests.fixtures.cutting_proxy import CuttingProxy, zookeeper_reply_to
+from tests.fixtures.processes import ringlog
+from tests.fixtures.registries import RENEWED_SOON_MS
+from tests.fixtures.waiting import PATIENCE_S, until
+from tests.fixtures.zookeeper import (
+    SHORT_SESSION_MS,
+    ZooKeeperChroot,
+    ZooKeeperProcess,
+    zookeeper_client,
+)
 
 
 @pytest.fixture
 def cluster(
-    tmp_path: Path, zookeeper: ZooKeeperRoom, proxy: CuttingProxy
+    tmp_path: Path, zookeeper: ZooKeeperChroot, proxy: CuttingProxy
 ) -> Iterator[LocalCluster]:
     """As `three_brokers` says."""
     with three_brokers(tmp_path, zookeeper, proxy) as made:
@@ -52,7 +55,7 @@ def cluster(
 @contextmanager
 def three_brokers(
     folder: Path,
-    zookeeper: ZooKeeperRoom,
+    zookeeper: ZooKeeperChroot,
     proxy: CuttingProxy,
     settings_of_1: Mapping[str, str] = LONG_SESSION,
 ) -> Iterator[LocalCluster]:
@@ -65,7 +68,7 @@ def three_brokers(
         made.start_broker(1)
         until(lambda: status_of(made.addresses[0]).controller == 1)
         with made:
-            until(lambda: broker_1_has_the_office(made), patience_s=PATIENCE_S)
+            until(lambda: broker_1_has_the_office(made))
             yield made
     finally:
         made.kill()
@@ -116,7 +119,7 @@ def test_z1_zookeeper_is_killed_and_only_administration_waits(
 
 @pytest.fixture
 def expiring(
-    tmp_path: Path, zookeeper: ZooKeeperRoom, proxy: CuttingProxy
+    tmp_path: Path, zookeeper: ZooKeeperChroot, proxy: CuttingProxy
 ) -> Iterator[LocalCluster]:
     """As `three_brokers` says; the session of broker 1 ends 3 s behind its last word."""
     settings = {"RINGLOG_ZOOKEEPER_SESSION_TIMEOUT_MS": str(RENEWED_SOON_MS)}
@@ -125,12 +128,12 @@ def expiring(
 
 
 def test_z2_a_session_expires_and_the_data_path_does_not_notice(
-    expiring: LocalCluster, zookeeper: ZooKeeperRoom, proxy: CuttingProxy
+    expiring: LocalCluster, zookeeper: ZooKeeperChroot, proxy: CuttingProxy
 ) -> None:
     cluster = expiring
     make_topic(cluster)
     others = cluster.addresses[1:]
-    with looking(zookeeper.hosts) as client, Traffic(cluster.addresses) as traffic:
+    with zookeeper_client(zookeeper.hosts) as client, Traffic(cluster.addresses) as traffic:
         came_and_went = registrations(client)
         proxy.refuse()
         proxy.cut()
@@ -150,14 +153,14 @@ def test_z2_a_session_expires_and_the_data_path_does_not_notice(
 
 
 def test_z3_a_black_hole_of_four_sessions(
-    tmp_path: Path, zookeeper: ZooKeeperRoom, proxy: CuttingProxy
+    tmp_path: Path, zookeeper: ZooKeeperChroot, proxy: CuttingProxy
 ) -> None:
     with (
         three_brokers(tmp_path, zookeeper, proxy, SHORT_SESSION) as cluster,
-        looking(zookeeper.hosts) as client,
+        zookeeper_client(zookeeper.hosts) as client,
     ):
         make_topic(cluster)
-        until(lambda: broker_1_has_the_office(cluster), patience_s=PATIENCE_S)
+        until(lambda: broker_1_has_the_office(cluster))
         with Traffic(cluster.addresses) as traffic:
             proxy.pause()
             until(lambda: not status_of(cluster.addresses[0]).registry_connected)
@@ -180,12 +183,12 @@ def test_z3_a_black_hole_of_four_sessions(
 
 
 def test_z4_connections_to_zookeeper_that_are_reset_cost_nothing(
-    tmp_path: Path, zookeeper: ZooKeeperRoom, proxy: CuttingProxy
+    tmp_path: Path, zookeeper: ZooKeeperChroot, proxy: CuttingProxy
 ) -> None:
     through = f"{proxy.address}/{zookeeper.hosts.partition('/')[2]}"
     with (
         LocalCluster(tmp_path, through) as cluster,
-        looking(zookeeper.hosts) as client,
+        zookeeper_client(zookeeper.hosts) as client,
     ):
         make_topic(cluster)
         controller = await_whole(cluster)
@@ -202,11 +205,11 @@ def test_z4_connections_to_zookeeper_that_are_reset_cost_nothing(
 
 
 def test_z5_a_broker_killed_and_started_at_once_waits_for_its_dead_session(
-    cluster: LocalCluster, zookeeper: ZooKeeperRoom, tmp_path: Path
+    cluster: LocalCluster, zookeeper: ZooKeeperChroot, tmp_path: Path
 ) -> None:
     make_topic(cluster)
     send(cluster.addresses, b"before")
-    with looking(zookeeper.hosts) as client:
+    with zookeeper_client(zookeeper.hosts) as client:
         came_and_went = registrations(client)
         owner = owner_of(client, 3)
         cluster.kill_broker(3)
@@ -234,7 +237,7 @@ def test_z5_a_broker_killed_and_started_at_once_waits_for_its_dead_session(
 
 
 def test_z6_the_answer_to_a_create_is_lost_and_there_is_one_topic(
-    cluster: LocalCluster, zookeeper: ZooKeeperRoom, proxy: CuttingProxy
+    cluster: LocalCluster, zookeeper: ZooKeeperChroot, proxy: CuttingProxy
 ) -> None:
     lost = proxy.lose_reply(*zookeeper_reply_to(b"/topics/orders"))
     with cluster.admin() as admin:
@@ -247,7 +250,7 @@ def test_z6_the_answer_to_a_create_is_lost_and_there_is_one_topic(
         assert lost.is_set()
         again = admin.create_topic("orders", partitions=PARTITIONS, replication_factor=1)
     assert again.topic_uuid != made.topic_uuid
-    with looking(zookeeper.hosts) as client:
+    with zookeeper_client(zookeeper.hosts) as client:
         assert client.get_children("/ringlog/topics") == ["orders"]
         assert again.topic_uuid.hex() in json.dumps(topic_node(client, "orders"))
     send(cluster.addresses, b"once")
@@ -255,7 +258,7 @@ def test_z6_the_answer_to_a_create_is_lost_and_there_is_one_topic(
 
 
 def test_z6_the_answer_is_lost_and_the_office_with_it(
-    expiring: LocalCluster, zookeeper: ZooKeeperRoom, proxy: CuttingProxy
+    expiring: LocalCluster, zookeeper: ZooKeeperChroot, proxy: CuttingProxy
 ) -> None:
     cluster = expiring
     request, reply = zookeeper_reply_to(b"/topics/orders")
@@ -268,7 +271,7 @@ def test_z6_the_answer_is_lost_and_the_office_with_it(
 
     lost = proxy.lose_reply(request, and_nobody_gets_in)
     with (
-        looking(zookeeper.hosts) as client,
+        zookeeper_client(zookeeper.hosts) as client,
         ThreadPoolExecutor(1) as aside,
         cluster.admin() as admin,
     ):

@@ -17,13 +17,13 @@ from typing import NamedTuple
 import pytest
 
 from ringlog.tools.launch.local_cluster import LocalCluster
-from tests.cluster.cli_process import environment
-from tests.cluster.fault_world import PARTITIONS, SHORT_SESSION, await_whole, make_topic, status_of
-from tests.cluster.registry_world import until
-from tests.zookeeper_process import ZooKeeperProcess
+from tests.fixtures.clusters import PARTITIONS, SHORT_SESSION, await_whole, make_topic, status_of
+from tests.fixtures.paths import ROOT
+from tests.fixtures.processes import environment
+from tests.fixtures.waiting import PATIENCE_S, until
+from tests.fixtures.zookeeper import ZooKeeperProcess
 
 SCRIPT = Path(__file__).with_name("herd_of_clients.py")
-ROOT = Path(__file__).parents[2]
 
 CLIENTS_PER_PROCESS = 50
 IDLE_S = 2
@@ -37,7 +37,6 @@ CALM_PER_CLIENT_AND_S = 2.0
 CALM_S = 2
 """So many seconds in a row have to be calm. They come about 6 s behind the death: ZooKeeper notices
 it within 2 s, and four more until the pauses are long again."""
-PATIENCE_S = 60
 
 
 class Counts(NamedTuple):
@@ -112,7 +111,7 @@ def herd(cluster: LocalCluster, clients: int) -> Iterator[Herd]:
         for process in processes:
             assert made._line(process) == "ready\n"
         # Each consumer has a connection to every broker.
-        until(lambda: made.count()[1] >= clients * 2, patience_s=60)
+        until(lambda: made.count()[1] >= clients * 2)
         yield made
     finally:
         for process in processes:

@@ -8,19 +8,16 @@ from kazoo.client import KazooClient
 
 from ringlog.client.errors import RegistryLost
 from ringlog.tools.launch.local_cluster import LocalCluster
-from tests.cluster.cli_process import ringlog
-from tests.cluster.fault_world import (
+from tests.cluster.traffic import Traffic
+from tests.fixtures.clusters import (
     FAST_S,
     PARTITIONS,
-    PATIENCE_S,
     SHORT_SESSION,
-    Traffic,
     administer,
     await_whole,
     create_topic,
     delete_topic,
     directories,
-    looking,
     make_topic,
     read,
     refusal,
@@ -28,8 +25,9 @@ from tests.cluster.fault_world import (
     send,
     status_of,
 )
-from tests.cluster.registry_world import until
-from tests.zookeeper_process import ZooKeeperProcess
+from tests.fixtures.processes import ringlog
+from tests.fixtures.waiting import until
+from tests.fixtures.zookeeper import ZooKeeperProcess, zookeeper_client
 
 
 @pytest.mark.parametrize("while_down", [False, True], ids=["running", "down"])
@@ -47,7 +45,7 @@ def test_z7_zookeeper_is_wiped_and_nothing_is_deleted(
         own_zookeeper.start()
         cluster.start()
         serves_on_and_refuses_changes(cluster, "the registry was wiped", held)
-        with looking(own_zookeeper.address) as client:
+        with zookeeper_client(own_zookeeper.address) as client:
             assert client.get_children("/") == ["zookeeper"]  # nobody made anything of it
         assert read(cluster.addresses)[0][:1] == [b"before"]
         is_put_right(cluster, held)
@@ -79,7 +77,7 @@ def test_z7_zookeeper_is_put_back_and_nothing_moves_back(
         cluster.start()
         serves_on_and_refuses_changes(cluster, "the registry was put back", held)
         send(cluster.addresses, b"while it was lost", "later")
-        with looking(own_zookeeper.address) as client:
+        with zookeeper_client(own_zookeeper.address) as client:
             until(lambda: registered_ids(client) == [])
             assert sorted(client.get_children("/ringlog/topics")) == ["deleted-since", "orders"]
         is_put_right(cluster, held)
@@ -95,7 +93,7 @@ def test_a_cluster_stopped_broker_by_broker_finds_itself_without_the_registry(
     with LocalCluster(tmp_path, own_zookeeper.address, settings=SHORT_SESSION) as cluster:
         create_topic(cluster, "orders", PARTITIONS, 3)
         send(cluster.addresses, b"before")
-        with looking(own_zookeeper.address) as client:
+        with zookeeper_client(own_zookeeper.address) as client:
             for left in ([2, 3], [3], []):
                 cluster.stop_broker(3 - len(left))
                 until(partial(_are_registered, client, left))
@@ -139,7 +137,7 @@ def serves_on_and_refuses_changes(
 
 def is_put_right(cluster: LocalCluster, held: dict[str, set[str]]) -> None:
     """One broker's knowledge is written again, all follow it, and topics can be made."""
-    until(lambda: is_republished(cluster), patience_s=PATIENCE_S)
+    until(lambda: is_republished(cluster))
     await_whole(cluster)
     assert directories(cluster) == held
     create_topic(cluster, "made-since", partitions=3)
@@ -147,7 +145,7 @@ def is_put_right(cluster: LocalCluster, held: dict[str, set[str]]) -> None:
     send(cluster.addresses, b"after")
     assert all(rows[-1] == b"after" for rows in read(cluster.addresses))
     for address in cluster.addresses:
-        until(partial(_is_healthy, address), patience_s=PATIENCE_S)
+        until(partial(_is_healthy, address))
 
 
 def is_republished(cluster: LocalCluster) -> bool:

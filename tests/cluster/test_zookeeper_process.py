@@ -1,48 +1,34 @@
 """The tests' ZooKeeper does to real clients what its methods say, and shows its log on failure."""
 
-import importlib
 import os
 import socket
 import subprocess
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from ringlog.tools.launch.ports import first_ephemeral_port, free_port, is_free
 from ringlog.tools.launch.zookeeper_server import Tls, ZooKeeperFailed, ZooKeeperServer, find_java
-from tests.cluster.registry_world import until
-from tests.zookeeper_process import MAX_SESSION_MS, MIN_SESSION_MS, ZooKeeperProcess, ZooKeeperRoom
+from tests.fixtures.waiting import until
+from tests.fixtures.zookeeper import (
+    MAX_SESSION_MS,
+    MIN_SESSION_MS,
+    ZooKeeperChroot,
+    ZooKeeperProcess,
+    zookeeper_client,
+)
 
 PATIENCE_S = 30
-NO_TLS: Mapping[str, object] = {}
-
-
-@contextmanager
-def connected(
-    hosts: str, timeout_s: float = 10.0, tls: Mapping[str, object] = NO_TLS
-) -> Iterator[Any]:
-    """A client of ZooKeeper; it gives up only when the block is left."""
-    kazoo: Any = importlib.import_module("kazoo.client")
-    client = kazoo.KazooClient(hosts, timeout=timeout_s, **tls)
-    client.start(timeout=PATIENCE_S)
-    try:
-        yield client
-    finally:
-        client.stop()
-        client.close()
 
 
 def names_at(server: ZooKeeperProcess) -> set[str]:
-    with connected(server.address) as client:
+    with zookeeper_client(server.address) as client:
         return set(client.get_children("/")) - {"zookeeper"}
 
 
 def create(server: ZooKeeperProcess, name: str) -> None:
-    with connected(server.address) as client:
+    with zookeeper_client(server.address) as client:
         client.create(f"/{name}", b"x")
 
 
@@ -111,7 +97,7 @@ def test_sessions_may_be_a_second_short_and_a_minute_long(
 ) -> None:
     # The server decides how long the session lasts, not what the client asked for. One that a
     # stall ends is made anew.
-    with connected(shared_zookeeper.address, timeout_s=session_ms / 1000):
+    with zookeeper_client(shared_zookeeper.address, timeout_s=session_ms / 1000):
         until(lambda: f"to={session_ms}" in shared_zookeeper.four_letter("cons"))
 
 
@@ -124,10 +110,10 @@ def test_its_figures_count(own_zookeeper: ZooKeeperProcess) -> None:
 
 
 def test_two_tests_do_not_see_each_others_nodes(
-    zookeeper: ZooKeeperRoom, shared_zookeeper: ZooKeeperProcess
+    zookeeper: ZooKeeperChroot, shared_zookeeper: ZooKeeperProcess
 ) -> None:
     other = shared_zookeeper.make_chroot("other-test")
-    with connected(zookeeper.hosts) as client, connected(other) as stranger:
+    with zookeeper_client(zookeeper.hosts) as client, zookeeper_client(other) as stranger:
         assert client.get_children("/") == []
         client.create("/mine")
         assert stranger.get_children("/") == []
@@ -207,7 +193,7 @@ def test_over_tls_only_a_client_with_a_certificate_gets_in(tmp_path: Path) -> No
     mine = str(tls.client_certificate)
     with ZooKeeperProcess(tmp_path / "server", tls=tls) as server:
         options = {"use_ssl": True, "ca": str(tls.authorities), "certfile": mine, "keyfile": mine}
-        with connected(server.address, tls=options) as client:
+        with zookeeper_client(server.address, **options) as client:
             client.create("/over-tls")
             assert "over-tls" in client.get_children("/")
         stranger = replace(tls, client_certificate=make_pair(tmp_path, "stranger"))

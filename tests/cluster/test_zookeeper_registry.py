@@ -25,17 +25,9 @@ from ringlog.registry.zookeeper.plan_nodes import KEPT_PLANS
 from ringlog.registry.zookeeper.registration import Phase
 from ringlog.registry.zookeeper.thread import RegistryThread
 from ringlog.registry.zookeeper.znodes import Op
-from tests.cluster.registry_world import (
-    CLUSTER,
-    SHORT_SESSION_MS,
-    World,
-    broker_of,
-    controller_of,
-    crash,
-    topic,
-    until,
-)
-from tests.zookeeper_process import ZooKeeperProcess
+from tests.fixtures.registries import CLUSTER, Registries, broker_of, controller_of, crash, topic
+from tests.fixtures.waiting import until
+from tests.fixtures.zookeeper import SHORT_SESSION_MS, ZooKeeperProcess
 
 
 @pytest.fixture(scope="module")
@@ -45,18 +37,17 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ZooKeeperProces
 
 
 @pytest.fixture
-def world(server: ZooKeeperProcess, request: pytest.FixtureRequest) -> Iterator[World]:
-    made = World(f"{server.address}/{request.node.name}")
-    yield made
-    made.close()
+def world(server: ZooKeeperProcess, request: pytest.FixtureRequest) -> Iterator[Registries]:
+    with Registries(f"{server.address}/{request.node.name}") as made:
+        yield made
 
 
-def test_the_first_start_makes_the_registry_and_later_ones_find_it(world: World) -> None:
+def test_the_first_start_makes_the_registry_and_later_ones_find_it(world: Registries) -> None:
     assert world.fetch(propose=CLUSTER) == CLUSTER
     assert world.fetch(propose="another") == CLUSTER
 
 
-def test_first_starts_at_once_agree(world: World) -> None:
+def test_first_starts_at_once_agree(world: Registries) -> None:
     proposals = [f"cluster-{number}" for number in range(5)]
     found: list[str] = []
     threads = [
@@ -71,7 +62,7 @@ def test_first_starts_at_once_agree(world: World) -> None:
     assert len(set(found)) == 1
 
 
-def test_topics_live_from_creating_to_gone_and_every_broker_sees_it(world: World) -> None:
+def test_topics_live_from_creating_to_gone_and_every_broker_sees_it(world: Registries) -> None:
     world.fetch()
     one, two = world.open(1), world.open(2)
     controller = controller_of(one, two)
@@ -98,7 +89,7 @@ def test_topics_live_from_creating_to_gone_and_every_broker_sees_it(world: World
     assert one.view().version == 8
 
 
-def test_a_refused_change_changes_nothing(world: World) -> None:
+def test_a_refused_change_changes_nothing(world: Registries) -> None:
     world.fetch()
     one = world.open(1)
     controller_of(one)
@@ -111,7 +102,7 @@ def test_a_refused_change_changes_nothing(world: World) -> None:
     assert one.view() is before
 
 
-def test_only_the_controller_changes_topics(world: World) -> None:
+def test_only_the_controller_changes_topics(world: Registries) -> None:
     world.fetch()
     one, two = world.open(1), world.open(2)
     controller = controller_of(one, two)
@@ -121,7 +112,7 @@ def test_only_the_controller_changes_topics(world: World) -> None:
     assert not other.view().topics
 
 
-def test_a_change_is_visible_and_told_before_its_method_returns(world: World) -> None:
+def test_a_change_is_visible_and_told_before_its_method_returns(world: Registries) -> None:
     world.fetch()
     one = world.open(1)
     controller_of(one)
@@ -134,7 +125,7 @@ def test_a_change_is_visible_and_told_before_its_method_returns(world: World) ->
     assert (1, False) in seen
 
 
-def test_the_office_passes_on_when_the_controller_leaves(world: World) -> None:
+def test_the_office_passes_on_when_the_controller_leaves(world: Registries) -> None:
     world.fetch()
     one, two = world.open(1), world.open(2)
     controller = controller_of(one, two)
@@ -147,7 +138,7 @@ def test_the_office_passes_on_when_the_controller_leaves(world: World) -> None:
     other.create_topic(topic())
 
 
-def test_a_deposed_controller_is_refused_by_its_epoch(world: World) -> None:
+def test_a_deposed_controller_is_refused_by_its_epoch(world: Registries) -> None:
     world.fetch()
     one = world.open(1)
     controller_of(one)
@@ -161,7 +152,7 @@ def test_a_deposed_controller_is_refused_by_its_epoch(world: World) -> None:
     one.create_topic(topic())
 
 
-def test_a_broker_restarts_on_what_it_kept_and_reads_what_it_missed(world: World) -> None:
+def test_a_broker_restarts_on_what_it_kept_and_reads_what_it_missed(world: Registries) -> None:
     world.fetch()
     one, two = world.open(1), world.open(2)
     controller = controller_of(one, two)
@@ -180,7 +171,7 @@ def test_a_broker_restarts_on_what_it_kept_and_reads_what_it_missed(world: World
 
 
 def test_a_start_ends_only_once_it_sees_itself_registered(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    world: Registries, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     seen: list[Membership] = []
     start = RegistryThread.start
@@ -203,7 +194,7 @@ def test_a_start_ends_only_once_it_sees_itself_registered(
 
 
 def test_asked_for_brokers_those_that_have_just_registered_are_known(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    world: Registries, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world.fetch()
     one = world.open(1)
@@ -215,7 +206,7 @@ def test_asked_for_brokers_those_that_have_just_registered_are_known(
     assert [broker.broker_id for broker in one.membership().brokers] == [1, 2, 3]
 
 
-def test_two_brokers_with_one_id_are_refused(world: World) -> None:
+def test_two_brokers_with_one_id_are_refused(world: Registries) -> None:
     world.fetch()
     world.open(1)
     world.directories.pop(1)
@@ -225,7 +216,7 @@ def test_two_brokers_with_one_id_are_refused(world: World) -> None:
         world.open(1, directory_id="another")
 
 
-def test_a_crashed_broker_waits_for_its_own_dead_session(world: World) -> None:
+def test_a_crashed_broker_waits_for_its_own_dead_session(world: Registries) -> None:
     world.fetch()
     # Not so short that it ends, while this machine stalls, before it is looked for.
     one = world.open(1, settings=world.settings(session_timeout_ms=4000))
@@ -239,7 +230,7 @@ def test_a_crashed_broker_waits_for_its_own_dead_session(world: World) -> None:
 
 
 def test_a_node_that_appears_while_we_register_is_no_success(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    world: Registries, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world.fetch()
     transact = ZooKeeperLink.transact
@@ -258,7 +249,7 @@ def test_a_node_that_appears_while_we_register_is_no_success(
         assert client.get("/ringlog/brokers/ids/1")[0] == theirs
 
 
-def test_a_directory_in_use_twice_is_refused_in_the_end(world: World) -> None:
+def test_a_directory_in_use_twice_is_refused_in_the_end(world: Registries) -> None:
     world.fetch()
     world.open(1)
     copy = world.directories.pop(1)
@@ -268,13 +259,13 @@ def test_a_directory_in_use_twice_is_refused_in_the_end(world: World) -> None:
         world.open(1, settings=short)  # the same directory id, another process
 
 
-def test_another_clusters_registry_is_refused(world: World) -> None:
+def test_another_clusters_registry_is_refused(world: Registries) -> None:
     world.fetch()
     with pytest.raises(RegistryRefused, match="belongs to cluster"):
         world.open(1, cluster_id="another")
 
 
-def test_a_registry_without_cluster_id_is_refused_to_a_new_broker(world: World) -> None:
+def test_a_registry_without_cluster_id_is_refused_to_a_new_broker(world: Registries) -> None:
     world.fetch()
     with world.client() as client:
         client.delete("/ringlog/cluster_id")
@@ -285,7 +276,7 @@ def test_a_registry_without_cluster_id_is_refused_to_a_new_broker(world: World) 
 
 
 def test_a_start_without_zookeeper_names_the_addresses(tmp_path: Path) -> None:
-    world = World("127.0.0.1:1,127.0.0.1:2/x")
+    world = Registries("127.0.0.1:1,127.0.0.1:2/x")
     settings = world.settings(start_timeout_ms=2000)
     with ThreadPoolExecutor() as aside:  # each asks until its time is over
         fetched, opened = (
@@ -302,13 +293,13 @@ def test_a_start_without_zookeeper_names_the_addresses(tmp_path: Path) -> None:
 
 
 def test_a_start_is_interruptible() -> None:
-    world = World("127.0.0.1:1")
+    world = Registries("127.0.0.1:1")
     settings = world.settings(start_timeout_ms=60_000)
     with pytest.raises(RegistryAway):
         world.open(1, settings=settings, stopping=lambda: True)
 
 
-def test_plans_are_kept_the_newest_sixteen(world: World) -> None:
+def test_plans_are_kept_the_newest_sixteen(world: Registries) -> None:
     world.fetch()
     one, two = world.open(1), world.open(2)
     controller = controller_of(one, two)
@@ -322,7 +313,7 @@ def test_plans_are_kept_the_newest_sixteen(world: World) -> None:
         other.store_plan(_plan(99))
 
 
-def test_a_broker_that_stood_alone_brings_its_topics(world: World) -> None:
+def test_a_broker_that_stood_alone_brings_its_topics(world: Registries) -> None:
     world.fetch()
     one, two = world.open(1), world.open(2)
     controller = controller_of(one, two)
@@ -348,7 +339,7 @@ def test_a_broker_that_stood_alone_brings_its_topics(world: World) -> None:
     controller.create_topic(topic("d", 4))  # the journal went on
 
 
-def test_two_registries_race_and_every_change_is_made_once(world: World) -> None:
+def test_two_registries_race_and_every_change_is_made_once(world: Registries) -> None:
     world.fetch()
     one, two = world.open(1), world.open(2)
     controller = controller_of(one, two)
@@ -363,7 +354,7 @@ def test_two_registries_race_and_every_change_is_made_once(world: World) -> None
     assert len(one.view().topics) == 60
 
 
-def test_close_leaves_at_once_and_leaves_no_thread(world: World) -> None:
+def test_close_leaves_at_once_and_leaves_no_thread(world: Registries) -> None:
     before = set(threading.enumerate())  # pyzmq's own, of a test before this, stays for ever
     world.fetch()
     one, two = world.open(1), world.open(2)
@@ -380,7 +371,7 @@ def test_close_leaves_at_once_and_leaves_no_thread(world: World) -> None:
         one.create_topic(topic())
 
 
-def test_the_phase_of_a_registered_broker(world: World) -> None:
+def test_the_phase_of_a_registered_broker(world: Registries) -> None:
     world.fetch()
     one = world.open(1)
     assert one._thread.member.registration.phase is Phase.REGISTERED

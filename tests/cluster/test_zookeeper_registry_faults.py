@@ -2,42 +2,32 @@
 
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 
 import pytest
 
 from ringlog.registry.errors import ChangeUnknown, RegistryAway, RegistryRefused
 from ringlog.registry.zookeeper.registration import Phase
 from ringlog.registry.zookeeper.registry import ZooKeeperRegistry
-from tests.cluster.registry_world import (
-    PATIENCE_S,
+from tests.fixtures.cutting_proxy import TO_CLIENT, CuttingProxy, contains, zookeeper_reply_to
+from tests.fixtures.registries import (
     RENEWED_SOON_MS,
-    SHORT_SESSION_MS,
-    World,
+    Registries,
     broker_of,
     controller_of,
     create,
     topic,
-    until,
 )
-from tests.cutting_proxy import TO_CLIENT, CuttingProxy, contains, zookeeper_reply_to
-from tests.zookeeper_process import ZooKeeperProcess, ZooKeeperRoom
+from tests.fixtures.waiting import PATIENCE_S, until
+from tests.fixtures.zookeeper import SHORT_SESSION_MS, ZooKeeperChroot, ZooKeeperProcess
 
 ATTEMPTS = 5
 FAST_S = 15.0
 """Without waiting for anything, on a machine that stalls."""
 
 
-@pytest.fixture
-def world(zookeeper: ZooKeeperRoom) -> Iterator[World]:
-    made = World(zookeeper.hosts)
-    made.fetch()
-    yield made
-    made.close()
-
-
 def open_behind(
-    world: World, proxy: CuttingProxy, broker_id: int, **more: object
+    world: Registries, proxy: CuttingProxy, broker_id: int, **more: object
 ) -> ZooKeeperRegistry:
     chroot = world.hosts.partition("/")[2]
     return world.open(broker_id, settings=world.settings(f"{proxy.address}/{chroot}", **more))
@@ -50,7 +40,7 @@ def is_away(registry: ZooKeeperRegistry) -> bool:
 def test_z1_without_zookeeper_administration_waits_and_all_else_is_known(
     own_zookeeper: ZooKeeperProcess,
 ) -> None:
-    world = World(own_zookeeper.address, RENEWED_SOON_MS)
+    world = Registries(own_zookeeper.address, RENEWED_SOON_MS)
     world.fetch()
     one = world.open(1)
     create(topic(), one)
@@ -78,10 +68,10 @@ def test_z1_without_zookeeper_administration_waits_and_all_else_is_known(
 
 
 def test_z3_the_own_timer_ends_before_zookeeper_drops_the_broker(
-    world: World, proxy: CuttingProxy
+    registries: Registries, proxy: CuttingProxy
 ) -> None:
-    one = open_behind(world, proxy, 1, session_timeout_ms=RENEWED_SOON_MS)
-    with world.client() as client:
+    one = open_behind(registries, proxy, 1, session_timeout_ms=RENEWED_SOON_MS)
+    with registries.client() as client:
         for _ in range(ATTEMPTS):
             until(lambda: not is_away(one))
             proxy.pause()
@@ -93,11 +83,13 @@ def test_z3_the_own_timer_ends_before_zookeeper_drops_the_broker(
     raise AssertionError("ZooKeeper was quicker")
 
 
-def test_z3_a_black_hole_costs_the_office_and_ends(world: World, proxy: CuttingProxy) -> None:
-    one = open_behind(world, proxy, 1, session_timeout_ms=RENEWED_SOON_MS)
+def test_z3_a_black_hole_costs_the_office_and_ends(
+    registries: Registries, proxy: CuttingProxy
+) -> None:
+    one = open_behind(registries, proxy, 1, session_timeout_ms=RENEWED_SOON_MS)
     controller_of(one)
-    two = world.open(2)
-    with world.client() as client:
+    two = registries.open(2)
+    with registries.client() as client:
         proxy.pause()
         until(lambda: is_away(one))
         assert one.membership().controller_id != 1
@@ -116,21 +108,21 @@ def test_z3_a_black_hole_costs_the_office_and_ends(world: World, proxy: CuttingP
     until(lambda: len(two.membership().brokers) == 2)
 
 
-def test_z3_a_black_hole_for_the_answers_only(world: World, proxy: CuttingProxy) -> None:
-    one = open_behind(world, proxy, 1, session_timeout_ms=SHORT_SESSION_MS)
+def test_z3_a_black_hole_for_the_answers_only(registries: Registries, proxy: CuttingProxy) -> None:
+    one = open_behind(registries, proxy, 1, session_timeout_ms=SHORT_SESSION_MS)
     proxy.pause(TO_CLIENT)
     until(lambda: is_away(one))
     proxy.restore()
-    with world.client() as client:
+    with registries.client() as client:
         until(lambda: not is_away(one) and client.exists("/ringlog/brokers/ids/1"))
 
 
 def test_z4_a_short_cut_costs_no_registration_and_no_change(
-    world: World, proxy: CuttingProxy
+    registries: Registries, proxy: CuttingProxy
 ) -> None:
-    two = world.open(2)
+    two = registries.open(2)
     controller_of(two)
-    one = open_behind(world, proxy, 1, session_timeout_ms=600_000)
+    one = open_behind(registries, proxy, 1, session_timeout_ms=600_000)
     until(lambda: one.membership().controller_id == 2)
     session = one._thread.link.session_id
     away: list[bool] = []
@@ -147,14 +139,14 @@ def test_z4_a_short_cut_costs_no_registration_and_no_change(
 
 
 def test_z5_a_broker_whose_id_was_taken_meanwhile_says_so_and_comes_back(
-    world: World, proxy: CuttingProxy
+    registries: Registries, proxy: CuttingProxy
 ) -> None:
-    one = open_behind(world, proxy, 1, session_timeout_ms=SHORT_SESSION_MS)
+    one = open_behind(registries, proxy, 1, session_timeout_ms=SHORT_SESSION_MS)
     proxy.pause()
-    with world.client() as client:
+    with registries.client() as client:
         until(lambda: not client.exists("/ringlog/brokers/ids/1"))
-    world.directories.pop(1)
-    thief = world.open(1, directory_id="another")
+    registries.directories.pop(1)
+    thief = registries.open(1, directory_id="another")
     proxy.restore()
     until(lambda: "is taken by the live broker" in one.membership().trouble)
     assert is_away(one)
@@ -166,16 +158,16 @@ def test_z5_a_broker_whose_id_was_taken_meanwhile_says_so_and_comes_back(
 
 
 def test_a_running_broker_ends_when_its_data_directory_runs_twice(
-    world: World, proxy: CuttingProxy
+    registries: Registries, proxy: CuttingProxy
 ) -> None:
-    one = open_behind(world, proxy, 1, session_timeout_ms=3000)
+    one = open_behind(registries, proxy, 1, session_timeout_ms=3000)
     told = threading.Event()
     one.subscribe(told.set)
     proxy.pause()
-    with world.client() as client:
+    with registries.client() as client:
         until(lambda: not client.exists("/ringlog/brokers/ids/1"))
-    world.directories.pop(1)
-    twin = world.open(1)  # a copy: the same directory id
+    registries.directories.pop(1)
+    twin = registries.open(1)  # a copy: the same directory id
     told.clear()
     proxy.restore()
     # "By a later run" says: at once and not after 8 s (two sessions, and two more). That wait is
@@ -190,13 +182,15 @@ def test_a_running_broker_ends_when_its_data_directory_runs_twice(
 
 
 def test_a_broker_that_began_without_zookeeper_ends_when_its_data_directory_runs_twice(
-    world: World, proxy: CuttingProxy
+    registries: Registries, proxy: CuttingProxy
 ) -> None:
-    world.open(1).close()
+    registries.open(1).close()
     proxy.pause()
-    one = open_behind(world, proxy, 1, session_timeout_ms=SHORT_SESSION_MS, start_timeout_ms=300)
-    world.directories.pop(1)
-    twin = world.open(1)
+    one = open_behind(
+        registries, proxy, 1, session_timeout_ms=SHORT_SESSION_MS, start_timeout_ms=300
+    )
+    registries.directories.pop(1)
+    twin = registries.open(1)
     proxy.restore()
     failure = until(one.failure)
     assert isinstance(failure, RegistryRefused)
@@ -204,8 +198,8 @@ def test_a_broker_that_began_without_zookeeper_ends_when_its_data_directory_runs
     assert not is_away(twin)
 
 
-def test_z6_a_lost_answer_is_looked_up(world: World, proxy: CuttingProxy) -> None:
-    one = open_behind(world, proxy, 1)
+def test_z6_a_lost_answer_is_looked_up(registries: Registries, proxy: CuttingProxy) -> None:
+    one = open_behind(registries, proxy, 1)
     controller_of(one)
     lost = proxy.lose_reply(*zookeeper_reply_to(b"/topics/orders"))
     made = one.create_topic(topic())
@@ -218,8 +212,8 @@ def test_z6_a_lost_answer_is_looked_up(world: World, proxy: CuttingProxy) -> Non
     assert one.view().version == 2
 
 
-def test_z6_a_lost_request_is_sent_again(world: World, proxy: CuttingProxy) -> None:
-    one = open_behind(world, proxy, 1)
+def test_z6_a_lost_request_is_sent_again(registries: Registries, proxy: CuttingProxy) -> None:
+    one = open_behind(registries, proxy, 1)
     controller_of(one)
     lost = proxy.lose_request(contains(b"/topics/orders"))
     one.create_topic(topic())
@@ -227,25 +221,29 @@ def test_z6_a_lost_request_is_sent_again(world: World, proxy: CuttingProxy) -> N
     assert one.view().version == 1
 
 
-def test_z6_the_answer_to_a_registration_is_lost(world: World, proxy: CuttingProxy) -> None:
+def test_z6_the_answer_to_a_registration_is_lost(
+    registries: Registries, proxy: CuttingProxy
+) -> None:
     lost = proxy.lose_reply(*zookeeper_reply_to(b'"endpoint":"127.0.0.1:5001"'))
-    one = open_behind(world, proxy, 1)
+    one = open_behind(registries, proxy, 1)
     assert lost.is_set()
     assert one.membership().connected
     controller_of(one)
 
 
-def test_z6_the_answer_to_an_election_is_lost(world: World, proxy: CuttingProxy) -> None:
+def test_z6_the_answer_to_an_election_is_lost(registries: Registries, proxy: CuttingProxy) -> None:
     lost = proxy.lose_reply(*zookeeper_reply_to(b'"boot_id":"boot-1"}'))
-    one = open_behind(world, proxy, 1)
+    one = open_behind(registries, proxy, 1)
     controller_of(one)
     assert lost.is_set()
     assert one.membership().controller_epoch == 1
     one.create_topic(topic())
 
 
-def test_z6_what_cannot_be_looked_up_in_time_is_unknown(world: World, proxy: CuttingProxy) -> None:
-    one = open_behind(world, proxy, 1, change_timeout_ms=4000)
+def test_z6_what_cannot_be_looked_up_in_time_is_unknown(
+    registries: Registries, proxy: CuttingProxy
+) -> None:
+    one = open_behind(registries, proxy, 1, change_timeout_ms=4000)
     controller_of(one)
     request, reply = zookeeper_reply_to(b"/topics/orders")
     refused = threading.Event()
@@ -266,10 +264,10 @@ def test_z6_what_cannot_be_looked_up_in_time_is_unknown(world: World, proxy: Cut
     assert one.view().version == 1
 
 
-def test_z6_the_answer_to_a_plan_is_lost(world: World, proxy: CuttingProxy) -> None:
+def test_z6_the_answer_to_a_plan_is_lost(registries: Registries, proxy: CuttingProxy) -> None:
     from tests.cluster.test_zookeeper_registry import _plan
 
-    one = open_behind(world, proxy, 1)
+    one = open_behind(registries, proxy, 1)
     controller_of(one)
     lost = proxy.lose_reply(*zookeeper_reply_to(b"registry_version"))
     one.store_plan(_plan(1))
@@ -292,8 +290,8 @@ def at_most(
     raise AssertionError(f"{seen} packets, at most {limit}")
 
 
-def test_z8_a_broker_that_goes_costs_each_other_two_reads(zookeeper: ZooKeeperRoom) -> None:
-    world = World(zookeeper.hosts)
+def test_z8_a_broker_that_goes_costs_each_other_two_reads(zookeeper: ZooKeeperChroot) -> None:
+    world = Registries(zookeeper.hosts)
     world.fetch()
     calm = world.settings(session_timeout_ms=60_000)  # no heartbeat falls into what is counted
     brokers = {number: world.open(number, settings=calm) for number in range(1, 7)}
@@ -331,8 +329,8 @@ def test_z8_a_broker_that_goes_costs_each_other_two_reads(zookeeper: ZooKeeperRo
     world.close()
 
 
-def test_kazoos_threads_never_call_zookeeper(world: World, proxy: CuttingProxy) -> None:
-    one = open_behind(world, proxy, 1)
+def test_kazoos_threads_never_call_zookeeper(registries: Registries, proxy: CuttingProxy) -> None:
+    one = open_behind(registries, proxy, 1)
     client = one._thread.link._client
     callers: set[str] = set()
     call = client._call  # type: ignore[attr-defined]  # not in the stub: only tests look
@@ -350,15 +348,15 @@ def test_kazoos_threads_never_call_zookeeper(world: World, proxy: CuttingProxy) 
     assert callers == {"ringlog-registry"}
 
 
-def test_the_session_that_zookeeper_grants_drives_the_own_timer(world: World) -> None:
-    one = world.open(1, settings=world.settings(session_timeout_ms=600_000))
+def test_the_session_that_zookeeper_grants_drives_the_own_timer(registries: Registries) -> None:
+    one = registries.open(1, settings=registries.settings(session_timeout_ms=600_000))
     assert one._thread.link.session_timeout_ms == 60_000
     registration = one._thread.member.registration
     assert registration.next_deadline_ms() < time.monotonic_ns() // 1_000_000 + 41_000
 
 
-def test_close_is_quick_in_a_black_hole(world: World, proxy: CuttingProxy) -> None:
-    one = open_behind(world, proxy, 1, session_timeout_ms=60_000)
+def test_close_is_quick_in_a_black_hole(registries: Registries, proxy: CuttingProxy) -> None:
+    one = open_behind(registries, proxy, 1, session_timeout_ms=60_000)
     proxy.pause()
     began_s = time.monotonic()
     one.close()
@@ -367,8 +365,10 @@ def test_close_is_quick_in_a_black_hole(world: World, proxy: CuttingProxy) -> No
     proxy.restore()
 
 
-def test_a_client_that_ended_by_itself_is_made_anew(world: World, proxy: CuttingProxy) -> None:
-    one = open_behind(world, proxy, 1, session_timeout_ms=RENEWED_SOON_MS)
+def test_a_client_that_ended_by_itself_is_made_anew(
+    registries: Registries, proxy: CuttingProxy
+) -> None:
+    one = open_behind(registries, proxy, 1, session_timeout_ms=RENEWED_SOON_MS)
     controller_of(one)
     client = one._thread.link._client
     client.stop()  # as after an error that kazoo does not survive

@@ -12,16 +12,16 @@ from ringlog.registry.errors import RegistryRefused
 from ringlog.registry.zookeeper import znodes
 from ringlog.registry.zookeeper.local_cache import Keeper
 from ringlog.registry.zookeeper.znodes import MAX_NODE_BYTES
-from tests.cluster.registry_world import (
+from tests.fixtures.registries import (
     CLUSTER,
     RENEWED_SOON_MS,
-    World,
+    Registries,
     controller_of,
     create,
     topic,
-    until,
 )
-from tests.zookeeper_process import ZooKeeperRoom
+from tests.fixtures.waiting import until
+from tests.fixtures.zookeeper import ZooKeeperChroot
 
 GARBAGE = {
     "no json": b"\xff\xfe{",
@@ -35,14 +35,13 @@ GARBAGE = {
 
 
 @pytest.fixture
-def world(zookeeper: ZooKeeperRoom) -> Iterator[World]:
-    made = World(zookeeper.hosts)
-    yield made
-    made.close()
+def world(zookeeper: ZooKeeperChroot) -> Iterator[Registries]:
+    with Registries(zookeeper.hosts) as made:
+        yield made
 
 
 @pytest.mark.parametrize("kind", GARBAGE)
-def test_a_bad_topic_costs_that_topic(world: World, kind: str) -> None:
+def test_a_bad_topic_costs_that_topic(world: Registries, kind: str) -> None:
     world.fetch()
     one = world.open(1)
     controller_of(one)
@@ -66,7 +65,7 @@ def test_a_bad_topic_costs_that_topic(world: World, kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", GARBAGE)
-def test_a_bad_broker_costs_that_broker(world: World, kind: str) -> None:
+def test_a_bad_broker_costs_that_broker(world: Registries, kind: str) -> None:
     world.fetch()
     one = world.open(1)
     with world.client() as client:
@@ -79,7 +78,7 @@ def test_a_bad_broker_costs_that_broker(world: World, kind: str) -> None:
             world.open(7)
 
 
-def test_a_bad_journal_stops_administration_until_it_is_put_back(world: World) -> None:
+def test_a_bad_journal_stops_administration_until_it_is_put_back(world: Registries) -> None:
     world.fetch()
     # It looks again at each heartbeat, a sixth of its session.
     one = world.open(1, settings=world.settings(session_timeout_ms=RENEWED_SOON_MS))
@@ -98,7 +97,7 @@ def test_a_bad_journal_stops_administration_until_it_is_put_back(world: World) -
     create(topic("b", 2), one)
 
 
-def test_a_controller_made_by_hand_is_named(world: World) -> None:
+def test_a_controller_made_by_hand_is_named(world: Registries) -> None:
     world.fetch()
     with world.client() as client:
         client.create("/ringlog/controller", b'{"format":1,"broker_id":9,"epoch":9,"boot_id":"x"}')
@@ -110,7 +109,7 @@ def test_a_controller_made_by_hand_is_named(world: World) -> None:
         until(lambda: not one.membership().trouble)
 
 
-def test_a_bad_epoch_is_named_and_mended(world: World) -> None:
+def test_a_bad_epoch_is_named_and_mended(world: Registries) -> None:
     world.fetch()
     with world.client() as client:
         good, _ = client.get("/ringlog/controller_epoch")
@@ -121,7 +120,7 @@ def test_a_bad_epoch_is_named_and_mended(world: World) -> None:
         controller_of(one)
 
 
-def test_a_newer_feature_level_is_refused(world: World) -> None:
+def test_a_newer_feature_level_is_refused(world: Registries) -> None:
     world.fetch()
     one = world.open(1)
     with world.client() as client:
@@ -134,7 +133,7 @@ def test_a_newer_feature_level_is_refused(world: World) -> None:
     assert seen.connected or "feature level 2" in seen.trouble
 
 
-def test_a_newer_feature_level_is_refused_without_zookeeper_too(world: World) -> None:
+def test_a_newer_feature_level_is_refused_without_zookeeper_too(world: Registries) -> None:
     world.fetch()
     world.open(1).close()
     keeper = Keeper(world.directories[1])
@@ -146,7 +145,7 @@ def test_a_newer_feature_level_is_refused_without_zookeeper_too(world: World) ->
         world.open(1, settings=world.settings("127.0.0.1:1"))
 
 
-def test_the_chroot_is_made_and_its_missing_parent_is_named(world: World) -> None:
+def test_the_chroot_is_made_and_its_missing_parent_is_named(world: Registries) -> None:
     hosts = f"{world.hosts}/below"
     world.fetch(world.settings(hosts))
     one = world.open(1, settings=world.settings(hosts))
@@ -158,7 +157,7 @@ def test_the_chroot_is_made_and_its_missing_parent_is_named(world: World) -> Non
         world.fetch(world.settings(f"{world.hosts}/absent/below"))
 
 
-def test_with_credentials_nobody_else_may_read_or_write(world: World) -> None:
+def test_with_credentials_nobody_else_may_read_or_write(world: Registries) -> None:
     settings = world.settings(credentials=("ringlog", "secret"))
     world.fetch(settings)
     one = world.open(1, settings=settings)
@@ -186,7 +185,7 @@ def test_with_credentials_nobody_else_may_read_or_write(world: World) -> None:
     assert "secret" not in repr(one.membership())
 
 
-def test_open_nodes_are_refused_once_there_are_credentials(world: World) -> None:
+def test_open_nodes_are_refused_once_there_are_credentials(world: Registries) -> None:
     world.fetch()
     one = world.open(1)
     controller_of(one)
@@ -209,7 +208,7 @@ def test_open_nodes_are_refused_once_there_are_credentials(world: World) -> None
     assert "orders" in controller_of(one).view().topics
 
 
-def test_a_topic_that_no_znode_can_hold_is_refused(world: World) -> None:
+def test_a_topic_that_no_znode_can_hold_is_refused(world: Registries) -> None:
     world.fetch()
     one = world.open(1)
     controller_of(one)

@@ -7,24 +7,23 @@ import pytest
 from ringlog.registry.errors import RegistryLost, RegistryRefused
 from ringlog.registry.zookeeper.registry import ZooKeeperRegistry
 from ringlog.registry.zookeeper.znodes import MAX_RECENT
-from tests.cluster.registry_world import (
+from tests.fixtures.registries import (
     RENEWED_SOON_MS,
-    World,
+    Registries,
     broker_of,
     controller_of,
     create,
     topic,
-    until,
 )
-from tests.zookeeper_process import ZooKeeperProcess
+from tests.fixtures.waiting import until
+from tests.fixtures.zookeeper import ZooKeeperProcess
 
 
 @pytest.fixture
-def world(own_zookeeper: ZooKeeperProcess) -> Iterator[World]:
-    made = World(own_zookeeper.address, RENEWED_SOON_MS)
-    made.fetch()
-    yield made
-    made.close()
+def world(own_zookeeper: ZooKeeperProcess) -> Iterator[Registries]:
+    with Registries(own_zookeeper.address, RENEWED_SOON_MS) as made:
+        made.fetch()
+        yield made
 
 
 def await_lost(*registries: ZooKeeperRegistry) -> None:
@@ -40,7 +39,7 @@ def await_well(*registries: ZooKeeperRegistry) -> None:
 
 
 def test_z7_a_wiped_registry_is_not_followed_and_is_written_again(
-    world: World, own_zookeeper: ZooKeeperProcess
+    world: Registries, own_zookeeper: ZooKeeperProcess
 ) -> None:
     one, two = world.open(1), world.open(2)
     for number in range(1, 8):
@@ -78,7 +77,7 @@ def test_z7_a_wiped_registry_is_not_followed_and_is_written_again(
 
 
 def test_z7_a_registry_put_back_is_not_followed_and_is_written_again(
-    world: World, own_zookeeper: ZooKeeperProcess
+    world: Registries, own_zookeeper: ZooKeeperProcess
 ) -> None:
     one, two = world.open(1), world.open(2)
     create(topic("a", 1), one, two)
@@ -105,7 +104,7 @@ def test_z7_a_registry_put_back_is_not_followed_and_is_written_again(
 
 
 def test_z7_a_registry_put_back_and_changed_since_is_not_followed_either(
-    world: World, own_zookeeper: ZooKeeperProcess
+    world: Registries, own_zookeeper: ZooKeeperProcess
 ) -> None:
     one = world.open(1)
     create(topic("a", 1), one)
@@ -133,7 +132,7 @@ def test_z7_a_registry_put_back_and_changed_since_is_not_followed_either(
 
 
 def test_z7_a_topic_made_again_beyond_the_journals_reach_is_not_taken_for_ours(
-    world: World, own_zookeeper: ZooKeeperProcess
+    world: Registries, own_zookeeper: ZooKeeperProcess
 ) -> None:
     one = world.open(1)
     controller_of(one)
@@ -159,7 +158,7 @@ def test_z7_a_topic_made_again_beyond_the_journals_reach_is_not_taken_for_ours(
         assert "1" not in client.get_children("/ringlog/brokers/ids")
 
 
-def test_z7_a_registry_set_back_under_our_feet_is_left(world: World) -> None:
+def test_z7_a_registry_set_back_under_our_feet_is_left(world: Registries) -> None:
     one, two = world.open(1), world.open(2)
     create(topic("a", 1), one, two)
     with world.client() as client:
@@ -179,7 +178,7 @@ def test_z7_a_registry_set_back_under_our_feet_is_left(world: World) -> None:
 
 
 def test_z7_a_new_cluster_in_the_place_of_the_old_is_another(
-    world: World, own_zookeeper: ZooKeeperProcess
+    world: Registries, own_zookeeper: ZooKeeperProcess
 ) -> None:
     one = world.open(1)
     controller_of(one)
@@ -198,7 +197,7 @@ def test_z7_a_new_cluster_in_the_place_of_the_old_is_another(
 
 
 def test_z7_a_republish_that_was_cut_off_is_repeated(
-    world: World, own_zookeeper: ZooKeeperProcess
+    world: Registries, own_zookeeper: ZooKeeperProcess
 ) -> None:
     one = world.open(1)
     create(topic("a", 1), one)

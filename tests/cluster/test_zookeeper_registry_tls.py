@@ -13,9 +13,9 @@ import pytest
 from ringlog.registry.errors import RegistryAway
 from ringlog.registry.zookeeper.kazoo_handler import ZooKeeperSettings
 from ringlog.tools.launch.zookeeper_server import Tls
-from tests.cluster.registry_world import World, controller_of, topic
 from tests.cluster.test_zookeeper_process import make_pair
-from tests.zookeeper_process import ZooKeeperProcess
+from tests.fixtures.registries import Registries, controller_of, topic
+from tests.fixtures.zookeeper import ZooKeeperProcess
 
 PATIENCE_MS = 4000
 
@@ -26,7 +26,7 @@ class Certificates:
 
     folder: Path
 
-    def settings(self, world: World, name: str, **more: object) -> ZooKeeperSettings:
+    def settings(self, world: Registries, name: str, **more: object) -> ZooKeeperSettings:
         """Those of a client that shows certificate `name`."""
         return world.settings(
             tls_ca=str(self.folder / "authority.crt"),
@@ -59,7 +59,7 @@ def server_with(certificates: Certificates, folder: Path, name: str) -> ZooKeepe
 
 def test_a_cluster_over_tls(certificates: Certificates, tmp_path: Path) -> None:
     with server_with(certificates, tmp_path, "server") as server:
-        world = World(f"{server.address}/tls")
+        world = Registries(f"{server.address}/tls")
         settings = certificates.settings(world, "client", credentials=("ringlog", "secret"))
         world.fetch(settings)
         one, two = world.open(1, settings=settings), world.open(2, settings=settings)
@@ -85,7 +85,7 @@ def test_a_server_with_a_certificate_for_another_host_is_refused(
     certificates: Certificates, tmp_path: Path
 ) -> None:
     with server_with(certificates, tmp_path, "elsewhere") as server:
-        world = World(server.address)
+        world = Registries(server.address)
         settings = certificates.settings(world, "client", start_timeout_ms=PATIENCE_MS)
         with pytest.raises(RegistryAway, match="certificate verify failed: IP address mismatch"):
             world.fetch(settings)
@@ -93,7 +93,7 @@ def test_a_server_with_a_certificate_for_another_host_is_refused(
 
 def test_files_that_are_not_there_are_named(certificates: Certificates) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        world = World(f"127.0.0.1:{listener.getsockname()[1]}")
+        world = Registries(f"127.0.0.1:{listener.getsockname()[1]}")
         settings = msgspec.structs.replace(
             certificates.settings(world, "client", start_timeout_ms=2000), tls_ca="absent.crt"
         )

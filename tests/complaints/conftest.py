@@ -6,7 +6,7 @@ import pytest
 
 from ringlog.tools.launch.broker_process import BrokerProcess
 from ringlog.tools.launch.ports import HOST, free_port
-from tests.cutting_proxy import CuttingProxy
+from tests.fixtures.cutting_proxy import CuttingProxy
 
 
 @pytest.fixture(scope="session")
@@ -17,7 +17,7 @@ def way() -> Iterator[CuttingProxy]:
 
 
 @pytest.fixture(scope="session")
-def broker(way: CuttingProxy, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+def address(way: CuttingProxy, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """The address of a broker that no test ends, past the proxy."""
     made = BrokerProcess(
         tmp_path_factory.mktemp("complaints"), ["--advertise", way.address], address=way.target
@@ -31,9 +31,9 @@ def broker(way: CuttingProxy, tmp_path_factory: pytest.TempPathFactory) -> Itera
 
 
 @pytest.fixture
-def proxy(broker: str, way: CuttingProxy) -> Iterator[CuttingProxy]:
+def proxy(address: str, way: CuttingProxy) -> Iterator[CuttingProxy]:
     """The only way to the broker for who comes by it; a test may hold it up or cut it."""
-    assert way.target == broker
+    assert way.target == address
     yield way
     way.restore()
     way.cut()

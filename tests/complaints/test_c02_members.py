@@ -10,15 +10,16 @@ import pytest
 
 from ringlog.client import Admin, Consumer, TopicPartition
 from ringlog.client.errors import FencedMember, UnknownMember
-from tests.complaints.clients import Clients, consumer_of, fill, make_topic, read, until_so
-from tests.cutting_proxy import CuttingProxy
+from tests.fixtures.clients import Clients, consumer_of, fill, make_topic, read
+from tests.fixtures.cutting_proxy import CuttingProxy
+from tests.fixtures.waiting import until
 
 SOON = {"session_timeout_ms": 1_000, "retry_backoff_ms": 1, "retry_backoff_max_ms": 1}
 
 
-def test_c02_c07_who_loses_nothing_goes_on_while_others_join(broker: str) -> None:
+def test_c02_c07_who_loses_nothing_goes_on_while_others_join(address: str) -> None:
     """Commits and records flow through three joins; what moves goes from one owner to the next."""
-    topic = make_topic(broker, "c07", partitions=4)
+    topic = make_topic(address, "c07", partitions=4)
     lost: list[TopicPartition] = []
     seen: list[tuple[int, int]] = []
     with ExitStack() as stack:
@@ -33,16 +34,16 @@ def test_c02_c07_who_loses_nothing_goes_on_while_others_join(broker: str) -> Non
                 member.commit()
 
         for _ in range(4):
-            member = stack.enter_context(consumer_of(broker, group_id=topic))
+            member = stack.enter_context(consumer_of(address, group_id=topic))
             member.subscribe(topic, on_revoke=lost.extend)
             members.append(member)
 
             def is_settled() -> bool:
-                fill(broker, topic, 4, partitions=4)
+                fill(address, topic, 4, partitions=4)
                 work()
                 return sorted(len(one.assignment) for one in members) == SHARES[len(members)]
 
-            until_so(is_settled, "each has its share")
+            until(is_settled, "each has its share")
         assert len(lost) == 2 + 1 + 1, "what those who joined got, and no other"
     assert len(seen) == len(set(seen)), "each record once"
 
@@ -61,15 +62,15 @@ def work_off(consumer: Consumer, count: int) -> list[tuple[bytes | None, int]]:
 
 
 def test_c03_c08_c23_who_was_away_too_long_is_told_so_and_changes_nothing(
-    broker: str, proxy: CuttingProxy, clients: Clients
+    address: str, proxy: CuttingProxy, clients: Clients
 ) -> None:
     """Its records go to the next member without a command, and its late words count for nothing."""
-    topic = make_topic(broker, f"c08-{clients.kind}", records=3)
+    topic = make_topic(address, f"c08-{clients.kind}", records=3)
     settings = {"group_id": topic, **SOON}
     with clients.consumer(proxy.address, topic, **settings) as away:
         held = read(away, 3)
         proxy.pause()
-        with consumer_of(broker, topic, **settings) as owner:
+        with consumer_of(address, topic, **settings) as owner:
             # Which of them ended the first member nobody knows: the first one counts an attempt.
             assert work_off(owner, 3) == [(b"0", 2), (b"1", 1), (b"2", 1)]
             owner.commit()
@@ -90,9 +91,9 @@ def test_c03_c08_c23_who_was_away_too_long_is_told_so_and_changes_nothing(
             assert owner.poll(0.1) == [], "nothing comes again"
 
 
-def test_c09_members_that_died_hold_up_nobody(broker: str, proxy: CuttingProxy) -> None:
+def test_c09_members_that_died_hold_up_nobody(address: str, proxy: CuttingProxy) -> None:
     """Not even with what they had in hand."""
-    topic = make_topic(broker, "c09", partitions=6)
+    topic = make_topic(address, "c09", partitions=6)
     settings = {"group_id": topic, **SOON}
     dead = [consumer_of(proxy.address, topic, **settings) for _ in range(3)]
 
@@ -101,24 +102,24 @@ def test_c09_members_that_died_hold_up_nobody(broker: str, proxy: CuttingProxy) 
             one.poll(0)
         return [len(one.assignment) for one in dead] == [2, 2, 2]
 
-    until_so(share_it, "they share it")
-    fill(broker, topic, 6, partitions=6)
+    until(share_it, "they share it")
+    fill(address, topic, 6, partitions=6)
     for one in dead:
         read(one, 2)
     proxy.refuse()
     proxy.cut()
-    with consumer_of(broker, topic, **settings) as left, Admin(broker) as admin:
+    with consumer_of(address, topic, **settings) as left, Admin(address) as admin:
         assert {value for value, _ in work_off(left, 6)} == {b"%d" % one for one in range(6)}
         assert len(admin.describe_group(topic).members) == 1
     for one in dead:
         one.close(0)
 
 
-def test_c09_a_member_whose_thread_died_holds_up_nobody(broker: str) -> None:
+def test_c09_a_member_whose_thread_died_holds_up_nobody(address: str) -> None:
     """Though its process lives, and with it what keeps its session."""
-    topic = make_topic(broker, "c09-thread", records=3)
+    topic = make_topic(address, "c09-thread", records=3)
     settings = {"group_id": topic, "ack_timeout_ms": 500, **SOON}
-    left_alone = consumer_of(broker, topic, **settings)
+    left_alone = consumer_of(address, topic, **settings)
 
     def work() -> None:
         for record in left_alone:
@@ -129,11 +130,11 @@ def test_c09_a_member_whose_thread_died_holds_up_nobody(broker: str) -> None:
     worker = threading.Thread(target=work, name="worker")
     worker.start()
     worker.join()
-    with consumer_of(broker, topic, **settings) as other:
+    with consumer_of(address, topic, **settings) as other:
         assert sorted(work_off(other, 2)) == [(b"1", 2), (b"2", 1)]
         health = left_alone.health()
         assert (health.state, "'worker' polled last" in health.why) == ("stuck", True)
-        fill(broker, topic, 1)
+        fill(address, topic, 1)
         other.close()
         assert [record.value for record in read(left_alone, 1)] == [b"0"], "it is back"
     left_alone.close()
@@ -145,31 +146,31 @@ def forget(references: list[Consumer], warned: pytest.WarningsRecorder) -> None:
         return len(warned) > 0
 
     references.clear()
-    until_so(is_collected, "the consumer is collected")
+    until(is_collected, "the consumer is collected")
 
 
-def test_c23_a_member_that_nobody_refers_to_any_more_leaves(broker: str) -> None:
+def test_c23_a_member_that_nobody_refers_to_any_more_leaves(address: str) -> None:
     """Not after its session of a minute, which nobody would end: its thread goes on."""
-    topic = make_topic(broker, "c23", records=1)
+    topic = make_topic(address, "c23", records=1)
     settings = {"group_id": topic, "session_timeout_ms": 60_000}
-    references = [consumer_of(broker, topic, **settings)]
+    references = [consumer_of(address, topic, **settings)]
     read(references[0], 1)
     with pytest.warns(ResourceWarning, match="was not closed") as warned:
         forget(references, warned)
     begun = time.monotonic()
-    with consumer_of(broker, topic, **settings) as other:
+    with consumer_of(address, topic, **settings) as other:
         assert work_off(other, 1) == [(b"0", 1)]
     assert time.monotonic() - begun < 50
 
 
 @pytest.mark.parametrize("mode", ["ordered", "shared"])
 def test_a_new_group_has_its_offsets_though_its_first_member_closes_at_once(
-    broker: str, clients: Clients, mode: str, monkeypatch: pytest.MonkeyPatch
+    address: str, clients: Clients, mode: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("ringlog.client.consumer.group_operations.BEGINNINGS_MS", 30_000)
-    topic = make_topic(broker, f"at-once-{clients.kind}-{mode}", records=6, partitions=3)
-    member = clients.consumer(broker, group_id=topic, group_mode=mode)
+    topic = make_topic(address, f"at-once-{clients.kind}-{mode}", records=6, partitions=3)
+    member = clients.consumer(address, group_id=topic, group_mode=mode)
     member.subscribe(topic)
     member.close()
-    with Admin(broker) as admin:
+    with Admin(address) as admin:
         assert admin.describe_group(topic).lag == 6

@@ -6,15 +6,16 @@ from ringlog.client import Admin, BatchProducer, TopicPartition
 from ringlog.client.consumer.config import OffsetReset
 from ringlog.client.errors import InvalidArgument, OffsetOutOfRange
 from ringlog.client.fetch.fetcher import Lost
-from tests.complaints.clients import Clients, fill, make_topic, read, until_so
+from tests.fixtures.clients import Clients, fill, make_topic, read
+from tests.fixtures.waiting import until
 
 
-def test_c14_a_reader_is_told_what_it_missed_and_reads_on(broker: str, clients: Clients) -> None:
+def test_c14_a_reader_is_told_what_it_missed_and_reads_on(address: str, clients: Clients) -> None:
     """Whatever the reset: it goes on where the log begins, or at its end; nothing comes twice."""
-    topic = make_topic(broker, f"c14-{clients.kind}", records=10)
+    topic = make_topic(address, f"c14-{clients.kind}", records=10)
     told: list[Lost] = []
     settings = {"auto_offset_reset": "earliest", "on_lost": told.append}
-    with clients.consumer(broker, topic, **settings) as consumer, Admin(broker) as admin:
+    with clients.consumer(address, topic, **settings) as consumer, Admin(address) as admin:
         assert [one.offset for one in read(consumer, 3)] == [0, 1, 2]
         admin.delete_records(topic, 0, 7)
         consumer.seek(topic, 0, 3)
@@ -22,11 +23,11 @@ def test_c14_a_reader_is_told_what_it_missed_and_reads_on(broker: str, clients: 
         assert [(one.from_offset, one.to_offset) for one in told] == [(3, 7)]
 
 
-def test_c14_with_none_it_is_an_error(broker: str, clients: Clients) -> None:
-    topic = make_topic(broker, f"c14-none-{clients.kind}", records=10)
-    with Admin(broker) as admin:
+def test_c14_with_none_it_is_an_error(address: str, clients: Clients) -> None:
+    topic = make_topic(address, f"c14-none-{clients.kind}", records=10)
+    with Admin(address) as admin:
         admin.delete_records(topic, 0, 7)
-    with clients.consumer(broker, topic, auto_offset_reset="none") as consumer:
+    with clients.consumer(address, topic, auto_offset_reset="none") as consumer:
         consumer.seek(topic, 0, 3)
         with pytest.raises(OffsetOutOfRange, match="3"):
             consumer.poll(30)
@@ -37,19 +38,19 @@ def test_c14_with_none_it_is_an_error(broker: str, clients: Clients) -> None:
 
 @pytest.mark.parametrize("reset", ["earliest", "latest"])
 def test_c14_a_group_counts_what_it_never_got(
-    broker: str, clients: Clients, reset: OffsetReset
+    address: str, clients: Clients, reset: OffsetReset
 ) -> None:
     """It was away while retention went over its offset; what is left is read."""
-    topic = make_topic(broker, f"c14-group-{clients.kind}-{reset}", records=10)
-    with clients.consumer(broker, topic, group_id=topic) as consumer:
+    topic = make_topic(address, f"c14-group-{clients.kind}-{reset}", records=10)
+    with clients.consumer(address, topic, group_id=topic) as consumer:
         consumer.ack(read(consumer, 1)[0])
     told: list[Lost] = []
-    with Admin(broker) as admin:
+    with Admin(address) as admin:
         admin.delete_records(topic, 0, 7)
-        until_so(lambda: admin.describe_group(topic).lag == 3, "the deletion is known")
+        until(lambda: admin.describe_group(topic).lag == 3, "the deletion is known")
         assert admin.describe_group(topic).partitions[0].lost == 6, "before a member comes"
         settings = {"auto_offset_reset": reset, "on_lost": told.append}
-        with clients.consumer(broker, topic, group_id=topic, **settings) as consumer:
+        with clients.consumer(address, topic, group_id=topic, **settings) as consumer:
             assert [one.offset for one in read(consumer, 3)] == [7, 8, 9]
             assert [(one.from_offset, one.to_offset) for one in told] == [(1, 7)]
         (row,) = admin.describe_group(topic).partitions
@@ -57,40 +58,40 @@ def test_c14_a_group_counts_what_it_never_got(
 
 
 def test_c14_a_commit_behind_the_end_is_refused_and_records_to_come_are_read(
-    broker: str, clients: Clients
+    address: str, clients: Clients
 ) -> None:
-    topic = make_topic(broker, f"c14-behind-{clients.kind}", records=5)
-    with clients.consumer(broker, topic, group_id=topic) as consumer:
+    topic = make_topic(address, f"c14-behind-{clients.kind}", records=5)
+    with clients.consumer(address, topic, group_id=topic) as consumer:
         assert len(read(consumer, 5)) == 5
         with pytest.raises(OffsetOutOfRange, match=r"offset 50 .* its end, 5"):
             consumer.commit({TopicPartition(topic, 0): 50})
         consumer.commit({TopicPartition(topic, 0): 5})
-    fill(broker, topic, 3)
-    with clients.consumer(broker, topic, group_id=topic) as consumer:
+    fill(address, topic, 3)
+    with clients.consumer(address, topic, group_id=topic) as consumer:
         assert [one.offset for one in read(consumer, 3)] == [5, 6, 7]
 
 
-def test_c14_a_group_does_not_pretend_to_stop_at_a_gap(broker: str, clients: Clients) -> None:
+def test_c14_a_group_does_not_pretend_to_stop_at_a_gap(address: str, clients: Clients) -> None:
     with pytest.raises(InvalidArgument, match="on_lost"):
-        clients.consumer(broker, "c14", group_id="c14", auto_offset_reset="none")
+        clients.consumer(address, "c14", group_id="c14", auto_offset_reset="none")
 
 
 @pytest.mark.parametrize("mode", ["ordered", "shared"])
 def test_c14_so_it_is_with_a_partition_that_no_member_has_seen(
-    broker: str, clients: Clients, mode: str
+    address: str, clients: Clients, mode: str
 ) -> None:
-    topic = make_topic(broker, f"c14-added-{clients.kind}-{mode}", records=1)
-    with clients.consumer(broker, topic, group_id=topic, group_mode=mode) as consumer:
+    topic = make_topic(address, f"c14-added-{clients.kind}-{mode}", records=1)
+    with clients.consumer(address, topic, group_id=topic, group_mode=mode) as consumer:
         consumer.ack(read(consumer, 1)[0])
     told: list[Lost] = []
-    with Admin(broker) as admin:
+    with Admin(address) as admin:
         admin.add_partitions(topic, 2)
-        with BatchProducer(broker) as producer:
+        with BatchProducer(address) as producer:
             for _ in range(10):
                 producer.send(topic, b"x", partition=1)
         admin.delete_records(topic, 1, 7)
         assert admin.describe_group(topic).partitions[1].lost == 7
-        with clients.consumer(broker, topic, group_id=topic, on_lost=told.append) as consumer:
+        with clients.consumer(address, topic, group_id=topic, on_lost=told.append) as consumer:
             assert [one.offset for one in read(consumer, 3)] == [7, 8, 9]
         assert told == [Lost(TopicPartition(topic, 1), 0, 7)]
         assert admin.describe_group(topic).partitions[1].lost == 7

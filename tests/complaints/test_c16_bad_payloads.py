@@ -6,7 +6,8 @@ import pytest
 
 from ringlog.client import Admin, BatchProducer
 from ringlog.client.errors import DeserializationFailed
-from tests.complaints.clients import Clients, make_topic, read, until_so
+from tests.fixtures.clients import Clients, make_topic, read
+from tests.fixtures.waiting import until
 
 GOOD = [b'{"n": 0}', b'{"n": 2}']
 BAD = b"{no json"
@@ -21,11 +22,11 @@ def with_a_bad_one(broker: str, name: str) -> str:
 
 
 def test_c16_fail_names_the_place_and_stands_still_until_a_seek(
-    broker: str, clients: Clients
+    address: str, clients: Clients
 ) -> None:
-    topic = with_a_bad_one(broker, f"c16-fail-{clients.kind}")
+    topic = with_a_bad_one(address, f"c16-fail-{clients.kind}")
     settings = {"auto_offset_reset": "earliest", "value_deserializer": json.loads}
-    with clients.consumer(broker, topic, **settings) as consumer:
+    with clients.consumer(address, topic, **settings) as consumer:
         assert [one.value for one in read(consumer, 1)] == [{"n": 0}]
         for _ in range(2):
             with pytest.raises(DeserializationFailed, match=f"{topic}-0 at offset 1") as caught:
@@ -37,12 +38,12 @@ def test_c16_fail_names_the_place_and_stands_still_until_a_seek(
 
 
 def test_c16_in_a_group_its_error_brings_it_along_for_a_verdict(
-    broker: str, clients: Clients
+    address: str, clients: Clients
 ) -> None:
     """It does not come again, neither here nor to the next member."""
-    topic = with_a_bad_one(broker, f"c16-verdict-{clients.kind}")
+    topic = with_a_bad_one(address, f"c16-verdict-{clients.kind}")
     settings = {"group_id": topic, "value_deserializer": json.loads}
-    with clients.consumer(broker, topic, **settings) as consumer, Admin(broker) as admin:
+    with clients.consumer(address, topic, **settings) as consumer, Admin(address) as admin:
         consumer.ack(read(consumer, 1)[0])
         with pytest.raises(DeserializationFailed, match=f"{topic}-0 at offset 1") as caught:
             consumer.poll(30)
@@ -50,25 +51,27 @@ def test_c16_in_a_group_its_error_brings_it_along_for_a_verdict(
         assert consumer.reject(caught.value.record, "no json")
         (record,) = read(consumer, 1)
         assert (record.value, consumer.ack(record)) == ({"n": 2}, True)
-        until_so(lambda: consumer.committed(topic, 0) == 3, "nothing is left over")
+        until(lambda: consumer.committed(topic, 0) == 3, "nothing is left over")
         (letter,) = admin.list_dead_letters(topic, topic)
         assert (letter.offset, letter.record.value, letter.reason) == (1, BAD, "no json")
 
 
 @pytest.mark.parametrize("policy", ["skip", "dead-letter"])
-def test_c16_a_group_passes_it_over_or_parks_it(broker: str, clients: Clients, policy: str) -> None:
-    topic = with_a_bad_one(broker, f"c16-{policy}-{clients.kind}")
+def test_c16_a_group_passes_it_over_or_parks_it(
+    address: str, clients: Clients, policy: str
+) -> None:
+    topic = with_a_bad_one(address, f"c16-{policy}-{clients.kind}")
     settings = {
         "group_id": topic,
         "value_deserializer": json.loads,
         "deserialization_errors": policy,
     }
-    with clients.consumer(broker, topic, **settings) as consumer, Admin(broker) as admin:
+    with clients.consumer(address, topic, **settings) as consumer, Admin(address) as admin:
         records = read(consumer, 2)
         assert [one.value for one in records] == [{"n": 0}, {"n": 2}]
         for record in records:
             consumer.ack(record)
-        until_so(lambda: consumer.committed(topic, 0) == 3, "nothing is left over")
+        until(lambda: consumer.committed(topic, 0) == 3, "nothing is left over")
         letters = admin.list_dead_letters(topic, topic)
         if policy == "skip":
             assert letters == []

@@ -4,8 +4,9 @@ import pytest
 
 from ringlog.client import Admin, BatchProducer
 from ringlog.client.errors import BufferFull, DeadlineExceeded, DeliveryUnknown, RecordTooLarge
-from tests.complaints.clients import PATIENCE_S, Clients, get_through, make_topic, read
-from tests.cutting_proxy import CuttingProxy
+from tests.fixtures.clients import Clients, get_through, make_topic, read
+from tests.fixtures.cutting_proxy import CuttingProxy
+from tests.fixtures.waiting import PATIENCE_S
 
 KIB = 1024
 
@@ -16,10 +17,10 @@ def send_4_mib(producer: BatchProducer, topic: str) -> None:
 
 
 def test_c24_a_full_buffer_waits_for_room_and_then_says_so(
-    broker: str, proxy: CuttingProxy, clients: Clients
+    address: str, proxy: CuttingProxy, clients: Clients
 ) -> None:
     """4 MiB through a buffer of 1: no error; while the broker hangs: one, after `max_block_ms`."""
-    topic = make_topic(broker, f"c24-{clients.kind}")
+    topic = make_topic(address, f"c24-{clients.kind}")
     settings = {"buffer_memory": KIB * KIB, "batch_bytes": 256 * KIB, "max_block_ms": 60_000}
     with clients.producer(proxy.address, **settings) as producer:
         send_4_mib(producer, topic)
@@ -36,9 +37,9 @@ def test_c24_a_full_buffer_waits_for_room_and_then_says_so(
 
 
 def test_c24_without_acks_the_buffer_is_as_bounded(
-    broker: str, proxy: CuttingProxy, clients: Clients
+    address: str, proxy: CuttingProxy, clients: Clients
 ) -> None:
-    topic = make_topic(broker, f"c24-acks-0-{clients.kind}")
+    topic = make_topic(address, f"c24-acks-0-{clients.kind}")
     settings = {"acks": 0, "buffer_memory": KIB * KIB, "batch_bytes": 256 * KIB}
     with clients.producer(proxy.address, **settings) as producer:
         send_4_mib(producer, topic)
@@ -52,10 +53,10 @@ def test_c24_without_acks_the_buffer_is_as_bounded(
 
 
 def test_c30_a_record_that_is_too_large_names_size_limit_and_setting(
-    broker: str, clients: Clients
+    address: str, clients: Clients
 ) -> None:
-    topic = make_topic(broker, f"c30-{clients.kind}")
-    with clients.producer(broker) as producer, Admin(broker) as admin:
+    topic = make_topic(address, f"c30-{clients.kind}")
+    with clients.producer(address) as producer, Admin(address) as admin:
         producer.send(topic, b"met the broker").result(PATIENCE_S)
         with pytest.raises(RecordTooLarge, match=r"takes 20971\d\d\d bytes uncompressed") as caught:
             producer.send(topic, b"x" * 20 * KIB * KIB)
@@ -68,9 +69,9 @@ def test_c30_a_record_that_is_too_large_names_size_limit_and_setting(
 
 
 def test_c26_no_call_outlasts_its_deadline_while_the_broker_is_silent(
-    broker: str, proxy: CuttingProxy, clients: Clients
+    address: str, proxy: CuttingProxy, clients: Clients
 ) -> None:
-    topic = make_topic(broker, f"c26-{clients.kind}", records=1)
+    topic = make_topic(address, f"c26-{clients.kind}", records=1)
     producer = clients.producer(proxy.address)
     consumer = clients.consumer(proxy.address, topic, group_id=topic)
     producer.send(topic, b"one").result(PATIENCE_S)

@@ -4,15 +4,16 @@ import pytest
 
 from ringlog.client import Admin
 from ringlog.client.errors import DeadlineExceeded, DeliveryUnknown
-from tests.complaints.clients import PATIENCE_S, Clients, get_through, make_topic, read
-from tests.cutting_proxy import TO_CLIENT, CuttingProxy, contains
+from tests.fixtures.clients import Clients, get_through, make_topic, read
+from tests.fixtures.cutting_proxy import TO_CLIENT, CuttingProxy, contains
+from tests.fixtures.waiting import PATIENCE_S
 
 
 def test_c27_what_may_be_stored_is_never_called_failed(
-    broker: str, proxy: CuttingProxy, clients: Clients
+    address: str, proxy: CuttingProxy, clients: Clients
 ) -> None:
     """Its answer is lost, and it is there all the same; what never left is not."""
-    topic = make_topic(broker, f"c27-{clients.kind}")
+    topic = make_topic(address, f"c27-{clients.kind}")
     producer = clients.producer(proxy.address, delivery_timeout_ms=1_000)
     get_through(producer, topic)
     proxy.pause(TO_CLIENT)
@@ -29,7 +30,7 @@ def test_c27_what_may_be_stored_is_never_called_failed(
         never.result(PATIENCE_S)
     assert not isinstance(caught.value, DeliveryUnknown)
     producer.close(1)
-    with clients.consumer(broker, topic, auto_offset_reset="earliest") as consumer:
+    with clients.consumer(address, topic, auto_offset_reset="earliest") as consumer:
         values = [b"known"]
         while values[-1] == b"known":
             values.append(read(consumer, 1)[0].value)
@@ -38,9 +39,9 @@ def test_c27_what_may_be_stored_is_never_called_failed(
 
 
 def test_c28_lost_answers_and_cuts_double_nothing_and_keep_the_order(
-    broker: str, proxy: CuttingProxy, clients: Clients
+    address: str, proxy: CuttingProxy, clients: Clients
 ) -> None:
-    topic = make_topic(broker, f"c28-{clients.kind}")
+    topic = make_topic(address, f"c28-{clients.kind}")
     sent = []
     with clients.producer(proxy.address, batch_size=10) as producer:
         for round_ in range(4):
@@ -51,5 +52,5 @@ def test_c28_lost_answers_and_cuts_double_nothing_and_keep_the_order(
         producer.flush(PATIENCE_S)
         offsets = [one.result(0).offset for one in sent]
     assert offsets == [number + number // 50 + 1 for number in range(200)]
-    with Admin(broker) as admin:
+    with Admin(address) as admin:
         assert admin.describe_topic(topic).partitions[0].high_watermark == 204

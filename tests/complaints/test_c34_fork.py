@@ -9,7 +9,8 @@ import threading
 import pytest
 
 from ringlog.client import Admin, BatchProducer, Consumer
-from tests.complaints.clients import make_topic, run_program
+from tests.fixtures.clients import make_topic
+from tests.fixtures.processes import run_program
 
 BEGIN = """
 import os, signal, sys, threading, warnings
@@ -148,32 +149,32 @@ def have_last_word(address: str, topic: str) -> None:
     atexit.register(producer.send, topic, b"last word")
 
 
-def test_c34_threads_of_the_parent_are_no_trap_for_its_children(broker: str) -> None:
-    topic = make_topic(broker, "c34")
-    ended = run_program(BEGIN + THREADS, broker, topic)
+def test_c34_threads_of_the_parent_are_no_trap_for_its_children(address: str) -> None:
+    topic = make_topic(address, "c34")
+    ended = run_program(BEGIN + THREADS, address, topic)
     assert (ended.returncode, ended.stderr) == (0, "")
 
 
-def test_c34_nor_is_its_event_loop(broker: str) -> None:
-    topic = make_topic(broker, "c34-loop")
-    ended = run_program(BEGIN + LOOP, broker, topic)
+def test_c34_nor_is_its_event_loop(address: str) -> None:
+    topic = make_topic(address, "c34-loop")
+    ended = run_program(BEGIN + LOOP, address, topic)
     assert (ended.returncode, ended.stderr) == (0, "")
-    with Admin(broker) as admin:
+    with Admin(address) as admin:
         assert admin.describe_topic(topic).partitions[0].high_watermark == 3
 
 
-def test_c34_children_of_multiprocessing_end_as_other_programs_do(broker: str) -> None:
+def test_c34_children_of_multiprocessing_end_as_other_programs_do(address: str) -> None:
     """What they sent is delivered, and members leave, though nobody closed anything."""
-    topic = make_topic(broker, "c34-children")
-    ended = run_program(BEGIN + CHILDREN, broker, topic)
+    topic = make_topic(address, "c34-children")
+    ended = run_program(BEGIN + CHILDREN, address, topic)
     assert (ended.returncode, ended.stderr) == (0, "")
-    with Admin(broker) as admin:
+    with Admin(address) as admin:
         assert admin.describe_topic(topic).partitions[0].high_watermark == 9
         assert admin.describe_group(topic).members == ()
 
 
-def test_c34_the_child_of_a_handler_does_not_try_to_close_as_a_handler(broker: str) -> None:
-    ended = run_program(BEGIN + HANDLER, broker, make_topic(broker, "c34-handler"))
+def test_c34_the_child_of_a_handler_does_not_try_to_close_as_a_handler(address: str) -> None:
+    ended = run_program(BEGIN + HANDLER, address, make_topic(address, "c34-handler"))
     assert (ended.returncode, ended.stderr) == (0, "")
 
 
@@ -219,9 +220,9 @@ else:
 
 
 @pytest.mark.parametrize("how", ["thread", "executor", "of-executor"])
-def test_c34_children_deliver_whichever_thread_has_forked_them(broker: str, how: str) -> None:
+def test_c34_children_deliver_whichever_thread_has_forked_them(address: str, how: str) -> None:
     """A `Pool` forks all but its first workers from a daemon."""
-    topic = make_topic(broker, f"c34-{how}")
-    assert run_program(FORKED_BY_THREADS, broker, topic, how).returncode == 0
-    with Admin(broker) as admin:
+    topic = make_topic(address, f"c34-{how}")
+    assert run_program(FORKED_BY_THREADS, address, topic, how).returncode == 0
+    with Admin(address) as admin:
         assert admin.describe_topic(topic).partitions[0].high_watermark == 20_000

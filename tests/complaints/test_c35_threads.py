@@ -7,16 +7,17 @@ import time
 import pytest
 
 from ringlog.client import Consumer
-from tests.complaints.clients import PATIENCE_S, Clients, consumer_of, make_topic, producer_of, read
-from tests.cutting_proxy import CuttingProxy
+from tests.fixtures.clients import Clients, consumer_of, make_topic, producer_of, read
+from tests.fixtures.cutting_proxy import CuttingProxy
+from tests.fixtures.waiting import PATIENCE_S
 
 
-def test_c35_threads_poll_ack_look_and_close_one_consumer(broker: str) -> None:
+def test_c35_threads_poll_ack_look_and_close_one_consumer(address: str) -> None:
     """Each record comes once; whoever waits when another thread closes goes on at once."""
-    topic = make_topic(broker, "c35", records=3_000, partitions=3)
+    topic = make_topic(address, "c35", records=3_000, partitions=3)
     seen: list[tuple[int, int]] = []
     ended: list[str] = []
-    consumer = consumer_of(broker, topic, group_id=topic)
+    consumer = consumer_of(address, topic, group_id=topic)
 
     def work() -> None:
         for record in consumer:
@@ -43,10 +44,10 @@ def test_c35_threads_poll_ack_look_and_close_one_consumer(broker: str) -> None:
 
 
 def test_c38_close_ends_in_its_time_though_nobody_answers(
-    broker: str, proxy: CuttingProxy, clients: Clients
+    address: str, proxy: CuttingProxy, clients: Clients
 ) -> None:
     """A member leaves as well as may be, also with a poll under way in another thread."""
-    topic = make_topic(broker, f"c38-{clients.kind}", records=1)
+    topic = make_topic(address, f"c38-{clients.kind}", records=1)
     consumer = clients.consumer(proxy.address, topic, group_id=topic)
     consumer.ack(read(consumer, 1)[0])
     polling = threading.Thread(target=poll_to_the_end, args=(consumer,))
@@ -78,11 +79,11 @@ class Shipping(logging.Handler):
 
 
 def test_c41_a_log_that_is_sent_through_the_client_does_not_lock_it(
-    broker: str, proxy: CuttingProxy
+    address: str, proxy: CuttingProxy
 ) -> None:
     """The first line waits for a connection, with the handler's lock held; the client, which cannot
     connect yet, has that to tell to the same handler."""
-    topic = make_topic(broker, "c41")
+    topic = make_topic(address, "c41")
     log = logging.getLogger("ringlog.client")
     handler, level = Shipping(proxy.address, topic), log.level
     log.addHandler(handler)
@@ -97,6 +98,6 @@ def test_c41_a_log_that_is_sent_through_the_client_does_not_lock_it(
         log.removeHandler(handler)
         log.setLevel(level)
         mending.join()
-    with consumer_of(broker, topic, auto_offset_reset="earliest") as consumer:
+    with consumer_of(address, topic, auto_offset_reset="earliest") as consumer:
         assert read(consumer, 1)[0].value == b"of the application"
     handler.producer.close(PATIENCE_S)

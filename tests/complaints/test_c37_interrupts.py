@@ -10,8 +10,10 @@ from unittest.mock import patch
 import pytest
 
 from ringlog.client import BatchProducer, Consumer
-from tests.complaints.clients import PATIENCE_S, ROOT, consumer_of, make_topic, read, until_so
-from tests.cutting_proxy import CuttingProxy
+from tests.fixtures.clients import consumer_of, make_topic, read
+from tests.fixtures.cutting_proxy import CuttingProxy
+from tests.fixtures.paths import ROOT
+from tests.fixtures.waiting import PATIENCE_S, until
 
 PROGRAM = """
 import json, os, signal, sys, threading, time
@@ -55,10 +57,10 @@ os.kill(os.getpid(), signal.SIGINT)
 
 
 def test_c37_every_wait_ends_at_once_and_nothing_hangs_afterwards(
-    broker: str, proxy: CuttingProxy
+    address: str, proxy: CuttingProxy
 ) -> None:
     """Waits of a minute, while no answer comes. At the end the program is killed by the signal."""
-    topic = make_topic(broker, "c37", records=1)
+    topic = make_topic(address, "c37", records=1)
     with subprocess.Popen(
         [sys.executable, "-c", PROGRAM, proxy.address, topic],
         cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
@@ -78,24 +80,24 @@ def test_c37_every_wait_ends_at_once_and_nothing_hangs_afterwards(
     assert max(waits.values()) < 15
     assert program.returncode == -signal.SIGINT
     assert errors.endswith("KeyboardInterrupt\n"), errors
-    with consumer_of(broker, topic, auto_offset_reset="earliest") as consumer:
+    with consumer_of(address, topic, auto_offset_reset="earliest") as consumer:
         values = {record.value for record in read(consumer, 6)}
     assert values == {b"0", b"first", b"second", b"leaves at once", b"waits", b"for more"}
 
 
 @pytest.mark.filterwarnings("ignore::ResourceWarning")
 @pytest.mark.parametrize("kind", ["producer", "reader", "member"])
-def test_c37_a_close_that_was_interrupted_ends_with_its_client(broker: str, kind: str) -> None:
-    topic = make_topic(broker, f"c37-close-{kind}")
+def test_c37_a_close_that_was_interrupted_ends_with_its_client(address: str, kind: str) -> None:
+    topic = make_topic(address, f"c37-close-{kind}")
     client: BatchProducer | Consumer
     if kind == "producer":
-        client = BatchProducer(broker)
+        client = BatchProducer(address)
         client.send(topic, b"x")
     else:
-        client = consumer_of(broker, topic, group_id=topic if kind == "member" else None)
+        client = consumer_of(address, topic, group_id=topic if kind == "member" else None)
     io = client._client
     with patch.object(io, "close", side_effect=KeyboardInterrupt), pytest.raises(KeyboardInterrupt):
         client.close()
     del client
     gc.collect()
-    until_so(lambda: not io.has_thread, "its thread has ended")
+    until(lambda: not io.has_thread, "its thread has ended")

@@ -7,7 +7,9 @@ import asyncio
 import threading
 
 from ringlog.client import Admin, AsyncBatchProducer, AsyncConsumer, Record
-from tests.complaints.clients import PATIENCE_S, make_topic, run_program
+from tests.fixtures.clients import make_topic
+from tests.fixtures.processes import run_program
+from tests.fixtures.waiting import PATIENCE_S
 from tests.looped import looped
 
 LEFT_OPEN = """
@@ -30,14 +32,14 @@ asyncio.run(main())
 
 
 @looped
-async def test_c39_who_is_cancelled_harms_nobody(broker: str) -> None:
+async def test_c39_who_is_cancelled_harms_nobody(address: str) -> None:
     """Awaits are cut short wherever they stand: what was taken comes once, no task fails unseen."""
-    topic = make_topic(broker, "c39")
+    topic = make_topic(address, "c39")
     taken: list[bytes] = []
     seen: list[Record] = []
     async with (
-        AsyncBatchProducer(broker) as producer,
-        AsyncConsumer(topic, bootstrap_servers=broker, group_id=topic) as consumer,
+        AsyncBatchProducer(address) as producer,
+        AsyncConsumer(topic, bootstrap_servers=address, group_id=topic) as consumer,
     ):
         number = 0
         while len(taken) < 50:
@@ -67,12 +69,12 @@ async def test_c39_who_is_cancelled_harms_nobody(broker: str) -> None:
 
 
 @looped
-async def test_c40_no_thread_is_made_for_a_call(broker: str) -> None:
+async def test_c40_no_thread_is_made_for_a_call(address: str) -> None:
     """A thousand calls at once wait in the loop itself."""
-    topic = make_topic(broker, "c40")
+    topic = make_topic(address, "c40")
     async with (
-        AsyncBatchProducer(broker) as producer,
-        AsyncConsumer(topic, bootstrap_servers=broker, auto_offset_reset="earliest") as consumer,
+        AsyncBatchProducer(address) as producer,
+        AsyncConsumer(topic, bootstrap_servers=address, auto_offset_reset="earliest") as consumer,
     ):
         await (await producer.send(topic, b"met"))
         threads = set(threading.enumerate())
@@ -85,11 +87,11 @@ async def test_c40_no_thread_is_made_for_a_call(broker: str) -> None:
         assert sorted(found) == list(range(1_001))
 
 
-def test_c39_nor_does_who_closes_nothing(broker: str) -> None:
+def test_c39_nor_does_who_closes_nothing(address: str) -> None:
     """`asyncio.run` delivers what was sent, and members leave."""
-    topic = make_topic(broker, "c39-left-open")
-    ended = run_program(LEFT_OPEN, broker, topic)
+    topic = make_topic(address, "c39-left-open")
+    ended = run_program(LEFT_OPEN, address, topic)
     assert (ended.returncode, ended.stderr) == (0, "")
-    with Admin(broker) as admin:
+    with Admin(address) as admin:
         assert admin.describe_topic(topic).partitions[0].high_watermark == 5_000
         assert admin.describe_group(topic).members == ()

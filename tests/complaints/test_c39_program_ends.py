@@ -3,7 +3,8 @@
 import pytest
 
 from ringlog.client import Consumer, TopicPartition
-from tests.complaints.clients import make_topic, run_program
+from tests.fixtures.clients import make_topic
+from tests.fixtures.processes import run_program
 
 RECORDS = 40
 BEGIN = f"""
@@ -59,9 +60,9 @@ asyncio.run(main())
 
 
 @pytest.mark.parametrize("end", ENDS)
-def test_c39_the_end_of_a_program_costs_no_record(broker: str, end: str) -> None:
-    place = TopicPartition(make_topic(broker, f"c39-{end}"), 0)
-    done = run_program(BEGIN + ENDS[end], broker, place.topic)
+def test_c39_the_end_of_a_program_costs_no_record(address: str, end: str) -> None:
+    place = TopicPartition(make_topic(address, f"c39-{end}"), 0)
+    done = run_program(BEGIN + ENDS[end], address, place.topic)
     assert (done.returncode, done.stderr) == (0, "")
-    with Consumer(bootstrap_servers=broker) as consumer:
+    with Consumer(bootstrap_servers=address) as consumer:
         assert consumer.end_offsets([place]) == {place: RECORDS}

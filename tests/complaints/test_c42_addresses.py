@@ -10,8 +10,9 @@ import pytest
 from ringlog.client.errors import DeadlineExceeded, NoBrokerReachable
 from ringlog.client.network.connection import NO_ANSWER
 from ringlog.tools.launch.ports import HOST, free_port
-from tests.complaints.clients import PATIENCE_S, Clients, get_through, make_topic, read, until_so
-from tests.cutting_proxy import CuttingProxy
+from tests.fixtures.clients import Clients, get_through, make_topic, read
+from tests.fixtures.cutting_proxy import CuttingProxy
+from tests.fixtures.waiting import PATIENCE_S, until
 
 
 @pytest.fixture
@@ -49,7 +50,7 @@ def test_c42_no_broker_says_why_for_each_address(web_server: str, clients: Clien
             # On a busy machine not all of them were tried the first time.
             return None if NO_ANSWER in dict(caught.value.reasons).values() else caught.value
 
-        error = until_so(told, "each has its reason")
+        error = until(told, "each has its reason")
         producer.close(0)
     assert error is not None
     reasons = dict(error.reasons)
@@ -62,11 +63,11 @@ def test_c42_no_broker_says_why_for_each_address(web_server: str, clients: Clien
 
 
 def test_c45_an_advertised_address_out_of_reach_is_named_with_who_advertises_it(
-    broker: str, proxy: CuttingProxy, clients: Clients
+    address: str, proxy: CuttingProxy, clients: Clients
 ) -> None:
     """As from outside a container. While the address one was given works, it does no harm."""
-    topic = make_topic(broker, f"c45-{clients.kind}")
-    with CuttingProxy(broker) as given:
+    topic = make_topic(address, f"c45-{clients.kind}")
+    with CuttingProxy(address) as given:
         proxy.refuse()
         producer = clients.producer(given.address, delivery_timeout_ms=2_000)
         get_through(producer, topic)
@@ -74,7 +75,7 @@ def test_c45_an_advertised_address_out_of_reach_is_named_with_who_advertises_it(
         given.cut()
         lost = producer.send(topic, b"by none")
         words = f"{proxy.address}: connection refused (broker 0 advertises this address)"
-        until_so(lambda: producer.health().state == "waiting", "it says that it is in trouble")
+        until(lambda: producer.health().state == "waiting", "it says that it is in trouble")
         with pytest.raises(DeadlineExceeded) as caught:
             lost.result(PATIENCE_S)
         assert words in caught.value.cause
@@ -82,14 +83,14 @@ def test_c45_an_advertised_address_out_of_reach_is_named_with_who_advertises_it(
 
 
 def test_c48_connections_that_end_in_idle_times_are_no_news(
-    broker: str,
+    address: str,
     proxy: CuttingProxy,
     clients: Clients,
     caplog: pytest.LogCaptureFixture,
     capfd: pytest.CaptureFixture[str],
 ) -> None:
     """Neither in the log nor beside it; what follows gets through."""
-    topic = make_topic(broker, f"c48-{clients.kind}", records=1)
+    topic = make_topic(address, f"c48-{clients.kind}", records=1)
     caplog.set_level(logging.INFO)
     with (
         clients.producer(proxy.address) as producer,

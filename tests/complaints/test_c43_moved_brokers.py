@@ -11,8 +11,9 @@ import pytest
 from ringlog.client import Admin, AsyncConsumer, BatchProducer, Consumer
 from ringlog.tools.launch.broker_process import BrokerProcess
 from ringlog.tools.launch.ports import free_port
-from tests.complaints.clients import PATIENCE_S, Clients, make_topic, read, until_so
-from tests.cutting_proxy import CuttingProxy
+from tests.fixtures.clients import Clients, make_topic, read
+from tests.fixtures.cutting_proxy import CuttingProxy
+from tests.fixtures.waiting import PATIENCE_S, until
 
 NAME = "ringlog.test"
 
@@ -80,7 +81,7 @@ def test_c01_c43_clients_find_a_broker_whose_name_leads_elsewhere(
     waiting = [producer.send(topic, b"meanwhile") for producer in producers]
     clients: list[BatchProducer | Consumer] = [*producers, *consumers]
     for client in clients:
-        until_so(partial(is_refused, client), "it says how it is")
+        until(partial(is_refused, client), "it says how it is")
     names[NAME] = "127.0.0.3"
     broker.address = f"{names[NAME]}:{port}"
     broker.start()
@@ -89,7 +90,7 @@ def test_c01_c43_clients_find_a_broker_whose_name_leads_elsewhere(
     for consumer in consumers:
         records = read(consumer, 2)
         assert [(one.value, one.attempt) for one in records] == [(b"meanwhile", 1)] * 2
-        until_so(partial(is_well, consumer), "its coordinator has answered, too")
+        until(partial(is_well, consumer), "its coordinator has answered, too")
     for client in clients:
         client.close()
     broker.stop()
@@ -123,7 +124,7 @@ def test_c43_no_record_goes_to_a_stranger_at_the_old_address(
         admin.create_topic(topic)
     waiting = [producer.send(topic, b"meanwhile") for producer in producers]
     for producer in producers:
-        until_so(partial(is_turned_away, producer), "it names the stranger")
+        until(partial(is_turned_away, producer), "it names the stranger")
     broker.address = f"{names[NAME]}:{port}"
     broker.start()
     assert {delivery.result(PATIENCE_S).offset for delivery in waiting} == {2, 3}
@@ -133,14 +134,14 @@ def test_c43_no_record_goes_to_a_stranger_at_the_old_address(
     stranger.stop()
 
 
-def test_c43_a_replay_knows_the_brokers_of_its_consumer(broker: str) -> None:
+def test_c43_a_replay_knows_the_brokers_of_its_consumer(address: str) -> None:
     """The address that they began with is dead by then."""
-    topic = make_topic(broker, "c43")
-    with BatchProducer(broker) as producer:
+    topic = make_topic(address, "c43")
+    with BatchProducer(address) as producer:
         producer.send(topic, b"one")
 
     async def replayed() -> list[object]:
-        with CuttingProxy(broker) as first:
+        with CuttingProxy(address) as first:
             blocking = Consumer(topic, bootstrap_servers=first.address)
             twin = AsyncConsumer(bootstrap_servers=first.address)
             await twin.subscribe(topic)

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import pytest
 
 from ringlog.client import BatchProducer
-from tests.cluster.cli_process import CliBroker
+from tests.fixtures.processes import CliBroker
 
 MIB = 1 << 20
 OUTBOUND_BYTES = 12 * MIB
@@ -25,8 +25,8 @@ def lasting_broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CliBrok
 
 
 @pytest.fixture
-def broker(lasting_broker: CliBroker) -> Iterator[CliBroker]:
-    """The same; behind the test it must serve an honest client."""
+def broker_process(lasting_broker: CliBroker) -> Iterator[CliBroker]:
+    """The shared broker process. It must still serve a normal client after the test."""
     yield lasting_broker
     assert_serving(lasting_broker)
 

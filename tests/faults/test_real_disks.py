@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from ringlog.client import Admin, BatchProducer, DeadlineExceeded
-from tests.cluster.cli_process import PATIENCE_S, CliBroker, running
-from tests.cluster.registry_world import until
+from tests.fixtures.processes import CliBroker, running
+from tests.fixtures.waiting import PATIENCE_S, until
 
 pytestmark = pytest.mark.cluster
 
@@ -50,7 +50,7 @@ def test_d01_a_disk_runs_full_and_the_producer_goes_on_once_it_has_room(mount: P
             assert producing.stdin is not None
             feeder = threading.Thread(target=producing.stdin.write, args=(lines,))
             feeder.start()
-            until(lambda: "disk_reserve_bytes" in broker.log(), patience_s=PATIENCE_S)
+            until(lambda: "disk_reserve_bytes" in broker.log())
             found = os.statvfs(mount)
             assert found.f_bavail * found.f_frsize >= 6 * MIB, "the reserve is there"
             subprocess.run(["mount", "-o", "remount,size=64m", mount], check=True, timeout=60)
@@ -71,13 +71,13 @@ def test_a_disk_that_runs_out_of_inodes_refuses_records_and_still_deletes(mount:
         try:
             sent = [producer.send("t", bytes(9000)) for _ in range(150)]
             sent[5].result(PATIENCE_S)
-            until(lambda: "inodes are free" in broker.log(), patience_s=PATIENCE_S)
+            until(lambda: "inodes are free" in broker.log())
         finally:
             with contextlib.suppress(DeadlineExceeded):  # what was refused is given up
                 producer.close(timeout=0)
         admin.delete_records("t", 0, 5)
         admin.delete_topic("t")
-        until(lambda: os.statvfs(mount).f_ffree > 100, patience_s=PATIENCE_S)
+        until(lambda: os.statvfs(mount).f_ffree > 100)
         assert "ENOSPC" not in broker.log()
 
 

@@ -9,10 +9,11 @@ from ringlog.client.protocol import framing
 from ringlog.client.protocol import messages as m
 from ringlog.storage.records.codec import encode_batch
 from ringlog.tools.bench.process_usage import usage_of
-from tests.cluster.cli_process import CliBroker
-from tests.cluster.core_client import CoreClient
-from tests.cluster.peer_strangers import dealer, until
 from tests.faults.conftest import MIB, OUTBOUND_BYTES
+from tests.fixtures.processes import CliBroker
+from tests.fixtures.raw_sockets import dealer
+from tests.fixtures.waiting import until
+from tests.fixtures.wire_client import WireClient
 
 pytestmark = pytest.mark.cluster
 
@@ -22,7 +23,7 @@ REPLY_BYTES = MIB
 
 def fill(broker: CliBroker, topic: str) -> None:
     """A topic with one batch of `REPLY_BYTES`."""
-    with CoreClient(broker.address) as client:
+    with WireClient(broker.address) as client:
         client.create_topic(topic)
         client.produce(topic, encode_batch([bytes(REPLY_BYTES)], timestamps=0))
 
@@ -35,16 +36,20 @@ def ask(client: "zmq.Socket[bytes]", topic: str) -> None:
         client.send(framing.encode_request(m.ApiKey.FETCH, 0, number, body))
 
 
-def test_w1_what_a_slow_client_asked_for_is_bounded_and_comes_in_order(broker: CliBroker) -> None:
-    fill(broker, "slow")
-    before_bytes = usage_of(broker.pid).rss_bytes
-    with dealer(parse_endpoint(broker.address, listener=False), RCVHWM=1, RCVBUF=4096) as slow:
+def test_w1_what_a_slow_client_asked_for_is_bounded_and_comes_in_order(
+    broker_process: CliBroker,
+) -> None:
+    fill(broker_process, "slow")
+    before_bytes = usage_of(broker_process.pid).rss_bytes
+    with dealer(
+        parse_endpoint(broker_process.address, listener=False), RCVHWM=1, RCVBUF=4096
+    ) as slow:
         ask(slow, "slow")
-        with CoreClient(broker.address) as other:
+        with WireClient(broker_process.address) as other:
             # The broker takes turns: by the last of these it has looked at all of the slow one's.
             for _ in range(REQUESTS):
                 assert other.fetch("slow", 0, max_bytes=2 * REPLY_BYTES)[1]
-        grown_bytes = usage_of(broker.pid).rss_bytes - before_bytes
+        grown_bytes = usage_of(broker_process.pid).rss_bytes - before_bytes
         assert grown_bytes < 4 * OUTBOUND_BYTES < REQUESTS * REPLY_BYTES
         # A last question, once there is room again: all before it has come, or never will.
         answered: list[int] = []
@@ -60,14 +65,16 @@ def test_w1_what_a_slow_client_asked_for_is_bounded_and_comes_in_order(broker: C
             answered.append(response.correlation_id)
         assert answered == sorted(set(answered)), "in order, and each once"
         # Nothing goes unsaid.
-        until(lambda: refused > 0 or "does not read its replies" in broker.log())
+        until(lambda: refused > 0 or "does not read its replies" in broker_process.log())
 
 
-def test_w1_replies_to_clients_that_vanished_are_given_up(broker: CliBroker) -> None:
-    fill(broker, "vanished")
-    before_bytes = usage_of(broker.pid).rss_bytes
+def test_w1_replies_to_clients_that_vanished_are_given_up(broker_process: CliBroker) -> None:
+    fill(broker_process, "vanished")
+    before_bytes = usage_of(broker_process.pid).rss_bytes
     for _ in range(5):
-        with dealer(parse_endpoint(broker.address, listener=False), RCVHWM=1, RCVBUF=4096) as gone:
+        with dealer(
+            parse_endpoint(broker_process.address, listener=False), RCVHWM=1, RCVBUF=4096
+        ) as gone:
             ask(gone, "vanished")
             assert gone.poll(60_000)
-    until(lambda: usage_of(broker.pid).rss_bytes - before_bytes < 2 * OUTBOUND_BYTES)
+    until(lambda: usage_of(broker_process.pid).rss_bytes - before_bytes < 2 * OUTBOUND_BYTES)

@@ -6,19 +6,19 @@ from ringlog.broker.config.endpoint import parse_endpoint
 from ringlog.client.protocol import framing
 from ringlog.client.protocol import messages as m
 from ringlog.storage.records.codec import encode_batch
-from tests.cluster.cli_process import CliBroker
-from tests.cluster.core_client import CoreClient
-from tests.cluster.peer_strangers import dealer
+from tests.fixtures.processes import CliBroker
+from tests.fixtures.raw_sockets import dealer
+from tests.fixtures.wire_client import WireClient
 
 pytestmark = pytest.mark.cluster
 
 HELLO = framing.encode_request(m.ApiKey.VERSIONS, 0, 1, m.VersionsRequest("test", "0"))
 
 
-def test_w2_answers_go_to_who_asked(broker: CliBroker) -> None:
-    endpoint = parse_endpoint(broker.address, listener=False)
+def test_w2_answers_go_to_who_asked(broker_process: CliBroker) -> None:
+    endpoint = parse_endpoint(broker_process.address, listener=False)
     with (
-        CoreClient(broker.address) as writer,
+        WireClient(broker_process.address) as writer,
         dealer(endpoint, ROUTING_ID=b"same") as first,  # type: ignore[arg-type]  # of bytes
     ):
         writer.create_topic("w2")

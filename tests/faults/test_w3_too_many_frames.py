@@ -2,13 +2,12 @@
 
 import pytest
 
-from ringlog.broker.config.endpoint import parse_endpoint
 from ringlog.client.errors import ErrorCode
 from ringlog.client.protocol import messages as m
 from ringlog.tools.bench.process_usage import usage_of
-from tests.cluster.cli_process import CliBroker
-from tests.cluster.raw_client import RawClient
 from tests.faults.conftest import MIB
+from tests.fixtures.processes import CliBroker
+from tests.fixtures.wire_client import WireClient
 
 pytestmark = pytest.mark.cluster
 
@@ -19,13 +18,13 @@ pytestmark = pytest.mark.cluster
     ids=["300,000 empty frames", "70 frames of 1 MiB"],
 )
 def test_w3_it_is_refused_by_the_name_of_the_limit(
-    broker: CliBroker, frames: list[bytes], limit: str
+    broker_process: CliBroker, frames: list[bytes], limit: str
 ) -> None:
-    client = RawClient(parse_endpoint(broker.address, listener=False))
-    before_bytes = usage_of(broker.pid).rss_bytes
-    client.request(m.ApiKey.PRODUCE, m.ProduceRequest(-1, 1000, []), frames)
-    code, cause = client.refusal()
+    client = WireClient(broker_process.address)
+    before_bytes = usage_of(broker_process.pid).rss_bytes
+    client.send(m.ApiKey.PRODUCE, m.ProduceRequest(-1, 1000, []), frames)
+    code, cause = client.receive_error()
     assert (code, limit in cause) == (ErrorCode.INVALID_REQUEST, True), cause
-    assert usage_of(broker.pid).rss_bytes - before_bytes < 200 * MIB
-    client.call(m.ApiKey.VERSIONS, m.VersionsRequest("test", "0"), m.VersionsResponse)
+    assert usage_of(broker_process.pid).rss_bytes - before_bytes < 200 * MIB
+    client.call_next(m.ApiKey.VERSIONS, m.VersionsRequest("test", "0"), m.VersionsResponse)
     client.close()

@@ -7,11 +7,10 @@ import random
 
 import pytest
 
-from ringlog.broker.config.endpoint import parse_endpoint
 from ringlog.client.protocol import framing
 from ringlog.client.protocol import messages as m
-from tests.cluster.cli_process import CliBroker
-from tests.cluster.raw_client import RawClient
+from tests.fixtures.processes import CliBroker
+from tests.fixtures.wire_client import WireClient
 from tests.property.hostile_messages import Hostile
 
 pytestmark = pytest.mark.cluster
@@ -33,13 +32,13 @@ def damaged(key: m.ApiKey) -> list[bytes]:
     return [*(good[:end] for end in places), *flipped]
 
 
-def test_w4_damaged_requests_are_read_to_the_last(broker: CliBroker) -> None:
-    client = RawClient(parse_endpoint(broker.address, listener=False))
+def test_w4_damaged_requests_are_read_to_the_last(broker_process: CliBroker) -> None:
+    client = WireClient(broker_process.address)
     hello = framing.encode_request(m.ApiKey.VERSIONS, 0, LAST, m.VersionsRequest("test", "0"))
     for key in m.ApiKey:
         for header in damaged(key):
-            client.send([header])
-        client.send([hello])
+            client.send_frames([header])
+        client.send_frames([hello])
         while client.receive()[0].correlation_id != LAST:
             pass
     client.close()

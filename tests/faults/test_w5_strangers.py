@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.cli_process import CliBroker
-from tests.cluster.peer_strangers import is_hung_up
 from tests.faults.conftest import assert_serving
+from tests.fixtures.processes import CliBroker
+from tests.fixtures.raw_sockets import is_hung_up
 
 pytestmark = pytest.mark.cluster
 

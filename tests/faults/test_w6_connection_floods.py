@@ -8,9 +8,10 @@ import pytest
 
 from ringlog.client import Admin, BatchProducer, Consumer
 from ringlog.client.errors import NoBrokerReachable
-from tests.cluster.cli_process import CliBroker
-from tests.cluster.peer_strangers import is_hung_up, until
 from tests.faults.conftest import assert_serving
+from tests.fixtures.processes import CliBroker
+from tests.fixtures.raw_sockets import is_hung_up
+from tests.fixtures.waiting import until
 
 pytestmark = pytest.mark.cluster
 

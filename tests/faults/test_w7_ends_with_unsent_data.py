@@ -9,9 +9,11 @@ from pathlib import Path
 import pytest
 
 from ringlog.broker.config.endpoint import parse_endpoint
-from tests.cluster.cli_process import PATIENCE_S, ROOT, CliBroker
-from tests.cluster.peer_strangers import dealer
 from tests.faults.test_w1_slow_and_vanished_clients import ask, fill
+from tests.fixtures.paths import ROOT
+from tests.fixtures.processes import CliBroker
+from tests.fixtures.raw_sockets import dealer
+from tests.fixtures.waiting import PATIENCE_S
 
 PRODUCER = """
 import sys

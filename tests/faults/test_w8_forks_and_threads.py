@@ -5,7 +5,9 @@ import sys
 
 import pytest
 
-from tests.cluster.cli_process import PATIENCE_S, ROOT, CliBroker
+from tests.fixtures.paths import ROOT
+from tests.fixtures.processes import CliBroker
+from tests.fixtures.waiting import PATIENCE_S
 
 FORKS = """
 import os, sys
@@ -53,12 +55,14 @@ def run(program: str, broker: CliBroker) -> None:
     assert done.returncode == 0, done.stderr
 
 
-def test_w8_a_child_is_told_and_its_parent_goes_on_and_threads_share(broker: CliBroker) -> None:
-    broker.output_of("topic", "create", "w8")
-    run(FORKS, broker)
-    assert broker.everything_in("w8") == b"parent\nparent\n"
-    run(THREADS, broker)
-    lines = [line.split() for line in broker.everything_in("w8").splitlines()[2:]]
+def test_w8_a_child_is_told_and_its_parent_goes_on_and_threads_share(
+    broker_process: CliBroker,
+) -> None:
+    broker_process.output_of("topic", "create", "w8")
+    run(FORKS, broker_process)
+    assert broker_process.everything_in("w8") == b"parent\nparent\n"
+    run(THREADS, broker_process)
+    lines = [line.split() for line in broker_process.everything_in("w8").splitlines()[2:]]
     for name in range(8):
         of_one = [int(number) for thread, number in lines if int(thread) == name]
         assert of_one == list(range(500)), "each once, and in the order of its thread"

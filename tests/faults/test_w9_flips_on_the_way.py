@@ -4,31 +4,36 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.cluster.cli_process import CliBroker
-from tests.complaints.clients import PATIENCE_S, Clients, make_topic, read
-from tests.cutting_proxy import TO_CLIENT, TO_SERVER, CuttingProxy
+from tests.fixtures.clients import Clients, make_topic, read
+from tests.fixtures.cutting_proxy import TO_CLIENT, TO_SERVER, CuttingProxy
+from tests.fixtures.processes import CliBroker
+from tests.fixtures.waiting import PATIENCE_S
 
 pytestmark = pytest.mark.cluster
 
 
 @pytest.fixture
-def proxy(broker: CliBroker) -> Iterator[CuttingProxy]:
+def proxy(broker_process: CliBroker) -> Iterator[CuttingProxy]:
     """The way to the broker on which a bit is flipped."""
-    with CuttingProxy(broker.address) as made:
+    with CuttingProxy(broker_process.address) as made:
         yield made
 
 
 @pytest.mark.parametrize("group", [None, "w9"])
 @pytest.mark.parametrize("damaged", ["request", "answer"])
 def test_w9_a_consumer_gets_every_record_once(
-    broker: CliBroker, proxy: CuttingProxy, clients: Clients, damaged: str, group: str | None
+    broker_process: CliBroker,
+    proxy: CuttingProxy,
+    clients: Clients,
+    damaged: str,
+    group: str | None,
 ) -> None:
     """Whether its request asks for another topic, or another record comes."""
-    topic = make_topic(broker.address, f"w9-{damaged}-{clients.kind}-{group}")
+    topic = make_topic(broker_process.address, f"w9-{damaged}-{clients.kind}-{group}")
     needle, way = (topic.encode(), TO_SERVER) if damaged == "request" else (b"two", TO_CLIENT)
     settings = {"group_id": group, "auto_offset_reset": "earliest"}
     with (
-        clients.producer(broker.address) as producer,
+        clients.producer(broker_process.address) as producer,
         clients.consumer(proxy.address, topic, **settings) as consumer,
     ):
         producer.send(topic, b"one").result(PATIENCE_S)
@@ -44,13 +49,13 @@ def test_w9_a_consumer_gets_every_record_once(
 
 @pytest.mark.parametrize("damaged", ["record", "topic"])
 def test_w9_a_producer_stores_every_record_once(
-    broker: CliBroker, proxy: CuttingProxy, clients: Clients, damaged: str
+    broker_process: CliBroker, proxy: CuttingProxy, clients: Clients, damaged: str
 ) -> None:
-    topic = make_topic(broker.address, f"w9-{damaged}-{clients.kind}")
+    topic = make_topic(broker_process.address, f"w9-{damaged}-{clients.kind}")
     with clients.producer(proxy.address) as producer:
         producer.send(topic, b"one").result(PATIENCE_S)
         flipped = proxy.flip(b"two" if damaged == "record" else topic.encode(), TO_SERVER)
         assert producer.send(topic, b"two").result(PATIENCE_S).offset == 1
         assert flipped.is_set()
-    with clients.consumer(broker.address, topic, auto_offset_reset="earliest") as consumer:
+    with clients.consumer(broker_process.address, topic, auto_offset_reset="earliest") as consumer:
         assert [record.value for record in read(consumer, 2)] == [b"one", b"two"]

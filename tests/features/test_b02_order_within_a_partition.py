@@ -10,11 +10,11 @@ import msgspec
 
 from ringlog.client.protocol import messages as m
 from ringlog.storage.records.codec import encode_batch
-from tests.cluster.core_client import CoreClient, records_in
-from tests.features.broker_on_loopback import broker_on_loopback
+from tests.fixtures.broker import InProcessBroker
+from tests.fixtures.wire_client import WireClient, records_in
 
 
-def values_of(client: CoreClient) -> list[tuple[int, bytes | None]]:
+def values_of(client: WireClient) -> list[tuple[int, bytes | None]]:
     found: list[tuple[int, bytes | None]] = []
     while True:
         offset = found[-1][0] + 1 if found else 0
@@ -28,7 +28,7 @@ def test_b02_records_keep_their_order_over_requests_in_flight_and_a_restart(
     tmp_path: Path,
 ) -> None:
     sent = [b"%d" % number for number in range(500)]
-    with broker_on_loopback(tmp_path) as endpoint, CoreClient(str(endpoint)) as client:
+    with InProcessBroker(tmp_path) as broker, WireClient(broker.address) as client:
         client.create_topic("t", 1, {"segment.bytes": "16384"})
         for i in range(0, 500, 5):
             body = m.ProduceRequest(-1, 30_000, [m.ProducePartition("t", b"", 0)])
@@ -41,5 +41,5 @@ def test_b02_records_keep_their_order_over_requests_in_flight_and_a_restart(
         assert [offset for _id, offset in sorted(offsets)] == list(range(0, 500, 5))
         before = values_of(client)
     assert before == list(enumerate(sent))
-    with broker_on_loopback(tmp_path) as endpoint, CoreClient(str(endpoint)) as client:
+    with InProcessBroker(tmp_path) as broker, WireClient(broker.address) as client:
         assert values_of(client) == before

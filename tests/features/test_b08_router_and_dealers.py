@@ -6,30 +6,17 @@ library, only pyzmq and the documented frames.
 """
 
 import contextlib
-from collections.abc import Iterator
-from pathlib import Path
 
 import msgspec
 import zmq
 
 from ringlog.broker.config.broker import BrokerConfig
-from ringlog.broker.config.endpoint import Endpoint
 from ringlog.client.protocol.messages import ApiKey
 from ringlog.storage.records.codec import decode_records, encode_batch
-from tests.features.broker_on_loopback import broker_on_loopback
+from tests.fixtures.broker import InProcessBroker
+from tests.fixtures.raw_sockets import dealer
 
 PATIENCE_MS = 20_000
-
-
-@contextlib.contextmanager
-def dealer(endpoint: Endpoint) -> Iterator["zmq.Socket[bytes]"]:
-    context = zmq.Context()
-    socket: zmq.Socket[bytes] = context.socket(zmq.DEALER)
-    socket.connect(f"tcp://{endpoint.host}:{endpoint.port}")
-    try:
-        yield socket
-    finally:
-        context.destroy(linger=0)
 
 
 def ask(
@@ -52,9 +39,9 @@ def test_b08_with_no_option_it_listens_on_port_5555_of_this_machine_only() -> No
     assert BrokerConfig(listen="localhost:5555").listen_endpoint.address == "127.0.0.1"
 
 
-def test_b08_a_bare_dealer_creates_produces_and_consumes(tmp_path: Path) -> None:
+def test_b08_a_bare_dealer_creates_produces_and_consumes(broker: InProcessBroker) -> None:
     batch = encode_batch([b"hello", b"world"], timestamps=1_700_000_000_000)
-    with broker_on_loopback(tmp_path) as endpoint, dealer(endpoint) as socket:
+    with dealer(broker.endpoint) as socket:
         ask(socket, ApiKey.CREATE_TOPIC, ["orders", 1, -1, {}, b"r" * 16, 10_000])
         answer, _ = ask(socket, ApiKey.PRODUCE, [-1, 10_000, [["orders", b"", 0]]], batch)
         assert answer == [[[0, 0, None, -1]]]
@@ -65,9 +52,9 @@ def test_b08_a_bare_dealer_creates_produces_and_consumes(tmp_path: Path) -> None
         assert [record.value for record in records] == [b"hello", b"world"]
 
 
-def test_b08_many_dealers_are_told_apart_by_the_router(tmp_path: Path) -> None:
-    with broker_on_loopback(tmp_path) as endpoint, contextlib.ExitStack() as stack:
-        sockets = [stack.enter_context(dealer(endpoint)) for _ in range(50)]
+def test_b08_many_dealers_are_told_apart_by_the_router(broker: InProcessBroker) -> None:
+    with contextlib.ExitStack() as stack:
+        sockets = [stack.enter_context(dealer(broker.endpoint)) for _ in range(50)]
         for number, socket in enumerate(sockets):
             request = [int(ApiKey.VERSIONS), 0, number, ["client", "0"]]
             socket.send(msgspec.msgpack.encode(request))

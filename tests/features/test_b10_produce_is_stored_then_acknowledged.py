@@ -11,8 +11,8 @@ import pytest
 
 from ringlog.storage.fs.local import RealFile
 from ringlog.storage.records.codec import encode_batch
-from tests.cluster.core_client import CoreClient, records_in
-from tests.features.broker_on_loopback import broker_on_loopback
+from tests.fixtures.broker import InProcessBroker
+from tests.fixtures.wire_client import WireClient, records_in
 
 
 def test_b10_the_answer_comes_after_the_flush(
@@ -26,7 +26,7 @@ def test_b10_the_answer_comes_after_the_flush(
         flushed.append(file.name)
 
     monkeypatch.setattr(RealFile, "sync", watched)
-    with broker_on_loopback(tmp_path) as endpoint, CoreClient(str(endpoint)) as client:
+    with InProcessBroker(tmp_path) as broker, WireClient(broker.address) as client:
         client.create_topic("t")
         for number in range(20):
             flushed.clear()
@@ -35,11 +35,11 @@ def test_b10_the_answer_comes_after_the_flush(
 
 
 def test_b10_what_was_acknowledged_is_there_after_a_kill(tmp_path: Path) -> None:
-    with broker_on_loopback(tmp_path) as endpoint, CoreClient(str(endpoint)) as client:
+    with InProcessBroker(tmp_path) as broker, WireClient(broker.address) as client:
         client.create_topic("t")
         client.produce("t", encode_batch([b"message"], keys=[b"key"]))
         # The files as they are now, before any graceful stop: what a kill leaves.
         shutil.copytree(tmp_path / "data", tmp_path / "killed" / "data")
-    with broker_on_loopback(tmp_path / "killed") as endpoint, CoreClient(str(endpoint)) as client:
+    with InProcessBroker(tmp_path / "killed") as broker, WireClient(broker.address) as client:
         (record,) = records_in(client.fetch("t", 0)[1])
         assert (record.offset, record.key, record.value) == (0, b"key", b"message")

@@ -4,16 +4,14 @@ Ours: a fetch names partition and offset, gives whole batches, and waits for new
 asked; reading takes nothing away.
 """
 
-from pathlib import Path
-
 from ringlog.client.protocol import messages as m
 from ringlog.storage.records.codec import encode_batch
-from tests.cluster.core_client import CoreClient, records_in
-from tests.features.broker_on_loopback import broker_on_loopback
+from tests.fixtures.broker import InProcessBroker
+from tests.fixtures.wire_client import WireClient, records_in
 
 
-def test_b11_messages_are_consumed_from_an_offset_and_stay(tmp_path: Path) -> None:
-    with broker_on_loopback(tmp_path) as endpoint, CoreClient(str(endpoint)) as client:
+def test_b11_messages_are_consumed_from_an_offset_and_stay(broker: InProcessBroker) -> None:
+    with WireClient(broker.address) as client:
         client.create_topic("t")
         for value in (b"a", b"b", b"c"):
             client.produce("t", encode_batch([value]))
@@ -23,11 +21,10 @@ def test_b11_messages_are_consumed_from_an_offset_and_stay(tmp_path: Path) -> No
             assert result.high_watermark == 3
 
 
-def test_b11_consuming_waits_for_the_next_message(tmp_path: Path) -> None:
+def test_b11_consuming_waits_for_the_next_message(broker: InProcessBroker) -> None:
     with (
-        broker_on_loopback(tmp_path) as endpoint,
-        CoreClient(str(endpoint)) as worker,
-        CoreClient(str(endpoint)) as producer,
+        WireClient(broker.address) as worker,
+        WireClient(broker.address) as producer,
     ):
         producer.create_topic("t")
         target = m.FetchPartition("t", b"", 0, 0, 1 << 20)

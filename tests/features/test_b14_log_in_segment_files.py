@@ -7,7 +7,7 @@ Theirs: `WriteAheadLog(data_dir)`, `partition-{partition}-{offset}.log`. Ours:
 from pathlib import Path
 
 from ringlog.storage.log.config import LogConfig
-from tests.features.partition_on_disk import PartitionOnDisk
+from tests.fixtures.partition_on_disk import PartitionOnDisk
 
 SMALL = LogConfig(retention_ms=-1, segment_size_bytes=2_000)
 

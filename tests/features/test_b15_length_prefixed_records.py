@@ -12,9 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.features.partition_on_disk import PartitionOnDisk
+from tests.fixtures.partition_on_disk import PartitionOnDisk
+from tests.fixtures.paths import ROOT
 
-READ_SEGMENT = Path(__file__).parents[2] / "tools/read_segment"
+READ_SEGMENT = ROOT / "tools/read_segment"
 
 
 def filled(data_dir: Path) -> bytes:

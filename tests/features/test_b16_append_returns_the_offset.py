@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.features.partition_on_disk import PartitionOnDisk
+from tests.fixtures.partition_on_disk import PartitionOnDisk
 
 
 def test_b16_offsets_count_records_from_zero_without_gaps(tmp_path: Path) -> None:

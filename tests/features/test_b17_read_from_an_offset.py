@@ -10,7 +10,7 @@ import pytest
 
 from ringlog.storage.errors import DamagedLog, OffsetOutOfRange
 from ringlog.storage.log.config import LogConfig
-from tests.features.partition_on_disk import PartitionOnDisk
+from tests.fixtures.partition_on_disk import PartitionOnDisk
 
 MAX_BYTES = 1_048_576
 SMALL = LogConfig(retention_ms=-1, segment_size_bytes=8_000)

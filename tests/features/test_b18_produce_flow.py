@@ -11,11 +11,11 @@ import pytest
 from ringlog.client.errors import StaleTopic, UnknownTopic
 from ringlog.client.protocol import messages as m
 from ringlog.storage.records.codec import encode_batch
-from tests.cluster.core_client import CoreClient, records_in
-from tests.features.broker_on_loopback import broker_on_loopback
+from tests.fixtures.broker import InProcessBroker
+from tests.fixtures.wire_client import WireClient, records_in
 
 
-def discover(client: CoreClient, topic: str) -> tuple[m.TopicMetadata, dict[int, str]]:
+def discover(client: WireClient, topic: str) -> tuple[m.TopicMetadata, dict[int, str]]:
     """The topic, and the address of each broker by id."""
     body = m.MetadataRequest([topic])
     answer, _frames = client.call(m.ApiKey.METADATA, body, m.MetadataResponse)
@@ -23,12 +23,12 @@ def discover(client: CoreClient, topic: str) -> tuple[m.TopicMetadata, dict[int,
 
 
 def test_b18_a_message_is_routed_to_the_leader_persisted_and_acknowledged(tmp_path: Path) -> None:
-    with broker_on_loopback(tmp_path) as endpoint, CoreClient(str(endpoint)) as client:
+    with InProcessBroker(tmp_path) as broker, WireClient(broker.address) as client:
         client.create_topic("orders", 3)
         topic, addresses = discover(client, "orders")
         assert [partition.partition for partition in topic.partitions] == [0, 1, 2]
         leader = topic.partitions[2].leader
-        with CoreClient(addresses[leader]) as producer:
+        with WireClient(addresses[leader]) as producer:
             for expected in range(2):
                 offset = producer.produce(
                     "orders",
@@ -37,13 +37,13 @@ def test_b18_a_message_is_routed_to_the_leader_persisted_and_acknowledged(tmp_pa
                     topic_uuid=topic.topic_uuid,
                 )
                 assert offset == expected
-    with broker_on_loopback(tmp_path) as endpoint, CoreClient(str(endpoint)) as client:
+    with InProcessBroker(tmp_path) as broker, WireClient(broker.address) as client:
         assert len(records_in(client.fetch("orders", 0, partition=2)[1])) == 2
         assert client.fetch("orders", 0, partition=0)[1] == b""
 
 
-def test_b18_a_route_that_is_out_of_date_is_refused_not_followed(tmp_path: Path) -> None:
-    with broker_on_loopback(tmp_path) as endpoint, CoreClient(str(endpoint)) as client:
+def test_b18_a_route_that_is_out_of_date_is_refused_not_followed(broker: InProcessBroker) -> None:
+    with WireClient(broker.address) as client:
         client.create_topic("orders")
         stale, _addresses = discover(client, "orders")
         client.delete_topic("orders")

@@ -9,8 +9,8 @@ from pathlib import Path
 
 from ringlog.client.protocol import messages as m
 from ringlog.storage.records.codec import Record, encode_batch
-from tests.cluster.core_client import CoreClient, records_in
-from tests.features.broker_on_loopback import broker_on_loopback
+from tests.fixtures.broker import InProcessBroker
+from tests.fixtures.wire_client import WireClient, records_in
 
 
 class Worker:
@@ -20,7 +20,7 @@ class Worker:
         self.offsets = dict.fromkeys(partitions, 0)
         self.processed: list[tuple[int, bytes | None]] = []
 
-    def pull(self, client: CoreClient, limit: int) -> int:
+    def pull(self, client: WireClient, limit: int) -> int:
         """One round over the assignment; returns how many were processed."""
         targets = [
             m.FetchPartition("t", b"", number, offset, 1 << 20)
@@ -43,7 +43,7 @@ class Worker:
 
 
 def test_b19_a_worker_goes_on_from_its_confirmed_offset(tmp_path: Path) -> None:
-    with broker_on_loopback(tmp_path) as endpoint, CoreClient(str(endpoint)) as client:
+    with InProcessBroker(tmp_path) as broker, WireClient(broker.address) as client:
         client.create_topic("t", 2)
         for number in range(2):
             for i in range(0, 10, 5):
@@ -54,7 +54,7 @@ def test_b19_a_worker_goes_on_from_its_confirmed_offset(tmp_path: Path) -> None:
         worker = Worker([partition.partition for partition in metadata.topics[0].partitions])
         # Three of each five pulled are processed; the rest is not lost.
         assert worker.pull(client, limit=3) == 6
-    with broker_on_loopback(tmp_path) as endpoint, CoreClient(str(endpoint)) as client:
+    with InProcessBroker(tmp_path) as broker, WireClient(broker.address) as client:
         while worker.pull(client, limit=3):
             pass
     for number in range(2):

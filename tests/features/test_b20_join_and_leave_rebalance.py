@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from tests.features.group_on_loopback import broker_with_topic, group_when, member
+from tests.features.consumer_group import broker_with_topic, group_when, member
 
 
 def test_b20_each_join_and_leave_shares_the_partitions_anew(tmp_path: Path) -> None:

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from tests.features.group_on_loopback import broker_with_topic, group_when, member
+from tests.features.consumer_group import broker_with_topic, group_when, member
 
 
 def test_b21_partitions_go_round_in_order(tmp_path: Path) -> None:

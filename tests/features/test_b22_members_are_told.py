@@ -4,7 +4,7 @@ import time
 from pathlib import Path
 
 from ringlog.client import TopicPartition
-from tests.features.group_on_loopback import PATIENCE_S, TOPIC, broker_with_topic, member
+from tests.features.consumer_group import PATIENCE_S, TOPIC, broker_with_topic, member
 
 
 def test_b22_every_member_is_told_what_it_gets_and_gives_back(tmp_path: Path) -> None:

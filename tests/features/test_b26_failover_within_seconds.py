@@ -13,17 +13,17 @@ import pytest
 
 from ringlog.client import BatchProducer
 from ringlog.tools.launch.local_cluster import LocalCluster
-from tests.cluster import cluster_clients as ask
-from tests.cluster.fault_world import SHORT_SESSION, await_whole, go_on_without_zookeeper
-from tests.cluster.replicated_cluster import (
+from tests.fixtures import cluster_queries as ask
+from tests.fixtures.clusters import SHORT_SESSION, await_whole, go_on_without_zookeeper
+from tests.fixtures.ipv6 import held_up, needs_ipv6
+from tests.fixtures.replicated_cluster import (
     BROKERS,
     await_equal_replicas,
     await_in_step,
     leaders,
     make_topic,
 )
-from tests.ipv6 import held_up, needs_ipv6
-from tests.zookeeper_process import ZooKeeperProcess
+from tests.fixtures.zookeeper import ZooKeeperProcess
 
 pytestmark = [pytest.mark.cluster, needs_ipv6]
 

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from tests.features.group_on_loopback import broker_with_topic, group_when, member, read
+from tests.features.consumer_group import broker_with_topic, group_when, member, read
 
 
 def test_b27_an_ack_is_true_once_and_what_has_none_in_time_is_known(tmp_path: Path) -> None:

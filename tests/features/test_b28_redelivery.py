@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from tests.features.group_on_loopback import broker_with_topic, group_when, member, read
+from tests.features.consumer_group import broker_with_topic, group_when, member, read
 
 
 def test_b28_a_record_that_fails_three_times_and_then_works_is_done(tmp_path: Path) -> None:

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from ringlog.client import Admin
-from tests.features.group_on_loopback import GROUP, TOPIC, broker_with_topic, group_when, member
+from tests.features.consumer_group import GROUP, TOPIC, broker_with_topic, group_when, member
 
 
 def test_b29_what_keeps_failing_is_parked_after_four_deliveries(tmp_path: Path) -> None:

@@ -4,14 +4,7 @@ import time
 from pathlib import Path
 
 from ringlog.client import Admin, BatchProducer
-from tests.features.group_on_loopback import (
-    GROUP,
-    TOPIC,
-    broker_with_topic,
-    group_when,
-    member,
-    read,
-)
+from tests.features.consumer_group import GROUP, TOPIC, broker_with_topic, group_when, member, read
 
 
 def test_b30_a_letter_has_the_original_the_reason_the_time_and_the_tries(tmp_path: Path) -> None:

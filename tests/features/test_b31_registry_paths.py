@@ -8,20 +8,19 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.cluster.registry_world import World, controller_of, topic
-from tests.zookeeper_process import ZooKeeperRoom
+from tests.fixtures.registries import Registries, controller_of, topic
+from tests.fixtures.zookeeper import ZooKeeperChroot
 
 pytestmark = pytest.mark.cluster
 
 
 @pytest.fixture
-def world(zookeeper: ZooKeeperRoom) -> Iterator[World]:
-    made = World(zookeeper.hosts)
-    yield made
-    made.close()
+def world(zookeeper: ZooKeeperChroot) -> Iterator[Registries]:
+    with Registries(zookeeper.hosts) as made:
+        yield made
 
 
-def test_b31_paths_of_the_registry(world: World) -> None:
+def test_b31_paths_of_the_registry(world: Registries) -> None:
     world.fetch()
     controller_of(world.open(1)).create_topic(topic("orders"))
     with world.client() as client:
@@ -35,7 +34,7 @@ def test_b31_paths_of_the_registry(world: World) -> None:
         assert client.get_children("/ringlog/topics") == ["orders"]
 
 
-def test_b31_two_clusters_share_one_zookeeper(world: World) -> None:
+def test_b31_two_clusters_share_one_zookeeper(world: Registries) -> None:
     for name in ("a", "b"):
         settings = world.settings(f"{world.hosts}/{name}")
         assert world.fetch(settings, propose=f"cluster-{name}") == f"cluster-{name}"

@@ -4,28 +4,20 @@ Ours: it also says who made it, so that a broker knows its own node from one it 
 """
 
 import json
-from collections.abc import Iterator
 
 import pytest
 
 from ringlog.registry.zookeeper.znodes import FORMAT
-from tests.cluster.registry_world import SHORT_SESSION_MS, World, crash, until
-from tests.zookeeper_process import ZooKeeperRoom
+from tests.fixtures.registries import Registries, crash
+from tests.fixtures.waiting import until
+from tests.fixtures.zookeeper import SHORT_SESSION_MS
 
 pytestmark = pytest.mark.cluster
 
 
-@pytest.fixture
-def world(zookeeper: ZooKeeperRoom) -> Iterator[World]:
-    made = World(zookeeper.hosts)
-    made.fetch()
-    yield made
-    made.close()
-
-
-def test_b32_a_registered_broker_is_an_ephemeral_node(world: World) -> None:
-    world.open(7)
-    with world.client() as client:
+def test_b32_a_registered_broker_is_an_ephemeral_node(registries: Registries) -> None:
+    registries.open(7)
+    with registries.client() as client:
         data, stat = client.get("/ringlog/brokers/ids/7")
     assert stat.ephemeralOwner
     node = json.loads(data)
@@ -35,13 +27,13 @@ def test_b32_a_registered_broker_is_an_ephemeral_node(world: World) -> None:
     assert node["directory_id"] == "directory-7"
 
 
-def test_b32_it_vanishes_when_the_broker_leaves_or_dies(world: World) -> None:
+def test_b32_it_vanishes_when_the_broker_leaves_or_dies(registries: Registries) -> None:
     left, _, died = (
-        world.open(1),
-        world.open(2),
-        world.open(3, settings=world.settings(session_timeout_ms=SHORT_SESSION_MS)),
+        registries.open(1),
+        registries.open(2),
+        registries.open(3, settings=registries.settings(session_timeout_ms=SHORT_SESSION_MS)),
     )
-    with world.client() as client:
+    with registries.client() as client:
         left.close()
         assert "1" not in client.get_children("/ringlog/brokers/ids")
         crash(died)

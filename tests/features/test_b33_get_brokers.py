@@ -4,22 +4,22 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.cluster.registry_world import RENEWED_SOON_MS, World, until
-from tests.zookeeper_process import ZooKeeperProcess
+from tests.fixtures.registries import RENEWED_SOON_MS, Registries
+from tests.fixtures.waiting import until
+from tests.fixtures.zookeeper import ZooKeeperProcess
 
 pytestmark = pytest.mark.cluster
 
 
 @pytest.fixture
-def world(own_zookeeper: ZooKeeperProcess) -> Iterator[World]:
-    made = World(own_zookeeper.address, RENEWED_SOON_MS)
-    made.fetch()
-    yield made
-    made.close()
+def world(own_zookeeper: ZooKeeperProcess) -> Iterator[Registries]:
+    with Registries(own_zookeeper.address, RENEWED_SOON_MS) as made:
+        made.fetch()
+        yield made
 
 
 def test_b33_all_brokers_with_their_endpoints(
-    world: World, own_zookeeper: ZooKeeperProcess
+    world: Registries, own_zookeeper: ZooKeeperProcess
 ) -> None:
     one, _, _ = world.open(1), world.open(2), world.open(3)
     until(lambda: len(one.membership().brokers) == 3)

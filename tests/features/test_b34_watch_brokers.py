@@ -1,31 +1,24 @@
 """B34: `watch_brokers(callback)`. Ours: `subscribe`, which outlives cuts and sessions."""
 
-from collections.abc import Iterator
-
 import pytest
 
-from tests.cluster.registry_world import World, until
-from tests.cutting_proxy import CuttingProxy
-from tests.zookeeper_process import ZooKeeperRoom
+from tests.fixtures.cutting_proxy import CuttingProxy
+from tests.fixtures.registries import Registries
+from tests.fixtures.waiting import until
+from tests.fixtures.zookeeper import ZooKeeperChroot
 
 pytestmark = pytest.mark.cluster
 
 
-@pytest.fixture
-def world(zookeeper: ZooKeeperRoom) -> Iterator[World]:
-    made = World(zookeeper.hosts)
-    made.fetch()
-    yield made
-    made.close()
-
-
-def test_b34_whoever_comes_or_goes_is_told(world: World, zookeeper: ZooKeeperRoom) -> None:
+def test_b34_whoever_comes_or_goes_is_told(
+    registries: Registries, zookeeper: ZooKeeperChroot
+) -> None:
     with CuttingProxy(zookeeper.server.address) as proxy:
         chroot = zookeeper.hosts.partition("/")[2]
-        one = world.open(1, settings=world.settings(f"{proxy.address}/{chroot}"))
+        one = registries.open(1, settings=registries.settings(f"{proxy.address}/{chroot}"))
         seen: list[list[int]] = []
         one.subscribe(lambda: seen.append([b.broker_id for b in one.membership().brokers]))
-        two = world.open(2)
+        two = registries.open(2)
         until(lambda: [1, 2] in seen)
         proxy.refuse()
         proxy.cut()
@@ -35,10 +28,10 @@ def test_b34_whoever_comes_or_goes_is_told(world: World, zookeeper: ZooKeeperRoo
         one.close()
 
 
-def test_b34_a_broker_that_came_back_with_another_address_is_told(world: World) -> None:
-    one, two = world.open(1), world.open(2)
+def test_b34_a_broker_that_came_back_with_another_address_is_told(registries: Registries) -> None:
+    one, two = registries.open(1), registries.open(2)
     until(lambda: len(one.membership().brokers) == 2)
     before = one.membership().brokers[1].boot_id
     two.close()
-    world.open(2)
+    registries.open(2)
     until(lambda: [b.boot_id for b in one.membership().brokers[1:]] not in ([], [before]))

@@ -12,7 +12,7 @@ import pytest
 from ringlog.client import Admin, AsyncConsumer, Consumer
 from ringlog.client.consumer.poller import MAX_CUTS
 from ringlog.client.errors import ClientClosed, InvalidArgument
-from tests.features.group_on_loopback import PATIENCE_S, TOPIC, broker_with_topic, member, read
+from tests.features.consumer_group import PATIENCE_S, TOPIC, broker_with_topic, member, read
 from tests.looped import looped
 
 

@@ -19,7 +19,7 @@ from ringlog.client.aio import io_loop as aio_dialling
 from ringlog.client.errors import InternalError, NoBrokerReachable
 from ringlog.client.network import dial as dialling
 from ringlog.client.protocol.groups import GroupHeartbeatRequest
-from tests.features.group_on_loopback import TOPIC, broker_with_topic, group_when, member, read
+from tests.features.consumer_group import TOPIC, broker_with_topic, group_when, member, read
 from tests.unit.client.scripted_broker import ScriptedBroker
 
 PRELOADED = """

@@ -10,16 +10,9 @@ from typing import Any
 import pytest
 
 from ringlog.client import AsyncConsumer, Consumer, DeserializationFailed, Record
-from tests.complaints.clients import until_so
-from tests.features.group_on_loopback import (
-    GROUP,
-    PATIENCE_S,
-    TOPIC,
-    broker_with_topic,
-    fill,
-    member,
-    read,
-)
+from tests.features.consumer_group import GROUP, PATIENCE_S, TOPIC, broker_with_topic, member, read
+from tests.fixtures.clients import fill
+from tests.fixtures.waiting import until
 from tests.looped import looped
 
 ACK_TIMEOUT_MS = 300
@@ -54,8 +47,8 @@ class Spoiler:
         return value
 
     def strike(self, then_ms: int = 0) -> None:
-        fill(self.address, 1)
-        until_so(lambda: self.calls >= 2, "the second record is refused")
+        fill(self.address, TOPIC, 1)
+        until(lambda: self.calls >= 2, "the second record is refused")
         time.sleep(then_ms / 1000)  # the handler's own work, which outlasts an ack timeout
 
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from ringlog.client import AsyncBatchProducer, AsyncConsumer, BatchProducer, InvalidArgument
-from tests.features.group_on_loopback import PATIENCE_S, TOPIC, broker_with_topic, member
+from tests.features.consumer_group import PATIENCE_S, TOPIC, broker_with_topic, member
 
 
 def unrun(*_arguments: object) -> Any:

@@ -12,18 +12,18 @@ from ringlog.client import Admin, BatchProducer, Consumer, Record, TopicPartitio
 from ringlog.client.group.leases import PATIENCE_MS, PERIOD_MS
 from ringlog.client.group.membership import MemberState
 from ringlog.client.network.engine import monotonic_ms
-from tests.complaints.clients import until_so
-from tests.features.group_on_loopback import (
+from tests.features.consumer_group import (
     GROUP,
     PATIENCE_S,
     TOPIC,
     broker_with_topic,
-    fill,
     group_when,
     member,
     read,
 )
 from tests.features.test_group_whims import take
+from tests.fixtures.clients import fill
+from tests.fixtures.waiting import until
 
 
 @pytest.mark.parametrize("mode", ["ordered", "shared"])
@@ -87,7 +87,7 @@ def test_in_mode_shared_no_offset_is_committed_over_what_others_hold(tmp_path: P
 def test_a_group_that_begins_at_the_end_has_begun_when_its_member_is_made(tmp_path: Path) -> None:
     with broker_with_topic(tmp_path, partitions=3, records=3) as address:
         member(address, auto_offset_reset="latest").close()
-        fill(address, 3, 3)
+        fill(address, TOPIC, 3, 3)
         with member(address, auto_offset_reset="latest") as consumer:
             assert [one.offset for one in take(consumer, 3)] == [1, 1, 1]
 
@@ -240,11 +240,11 @@ def test_a_member_that_joins_again_behind_an_alter_goes_on_or_says_why_not(
         consumer.ack(*take(consumer, 1))
         with contextlib.nullcontext() if is_heard else consumer._changed:
             admin.alter_group(inner.group_id, max_attempts=10)
-            until_so(lambda: not is_heard or inner.in_force.max_attempts == 10, "it is told")
+            until(lambda: not is_heard or inner.in_force.max_attempts == 10, "it is told")
             with contextlib.nullcontext() if not is_heard else consumer._changed:
                 inner.forget("its session ended")
         consumer._group.wake()
-        until_so(lambda: inner.state is not MemberState.JOINING, "it is answered")
+        until(lambda: inner.state is not MemberState.JOINING, "it is answered")
         if is_heard:
             assert inner.state is MemberState.IN
         else:

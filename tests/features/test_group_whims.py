@@ -10,16 +10,16 @@ import pytest
 
 from ringlog.client import Admin, BatchProducer, Consumer, Record, TopicPartition
 from ringlog.client.errors import ClientForked, GroupSettingsDiffer
-from tests.features.group_on_loopback import (
+from tests.features.consumer_group import (
     GROUP,
     PATIENCE_S,
     TOPIC,
     broker_with_topic,
-    fill,
     group_when,
     member,
     read,
 )
+from tests.fixtures.clients import fill
 
 ZERO, ONE = TopicPartition(TOPIC, 0), TopicPartition(TOPIC, 1)
 
@@ -40,7 +40,7 @@ def test_a_verdict_on_a_record_of_a_deleted_topic_is_none_on_the_new_one(
         with Admin(address) as admin:
             admin.delete_topic(TOPIC)
             admin.create_topic(TOPIC)
-        fill(address, 3)
+        fill(address, TOPIC, 3)
         new = take(consumer, 3)
         assert consumer.ack(new[2])
         assert (consumer.ack(old[0]), consumer.reject(old[1])) == (False, False)
@@ -59,7 +59,7 @@ def test_what_another_member_has_at_the_moment_is_resumed_too(
             assert first.paused == {ZERO, ONE}
             first.resume(*named)
             assert not first.paused
-        fill(address, 2, 2)
+        fill(address, TOPIC, 2, 2)
         assert {one.partition for one in take(first, 2)} == {0, 1}
 
 
@@ -68,7 +68,7 @@ def test_a_pause_of_all_holds_what_a_member_gets_later(tmp_path: Path) -> None:
         with member(address) as second:
             group_when(address, lambda _: len(second.assignment) == 1, first, second)
             first.pause()
-        fill(address, 2, 2)
+        fill(address, TOPIC, 2, 2)
         group_when(address, lambda _: len(first.assignment) == 2, first)
         assert (first.paused, first.poll(0.2)) == ({ZERO, ONE}, [])
         first.resume(ONE)
@@ -83,7 +83,7 @@ def test_in_mode_shared_what_one_pauses_goes_to_the_others(tmp_path: Path) -> No
     ):
         group_when(address, lambda _: len(first.assignment) == 2, first)
         first.pause(ZERO)
-        fill(address, 2_000, 2)
+        fill(address, TOPIC, 2_000, 2)
         assert {one.partition for one in take(first, 1_000)} == {1}
         with member(address) as second:
             assert {one.partition for one in take(second, 1_000)} == {0}
@@ -153,7 +153,7 @@ def test_what_an_interrupted_poll_had_taken_out_comes_again(
         return value
 
     with broker_with_topic(tmp_path, records=1) as address:
-        fill(address, 1)  # a second batch
+        fill(address, TOPIC, 1)  # a second batch
         with Consumer(
             TOPIC,
             bootstrap_servers=address,
@@ -243,7 +243,7 @@ def test_a_commit_beside_a_poll_settles_nothing_of_its_list(tmp_path: Path) -> N
         return value
 
     with broker_with_topic(tmp_path, records=1) as address, ThreadPoolExecutor(1) as pool:
-        fill(address, 1)  # a second batch
+        fill(address, TOPIC, 1)  # a second batch
         with member(address, value_deserializer=commit_beside) as consumer:
             assert len(consumer.poll(60)) == 2
             assert consumer.committed(*ZERO) == 0

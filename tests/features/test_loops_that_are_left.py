@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from ringlog.client import AsyncConsumer, Record
-from tests.features.group_on_loopback import (
+from tests.features.consumer_group import (
     GROUP,
     PATIENCE_S,
     TOPIC,

@@ -11,8 +11,9 @@ import pytest
 from ringlog.registry.model import BrokerInfo
 from ringlog.registry.placement.assign import place
 from ringlog.registry.placement.ring import broker_ring
-from tests.cluster import cluster_clients as ask
-from tests.zookeeper_process import ZooKeeperRoom
+from tests.fixtures import cluster_queries as ask
+from tests.fixtures.clusters import cluster_of
+from tests.fixtures.zookeeper import ZooKeeperChroot
 
 NODES = [BrokerInfo(number, f"node{number}:5555") for number in range(4)]
 BUCKETS = [f"queue-{bucket}" for bucket in range(2000)]
@@ -39,9 +40,9 @@ def test_p03_a_further_node_takes_over_buckets_and_moves_no_other() -> None:
 
 @pytest.mark.cluster
 def test_p03_every_broker_names_the_owner_that_the_ring_gives(
-    tmp_path: Path, zookeeper: ZooKeeperRoom
+    tmp_path: Path, zookeeper: ZooKeeperChroot
 ) -> None:
-    with ask.cluster_of(tmp_path, zookeeper.hosts, 2) as cluster:
+    with cluster_of(tmp_path, zookeeper.hosts, 2) as cluster:
         with cluster.admin() as admin:
             admin.create_topic("queue", partitions=8, replication_factor=1)
             nodes = [

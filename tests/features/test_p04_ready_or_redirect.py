@@ -13,9 +13,11 @@ import pytest
 from ringlog.client import BatchProducer, Consumer, NotLeader
 from ringlog.storage.records.codec import encode_batch
 from ringlog.tools.launch.local_cluster import LocalCluster
-from tests.cluster import cluster_clients as ask
-from tests.cluster.core_client import CoreClient
-from tests.zookeeper_process import ZooKeeperRoom
+from tests.fixtures import cluster_queries as ask
+from tests.fixtures.clusters import cluster_of
+from tests.fixtures.waiting import until
+from tests.fixtures.wire_client import WireClient
+from tests.fixtures.zookeeper import ZooKeeperChroot
 
 pytestmark = pytest.mark.cluster
 
@@ -24,8 +26,8 @@ BATCH = encode_batch([b"record"], timestamps=1_700_000_000_000)
 
 
 @pytest.fixture
-def cluster(tmp_path: Path, zookeeper: ZooKeeperRoom) -> Iterator[LocalCluster]:
-    with ask.cluster_of(tmp_path, zookeeper.hosts, 2) as cluster:
+def cluster(tmp_path: Path, zookeeper: ZooKeeperChroot) -> Iterator[LocalCluster]:
+    with cluster_of(tmp_path, zookeeper.hosts, 2) as cluster:
         with cluster.admin() as admin:
             admin.create_topic("queue", partitions=BUCKETS, replication_factor=1)
         yield cluster
@@ -38,12 +40,12 @@ def test_p04_the_owner_is_ready_and_any_other_redirects_to_it(cluster: LocalClus
         owner = cluster.broker(bucket.leader).place
         other = cluster.broker(3 - bucket.leader).place
         ask.led(other.address, "queue")
-        with CoreClient(other.address) as client, pytest.raises(NotLeader) as redirect:
+        with WireClient(other.address) as client, pytest.raises(NotLeader) as redirect:
             client.produce("queue", BATCH, partition=bucket.partition)
         assert redirect.value.broker_id == owner.broker_id
         assert redirect.value.endpoint == owner.address
         assert redirect.value.leader_epoch == bucket.leader_epoch
-        with CoreClient(redirect.value.endpoint) as client:
+        with WireClient(redirect.value.endpoint) as client:
             assert client.produce("queue", BATCH, partition=bucket.partition) == 0
 
 
@@ -63,4 +65,4 @@ def test_p04_the_client_follows_the_redirect_by_itself(cluster: LocalCluster) ->
                 left -= {(row.partition, row.offset) for row in consumer.poll(0.1)}
                 return not left
 
-            ask.until(read, f"all buckets are read through {address}")
+            until(read, f"all buckets are read through {address}")

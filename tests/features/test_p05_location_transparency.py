@@ -13,15 +13,16 @@ import pytest
 from ringlog.client import Admin, BatchProducer
 from ringlog.tools.launch.local_cluster import LocalBroker, LocalCluster
 from ringlog.tools.launch.ports import HOST, free_port
-from tests.cluster import cluster_clients as ask
-from tests.zookeeper_process import ZooKeeperRoom
+from tests.fixtures import cluster_queries as ask
+from tests.fixtures.clusters import cluster_of
+from tests.fixtures.zookeeper import ZooKeeperChroot
 
 pytestmark = pytest.mark.cluster
 
 
 @pytest.fixture
-def cluster(tmp_path: Path, zookeeper: ZooKeeperRoom) -> Iterator[LocalCluster]:
-    with ask.cluster_of(tmp_path, zookeeper.hosts, 2) as cluster:
+def cluster(tmp_path: Path, zookeeper: ZooKeeperChroot) -> Iterator[LocalCluster]:
+    with cluster_of(tmp_path, zookeeper.hosts, 2) as cluster:
         yield cluster
 
 

@@ -3,8 +3,9 @@
 from pathlib import Path
 
 from ringlog.client import Record
-from tests.features.broker_on_loopback import broker_on_loopback
-from tests.features.group_on_loopback import broker_with_topic, fill, group_when, member, read
+from tests.features.consumer_group import TOPIC, broker_with_topic, group_when, member, read
+from tests.fixtures.broker import InProcessBroker
+from tests.fixtures.clients import fill
 
 
 def test_p32_two_readers_share_and_offsets_survive_a_restart(tmp_path: Path) -> None:
@@ -26,15 +27,15 @@ def test_p32_two_readers_share_and_offsets_survive_a_restart(tmp_path: Path) -> 
             first,
             second,
         )
-        fill(address, 10, 2)
+        fill(address, TOPIC, 10, 2)
         for consumer in (first, second):
             records = read(consumer, lambda found: len(found) >= 5)
             note(records)
             for record in records:
                 assert consumer.ack(record)
             consumer.commit()
-    with broker_on_loopback(tmp_path) as endpoint:
-        fill(str(endpoint), 2, 2)
-        with member(str(endpoint)) as consumer:
+    with InProcessBroker(tmp_path) as broker:
+        fill(broker.address, TOPIC, 2, 2)
+        with member(broker.address) as consumer:
             note(read(consumer, lambda found: len(found) >= 2))
     assert sorted(seen) == [(number, offset) for number in range(2) for offset in range(6)]

@@ -9,10 +9,11 @@ import pytest
 from ringlog.client import Admin, BatchProducer
 from ringlog.client.errors import DeadlineExceeded, RecordTooLarge, UnknownTopic
 from ringlog.tools.launch.ports import HOST, free_port
-from tests.complaints.clients import Clients, until_so
-from tests.cutting_proxy import CuttingProxy
-from tests.features.broker_on_loopback import broker_on_loopback
-from tests.features.group_on_loopback import PATIENCE_S, TOPIC
+from tests.features.consumer_group import PATIENCE_S, TOPIC
+from tests.fixtures.broker import InProcessBroker
+from tests.fixtures.clients import Clients
+from tests.fixtures.cutting_proxy import CuttingProxy
+from tests.fixtures.waiting import until
 
 T = TypeVar("T")
 
@@ -26,7 +27,7 @@ def at_last(call: Callable[[], T], passing: type[Exception] = DeadlineExceeded) 
         except passing:
             return None
 
-    found = until_so(attempt, f"a call that is true, and raises no {passing.__name__}")
+    found = until(attempt, f"a call that is true, and raises no {passing.__name__}")
     assert found is not None
     return found
 
@@ -35,8 +36,8 @@ def test_a_producer_that_never_blocks_comes_to_take_records(
     tmp_path: Path, clients: Clients, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("ringlog.client.producer.topic_lookup.PATIENCE_MS", 600_000)
-    with broker_on_loopback(tmp_path) as endpoint, CuttingProxy(str(endpoint)) as proxy:
-        with Admin(str(endpoint)) as admin:
+    with InProcessBroker(tmp_path) as broker, CuttingProxy(broker.address) as proxy:
+        with Admin(broker.address) as admin:
             admin.create_topic(TOPIC)
         proxy.pause()
         with clients.producer(proxy.address, max_block_ms=0) as producer:
@@ -66,11 +67,11 @@ def test_a_record_is_held_against_the_limit_that_the_broker_has_now(
 ) -> None:
     listen, value = f"{HOST}:{free_port()}", bytes(11 << 20)
     with clients.producer(listen) as old, clients.producer(listen) as new:
-        with broker_on_loopback(tmp_path, listen=listen), Admin(listen) as admin:
+        with InProcessBroker(tmp_path, listen=listen), Admin(listen) as admin:
             admin.create_topic(TOPIC)
             with pytest.raises(RecordTooLarge, match="take at most"):
                 old.send(TOPIC, value)
-        with broker_on_loopback(tmp_path, listen=listen, max_message_bytes=16 << 20):
+        with InProcessBroker(tmp_path, listen=listen, max_message_bytes=16 << 20):
             with Admin(listen) as admin:
                 admin.alter_topic(TOPIC, {"max.message.bytes": str(12 << 20)})
             assert new.send(TOPIC, value).result(PATIENCE_S).offset == 0
@@ -86,11 +87,11 @@ def test_what_waited_for_a_broker_is_divided_for_the_limit_it_comes_back_with(
 ) -> None:
     listen = f"{HOST}:{free_port()}"
     with BatchProducer(listen, delivery_timeout_ms=int(PATIENCE_S * 1000)) as producer:
-        with broker_on_loopback(tmp_path, listen=listen), Admin(listen) as admin:
+        with InProcessBroker(tmp_path, listen=listen), Admin(listen) as admin:
             admin.create_topic(TOPIC)
             producer.send(TOPIC, b"first").result(PATIENCE_S)
         at_last(lambda: not producer._agent.is_connected)
         sent = [producer.send(TOPIC, bytes(1_000)) for _ in range(1_000)]
         at_last(lambda: all(one.batch.sent_ms >= 0 for one in sent))
-        with broker_on_loopback(tmp_path, listen=listen, max_message_bytes=100_000):
+        with InProcessBroker(tmp_path, listen=listen, max_message_bytes=100_000):
             assert [one.result().offset for one in sent] == list(range(1, 1_001))

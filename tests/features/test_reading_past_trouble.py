@@ -11,7 +11,7 @@ import pytest
 from ringlog.client import Admin, AsyncConsumer, BatchProducer, Consumer, TopicPartition
 from ringlog.client.consumer import poller, replay
 from ringlog.client.errors import DeserializationFailed
-from tests.features.group_on_loopback import PATIENCE_S, TOPIC, broker_with_topic
+from tests.features.consumer_group import PATIENCE_S, TOPIC, broker_with_topic
 from tests.looped import looped
 
 BAD = 50

@@ -11,9 +11,9 @@ import pytest
 from ringlog.client import Admin, BatchProducer, Consumer, Delivery, DeliveryUnknown
 from ringlog.client.errors import DeadlineExceeded
 from ringlog.tools.launch.ports import HOST, free_port
-from tests.cutting_proxy import CuttingProxy
-from tests.features.broker_on_loopback import broker_on_loopback
-from tests.features.group_on_loopback import PATIENCE_S, TOPIC, read
+from tests.features.consumer_group import PATIENCE_S, TOPIC, read
+from tests.fixtures.broker import InProcessBroker
+from tests.fixtures.cutting_proxy import CuttingProxy
 
 
 @pytest.fixture
@@ -32,7 +32,7 @@ def slow_link(
     with (
         CuttingProxy(listen) as proxy,
         # Else a client that is cut would go round the proxy.
-        broker_on_loopback(folder, listen=listen, advertise=proxy.address, **settings),
+        InProcessBroker(folder, listen=listen, advertise=proxy.address, **settings),
     ):
         with Admin(listen) as admin:
             admin.create_topic(TOPIC, partitions)
@@ -128,11 +128,12 @@ def test_a_record_gets_there_and_back_that_takes_longer_than_silence_may(tmp_pat
 
 
 @pytest.mark.usefixtures("quick_heartbeats")
-def test_a_connection_on_which_nothing_comes_is_ended_and_said_to_be_silent(tmp_path: Path) -> None:
+def test_a_connection_on_which_nothing_comes_is_ended_and_said_to_be_silent(
+    broker: InProcessBroker,
+) -> None:
     with (
-        broker_on_loopback(tmp_path) as endpoint,
-        CuttingProxy(str(endpoint)) as proxy,
-        Admin(str(endpoint)) as admin,
+        CuttingProxy(broker.address) as proxy,
+        Admin(broker.address) as admin,
     ):
         admin.create_topic(TOPIC)
         with Consumer(TOPIC, bootstrap_servers=proxy.address) as consumer:
@@ -142,8 +143,8 @@ def test_a_connection_on_which_nothing_comes_is_ended_and_said_to_be_silent(tmp_
 
 def test_a_burst_gets_through_a_broker_with_the_lowest_limits(tmp_path: Path) -> None:
     limits = {"max_session_bytes": 65_536, "max_message_bytes": 65_536}
-    with broker_on_loopback(tmp_path, **limits) as endpoint, Admin(str(endpoint)) as admin:
+    with InProcessBroker(tmp_path, **limits) as broker, Admin(broker.address) as admin:
         admin.create_topic(TOPIC, partitions=8, config={"max.message.bytes": "32768"})
-        with BatchProducer(str(endpoint)) as producer:
+        with BatchProducer(broker.address) as producer:
             sent = [producer.send(TOPIC, bytes(1_000), key=b"%d" % at) for at in range(1_000)]
         assert {one.exception() for one in sent} == {None}

@@ -6,7 +6,8 @@ import pytest
 
 from ringlog.client import Admin, TopicPartition
 from ringlog.client.errors import FencedMember
-from tests.features.group_on_loopback import PATIENCE_S, TOPIC, broker_with_topic, fill, member
+from tests.features.consumer_group import PATIENCE_S, TOPIC, broker_with_topic, member
+from tests.fixtures.clients import fill
 
 ZERO = TopicPartition(TOPIC, 0)
 
@@ -17,7 +18,7 @@ def test_a_commit_of_old_records_passes_no_new_ones(tmp_path: Path) -> None:
         with Admin(address) as admin:
             admin.delete_topic(TOPIC)
             admin.create_topic(TOPIC)
-        fill(address, 8)
+        fill(address, TOPIC, 8)
         (first,) = consumer.poll(PATIENCE_S, 1)
         with pytest.raises(FencedMember, match="made again"):
             consumer.commit({ZERO: old[-1].offset + 1})

@@ -11,8 +11,9 @@ from pathlib import Path
 from ringlog.client import BatchProducer, Consumer
 from ringlog.storage.records.codec import Record
 from ringlog.storage.types import Offset
-from tests.cluster.core_client import CoreClient
-from tests.features.broker_on_loopback import broker_on_loopback
+from tests.fixtures.broker import InProcessBroker
+from tests.fixtures.waiting import PATIENCE_S
+from tests.fixtures.wire_client import WireClient
 from tests.interop.foreign import (
     CODEC_LZ4,
     CODEC_NONE,
@@ -22,7 +23,6 @@ from tests.interop.foreign import (
 )
 
 MIB = 1 << 20
-PATIENCE_S = 60
 OUR_BATCHES = 1000
 VALUES: tuple[bytes | None, ...] = (None, b"", b"x", b"text", bytes(range(256)), b"ab" * 40_000)
 KEYS: tuple[bytes | None, ...] = (None, b"", b"key", b"\x00\xff")
@@ -63,7 +63,7 @@ def ours(address: str, draw: random.Random) -> list[list[Sent]]:
 def theirs(address: str, draw: random.Random) -> list[list[Sent]]:
     """Send batches that other clients built."""
     batches: list[list[Sent]] = []
-    with CoreClient(address) as client:
+    with WireClient(address) as client:
         for number in range(40):
             records: list[Sent] = [
                 (draw.choice(KEYS), draw.choice(VALUES), draw.choice(HEADERS)) for _ in range(5)
@@ -82,9 +82,9 @@ def theirs(address: str, draw: random.Random) -> list[list[Sent]]:
 
 def test_a_thousand_batches_of_a_stopped_broker(tmp_path: Path) -> None:
     draw = random.Random(20)
-    with broker_on_loopback(tmp_path, max_message_bytes=16 * MIB) as endpoint:
-        address = str(endpoint)
-        with CoreClient(address) as client:
+    with InProcessBroker(tmp_path, max_message_bytes=16 * MIB) as broker:
+        address = broker.address
+        with WireClient(address) as client:
             client.create_topic("files", config={"segment.bytes": str(8 * MIB)})
         sent = [record for batch in ours(address, draw) + theirs(address, draw) for record in batch]
         with Consumer("files", bootstrap_servers=address, auto_offset_reset="earliest") as consumer:

@@ -14,7 +14,7 @@ from ringlog.storage.fs.state_file import read_state, write_state
 from ringlog.storage.log.config import LogConfig
 from ringlog.storage.state.data_directory import open_data_directory
 from ringlog.storage.types import BrokerId
-from tests.features.partition_on_disk import PartitionOnDisk
+from tests.fixtures.partition_on_disk import PartitionOnDisk
 
 SMALL_SEGMENTS = LogConfig(retention_ms=-1, segment_size_bytes=1024)
 

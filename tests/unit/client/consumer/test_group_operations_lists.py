@@ -7,7 +7,7 @@ import pytest
 from ringlog.client import TopicPartition
 from ringlog.client.consumer.group_operations import FAR_MS
 from ringlog.client.network.engine import monotonic_ms
-from tests.complaints.clients import until_so
+from tests.fixtures.waiting import until
 from tests.unit.client.group.calls_world import FAR_S, World
 
 ZERO, ONE = TopicPartition("t", 0), TopicPartition("t", 1)
@@ -68,7 +68,7 @@ def test_what_is_not_wanted_any_more_when_a_deserializer_returns_is_not_in_the_l
     with world.broker, world.consumer(value_deserializer=parse) as consumer:
         assert consumer._group is not None
         core, slots = consumer._group.core, consumer._fetcher.slots
-        until_so(
+        until(
             lambda: sum(bool(one.chunks) and not one.holds_back for one in [*slots.values()]) == 2,
             "both have records to hand out",
         )

@@ -8,7 +8,7 @@ import zmq
 
 from ringlog.client.network.zmq_transport import WireMaker
 from ringlog.client.protocol.framing import MAX_ANSWER_BYTES
-from tests.ipv6 import needs_ipv6
+from tests.fixtures.ipv6 import needs_ipv6
 from tests.unit.broker.setting_limits import most_of
 
 

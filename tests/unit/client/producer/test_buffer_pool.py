@@ -14,7 +14,7 @@ from ringlog.client.producer.buffer_pool import Room, Ticket
 from ringlog.client.producer.delivery import Delivery
 from ringlog.storage.records.codec import record_size_bound
 from ringlog.storage.types import NO_TIMESTAMP
-from tests.cluster.raw_client import until
+from tests.fixtures.waiting import until
 from tests.unit.client.interruptions import interrupt_everywhere
 from tests.unit.client.producer.test_accumulator import World
 

@@ -5,9 +5,10 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from ringlog.client import Admin, BatchProducer, Consumer, Record
+from ringlog.client import Admin, Consumer, Record
 from ringlog.client.group_info import GroupInfo
-from tests.features.broker_on_loopback import broker_on_loopback
+from tests.fixtures.broker import InProcessBroker
+from tests.fixtures.clients import make_topic
 
 TOPIC, GROUP = "orders", "billing"
 PATIENCE_S = 90
@@ -16,20 +17,9 @@ PATIENCE_S = 90
 @contextlib.contextmanager
 def broker_with_topic(folder: Path, partitions: int = 1, records: int = 0) -> Iterator[str]:
     """The address of a broker with topic `orders`, filled in turns with `0`, `1`, ..."""
-    with broker_on_loopback(folder) as endpoint:
-        address = str(endpoint)
-        with Admin(address) as admin:
-            admin.create_topic(TOPIC, partitions=partitions)
-        fill(address, records, partitions)
-        yield address
-
-
-def fill(address: str, records: int, partitions: int = 1) -> None:
-    """Send `0`, `1`, ... in turns to the partitions."""
-    with BatchProducer(address) as producer:
-        for number in range(records):
-            producer.send(TOPIC, b"%d" % number, partition=number % partitions)
-        producer.flush(PATIENCE_S)
+    with InProcessBroker(folder) as broker:
+        make_topic(broker.address, TOPIC, records, partitions)
+        yield broker.address
 
 
 def member(address: str, **settings: object) -> Consumer:

@@ -1,0 +1,29 @@
+"""Peers for a mesh node under test: a node in its own process, and a forged greeting."""
+
+import contextlib
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+from ringlog.broker.peers.messages import Hello, encode
+from tests.cluster.mesh_node import CLUSTER_ID
+from tests.fixtures.paths import ROOT
+from tests.fixtures.waiting import until
+
+
+@contextlib.contextmanager
+def process(broker_id: int, directory: Path) -> Iterator["subprocess.Popen[bytes]"]:
+    """A mesh node in a process of its own."""
+    command = [sys.executable, "-m", "tests.cluster.mesh_node", str(broker_id), str(directory)]
+    child = subprocess.Popen(command, cwd=ROOT)
+    try:
+        until((directory / str(broker_id)).exists)
+        yield child
+    finally:
+        child.kill()
+        child.wait(20)
+
+
+def hello(broker_id: int, cluster_id: str = CLUSTER_ID) -> bytes:
+    return encode(Hello(cluster_id, broker_id, "stranger", "stranger"))
