@@ -1,5 +1,4 @@
-"""storage: the bytes of ringlog, on disk and on the wire.
+"""The record batch format, the files of a partition, and crash recovery.
 
-Owns the record batch format, the files of a partition and their recovery. Imports nothing
-else of ringlog. `docs/ARCHITECTURE.md` lists the modules.
+This is the lowest layer and imports no other ringlog layer. docs/storage.md describes the design.
 """

@@ -1,35 +1,36 @@
-"""What can go wrong below the broker, as types.
+"""Exceptions raised by the storage layer.
 
     StorageError
-    ├── CorruptBatch          bytes that fail a check; never served, never appended
-    │   ├── TooLarge          a length or a decompressed size over its bound
-    │   └── BadTimestamp      a produced batch with a time no record may have
-    ├── CodecMissing          a compression codec this reader does not have
-    ├── OffsetOutOfRange      a read outside [log start, log end]
-    ├── DamagedLog            bytes below the durable mark fail a check: one replica is lost
-    │   ├── RemovedFile       the same is to come with the next start: the file has lost its name
-    │   └── UnprovenLog       good bytes, of which nothing tells whether they are the right ones
-    ├── DamagedState          both copies of a state file fail their check
-    │   └── GivenUp           a log has to go, though no disk erred
-    ├── ReadFailed            the disk cannot give bytes back: one replica is lost
-    ├── LogDirFailed          a write or flush failed: the broker must stop
-    │   └── AccessRefused     a file cannot be opened, or is none; nothing was written to it
-    ├── DiskFull              the reserve of disk space is reached; nothing was written
-    ├── DirectoryInUse        another process holds the data directory
+    ├── CorruptBatch          a batch is invalid and must not be appended or served
+    │   ├── TooLarge          a size or count exceeds its limit
+    │   └── BadTimestamp      a produced batch has an invalid timestamp
+    ├── CodecMissing          the compression codec is not supported
+    ├── OffsetOutOfRange      a read is outside [log start, log end]
+    ├── DamagedLog            flushed log data is corrupt or missing on this replica
+    │   ├── RemovedFile       an open segment file was deleted or replaced externally
+    │   ├── UnprovenLog       a segment has no checksum left to verify it against
+    │   └── UntruncatableLog  a truncation point lies in a damaged segment
+    ├── DamagedState          a state file has no usable copy
+    │   └── LogDiscarded      the log must be re-replicated, although the disk is healthy
+    ├── ReadFailed            a disk read failed; only this replica is affected
+    ├── LogDirFailed          a write or flush failed; the broker must stop
+    │   └── AccessRefused     a file cannot be opened; nothing was written to it
+    ├── DiskFull              there is not enough free disk space
+    ├── DirectoryInUse        another process has locked the data directory
     ├── WrongDirectory        the directory belongs to another broker, cluster or format
-    ├── SequenceError         an idempotent producer's batch is out of its sequence
-    │   └── ProducerFenced    its producer epoch is older than one already seen
-    └── FileMissing           a file that must exist does not
+    ├── SequenceError         an idempotent producer's batch is out of sequence
+    │   └── ProducerFenced    the batch has an outdated producer epoch
+    └── FileMissing           a required file does not exist
 
-Owns names and texts. Every text names the cause; `hint` names the next step. Must not know
-wire codes: `broker.network.dispatch` maps each leaf to one.
+The message states the cause and `hint` suggests the next step. `broker.runtime.error_codes` maps
+these exceptions to wire error codes.
 """
 
 from ringlog.storage.types import Offset
 
 
 class StorageError(Exception):
-    """Base of all storage errors. `hint` is the next step, a sentence or a command."""
+    """Base class of all storage errors. `hint` suggests the next step and may be a command."""
 
     def __init__(self, text: str, *, hint: str = "") -> None:
         super().__init__(text)
@@ -37,7 +38,7 @@ class StorageError(Exception):
 
 
 class CorruptBatch(StorageError):
-    """Bytes that are not a valid record batch. `position` is the byte position, if known."""
+    """A record batch is invalid. `position` is its byte position, or -1 if unknown."""
 
     def __init__(self, text: str, *, position: int = -1, hint: str = "") -> None:
         super().__init__(text, hint=hint)
@@ -45,19 +46,22 @@ class CorruptBatch(StorageError):
 
 
 class TooLarge(CorruptBatch):
-    """A size beyond its bound: batch, record, or what a compressed batch opens to."""
+    """A batch, a record or a batch's decompressed data exceeds its size or count limit."""
 
 
 class BadTimestamp(CorruptBatch):
-    """A produced batch with a negative timestamp, or one too far ahead of the broker's clock."""
+    """A produced batch has a negative timestamp, or one too far ahead of the broker's clock."""
 
 
 class CodecMissing(StorageError):
-    """A batch is compressed with a codec that this process cannot open."""
+    """A batch is compressed with a codec that this process cannot decompress."""
 
 
 class OffsetOutOfRange(StorageError):
-    """An offset outside [`log_start`, `log_end`] `of` a partition. The default hint: a reader's."""
+    """An offset is outside [`log_start`, `log_end`].
+
+    `of` names the partition in the message. The default hint is meant for consumers.
+    """
 
     def __init__(
         self, offset: Offset, log_start: Offset, log_end: Offset, *, of: str = "", hint: str = ""
@@ -72,14 +76,14 @@ class OffsetOutOfRange(StorageError):
 
 
 class DamagedLog(StorageError):
-    """Bytes that had been flushed fail a check.
+    """Log data that had been flushed is now corrupt or missing.
 
     Attributes:
-        path: the file, relative to the data directory.
-        position: byte position in it where the check failed.
-        first_offset: first offset that cannot be read (inclusive).
-        end_offset: first offset behind the damage that may be readable (exclusive end of the
-            damaged range), or the log end known from the durable mark.
+        path: The damaged file.
+        position: Byte position in the file at which the damage was detected.
+        first_offset: First unreadable offset.
+        end_offset: Exclusive end of the unreadable range. This is the next offset that may be
+            readable, or the log end according to the durable mark.
     """
 
     def __init__(
@@ -88,7 +92,8 @@ class DamagedLog(StorageError):
         super().__init__(
             f"{path} at byte {position}: {text}; offsets {first_offset} to {end_offset} "
             f"(exclusive) cannot be read",
-            hint="ringlog log verify --repair --dry-run DATA_DIR shows what a repair would drop",
+            hint="run ringlog log verify --repair --dry-run DATA_DIR to see what a repair "
+            "would drop",
         )
         self.path = path
         self.position = position
@@ -97,22 +102,26 @@ class DamagedLog(StorageError):
 
 
 class RemovedFile(DamagedLog):
-    """Somebody removed or replaced the file of a closed segment, which is still open here."""
+    """A closed segment's file was deleted or replaced externally while the broker had it open.
+
+    The data is still readable through the open descriptor, but a restart would lose it.
+    """
 
 
 class UnprovenLog(DamagedLog):
-    """Nothing proves that a file is the one that this partition wrote."""
+    """A segment has lost its seal and index, so it cannot be verified as this partition's."""
 
 
 class UncutLog(DamagedLog):
-    """A truncation ends in a damaged segment, which begins at `first_offset`.
+    """A truncation point lies in a damaged segment, whose base offset is `first_offset`.
 
-    Nobody can mend it: what it has behind the cut was never committed.
+    Other replicas cannot repair the segment, because its batches after the truncation point were
+    never committed.
     """
 
 
 class DamagedState(StorageError):
-    """Both copies of a state file fail their check. `path` names it."""
+    """The state file at `path` has no usable copy."""
 
     def __init__(self, text: str, *, path: str, hint: str = "") -> None:
         super().__init__(f"{path}: {text}", hint=hint)
@@ -120,35 +129,38 @@ class DamagedState(StorageError):
 
 
 class GivenUp(DamagedState):
-    """The leader says that this log has to be fetched anew. No disk erred."""
+    """The log must be discarded and re-replicated from the leader. This is not a disk error."""
 
 
 class ReadFailed(StorageError):
-    """The disk cannot give bytes back. One replica is lost to it; the broker goes on."""
+    """A disk read failed. Only the affected replica is damaged, and the broker keeps running."""
 
 
 class LogDirFailed(StorageError):
-    """A write or flush failed. What was not flushed is unknown; the broker stops and says so."""
+    """A write or flush failed. The state of unflushed data is unknown, so the broker must stop."""
 
 
 class AccessRefused(LogDirFailed):
-    """A file is no regular file, or may not be opened. Met at a start, it costs one partition."""
+    """A path is not a regular file, or access to it is denied.
+
+    At startup this affects only the partition that the file belongs to.
+    """
 
 
 class DiskFull(StorageError):
-    """Free space is below the reserve. Nothing was written; the append may be tried later."""
+    """There is not enough free disk space. The operation may be retried later."""
 
 
 class DirectoryInUse(StorageError):
-    """Another process holds the lock of the data directory."""
+    """Another process has locked the data directory."""
 
 
 class WrongDirectory(StorageError):
-    """The data directory is not the one asked for: other broker, cluster or format version."""
+    """The directory belongs to another broker, cluster or partition, or has a newer format."""
 
 
 class SequenceError(StorageError):
-    """A batch of an idempotent producer does not follow the last one. `expected` is next."""
+    """An idempotent producer's batch is out of sequence. `expected` is the next sequence number."""
 
     def __init__(self, text: str, *, expected: int, hint: str = "") -> None:
         super().__init__(text, hint=hint)
@@ -156,8 +168,8 @@ class SequenceError(StorageError):
 
 
 class ProducerFenced(SequenceError):
-    """A batch carries a producer epoch below the newest one seen for its producer id."""
+    """A batch has an older producer epoch than the newest one seen for its producer id."""
 
 
 class FileMissing(StorageError):
-    """A file that must exist does not."""
+    """A required file does not exist."""

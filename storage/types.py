@@ -1,12 +1,6 @@
-"""The words every layer shares: offsets, epochs, positions, topic partitions.
+"""Basic types shared by all layers: offsets, epochs, log positions and topic partitions.
 
-Owns names only. Must not know files, sockets or any rule that needs more than arithmetic.
-
-Invariants:
-    T1  Offsets are counts of records since the partition was made; every end is exclusive.
-    T2  A `Position` orders by offset first, then by number of own entries (raft-log order).
-
-Source: Raft log layout of ringlog (docs/ARCHITECTURE.md, "The log"); names from Kafka.
+End offsets and end positions are always exclusive. See "Log positions" in docs/storage.md.
 """
 
 from typing import Annotated, NamedTuple, NewType
@@ -14,36 +8,36 @@ from typing import Annotated, NamedTuple, NewType
 from msgspec import Meta
 
 Offset = NewType("Offset", int)
-"""Number of a record in its partition, from 0."""
+"""A record's index in its partition, starting at 0."""
 
 LeaderEpoch = NewType("LeaderEpoch", int)
-"""Raft term under which a batch was appended. `replication` calls the same number term."""
+"""The Raft term in which a batch was appended. The `replication` package calls it the term."""
 
 ProducerId = NewType("ProducerId", int)
-"""63-bit id of an idempotent producer; `NO_PRODUCER_ID` when the batch has none."""
+"""The 63-bit id of an idempotent producer, or `NO_PRODUCER_ID`."""
 
 BrokerId = NewType("BrokerId", int)
-"""Address of a broker within its cluster; data directories, not broker ids, hold votes."""
+"""A broker's id in its cluster. Raft identifies voters by directory UUID instead."""
 
 NO_PRODUCER_ID = ProducerId(-1)
 NO_TIMESTAMP = -1
-"""Timestamp of a record that carries none, in milliseconds since 1970."""
+"""The timestamp value of a record that has no timestamp."""
 
 Buffer = bytes | bytearray | memoryview
-"""Contiguous bytes, item size 1."""
+"""A contiguous bytes-like object with an item size of 1."""
 
 MAX_TOPIC_NAME_LENGTH = 249
 
 MAX_NUMBER = 2**62
-"""Largest term, offset or count (inclusive): sums of two stay within 63 bits."""
+"""Largest term, offset or count, chosen to leave room for sums in a 64-bit integer."""
 
 
 class Position(NamedTuple):
-    """A place between entries of a partition's Raft log.
+    """A position between two entries of a partition's Raft log.
 
-    `offset` is the next offset, `own` the number of own entries before this place since the
-    partition was made, those no longer kept included. Tuple order is log order. Whoever
-    decodes one has its bounds checked.
+    `offset` is the next record offset. `own` is the number of earlier Raft control entries since
+    the partition was created, including deleted ones. Positions compare in log order, and msgspec
+    checks their bounds when decoding.
     """
 
     offset: Annotated[Offset, Meta(ge=0, le=MAX_NUMBER)]
@@ -54,11 +48,11 @@ LOG_BEGIN = Position(Offset(0), 0)
 
 
 class TopicPartition(NamedTuple):
-    """One partition of one topic, by name."""
+    """A topic name and partition number."""
 
     topic: str
     partition: int
 
     def __str__(self) -> str:
-        """Kafka's spelling, also the name of the partition's directory."""
+        """Return `<topic>-<partition>`, which is also the name of the partition's directory."""
         return f"{self.topic}-{self.partition}"

@@ -1,24 +1,19 @@
-"""The bounded set of open descriptors of a data directory, and the errors they end in.
+"""An LRU cache of open file descriptors, and the translation of OSError to storage errors.
 
-Owns which descriptors are open, which files are poisoned, and the map from errno to an error
-with a next step. Must not know directories or what the bytes mean.
+- At most `limit` descriptors stay open. A descriptor is pinned during each call and never closed
+  while pinned, so the limit is exceeded if all of them are in use.
+- A descriptor with unflushed writes is flushed before it is evicted. The kernel reports write-back
+  errors only through descriptors that were open at the time.
+- Flushes of one file are serialized. With two concurrent flushes, the kernel would report an error
+  to one and success to the other.
+- Flushing a file that was deleted externally fails, because its data would not survive a restart.
+  The data stays readable through the descriptor, and `restore_name` can copy it back.
+- An open that fails with EMFILE or ENFILE has no side effects, and is retried while `keep_trying`
+  returns True. Writes and flushes are never retried.
+- Locks are taken in this order: `names_lock`, a file's flush lock, the table lock. The table lock
+  is never held during a system call.
 
-Invariants (F1 to F5 are those of `storage.fs.interface`):
-    FD1 At most `limit` descriptors stay open; more only while calls are under way on all of
-        them. A descriptor is never closed under a running call (it is pinned).
-    FD2 A descriptor with unflushed writes is flushed before it is evicted: the kernel reports
-        a failed write-back through descriptors that were open, and forgets it without them.
-    FD3 Flushes of one file are serial: of two at once the kernel tells one of the failure and
-        the other of success.
-    FD4 A flush of a file that somebody else removed fails: nobody will find its bytes again.
-    FD5 Lock order: names, then a file's flush lock, then the table. The table lock is never
-        held across a call to the kernel.
-    FD6 A file that somebody else removed lives on in its descriptor. When it is put back, its copy
-        takes over name and descriptor, so that calls under way go on.
-    FD7 A call that finds no descriptor has changed nothing. It is made again for as long as
-        `keep_trying` says so. Only opens are: never a write or a flush (F2).
-
-Source: open(2), fsync(2); "fsyncgate" (Rebello et al., ATC 2020).
+See open(2), fsync(2) and Rebello et al., ATC 2020 ("fsyncgate").
 """
 
 import contextlib
@@ -49,44 +44,45 @@ _COPY_BYTES: Final = 1 << 20
 OPEN_FLAGS: Final = os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC
 
 _HINTS: Final = {
-    errno.EIO: "the disk fails: see dmesg, replace it, then start the broker again",
-    errno.EROFS: "the file system is read-only: see dmesg, remount it, start the broker again",
-    errno.EACCES: "give the data directory to the user that runs the broker",
-    errno.EPERM: "give the data directory to the user that runs the broker",
-    errno.EMFILE: "raise the limit of open files (ulimit -n) of the broker",
-    errno.ENFILE: "raise fs.file-max of this machine",
-    errno.EFBIG: "raise the limit of file size (ulimit -f) of the broker",
-    errno.EISDIR: "move that directory away, then start the broker again",
-    errno.ELOOP: "replace the symbolic link by the file it points to",
+    errno.EIO: "the disk is failing: check dmesg, replace the disk, then restart the broker",
+    errno.EROFS: "the file system is read-only: check dmesg, remount it, then restart the broker",
+    errno.EACCES: "make the user that runs the broker the owner of the data directory",
+    errno.EPERM: "make the user that runs the broker the owner of the data directory",
+    errno.EMFILE: "raise the broker's open file limit (ulimit -n)",
+    errno.ENFILE: "raise fs.file-max on this machine",
+    errno.EFBIG: "raise the broker's file size limit (ulimit -f)",
+    errno.EISDIR: "move that directory away, then restart the broker",
+    errno.ELOOP: "replace the symbolic link with the file it points to",
 }
-RESTART_HINT: Final = "remove the cause, then start the broker again"
+RESTART_HINT: Final = "fix the cause, then restart the broker"
 _REMOVED_HINT: Final = (
-    "put back what was removed, or start the broker again without it: only replicas on other "
-    "brokers still have those records"
+    "restore the deleted file, or restart the broker without it; its records then "
+    "exist only in replicas on other brokers"
 )
 
 _log = logging.getLogger(__name__)
 
 
 def errno_text(error: OSError) -> str:
-    """The system's words and the code, for an error's text."""
+    """Return the error's description and errno name, such as "Permission denied (EACCES)"."""
     code = errno.errorcode.get(error.errno or 0, str(error.errno))
     return f"{os.strerror(error.errno or 0)} ({code})"
 
 
 def failed(doing: str, path: str, error: OSError) -> LogDirFailed:
-    """The error that stops the broker. `doing` is a word like `writing`."""
+    """Return a LogDirFailed for `error`. `doing` is a verb for the message, such as "writing"."""
     hint = _HINTS.get(error.errno or 0, RESTART_HINT)
     return LogDirFailed(f"{doing} {path} failed: {errno_text(error)}", hint=hint)
 
 
 def translated(doing: str, path: str, error: OSError) -> StorageError:
-    """DiskFull without space, FileMissing without the file, else LogDirFailed."""
+    """Map an OSError to DiskFull, FileMissing or, in all other cases, LogDirFailed."""
     if error.errno in _NO_SPACE:
         return DiskFull(
             f"{doing} {path} failed: {errno_text(error)}",
-            hint="free space on the file system of the data directory: remove other programs' "
-            "files, or enlarge it; with nothing free, retention and deletes cannot write either",
+            hint="free up space on the data directory's file system by deleting unrelated "
+            "files, or enlarge it; on a completely full disk, retention and deletion "
+            "cannot run either",
         )
     if error.errno == errno.ENOENT:
         return FileMissing(f"{doing} {path} failed: it does not exist")
@@ -95,7 +91,7 @@ def translated(doing: str, path: str, error: OSError) -> StorageError:
 
 @contextlib.contextmanager
 def seam_errors(doing: str, path: str) -> Iterator[None]:
-    """Raise each OSError of the body as `translated` says."""
+    """Re-raise any OSError in the block as a storage error, using `translate_error`."""
     try:
         yield
     except OSError as error:
@@ -104,7 +100,10 @@ def seam_errors(doing: str, path: str) -> Iterator[None]:
 
 @contextlib.contextmanager
 def access_errors(doing: str, path: str) -> Iterator[None]:
-    """Like `seam_errors`, for calls that only look or open: AccessRefused where they may not."""
+    """Like `translate_errors`, but raise AccessRefused for permission and file type errors.
+
+    Use this around calls that only open or inspect files.
+    """
     try:
         yield
     except OSError as error:
@@ -115,7 +114,7 @@ def access_errors(doing: str, path: str) -> Iterator[None]:
 
 
 class Handle:
-    """One file as all its openers share it. `fd` is -1 while no descriptor is open."""
+    """State shared by all users of one open file. `fd` is -1 while no descriptor is open."""
 
     __slots__ = ("dirty", "failure", "fd", "flush_lock", "gone", "path", "pins", "users")
 
@@ -130,16 +129,16 @@ class Handle:
         self.flush_lock = threading.Lock()
 
     def check_not_failed(self) -> None:
-        """Raise LogDirFailed after a failed flush (F2)."""
+        """Raise LogDirFailed if an earlier flush of this file failed."""
         if self.failure:
             raise LogDirFailed(
-                f"{self.path} is not written any more, because a flush failed: {self.failure}",
+                f"{self.path} is no longer writable because a flush failed: {self.failure}",
                 hint=RESTART_HINT,
             )
 
 
 class Descriptors:
-    """The descriptors of one data directory: least recently used ones are closed. Thread-safe."""
+    """Thread-safe LRU cache of the open file descriptors of one data directory."""
 
     def __init__(self, limit: int, keep_trying: Callable[[], bool]) -> None:
         assert limit > 0
@@ -153,7 +152,7 @@ class Descriptors:
         self._open: OrderedDict[Handle, None] = OrderedDict()
 
     def acquire(self, path: str, *, create: bool) -> Handle:
-        """The shared handle of a file, with one user more. Raises as `Directory.open`."""
+        """Open a file and add a user to its shared handle. Raises like `Directory.open`."""
         with self.names_lock:
             with self._table_lock:
                 handle = self._handles.get(path) or Handle(path)
@@ -163,22 +162,29 @@ class Descriptors:
                 handle.users += 1
                 self._handles[path] = handle
         self._shrink()
-        self.unpin(handle)  # only now, so that the new one is not the first to go
+        self.unpin(handle)  # after shrinking, so that the new descriptor is not evicted
         return handle
 
     def release(self, handle: Handle) -> None:
-        """One user less; the last one closes the descriptor, at once or after running calls."""
+        """Remove a user from the handle. The last one closes the descriptor once it is unpinned."""
         with self._table_lock:
             handle.users -= 1
             if handle.users:
                 return
             if not handle.failure and not handle.gone:
-                del self._handles[handle.path]  # a poisoned one stays: F2 survives a reopen
+                del self._handles[
+                    handle.path
+                ]  # a poisoned handle is kept, so it fails after a reopen
             fd = self._detach_if_idle(handle)
         close_fd(fd)
 
     def pin(self, handle: Handle) -> int:
-        """A descriptor that stays open until `unpin`. Raises FileMissing, LogDirFailed."""
+        """Return the file's descriptor, reopening it if needed, and keep it open until `unpin`.
+
+        Raises:
+            FileMissing: The file was removed.
+            LogDirFailed: The file cannot be reopened.
+        """
         fd = self.pin_if_open(handle)
         if fd >= 0:
             return fd
@@ -190,7 +196,7 @@ class Descriptors:
         return fd
 
     def pin_if_open(self, handle: Handle) -> int:
-        """Like `pin`, or -1 when no descriptor is open."""
+        """Pin and return the file's descriptor, or return -1 if it has been evicted."""
         with self._table_lock:
             if handle.gone:
                 raise FileMissing(f"{handle.path} was removed while it was open")
@@ -200,19 +206,19 @@ class Descriptors:
             return handle.fd
 
     def unpin(self, handle: Handle) -> None:
-        """End a call."""
+        """Undo one `pin`, and close the descriptor if the file was removed or has no users."""
         with self._table_lock:
             handle.pins -= 1
             fd = self._detach_if_idle(handle) if handle.gone or not handle.users else -1
         close_fd(fd)
 
     def sync(self, handle: Handle) -> None:
-        """Flush one file. Raises LogDirFailed, now and ever after (F2)."""
+        """Flush one file. After a failure, this and every later flush raises LogDirFailed."""
         fd = self.pin(handle)
         try:
             with handle.flush_lock:
                 handle.check_not_failed()
-                handle.dirty = False  # before the call: a write beside it makes it dirty again
+                handle.dirty = False  # cleared first, so that a concurrent write sets it again
                 try:
                     os.fdatasync(fd)
                     is_lost = os.fstat(fd).st_nlink == 0 and not handle.gone
@@ -220,7 +226,7 @@ class Descriptors:
                     handle.failure = errno_text(error)
                     raise failed("flushing", handle.path, error) from error
                 if is_lost:
-                    handle.failure = "somebody removed it while it was in use"
+                    handle.failure = "the file was deleted externally while in use"
                     raise LogDirFailed(
                         f"flushing {handle.path} failed: {handle.failure}", hint=_REMOVED_HINT
                     )
@@ -228,16 +234,20 @@ class Descriptors:
             self.unpin(handle)
 
     def put_back(self, handle: Handle) -> None:
-        """See `File.put_back`."""
+        """Recreate an externally deleted file from its open descriptor.
+
+        The copy takes over both the path and the descriptor number, so running calls are not
+        disturbed.
+        """
         path = handle.path + COPY_SUFFIX
         fd = self.pin(handle)
         try:
             with handle.flush_lock, seam_errors("writing", path):
                 if has_name(fd, handle.path):
                     return
-                _refuse_directory(handle.path)  # before the copy, which may be large
+                _refuse_directory(handle.path)  # check before making a possibly large copy
                 flags = OPEN_FLAGS | os.O_CREAT | os.O_TRUNC
-                # An eviction takes locks that come before this one (FD5).
+                # Evicting while holding the flush lock would violate the lock order.
                 copy = self.with_room(lambda: os.open(path, flags, 0o600), evict=False)
                 try:
                     position = 0
@@ -252,7 +262,7 @@ class Descriptors:
             self.unpin(handle)
 
     def forget(self, path: str, *, tree: bool = False) -> None:
-        """Let go of a removed or replaced file, or of all files of a `tree` (F4)."""
+        """Invalidate the handle of a removed or replaced file, or all handles under a `tree`."""
         with self.names_lock, self._table_lock:
             closing = []
             for handle in self._known(path, tree=tree):
@@ -263,7 +273,10 @@ class Descriptors:
             close_fd(fd)
 
     def move(self, old: str, new: str, *, tree: bool) -> None:
-        """Let a renamed file, or all files of a `tree`, keep their handle. Needs `names_lock`."""
+        """Update the handle of a renamed file, or all handles under a `tree`.
+
+        The caller must hold `names_lock`.
+        """
         with self._table_lock:
             for handle in self._known(old, tree=tree):
                 del self._handles[handle.path]
@@ -271,20 +284,20 @@ class Descriptors:
                 self._handles[handle.path] = handle
 
     def _known(self, path: str, *, tree: bool) -> list[Handle]:
-        """Handles of a file, or (a scan of all) of the files in a tree."""
+        """Return the handle for `path`, or with `tree` all handles under it (a full scan)."""
         if not tree:
             return [self._handles[path]] if path in self._handles else []
         inside = path + os.sep
         return [handle for known, handle in self._handles.items() if known.startswith(inside)]
 
     def open_raw(self, path: str, flags: int) -> int:
-        """`os.open`, by `with_room`."""
+        """Call `os.open`, retrying if no descriptor is available."""
         return self.with_room(lambda: os.open(path, flags, 0o600))
 
     def with_room(self, opening: Callable[[], T], *, evict: bool = True) -> T:
-        """Call what opens; while the process or machine has no descriptor, close others or wait.
+        """Call `opening`. On EMFILE or ENFILE, evict a descriptor or sleep, then retry.
 
-        Closing alone is not enough: a listener may take each number before this thread does (FD7).
+        Evicting once is not enough, because a listening socket may take the freed descriptor first.
         """
         pauses = 0
         while True:
@@ -301,17 +314,17 @@ class Descriptors:
                 if pauses % _TELL_EVERY_PAUSES == 0:
                     hint = _HINTS[error.errno or 0]
                     _log.warning("still waiting to open a file: %s; %s", error, hint)
-            time.sleep(_PAUSE_S)  # noqa: TID251 - nothing tells when a descriptor is free
+            time.sleep(_PAUSE_S)  # noqa: TID251 - there is no event to wait on
 
     def _install(self, handle: Handle, flags: int) -> int:
-        """Open a file and pin its descriptor."""
+        """Open the handle's file and return its pinned descriptor."""
         with access_errors("opening", handle.path):
             fd = self.open_raw(handle.path, flags)
         if not stat.S_ISREG(os.fstat(fd).st_mode):
             os.close(fd)
             raise AccessRefused(
                 f"{handle.path} is not a regular file",
-                hint="move it away, then start the broker again",
+                hint="move it away, then restart the broker",
             )
         with self._table_lock:
             handle.fd = fd
@@ -320,7 +333,7 @@ class Descriptors:
         return fd
 
     def _detach_if_idle(self, handle: Handle) -> int:
-        """Take the descriptor out of an unpinned handle for closing, else -1."""
+        """Detach and return the handle's descriptor for closing. Return -1 if pinned or closed."""
         if handle.pins or handle.fd < 0:
             return -1
         fd, handle.fd = handle.fd, -1
@@ -332,7 +345,11 @@ class Descriptors:
             pass
 
     def _evict(self) -> bool:
-        """Close the oldest descriptor that no call uses, clean ones first; False if none is."""
+        """Evict the least recently used unpinned descriptor, preferring clean ones.
+
+        A dirty descriptor is only flushed, so that a later call can close it. Return False if all
+        descriptors are pinned.
+        """
         with self._table_lock:
             victim, clean = None, False
             for handle in self._open:
@@ -346,7 +363,7 @@ class Descriptors:
                 return False
             fd = self._detach_if_idle(victim) if clean else -1
         if not clean:
-            # A failure is not lost: it poisons the file, and its next write or flush raises (FD2).
+            # The error is not lost: it poisons the file, so the next write or flush raises.
             with contextlib.suppress(LogDirFailed, FileMissing):
                 self.sync(victim)
         close_fd(fd)
@@ -354,8 +371,8 @@ class Descriptors:
 
 
 def has_name(fd: int, path: str) -> bool:
-    """Whether `path` leads to the file that is open as `fd`."""
-    with access_errors("looking for", path):
+    """Return True if `path` still refers to the file that is open as `fd`."""
+    with access_errors("checking", path):
         try:
             return os.path.samestat(os.lstat(path), os.fstat(fd))
         except FileNotFoundError:
@@ -363,17 +380,22 @@ def has_name(fd: int, path: str) -> bool:
 
 
 def _refuse_directory(path: str) -> None:
-    """No file can take its name. The hint is no restart: that loses what is only open (FD6)."""
+    """Raise AccessRefused if a directory occupies the path of the file to restore.
+
+    The hint must not suggest a restart, which would lose data that only the open descriptor still
+    holds.
+    """
     with contextlib.suppress(FileNotFoundError):
         if stat.S_ISDIR(os.lstat(path).st_mode):
             raise AccessRefused(
-                f"{path} is a directory, and the file of that name cannot be put back",
-                hint="move that directory away, and let the broker run until its log says that the "
-                "file is there again; ringlog cluster compare TOPIC hastens that",
+                f"{path} is a directory, so the deleted file of that name cannot be restored",
+                hint="move that directory away, and keep the broker running until it logs "
+                "that the file was restored; ringlog cluster compare TOPIC speeds this "
+                "up",
             )
 
 
 def close_fd(fd: int) -> None:
-    """Close a descriptor unless it is -1."""
+    """Close `fd` unless it is -1."""
     if fd >= 0:
         os.close(fd)

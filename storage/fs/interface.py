@@ -1,21 +1,19 @@
-"""The file seam: every use of files goes through these protocols.
+"""The file system interface, through which all file access goes.
 
-Owns `File`, `Directory`, `DirectoryLock` and the rule for names. Must not know what the bytes
-mean. Three implementations, held to one behaviour by one contract suite:
-`storage.fs.local` (with `storage.fs.descriptors` the only one to call the operating system's
-files), `storage.fs.memory` (nothing survives the process), and `tools.simulator.disk.files`
-(in memory, with power cuts and faults on command).
+There are three implementations, checked by one set of contract tests: `storage.fs.local` uses the
+operating system, `storage.fs.memory` keeps files in memory, and `tools.simulator.disk.files` adds
+simulated power cuts and disk faults. All of them follow these rules:
 
-Invariants:
-    F1  A write is whole or raises; a short write is continued, never reported as success.
-    F2  After `sync` raises, the file is poisoned, also when it is opened again: each later
-        write or sync raises too until the process ends. A failed flush is never retried,
-        because the kernel may have dropped the pages and would report success.
-    F3  Nothing is durable before `File.sync`; no name is durable before `Directory.sync`.
-    F4  An open file follows a rename of itself or of a directory above it. Once its name is
-        removed or replaced, each call but `close` raises FileMissing; a call already under way
-        ends normally. No call ever reaches another file that took the name.
-    F5  Names are single components; none can lead out of its directory.
+- A write either completes or raises. Short writes are continued.
+- A failed `sync` poisons the file: every later write or sync raises until the process exits, even
+  if the file is reopened. A flush is never retried, because the kernel may have dropped the dirty
+  pages and would report success.
+- File contents are durable only after `File.sync`, and directory entries only after
+  `Directory.sync`.
+- An open file stays valid when it or a parent directory is renamed. Once it is removed or replaced,
+  every call except `close` raises FileMissing, although calls already running finish normally. A
+  call never reaches a different file that now has the same name.
+- Names are single path components and cannot escape their directory.
 """
 
 from collections.abc import Sequence
@@ -24,166 +22,170 @@ from typing import Final, NamedTuple, Protocol
 from ringlog.storage.types import Buffer
 
 COPY_SUFFIX: Final = ".copy"
-"""Of the name that a copy has while `File.put_back` writes it. A crash leaves it behind."""
+"""Suffix of the temporary file that `File.restore_name` writes. A crash can leave one behind."""
 
 MAX_NAME_BYTES: Final = 255
-"""Longest name of one directory entry, in bytes of UTF-8 (Linux NAME_MAX)."""
+"""Maximum length of a directory entry's name, in UTF-8 bytes (Linux NAME_MAX)."""
 
 
 class Inodes(NamedTuple):
-    """How many more files and directories a file system can have, and how many in all."""
+    """Free and total inode counts of a file system."""
 
     free: int
     total: int
 
 
 def check_name(name: str) -> str:
-    """Return `name` if it is one path component.
+    """Return `name` if it is a single valid path component.
+
+    Correct callers never pass an invalid name. The check keeps a buggy one from escaping the data
+    directory.
 
     Raises:
-        ValueError: empty, too long, `.`, `..`, or holds a slash or a NUL. Such a name never
-            comes from a correct caller; refusing it here keeps a wrong one inside the data
-            directory.
+        ValueError: The name is empty, too long, `.` or `..`, or contains a slash or NUL.
     """
     if name in {"", ".", ".."} or "/" in name or "\0" in name:
-        raise ValueError(f"{name!r} is not the name of a directory entry")
+        raise ValueError(f"{name!r} is not a valid file name")
     if len(name.encode()) > MAX_NAME_BYTES:
-        raise ValueError(f"name of {len(name.encode())} bytes is over {MAX_NAME_BYTES}: {name!r}")
+        raise ValueError(
+            f"file name has {len(name.encode())} bytes, the limit is {MAX_NAME_BYTES}: {name!r}"
+        )
     return name
 
 
 class File(Protocol):
-    """One open regular file. Any thread may call; calls on one file are not ordered here."""
+    """An open regular file. Methods are thread-safe, but concurrent calls run in any order."""
 
     @property
     def name(self) -> str:
-        """Path relative to the data directory, for messages."""
+        """The path relative to the data directory, for use in messages."""
 
     def pread(self, size_bytes: int, position: int) -> bytes:
-        """Read up to `size_bytes` at `position`; short only at the end of the file.
+        """Read `size_bytes` at `position`, or fewer at the end of the file.
 
         Raises:
-            ReadFailed: the disk cannot give the bytes back.
-            FileMissing: the name was removed (F4).
+            ReadFailed: The disk read failed.
+            FileMissing: The file was removed.
         """
 
     def pread_cached(self, size_bytes: int, position: int) -> bytes | None:
-        """Like `pread`, or None when the answer would wait for a disk."""
+        """Like `pread`, but return None instead of waiting for the disk."""
 
     def pread_once(self, size_bytes: int, position: int) -> bytes:
-        """Like `pread`, for bytes that nobody asked for: they take no room in the page cache.
+        """Like `pread`, but avoid filling the page cache. Meant for background scans.
 
-        What was there before stays, as far as can be told.
+        Data that was already cached stays cached, as far as that can be detected.
         """
 
     def pwrite(self, buffers: Sequence[Buffer], position: int) -> None:
-        """Write all buffers, one behind the other, at `position`; a gap reads as zeros.
+        """Write the buffers consecutively at `position`. A gap before them reads as zeros.
 
         Raises:
-            DiskFull: no space (ENOSPC, EDQUOT). Bytes behind the old end may be garbage.
-            LogDirFailed: any other failure.
+            DiskFull: ENOSPC or EDQUOT. The file may have garbage after its old end.
+            LogDirFailed: Any other failure.
         """
 
     def sync(self) -> None:
-        """Make data and size durable (fdatasync). Raises LogDirFailed."""
+        """Make the contents and size durable (fdatasync). Raises LogDirFailed on failure."""
 
     def truncate(self, size_bytes: int) -> None:
-        """Set the size. Not durable before `sync`. Raises LogDirFailed."""
+        """Set the file size, which is durable after `sync`. Raises LogDirFailed on failure."""
 
     def size_bytes(self) -> int:
-        """Present size in bytes."""
+        """Return the current file size."""
 
     def has_name(self) -> bool:
-        """Whether its name still leads to it: somebody may have removed or replaced it."""
+        """Return False if the file was deleted or replaced externally since it was opened."""
 
     def put_back(self) -> None:
-        """Let its name lead to it again; nobody may write it meanwhile.
+        """Recreate an externally deleted or replaced file by copying it from this open file.
 
-        Durable after `sync` of its directory.
+        The file must not be written during the call. The result is durable once the directory is
+        synced.
 
         Raises:
-            DiskFull: no space for the copy that this takes.
-            FileMissing: it is not open any more, and gone.
-            AccessRefused: a directory has its name; nothing was written.
-            LogDirFailed: any other failure.
+            DiskFull: There is no space for the copy.
+            FileMissing: The descriptor is no longer open either, so the data is lost.
+            AccessRefused: A directory occupies the path. Nothing was written.
+            LogDirFailed: Any other failure.
         """
 
     def close(self) -> None:
-        """Release the descriptor. Idempotent."""
+        """Close the file. Idempotent."""
 
 
 class DirectoryLock(Protocol):
-    """A claim on a directory, held by one process at a time."""
+    """An exclusive lock on a directory, held by one process."""
 
     def release(self) -> None:
-        """Give it up. Idempotent."""
+        """Release the lock. Idempotent."""
 
 
 class Directory(Protocol):
-    """One directory. Names are single components, never paths."""
+    """A directory. Methods take single path components as names, never paths."""
 
     @property
     def path(self) -> str:
-        """Absolute path (real) or a made-up root (memory, simulated), for messages."""
+        """The absolute path, for use in messages. In-memory directories have a fictitious root."""
 
     def names(self) -> list[str]:
-        """Names of all entries, sorted. Raises FileMissing when the directory is absent."""
+        """Return the sorted entry names. Raises FileMissing if the directory does not exist."""
 
     def exists(self, name: str) -> bool:
-        """Whether an entry of that name exists. Raises AccessRefused when it cannot be told."""
+        """Return True if the entry exists. Raises AccessRefused if access is denied."""
 
     def open(self, name: str, *, create: bool = False) -> File:
-        """Open a file for reading and writing, creating it (mode 0600) if asked to.
+        """Open a file for reading and writing. With `create`, create it (mode 0600) if needed.
 
         Raises:
-            FileMissing: it does not exist and `create` is false, or the directory is absent.
-            DiskFull: no space to create it.
-            AccessRefused: it is not a regular file, or may not be opened.
-            LogDirFailed: it cannot be opened.
+            FileMissing: The directory does not exist, or the file does not and `create` is False.
+            DiskFull: There is no space to create the file.
+            AccessRefused: The path is not a regular file, or access is denied.
+            LogDirFailed: Any other failure.
         """
 
     def subdirectory(self, name: str) -> "Directory":
-        """The directory of that name below this one; not checked to exist."""
+        """Return the named subdirectory, without checking that it exists."""
 
     def make_directory(self, name: str) -> None:
-        """Create it, mode 0700; no error when it exists. Durable after `sync`.
+        """Create a subdirectory with mode 0700 unless it exists. Durable after `sync`.
 
         Raises:
-            FileMissing: this directory is absent.
-            DiskFull: no space.
-            LogDirFailed: any other failure, also when a file has that name.
+            FileMissing: This directory does not exist.
+            DiskFull: There is no space.
+            LogDirFailed: A file has that name, or any other failure.
         """
 
     def create(self) -> None:
-        """Create this directory with its parents, durably; an existing one becomes mode 0700."""
+        """Durably create this directory and its parents. An existing one is set to mode 0700."""
 
     def rename(self, old: str, new: str) -> None:
         """Rename an entry, replacing `new` if it is a file. Durable after `sync`.
 
         Raises:
-            FileMissing: `old` is absent.
-            DiskFull: no space for the new entry.
-            LogDirFailed: any other failure, also when `new` is a directory.
+            FileMissing: `old` does not exist.
+            DiskFull: There is no space for the new entry.
+            LogDirFailed: `new` is a directory, or any other failure.
         """
 
     def unlink(self, name: str) -> None:
-        """Remove a file; no error when it is absent. Durable after `sync`. Raises LogDirFailed."""
+        """Remove a file if it exists. Durable after `sync`. Raises LogDirFailed on failure."""
 
     def remove_tree(self, name: str) -> None:
-        """Remove a directory and all in it; no error when it is absent. Raises LogDirFailed."""
+        """Remove a subdirectory recursively if it exists. Raises LogDirFailed on failure."""
 
     def sync(self) -> None:
-        """Make the names in this directory durable. Raises LogDirFailed."""
+        """Make this directory's entries durable. Raises LogDirFailed on failure."""
 
     def free_bytes(self) -> int:
-        """Space left for this process on the file system, in bytes."""
+        """Return the file system's free space that is available to this process."""
 
     def inodes(self) -> Inodes | None:
-        """Those of the file system; None: it has no such limit."""
+        """Return the file system's inode counts, or None if it has no inode limit."""
 
     def lock(self) -> DirectoryLock:
-        """Claim this directory for this process until `release` or the end of the process.
+        """Lock this directory until the lock is released or the process exits.
 
         Raises:
-            DirectoryInUse: somebody holds it; the text names the process.
+            DirectoryInUse: The directory is already locked. The message names the process.
         """

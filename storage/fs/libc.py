@@ -1,13 +1,11 @@
-"""Calls of the C library that a Python may have been built without.
+"""ctypes access to C library functions that the `os` module may lack.
 
-Owns finding them in the library that the process runs with. Must not know what they are used
-for. What `os` offers was fixed where Python was built: conda's is built against glibc 2.17, and
-has no `preadv2` on any machine.
+The contents of `os` are fixed when Python is built. For example, conda's Python is built against
+glibc 2.17 and never has `preadv2`. This module looks functions up in the C library that is loaded
+at run time. If a function or `ctypes` itself is missing, the lookup returns None instead of
+raising.
 
-Invariants:
-    LC1 What is missing, `ctypes` included, is None and never an error.
-
-Source: preadv2(2); RWF_NOWAIT is of linux/fs.h, the same on all architectures.
+See preadv2(2). RWF_NOWAIT comes from linux/fs.h and is the same on all architectures.
 """
 
 import errno
@@ -18,22 +16,22 @@ from typing import Final
 RWF_NOWAIT: Final = 8
 
 Preadv = Callable[[int, list[memoryview], int, int], int]
-"""As `os.preadv`: descriptor, buffers, position, flags."""
+"""Signature of `os.preadv`: descriptor, buffers, position, flags."""
 
 
 def function(name: str) -> Callable[..., int] | None:
-    """The C function of this name, which gives an int (LC1)."""
+    """Return the named int-returning C function, or None if it is unavailable."""
     try:
         import ctypes
 
         return getattr(ctypes.CDLL(None, use_errno=True), name, None)
-    except (ImportError, OSError):  # built without libffi; linked statically
+    except (ImportError, OSError):  # Python was built without libffi, or linked statically
         return None
 
 
 def find_preadv2() -> Preadv | None:
-    """What stands in for an `os.preadv` that takes no flags, for one buffer (LC1)."""
-    # The first is glibc's name for positions of 64 bits; musl has no others.
+    """Return a single-buffer replacement for `os.preadv` that supports flags, or None."""
+    # glibc calls the 64-bit variant preadv64v2. In musl, preadv2 is always 64-bit.
     call = function("preadv64v2") or function("preadv2")
     if call is None:
         return None
@@ -44,7 +42,7 @@ def find_preadv2() -> Preadv | None:
     def preadv(fd: int, buffers: list[memoryview], position: int, flags: int) -> int:
         (view,) = buffers
         if not view:
-            return 0  # it has no address
+            return 0  # an empty buffer has no address
         where = iovec(ctypes.addressof(ctypes.c_char.from_buffer(view)), len(view))
         while (count := call(fd, where, 1, ctypes.c_int64(position), flags)) < 0:
             if (code := ctypes.get_errno()) != errno.EINTR:

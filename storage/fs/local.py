@@ -1,17 +1,15 @@
-"""The real implementation of the file seam: Linux files, directories and the process lock.
+"""The file system interface implemented on local Linux files.
 
-Owns, with `storage.fs.descriptors`, every call to the operating system's files. Must not know
-what the bytes mean.
+All operating system file calls are made here or in `storage.fs.descriptors`. In addition to the
+rules in `storage.fs.interface`:
 
-Invariants (F1 to F5 are those of `storage.fs.interface`):
-    RF1 `pread_cached` never opens a descriptor and never waits for a disk. Where the process
-        has no `preadv2` it gives nothing; only where a file system refuses the flag it reads.
-    RF2 A file that is a symbolic link, or not a regular file, is refused.
-    RF3 Files are made with mode 0600 and directories with 0700.
-    RF4 A secret is read only from a regular file that nobody but this user can open. Links are
-        followed (mounted secrets are links): what is checked is the file that was opened.
+- `pread_cached` never opens a descriptor, and uses RWF_NOWAIT to avoid waiting for the disk.
+  Without `preadv2` it always returns None. If the file system rejects the flag, it falls back to a
+  normal read.
+- Data files must be regular files. Symbolic links are rejected.
+- Files are created with mode 0600 and directories with 0700.
 
-Source: preadv2(2), pwritev(2), flock(2), rename(2).
+See preadv2(2), pwritev(2), flock(2) and rename(2).
 """
 
 import contextlib
@@ -60,9 +58,9 @@ _DIRECTORY_FLAGS: Final = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
 
 
 class _Scratch(threading.local):
-    """A buffer per thread for `preadv`: a fresh one costs page faults on every read.
+    """A reusable per-thread buffer for `preadv`, which avoids page faults on every read.
 
-    Measured, 1 MiB from the page cache: 96 µs through this buffer, 1.7 ms through a fresh one.
+    Reading 1 MiB from the page cache took 96 µs with this buffer and 1.7 ms with a new one.
     """
 
     def __init__(self) -> None:
@@ -81,7 +79,7 @@ _preadv2 = os.preadv if hasattr(os, "RWF_NOWAIT") else find_preadv2()
 
 
 class RealFile:
-    """One open file (`storage.fs.interface.File`). Any thread may call."""
+    """A thread-safe `File` on the local file system."""
 
     __slots__ = ("_closed", "_descriptors", "_handle", "_root")
 
@@ -93,15 +91,15 @@ class RealFile:
 
     @property
     def name(self) -> str:
-        """Path relative to the data directory."""
+        """The path relative to the data directory."""
         return os.path.relpath(self._handle.path, self._root)
 
     def pread(self, size_bytes: int, position: int) -> bytes:
-        """See `File.pread`."""
+        """Read `size_bytes` at `position`, or fewer at the end of the file."""
         fd = self._pin()
         try:
             data = os.pread(fd, size_bytes, position)
-            while 0 < len(data) < size_bytes:  # the end of the file, or an interrupted read
+            while 0 < len(data) < size_bytes:  # end of file, or an interrupted read
                 rest = os.pread(fd, size_bytes - len(data), position + len(data))
                 if not rest:
                     break
@@ -113,7 +111,7 @@ class RealFile:
             self._descriptors.unpin(self._handle)
 
     def pread_cached(self, size_bytes: int, position: int) -> bytes | None:
-        """See `File.pread_cached`."""
+        """Read from the page cache, or return None if that would block."""
         assert not self._closed, self.name
         if _preadv2 is None:
             return None
@@ -139,21 +137,21 @@ class RealFile:
             self._descriptors.unpin(self._handle)
 
     def pread_once(self, size_bytes: int, position: int) -> bytes:
-        """See `File.pread_once`."""
+        """Read, and drop the data from the page cache unless it was already cached."""
         data = self.pread_cached(size_bytes, position)
         if data is not None:
             return data
         data = self.pread(size_bytes, position)
         fd = self._pin()
         try:
-            with contextlib.suppress(OSError):  # advice only
+            with contextlib.suppress(OSError):  # only a hint, so failure is harmless
                 os.posix_fadvise(fd, position, len(data), os.POSIX_FADV_DONTNEED)
         finally:
             self._descriptors.unpin(self._handle)
         return data
 
     def pwrite(self, buffers: Sequence[Buffer], position: int) -> None:
-        """See `File.pwrite`."""
+        """Write the buffers consecutively at `position`."""
         fd = self._pin()
         try:
             self._handle.check_not_failed()
@@ -161,16 +159,16 @@ class RealFile:
         except OSError as error:
             raise translated("writing", self._handle.path, error) from error
         finally:
-            self._handle.dirty = True  # before unpin: an eviction must see it (FD2)
+            self._handle.dirty = True  # set before unpinning, so that an eviction sees it
             self._descriptors.unpin(self._handle)
 
     def sync(self) -> None:
-        """See `File.sync`."""
+        """Flush the file with fdatasync."""
         assert not self._closed, self.name
         self._descriptors.sync(self._handle)
 
     def truncate(self, size_bytes: int) -> None:
-        """See `File.truncate`."""
+        """Set the file size."""
         fd = self._pin()
         try:
             self._handle.check_not_failed()
@@ -182,7 +180,7 @@ class RealFile:
             self._descriptors.unpin(self._handle)
 
     def size_bytes(self) -> int:
-        """See `File.size_bytes`."""
+        """Return the current file size."""
         fd = self._pin()
         try:
             return os.fstat(fd).st_size
@@ -192,7 +190,7 @@ class RealFile:
             self._descriptors.unpin(self._handle)
 
     def has_name(self) -> bool:
-        """See `File.has_name`."""
+        """Return True if the file's path still refers to this open file."""
         fd = self._pin()
         try:
             return has_name(fd, self._handle.path)
@@ -200,12 +198,12 @@ class RealFile:
             self._descriptors.unpin(self._handle)
 
     def put_back(self) -> None:
-        """See `File.put_back`."""
+        """Recreate the file from its open descriptor if it was deleted or replaced externally."""
         assert not self._closed, self.name
         self._descriptors.put_back(self._handle)
 
     def close(self) -> None:
-        """See `File.close`."""
+        """Release the file's handle. Idempotent."""
         if not self._closed:
             self._closed = True
             self._descriptors.release(self._handle)
@@ -217,7 +215,8 @@ class RealFile:
     def _read_failed(self, position: int, error: OSError) -> ReadFailed:
         return ReadFailed(
             f"reading {self._handle.path} at byte {position} failed: {errno_text(error)}",
-            hint="the disk fails: see dmesg; the replica is fetched again from its leader",
+            hint="the disk is failing: check dmesg; the replica will be re-replicated from "
+            "its leader",
         )
 
 
@@ -231,10 +230,10 @@ def _write_all(fd: int, buffers: Sequence[Buffer], position: int) -> None:
 
 
 def _write_rest(fd: int, pending: list[memoryview], position: int, count: int) -> None:
-    """Go on after a write of `count` bytes (F1): short, or cut at the kernel's most buffers."""
+    """Finish a write of which only `count` bytes were done, due to a short write or IOV_MAX."""
     while True:
         if count == 0:
-            raise OSError(errno.EIO, "a write took no byte")
+            raise OSError(errno.EIO, "the write made no progress")
         position += count
         done = 0
         while done < len(pending) and count >= len(pending[done]):
@@ -248,11 +247,13 @@ def _write_rest(fd: int, pending: list[memoryview], position: int, count: int) -
 
 
 class RealDirectory:
-    """A directory of the operating system (`storage.fs.interface.Directory`). Any thread may call.
+    """A thread-safe `Directory` on the local file system.
 
-    Directories made by `subdirectory` share the descriptors of their root. Name changes and
-    opens of one name are the caller's to order; all other calls may run side by side.
-    `keep_trying` is asked, on the caller's thread, whether to wait on for a descriptor (FD7).
+    Subdirectories share their root's descriptor cache. The caller must serialize calls that open,
+    rename or remove the same name. All other calls may run concurrently.
+
+    When no file descriptor is available, `keep_trying` is called on the waiting thread to decide
+    whether to keep waiting.
     """
 
     def __init__(
@@ -262,45 +263,45 @@ class RealDirectory:
         handle_limit: int = DEFAULT_HANDLE_LIMIT,
         keep_trying: Callable[[], bool] = lambda: False,
     ) -> None:
-        # Text: a start with thousands of partitions makes too many paths for pathlib.
+        # Paths are strings because pathlib is too slow for opening thousands of partitions.
         self._path = str(pathlib.Path(path).resolve())
         self._root = self._path
         self._descriptors = Descriptors(handle_limit, keep_trying)
 
     @property
     def path(self) -> str:
-        """Absolute path."""
+        """The absolute path."""
         return self._path
 
     def names(self) -> list[str]:
-        """See `Directory.names`."""
+        """Return the sorted entry names."""
         with access_errors("listing", self.path):
             return sorted(self._descriptors.with_room(lambda: os.listdir(self._path)))
 
     def exists(self, name: str) -> bool:
-        """See `Directory.exists`."""
+        """Return True if the entry exists, without following symbolic links."""
         path = self._join(name)
         try:
-            with access_errors("looking for", path), contextlib.suppress(NotADirectoryError):
+            with access_errors("checking", path), contextlib.suppress(NotADirectoryError):
                 os.lstat(path)
                 return True
         except FileMissing:
-            return False  # an answer here, not a failure
+            return False
         return False
 
     def open(self, name: str, *, create: bool = False) -> RealFile:
-        """See `Directory.open`."""
+        """Open a regular file for reading and writing, optionally creating it."""
         handle = self._descriptors.acquire(self._join(name), create=create)
         return RealFile(self._descriptors, handle, self._root)
 
     def close_files(self) -> None:
-        """Close every file below that is still open, without a flush. Nobody uses one after."""
+        """Close all open files under this directory without flushing. They become unusable."""
         self._descriptors.forget(self._path, tree=True)
 
     def forget_pages(self) -> None:
-        """Let the next reads of all files below come from the disk, as far as the kernel agrees.
+        """Ask the kernel to drop all files under this directory from the page cache.
 
-        Memory would go on to show what was written, whatever has become of it on the disk.
+        Otherwise reads would return the cached data and hide corruption on the disk.
         """
         for path in pathlib.Path(self._path).rglob("*"):
             if not path.is_file() or path.is_symlink():
@@ -313,13 +314,13 @@ class RealDirectory:
                     os.close(fd)
 
     def subdirectory(self, name: str) -> "RealDirectory":
-        """See `Directory.subdirectory`."""
-        below = copy.copy(self)  # the descriptors are shared
+        """Return the named subdirectory, without checking that it exists."""
+        below = copy.copy(self)  # shares the descriptor cache
         below._path = self._join(name)  # noqa: SLF001 - the same class
         return below
 
     def make_directory(self, name: str) -> None:
-        """See `Directory.make_directory`."""
+        """Create a subdirectory with mode 0700 unless it exists."""
         path = self._join(name)
         with seam_errors("creating directory", path):
             try:
@@ -329,7 +330,7 @@ class RealDirectory:
                     raise
 
     def create(self) -> None:
-        """See `Directory.create`."""
+        """Durably create this directory and its parents, with mode 0700."""
         missing = []
         path = self._path
         while not os.path.exists(path):
@@ -341,12 +342,12 @@ class RealDirectory:
             self._sync_path(os.path.dirname(path))
         with seam_errors("changing the mode of", self._path):
             status = os.stat(self._path)
-            # Another owner's directory, as a container's volume is, can not be changed by us.
+            # A directory owned by another user, such as a container volume, keeps its mode.
             if status.st_uid == os.geteuid() and stat.S_IMODE(status.st_mode) != 0o700:
                 os.chmod(self._path, 0o700)
 
     def rename(self, old: str, new: str) -> None:
-        """See `Directory.rename`."""
+        """Rename an entry, replacing `new` if it is a file."""
         source, target = self._join(old), self._join(new)
         with self._descriptors.names_lock, seam_errors(f"renaming to {new}", source):
             if os.path.isdir(target) and source != target:
@@ -357,14 +358,14 @@ class RealDirectory:
                 self._descriptors.move(source, target, tree=os.path.isdir(target))
 
     def unlink(self, name: str) -> None:
-        """See `Directory.unlink`."""
+        """Remove a file if it exists."""
         path = self._join(name)
         with seam_errors("removing", path), contextlib.suppress(FileNotFoundError):
             self._descriptors.forget(path)
             os.unlink(path)
 
     def remove_tree(self, name: str) -> None:
-        """See `Directory.remove_tree`."""
+        """Remove a subdirectory recursively if it exists."""
         path = self._join(name)
         with seam_errors("removing", path), contextlib.suppress(FileNotFoundError):
             if not stat.S_ISDIR(os.lstat(path).st_mode):
@@ -373,25 +374,25 @@ class RealDirectory:
             self._descriptors.with_room(lambda: shutil.rmtree(path))
 
     def sync(self) -> None:
-        """See `Directory.sync`."""
+        """Flush the directory's entries with fsync."""
         self._sync_path(self._path)
 
     def free_bytes(self) -> int:
-        """See `Directory.free_bytes`."""
-        with seam_errors("asking for free space in", self.path):
+        """Return the file system's free space that is available to unprivileged users."""
+        with seam_errors("checking free space in", self.path):
             status = os.statvfs(self._path)
         return status.f_bavail * status.f_frsize
 
     def inodes(self) -> Inodes | None:
-        """See `Directory.inodes`."""
-        with seam_errors("asking for free inodes in", self.path):
+        """Return the file system's inode counts, or None if it has no inode limit."""
+        with seam_errors("checking free inodes in", self.path):
             status = os.statvfs(self._path)
         free, total = status.f_favail, status.f_files
-        # Without a limit btrfs says 0 in all, and others -1 (also without its sign) for either.
+        # With no limit, btrfs reports a total of 0. Others report -1, signed or unsigned.
         return Inodes(free, total) if 0 <= free <= total and 0 < total < 2**63 else None
 
     def lock(self) -> "FlockedDirectory":
-        """See `Directory.lock`."""
+        """Lock this directory with flock."""
         return lock_directory(self._path)
 
     def _join(self, name: str) -> str:
@@ -400,39 +401,40 @@ class RealDirectory:
     def _sync_path(self, path: str) -> None:
         poisoned = self._descriptors.failed_directories
         if path in poisoned:
-            raise LogDirFailed(f"names in {path}: an earlier flush failed", hint=RESTART_HINT)
-        with access_errors("flushing names of", path):
+            raise LogDirFailed(f"an earlier flush of directory {path} failed", hint=RESTART_HINT)
+        with access_errors("flushing directory", path):
             fd = self._descriptors.open_raw(path, _DIRECTORY_FLAGS)
         try:
             os.fsync(fd)
         except OSError as error:
             poisoned.add(path)
-            raise failed("flushing names of", path, error) from error
+            raise failed("flushing directory", path, error) from error
         finally:
             close_fd(fd)
 
 
 class FlockedDirectory:
-    """The claim of this process on a directory (`storage.fs.interface.DirectoryLock`)."""
+    """A `DirectoryLock` held with flock."""
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
 
     def release(self) -> None:
-        """See `DirectoryLock.release`."""
+        """Release the lock. Idempotent."""
         fd, self._fd = self._fd, -1
         close_fd(fd)
 
 
 def lock_directory(path: str | os.PathLike[str]) -> FlockedDirectory:
-    """Lock a directory for this process; the kernel releases it when the process ends.
+    """Lock a directory. The kernel releases the lock when the process exits.
 
-    The lock is an flock on the file `lock` in it, which holds the process id and stays there.
+    The lock is an flock on the file `lock` in the directory. That file contains the holder's
+    process id and is never removed.
 
     Raises:
-        DirectoryInUse: another process, or another lock of this one, holds it.
-        FileMissing: the directory is absent.
-        LogDirFailed: the file system cannot lock.
+        DirectoryInUse: The directory is already locked, by this process or another.
+        FileMissing: The directory does not exist.
+        LogDirFailed: The file system does not support locking.
     """
     lock_path = str(pathlib.Path(path) / LOCK_FILE_NAME)
     with seam_errors("locking", lock_path):
@@ -455,16 +457,19 @@ def lock_directory(path: str | os.PathLike[str]) -> FlockedDirectory:
 
 
 def read_secret_file(path: str | os.PathLike[str], *, limit_bytes: int) -> bytes:
-    """The content of a file that only this user can open (RF4).
+    """Read a regular file that must be accessible only to the current user.
+
+    Symbolic links are followed, because mounted secrets are usually links. The checks apply to the
+    file that was opened. Error messages never include its contents.
 
     Raises:
-        FileMissing: there is none.
-        AccessRefused: it is another user's, open to others, no regular file, or longer than
-            `limit_bytes`. The text says nothing of the content.
-        LogDirFailed: it cannot be read.
+        FileMissing: The file does not exist.
+        AccessRefused: The file belongs to another user, is accessible to others, is not a regular
+            file, or is longer than `limit_bytes`.
+        LogDirFailed: The file cannot be read.
     """
     with access_errors("opening", str(path)):
-        # Not to wait: a named pipe without a writer would hold up the start for ever.
+        # Without O_NONBLOCK, a named pipe that has no writer would block startup forever.
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
     try:
         _check_secret(str(path), os.fstat(fd))
@@ -474,21 +479,21 @@ def read_secret_file(path: str | os.PathLike[str], *, limit_bytes: int) -> bytes
         close_fd(fd)
     if len(data) > limit_bytes:
         raise AccessRefused(
-            f"{path} is longer than {limit_bytes} bytes", hint="name the file that was meant"
+            f"{path} is longer than {limit_bytes} bytes", hint="check that this is the right file"
         )
     return data
 
 
 def _check_secret(path: str, status: os.stat_result) -> None:
     if not stat.S_ISREG(status.st_mode):
-        raise AccessRefused(f"{path} is not a regular file", hint="name a file")
+        raise AccessRefused(f"{path} is not a regular file", hint="specify a regular file")
     if status.st_uid != os.geteuid():
         raise AccessRefused(
-            f"{path} belongs to user {status.st_uid}, and this process is user {os.geteuid()}",
+            f"{path} belongs to user {status.st_uid}, but this process runs as user {os.geteuid()}",
             hint=f"chown {os.geteuid()} {path}",
         )
     if status.st_mode & 0o077:
         raise AccessRefused(
-            f"{path} has mode {stat.S_IMODE(status.st_mode):04o}: others can open it",
-            hint=f"chmod 600 {path}, and take a new secret if others may have read this one",
+            f"{path} has mode {stat.S_IMODE(status.st_mode):04o}, so other users can open it",
+            hint=f"chmod 600 {path}, and replace the secret if others may have read it",
         )

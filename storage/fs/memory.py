@@ -1,12 +1,8 @@
-"""The file seam in memory: files of a broker that keeps nothing (`storage=memory`).
+"""The file system interface implemented in memory, for `storage=memory`.
 
-Owns the tree of nodes and its rules, which `tools.simulator.disk.files` extends by a disk below
-it. Must not know the operating system, and has no notion of what is durable: `sync` does
-nothing.
-
-Invariants (F1 to F5 are those of `storage.fs.interface`):
-    M1  An append costs its own bytes, not those before it.
-    M2  The bytes of all files together never exceed the capacity.
+Nothing is durable, so `sync` has no effect. An append does not copy the existing contents, and the
+total size of all files never exceeds the tree's capacity. `tools.simulator.disk.files` extends
+these classes with a simulated disk.
 """
 
 import copy
@@ -26,11 +22,11 @@ from ringlog.storage.types import Buffer
 
 DEFAULT_CAPACITY_BYTES: Final = 1 << 40
 
-_FULL_HINT: Final = "free space, raise the capacity, or lower retention.bytes"
+_FULL_HINT: Final = "free up space, raise the capacity, or lower retention.bytes"
 
 
 class FileNode:
-    """The bytes of one file, shared by all who have it open. `path` is relative to the root."""
+    """A file's contents, shared by all of its open handles. `path` is relative to the root."""
 
     __slots__ = ("content", "gone", "lock", "path")
 
@@ -42,7 +38,7 @@ class FileNode:
 
 
 class DirectoryNode:
-    """The entries of one directory."""
+    """A directory's entries and lock state."""
 
     __slots__ = ("entries", "locked")
 
@@ -59,7 +55,7 @@ class DirectoryNode:
         del self.entries[name]
 
     def move(self, old: str, new: str) -> None:
-        """Rename an entry over `new`."""
+        """Rename an entry, replacing `new` if it exists."""
         self.entries[new] = self.entries.pop(old)
 
 
@@ -67,7 +63,7 @@ Node = FileNode | DirectoryNode
 
 
 class MemoryTree:
-    """The root of a memory file system and the space its files take. Thread-safe."""
+    """An in-memory file system's root directory and its thread-safe space accounting."""
 
     def __init__(self, capacity_bytes: int = DEFAULT_CAPACITY_BYTES) -> None:
         self.capacity_bytes = capacity_bytes
@@ -76,32 +72,32 @@ class MemoryTree:
         self._lock = threading.Lock()
 
     def free_bytes(self) -> int:
-        """Space left, in bytes."""
+        """Return the unused capacity."""
         return self.capacity_bytes - self._used_bytes
 
     def take(self, size_bytes: int) -> int:
-        """Reserve space; returns what was left of it, at most `size_bytes`."""
+        """Reserve up to `size_bytes` of capacity and return the amount reserved."""
         with self._lock:
             taken = min(size_bytes, self.capacity_bytes - self._used_bytes)
             self._used_bytes += taken
         return taken
 
     def give_back(self, size_bytes: int) -> None:
-        """Free space."""
+        """Release reserved capacity."""
         with self._lock:
             self._used_bytes -= size_bytes
 
     def new_file(self, path: str) -> FileNode:
-        """A node for a file about to be linked."""
+        """Return a new file node that is not yet in a directory."""
         return FileNode(path)
 
     def new_directory(self) -> DirectoryNode:
-        """A node for a directory about to be linked."""
+        """Return a new directory node that is not yet in a directory."""
         return DirectoryNode()
 
 
 class MemoryFile:
-    """One open file in memory (`storage.fs.interface.File`). Any thread may call."""
+    """A thread-safe `File` in memory."""
 
     __slots__ = ("_closed", "_node", "_tree")
 
@@ -112,25 +108,28 @@ class MemoryFile:
 
     @property
     def name(self) -> str:
-        """Path relative to the root."""
+        """The path relative to the root."""
         return self._node.path
 
     def pread(self, size_bytes: int, position: int) -> bytes:
-        """See `File.pread`."""
+        """Read `size_bytes` at `position`, or fewer at the end of the file."""
         node = self._live()
-        with node.lock, memoryview(node.content) as view:  # a view held elsewhere stops appends
+        with node.lock, memoryview(node.content) as view:  # a live view would make appends fail
             return bytes(view[position : position + size_bytes])
 
     def pread_cached(self, size_bytes: int, position: int) -> bytes | None:
-        """See `File.pread_cached`; memory never waits."""
+        """Read like `pread`, which never blocks here."""
         return self.pread(size_bytes, position)
 
     def pread_once(self, size_bytes: int, position: int) -> bytes:
-        """See `File.pread_once`; there is no page cache."""
+        """Read like `pread`, since there is no page cache."""
         return self.pread(size_bytes, position)
 
     def pwrite(self, buffers: Sequence[Buffer], position: int) -> None:
-        """See `File.pwrite`. Writes what fits before it raises DiskFull, as a disk does."""
+        """Write the buffers at `position`.
+
+        If capacity runs out, write the part that fits and raise DiskFull, as a real disk would.
+        """
         node = self._live()
         with node.lock:
             size_bytes = sum(map(len, buffers))
@@ -149,11 +148,11 @@ class MemoryFile:
         raise DiskFull(f"writing {node.path}: no space is left", hint=_FULL_HINT)
 
     def sync(self) -> None:
-        """See `File.sync`; nothing is durable here."""
+        """Check that the file is still usable. There is nothing to flush."""
         self._live()
 
     def truncate(self, size_bytes: int) -> None:
-        """See `File.truncate`."""
+        """Set the file size, padding with zeros if it grows."""
         node = self._live()
         with node.lock:
             grown = size_bytes - len(node.content)
@@ -167,19 +166,19 @@ class MemoryFile:
                 raise LogDirFailed(f"truncating {node.path}: no space is left", hint=_FULL_HINT)
 
     def size_bytes(self) -> int:
-        """See `File.size_bytes`."""
+        """Return the current file size."""
         return len(self._live().content)
 
     def has_name(self) -> bool:
-        """See `File.has_name`; nobody else can remove it."""
+        """Return True unless the file was removed or replaced."""
         return not self._node.gone
 
     def put_back(self) -> None:
-        """See `File.put_back`."""
+        """Check that the file is still usable. It cannot be deleted externally."""
         self._live()
 
     def close(self) -> None:
-        """See `File.close`."""
+        """Mark the file as closed."""
         self._closed = True
 
     def _live(self) -> FileNode:
@@ -190,7 +189,7 @@ class MemoryFile:
 
 
 def write_into(content: bytearray, buffers: Sequence[Buffer], position: int) -> None:
-    """Write buffers behind one another at `position`; a gap before it becomes zeros."""
+    """Write the buffers consecutively at `position`, filling any gap before it with zeros."""
     if position > len(content):
         content.extend(bytes(position - len(content)))
     for buffer in buffers:
@@ -202,9 +201,10 @@ def write_into(content: bytearray, buffers: Sequence[Buffer], position: int) -> 
 
 
 class MemoryDirectory:
-    """A directory in memory (`storage.fs.interface.Directory`).
+    """A `Directory` in memory.
 
-    As with the real one, name changes and opens of one name are the caller's to order.
+    As with `RealDirectory`, the caller must serialize calls that open, rename or remove the same
+    name.
     """
 
     def __init__(self, tree: MemoryTree | None = None, steps: tuple[str, ...] = ()) -> None:
@@ -213,20 +213,20 @@ class MemoryDirectory:
 
     @property
     def path(self) -> str:
-        """A made-up path."""
+        """A fictitious path under `/memory`."""
         return "/".join(("/memory", *self._steps))
 
     def names(self) -> list[str]:
-        """See `Directory.names`."""
+        """Return the sorted entry names."""
         return sorted(self._node().entries)
 
     def exists(self, name: str) -> bool:
-        """See `Directory.exists`."""
+        """Return True if the entry exists."""
         node = self._find()
         return node is not None and check_name(name) in node.entries
 
     def open(self, name: str, *, create: bool = False) -> MemoryFile:
-        """See `Directory.open`."""
+        """Open a file, optionally creating it."""
         entries = self._node().entries
         node = entries.get(check_name(name))
         if node is None:
@@ -238,11 +238,11 @@ class MemoryDirectory:
         return self._opened(node)
 
     def subdirectory(self, name: str) -> "MemoryDirectory":
-        """See `Directory.subdirectory`."""
+        """Return the named subdirectory, without checking that it exists."""
         return MemoryDirectory(self._tree, self._below(name))
 
     def make_directory(self, name: str) -> None:
-        """See `Directory.make_directory`."""
+        """Create a subdirectory unless it exists."""
         node = self._node()
         present = node.entries.get(check_name(name))
         if present is None:
@@ -251,7 +251,7 @@ class MemoryDirectory:
             raise LogDirFailed(f"{self.path}/{name} is a file, not a directory")
 
     def create(self) -> None:
-        """See `Directory.create`."""
+        """Create this directory and any missing parents."""
         if self._steps:
             parent = copy.copy(self)
             parent._steps = self._steps[:-1]  # noqa: SLF001 - the same class
@@ -263,7 +263,7 @@ class MemoryDirectory:
             self._tree.root = self._tree.new_directory()
 
     def rename(self, old: str, new: str) -> None:
-        """See `Directory.rename`."""
+        """Rename an entry, replacing `new` if both are files."""
         node = self._node()
         moved = node.entries.get(check_name(old))
         replaced = node.entries.get(check_name(new))
@@ -281,7 +281,7 @@ class MemoryDirectory:
         _set_paths(moved, "/".join((*self._steps, new)))
 
     def unlink(self, name: str) -> None:
-        """See `Directory.unlink`."""
+        """Remove a file if it exists."""
         node = self._node()
         removed = node.entries.get(check_name(name))
         if isinstance(removed, DirectoryNode):
@@ -291,7 +291,7 @@ class MemoryDirectory:
             self._drop(removed)
 
     def remove_tree(self, name: str) -> None:
-        """See `Directory.remove_tree`."""
+        """Remove a subdirectory recursively if it exists."""
         node = self._node()
         removed = node.entries.get(check_name(name))
         if removed is None:
@@ -307,19 +307,19 @@ class MemoryDirectory:
         self._remove_empty(name)
 
     def sync(self) -> None:
-        """See `Directory.sync`; nothing is durable here."""
+        """Check that the directory exists. There is nothing to flush."""
         self._node()
 
     def free_bytes(self) -> int:
-        """See `Directory.free_bytes`."""
+        """Return the tree's unused capacity."""
         return self._tree.free_bytes()
 
     def inodes(self) -> Inodes | None:
-        """See `Directory.inodes`."""
+        """Return None, since there is no inode limit."""
         return None
 
     def lock(self) -> "MemoryLock":
-        """See `Directory.lock`."""
+        """Lock this directory. Raises DirectoryInUse if it is already locked."""
         node = self._node()
         if node.locked:
             raise DirectoryInUse(f"{self.path} is in use by this process")
@@ -368,14 +368,14 @@ def _set_paths(node: Node, path: str) -> None:
 
 
 class MemoryLock:
-    """The claim on a directory in memory (`storage.fs.interface.DirectoryLock`)."""
+    """A `DirectoryLock` on an in-memory directory."""
 
     def __init__(self, node: DirectoryNode) -> None:
         self._node: DirectoryNode | None = node
         node.locked = True
 
     def release(self) -> None:
-        """See `DirectoryLock.release`."""
+        """Release the lock. Idempotent."""
         node, self._node = self._node, None
         if node is not None:
             node.locked = False

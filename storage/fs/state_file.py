@@ -1,22 +1,16 @@
-r"""Small state files that change as a whole: the old value or the new one, never a mixture.
+"""Small checksummed JSON files that are replaced atomically.
 
-Owns the envelope, its checks, and the steps of a replacement. Must not know what a body means.
+A state file contains the same line twice, so that damage in one place leaves a valid copy:
 
-A file is the same line twice, so that one damaged place leaves a good copy, and a person can
-read it:
+    {"crc32c":"9c1d3f0a","format":1,"body":{...}}
+    {"crc32c":"9c1d3f0a","format":1,"body":{...}}
 
-    {"crc32c":"9c1d3f0a","format":1,"body":{...}}\\n
-    {"crc32c":"9c1d3f0a","format":1,"body":{...}}\\n
+Each line ends with a newline. Its CRC-32C (RFC 3720, appendix B.4) covers the text from `"format"`
+to the last brace. A read either returns a value that was written or raises.
 
-The CRC-32C covers the rest of its line, from `"format"` to the last brace.
-
-Invariants:
-    P1  After `write_state` returned, the new value survives a power cut. If it did not return,
-        a later read gives the old value or the new one.
-    P2  A read gives a value that was written, or raises; never another one.
-    P3  A leftover `<name>.tmp` has no meaning; the next write replaces it.
-
-Source: CRC-32C (Castagnoli), RFC 3720 appendix B.4.
+Once `write_state` returns, the new value survives a power cut. After an interrupted write, the file
+has either the old or the new value. A leftover `<name>.tmp` is ignored, and the next write
+overwrites it.
 """
 
 from typing import Final, Generic, NamedTuple, TypeVar
@@ -37,13 +31,13 @@ _REST_START: Final = _CRC_END + len(b'",')
 
 
 class LoadedState(NamedTuple, Generic[T]):
-    """What `load_state` found."""
+    """The result of `load_state`."""
 
     value: T
     format: int
-    """Format the file was written in, at most the one asked for."""
+    """Format version of the file, which is never newer than the caller supports."""
     damaged_copy: bool
-    """One copy failed its check: whoever owns the file should write it again."""
+    """True if one of the two copies is damaged, so the caller should rewrite the file."""
 
 
 class _Envelope(msgspec.Struct):
@@ -55,10 +49,10 @@ class _Envelope(msgspec.Struct):
 def encode_state(
     body: msgspec.Struct,
     *,
-    format: int,  # noqa: A002 - the field's name
+    format: int,  # noqa: A002 - matches the JSON key
     seed: int = 0,
 ) -> bytes:
-    """The bytes of a state file. `seed` starts the CRC: see `load_state`."""
+    """Encode a state file. `seed` is the initial CRC value, as in `load_state`."""
     rest = b'"format":%d,"body":%b}' % (format, msgspec.json.encode(body))
     return b'%b%08x",%b\n' % (_HEAD, crc32c.crc32c(rest, seed), rest) * 2
 
@@ -68,17 +62,17 @@ def write_state(
     name: str,
     body: msgspec.Struct,
     *,
-    format: int,  # noqa: A002 - the field's name
+    format: int,  # noqa: A002 - matches the JSON key
     seed: int = 0,
     sync_names: bool = True,
 ) -> None:
-    """Replace a state file, or make it, durably and as a whole (P1).
+    """Create or replace a state file atomically and durably.
 
-    Without `sync_names` that holds once the caller has flushed the names of the directory.
+    If `sync_names` is False, the change is durable only after the caller syncs the directory.
 
     Raises:
-        DiskFull: no space; the old value stands.
-        LogDirFailed: any other failure; the broker must stop.
+        DiskFull: There is no space. The old value is unchanged.
+        LogDirFailed: Any other failure. The broker must stop.
     """
     temporary = name + TEMPORARY_SUFFIX
     file = directory.open(temporary, create=True)
@@ -98,13 +92,13 @@ def read_state(
     name: str,
     type: type[T],  # noqa: A002 - as in msgspec
     *,
-    format: int,  # noqa: A002 - the field's name
+    format: int,  # noqa: A002 - matches the JSON key
     seed: int = 0,
     mend: bool = False,
 ) -> T:
-    """The value of a state file; with `mend` it is written again if one copy is damaged.
+    """Return a state file's value. With `mend`, rewrite the file if one copy is damaged.
 
-    Raises as `load_state`, and then as `write_state`.
+    Raises the errors of `load_state` and, when rewriting, those of `write_state`.
     """
     loaded = load_state(directory, name, type, format=format, seed=seed)
     if mend and loaded.damaged_copy:
@@ -117,24 +111,24 @@ def load_state(
     name: str,
     type: type[T],  # noqa: A002 - as in msgspec
     *,
-    format: int,  # noqa: A002 - the field's name
+    format: int,  # noqa: A002 - matches the JSON key
     seed: int = 0,
 ) -> LoadedState[T]:
-    """The value of a state file and whether a copy of it is damaged.
+    """Read a state file and report whether one of its copies is damaged.
 
     Args:
-        directory: where the file is.
-        name: its name.
-        type: what the body is; a field added since an older format needs a default.
-        format: newest format this caller understands.
-        seed: what its CRC starts with: the identity of its partition, so that another's file
-            does not pass; 0 for a file that belongs to none.
+        directory: The directory that contains the file.
+        name: The file name.
+        type: The type of the body. Fields that older formats lack must have defaults.
+        format: The newest format version that the caller supports.
+        seed: The initial CRC value. Partition files use the partition seed, so that another
+            partition's file fails the check. Other files use 0.
 
     Raises:
-        FileMissing: there is no such file.
-        DamagedState: no copy passes its check, or two different ones do.
-        WrongDirectory: it was written in a newer format.
-        ReadFailed: the disk cannot give the bytes back.
+        FileMissing: The file does not exist.
+        DamagedState: Both copies are corrupt, or they are valid but differ.
+        WrongDirectory: The file has a newer format.
+        ReadFailed: The disk read failed.
     """
     file = directory.open(name)
     try:
@@ -144,22 +138,22 @@ def load_state(
     path = f"{directory.path}/{name}"
     good = {line for line in _candidates(data) if _is_good(line, seed)}
     if not good:
-        raise DamagedState("both copies fail their check", path=path)
+        raise DamagedState("both copies are corrupt", path=path)
     if len(good) > 1:
-        raise DamagedState("its two copies are good but differ", path=path)
+        raise DamagedState("the two copies have valid checksums but differ", path=path)
     line = good.pop()
     value, written_format = _decode(line, type, path, newest=format)
     return LoadedState(value, written_format, damaged_copy=data != line * 2)
 
 
 def _candidates(data: bytes) -> set[bytes]:
-    """Where a copy may stand: halves, or the first line when the second was cut."""
+    """Return the possible copies: both halves, and the first line in case of truncation."""
     half = len(data) // 2
     return {data[:half], data[half:], data[: data.find(b"\n") + 1]}
 
 
 def _is_good(line: bytes, seed: int) -> bool:
-    """Whether this is a whole line, as `encode_state` writes it, with the CRC it claims."""
+    """Return True if `line` is a complete copy with a valid CRC."""
     if not line.startswith(_HEAD) or not line.endswith(b"}\n"):
         return False
     rest = line[_REST_START:-1]
@@ -177,10 +171,10 @@ def _decode(
         envelope = msgspec.json.decode(line, type=_Envelope)
         if envelope.format > newest:
             raise WrongDirectory(
-                f"{path} was written by a newer ringlog (format {envelope.format}, this one "
-                f"reads up to {newest})",
-                hint="start the ringlog version that wrote it, or a newer one",
+                f"{path} was written by a newer ringlog (format {envelope.format}; this "
+                f"version supports up to {newest})",
+                hint="use the ringlog version that wrote the file, or a newer one",
             )
         return msgspec.json.decode(envelope.body, type=type), envelope.format
     except msgspec.MsgspecError as error:
-        raise DamagedState(f"its body is not as expected: {error}", path=path) from error
+        raise DamagedState(f"the body is invalid: {error}", path=path) from error

@@ -1,10 +1,7 @@
-"""A CRC over a range of batches, read in pieces, by which replicas are compared.
+"""A CRC over a range of batches, used to compare replicas.
 
-Owns what is digested. Must not know other replicas.
-
-Invariants:
-    RG1 Whole batches as they are on the disk, one behind the other: how they are cut into segments
-        and pieces does not matter.
+The CRC covers the stored bytes of consecutive whole batches. It does not depend on segment
+boundaries or on the size of the reads.
 """
 
 from crc32c import crc32c
@@ -14,27 +11,29 @@ from ringlog.storage.types import Offset
 
 
 class RangeDigest:
-    """One range under way; `add` runs on a worker, one call at a time.
+    """A running CRC over a range of batches. Calls to `add` run on a worker, one at a time.
 
     Attributes:
-        next_offset: end of what was read (exclusive).
-        size_bytes: of the batches read.
-        crc: CRC-32C of them.
+        next_offset: Exclusive end of the batches read so far.
+        size_bytes: Total size of those batches.
+        crc: Their CRC-32C.
     """
 
     def __init__(self, offset: Offset) -> None:
-        """Begin with the batch that contains `offset`."""
+        """Start at the batch that contains `offset`."""
         self.next_offset = offset
         self.size_bytes = 0
         self.crc = 0
 
     def add(self, plan: ReadPlan) -> int | None:
-        """Read on; return the bytes read, or 0 when no whole batch is left below the plan's end.
+        """Run a read plan and add its batches to the CRC.
 
-        None: the log has changed meanwhile. Plan again.
+        Returns:
+            The number of bytes read, which is 0 if no whole batch remains before the plan's end.
+                None if the log changed after planning, in which case the caller must plan again.
 
         Raises:
-            DamagedLog, ReadFailed: the replica is damaged.
+            DamagedLog, ReadFailed: The replica is damaged.
         """
         found = plan.run(cached_only=False)
         if found is None:

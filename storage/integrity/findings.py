@@ -1,11 +1,6 @@
-"""What reading a whole partition can find wrong, as values.
+"""Result types of `storage.integrity.verify`, used by offline repair and the command line.
 
-Owns the words of `storage.integrity.verify`; `storage.integrity.offline_repair` and the command
-line read them. Must not
-know how anything is found.
-
-Invariants:
-    FI1 Only DAMAGE means that something acknowledged is lost or changed.
+Only the severity DAMAGE means that acknowledged data is known to be lost or changed.
 """
 
 import enum
@@ -19,59 +14,60 @@ from ringlog.storage.state.partition_identity import PartitionIdentity
 from ringlog.storage.types import LOG_BEGIN, Offset, Position
 
 COPY_INFIX: Final = ".damaged-"
-"""In the names of files that a repair has put beside those it cut."""
+"""Infix in the names of the backup files in which a repair saves the data that it drops."""
 
 
 class Severity(enum.Enum):
-    """What a finding means."""
+    """How serious a finding is."""
 
     DAMAGE = "damage"
-    """Bytes that were flushed are lost or changed."""
+    """Flushed data is lost or changed."""
     UNPROVEN = "unproven"
-    """Batches that are good by themselves, and nothing proves that this partition wrote them."""
+    """The batches are valid, but no checksum remains to show that this partition wrote them."""
     TORN_TAIL = "torn tail"
-    """Bytes above the durable mark: the next start cuts them; nothing acknowledged is lost."""
+    """Invalid data above the durable mark. Recovery truncates it and loses nothing acknowledged."""
     HARMLESS = "harmless"
-    """A cache, a leftover or a second copy: made again, removed, or never read."""
+    """A problem in a cache, leftover file or redundant copy that is rebuilt, removed or ignored."""
 
 
 class Finding(msgspec.Struct, frozen=True):
-    """One thing that is wrong."""
+    """One problem found in a partition."""
 
     severity: Severity
     path: str
-    """File, relative to the partition's directory."""
+    """The affected file, relative to the partition directory."""
     text: str
     position: int = 0
-    """Byte in the file where it begins."""
+    """Byte position in the file at which the problem starts."""
     first_offset: Offset = Offset(0)
-    """First offset that it costs (inclusive)."""
+    """First affected offset."""
     end_offset: Offset = Offset(0)
-    """End of the offsets that it costs (exclusive); equal to the first one when it costs none."""
+    """Exclusive end of the affected offsets. Equal to `first_offset` if none are affected."""
 
 
 class PartitionVerdict(msgspec.Struct):
-    """What reading a whole partition gave."""
+    """The result of verifying one partition."""
 
     path: str
     findings: list[Finding]
     identity: PartitionIdentity | None = None
     log_start: Offset = Offset(0)
     end: Position = LOG_BEGIN
-    """Where the chain of good batches and own entries that begins at the base ends."""
+    """End of the unbroken run of valid batches and control entries that starts at the log's base.
+    """
     mark: Mark | None = None
     batch_count: int = 0
     record_count: int = 0
     size_bytes: int = 0
-    """Of all good batches."""
+    """Total size of the valid batches."""
     unproven: list[Seal] = msgspec.field(default_factory=list)
-    """What closed segments hold of which nothing proves that this partition wrote it."""
+    """Newly computed seals for the closed segments that have lost both seal and index."""
     replicas: int = 1
-    """The most members that any configuration here names; 1 where none can be read."""
+    """Largest replica count in any stored Raft configuration, or 1 if none is readable."""
 
     @property
     def is_damaged(self) -> bool:
-        """Whether flushed bytes are lost, or cannot be told from others."""
+        """True if flushed data is lost or cannot be verified as this partition's."""
         bad = {Severity.DAMAGE, Severity.UNPROVEN}
         return any(finding.severity in bad for finding in self.findings)
 

@@ -1,25 +1,18 @@
-"""Bringing back a damaged partition of which nobody has a whole replica, at a price stated first.
+"""Offline repair of a damaged partition that has no intact replica.
 
-Owns what a repair keeps, what it drops and how it is carried out. Must not know how damage is
-found (`storage.integrity.verify`).
+`plan_repair` reports what would be lost, and `apply_repair` carries out that plan if the partition
+has not changed since. Offsets cannot have gaps, so a repair keeps the log up to the first damage
+and drops the rest. A closed segment that has lost both seal and index is accepted as this
+partition's and sealed again.
 
-A repair keeps the log from its base to the first damage and drops everything behind, because
-offsets have no holes. What it drops is copied first, beside the file it is cut from, as
-`<name>.damaged-<byte position>`. A closed segment that nothing proves to be this partition's is
-taken for it, and sealed anew: whoever asks for a repair says so.
-
-Invariants:
-    RR1 Nothing is changed before every byte that will be dropped is in a flushed copy.
-    RR2 The mark goes down before files are cut, so that a crash leaves a log that opens or one
-        that can be repaired again.
-    RR3 A plan is carried out only on what it was made for.
-    RR4 No segment is left behind the new end, not even an empty one: it would pass for a hole.
-    RR5 A partition with other replicas is refused unless none of them is whole, as a person has to
-        say: else the leader fills it. Cut back, it no longer holds what it has acknowledged, so it
-        loses its vote before anything is cut. Without its vote state it is refused all the same:
-        with one made up it could vote twice.
-
-Source: design of ringlog's log, "Recovery".
+- All data to be dropped is first copied to `<name>.damaged-<byte position>` and flushed.
+- The durable mark is lowered before files are truncated. After a crash, the log either opens or can
+  be repaired again.
+- Every segment after the new end is removed. Even an empty one would look like a gap.
+- A replicated partition is normally restored by its leader, so it is repaired here only if the
+  operator states that no replica is intact. The replica then loses data that it acknowledged, so
+  its voting restriction is saved before anything is truncated. If its `raft-state` is lost, the
+  repair is refused, because a new one could let it vote twice in a term.
 """
 
 import itertools
@@ -61,16 +54,20 @@ from ringlog.storage.state.start_state import START_STATE_NAME, load_start_state
 from ringlog.storage.types import Offset, Position
 
 REPLICATED = (
-    "other brokers hold replicas of it; start the broker: it gives this one up and fetches it anew "
-    "once another leads; only if none of them is whole: --replicated"
+    "other brokers have replicas of this partition; start the broker, which discards "
+    "this replica and re-replicates it once another replica leads; use --replicated "
+    "only if no replica is intact"
 )
-"""Why a repair is refused that would be unsafe."""
+"""The reason given when the repair of a replicated partition is refused."""
 
 _LOST_FOR_GOOD = (PARTITION_IDENTITY_NAME, START_STATE_NAME)
 
 
 class Cut(msgspec.Struct, frozen=True):
-    """Bytes of one file that a repair drops, from `position` to its end; a file cut at 0 goes."""
+    """The data that a repair drops from one file, from `position` to the end.
+
+    A segment that is truncated to position 0 is removed.
+    """
 
     name: str
     position: int
@@ -78,65 +75,68 @@ class Cut(msgspec.Struct, frozen=True):
 
     @property
     def copy_name(self) -> str:
-        """Name of the file that keeps them."""
+        """The name of the backup file for the dropped data."""
         return f"{self.name}{COPY_INFIX}{self.position}"
 
 
 class RepairPlan(msgspec.Struct, frozen=True):
-    """What a repair would do. Nothing has been changed."""
+    """The changes that a repair would make. Creating a plan changes nothing."""
 
     path: str
     findings: tuple[Finding, ...]
     refusal: str
-    """Why no repair is possible; empty when one is."""
+    """The reason why the partition cannot be repaired, or "" if it can."""
     end: Position
-    """Log end afterwards."""
+    """The log end after the repair."""
     lost_first: Offset
-    """First offset that is lost (inclusive); what was deleted before does not count."""
+    """First lost offset, not counting records that were already deleted."""
     lost_end: Offset
-    """End of the offsets that are lost (exclusive)."""
+    """Exclusive end of the lost offsets."""
     cuts: tuple[Cut, ...]
     mark: Mark | None
-    """The durable mark afterwards."""
+    """The durable mark after the repair."""
     raft_state: RaftState | None
-    """A new one, where the old one is lost, or has to lose its vote."""
+    """A replacement `raft-state`, if the old one is lost or needs a voting restriction."""
     seals: tuple[Seal, ...] = ()
-    """Of segments that are taken for this partition's as they are."""
+    """New seals for the unverifiable segments that are accepted as they are."""
     replicated: bool = False
-    """Whether it was asked for although there are other replicas."""
+    """True if the operator allowed repairing a replicated partition."""
     whole_from: Offset | None = None
-    """Where the segments behind all damage begin, if the log opens as it is: deleting the records
-    below this offset takes the damage with them, and no repair is needed."""
+    """Base offset of the first segment after all damage, if the log can be opened without repair.
+
+    Deleting the records below this offset removes the damage, so no repair is needed.
+    """
 
     def lines(self) -> list[str]:
-        """Say it in sentences."""
+        """Return a human-readable description of the plan, one line per action."""
         if self.refusal:
             return [f"{self.path}: cannot be repaired: {self.refusal}"]
         lines = [f"{self.path}: keeps offsets below {self.end.offset}"]
         if self.lost_end > self.lost_first:
             count = self.lost_end - self.lost_first
             lines.append(
-                f"LOSES offsets {self.lost_first} to {self.lost_end} (exclusive), {count} records, "
-                f"also those of them that can still be read"
+                f"LOSES offsets {self.lost_first} to {self.lost_end} (exclusive), "
+                f"{count} records, including any that are still readable"
             )
         lines += [
-            f"copies {cut.size_bytes} bytes of {cut.name} from byte {cut.position} on to "
-            f"{cut.copy_name}, then cuts them"
+            f"copies {cut.size_bytes} bytes of {cut.name}, starting at byte "
+            f"{cut.position}, to {cut.copy_name}, then drops them"
             if cut.size_bytes
             else f"removes {cut.name}, which is empty"
             for cut in self.cuts
         ]
         lines += [
-            f"takes {segment_name(seal.base_offset)} for this partition's, which nothing proves: "
-            "look at it before (ringlog log dump)"
+            f"accepts {segment_name(seal.base_offset)} as this partition's although it "
+            "cannot be verified: inspect it first with ringlog log dump"
             for seal in self.seals
         ]
         if self.raft_state is not None and self.raft_state.no_vote_up_to == MAY_VOTE:
-            lines.append(f"writes {RAFT_STATE_NAME} anew with term {self.raft_state.term}")
+            lines.append(f"recreates {RAFT_STATE_NAME} with term {self.raft_state.term}")
         elif self.raft_state is not None:
             lines.append(
-                "takes its vote until it holds everything again: if nobody leads then, "
-                "ringlog cluster recover goes on from it"
+                "bars this replica from elections until it has caught up: if the "
+                "partition then has no leader, ringlog cluster recover resumes from "
+                "this replica"
             )
         return lines
 
@@ -144,12 +144,13 @@ class RepairPlan(msgspec.Struct, frozen=True):
 def plan_repair(
     directory: Directory, marks: DurableMarks, *, replicated: bool = False
 ) -> RepairPlan | None:
-    """Read a partition that nobody has open; None when it is not damaged.
+    """Verify a partition that is not open and plan its repair. Return None if it is undamaged.
 
-    `replicated`: also one with other replicas, none of which is whole (RR5).
+    A partition with other replicas is refused unless `replicated` is True, which asserts that none
+    of them is intact.
 
     Raises:
-        ReadFailed: the disk cannot give bytes back.
+        ReadFailed: A disk read failed.
     """
     verdict = verify_partition(directory, marks)
     damage = [f for f in verdict.findings if f.severity is Severity.DAMAGE]
@@ -171,7 +172,7 @@ def plan_repair(
 
 
 def refuse(verdict: PartitionVerdict, reason: str) -> RepairPlan:
-    """The plan of a partition that is not to be repaired."""
+    """Return a plan that changes nothing and gives `reason` as its refusal."""
     nothing = Offset(0)
     return RepairPlan(
         verdict.path, tuple(verdict.findings), reason, verdict.end, nothing, nothing, (), None, None
@@ -183,11 +184,11 @@ def _plan_cut(directory: Directory, verdict: PartitionVerdict, damage: list[Find
     seed = verdict.identity.checksum_seed
     start = load_start_state(directory, seed=seed)
     if start is None:
-        return refuse(verdict, f"{START_STATE_NAME} is gone: restore the file from a backup")
+        return refuse(verdict, f"{START_STATE_NAME} is missing: restore the file from a backup")
     data = read_whole(directory, RAFT_LOG_NAME) or b""
     scanned, _good_size = scan_entries(data, first_n=None, seed=seed)
     raft_log = RaftLog.from_scan(start.base, start.term_before, scanned)
-    # Damage of a whole segment lies before the end of the chain of batches.
+    # A segment can fail its whole-file CRC with all batches valid, so damage may precede the end.
     whole = [f.first_offset for f in damage if segment_base(f.path) is not None]
     offset = min([verdict.end.offset, *(first for first in whole if first >= start.base_offset)])
     last_term = raft_log.last_term
@@ -218,7 +219,11 @@ def _plan_cut(directory: Directory, verdict: PartitionVerdict, damage: list[Find
 def _whole_from(
     directory: Directory, base_offset: Offset, verdict: PartitionVerdict, damage: list[Finding]
 ) -> Offset | None:
-    """See `RepairPlan`. A start reads no closed segment whose seal fits the next one."""
+    """Compute `RepairPlan.whole_from`.
+
+    The log opens despite damage in a closed segment if that segment's seal ends where the next
+    segment starts, because recovery then does not read it.
+    """
     assert verdict.identity is not None
     if verdict.mark is None or verdict.replicas > 1 or verdict.unproven:
         return None
@@ -241,7 +246,7 @@ def _cuts(
     verdict: PartitionVerdict,
     damage: list[Finding],
 ) -> tuple[Offset, int, list[Cut]]:
-    """Return segment and byte at which the log will end, and what is cut of which segment."""
+    """Return the base offset and size of the new last segment, and the segment truncations."""
     found = (segment_base(name) for name in directory.names())
     bases = sorted(base for base in found if base is not None and base >= base_offset)
     last = max([base for base in bases if base <= offset], default=base_offset)
@@ -260,7 +265,7 @@ def _cuts(
 def _position_of(
     base: Offset, offset: Offset, size: int, verdict: PartitionVerdict, damage: list[Finding]
 ) -> int:
-    """Byte at which the batches of the last segment end that are kept."""
+    """Return the byte position at which the kept batches of the new last segment end."""
     if base == offset:
         return 0
     for finding in verdict.findings if not damage else [*damage, *verdict.findings]:
@@ -278,23 +283,25 @@ def _size(directory: Directory, base: Offset) -> int:
 
 
 def apply_repair(directory: Directory, marks: DurableMarks, plan: RepairPlan) -> None:
-    """Carry out `plan`. The next start opens the partition. May be repeated after a crash.
+    """Carry out a repair plan, so that the partition opens at the next start.
+
+    An interrupted repair can safely be planned and applied again.
 
     Args:
-        directory: of the partition, which nobody has open.
-        marks: of its data directory.
-        plan: just made by `plan_repair`.
+        directory: The partition directory. The partition must not be open.
+        marks: The data directory's durable marks.
+        plan: A current plan from `plan_repair`.
 
     Raises:
-        StorageError: the plan refuses, or the partition is no longer as it was (RR3).
-        DiskFull: no space for the copies; nothing was changed.
-        LogDirFailed: a write or flush failed.
+        StorageError: The plan is a refusal, or the partition has changed since it was made.
+        DiskFull: There is no space for the backup files. Nothing was changed.
+        LogDirFailed: A write or flush failed.
     """
     if plan.refusal or plan.mark is None:
         raise StorageError(f"{plan.path}: cannot be repaired: {plan.refusal}")
     if plan_repair(directory, marks, replicated=plan.replicated) != plan:
         raise StorageError(
-            f"{plan.path}: changed since the plan was made", hint="make a new plan and look at it"
+            f"{plan.path}: changed since the plan was made", hint="create and review a new plan"
         )
     verdict = verify_partition(directory, marks)
     assert verdict.identity is not None
@@ -315,7 +322,7 @@ def apply_repair(directory: Directory, marks: DurableMarks, plan: RepairPlan) ->
 
 
 def _copy(directory: Directory, cut: Cut) -> None:
-    """Copy what will be cut, flushed, under a name that no other copy has."""
+    """Save the data to be dropped in a flushed backup file, never overwriting an earlier backup."""
     source = directory.open(cut.name)
     try:
         for name in _copy_names(cut):
@@ -344,7 +351,7 @@ def _write_copy(directory: Directory, name: str, source: File, cut: Cut) -> None
         copy.sync()
     finally:
         copy.close()
-    # A copy that has its name is whole.
+    # Rename last, so that a backup under its final name is always complete.
     directory.rename(temporary, name)
 
 
@@ -359,7 +366,7 @@ def _is_copied(directory: Directory, name: str, source: File, cut: Cut) -> bool:
 
 
 def _pieces(source: File, cut: Cut) -> Iterator[tuple[int, bytes]]:
-    """Yield what will be cut, piece by piece, with its place in the copy."""
+    """Yield (position in the backup, data) for each chunk of the data to be dropped."""
     at = 0
     while at < cut.size_bytes:
         data = source.pread(min(SCAN_READ_BYTES, cut.size_bytes - at), cut.position + at)
@@ -374,7 +381,7 @@ def _cut(directory: Directory, cut: Cut) -> None:
     if base is not None:
         for suffix in CACHE_SUFFIXES:
             directory.unlink(segment_name(base, suffix))
-        # A seal beside less than it tells of would say that the rest is another log's.
+        # Sync first: a leftover seal would make the shortened segment look like another log's.
         directory.sync()
     file = directory.open(cut.name)
     try:

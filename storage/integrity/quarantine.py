@@ -1,21 +1,19 @@
-"""Giving up the log of a replica that has lost flushed bytes, or only its damaged end.
+"""Discarding a damaged replica's log, or only its tail, so that it can be re-replicated.
 
-Owns the order of giving up. Must not know when that is right: a partition with one replica
-must never be given up, because nobody could bring it back.
+The caller decides when this is safe. A partition's only replica must never be discarded. See
+"Discarding and re-replicating a log" in docs/replication.md.
 
-Invariants:
-    QU1 The higher life and the term without a vote are durable before any file of the log goes.
-    QU2 `start-state` goes first: without it, what is left cannot be opened as a shorter log,
-        and giving up is taken up again.
-    QU3 Without its vote state nothing is given up: to whom this replica has promised a vote, or
-        acked what, could not be told, and a leader of long ago could commit with its help.
-    QU4 Closed segments stay where the log opens without its end: others may have lost what is
-        whole here. Of the last one stays what stands before its damage, if it is proven to be this
-        partition's.
-    QU5 A segment that could not be cut goes with all behind it: kept, it would stop the same
-        truncation again, for ever.
-
-Source: ringlog's raft-log rules, "Quarantine".
+- The new incarnation number and the voting restriction are flushed to `raft-state` before any log
+  file is removed.
+- If `raft-state` is lost, nothing is discarded. The replica's past votes and acks would be unknown,
+  and it could help a stale leader to commit.
+- When the whole log is discarded, `start-state` is removed first. After a crash, the remaining
+  files then cannot be opened as a shorter log, and the discard is repeated.
+- If the log opens without its tail, closed segments are kept, since other replicas may have lost
+  their copies. The last segment is kept up to the damage if its CRC shows that it is this
+  partition's.
+- A segment that could not be truncated is removed with all later ones. Otherwise the same
+  truncation would fail forever.
 """
 
 import contextlib
@@ -56,10 +54,11 @@ def open_without_end(
     end: Position | None = None,
     uncut: Offset | None = None,
 ) -> T | None:
-    """Open a log that does not open, cut where its last segment is damaged.
+    """Discard the damaged tail of a log that failed to open, then call `open_log`.
 
-    None: it does not open all the same, and nothing but `quarantine_partition` helps, whose args
-    the others are. `uncut`: base offset of a segment that could not be cut (QU5).
+    Return None if the log still does not open, in which case the caller must use
+    `quarantine_partition`. `uncut` is the base offset of a segment that could not be
+    truncated. The other arguments are as in `quarantine_partition`.
     """
     with contextlib.suppress(DamagedLog, DamagedState, FileMissing, ReadFailed):
         if _let_go_of_end(directory, marks, identity, end, uncut):
@@ -74,7 +73,10 @@ def _let_go_of_end(
     end: Position | None,
     uncut: Offset | None,
 ) -> bool:
-    """Let the next opening take the damaged end for a torn tail; False: nothing was changed."""
+    """Lower the durable mark, so that recovery truncates the damaged tail like a torn write.
+
+    Return False, without changing anything, if discarding only the tail is not possible.
+    """
     seed = identity.checksum_seed
     state = without_log(load_raft_state(directory, seed=seed), end)
     mark, start = marks.get(identity.mark_key), load_start_state(directory, seed=seed)
@@ -87,7 +89,7 @@ def _let_go_of_end(
     scanned, _good_size = scan_entries(data, first_n=None, seed=seed)
     raft_log = RaftLog.from_scan(start.base, start.term_before, scanned)
     if raft_log.end_own < mark.position.own:
-        return False  # it says of which term each batch is
+        return False  # flushed control entries are lost, so batch epochs cannot be checked
     save_raft_state(directory, state, seed=seed)
     with contextlib.suppress(FileMissing):
         _drop_unproven(directory.open(segment_name(mark.segment_base)), mark, seed, raft_log)
@@ -98,7 +100,10 @@ def _let_go_of_end(
 
 
 def _drop_from(directory: Directory, base: Offset) -> None:
-    """Remove the segments from `base` on, the last one first, and what tells of their producers."""
+    """Remove the producer snapshots and the segments from `base` on, newest first.
+
+    An empty segment is left at `base`.
+    """
     for name in sorted(directory.names(), reverse=True):
         found = (segment_base(name, suffix) for suffix in SEGMENT_SUFFIXES)
         if name in PRODUCER_CACHES or any(one is not None and one >= base for one in found):
@@ -108,7 +113,7 @@ def _drop_from(directory: Directory, base: Offset) -> None:
 
 
 def _drop_unproven(last: File, mark: Mark, seed: int, raft_log: RaftLog) -> None:
-    """Empty the last segment unless it has, but for damaged batches, what the mark tells."""
+    """Empty the last segment unless it matches the mark's CRC, apart from corrupt batches."""
     told = ExpectedBytes(mark.position_bytes, mark.position.offset, mark.segment_crc)
     with contextlib.suppress(ReadFailed):
         if told.held(last, seed, mark.segment_base, raft_log.epoch_at):
@@ -123,18 +128,20 @@ def quarantine_partition(
     identity: PartitionIdentity,
     end: Position | None = None,
 ) -> RaftState:
-    """Make the replica blank; return its new vote state. May be repeated after a crash.
+    """Discard the whole log, leaving a blank replica, and return its new Raft state.
+
+    This can safely be repeated after a crash.
 
     Args:
-        directory: of the partition; no log of it is open.
-        marks: of the data directory.
-        identity: of the partition.
-        end: where its log ended when it was open, in this process. A mark alone may be older than
-            the last ack: power cuts take what was put behind the last flush.
+        directory: The partition directory. The log must not be open.
+        marks: The data directory's durable marks.
+        identity: The partition's identity.
+        end: The log end, if this process had the log open. The durable mark is no substitute,
+            because a power cut can leave it older than the last ack.
 
     Raises:
-        DamagedState, FileMissing: the vote state is lost (QU3); nothing was changed.
-        LogDirFailed: a write or flush failed: the broker must stop.
+        DamagedState, FileMissing: `raft-state` is lost. Nothing was changed.
+        LogDirFailed: A write or flush failed. The broker must stop.
     """
     seed = identity.checksum_seed
     state = without_log(load_raft_state(directory, seed=seed), end)

@@ -1,24 +1,23 @@
-"""Making a closed segment whole again, batch by batch, with what other replicas hold.
+"""Repair of a damaged closed segment with batches from other replicas.
 
-Owns which batches are missing, and what of those that come is written. Must not know where they
-come from, nor when it is done (`broker.replicas.repair`).
+All replicas have identical bytes up to the commit position, so any of them can supply a lost batch.
+`broker.replicas.repair` fetches the batches, and this module decides which are needed and writes
+them. Only batches that differ are written, in place.
 
-A log is the same on all its replicas up to the commit position, byte for byte, so a batch that one
-disk has lost may come from any other.
+A repair makes up to three passes, from cheapest to most expensive:
 
-Invariants:
-    MD1 Nothing is written before the segment is known to have the CRC that it was sealed with, with
-        it: a good batch from elsewhere may be another log's. Written is only what differs, in its
-        place.
-    MD2 It is whole when its bytes have that CRC. That is looked at as soon as what was met is made
-        good: reading every batch is work. Where that does not help, what looks good here may be
-        another log's: all batches are good and the CRC is not, those of others do not fit between
-        them, or too much is lost to be kept in memory. Then each is compared with that of a replica
-        which has just compared its own segment, and the seal is made anew.
-    MD3 Nobody else writes the segment: it is closed, and its records are committed. If the log was
-        trimmed or reset meanwhile nothing more is written.
-    MD4 Where the disk does not take bytes back, or a flush has failed, a copy of the file gets them
-        and then the name: a crash leaves the one or the other.
+1. Fetch batches at the position where damage was reported.
+2. Scan the whole segment and fetch every invalid batch.
+3. Compare every batch with a replica that has just verified its own segment, and write a new seal.
+   This is needed if all local batches are valid but the segment CRC is wrong, if the fetched
+   batches do not line up with the local ones, or if the patches do not fit in memory.
+
+In the first two passes, patches stay in memory until the patched segment matches its sealed CRC,
+because a valid batch from another replica could still belong to a different log.
+
+The segment is closed and committed, so nothing else writes to it. The repair stops if the log is
+trimmed or reset. If a write or flush fails, a patched copy of the file atomically replaces the
+original.
 """
 
 import contextlib
@@ -43,39 +42,39 @@ from ringlog.storage.segments.segment import ClosedSegment, save_seal, segment_n
 from ringlog.storage.types import NO_TIMESTAMP, Buffer, Offset
 
 PIECE_BYTES: Final = 1 << 20
-"""Most that is asked for at a time; one batch may be larger."""
+"""Maximum number of bytes to fetch at a time, unless a single batch is larger."""
 
 MOST_PATCHES_BYTES: Final = 64 << 20
 
 NEW_SEGMENT_NAME: Final = f"segment{COPY_SUFFIX}"
-"""What becomes the file of a segment."""
+"""Temporary name of the patched copy that replaces a segment file."""
 
 _PAGE_BYTES: Final = 4096
-"""The least that a disk loses."""
+"""Granularity of unreadable regions on a disk."""
 
 
 class _Pass(enum.IntEnum):
-    """What is looked at; each begins where the one before did not help."""
+    """The repair passes, in order. Each is used only if the previous one was not enough."""
 
     WHAT_WAS_MET = 0
     EVERY_BATCH = 1
     EVERY_BYTE = 2
-    """Compared with another replica: good batches may be another log's."""
+    """Compare all batches with another replica, since valid ones may belong to a different log."""
 
 
 class SegmentMending:
-    """One segment. `run` is called on a worker, one call at a time.
+    """The repair of one closed segment. Calls to `run` are made on a worker, one at a time.
 
     Attributes:
-        end: of the segment (exclusive): nothing behind it is asked for.
-        wanted: offset of the first batch that is missing; None: none is.
-        is_whole: whether the segment is as it was; it never is when `wanted` is None without it.
-        mended_bytes: what was written so far.
-        has_taken: whether any of the batches that `run` was given last fitted.
+        end: The segment's exclusive end offset. Nothing beyond it is requested.
+        next_missing: Offset of the next batch to fetch, or None if the repair has ended.
+        is_intact: True once the repair has succeeded. False if it is running or was abandoned.
+        repaired_bytes: Number of bytes written so far.
+        made_progress: True if the last `run` could use any of the batches it was given.
     """
 
     def __init__(self, closed: ClosedSegment, offset: Offset, position: int) -> None:
-        """Plan to mend a segment; damage was met at a batch that begins with `offset`, there."""
+        """Prepare to repair damage found in the batch at `offset` and byte `position`."""
         self.end: Offset = closed.segment.next_offset
         self.wanted: Offset | None = offset
         self.is_whole = False
@@ -83,25 +82,26 @@ class SegmentMending:
         self.has_taken = False
         self._closed = closed
         self._offset, self._position = offset, position
-        # What fails as a whole is told to begin where the segment does: it may be anywhere.
+        # Whole-segment errors are reported at position 0, so the damage could be anywhere.
         self._pass = _Pass.WHAT_WAS_MET if position else _Pass.EVERY_BATCH
         self._max_timestamp = NO_TIMESTAMP
         self._patches: dict[int, bytes] = {}
-        """Batches that the seal has to approve of, by their place."""
+        """Replacement batches that have not been written yet, by byte position."""
 
     @property
     def needs_proof(self) -> bool:
-        """Whether what is brought has to come from a segment that was compared with its seal."""
+        """True if batches must come from a segment that was just verified against its seal."""
         return self._pass is _Pass.EVERY_BYTE
 
     def run(self, batches: Buffer = b"") -> None:
-        """Take batches from `wanted` on, as another replica has them, and look for the next gap.
+        """Apply another replica's batches, starting at `next_missing`, and find the next gap.
 
-        The first call has none. What does not fit here is not taken: `wanted` stays.
+        The first call passes no batches. Unusable batches are ignored and leave `next_missing`
+        unchanged.
 
         Raises:
-            LogDirFailed, DiskFull: a write or flush failed.
-            AccessRefused: a file is none, or may not be opened; no write has failed.
+            LogDirFailed, DiskFull: A write or flush failed.
+            AccessRefused: A file could not be opened. No write has failed.
         """
         is_stale = self._closed.is_stale
         self.has_taken = False
@@ -123,7 +123,7 @@ class SegmentMending:
         self.wanted = None
 
     def _make_anew(self) -> None:
-        """Somebody has removed the file."""
+        """Recreate a deleted segment file as an empty one and restart from its first batch."""
         segment, place = self._closed.segment, self._closed.place
         segment.close()
         segment.create_file(place)
@@ -157,7 +157,7 @@ class SegmentMending:
             self._go_on(self._position + header.size_bytes, header.next_offset)
 
     def _has_missing(self, batch: memoryview) -> bool:
-        """Whether a batch that does not fit between those here is good, and has what is missing."""
+        """Return True if `batch` is valid on its own and contains the missing offset."""
         try:
             header = check_batch(batch, max_bytes=MAX_BATCH_BYTES)
         except CorruptBatch:
@@ -173,7 +173,7 @@ class SegmentMending:
             return False
 
     def _look(self) -> None:
-        """Find the next gap, or that there is none."""
+        """Advance `next_missing`, switching to the next pass or finishing the repair as needed."""
         if self._pass is _Pass.WHAT_WAS_MET:
             if self._offset == self.wanted:
                 return
@@ -200,7 +200,7 @@ class SegmentMending:
 
     @property
     def _is_over(self) -> bool:
-        if self.needs_proof:  # even the size here may be another log's
+        if self.needs_proof:  # the local size is unreliable, as the file may be another log's
             return self._offset >= self.end
         return self._position >= self._closed.segment.size_bytes
 
@@ -223,7 +223,7 @@ class SegmentMending:
         self._position, self._offset = position, offset
 
     def _is_as_sealed(self) -> bool:
-        """Whether the file has the CRC that it was sealed with, once the patches are in it."""
+        """Return True if the file, with the patches applied, matches its sealed CRC."""
         segment, place, _, _ = self._closed
         proof = segment.proof
         if proof is None:
@@ -253,7 +253,7 @@ class SegmentMending:
         self.wanted, self.is_whole = None, True
 
     def _write(self) -> None:
-        """Put the patches in their places, durably."""
+        """Write and flush the patches, falling back to a copy of the file if that fails."""
         if not self._patches:
             return
         try:
@@ -262,14 +262,15 @@ class SegmentMending:
             try:
                 self._write_anew()
             except AccessRefused as refusal:
-                raise failure from refusal  # it would pass for "nothing was written"
+                raise failure from refusal  # AccessRefused would imply that no write failed
         self.mended_bytes += sum(map(len, self._patches.values()))
         self._patches.clear()
 
     def _write_into(self, file: File) -> None:
-        """Neighbours go in one write: who writes a part of a page reads the rest of it before.
+        """Write and flush the patches, merging adjacent ones into a single write.
 
-        What shares an unreadable page is unreadable too, so that all of the page is among them.
+        Writing part of a page makes the kernel read the rest, which fails on a bad page. All
+        batches in a bad page have patches, so a merged write covers the whole page.
         """
         joined: dict[int, list[bytes]] = {}
         begin = end = -1
@@ -282,7 +283,7 @@ class SegmentMending:
         file.sync()
 
     def _write_anew(self) -> None:
-        """Let a new file take the name (MD4). What is neither readable nor patched is zeros."""
+        """Replace the file with a patched copy. Unreadable, unpatched pages become zeros."""
         segment, place, _, is_stale = self._closed
         directory, old = place.directory, segment.file(place)
         new = directory.open(NEW_SEGMENT_NAME, create=True)
@@ -294,7 +295,7 @@ class SegmentMending:
             self._write_into(new)
             with place.open_lock:
                 if is_stale():
-                    raise FileMissing(f"{old.name} was removed meanwhile")
+                    raise FileMissing(f"{old.name} was removed during the repair")
                 directory.rename(NEW_SEGMENT_NAME, segment_name(segment.base_offset))
                 segment.replace_file(new)
         except (DiskFull, FileMissing):

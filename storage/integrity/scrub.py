@@ -1,15 +1,13 @@
-"""Reading closed segments that nobody asked for, a piece at a time, to find damage early.
+"""Incremental background verification of closed segments, to find damage early.
 
-Owns what one check of one segment reads and what it calls damage. Must not know when it is done,
-how fast, or what damage costs (`broker.replicas.scrubber`).
+`broker.replicas.scrubber` schedules the checks and limits their rate. Each step reads about
+`PIECE_BYTES`, exceeding that by at most one batch.
 
-Invariants:
-    SC1 Only closed segments are read. Where the log was cut back or trimmed meanwhile, a failure
-        is no damage: the segment is looked at anew, if it is still there.
-    SC2 A segment passes when its bytes have the CRC that it was sealed with. Where they have not,
-        every batch is checked; a file of good batches is damage as well: another log's, or an older
-        copy.
-    SC3 One call reads one piece: `PIECE_BYTES`, or one batch more.
+A segment passes if it matches its sealed CRC. Otherwise its batches are checked one by one to
+locate the damage. If they are all valid, the segment is still damaged: it is another log's file or
+an outdated copy.
+
+If the log is truncated or trimmed during a check, failures are not reported as damage.
 """
 
 from collections.abc import Generator, Iterator
@@ -37,24 +35,25 @@ PIECE_BYTES: Final = 1 << 20
 
 
 class SegmentCheck:
-    """One check of one closed segment. `run` may be called on any thread, one call at a time."""
+    """The verification of one closed segment. Call `run` on any thread, one call at a time."""
 
     __slots__ = ("_closed", "_pieces", "next_offset")
 
     def __init__(self, closed: ClosedSegment) -> None:
-        """Plan to read a segment."""
         self.next_offset: Offset = closed.segment.next_offset
-        """First offset behind the segment: where the next check begins."""
+        """The segment's exclusive end offset, at which the next check starts."""
         self._closed = closed
         self._pieces = _pieces(closed.segment, closed.place, closed.epoch_at)
 
     def run(self) -> int | None:
-        """Read the next piece; return its bytes, or 0 when the segment is whole.
+        """Verify the next chunk of the segment.
 
-        None: the log has changed meanwhile, and what was read is no use. Plan again.
+        Returns:
+            The number of bytes read, or 0 once the segment has passed. None if the log changed
+                during the check, in which case the caller must start a new one.
 
         Raises:
-            DamagedLog: the segment is damaged, or cannot be read; the check is over.
+            DamagedLog: The segment is damaged or unreadable. This ends the check.
         """
         try:
             return next(self._pieces, 0)
@@ -69,7 +68,7 @@ class SegmentCheck:
 
 
 def _pieces(segment: Segment, place: Place, epoch_at: EpochAt) -> Iterator[int]:
-    """Read a segment; yield the size of each piece."""
+    """Verify a segment, yielding the size of each chunk read."""
     segment.check_name(place)
     file = place.directory.open(segment_name(segment.base_offset))
     try:
@@ -84,7 +83,7 @@ def _pieces(segment: Segment, place: Place, epoch_at: EpochAt) -> Iterator[int]:
 
 
 def _has_crc(file: File, proof: ExpectedBytes, crc: int) -> Generator[int, None, bool]:
-    """Whether the file holds what it was sealed with; `crc` is the seed. Yields as `_pieces`."""
+    """Return True if the file has the expected CRC, seeded with `crc`. Yield each chunk's size."""
     position = 0
     while position < proof.size_bytes:
         data = file.pread_once(min(PIECE_BYTES, proof.size_bytes - position), position)
@@ -97,7 +96,7 @@ def _has_crc(file: File, proof: ExpectedBytes, crc: int) -> Generator[int, None,
 
 
 def _batches(file: File, segment: Segment, place: Place, epoch_at: EpochAt) -> Iterator[int]:
-    """Check batch by batch; yields as `_pieces`. Raises DamagedLog."""
+    """Check every batch, yielding each chunk's size. Raises DamagedLog at the first bad batch."""
     read = 0
     batches = scan_batches(
         file, begin=0, end=segment.size_bytes, first_offset=segment.base_offset, epoch_at=epoch_at

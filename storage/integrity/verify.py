@@ -1,15 +1,11 @@
-"""Reading every byte of a partition that nobody has open, and saying what is wrong with it.
+"""Offline, read-only verification of a partition.
 
-Owns the findings: what is damaged, which offsets that costs, what is only a cache or a torn
-tail. Changes nothing. Must not know how to repair (`storage.integrity.offline_repair`).
+Every file is checked in full: segments, seals, indexes, `raft-log`, state files and the durable
+mark. Unknown files are listed. The findings distinguish damage from torn tails and from problems in
+caches.
 
-Invariants:
-    VF1 Every byte of every file is looked at: batches, seals, indexes, own entries, state
-        files, the durable mark; a file that means nothing here is named.
-    VF2 Damage says which offsets cannot be read: from the first bad batch to the next one that
-        could be found, by the index or by the next segment.
-
-Source: ringlog's raft-log rules.
+Each damage finding gives the unreadable offsets, from the first bad batch to the next valid one
+that can be located through the index or the next segment.
 """
 
 from typing import TypeVar
@@ -44,11 +40,11 @@ _KNOWN_NAMES = frozenset({*_STATE_NAMES, RAFT_LOG_NAME, *PRODUCER_CACHES})
 
 
 def verify_data_directory(root: Directory) -> list[PartitionVerdict]:
-    """Read all partitions below `root`, which no broker may have open, in order of name.
+    """Verify all partitions under `root` in name order. No broker may be using the directory.
 
     Raises:
-        WrongDirectory: `durable-marks` is of a newer format.
-        ReadFailed: the disk cannot give bytes back.
+        WrongDirectory: `durable-marks` has a newer format.
+        ReadFailed: A disk read failed.
     """
     has_marks = root.exists(DURABLE_MARKS_NAME)
     marks = DurableMarks.open(root, mend=False) if has_marks else None
@@ -59,14 +55,14 @@ def verify_data_directory(root: Directory) -> list[PartitionVerdict]:
 
 
 def verify_partition(directory: Directory, marks: DurableMarks | None) -> PartitionVerdict:
-    """Read one partition, which nobody may have open.
+    """Verify one partition, which must not be open.
 
     Args:
-        directory: of the partition.
-        marks: of its data directory, or None when the file is gone.
+        directory: The partition directory.
+        marks: The data directory's durable marks, or None if that file is missing.
 
     Raises:
-        ReadFailed: the disk cannot give bytes back.
+        ReadFailed: A disk read failed.
     """
     verdict = PartitionVerdict(directory.path, [])
     identity = _state(
@@ -74,7 +70,7 @@ def verify_partition(directory: Directory, marks: DurableMarks | None) -> Partit
     )
     verdict.identity = identity
     names = directory.names()
-    # What the other files are bound to is the identity: without it none can be judged.
+    # The other files' checksums are seeded from the identity, so they need it to be verified.
     if identity is not None:
         seed = identity.checksum_seed
         _state(directory, RAFT_STATE_NAME, RaftState, RAFT_STATE_FORMAT, verdict, seed)
@@ -88,9 +84,9 @@ def verify_partition(directory: Directory, marks: DurableMarks | None) -> Partit
                 _log(directory, identity, start, verdict)
     for name in names:
         if COPY_INFIX in name:
-            verdict.add(Severity.HARMLESS, name, "is what a repair has cut")
+            verdict.add(Severity.HARMLESS, name, "is a backup of data dropped by a repair")
         elif not _is_known(name):
-            verdict.add(Severity.HARMLESS, name, "means nothing to this version of ringlog")
+            verdict.add(Severity.HARMLESS, name, "is not used by this version of ringlog")
     return verdict
 
 
@@ -107,7 +103,7 @@ def _state(
     verdict: PartitionVerdict,
     seed: int = 0,
 ) -> _T | None:
-    """Value of a state file; a finding and None when both of its copies are lost."""
+    """Return a state file's value. If it is unusable, add a finding and return None."""
     try:
         loaded = load_state(directory, name, kind, format=newest_format, seed=seed)
     except (DamagedState, FileMissing, WrongDirectory) as error:
@@ -128,7 +124,7 @@ def _mark(
         verdict.add(Severity.DAMAGE, path, str(error))
         return None
     if mark is None:
-        verdict.add(Severity.DAMAGE, path, "holds no mark of this partition")
+        verdict.add(Severity.DAMAGE, path, "has no mark for this partition")
     return mark
 
 
@@ -138,12 +134,14 @@ def _log(
     start: StartState,
     verdict: PartitionVerdict,
 ) -> None:
-    """Read own entries, segments and caches."""
+    """Verify `raft-log`, the segments and the producer snapshots."""
     verdict.log_start = start.log_start
     verdict.replicas = max(1, len(start.configuration) + len(start.learners))
     if start.reset_under_way:
         verdict.add(
-            Severity.HARMLESS, START_STATE_NAME, "a reset is under way; the next start ends it"
+            Severity.HARMLESS,
+            START_STATE_NAME,
+            "a reset was interrupted; the next start completes it",
         )
         verdict.end = start.base
         return
@@ -166,19 +164,19 @@ def _log(
     if own_end < mark.own:
         _lost_own_entries(verdict, good_size, own_end, mark)
     elif good_size < len(data):
-        text = f"{len(data) - good_size} bytes behind own entry {own_end - 1} are no own entry"
+        text = f"{len(data) - good_size} invalid bytes follow control entry {own_end - 1}"
         verdict.add(Severity.TORN_TAIL, RAFT_LOG_NAME, text, position=good_size)
     _producer_caches(place, verdict)
 
 
 def _members(entry: OwnEntry) -> int:
-    """How many replicas an own entry names."""
+    """Return the number of replicas in a configuration entry, or 1 for other entries."""
     if entry.kind is not EntryKind.CONFIGURATION:
         return 1
     try:
         members = decode_voters(entry.body)
     except WrongDirectory:
-        return 2  # of a newer version: it cannot be told that there is only one
+        return 2  # unknown format, so assume that other replicas exist
     return len(members.voters) + len(members.learners)
 
 
@@ -191,7 +189,7 @@ def _lost_own_entries(
         Finding(
             Severity.DAMAGE,
             RAFT_LOG_NAME,
-            f"own entries from number {own_end} on cannot be read, {mark.own} were flushed",
+            f"control entries from number {own_end} on cannot be read, but {mark.own} were flushed",
             position=good_size,
             first_offset=first,
             end_offset=mark.offset,
@@ -203,4 +201,4 @@ def _producer_caches(place: Place, verdict: PartitionVerdict) -> None:
     for name in PRODUCER_CACHES:
         data = read_whole(place.directory, name)
         if data is not None and decode_snapshot(data, seed=place.seed) is None:
-            verdict.add(Severity.HARMLESS, name, "fails its check; it is a cache")
+            verdict.add(Severity.HARMLESS, name, "is corrupt; it is only a cache")

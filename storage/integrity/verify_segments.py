@@ -1,18 +1,11 @@
-"""Reading every segment of a partition to its end, beyond damage too.
+"""Read-only verification of a partition's segments, seals and indexes.
 
-Owns the walk of `storage.integrity.verify` over `.log` files, their seals and indexes. Must not
-know
-own entries beyond what epoch they give an offset. Changes nothing.
+After a bad batch, the scan resumes at the next index entry that points to a valid batch, or at the
+next segment. The reported log end remains the first break in the sequence of batches.
 
-Behind a bad batch the walk goes on at the next place that an index entry or the next segment
-names, if a good batch begins there.
-
-Invariants (VF1, VF2 are those of `storage.integrity.verify`):
-    VS1 What is found behind damage never moves the end of the log: that is where the chain
-        from the base breaks first.
-    VS2 Good batches are only called good when the file is proven to be this partition's: it has the
-        CRC of its seal or index, or had it with what is damaged.
-    VS3 Bytes behind all that a closed segment was sealed with are no damage: no broker reads them.
+Valid batches are trusted only if the file is verified as this partition's: it must match the CRC in
+its seal or index, apart from individually corrupt batches. Extra bytes after the sealed size of a
+closed segment are harmless, because brokers never read them.
 """
 
 from ringlog.storage.integrity.findings import PartitionVerdict, Severity
@@ -38,7 +31,7 @@ from ringlog.storage.types import Offset
 
 
 class SegmentVerifier:
-    """Walks the segments of one partition and adds to its verdict."""
+    """Scans the segments of one partition and adds findings to its report."""
 
     __slots__ = ("_bases", "_epoch_at", "_has_other_edges", "_index", "_index_entries",
                  "_mark_offset", "_mark_segment", "_place", "_verdict")  # fmt: skip
@@ -51,14 +44,14 @@ class SegmentVerifier:
         mark_segment: Offset,
         verdict: PartitionVerdict,
     ) -> None:
-        """Take what the walk needs.
+        """Prepare the scan.
 
         Args:
-            place: of the partition.
-            epoch_at: of its Raft log.
-            mark_offset: everything below was flushed (exclusive).
-            mark_segment: base of the segment in which that offset lies.
-            verdict: findings and counts are added to it.
+            place: The partition's directory and checksum seed.
+            epoch_at: Returns the expected leader epoch for an offset.
+            mark_offset: The durable mark's offset. All lower offsets were flushed.
+            mark_segment: Base offset of the segment that contains the durable mark.
+            verdict: Receives the findings and counts.
         """
         self._place = place
         self._epoch_at = epoch_at
@@ -69,10 +62,13 @@ class SegmentVerifier:
         self._index: SparseIndex | None = None
         self._index_entries: list[tuple[Offset, int]] = []
         self._has_other_edges = False
-        """Whether batches begin elsewhere than the index says."""
+        """True if an index entry of the current segment does not match a batch boundary."""
 
     def run(self, base_offset: Offset) -> Offset:
-        """Read all segments from `base_offset` on; return where the chain of batches ends."""
+        """Scan the segments from `base_offset` on, and return the offset of the first break.
+
+        If there is no break, return the end offset of the last batch.
+        """
         names = self._place.directory.names()
         found = sorted(base for name in names if (base := segment_base(name)) is not None)
         self._bases = [base for base in found if base >= base_offset]
@@ -93,25 +89,27 @@ class SegmentVerifier:
         return chain_end
 
     def _leftovers(self, names: list[str], base_offset: Offset) -> None:
-        """Name segments below the base, and caches without a segment."""
+        """Report segments below the log's base, and seals and indexes that have no segment."""
         kept = set(self._bases)
         for name in names:
             bases = [segment_base(name, suffix) for suffix in (".log", *CACHE_SUFFIXES)]
             base = next((base for base in bases if base is not None), None)
             if base is not None and base not in kept:
                 text = (
-                    f"is below the base {base_offset}" if base < base_offset else "has no segment"
+                    f"is below the log's base offset {base_offset}"
+                    if base < base_offset
+                    else "has no segment"
                 )
                 self._verdict.add(Severity.HARMLESS, name, text)
 
     def _gap(self, before: Offset | None, offset: Offset, base: Offset) -> None:
-        """Say that the segment at `base` does not begin where the one at `before` ends."""
+        """Report that the segment `base` does not start at `offset`, where `before` ends."""
         if offset >= self._mark_offset and base > offset:
             self._left_behind(offset, base)
             return
         path = segment_name(offset if before is None else before)
         if base < offset:
-            text = f"runs into the segment that begins at offset {base}"
+            text = f"overlaps the segment that begins at offset {base}"
         elif before is None:
             text = "is missing"
         else:
@@ -126,14 +124,15 @@ class SegmentVerifier:
         )
 
     def _left_behind(self, offset: Offset, base: Offset) -> None:
-        """Name a segment behind the end. Nothing is said of the hole: it was not flushed as a hole.
+        """Report a segment that lies after the log end.
 
-        What filled it may never have been there, or a repair has cut it.
+        The gap before it is above the durable mark and is not reported. Its data may never have
+        been flushed, or a repair dropped it.
         """
         self._verdict.add(
             Severity.TORN_TAIL if self._file_size(base) else Severity.HARMLESS,
             segment_name(base),
-            f"lies behind the end of the log, which is offset {offset}; the next start removes it",
+            f"starts after the log end at offset {offset}; the next start removes it",
             first_offset=base,
             end_offset=base,
         )
@@ -145,7 +144,7 @@ class SegmentVerifier:
         self._verdict.add(
             Severity.DAMAGE,
             segment_name(last),
-            "is missing" if is_missing else "the file ends here, but more had been flushed",
+            "is missing" if is_missing else "the file ends here, but more data had been flushed",
             position=self._file_size(last),
             first_offset=offset,
             end_offset=self._mark_offset,
@@ -161,7 +160,7 @@ class SegmentVerifier:
             file.close()
 
     def _segment(self, base: Offset, next_base: Offset | None) -> tuple[Offset, Offset | None]:
-        """Read one segment; return the offset behind it, and where its chain broke first."""
+        """Scan one segment. Return its end offset and its first bad offset, if any."""
         segment = Segment(base, created_ms=0, index=None, size_bytes=self._file_size(base))
         self._pass_over_surplus(segment, next_base)
         covered = self._load_index(segment, is_closed=next_base is not None)
@@ -183,12 +182,17 @@ class SegmentVerifier:
         is_ours = self._is_ours(segment, covered, broken_at, next_base)
         if is_ours and self._has_other_edges:
             name = segment_name(base, INDEX_SUFFIX)
-            self._verdict.add(Severity.HARMLESS, name, "does not fit its segment; a cache")
+            self._verdict.add(
+                Severity.HARMLESS, name, "does not match its segment; it is only a cache"
+            )
         segment.close()
         return offset, broken_at
 
     def _pass_over_surplus(self, segment: Segment, next_base: Offset | None) -> None:
-        """Let a segment that recovery trusts end where it was sealed, if it is whole (VS3)."""
+        """Exclude extra bytes after the sealed size, if the rest matches the sealed CRC.
+
+        This applies only to closed segments that recovery trusts without reading them.
+        """
         base = segment.base_offset
         told = load_seal(self._place, base) or load_coverage(self._place, base)
         if told is None or told.next_offset != next_base or base >= self._mark_segment:
@@ -196,13 +200,13 @@ class SegmentVerifier:
         surplus = segment.size_bytes - told.size_bytes
         if surplus > 0 and _expected(told).holds(segment.file(self._place), self._place.seed):
             segment.size_bytes = told.size_bytes
-            text = f"has {surplus} bytes behind its last batch that no broker wrote or reads"
+            text = f"has {surplus} extra bytes after its last batch, which brokers ignore"
             self._verdict.add(Severity.HARMLESS, segment_name(base), text, position=told.size_bytes)
 
     def _stretch(
         self, segment: Segment, position: int, offset: Offset
     ) -> tuple[BrokenChain | None, Offset]:
-        """Read good batches from `position` on; return what ended them, and the offset there."""
+        """Scan valid batches from `position`. Return the error, if any, and the offset reached."""
         batches = scan_batches(
             segment.file(self._place),
             begin=position,
@@ -223,7 +227,7 @@ class SegmentVerifier:
         return None, offset
 
     def _next_good(self, segment: Segment, position: int) -> tuple[Offset, int] | None:
-        """Find the first index entry behind `position` at which a good batch begins."""
+        """Return the first index entry after `position` that points to a valid batch, or None."""
         if self._index is None:
             return None
         for offset, at in self._index.entries():
@@ -263,7 +267,7 @@ class SegmentVerifier:
         )
 
     def _load_index(self, segment: Segment, *, is_closed: bool) -> Coverage | None:
-        """Load the index; return what it covers, or None when there is no good one."""
+        """Load the index and return its coverage, or None if it is missing or invalid."""
         loaded = read_index(self._place, segment.base_offset)
         self._index, self._index_entries, self._has_other_edges = None, [], False
         name = segment_name(segment.base_offset, INDEX_SUFFIX)
@@ -272,11 +276,11 @@ class SegmentVerifier:
             self._index_entries = list(loaded[0].entries())[::-1]
             return loaded[1]
         if is_closed or self._place.directory.exists(name):
-            self._verdict.add(Severity.HARMLESS, name, "is missing or fails its check; a cache")
+            self._verdict.add(Severity.HARMLESS, name, "is missing or corrupt; it is only a cache")
         return None
 
     def _compare_index(self, offset: Offset, position: int) -> None:
-        """Check the entry of the batch at `position`, and that none lies between batches."""
+        """Check that each index entry up to `position` points to the start of a batch."""
         entries = self._index_entries
         while entries and entries[-1][1] <= position:
             entry = entries.pop()
@@ -291,9 +295,9 @@ class SegmentVerifier:
         broken_at: Offset | None,
         next_base: Offset | None,
     ) -> bool:
-        """Whether nothing speaks against a file (VS2); a finding says what does.
+        """Return False if the file may not be the one this partition wrote, adding any finding.
 
-        `covered`: what its index tells; `broken_at`: its first damaged batch.
+        `covered` is the index's coverage, and `broken_at` is the offset of the first bad batch.
         """
         end = None
         if broken_at is None:
@@ -309,8 +313,8 @@ class SegmentVerifier:
             self._verdict.add(
                 Severity.DAMAGE,
                 segment_name(segment.base_offset),
-                "so much is damaged that nothing proves the rest to be what this partition wrote: "
-                "look at it (ringlog log dump) before a repair keeps it",
+                "too damaged to verify that this partition wrote the remaining "
+                "batches: inspect them with ringlog log dump before a repair keeps them",
                 first_offset=broken_at,
                 end_offset=broken_at,
             )
@@ -319,7 +323,7 @@ class SegmentVerifier:
     def _told(
         self, segment: Segment, covered: Coverage | None, next_base: Offset | None
     ) -> ExpectedBytes | None:
-        """What the file has to hold, as far as anything tells it."""
+        """Return the expected size and CRC from the seal, index or durable mark, if known."""
         base, mark = segment.base_offset, self._verdict.mark
         if next_base is None:
             if mark is not None and mark.segment_crc is not None and mark.segment_base == base:
@@ -329,7 +333,7 @@ class SegmentVerifier:
         if seal is not None:
             return _expected(seal)
         name = segment_name(base, SEAL_SUFFIX)
-        self._verdict.add(Severity.HARMLESS, name, "is missing or fails its check; a cache")
+        self._verdict.add(Severity.HARMLESS, name, "is missing or corrupt; it is only a cache")
         covered = load_coverage(self._place, base)
         if covered is not None and covered.next_offset == next_base:
             return _expected(covered)
@@ -341,8 +345,8 @@ class SegmentVerifier:
         self._verdict.add(
             Severity.DAMAGE,
             segment_name(segment.base_offset),
-            "the file is not the one that this partition wrote: batches of another log or of an "
-            "older copy stand in it",
+            "the file is not the one that this partition wrote: it contains batches of "
+            "another log or of an outdated copy",
             first_offset=segment.base_offset,
             end_offset=end_offset,
         )
@@ -356,13 +360,13 @@ class SegmentVerifier:
         self._verdict.add(
             Severity.UNPROVEN,
             segment_name(segment.base_offset),
-            "its seal and its index are lost: nothing proves its batches to be of this partition",
+            "its seal and index are lost, so its batches cannot be verified as this partition's",
             first_offset=segment.base_offset,
             end_offset=segment.base_offset,
         )
 
     def _is_proven(self, segment: Segment, told: ExpectedBytes) -> bool:
-        """Whether the file holds what it should, but for damaged batches."""
+        """Return True if the file has the expected CRC, apart from individually corrupt batches."""
         file, seed = segment.file(self._place), self._place.seed
         return told.holds(file, seed) or told.held(file, seed, segment.base_offset, self._epoch_at)
 

@@ -1,10 +1,7 @@
-"""The settings of one partition's log, validated once.
+"""Settings of one partition's log.
 
-Owns names, defaults and limits. Must not know topics, Kafka's dotted names or how a setting
-arrives; `broker` maps `retention.ms` and its like to these.
-
-Invariants:
-    C1  A `LogConfig` that exists is valid; nobody checks a field of it again.
+A `LogConfig` is validated on construction, so other code need not check its fields. The broker maps
+topic settings such as `retention.ms` to these fields.
 """
 
 from dataclasses import dataclass
@@ -16,32 +13,32 @@ FlushPolicy = Literal["majority", "interval", "os"]
 
 _DAY_MS: Final = 24 * 3_600_000
 _MAX_SEGMENT_BYTES: Final = 2**31 - 1
-"""Index entries hold byte positions in 32 bits."""
+"""Index entries store byte positions in 32 bits."""
 
 
 @dataclass(frozen=True, slots=True)
 class LogConfig:
-    """Settings of one log. Sizes in bytes, times in milliseconds."""
+    """Settings of one partition's log."""
 
     segment_size_bytes: int = 32 << 20
-    """A segment is closed before a batch would take it over this size. 1 to 2 GiB - 1."""
+    """A segment rolls before a batch would make it larger than this. From 1 to 2 GiB - 1."""
     segment_age_ms: int = 7 * _DAY_MS
-    """A segment that has records is closed at this age. 1 and more."""
+    """A non-empty segment rolls at this age. At least 1."""
     retention_ms: int = 7 * _DAY_MS
-    """Closed segments older than this are proposed for removal; -1 keeps them."""
+    """Closed segments older than this may be deleted. -1 means no time limit."""
     retention_size_bytes: int = -1
-    """Oldest segments beyond this much are proposed for removal; -1 keeps them."""
+    """The oldest segments may be deleted while this many bytes remain. -1 means no size limit."""
     max_batch_bytes: int = 10 << 20
-    """Largest batch taken from a producer (inclusive)."""
+    """Maximum size of a produced batch."""
     index_interval_bytes: int = 4096
-    """One index entry per this many bytes of log, or per batch where batches are larger."""
+    """Minimum distance between two index entries. A batch has at most one entry."""
     flush_policy: FlushPolicy = "majority"
-    """`majority`: flushed before the ack. `interval`, `os`: only with one replica."""
+    """`majority` flushes before acknowledging. `interval` and `os` require a single replica."""
     flush_interval_ms: int = 1000
-    """With `interval`: how long written records may stay unflushed. 1 and more."""
+    """How long written records may stay unflushed under the `interval` policy. At least 1."""
 
     def __post_init__(self) -> None:
-        """Raise ValueError for a setting outside its limits."""
+        """Raise ValueError if a setting is out of range."""
         _require("segment_size_bytes", self.segment_size_bytes, 1, _MAX_SEGMENT_BYTES)
         _require("segment_age_ms", self.segment_age_ms, 1)
         _require("retention_ms", self.retention_ms, -1)
@@ -51,12 +48,12 @@ class LogConfig:
         _require("flush_interval_ms", self.flush_interval_ms, 1)
         if self.flush_policy not in {"majority", "interval", "os"}:
             raise ValueError(
-                f"flush_policy is {self.flush_policy!r}; majority, interval and os are known"
+                f"unknown flush_policy {self.flush_policy!r}; valid values: majority, interval, os"
             )
 
     @property
     def roll_age_ms(self) -> int:
-        """Age at which a segment is closed: never later than its records may be dropped."""
+        """The age at which a segment rolls: `segment_age_ms`, capped by `retention_ms`."""
         if self.retention_ms < 0:
             return self.segment_age_ms
         return max(1, min(self.segment_age_ms, self.retention_ms))

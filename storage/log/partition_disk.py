@@ -1,15 +1,13 @@
-"""The files of one partition as its jobs and its recovery change them.
+"""The on-disk side of a partition's log, used by write jobs and by recovery.
 
-Owns what a worker needs between two jobs: open files, which of them are unflushed, the mark
-put last, `start-state` as it is on disk. Must not know the log in memory; the reactor never
-touches this object.
+`PartitionDisk` keeps the state that workers need between jobs: the open `raft-log`, the unflushed
+files, the latest durable mark and the stored `start-state`. The reactor does none of this I/O. See
+"Write order" in docs/storage.md.
 
-Invariants:
-    K1  No batch is written while an own entry before it is unflushed (docs/storage.md, order 1).
-    K2  `marked` is never above what is flushed, and both slots of the mark are at or below it.
-    K3  Nothing below `start.base` is needed: its files may or may not be there.
-
-Source: ringlog's raft-log rules, "Order on disk".
+- Control entries are flushed before any later batch is written.
+- `marked` never exceeds the flushed position, and neither slot of the durable mark exceeds
+  `marked`.
+- Files below `start.base` are not needed and may or may not still exist.
 """
 
 from typing import Final
@@ -37,7 +35,7 @@ RAFT_LOG_NEW_NAME: Final = f"{RAFT_LOG_NAME}.new"
 
 
 class PartitionDisk:
-    """Used by one job at a time, in order."""
+    """File operations on one partition. Only one job at a time may use it."""
 
     __slots__ = ("_dirty", "_raft_dirty", "_raft_file", "_raft_size", "ceiling", "key",
                  "last_written", "marked", "marks", "place", "start")  # fmt: skip
@@ -47,7 +45,7 @@ class PartitionDisk:
         self.marks = marks
         self.key = key
         self.ceiling: OffsetCeiling | None = None
-        """Of a partition in memory, whose files tell the next start nothing."""
+        """Set only for an in-memory partition, whose offsets cannot be recovered from files."""
         self.start: StartState | None = None
         self.marked = LOG_BEGIN
         self.last_written: Segment | None = None
@@ -56,30 +54,30 @@ class PartitionDisk:
         self._raft_dirty = False
         self._dirty: dict[int, Segment] = {}
 
-    # -- own entries
+    # -- control entries
 
     def open_raft_log(self, size_bytes: int) -> File:
-        """Take `raft-log` with that many good bytes as the file to append to."""
+        """Open `raft-log` for appending at byte `size_bytes`."""
         self._raft_file = self.place.directory.open(RAFT_LOG_NAME)
         self._raft_size = size_bytes
         return self._raft_file
 
     def append_own(self, data: bytes) -> None:
-        """Write own entries behind the last one."""
+        """Append encoded control entries to `raft-log` without flushing."""
         assert self._raft_file is not None
         self._raft_file.pwrite([data], self._raft_size)
         self._raft_size += len(data)
         self._raft_dirty = True
 
     def sync_own(self) -> None:
-        """Flush own entries, if any are not. Raises LogDirFailed."""
+        """Flush `raft-log` if it has unflushed entries. Raises LogDirFailed on failure."""
         if self._raft_dirty:
             assert self._raft_file is not None
             self._raft_file.sync()
             self._raft_dirty = False
 
     def truncate_own(self, size_bytes: int) -> None:
-        """Cut `raft-log`, durably."""
+        """Truncate `raft-log` and flush it."""
         assert self._raft_file is not None
         assert size_bytes <= self._raft_size, f"{size_bytes} > {self._raft_size}"
         self._raft_file.truncate(size_bytes)
@@ -87,7 +85,7 @@ class PartitionDisk:
         self._raft_size, self._raft_dirty = size_bytes, False
 
     def replace_own(self, data: bytes) -> None:
-        """Put a new `raft-log` in the place of the old one, durably."""
+        """Replace the contents of `raft-log` atomically and durably."""
         directory = self.place.directory
         new = directory.open(RAFT_LOG_NEW_NAME, create=True)
         new.truncate(0)
@@ -97,13 +95,13 @@ class PartitionDisk:
             self._raft_file.close()
         directory.rename(RAFT_LOG_NEW_NAME, RAFT_LOG_NAME)
         directory.sync()
-        # The open file follows its rename (F4 of storage.files).
+        # The open file stays valid across the rename.
         self._raft_file, self._raft_size, self._raft_dirty = new, len(data), False
 
     # -- batches
 
     def write_batches(self, segment: Segment, position: int, buffers: list[Buffer]) -> None:
-        """Write batches at byte `position` of `segment`, own entries before them flushed (K1)."""
+        """Flush pending control entries, then write batches at byte `position` of `segment`."""
         self.sync_own()
         segment.file(self.place).pwrite(buffers, position)
         segment.note_written(buffers, position)
@@ -111,17 +109,17 @@ class PartitionDisk:
         self._dirty[id(segment)] = segment
 
     def sync_segment(self, segment: Segment) -> None:
-        """Flush one segment, if it is not. Raises LogDirFailed."""
+        """Flush `segment` if it has unflushed writes. Raises LogDirFailed on failure."""
         if id(segment) in self._dirty:
             segment.file(self.place).sync()
             del self._dirty[id(segment)]
 
     def forget_dirty(self) -> None:
-        """All segments are flushed or dropped."""
+        """Stop tracking unflushed segments. The caller must flush or remove all of them."""
         self._dirty.clear()
 
     def dirty_files(self) -> list[File]:
-        """Files with unflushed writes, `raft-log` first."""
+        """Return the files that have unflushed writes, with `raft-log` first."""
         files = [segment.file(self.place) for segment in self._dirty.values()]
         if self._raft_dirty:
             assert self._raft_file is not None
@@ -129,15 +127,15 @@ class PartitionDisk:
         return files
 
     def note_synced(self) -> None:
-        """All of `dirty_files` have been flushed."""
+        """Record that all of `dirty_files` have been flushed."""
         self._dirty.clear()
         self._raft_dirty = False
 
-    # -- marks and names
+    # -- durable mark and directory entries
 
     def put_mark(self, mark: Mark) -> None:
-        """Move the mark up to what is flushed, with the CRC of the last segment if it is known."""
-        assert mark.position >= self.marked, "K2: a mark is lowered by lower_mark"
+        """Advance the durable mark, including the last segment's CRC if it is known."""
+        assert mark.position >= self.marked, "only set_mark may lower the durable mark"
         last = self.last_written
         if last is not None and (last.base_offset, last.written_crc_size) == (
             mark.segment_base,
@@ -148,17 +146,17 @@ class PartitionDisk:
         self.marked = mark.position
 
     def set_mark(self, mark: Mark) -> None:
-        """Set the mark in both slots, durably."""
+        """Write and flush both slots of the durable mark. Unlike `put_mark`, this can lower it."""
         self.marks.lower(self.key, mark)
         self.marked = mark.position
 
     def save_start(self, start: StartState) -> None:
-        """Replace `start-state`, durably."""
+        """Replace `start-state` durably."""
         save_start_state(self.place.directory, start, seed=self.place.seed)
         self.start = start
 
     def remove_segments(self, bases: list[Offset]) -> None:
-        """Remove all files of the segments with these bases, the last segment first, durably."""
+        """Durably remove the segments with these base offsets, newest first, with their caches."""
         directory = self.place.directory
         with self.place.open_lock:
             for base in sorted(bases, reverse=True):
@@ -167,32 +165,32 @@ class PartitionDisk:
         directory.sync()
 
     def remove_caches(self, base: Offset) -> None:
-        """Remove seal and indexes of a segment that is about to change. Durable after a sync."""
+        """Remove a segment's seal and indexes. The caller must sync the directory."""
         for suffix in CACHE_SUFFIXES:
             self.place.directory.unlink(segment_name(base, suffix))
 
     def remove_producers(self) -> None:
-        """Remove the caches of the producer table. Durable after a sync of the directory."""
+        """Remove the producer snapshot files. The caller must sync the directory."""
         for name in PRODUCER_CACHES:
             self.place.directory.unlink(name)
 
     def segment_bases(self) -> list[Offset]:
-        """Base offsets of all `.log` files, ascending."""
+        """Return the sorted base offsets of all `.log` files."""
         bases = (segment_base(name, LOG_SUFFIX) for name in self.place.directory.names())
         return sorted(base for base in bases if base is not None)
 
     def cache_bases(self) -> list[Offset]:
-        """Base offsets of all caches, ascending."""
+        """Return the sorted base offsets of all seal and index files."""
         names = self.place.directory.names()
         found = {segment_base(name, suffix) for suffix in CACHE_SUFFIXES for name in names}
         return sorted(base for base in found if base is not None)
 
     def close(self) -> None:
-        """Let go of `raft-log`."""
+        """Close `raft-log`."""
         if self._raft_file is not None:
             self._raft_file.close()
 
 
 def mark_at(position: Position, segment: Segment, *, clean: bool = False) -> Mark:
-    """Return the mark of a log that ends at `position` in `segment`, as it is now."""
+    """Return the durable mark for a log that ends at `position`, the end of `segment`."""
     return Mark(position, segment.base_offset, segment.size_bytes, clean)

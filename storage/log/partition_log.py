@@ -1,22 +1,21 @@
-"""The log of one partition, as the reactor sees it.
+"""The in-memory state of one partition's log, owned by the reactor thread.
 
-Owns what is in the log: segments, own entries, producers, and how far it is written and
-flushed. Must not know Raft, consumers or threads. It makes no call that can wait for a disk:
-what has to be done there becomes the steps of a `LogJob`, which a worker runs.
+`PartitionLog` tracks the segments, control entries and producer state, and how far the log is
+written and flushed. Changes take effect in memory at once. Their disk I/O is queued as steps of a
+`LogJob`, which a worker runs:
 
     append / append_own / truncate / move_log_start / reset -> pending steps
     take_job -> LogJob -> (worker) write, sync, mark -> on_job_done -> written, durable
 
-Invariants:
-    L1  base <= end, base.offset <= log_start, and durable <= written <= end. Where a move of the
-        log start commits before this replica has flushed, durable is below base for one job.
-    L2  At most one job is in flight; its steps and the pending ones are all changes since.
-    L3  A batch appended at offset o carries the term of the last own entry with offset <= o.
-    L4  `written` and `durable` move down only by truncation or reset, and a job taken before
-        one moves nothing.
-    L5  `changes` grows before anything that a reader on a worker may see goes away.
+- base <= end, base.offset <= log_start, and durable <= written <= end. If a move of the log start
+  commits before this replica has flushed, `durable` is below `base` for one job.
+- At most one job is in flight. Every unwritten change is in that job or in the pending steps.
+- A batch's leader epoch equals the term of the last control entry before it.
+- Only a truncation or reset lowers `written` and `durable`, and a job taken before one does not
+  advance them.
+- `changes` is incremented before any data that a worker may be reading is removed.
 
-Source: Raft section 5.3; Kafka's partition log; ringlog's raft-log rules.
+See "Log positions" in docs/storage.md, and section 5.3 of the Raft paper.
 """
 
 from ringlog.storage.errors import OffsetOutOfRange
@@ -50,17 +49,17 @@ from ringlog.storage.types import LOG_BEGIN, Buffer, LeaderEpoch, Offset, Positi
 
 
 class PartitionLog:
-    """Owned by the partition; the reactor thread alone may call, unless a method says so.
+    """One partition's log. Only the reactor thread may call its methods.
 
     Attributes:
-        config: settings in force; may be replaced at any time.
-        raft_log: the own entries kept.
-        end: log end position (exclusive).
-        written: everything below is in the page cache of this machine.
-        durable: everything below is flushed and marked.
-        log_start: first offset that may be read.
-        truncations: grows with each truncation and reset.
-        changes: grows whenever something readable goes away (L5).
+        config: The current settings, which may be replaced at any time.
+        raft_log: The retained control entries.
+        end: The exclusive end position of the log.
+        written: The position up to which the log has been written to the page cache.
+        durable: The position up to which the log is flushed and covered by the durable mark.
+        log_start: The first readable offset.
+        truncations: The number of truncations and resets so far.
+        changes: A counter incremented whenever data is removed, used to detect stale reads.
     """
 
     __slots__ = (
@@ -78,7 +77,7 @@ class PartitionLog:
         raft_log: RaftLog,
         producers: ProducerTable | None,
     ) -> None:
-        """Take what recovery found, all of it flushed. `segments` is empty for a blank replica."""
+        """Initialize from recovered, flushed state. `segments` is empty for a blank replica."""
         self.config = config
         self.raft_log = raft_log
         self._disk = disk
@@ -98,55 +97,55 @@ class PartitionLog:
         self._limit_segment, self._limit_bytes = Offset(-1), 0
         self._note_written_place()
 
-    # -- what is there
+    # -- state
 
     @property
     def is_blank(self) -> bool:
-        """Whether it waits for a reset, which must come before anything else."""
+        """True if the replica has no log yet. It must be reset before anything is appended."""
         return not len(self._segments)
 
     @property
     def base(self) -> Position:
-        """First position kept."""
+        """The position at which the retained log begins."""
         return self.raft_log.base
 
     @property
     def start_state(self) -> StartState | None:
-        """Snapshot that a reset of another replica carries; it belongs to `base`.
+        """The snapshot at `base`, which a leader sends to reset another replica.
 
-        None for a blank replica, and while a reset or a move of the base is on its way to
-        the disk.
+        None for a blank replica, and while a reset or a move of the base is still being written.
         """
         start = self._start
         return start if start is not None and start.base == self.base else None
 
     @property
     def is_resetting(self) -> bool:
-        """Whether the job that makes a reset durable is still to end: nothing may be acked."""
+        """True while a reset is not yet durable. Nothing may be acknowledged until it is."""
         return self._start is None and not self.is_blank
 
     @property
     def knows_producers(self) -> bool:
-        """Whether `producers` may be called: not while a job reads it from the disk.
+        """True if `producers` is available.
 
-        That is after a truncation deeper than what is remembered, or once lost batches that it
-        needs are back. A replica may be elected meanwhile.
+        It is unavailable while a job rebuilds it from disk, which happens after a truncation beyond
+        the in-memory history or after the repair of batches that it depends on. The replica can
+        become leader during that time.
         """
         return self._history.is_known
 
     @property
     def producers(self) -> ProducerTable:
-        """Table at the log end, for `check`; `knows_producers` says whether there is one."""
+        """The producer state at the log end. Only available if `knows_producers` is True."""
         return self._history.table
 
     @property
     def size_bytes(self) -> int:
-        """Bytes of all batches kept."""
+        """The total size of all retained batches."""
         return self._segments.size_bytes
 
     @property
     def path(self) -> str:
-        """Directory of the partition, for messages."""
+        """The partition directory's path, for use in messages."""
         return self._disk.place.directory.path
 
     # -- appending
@@ -154,16 +153,17 @@ class PartitionLog:
     def append(
         self, payload: Buffer, header: BatchHeader, *, leader_epoch: LeaderEpoch, now_ms: int
     ) -> Offset:
-        """Append a checked batch and return its base offset.
+        """Append a validated batch and return its base offset.
 
         Args:
-            payload: the batch; kept until it is written. Its first 16 bytes are not used.
-            header: of `payload`; its base offset is not used.
-            leader_epoch: term under which it is appended (L3).
-            now_ms: wall clock, for rolling by age.
+            payload: The batch, which is referenced until it is written. Its first 16 bytes are
+                ignored.
+            header: The batch's header. Its base offset is ignored.
+            leader_epoch: The batch's epoch, which must be the term of the last control entry.
+            now_ms: The wall-clock time, used to roll segments by age.
         """
         offset = self.end.offset
-        assert leader_epoch == self.raft_log.last_term, f"L3: {leader_epoch} at {self.end}"
+        assert leader_epoch == self.raft_log.last_term, f"wrong epoch {leader_epoch} at {self.end}"
         active = self._segments.active
         if active.size_bytes and must_roll(active, self.config, header.size_bytes, now_ms):
             active = self._roll(now_ms)
@@ -178,8 +178,8 @@ class PartitionLog:
         return offset
 
     def append_own(self, kind: EntryKind, term: LeaderEpoch, body: bytes) -> Position:
-        """Append an own entry and return the position where it ends."""
-        assert not self.is_blank, "a blank replica takes a reset first"
+        """Append a control entry and return its end position."""
+        assert not self.is_blank, "a blank replica must be reset first"
         entry = OwnEntry(self.end.own, self.end.offset, term, kind, body)
         self.raft_log.append(entry)
         last = self._pending[-1] if self._pending else None
@@ -191,7 +191,7 @@ class PartitionLog:
         return self.end
 
     def roll(self, now_ms: int, *, if_due: bool = False) -> None:
-        """Close the active segment if it has records; with `if_due` only for its age or size."""
+        """Roll a non-empty active segment. With `if_due`, only if it is old or large enough."""
         if self.is_blank or not self._segments.active.size_bytes:
             return
         if not if_due or is_due(self._segments.active, self.config, now_ms):
@@ -224,10 +224,10 @@ class PartitionLog:
     # -- jobs
 
     def take_job(self, *, flush: bool = False) -> LogJob | None:
-        """Return all that is pending as one job, or None when one is in flight or nothing is.
+        """Return the pending changes as a job, or None if there are none or a job is in flight.
 
         Args:
-            flush: take a job, too, when all is written but something is not flushed.
+            flush: Also return a job if nothing is pending but written data is still unflushed.
         """
         if self._in_flight is not None:
             return None
@@ -236,11 +236,11 @@ class PartitionLog:
         return self._take(closing=False)
 
     def close_job(self) -> LogJob:
-        """Return the last job of this log: what is pending, the caches, and a clean mark.
+        """Return the final job, which writes pending changes, caches and a clean-shutdown mark.
 
-        No job may be in flight. After it nothing but `close` may be called.
+        No job may be in flight. Once this job is done, only `close` may be called.
         """
-        assert self._in_flight is None, "L2"
+        assert self._in_flight is None, "a job is still in flight"
         if not self.is_blank:
             self._pending.append(
                 SaveCaches(self._segments.active, self.end, self._history.snapshot())
@@ -258,8 +258,8 @@ class PartitionLog:
         return self._in_flight
 
     def on_job_done(self, job: LogJob) -> None:
-        """Take note that `job`, written and perhaps flushed, is done."""
-        assert job is self._in_flight, "L2"
+        """Apply the result of a finished job. Advance `durable` only if the job was flushed."""
+        assert job is self._in_flight, "this job is not the one in flight"
         self._in_flight = None
         for step in job.steps:
             if isinstance(step, MoveLogStart | Reset):
@@ -278,7 +278,7 @@ class PartitionLog:
             self.durable = mark.position
 
     def close(self) -> None:
-        """Let go of all files. Without `close_job` before it, the next start is an unclean one."""
+        """Close all files. Unless `close_job` ran first, the next start performs crash recovery."""
         for segment in self._segments:
             segment.close()
         self._disk.close()
@@ -293,17 +293,19 @@ class PartitionLog:
     def plan_read(
         self, offset: Offset, max_bytes: int, *, end: Offset, from_base: bool = False
     ) -> ReadPlan | None:
-        """Plan a read that may run on any thread; None when `offset` is the end.
+        """Plan a read that can run on any thread. Return None if `offset` is at the end.
 
         Args:
-            offset: whole batches are read from the one that contains it.
-            max_bytes: bound of the result; one batch is returned even when it is larger.
-            end: no batch beyond it is returned (exclusive); what is not written is not either.
-            from_base: for replication: offsets between base and log start may be read, and a
-                closed segment is compared with its seal where the first of it is read.
+            offset: The read starts with the batch that contains this offset.
+            max_bytes: The size limit. The first batch is returned even if it is larger.
+            end: The exclusive end offset. It is capped at the written position.
+            from_base: True for replication. Offsets between the base and the log start are then
+                readable, and a closed segment is verified again when a read starts at its
+                beginning.
 
         Raises:
-            OffsetOutOfRange: `offset` lies below the log start or above `end` or the log end.
+            OffsetOutOfRange: `offset` is below the log start, or above `end` or the written
+                position.
         """
         end = min(end, self.written.offset)
         lowest = self.base.offset if from_base else self.log_start
@@ -336,16 +338,16 @@ class PartitionLog:
         cached_only: bool = False,
         from_base: bool = False,
     ) -> ReadResult | None:
-        """Plan and run a read at once: `plan_read`, `ReadPlan.run`."""
+        """Plan and run a read in one call. See `plan_read` and `ReadPlan.run`."""
         plan = self.plan_read(offset, max_bytes, end=end, from_base=from_base)
         if plan is None:
             return ReadResult(b"", offset)
         return plan.run(cached_only=cached_only)
 
     def closed_segment(self, offset: Offset) -> ClosedSegment | None:
-        """The closed segment that contains `offset`, or the first one kept.
+        """Return the closed segment that contains `offset`, or the first if `offset` is lower.
 
-        None: it is not closed, or its end is not written yet.
+        Return None if that segment is still active or not completely written.
         """
         if self.is_blank:
             return None
@@ -358,9 +360,9 @@ class PartitionLog:
         )
 
     def plan_search(self, *, end: Offset) -> Searched:
-        """Capture the log for a search by time that may run on any thread.
+        """Capture the log's state for a timestamp search that can run on any thread.
 
-        `end`: records at or above it are not looked at, nor those that are not written.
+        The search ignores records that are at or above `end` or not yet written.
         """
         return Searched(
             self._disk.place,
@@ -373,11 +375,14 @@ class PartitionLog:
         )
 
     def offset_for_timestamp(self, timestamp_ms: int, *, end: Offset) -> tuple[Offset, int] | None:
-        """Plan and run a search at once: `plan_search`, `Searched.search`. Waits for the disk."""
+        """Plan and run a timestamp search, blocking on the disk. See `TimeSearch.search`."""
         return self.plan_search(end=end).search(timestamp_ms)
 
     def find_producers(self, *, is_past_damage: bool = False) -> None:
-        """Have the producer table read from the files (`producers_at`), if it is not known."""
+        """Queue a rebuild of the producer state from disk, unless it is already known.
+
+        With `is_past_damage`, damaged segments are skipped as described in `producers_at`.
+        """
         if not self._history.is_known:
             self._history.expect(self.end.offset)
             self._pending.append(FindProducers(
@@ -385,13 +390,16 @@ class PartitionLog:
                 is_past_damage=is_past_damage,
             ))  # fmt: skip
 
-    # -- cutting back
+    # -- truncation
 
     def truncate(self, position: Position) -> None:
-        """Cut the log back to `position`, which lies in it and not below the commit position.
+        """Truncate the log to `position`, which must not be below the commit position.
 
-        The one thing here that may read a file, for less than an index interval and a batch:
-        where the batches end that stay, when they are not the newest. Raises UncutLog.
+        This may block on the disk. To locate a batch boundary that is already written, it reads up
+        to one index interval plus one batch.
+
+        Raises:
+            UntruncatableLog: The segment that contains `position` is damaged.
         """
         assert self.base <= position <= self.end, f"{position} outside {self.base} to {self.end}"
         if position == self.end:
@@ -405,7 +413,7 @@ class PartitionLog:
             known, shortened = self._unwritten.find(offset), True
             active = shorten(self._disk.place, active, offset, known, self.raft_log.epoch_at)
             self._segments.replace_active(active)
-        # Not before: the batch behind the cut is read with the epoch that it has.
+        # This must follow the read above, which checks the first dropped batch's epoch.
         self.raft_log.truncate(position.own)
         self._history.truncate(offset)
         self._unwritten.cut(offset)
@@ -413,7 +421,7 @@ class PartitionLog:
         self.written, self.durable = min(self.written, position), min(self.durable, position)
         if self.written == position:
             self._note_written_place()
-        # Before the cut, which removes the snapshots that save reading everything.
+        # Queue this before the Truncate step, which deletes the snapshots that shorten the replay.
         self.find_producers()
         own_size = len(self.raft_log.encode(seed=self._disk.place.seed))
         self._pending.append(Truncate(
@@ -421,43 +429,44 @@ class PartitionLog:
             shortened=shortened, epoch_at=self.raft_log.copy().epoch_at,
         ))  # fmt: skip
 
-    # -- the begin of the log
+    # -- log start
 
     def proposed_log_start(self, now_ms: int) -> Offset | None:
-        """Return where retention wants the log to start, or None when nothing may go.
+        """Return the log start offset that retention calls for, or None if it would not advance.
 
-        The caller caps it at the high watermark.
+        The caller must cap the result at the high watermark.
         """
         log_start = first_kept(self._segments, self.config, now_ms)
         return log_start if log_start > self.log_start else None
 
     def move_log_start(self, offset: Offset) -> None:
-        """Apply a committed move of the log start; `offset` is not above the log end.
+        """Apply a committed move of the log start offset, which must not exceed the log end.
 
-        Segments that lie whole below it go, and the base moves to the first one kept.
+        Segments entirely below `offset` are deleted, and the base moves to the first remaining
+        segment.
         """
-        assert offset <= self.end.offset, "a committed log start is held here"
+        assert offset <= self.end.offset, "a committed log start cannot exceed the log end"
         if offset > self.log_start:
             self._start_at(offset)
 
     def drop_deleted(self) -> None:
-        """Let go of every segment that has only records below the log start, the active one too.
+        """Delete all segments whose records are all below the log start, even the active one.
 
-        The commit position must have reached the log start, for the base may move up to it.
+        The commit position must have reached the log start, because the base may move up to it.
         """
         first = self._segments.containing(self.base.offset)
         if not first.size_bytes or first.next_offset > self.log_start:
             return
         active = self._segments.active
         if active.next_offset <= self.log_start:
-            # No clock is needed: the next one takes over its age, and at worst is closed early.
+            # Reusing the creation time avoids a clock. At worst the new segment rolls early.
             self.roll(active.created_ms)
         self._start_at(self.log_start)
 
     def cap_log_start(self) -> None:
-        """Bring a log start that lies behind the end down to it. Nothing deleted comes back."""
+        """Lower the log start to the log end if it is beyond it. No deleted records reappear."""
         if self.log_start > self.end.offset:
-            self._start_at(self.end.offset, drops=False)  # the end may not be committed
+            self._start_at(self.end.offset, drops=False)  # the end may be uncommitted
 
     def _start_at(self, offset: Offset, *, drops: bool = True) -> None:
         self.changes += 1
@@ -475,9 +484,10 @@ class PartitionLog:
         ))  # fmt: skip
 
     def reset(self, start: StartState, *, now_ms: int) -> None:
-        """Drop everything and begin at the base of `start`, a leader's start-state.
+        """Discard the whole log and restart at the base of the leader's snapshot `start`.
 
-        The base may be acked once `start_state` is there again, which the job brings.
+        The new base may be acknowledged only after the job has finished and `start_state` is set
+        again.
         """
         self.changes += 1
         self.truncations += 1

@@ -1,17 +1,11 @@
-"""The producer table of a log found again from its files.
+"""Rebuilding the idempotent producer state from a log's files.
 
-Owns the two cache files of it and the replay of batches behind them. Must not know which
-offset is wanted and why: recovery, truncation and log-start moves ask.
+The state at an offset is the state in `start-state` plus all batches from the base to that offset.
+As in Kafka, snapshot files shorten the replay:
 
-`producer-snapshot` is written at a clean stop and belongs to the log end,
-`producer-snapshot-roll` at each roll and belongs to the begin of the active segment: a
-truncation into the active segment after a clean start finds the second one.
-
-Invariants:
-    Y1  A table from here equals the one at the base in `start-state` plus every batch between.
-
-Source: Kafka's producer snapshots; ringlog's raft-log rules ("configuration and producer table
-*at base*").
+- `producer-snapshot` is written at a clean shutdown and describes the log end.
+- `producer-snapshot-roll` is written at each roll and describes the start of the active segment. It
+  is used after a crash or a truncation into the active segment.
 """
 
 from collections.abc import Iterable
@@ -41,7 +35,7 @@ PRODUCER_CACHES: Final = (SNAPSHOT_NAME, ROLL_SNAPSHOT_NAME)
 
 
 def save_producers(place: Place, name: str, producers: TableSnapshot, at: Position) -> None:
-    """Write a cache file of the producer table at `at`."""
+    """Write a snapshot file with the producer state at position `at`."""
     table = ProducerTable()
     table.restore(producers)
     write_whole(place.directory, name, table.encode_snapshot(at, seed=place.seed))
@@ -56,10 +50,10 @@ def note_producers(
     begin: Offset | None = None,
     end: Offset | None = None,
 ) -> None:
-    """Note the batches of `segment` from `begin` to `end` (exclusive; None: no bound).
+    """Replay the batches of `segment` in [`begin`, `end`) into `table`. None means unbounded.
 
     Raises:
-        DamagedLog: a batch or the whole segment is damaged, or cannot be read.
+        DamagedLog: A batch or the whole segment is damaged or unreadable.
     """
     try:
         segment.check(place, epoch_at)
@@ -74,7 +68,7 @@ def note_producers(
             if begin is None or header.base_offset >= begin:
                 table.note(header, header.base_offset)
             if end is not None and header.next_offset >= end:
-                # What follows may be appended in memory only.
+                # Stop here, because later batches may not have been written to the file yet.
                 return
     except BrokenChain as error:
         raise damaged_log(place, segment, error) from error
@@ -91,19 +85,19 @@ def producers_at(
     *,
     is_past_damage: bool = False,
 ) -> TableSnapshot:
-    """Find the table at `offset`, a batch edge, from the nearest snapshot below it.
+    """Rebuild the producer state at `offset` from the nearest snapshot at or below it.
 
     Args:
-        offset: not below the base of `start`.
-        place: of the partition.
-        start: as on disk.
-        segments: all of the log, in order.
-        epoch_at: of the Raft log.
-        is_past_damage: go on behind a damaged segment that nobody can bring back. Who wrote there
-            last cannot be told, so everybody is forgotten who has written nothing behind it.
+        offset: A batch boundary at or above the base of `start`.
+        place: The partition's directory and checksum seed.
+        start: The stored `start-state`.
+        segments: All segments of the log, in order.
+        epoch_at: Returns the expected leader epoch for an offset.
+        is_past_damage: Skip damaged segments, for when they cannot be repaired. Their sequence
+            numbers are unknown, so only producers that wrote after the damage are remembered.
 
     Raises:
-        DamagedLog: a batch that has to be replayed is damaged.
+        DamagedLog: A batch that must be replayed is damaged.
     """
     begin, snapshot = start.base_offset, start.producers
     for name in PRODUCER_CACHES:
@@ -125,7 +119,7 @@ def producers_at(
 
 
 def damaged_log(place: Place, segment: Segment, error: BrokenChain) -> DamagedLog:
-    """Say where `segment` is damaged."""
+    """Convert a scan error into a DamagedLog with the file, position and affected offsets."""
     index = segment.index_if_loaded()
     behind = None if index is None else index.offset_behind(error.position)
     return DamagedLog(

@@ -1,21 +1,19 @@
-"""Reading a log: which bytes of which segment answer a fetch, and every check they pass.
+"""Reading and validating batches from a segment.
 
-Owns `ReadPlan`, made on the reactor and run there (when the pages are hot) or on a worker.
-Must not know jobs, retention or consumers.
+The reactor creates a `ReadPlan` and runs it itself if the data is in the page cache. Otherwise a
+worker runs it.
 
-Invariants:
-    D1  What is returned are whole batches, each with a good CRC, the base offset expected and
-        the leader epoch that the Raft log says; nothing else is ever returned.
-    D2  A plan whose log was cut back, reset or trimmed meanwhile answers None, never an error:
-        what it saw is no damage. The caller plans again.
-    D3  An index is a cache: where it contradicts the batches it is built again, and only if
-        that fails the log is damaged.
-    D4  Of a segment that another process wrote nothing is returned before a worker has compared
-        the whole file with its CRC (G4): a batch does not say of which partition it is.
-    D5  Nor is the first of a closed segment for another replica: a disk may have put something
-        else there since, and a copy outlives its origin.
-    D6  A damaged batch of a closed segment hides no other: reading goes on behind it if its header
-        leads to a good one, by byte and by offset.
+- A read returns only whole batches with a valid CRC and the expected base offset and leader epoch.
+- If the log was truncated, trimmed or reset after planning, the plan returns None instead of
+  reporting damage, and the caller plans again.
+- An index is only a cache. If it disagrees with the batches, it is rebuilt. The log counts as
+  damaged only if the batch cannot be read without the index either.
+- A batch does not name its partition, so a segment written before a restart is served only after a
+  worker has verified its whole-file CRC.
+- A closed segment is verified again before it is sent to another replica, so that later corruption
+  does not spread.
+- Batches after a corrupt one in a closed segment stay readable if its header still gives the
+  position and offset of the next valid batch.
 """
 
 import contextlib
@@ -33,20 +31,20 @@ from ringlog.storage.segments.segment import Place, Segment, unreadable
 from ringlog.storage.types import Offset
 
 _SMALLEST_READ_BYTES: Final = 1 << 14
-"""Less is not worth a system call: a header alone would always need a second one."""
+"""Minimum read size. Reading only a header would always need a second system call."""
 
 
 class ReadResult(msgspec.Struct, frozen=True, gc=False):
-    """Whole batches, one behind the other."""
+    """A run of consecutive whole batches."""
 
     data: bytes
-    """Empty when the batch at the offset does not end below the end asked for."""
+    """The batches. Empty if the first batch extends beyond the requested end."""
     next_offset: Offset
-    """First offset behind them."""
+    """Exclusive end offset of the batches."""
 
 
 class ReadPlan:
-    """One read of one segment. `run` may be called on any thread."""
+    """A planned read from one segment. `run` may be called on any thread."""
 
     __slots__ = ("_end", "_epoch_at", "_is_doubted", "_is_stale", "_leaves_doubts",
                  "_limit_bytes", "_max_bytes", "_offset", "_place", "_segment")  # fmt: skip
@@ -64,18 +62,18 @@ class ReadPlan:
         epoch_at: EpochAt,
         is_stale: Callable[[], bool],
     ) -> None:
-        """Plan to read batches from the one that contains `offset`, all below `end`.
+        """Plan to read batches, starting with the one that contains `offset`.
 
         Args:
-            segment: the one that holds `offset`.
-            place: of the partition.
-            offset: inside the segment and below `end`.
-            end: no batch beyond it is returned (exclusive).
-            max_bytes: bound of the result; the first batch is returned even when larger.
-            limit_bytes: size of what is written of the segment (exclusive end).
-            is_doubted: whether the segment is compared with its seal first (D5).
-            epoch_at: of the Raft log.
-            is_stale: whether the log was changed under the plan (D2).
+            segment: The segment that contains `offset`.
+            place: The partition's directory and checksum seed.
+            offset: The first wanted offset, which must be below `end`.
+            end: The exclusive end offset. No returned batch extends beyond it.
+            max_bytes: The size limit. The first batch is returned even if it is larger.
+            limit_bytes: The number of bytes of the segment that have been written.
+            is_doubted: Verify a closed segment's whole-file CRC even if that was done before.
+            epoch_at: Returns the expected leader epoch for an offset.
+            is_stale: Returns True if data was removed from the log after planning.
         """
         self._segment = segment
         self._is_doubted = is_doubted
@@ -89,20 +87,20 @@ class ReadPlan:
         self._is_stale = is_stale
 
     def leave_doubts(self) -> None:
-        """Compare no segment as a whole: whoever gets the batches does (D4, D5)."""
+        """Skip the whole-file CRC check, for a receiver that verifies the segment itself."""
         self._leaves_doubts = True
 
     def run(self, *, cached_only: bool) -> ReadResult | None:
-        """Read and check.
+        """Read and validate the batches.
 
         Args:
-            cached_only: on the reactor: never wait for a disk.
+            cached_only: Never wait for the disk. This is required on the reactor thread.
 
         Returns:
-            The batches, or None: it would wait for a disk, or the log has changed (D2).
+            The batches, or None if the read would block or the plan is stale.
 
         Raises:
-            DamagedLog: the batch at `offset` or the whole file fails a check, or cannot be read.
+            DamagedLog: The first batch or the whole segment is damaged or unreadable.
         """
         try:
             found = self._read(cached_only=cached_only)
@@ -112,7 +110,7 @@ class ReadPlan:
                 return None
             if not self._segment.is_sealed:
                 raise damaged_log(self._place, self._segment, error) from error
-            # The index may be wrong, which only a worker may find out.
+            # The index may be wrong. Finding out takes a full scan, which needs a worker.
             return None if cached_only else self._read_without_index(error)
         except (DamagedLog, AssertionError, LookupError):
             if self._is_stale():
@@ -147,7 +145,7 @@ class ReadPlan:
                     return ReadResult(b"", self._offset)
                 whole = begin == 0 and end == len(data)
                 return ReadResult(data if whole else data[begin:end], offset)
-            # The window ends before the wanted batch does: read from there, all of it.
+            # The wanted batch is not complete in this window. Read again from the next batch.
             was_short = len(data) < stop - position
             position += end
             if was_short:
@@ -155,7 +153,7 @@ class ReadPlan:
             stop = self._stop_behind(data, end, position, offset)
 
     def _compare_whole(self) -> None:
-        """Compare the segment with its proof (D4, D5)."""
+        """Verify the segment's whole-file CRC, unless `skip_segment_check` was called."""
         if self._leaves_doubts:
             return
         if self._is_doubted:
@@ -165,7 +163,11 @@ class ReadPlan:
         self._segment.check(self._place, self._epoch_at)
 
     def _stop(self, index: SparseIndex, begin: int) -> int:
-        """Where to stop reading: at an entry of the index nothing read has to be cut off."""
+        """Return the byte position at which a read from `begin` should stop.
+
+        Index entries are preferred, because they are batch boundaries and leave no partial batch to
+        trim.
+        """
         limit = self._limit_bytes
         behind_end = index.position_behind(self._end)
         if behind_end is not None:
@@ -178,7 +180,10 @@ class ReadPlan:
         return min(limit, begin + max(self._max_bytes, _SMALLEST_READ_BYTES))
 
     def _stop_behind(self, data: bytes, at: int, position: int, offset: Offset) -> int:
-        """Where to stop reading the batch at `position`, byte `at` of the last window."""
+        """Return the end of a read that covers the whole batch at file position `position`.
+
+        `at` is that batch's position in `data`, the previous window.
+        """
         left = self._limit_bytes - position
         size_bytes = peek_size(data, at)
         if left <= 0 or (size_bytes is not None and size_bytes < HEADER_SIZE):
@@ -189,11 +194,11 @@ class ReadPlan:
         return position + max(size_bytes, min(left, self._max_bytes))
 
     def _walk(self, data: bytes, position: int, offset: Offset) -> tuple[int, int, Offset]:
-        """Check the batches in `data`, which is byte `position` of the segment and on.
+        """Validate the batches in `data`, which was read from byte `position` of the segment.
 
         Returns:
-            Begin in `data` of what is taken, or -1 when the wanted batch is not whole there; end
-            of the last batch checked; the offset behind it.
+            The start and end in `data` of the batches to return, and their end offset. The start is
+                -1 if `data` does not contain all of the wanted batch.
         """
         view, epoch_at, end, max_bytes = (
             memoryview(data),
@@ -215,7 +220,7 @@ class ReadPlan:
                 except BrokenChain:
                     if begin < 0:
                         raise
-                    # Good batches stand before it: whoever reads on is told.
+                    # Return the valid batches so far. The next read will report the damage.
                     break
                 found = header.size_bytes, header.next_offset
             size_bytes, next_offset = found
@@ -230,33 +235,34 @@ class ReadPlan:
         return begin, at, offset
 
     def _read_without_index(self, met: BrokenChain) -> ReadResult | None:
-        """Find the batch by reading the segment from its begin, and build its index anew.
+        """Find the batch by scanning the segment from its start, and rebuild the index.
 
-        `met`: what was wrong where the index says that it is.
+        `met` is the error from the attempt that used the index.
         """
         segment = self._segment
         try:
             found = self._scan_to_offset()
         except BrokenChain as error:
-            # What is damaged before it is the business of whoever reads there.
+            # Report the damage nearest to the wanted offset, since earlier damage is irrelevant.
             nearest = max(met, error, key=lambda one: one.offset)
             behind = self._pass_over(nearest)
             if behind is not None and behind <= self._offset:
                 return self.run(cached_only=False)
             raise damaged_log(self._place, self._segment, nearest) from error
         with contextlib.suppress(BrokenChain):
-            # Damage behind the batch is the business of whoever reads there.
+            # Damage after the wanted batch is reported when a read reaches it.
             segment.replace_index(segment.build_index(self._place, self._epoch_at))
         return found
 
     def _pass_over(self, damaged: BrokenChain) -> Offset | None:
-        """Give the index an entry for the batch behind a damaged one, and return its offset.
+        """Add an index entry for the batch after a corrupt one, and return its offset.
 
-        None: the header does not lead to one (D6), or the index knows it already.
+        Return None if the corrupt batch's header does not lead to a valid batch, or if the index
+        already has that entry.
         """
         segment, place = self._segment, self._place
         index = segment.index_if_loaded()
-        if index is None:  # it is lost, and cannot be built
+        if index is None:  # the index is lost, and the damage prevents rebuilding it
             index = SparseIndex(segment.base_offset, place.index_interval_bytes)
         known, file = index.offset_behind(damaged.position), segment.file(place)
         try:

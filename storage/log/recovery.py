@@ -1,17 +1,14 @@
-"""Making and opening the log of a partition: after a clean stop, a crash or a power cut.
+"""Creating a partition, and opening its log after a clean shutdown or a crash.
 
-Owns the order of recovery and the line between a torn tail and damage. Must not know what the
-broker does about damage.
+- Data below the durable mark is never truncated. If it is unreadable, opening raises an error.
+- Invalid data above the mark is a torn tail. It is truncated and flushed before the log is
+  returned.
+- Valid data above the mark is rewritten and flushed. After a failed flush it can be readable from
+  the page cache without being on disk (Rebello et al., ATC 2020).
+- After a clean shutdown, segments are not scanned unless the files are inconsistent.
+- Recovery can be interrupted at any point and repeated with the same result.
 
-Invariants:
-    V1  Nothing at or below the durable mark is ever cut: if it cannot be read, opening raises.
-    V2  What is cut is cut on disk, flushed, before the log is handed out.
-    V3  What lies above the mark was perhaps never flushed, even if it reads well: it is
-        written again and flushed before it counts.
-    V4  Opening may be cut off anywhere and repeated; the result is the same.
-    V5  After a clean stop no segment is read; on any doubt it is.
-
-Source: ringlog's raft-log rules, "Recovery"; fsync failures (Rebello et al., ATC 2020).
+See "Recovery" in docs/storage.md.
 """
 
 from collections.abc import Iterable
@@ -48,11 +45,11 @@ from ringlog.storage.state.start_state import StartState, load_start_state, save
 from ringlog.storage.types import LOG_BEGIN, LeaderEpoch, Offset, Position
 
 Found = tuple[PartitionLog, RecoveryReport]
-"""A log, and what was done to it."""
+"""An opened log and its recovery report."""
 
 
 class OpenedLog(msgspec.Struct, frozen=True):
-    """A log ready for use, and what was done to it."""
+    """An opened log with its recovery report and Raft state."""
 
     log: PartitionLog
     report: RecoveryReport
@@ -68,26 +65,29 @@ def create_partition(
     first_vote: str | None = None,
     first_offset: Offset = LOG_BEGIN.offset,
 ) -> bool:
-    """Make the files of a partition. `partition.json` comes last: with it all others are there.
+    """Create a partition's files, unless they already exist.
 
-    Its name is flushed together with theirs: a file system keeps names in the order of the calls.
+    `partition.json` is written last, so its presence means that the partition is complete. One
+    directory sync covers all files, relying on the file system to persist directory changes in
+    order.
 
     Args:
-        directory: of the partition; made if absent. Leftovers of an unfinished call are removed.
-        marks: of the data directory.
-        identity: which partition it is.
-        configuration: directory UUIDs of the first voters, or None for a blank replica, which
-            waits for a reset.
-        first_vote: directory UUID that gets the vote of `FIRST_TERM` here; None: nobody yet.
-        first_offset: where its log begins; only with a `configuration`.
+        directory: The partition directory, created if needed. Files left by an interrupted call are
+            removed.
+        marks: The data directory's durable marks.
+        identity: The partition's identity.
+        configuration: Directory UUIDs of the initial voters, or None to create a blank replica that
+            waits for a reset from the leader.
+        first_vote: Directory UUID of the replica to vote for in `FIRST_TERM`, if any.
+        first_offset: The offset at which the log starts. Requires `configuration`.
 
     Returns:
-        Whether it was made now; False: an earlier call, perhaps of a killed process, did it.
+        True if the partition was created, False if it already existed.
 
     Raises:
-        WrongDirectory: it holds another partition.
-        DiskFull: no space; call again later.
-        LogDirFailed: any other failure.
+        WrongDirectory: The directory contains a different partition.
+        DiskFull: There is no space. The call may be retried later.
+        LogDirFailed: Any other failure.
     """
     directory.create()
     if directory.exists(PARTITION_IDENTITY_NAME):
@@ -124,24 +124,26 @@ def open_partition_log(
     others_have: bool = False,
     ceiling: OffsetCeiling | None = None,
 ) -> OpenedLog:
-    """Open the log, recovering it if it was not closed in order. On a worker.
+    """Open a log, recovering it if it was not shut down cleanly. Must run on a worker.
 
     Args:
-        directory: of the partition.
-        marks: of the data directory.
-        identity: which partition it has to be.
-        config: settings of the log.
-        now_ms: wall clock: age of what has none on disk.
-        is_new: this process has just made it, so that all that can be seen is durable.
-        others_have: whether what closed segments have lost is to be had from other replicas: they
-            open without it, and the report says what it is.
-        ceiling: of a partition in memory: its jobs keep it above the offsets that they use.
+        directory: The partition directory.
+        marks: The data directory's durable marks.
+        identity: The partition that the directory must contain.
+        config: The log's settings.
+        now_ms: The wall-clock time, used for segments that have no stored time.
+        is_new: True if this process just created the partition, so its files are known to be
+            durable.
+        others_have: True if other replicas can restore damaged closed segments. The log then opens
+            despite such damage, which is listed in the report.
+        ceiling: The offset ceiling of an in-memory partition. Write jobs keep it above all assigned
+            offsets.
 
     Raises:
-        DamagedLog, DamagedState, ReadFailed: bytes that were flushed are lost. A replica is
-            quarantined; a partition with one replica is not opened.
-        WrongDirectory: another partition, or a newer format.
-        LogDirFailed: a write or flush failed: the broker must stop.
+        DamagedLog, DamagedState, ReadFailed: Flushed data is lost. The caller discards the replica,
+            or leaves the partition offline if it has no other.
+        WrongDirectory: The directory contains a different partition or has a newer format.
+        LogDirFailed: A write or flush failed. The broker must stop.
     """
     _check_identity(directory, identity)
     place = Place(directory, identity.checksum_seed, config.index_interval_bytes)
@@ -149,7 +151,7 @@ def open_partition_log(
     mark = _mark(directory, marks, identity)
     disk.marked, disk.ceiling = mark.position, ceiling
     if not is_new:
-        # Names that a killed process changed are seen, but may not be durable yet.
+        # Directory changes made by a killed process are visible but may not be durable yet.
         directory.sync()
     raft_state = load_raft_state(directory, seed=place.seed, mend=True)
     start = load_start_state(directory, seed=place.seed, mend=True)
@@ -177,8 +179,8 @@ def _check_identity(directory: Directory, identity: PartitionIdentity) -> None:
             f"{directory.path} holds partition {found.partition} of topic {found.topic} "
             f"({found.topic_uuid}), not partition {identity.partition} of {identity.topic} "
             f"({identity.topic_uuid})",
-            hint="move the directory back to where it came from; if its topic was deleted while "
-            "this broker was away, remove it",
+            hint="move the directory back to its original location, or remove it if its "
+            "topic was deleted while this broker was down",
         )
 
 
@@ -186,10 +188,10 @@ def _mark(directory: Directory, marks: DurableMarks, identity: PartitionIdentity
     mark = marks.get(identity.mark_key)
     if mark is None:
         raise DamagedState(
-            f"there is no durable mark of {identity.topic_partition}: what was flushed cannot be "
-            f"told from what was not",
+            f"there is no durable mark for {identity.topic_partition}, so it is unknown "
+            "how much of its log was flushed",
             path=f"{directory.path}: durable-marks of its data directory",
-            hint="put back the durable-marks file that belongs to this data directory",
+            hint="restore the durable-marks file that belongs to this data directory",
         )
     return mark
 
@@ -198,7 +200,7 @@ def _open_blank(disk: PartitionDisk, mark: Mark, config: LogConfig) -> Found:
     directory = disk.place.directory
     if disk.segment_bases() or directory.exists(RAFT_LOG_NAME) or mark.position != LOG_BEGIN:
         raise DamagedState(
-            "start-state is gone, but the partition has had a log",
+            "start-state is missing, but the partition has had a log",
             path=f"{directory.path}/start-state",
             hint="restore the file, or let the leader reset this replica",
         )
@@ -213,13 +215,13 @@ def _open_blank(disk: PartitionDisk, mark: Mark, config: LogConfig) -> Found:
 
 
 class _OwnEntries(msgspec.Struct):
-    """What `raft-log` gave."""
+    """The result of reading `raft-log`."""
 
     raft_log: RaftLog
     good_size: int
-    """Bytes up to the first record that is bad or does not follow."""
+    """Size of the valid prefix, which ends at the first corrupt or out-of-order record."""
     is_exact: bool
-    """Whether the file holds the entries kept and nothing else."""
+    """True if the file contains exactly the retained entries."""
 
 
 def _read_own_entries(disk: PartitionDisk) -> _OwnEntries:
@@ -240,7 +242,7 @@ def _open_clean(
     *,
     is_new: bool,
 ) -> Found | None:
-    """Open without reading segments, or return None when that is in doubt (V5)."""
+    """Open a cleanly closed log without scanning it, or return None if it needs recovery."""
     start = disk.start
     assert start is not None
     if not mark.clean or mark.position < start.base:
@@ -253,7 +255,7 @@ def _open_clean(
         return None
     raft_file = disk.open_raft_log(len(own.raft_log.encode(seed=disk.place.seed)))
     if not is_new:
-        # A truncation that was killed may be seen, but not be durable yet.
+        # A truncation by a killed process may be visible but not yet durable.
         raft_file.sync()
         found.segments[-1].file(disk.place).sync()
     return _hand_out(disk, config, own.raft_log, found, report)
@@ -265,7 +267,7 @@ def _recover(
     start = disk.start
     assert start is not None
     if mark.position < start.base:
-        # The mark of a move that crashed behind start-state; all below the base was flushed.
+        # A log start move crashed after writing start-state. Nothing below the base is needed.
         mark = Mark(start.base, start.base_offset, 0, clean=False)
         report.mark = mark.position
     own = _read_own_entries(disk)
@@ -278,10 +280,10 @@ def _recover(
     _check_mark(disk, mark, own, own_end, found, report.end)
     settle_segments(disk, mark, found, report)
     if found.producers_at_roll is not None:
-        # Without it the start after the next crash would read all segments for the table.
+        # Without this snapshot, recovery from another crash would have to replay every segment.
         roll = raft_log.lowest_at(found.segments[-1].base_offset)
         save_producers(disk.place, ROLL_SNAPSHOT_NAME, found.producers_at_roll, roll)
-    # With its name those of the state files are flushed: they got theirs behind their own flush.
+    # This syncs the directory, which also makes any renames of state files durable.
     disk.replace_own(raft_log.encode(seed=disk.place.seed))
     disk.last_written = found.segments[-1]
     disk.put_mark(mark_at(report.end, found.segments[-1]))
@@ -297,14 +299,15 @@ def _check_mark(
     found: FoundSegments,
     end: Position,
 ) -> None:
-    """Raise DamagedLog when the log ends below what had been flushed, in either part (V1)."""
+    """Raise DamagedLog if the batches or the control entries end below the durable mark."""
     position = mark.position
     if end.offset >= position.offset and end.own >= position.own:
         return
     directory = disk.place.directory.path
     if own_end < position.own:
         raise DamagedLog(
-            f"own entries from number {own_end} on cannot be read, {position.own} were flushed",
+            f"control entries from number {own_end} on cannot be read, but "
+            f"{position.own} were flushed",
             path=f"{directory}/{RAFT_LOG_NAME}",
             position=own.good_size,
             first_offset=min(found.end_offset, position.offset),

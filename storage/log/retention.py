@@ -1,14 +1,11 @@
-"""When a segment is closed, and which closed ones retention lets go.
+"""Rules for rolling the active segment and for deleting closed segments.
 
-Owns these rules, as functions of the settings. Only whole segments leave the disk, so a limit of
-retention is also a limit of the active segment. Must not know jobs, Raft or files.
+As in Kafka, retention deletes only whole closed segments. The retention limits therefore also limit
+the age and size of the active segment.
 
-Invariants:
-    RT1 By size a segment goes only if those behind it hold `retention_size_bytes` by themselves.
-    RT2 However small that is, appends close no segment for it that has room below
-        `SMALLEST_ROLL_BYTES`; a round of retention does, once.
-
-Source: Kafka's retention by whole segments.
+Size-based retention deletes a segment only if the later segments hold at least
+`retention_size_bytes`. However small that setting is, it does not make appends roll segments
+smaller than `SMALLEST_ROLL_BYTES`. The periodic retention check rolls those instead.
 """
 
 from typing import Final
@@ -20,14 +17,14 @@ from ringlog.storage.segments.segment_list import SegmentList
 from ringlog.storage.types import Offset
 
 SMALLEST_ROLL_BYTES: Final = 4 << 20
-"""A roll costs several files and flushes, and the appends behind it wait."""
+"""Lower bound for retention-driven rolls on append, since a roll's flushes delay appends."""
 
 
 def must_roll(active: Segment, config: LogConfig, batch_bytes: int, now_ms: int) -> bool:
-    """Whether `active`, which has records, is closed before it takes one more batch."""
+    """Return True if the non-empty active segment must roll before a batch is appended."""
     limit_bytes, keep_bytes = config.segment_size_bytes, config.retention_size_bytes
     if keep_bytes >= 0:
-        # Not left to the next round: a burst may fill the disk with one segment before it.
+        # Do not wait for the periodic check, as a burst could fill the disk with one segment.
         limit_bytes = min(limit_bytes, max(keep_bytes, SMALLEST_ROLL_BYTES))
     return (
         active.size_bytes + batch_bytes > limit_bytes
@@ -37,7 +34,7 @@ def must_roll(active: Segment, config: LogConfig, batch_bytes: int, now_ms: int)
 
 
 def is_due(active: Segment, config: LogConfig, now_ms: int) -> bool:
-    """Whether a round of retention closes `active`: it is old, or alone has all that is kept."""
+    """Return True if the periodic retention check should roll `active` for its age or size."""
     return _is_old(active, config, now_ms) or 0 <= config.retention_size_bytes <= active.size_bytes
 
 
@@ -46,10 +43,10 @@ def _is_old(active: Segment, config: LogConfig, now_ms: int) -> bool:
 
 
 def first_kept(segments: SegmentList, config: LogConfig, now_ms: int) -> Offset:
-    """Return the base offset of the first segment that stays, or 0 where there is none.
+    """Return the base offset of the first segment to retain, or 0 if there are no segments.
 
-    Whole closed segments go, oldest first: by time, the later of their newest record and
-    their close; by size, while the rest alone has enough.
+    Closed segments are deleted oldest first. A segment is deleted if both its newest record and its
+    roll time have expired, or if the later segments alone reach the size limit.
     """
     keep_ms, keep_bytes = config.retention_ms, config.retention_size_bytes
     rest_bytes = segments.size_bytes

@@ -1,21 +1,15 @@
-"""The segments of a log as recovery finds them, and their repair on disk.
+"""The part of recovery that scans, truncates and rewrites segments.
 
-Owns which segments are trusted and which are read, the end of the chain of batches, and the
-writing again of what lies above the mark. Must not know own entries beyond what epoch they
-give an offset, nor decide what is damage.
+- A segment before the one that contains the durable mark is trusted without being read, if its seal
+  or else its index ends where the next segment starts. It was flushed before those files were
+  written. Damage to it, or the loss of both files, is detected when it is read or verified.
+- All other segments are scanned, and the first bad batch ends the log. A scanned segment is damaged
+  if another log's seal or index matches it, or if it does not match the CRC in the durable mark.
+- If other replicas exist, a damaged closed segment never prevents the log from opening. Without a
+  seal or index, its offset range is inferred from its neighbours. The replica keeps its vote and
+  all of its intact data.
 
-Invariants (V1 to V5 are those of `storage.log.recovery`):
-    E1  A segment below the one the mark lies in is trusted if its seal, or else its index, fits the
-        segment behind it: it was flushed before they were written. Damage of it, also of its size,
-        shows when it is read or verified; so does that both are lost.
-    E2  Every other segment is read whole; the first bad batch ends the log. A segment that the
-        cache beside it knows as another log's is damage, not read. So is one that has not the CRC
-        which the mark tells, up to there.
-    E3  Where other replicas have what is lost, no closed segment keeps a log from opening: one that
-        neither seal nor index tell of is one of known offsets. So whatever closed segments have
-        lost costs no vote, and nothing that is whole is given up.
-
-Source: ringlog's raft-log rules, "Recovery".
+See "Recovery" in docs/storage.md.
 """
 
 import msgspec
@@ -53,90 +47,91 @@ from ringlog.storage.types import Offset, Position
 
 
 class RecoveryReport(msgspec.Struct):
-    """What opening a log did, and what other replicas have to bring back."""
+    """What recovery did to a log, and what must be restored from other replicas."""
 
     clean: bool
-    """Whether it had been closed in order."""
+    """True if the log had been shut down cleanly."""
     end: Position
-    """Log end after opening."""
+    """The log end after recovery."""
     mark: Position
-    """Flushed position that the durable mark told."""
+    """The flushed position according to the durable mark."""
     cut_bytes: int = 0
-    """Bytes of segments that were cut, all above the mark."""
+    """Number of segment bytes truncated. All of them were above the durable mark."""
     cut_own_entries: int = 0
-    """Own entries beyond the last good batch that were cut."""
+    """Number of control entries truncated after the last valid batch."""
     cut_reason: str = ""
-    """What is wrong with the first batch that was cut."""
+    """The error in the first truncated batch."""
     rewritten_bytes: int = 0
-    """Bytes above the mark that were written again."""
+    """Number of bytes above the durable mark that were rewritten."""
     rebuilt: list[str] = msgspec.field(default_factory=list)
-    """Caches that were made again."""
+    """Names of the cache files that were rebuilt."""
     others_have: bool = False
-    """Whether what closed segments have lost is to be had from other replicas (E3)."""
+    """True if other replicas can restore damaged closed segments."""
     lost: list[DamagedLog] = msgspec.field(default_factory=list)
-    """What is to be had from them."""
+    """The damage that must be repaired from other replicas."""
 
     def note_lost(self, error: DamagedLog) -> None:
-        """Go on without what a closed segment has lost. Raises `error` where nobody else has it."""
+        """Record damage in a closed segment, or raise `error` if no other replica can repair it."""
         if not self.others_have:
             raise error
         self.lost.append(error)
 
     @property
     def is_cut(self) -> bool:
-        """Whether anything was cut."""
+        """True if recovery truncated anything."""
         return bool(self.cut_bytes or self.cut_own_entries)
 
     def cut_note(self) -> str:
-        """Say what was cut, in a sentence."""
+        """Return a one-line description of the truncation."""
         return (
-            f"cut {self.cut_bytes} bytes and {self.cut_own_entries} own entries behind what is "
-            f"marked as flushed: {self.cut_reason or 'no batch belongs to them'}; the log ends "
-            f"at offset {self.end.offset}"
+            f"truncated {self.cut_bytes} bytes and {self.cut_own_entries} control "
+            "entries above the durable mark: "
+            f"{self.cut_reason or 'no batch belongs to them'}; the log ends at offset "
+            f"{self.end.offset}"
         )
 
     def notes(self) -> list[str]:
-        """Say it in sentences; none for a clean start that found everything in place."""
+        """Return log messages that describe the recovery. An uneventful clean start has none."""
         notes = []
         if not self.clean:
             notes.append(
-                f"not closed in order; flushed up to offset {self.mark.offset}, recovered to "
-                f"offset {self.end.offset}"
+                f"unclean shutdown; flushed up to offset {self.mark.offset}, recovered "
+                f"to offset {self.end.offset}"
             )
         if self.is_cut:
             notes.append(self.cut_note())
         if self.rewritten_bytes:
-            notes.append(f"wrote {self.rewritten_bytes} unflushed bytes again")
+            notes.append(f"rewrote {self.rewritten_bytes} unflushed bytes")
         if self.rebuilt:
-            notes.append(f"made again: {', '.join(self.rebuilt)}")
+            notes.append(f"rebuilt {', '.join(self.rebuilt)}")
         return notes
 
 
 class FoundSegments(msgspec.Struct):
-    """The segments that make up the log; the last one is active."""
+    """The segments found by recovery. The last one is the active segment."""
 
     segments: list[Segment]
     producers: ProducerTable | None
-    """None: lost batches have to come back first."""
+    """The producer state at the log end, or None until damaged batches are repaired."""
     producers_at_roll: TableSnapshot | None = None
-    """Those at the begin of the last segment; None: it was not read, or they are not known."""
+    """The producer state at the start of the last segment, or None if it was not computed."""
     fault: str = ""
-    """What ended the chain; empty when it is whole."""
+    """The error that ended the scan, or "" if all batches were valid."""
     file_sizes: dict[Offset, int] = msgspec.field(default_factory=dict)
-    """Sizes of all `.log` files found, by base offset."""
+    """Sizes of all `.log` files, by base offset."""
 
     @property
     def end_offset(self) -> Offset:
-        """First offset behind them."""
+        """The exclusive end offset of the last segment."""
         return self.segments[-1].next_offset
 
 
 def open_clean_segments(
     disk: PartitionDisk, mark: Mark, raft_log: RaftLog, report: RecoveryReport, *, now_ms: int
 ) -> FoundSegments | None:
-    """Take the segments of a log that was closed in order, or return None on any doubt.
+    """Load the segments of a cleanly closed log, or return None if they are inconsistent.
 
-    Caches that are missing are made again; only for that a segment is read.
+    A segment is read only to rebuild a missing cache file.
     """
     start = disk.start
     assert start is not None
@@ -165,7 +160,10 @@ def open_clean_segments(
 def _trusted(
     disk: PartitionDisk, base: Offset, next_base: Offset, report: RecoveryReport, now_ms: int
 ) -> Segment | None:
-    """Return a closed segment unless its seal contradicts the one behind it (E1)."""
+    """Load a closed segment from its seal or index, without reading it.
+
+    Return None if its seal does not end at `next_base`.
+    """
     seal, told = load_seal(disk.place, base), None
     if seal is None:
         told = load_coverage(disk.place, base)
@@ -189,7 +187,10 @@ def _unproven(
     report: RecoveryReport,
     now_ms: int,
 ) -> Segment:
-    """Return a closed segment of which no cache tells; with one replica its readers are told."""
+    """Return a closed segment that has neither seal nor index.
+
+    If other replicas exist, it is reported for repair. Otherwise reads of it raise UnprovenLog.
+    """
     segment = Segment.unproven(base, end, size_bytes, now_ms)
     if report.others_have and segment.proof is not None:
         report.note_lost(refusal(disk.place, base, segment.proof))
@@ -246,7 +247,7 @@ def _producers_at(
     raft_log: RaftLog,
     report: RecoveryReport,
 ) -> ProducerTable | None:
-    """Table at `offset`; None: what has to be replayed for it is lost, and others have it."""
+    """Rebuild the producer state at `offset`, or return None if that needs a repair first."""
     start = disk.start
     assert start is not None
     table = ProducerTable()
@@ -273,11 +274,11 @@ def _scan_into(
     producers: ProducerTable | None,
     mark: Mark,
 ) -> None:
-    """Read the batches of an empty `segment` into it.
+    """Scan a segment's file and add its batches to the empty `segment` and to `producers`.
 
     Raises:
-        BrokenChain: at the first bad one.
-        DamagedLog: up to the mark they are not those that were flushed.
+        BrokenChain: A batch is invalid. The batches before it have been added.
+        DamagedLog: The data below the durable mark does not match the mark's CRC.
     """
     is_marked = segment.base_offset == mark.segment_base and mark.segment_crc is not None
     marked_bytes = mark.position_bytes if is_marked else 0
@@ -302,11 +303,11 @@ def _scan_into(
 def scan_segments(
     disk: PartitionDisk, mark: Mark, raft_log: RaftLog, report: RecoveryReport, *, now_ms: int
 ) -> FoundSegments:
-    """Find the chain of good batches from the base on. Changes nothing on disk.
+    """Find the unbroken run of valid batches that starts at the base, without truncating.
 
     Raises:
-        DamagedLog: a trusted segment that has to be replayed for producers is damaged, or one
-            that has to be read is another log's.
+        DamagedLog: A closed segment needed for the producer state is damaged, or a scanned segment
+            belongs to another log.
     """
     start = disk.start
     assert start is not None
@@ -345,7 +346,10 @@ def _closed_segments(
     report: RecoveryReport,
     now_ms: int,
 ) -> list[Segment]:
-    """Those below the one the mark lies in: all (E3), or up to the first that is not trusted."""
+    """Load the closed segments before the one that contains the durable mark.
+
+    Stop at the first untrusted segment, unless other replicas can repair it.
+    """
     assert disk.start is not None
     place, base = disk.place, disk.start.base_offset
     segments: list[Segment] = []
@@ -364,7 +368,9 @@ def _closed_segments(
             else:
                 segment = _unproven(disk, base, limit, sizes.get(base, 0), report, now_ms)
         if report.others_have and sizes.get(base) != (segment.size_bytes or None):
-            text = "the segment is missing" if base not in sizes else "the segment is not as it was"
+            text = (
+                "the segment is missing" if base not in sizes else "the segment has the wrong size"
+            )
             report.note_lost(unreadable(place, segment, FileMissing(text)))
         segments.append(segment)
         base = segment.next_offset
@@ -378,7 +384,7 @@ def _end(segments: list[Segment], base_offset: Offset) -> Offset:
 def settle_segments(
     disk: PartitionDisk, mark: Mark, found: FoundSegments, report: RecoveryReport
 ) -> None:
-    """Cut what is not part of the log, then write again what lies above the mark (V2, V3)."""
+    """Remove all data that is not part of the recovered log, then rewrite data above the mark."""
     directory = disk.place.directory
     active = found.segments[-1]
     kept = {segment.base_offset for segment in found.segments}
@@ -413,17 +419,17 @@ def settle_segments(
 
 
 def _write_again(disk: PartitionDisk, segment: Segment, begin: int) -> int:
-    """Write bytes `begin` to the end of `segment` over themselves and flush; return how many.
+    """Rewrite `segment` in place from byte `begin`, flush it, and return the byte count.
 
-    After a failed flush the page cache shows bytes that the disk does not have and that no
-    flush would write, unless they are written anew. The same goes for a file that was cut: the
-    disk may hold what was behind its end, which would be there again after a power cut.
+    After a failed flush, the page cache can hold data that is not on disk and is no longer marked
+    dirty. Only a rewrite makes it durable. The truncation is repeated for the same reason, since a
+    power cut could otherwise bring the truncated data back.
     """
     file, position = segment.file(disk.place), begin
     file.truncate(segment.size_bytes)
     while position < segment.size_bytes:
         data = file.pread(min(SCAN_READ_BYTES, segment.size_bytes - position), position)
-        assert data, "the segment has just been read"
+        assert data, "the segment shrank after it was scanned"
         file.pwrite([data], position)
         position += len(data)
     file.sync()

@@ -1,18 +1,12 @@
-"""The first record of a log at or after a time.
+"""Finding the first record whose timestamp is at or after a given time.
 
-Owns the search: segments by their largest time, the time index, batch headers, then records.
-Must not know retention, or which clock stamped a record.
+Producers set the timestamps, so they need not increase. As with Kafka's ListOffsets (KIP-33), the
+result is the matching record with the lowest offset. The search narrows down by segment, time index
+entry and batch header, and decodes only one batch at a time.
 
-Record times are the producers', so they need not ascend: the answer is the first record *by
-offset* whose time is late enough, as Kafka answers it.
-
-Invariants:
-    Q1  At most one batch is held and opened at a time, within the codec's bounds.
-    Q2  A header may promise a time that no record has; the search then goes on behind it.
-    Q3  A batch that cannot be opened here is answered with its first offset: a reader may get
-        records that are too early, never miss one.
-
-Source: KIP-33 (time index); Kafka's ListOffsets.
+If a header's max timestamp matches but none of its records does, the search continues with the next
+batch. If a batch cannot be decompressed, its first offset is returned, so a consumer may see
+earlier records but never misses a matching one.
 """
 
 import msgspec
@@ -27,26 +21,26 @@ from ringlog.storage.types import Buffer, Offset
 
 
 class Searched(msgspec.Struct, frozen=True):
-    """What of a log is searched, captured on the reactor; `search` runs anywhere."""
+    """The log state for a timestamp search, captured on the reactor for use on any thread."""
 
     place: Place
     segments: tuple[Segment, ...]
     begin: Offset
-    """No record below it is an answer: the log start."""
+    """First offset to search, which is the log start."""
     end: Offset
-    """No record at or above it is an answer."""
+    """Exclusive end of the offsets to search."""
     last_base: Offset
-    """Base of the last segment with written batches."""
+    """Base offset of the last segment that has been written to."""
     last_limit_bytes: int
-    """How much of that segment is written."""
+    """Number of bytes written to that segment."""
     epoch_at: EpochAt
 
     def search(self, timestamp_ms: int) -> tuple[Offset, int] | None:
-        """Return offset and time of the first record with that time or a later one, or None.
+        """Return (offset, timestamp) of the first record at or after `timestamp_ms`, or None.
 
         Raises:
-            DamagedLog: a batch or a segment on the way is damaged.
-            ReadFailed: the disk cannot give it back.
+            DamagedLog: A searched batch or segment is damaged.
+            ReadFailed: A disk read failed.
         """
         for segment in self.segments:
             if segment.base_offset >= self.end:
@@ -63,17 +57,17 @@ class Searched(msgspec.Struct, frozen=True):
         try:
             index = segment.index(self.place, self.epoch_at)
         except BrokenChain:
-            # None can be built; the answer may well lie before the damage.
+            # Damage prevents building an index, but the match may come before the damage.
             return self._search_whole(segment, timestamp_ms)
         if not was_loaded:
-            # A search may pass through many segments; readers keep the indexes that they need.
+            # A search may visit many segments, so do not keep their indexes in memory.
             segment.replace_index(None)
         begin = max(index.at_timestamp(timestamp_ms), index.at_offset(self.begin))
         try:
             return self._search_from(segment, begin, timestamp_ms)
         except BrokenChain as error:
             if begin[1] and segment.is_sealed:
-                # The index may be wrong (G3): the batches tell.
+                # The index may be wrong, so scan the segment from its start.
                 return self._search_whole(segment, timestamp_ms)
             raise damaged_log(self.place, segment, error) from error
 
@@ -109,8 +103,8 @@ class Searched(msgspec.Struct, frozen=True):
         try:
             records = decode_records(data, 0, header)
         except (CodecMissing, TooLarge):
-            # A whole batch that this process cannot open: its first record that may be an answer
-            # stands for all of them, so that nothing late enough is passed over.
+            # The batch is valid but cannot be decompressed. Return its first readable offset, so
+            # that no matching record is skipped.
             return max(header.base_offset, self.begin), header.max_timestamp
         for record in records:
             if self.begin <= record.offset < self.end and record.timestamp >= timestamp_ms:

@@ -1,10 +1,7 @@
-"""Where a batch begins that has to become the end of the log.
+"""Locating the byte position at which a segment must be truncated.
 
-Owns the places of batches that no worker has written yet, and the look-up of the others in
-their segment. Must not know why the log is cut back.
-
-Invariants:
-    U1  Every batch at or above `written` is here; those below may be read from the file.
+The positions of batches that are not yet written are kept in memory. All other batches are located
+by reading the segment file.
 """
 
 from bisect import bisect_left
@@ -21,16 +18,16 @@ from ringlog.storage.types import Offset
 
 
 class BatchPlace(msgspec.Struct, frozen=True, gc=False):
-    """The begin of one batch in its segment."""
+    """The start of a batch within its segment."""
 
     size_bytes: int
-    """Bytes before it."""
+    """Byte position of the batch, which is the segment's size after truncating there."""
     max_before: int
-    """Largest record time before it in the segment, or `NO_TIMESTAMP`."""
+    """Largest timestamp of the earlier batches in the segment, or `NO_TIMESTAMP`."""
 
 
 class UnwrittenBatches:
-    """Places of the batches appended and not yet known to be written."""
+    """The positions of batches that were appended but may not be written yet."""
 
     __slots__ = ("_offsets", "_places")
 
@@ -39,23 +36,23 @@ class UnwrittenBatches:
         self._places: list[BatchPlace] = []
 
     def add(self, offset: Offset, position: int, max_before: int) -> None:
-        """Take note of a batch that was appended."""
+        """Record the position of an appended batch."""
         self._offsets.append(offset)
         self._places.append(BatchPlace(position, max_before))
 
     def find(self, offset: Offset) -> BatchPlace | None:
-        """Return the place of the batch that begins at `offset`, if it is here."""
+        """Return the position of the batch with base offset `offset`, or None if not tracked."""
         i = bisect_left(self._offsets, offset)
         found = i < len(self._offsets) and self._offsets[i] == offset
         return self._places[i] if found else None
 
     def forget_below(self, offset: Offset) -> None:
-        """Everything below `offset` is written."""
+        """Forget the batches below `offset`, which have been written."""
         count = bisect_left(self._offsets, offset)
         del self._offsets[:count], self._places[:count]
 
     def cut(self, offset: Offset) -> None:
-        """Everything from `offset` on is gone."""
+        """Forget the batches from `offset` on, which have been truncated."""
         count = bisect_left(self._offsets, offset)
         del self._offsets[count:], self._places[count:]
 
@@ -63,10 +60,12 @@ class UnwrittenBatches:
 def shorten(
     place: Place, segment: Segment, offset: Offset, known: BatchPlace | None, epoch_at: EpochAt
 ) -> Segment:
-    """What is left of `segment` below `offset`, a batch edge that may be `known`.
+    """Return a copy of `segment` that ends at the batch boundary `offset`.
+
+    The boundary's position is read from the file unless it is given as `known`.
 
     Raises:
-        UncutLog: what tells where that is cannot be read.
+        UntruncatableLog: The segment is damaged.
     """
     with cutting(place, segment):
         at = known or place_of(place, segment, offset, epoch_at)
@@ -76,12 +75,12 @@ def shorten(
 
 @contextmanager
 def cutting(place: Place, segment: Segment) -> Iterator[None]:
-    """Whatever damage is met meanwhile is raised as UncutLog."""
+    """Re-raise any damage or read error in the block as UntruncatableLog."""
     try:
         yield
     except (BrokenChain, DamagedLog, FileMissing, ReadFailed) as error:
         raise UncutLog(
-            f"it has to be cut back, and is damaged ({error})",
+            f"the segment must be truncated but is damaged ({error})",
             path=f"{place.directory.path}/{segment_name(segment.base_offset)}",
             position=0,
             first_offset=segment.base_offset,
@@ -90,10 +89,10 @@ def cutting(place: Place, segment: Segment) -> Iterator[None]:
 
 
 def place_of(place: Place, segment: Segment, offset: Offset, epoch_at: EpochAt) -> BatchPlace:
-    """Find the batch of `segment` that begins at `offset`, a batch edge, by reading it.
+    """Read `segment` to find the position of the batch boundary `offset`.
 
     Raises:
-        DamagedLog: a batch before it is damaged.
+        DamagedLog: A batch between the preceding index entry and the boundary is damaged.
     """
     index = segment.index(place, epoch_at)
     first_offset, position, max_before = index.before_offset(offset)

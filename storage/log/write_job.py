@@ -1,28 +1,19 @@
-"""Everything a partition does to the disk, as ordered steps that a worker runs.
+"""Write jobs: a partition's pending disk changes, as ordered steps that a worker runs.
 
-Owns the order on disk. Must not know the reactor's view of the log: a step uses only what it
-captured. The simulator runs the same jobs on the spot.
+Steps use only the state that they captured, not the reactor's current view of the log. The
+simulator runs the same jobs synchronously. A job has three phases:
 
-    write()          all steps in order, with the flushes that the order on disk demands
-    sync()           flush what write() left unflushed (or flush `files_to_sync()` elsewhere)
-    mark()           put the durable mark; after it the job may be acked
+    write()    run all steps, including the flushes that the write order requires
+    sync()     flush the remaining files (or flush `files_to_sync()` elsewhere)
+    mark()     advance the durable mark; the job's data may then be acknowledged
 
-With `flush.policy` `interval` or `os` a job may end after write().
+With `flush.policy` `interval` or `os`, a job may end after `write()`.
 
-One job per partition is under way at a time. `write()` may be called again after `DiskFull`:
-it goes on with the step that failed, and each step can be repeated. Any other error ends the
-partition or the broker; the job is then never called again.
+Each partition runs one job at a time. After DiskFull, `write()` may be called again and resumes
+with the failed step, so every step must be repeatable. Any other error is fatal to the partition or
+the broker, and the job is not called again.
 
-Invariants:
-    J1  A mark is put only after every file was flushed up to it.
-    J2  Truncation: mark down, flushed; segments cut, flushed; `raft-log` cut, flushed; and
-        only then something new is written. The mark stays where it is if it is not above.
-    J3  Log start: `start-state` flushed; then segments unlinked; then `raft-log` replaced.
-    J4  Reset: `start-state` with the flag; mark; segments; `raft-log`; `start-state` without.
-    J5  Roll: the old segment is flushed before its seal and the new segment exist.
-    J6  In memory: the offset ceiling is durable above a job's end before any step of it runs.
-
-Source: ringlog's raft-log rules, "Order on disk" 1 to 5.
+The steps implement "Write order" in docs/storage.md.
 """
 
 from typing import Protocol
@@ -55,14 +46,14 @@ from ringlog.storage.types import Buffer, Offset, Position
 
 
 class Step(Protocol):
-    """One change on disk. May be repeated after it failed with DiskFull."""
+    """One disk change. It must be safe to repeat after DiskFull."""
 
     def run(self, disk: PartitionDisk) -> None:
-        """Do it. On a worker."""
+        """Perform the change on a worker thread."""
 
 
 class WriteOwn:
-    """Own entries are appended to `raft-log`."""
+    """A step that appends control entries to `raft-log`."""
 
     __slots__ = ("_chunks",)
 
@@ -70,16 +61,16 @@ class WriteOwn:
         self._chunks: list[bytes] = []
 
     def add(self, data: bytes) -> None:
-        """Add one more entry."""
+        """Add an encoded control entry."""
         self._chunks.append(data)
 
     def run(self, disk: PartitionDisk) -> None:
-        """Write them; flushed before the next batch, or with the job."""
+        """Write the entries. They are flushed before the next batch is written, or with the job."""
         disk.append_own(b"".join(self._chunks))
 
 
 class WriteBatches:
-    """Batches, adjacent in one segment, are written by one call."""
+    """A step that writes consecutive batches to one segment with a single call."""
 
     __slots__ = ("_buffers", "_position", "end_position", "segment")
 
@@ -90,17 +81,17 @@ class WriteBatches:
         self._buffers: list[Buffer] = []
 
     def add(self, head: bytes, payload: Buffer) -> None:
-        """Add one more batch: `head` takes the place of the first bytes of `payload`."""
+        """Add a batch, replacing the first bytes of `payload` with `head`."""
         self._buffers += (head, memoryview(payload)[len(head) :])
         self.end_position += len(payload)
 
     def run(self, disk: PartitionDisk) -> None:
-        """Write them behind what was written before."""
+        """Write the batches to the segment without flushing them."""
         disk.write_batches(self.segment, self._position, self._buffers)
 
 
 class Roll:
-    """The active segment is closed and a new one begins (J5)."""
+    """A step that closes the active segment and starts a new one."""
 
     __slots__ = ("_at", "_new", "_producers", "old")
 
@@ -113,7 +104,7 @@ class Roll:
         self._producers = producers
 
     def run(self, disk: PartitionDisk) -> None:
-        """Flush and seal the old segment, then make the new one."""
+        """Flush the old segment, then write its seal and indexes, then create the new segment."""
         disk.sync_segment(self.old)
         save_seal(disk.place, self.old)
         save_index(disk.place, self.old)
@@ -124,12 +115,12 @@ class Roll:
 
 
 class FindProducers:
-    """The producer table at the end of the log is read from its files.
+    """A step that rebuilds the producer state from the log's files.
 
     Attributes:
-        offset: that end.
-        found: the table; None: batches are lost that it needs.
-        damage: what is lost.
+        offset: The log end offset for which the state is rebuilt.
+        found: The rebuilt state, or None if a required batch is damaged.
+        damage: The error, if a required batch is damaged.
     """
 
     __slots__ = ("_epoch_at", "_is_past_damage", "_segments", "damage", "found", "offset")
@@ -142,7 +133,7 @@ class FindProducers:
         *,
         is_past_damage: bool,
     ) -> None:
-        """`epoch_at`: of the Raft log; `is_past_damage` as in `producers_at`."""
+        """Capture the arguments for `producers_at`."""
         self.offset = offset
         self.found: TableSnapshot | None = None
         self.damage: DamagedLog | None = None
@@ -151,7 +142,7 @@ class FindProducers:
         self._is_past_damage = is_past_damage
 
     def run(self, disk: PartitionDisk) -> None:
-        """Read them; damage costs no more than the table."""
+        """Replay the batches. Damage is stored in `damage` and does not fail the job."""
         assert disk.start is not None
         try:
             self.found = producers_at(
@@ -163,7 +154,7 @@ class FindProducers:
 
 
 class Truncate:
-    """The log is cut back to `position` (J2)."""
+    """A step that truncates the log."""
 
     __slots__ = ("_dropped", "_epoch_at", "_mark", "_own_size", "_segments",
                  "_shortened")  # fmt: skip
@@ -178,15 +169,15 @@ class Truncate:
         shortened: bool,
         epoch_at: EpochAt,
     ) -> None:
-        """Plan the cut.
+        """Capture the truncation.
 
         Args:
-            mark: the new end of the log.
-            segments: those that stay, in order.
-            dropped: those that go.
-            own_size: bytes of `raft-log` that stay.
-            shortened: whether the last segment that stays is cut.
-            epoch_at: of the Raft log.
+            mark: The durable mark for the new log end.
+            segments: The remaining segments, in order.
+            dropped: The segments to remove.
+            own_size: The new size of `raft-log`, in bytes.
+            shortened: True if the last remaining segment must be truncated.
+            epoch_at: Returns the expected leader epoch for an offset.
         """
         self._mark = mark
         self._segments = segments
@@ -196,11 +187,14 @@ class Truncate:
         self._epoch_at = epoch_at
 
     def run(self, disk: PartitionDisk) -> None:
-        """Cut, in the order of J2."""
+        """Lower the mark if needed, then truncate the segments, then truncate `raft-log`.
+
+        Each change is flushed before the next one starts.
+        """
         if self._mark.position < disk.marked:
             disk.set_mark(self._mark)
         disk.forget_dirty()
-        # The last segment goes first, so that what a crash leaves is a log without a hole.
+        # Segments are removed newest first, so that a crash cannot leave a gap.
         disk.remove_segments([segment.base_offset for segment in self._dropped])
         for segment in self._dropped:
             segment.close()
@@ -208,20 +202,20 @@ class Truncate:
         with cutting(disk.place, active):
             file = active.file(disk.place)
             if self._shortened:
-                # Afterwards nobody could tell whose bytes they were.
+                # Verify now, because the stored whole-file CRC is useless after truncating.
                 active.check(disk.place, self._epoch_at)
         if self._shortened:
             disk.remove_caches(active.base_offset)
             file.truncate(self._mark.position_bytes)
         file.sync()
-        # A table of a history that is cut off must not be found again.
+        # The producer snapshots may include truncated batches.
         disk.remove_producers()
         disk.place.directory.sync()
         disk.truncate_own(self._own_size)
 
 
 class MoveLogStart:
-    """`start-state` moves up, and what lies whole below it goes (J3)."""
+    """A step that advances the log start and removes the segments entirely below it."""
 
     __slots__ = ("_base", "_configuration", "_dropped", "_epoch_at", "_log_start", "_own_rest",
                  "_producers", "_term_before", "start")  # fmt: skip
@@ -237,16 +231,16 @@ class MoveLogStart:
         raft_log: RaftLog,
         producers: TableSnapshot | None,
     ) -> None:
-        """Plan the move.
+        """Capture the move.
 
         Args:
-            log_start: first offset that may be read from now on.
-            base: at or below it; the begin of the first segment kept.
-            dropped: segments below the base.
-            configuration: at the base, when one of the entries dropped tells it.
-            epoch_at: of the Raft log as it was before it was trimmed.
-            raft_log: as it is after it was trimmed to the base.
-            producers: at the log end, only to share its rows.
+            log_start: The new first readable offset.
+            base: The start position of the first remaining segment, at or below `log_start`.
+            dropped: The segments below `base`.
+            configuration: The membership at `base`, if a dropped control entry changed it.
+            epoch_at: Returns the leader epoch for an offset, including dropped offsets.
+            raft_log: The control entries that remain after trimming to `base`.
+            producers: The producer state at the log end, used only to share equal rows in memory.
         """
         self._log_start = log_start
         self._base = base
@@ -259,7 +253,7 @@ class MoveLogStart:
         self.start: StartState | None = None
 
     def run(self, disk: PartitionDisk) -> None:
-        """Move, in the order of J3."""
+        """Write and flush `start-state`, then remove the segments, then replace `raft-log`."""
         old = disk.start
         assert old is not None
         if self._dropped and old.base != self._base:
@@ -286,21 +280,21 @@ class MoveLogStart:
             disk.replace_own(self._own_rest.encode(seed=disk.place.seed))
 
     def _producers_at_base(self, disk: PartitionDisk, old: StartState) -> TableSnapshot:
-        """Producer table at the new base: that at the old one and every batch between."""
+        """Return the producer state at the new base by replaying the dropped segments."""
         table = ProducerTable()
         table.restore(old.producers)
         try:
             for segment in self._dropped:
                 note_producers(table, disk.place, segment, self._epoch_at)
         except (DamagedLog, FileMissing, ReadFailed):
-            # What goes need not be readable. Who wrote there last cannot be told, so everybody is
-            # forgotten who has written nothing since, and may go on with any sequence.
+            # Damage must not block deletion. The latest sequence numbers are unknown, so forget all
+            # producers. Those that have not written since may then use any sequence.
             table = ProducerTable()
         return share_rows(table.snapshot(), self._producers)
 
 
 class Reset:
-    """All of the log is dropped for that of a leader, which begins at `start` (J4)."""
+    """A step that discards the whole log and restarts it from the leader's snapshot `start`."""
 
     __slots__ = ("_active", "_dropped", "start")
 
@@ -310,7 +304,7 @@ class Reset:
         self._dropped = dropped
 
     def run(self, disk: PartitionDisk) -> None:
-        """Reset, in the order of J4."""
+        """Write `start-state` with the reset flag set, then complete the reset."""
         disk.save_start(msgspec.structs.replace(self.start, reset_under_way=True))
         finish_reset(disk, self._active)
         for segment in self._dropped:
@@ -318,7 +312,7 @@ class Reset:
 
 
 class SaveCaches:
-    """Indexes and producers are saved, so that a clean start reads no segment."""
+    """A step that saves the active index and the producer state for a fast clean start."""
 
     __slots__ = ("_active", "_at", "_producers")
 
@@ -328,14 +322,17 @@ class SaveCaches:
         self._producers = producers
 
     def run(self, disk: PartitionDisk) -> None:
-        """Write them; not flushed, because a CRC tells whether they arrived."""
+        """Write the cache files without flushing. Their CRCs reveal incomplete writes."""
         save_index(disk.place, self._active)
         if self._producers is not None:
             save_producers(disk.place, SNAPSHOT_NAME, self._producers, self._at)
 
 
 def finish_reset(disk: PartitionDisk, active: Segment) -> None:
-    """Go on with a reset whose flag is set in `start-state`. Also called by recovery."""
+    """Complete a reset whose flag is set in `start-state`. Recovery also calls this.
+
+    Move the durable mark, remove the segments, empty `raft-log`, and finally clear the flag.
+    """
     start = disk.start
     assert start is not None
     assert start.reset_under_way
@@ -350,7 +347,7 @@ def finish_reset(disk: PartitionDisk, active: Segment) -> None:
 
 
 class LogJob:
-    """What was pending when it was taken. Made by the reactor, run by one worker."""
+    """A partition's pending changes, collected by the reactor and run by one worker."""
 
     __slots__ = ("_closing", "_disk", "_end_mark", "_next", "flushed", "steps", "truncations")
 
@@ -369,33 +366,33 @@ class LogJob:
         self._closing = closing
         self.steps = steps
         self.truncations = truncations
-        """Counter of the log when the job was taken; an older job moves nothing when done."""
+        """The log's truncation count at creation. If it has changed, the job advances nothing."""
         self.flushed = False
-        """Whether it was flushed and marked; a job that was only written moves less."""
+        """True once the job's data is flushed and the durable mark is written."""
 
     @property
     def has_own(self) -> bool:
-        """Whether own entries are among what it writes."""
+        """True if the job writes control entries."""
         return any(isinstance(step, WriteOwn) for step in self.steps)
 
     @property
     def damage(self) -> DamagedLog | None:
-        """What a step met that went on without it."""
+        """The first damage found while rebuilding the producer state, if any."""
         found = (step.damage for step in self.steps if isinstance(step, FindProducers))
         return next(filter(None, found), None)
 
     @property
     def end_mark(self) -> Mark | None:
-        """Log end when the job was taken; None for a blank replica."""
+        """The durable mark for the log end when the job was taken. None for a blank replica."""
         return self._end_mark
 
     def write(self) -> None:
-        """Run all steps.
+        """Run all steps, after durably raising the offset ceiling of an in-memory partition.
 
         Raises:
-            DiskFull: nothing is lost; call again when there is space.
-            LogDirFailed: the broker must stop.
-            DamagedLog, DamagedState, ReadFailed: this partition must be quarantined.
+            DiskFull: Nothing is lost. Call again when there is space.
+            LogDirFailed: The broker must stop.
+            DamagedLog, DamagedState, ReadFailed: The replica must be quarantined.
         """
         if self._disk.ceiling is not None and self._end_mark is not None:
             self._disk.ceiling.cover(self._end_mark.position.offset)
@@ -404,16 +401,20 @@ class LogJob:
             self._next += 1
 
     def files_to_sync(self) -> list[File]:
-        """Files that `sync` flushes: also what jobs before this one left unflushed."""
+        """Return the files that need flushing, including any left unflushed by earlier jobs."""
         return self._disk.dirty_files()
 
     def sync(self) -> None:
-        """Flush them one by one. Raises LogDirFailed: the broker must stop."""
+        """Flush `files_to_sync` in order. If this raises LogDirFailed, the broker must stop."""
         for file in self.files_to_sync():
             file.sync()
 
     def mark(self) -> None:
-        """Put the mark, once all of `files_to_sync` are flushed. Raises LogDirFailed, DiskFull."""
+        """Advance the durable mark. All of `files_to_sync` must have been flushed.
+
+        Raises:
+            LogDirFailed, DiskFull: Writing the mark failed.
+        """
         self._disk.note_synced()
         if self._end_mark is not None:
             self._disk.put_mark(self._end_mark)

@@ -1,31 +1,33 @@
-"""The record batch header: layout, checks, and what the broker writes into it.
+"""The record batch header, and all validation that does not decode records.
 
-Owns the 61 bytes in front of the records and every check that does not open them. Must not
-know single records (`storage.records.codec`) or files.
+The format is Kafka's record batch with magic 2 (KIP-98, KIP-101), byte for byte. The header has 61
+bytes, and all fields are big-endian:
 
-    byte  0       8       12      16 17      21 23      27
-          | base  | length| leader|m | crc   |at| last  |
-          | offset|       | epoch |  |       |tr| delta |
-          | i64   | i32   | i32   |i8| u32   |16| i32   |
-    byte  27              35              43
-          | base timestamp| max timestamp |
-          | i64 ms        | i64 ms        |
-    byte  43              51 53      57      61
-          | producer id   |ep| base  | count | records...
-          | i64           |16| seq i32 i32   |
+    byte  type  field
+     0    i64   base offset
+     8    i32   length (the batch size minus 12)
+    12    i32   leader epoch
+    16    i8    magic
+    17    u32   CRC-32C of byte 21 to the end of the batch
+    21    i16   attributes
+    23    i32   last offset delta
+    27    i64   base timestamp, in ms
+    35    i64   max timestamp, in ms
+    43    i64   producer id
+    51    i16   producer epoch
+    53    i32   base sequence
+    57    i32   record count
+    61          records (see `storage.records.codec`)
 
-All big-endian. `length` counts what follows it (size of the batch - 12). The CRC-32C covers
-byte 21 to the end, so base offset and leader epoch are assigned without touching the rest;
-whoever reads a batch back checks both against what the log expects.
+Attribute bits 0-2 are the codec, bit 3 is the timestamp type (1 for log append time), bit 4 marks a
+transactional batch and bit 5 a control batch.
 
-Attributes: bits 0-2 codec, 3 timestamp type (1: time of append), 4 transactional, 5 control.
+The base offset and leader epoch are outside the CRC, so the leader can set them without recomputing
+it. Readers must compare both with the values that the log expects.
 
-Invariants:
-    B1  No byte behind the header is used before the CRC over it has been compared.
-    B2  A length is compared with the bytes at hand before anything is sliced or allocated.
-    B3  Checks cost O(1) plus one CRC pass; the records are never opened here.
-
-Source: Kafka's record batch, magic 2 (KIP-98, KIP-101), kept byte for byte.
+Validation takes one CRC pass plus constant time. Lengths are checked against the available bytes
+before anything is sliced or allocated, and record bytes are used only after the CRC has been
+verified.
 """
 
 import struct
@@ -48,13 +50,13 @@ from ringlog.storage.types import (
 HEADER_SIZE = 61
 MAGIC = 2
 MAX_BATCH_BYTES = 2**31 - 1
-"""Largest batch the length field can state, in bytes."""
+"""Largest batch size that the length field can represent."""
 
 MAX_RECORD_COUNT = 2**20
-"""Most records in a batch. Bounds what a reader builds from bytes it did not write."""
+"""Maximum number of records in a batch. Limits the memory used to decode untrusted input."""
 
 MIN_RECORD_BYTES = 7
-"""A record without key, value and headers; no record is smaller."""
+"""Size of the smallest record, which has no key, value or headers."""
 
 NO_EPOCH = -1
 NO_SEQUENCE = -1
@@ -71,11 +73,11 @@ _UNDER_CRC = struct.Struct(">hiqqqhii")
 _PREFIX = struct.Struct(">qii")
 _LENGTH = struct.Struct(">i")
 _STORED = struct.Struct(">qiibIhi")
-"""The first 27 bytes: all that a reader of a stored batch compares."""
+"""The first 27 header bytes, which contain all fields checked when reading a stored batch."""
 _PREFIX_SIZE = 12
-"""Bytes that `length` does not count: base offset and `length` itself."""
+"""Size of the base offset and length fields, which the length does not include."""
 KEEP_GIL = 0
-"""For `crc32c`: a batch takes microseconds, getting the interpreter back up to 5 ms."""
+"""`crc32c` mode that keeps the GIL. A CRC takes microseconds, regaining the GIL up to 5 ms."""
 
 _CRC_START = 21
 _MAX_OFFSET = 2**63 - 1
@@ -83,19 +85,19 @@ _MAX_SEQUENCE = 2**31 - 1
 
 
 class BatchHeader(msgspec.Struct, gc=False, frozen=True):
-    """The header of one batch, fields in file order. Integers only, so free to copy."""
+    """A decoded batch header, with its fields in stored order."""
 
     base_offset: Offset
-    """Offset of the first record (inclusive); on produce whatever the client wrote, usually 0."""
+    """Offset of the first record. In a produce request it is arbitrary, and usually 0."""
     size_bytes: int
-    """The whole batch, the first 12 bytes included."""
+    """Size of the whole batch, including the base offset and length fields."""
     leader_epoch: LeaderEpoch
     crc: int
     attributes: int
     last_offset_delta: int
-    """Offset of the last record minus base offset; also the last sequence minus base."""
+    """The last record's offset minus the base offset. Sequence numbers use the same delta."""
     base_timestamp: int
-    """Milliseconds since 1970 of the first record, or `NO_TIMESTAMP`."""
+    """The first record's timestamp in milliseconds since the epoch, or `NO_TIMESTAMP`."""
     max_timestamp: int
     producer_id: ProducerId
     producer_epoch: int
@@ -104,41 +106,41 @@ class BatchHeader(msgspec.Struct, gc=False, frozen=True):
 
     @property
     def next_offset(self) -> Offset:
-        """First offset behind the batch (exclusive end)."""
+        """The offset that follows the batch's last record."""
         return Offset(self.base_offset + self.last_offset_delta + 1)
 
     @property
     def codec(self) -> int:
-        """Codec number, see `storage.records.compression`; 5 to 7 have no name."""
+        """The codec number, as defined in `storage.records.compression`. 5 to 7 are unassigned."""
         return self.attributes & CODEC_MASK
 
     @property
     def is_control(self) -> bool:
-        """Whether the records are markers of a transaction, not users' data."""
+        """True if this is a Kafka control batch, which holds transaction markers."""
         return bool(self.attributes & CONTROL_FLAG)
 
     @property
     def is_transactional(self) -> bool:
-        """Whether the batch belongs to a transaction."""
+        """True if the batch is part of a transaction."""
         return bool(self.attributes & TRANSACTIONAL_FLAG)
 
     @property
     def has_append_time(self) -> bool:
-        """Whether `max_timestamp`, set by a broker, is the time of every record."""
+        """True if the broker set `max_timestamp` and it applies to every record (LogAppendTime)."""
         return bool(self.attributes & LOG_APPEND_TIME_FLAG)
 
     @property
     def last_sequence(self) -> int:
-        """Sequence of the last record (inclusive; wraps to 0), or `NO_SEQUENCE`."""
+        """The last record's sequence number, wrapping around to 0, or `NO_SEQUENCE`."""
         if self.base_sequence == NO_SEQUENCE:
             return NO_SEQUENCE
         return (self.base_sequence + self.last_offset_delta) & _MAX_SEQUENCE
 
 
 def peek_size(buffer: Buffer, position: int) -> int | None:
-    """Size in bytes that the batch at `position` states, or None with under 12 bytes left.
+    """Return the declared size of the batch at `position`, or None if under 12 bytes remain.
 
-    Nothing is checked: on damaged bytes the size is arbitrary, negative included.
+    The size is not validated. For corrupt data it can be any value, even a negative one.
     """
     if len(buffer) - position < _PREFIX_SIZE:
         return None
@@ -147,15 +149,15 @@ def peek_size(buffer: Buffer, position: int) -> int | None:
 
 
 def read_header(buffer: Buffer, position: int = 0) -> BatchHeader:
-    """Read the header at `position`. Neither the CRC nor the rest of the batch is looked at.
+    """Decode the header at `position`, without verifying the CRC or reading the records.
 
     Raises:
-        CorruptBatch: under 61 bytes left, another magic, an impossible length or base offset.
+        CorruptBatch: Fewer than 61 bytes remain, or the magic, length or base offset is invalid.
     """
     left = len(buffer) - position
     if left < HEADER_SIZE:
         raise CorruptBatch(
-            f"{left} bytes are left, a batch header has {HEADER_SIZE}", position=position
+            f"only {left} bytes are left, but a batch header needs {HEADER_SIZE}", position=position
         )
     (base_offset, length, epoch, magic, crc, attributes, last_offset_delta, base_timestamp,
      max_timestamp, producer_id, producer_epoch, base_sequence, record_count,
@@ -164,7 +166,7 @@ def read_header(buffer: Buffer, position: int = 0) -> BatchHeader:
         raise CorruptBatch(f"the magic byte is {magic}, expected {MAGIC}", position=position)
     size_bytes = length + _PREFIX_SIZE
     if size_bytes < HEADER_SIZE or size_bytes > MAX_BATCH_BYTES:
-        raise CorruptBatch(f"a batch cannot have {size_bytes} bytes", position=position)
+        raise CorruptBatch(f"invalid batch size of {size_bytes} bytes", position=position)
     if base_offset < 0:
         raise CorruptBatch(f"base offset {base_offset} is negative", position=position)
     return BatchHeader(
@@ -174,81 +176,84 @@ def read_header(buffer: Buffer, position: int = 0) -> BatchHeader:
 
 
 def check_batch(buffer: Buffer, position: int = 0, *, max_bytes: int) -> BatchHeader:
-    """Check the batch at `position` as far as that goes without opening its records.
+    """Validate the batch at `position` without decoding its records, and return its header.
 
-    Bytes behind the batch are not looked at. Base offset and leader epoch lie outside the CRC:
-    the caller compares them with what its log expects.
+    Bytes after the batch are ignored. The base offset and leader epoch are outside the CRC, so the
+    caller must compare them with the values that its log expects.
 
     Args:
-        buffer: holds the whole batch.
-        position: of its first byte.
-        max_bytes: largest batch allowed (inclusive).
+        buffer: A buffer that contains the whole batch.
+        position: The position of the batch's first byte.
+        max_bytes: The maximum allowed batch size.
 
     Raises:
-        TooLarge: the batch or its record count is over its bound.
-        CorruptBatch: cut short, CRC differs, unknown attribute bits, or counts that cannot be.
+        TooLarge: The batch size or record count exceeds its limit.
+        CorruptBatch: The batch is truncated, fails its CRC, or has invalid attributes or counts.
     """
     header = read_header(buffer, position)
     if header.size_bytes > max_bytes:
         raise TooLarge(
-            f"the batch has {header.size_bytes} bytes, {max_bytes} are allowed",
+            f"the batch has {header.size_bytes} bytes, but the limit is {max_bytes}",
             position=position,
-            hint="send smaller batches or raise max.message.bytes of the topic",
+            hint="send smaller batches or raise the topic's max.message.bytes",
         )
     left = len(buffer) - position
     if header.size_bytes > left:
         raise CorruptBatch(
-            f"the batch has {header.size_bytes} bytes, {left} are left", position=position
+            f"the batch has {header.size_bytes} bytes, but only {left} are left", position=position
         )
     view = memoryview(buffer)[position + _CRC_START : position + header.size_bytes]
     crc = crc32c(view, 0, KEEP_GIL)
     if crc != header.crc:
         raise CorruptBatch(
-            f"the CRC-32C is {crc:#010x}, the header says {header.crc:#010x}", position=position
+            f"the CRC-32C is {crc:#010x}, but the header says {header.crc:#010x}", position=position
         )
     _check_fields(header, position)
     return header
 
 
 def _check_fields(header: BatchHeader, position: int) -> None:
-    """Refuse fields that contradict each other, CRC or not."""
+    """Reject invalid or inconsistent header fields, which a valid CRC does not rule out."""
     if header.attributes & ~_KNOWN_ATTRIBUTES or header.codec >= len(CODEC_NAMES):
         raise CorruptBatch(f"unknown attributes {header.attributes:#06x}", position=position)
     count = header.record_count
     delta = header.last_offset_delta
     if count > MAX_RECORD_COUNT:
         raise TooLarge(
-            f"the batch states {count} records, {MAX_RECORD_COUNT} are allowed",
+            f"the batch declares {count} records, but the limit is {MAX_RECORD_COUNT}",
             position=position,
             hint="send smaller batches",
         )
     if count < 1 or delta < count - 1:
         raise CorruptBatch(
-            f"{count} records do not go with a last offset delta of {delta}", position=position
+            f"record count {count} is inconsistent with last offset delta {delta}",
+            position=position,
         )
     if header.base_offset > _MAX_OFFSET - delta - 1:
-        raise CorruptBatch("the batch passes the largest offset", position=position)
+        raise CorruptBatch("the batch's offsets exceed the maximum offset", position=position)
     body_bytes = header.size_bytes - HEADER_SIZE
     if header.codec == CODEC_NONE and count * MIN_RECORD_BYTES > body_bytes:
-        raise CorruptBatch(f"{count} records do not fit {body_bytes} bytes", position=position)
+        raise CorruptBatch(f"{count} records do not fit in {body_bytes} bytes", position=position)
 
 
 def check_for_append(
     buffer: Buffer, *, max_bytes: int, now_ms: int, max_future_ms: int = DEFAULT_MAX_FUTURE_MS
 ) -> BatchHeader:
-    """Check what a producer sent: exactly one batch, whole, undamaged and allowed here.
+    """Validate a produce payload, which must be exactly one batch, and return its header.
+
+    None of the errors is retriable.
 
     Args:
-        buffer: the payload, nothing else.
-        max_bytes: `max.message.bytes` of the topic (inclusive).
-        now_ms: the broker's clock, milliseconds since 1970.
-        max_future_ms: how far ahead of `now_ms` a record may be (inclusive).
+        buffer: The payload.
+        max_bytes: The topic's `max.message.bytes`.
+        now_ms: The broker's time, in milliseconds since the epoch.
+        max_future_ms: The maximum amount by which a timestamp may exceed `now_ms`.
 
     Raises:
-        TooLarge: as `check_batch`.
-        BadTimestamp: one is negative, or too far in the future.
-        CorruptBatch: as `check_batch`, bytes follow the batch, or it is nothing a producer
-            may send. All of these are final: sending the same bytes again is no use.
+        TooLarge: The batch size or record count exceeds its limit.
+        BadTimestamp: A timestamp is negative or too far in the future.
+        CorruptBatch: The batch is invalid, is followed by extra bytes, or uses a feature that
+            producers may not use.
     """
     header = check_batch(buffer, max_bytes=max_bytes)
     if header.size_bytes != len(buffer):
@@ -259,13 +264,13 @@ def check_for_append(
         )
     if header.attributes & (TRANSACTIONAL_FLAG | CONTROL_FLAG | LOG_APPEND_TIME_FLAG):
         raise CorruptBatch(
-            f"attributes {header.attributes:#06x}: transactional, control and append-time "
-            f"batches are not taken from producers"
+            f"attributes {header.attributes:#06x}: transactional, control and "
+            "append-time batches are not accepted from producers"
         )
     if header.record_count != header.last_offset_delta + 1:
         raise CorruptBatch(
             f"{header.record_count} records with a last offset delta of "
-            f"{header.last_offset_delta}: a new batch has no gaps"
+            f"{header.last_offset_delta}: a produced batch must not have offset gaps"
         )
     _check_producer(header)
     _check_timestamps(header, now_ms + max_future_ms)
@@ -279,7 +284,7 @@ def _check_producer(header: BatchHeader) -> None:
         header.producer_epoch < 0 or header.base_sequence < 0
     ):
         raise CorruptBatch(
-            f"producer id {header.producer_id} comes with epoch {header.producer_epoch} and "
+            f"producer id {header.producer_id} has epoch {header.producer_epoch} and "
             f"sequence {header.base_sequence}; both must be 0 or more"
         )
 
@@ -288,25 +293,26 @@ def _check_timestamps(header: BatchHeader, latest_ms: int) -> None:
     base, newest = header.base_timestamp, header.max_timestamp
     if base < NO_TIMESTAMP or newest < base:
         raise BadTimestamp(
-            f"timestamps from {base} to {newest} ms: only {NO_TIMESTAMP} may be negative, and "
-            f"the largest is not below the first"
+            f"invalid timestamps from {base} to {newest} ms: only {NO_TIMESTAMP} may be "
+            "negative, and the max timestamp must not be below the base timestamp"
         )
     if newest > latest_ms:
         raise BadTimestamp(
-            f"a record is {newest - latest_ms} ms further ahead of the broker's clock than allowed",
+            f"a record's timestamp is {newest - latest_ms} ms further ahead of the "
+            "broker's clock than allowed",
             hint="timestamps are milliseconds since 1970; check the producer's clock",
         )
 
 
 def assign(base_offset: Offset, leader_epoch: LeaderEpoch, batch_size_bytes: int) -> bytes:
-    """First 16 bytes of a batch, with the place in the log that the leader gives it.
+    """Return a batch's first 16 bytes, with the offset and epoch assigned by the leader.
 
-    A batch is written as `[assign(...), memoryview(payload)[16:]]`; its CRC stays valid.
+    Write the batch as `[assign(...), memoryview(payload)[16:]]`. Its CRC remains valid.
 
     Args:
-        base_offset: of the first record.
-        leader_epoch: Raft term of the append.
-        batch_size_bytes: size of the whole batch, as `BatchHeader.size_bytes`.
+        base_offset: The offset of the first record.
+        leader_epoch: The Raft term in which the batch is appended.
+        batch_size_bytes: The size of the whole batch, as in `BatchHeader.size_bytes`.
     """
     return _PREFIX.pack(base_offset, batch_size_bytes - _PREFIX_SIZE, leader_epoch)
 
@@ -314,36 +320,38 @@ def assign(base_offset: Offset, leader_epoch: LeaderEpoch, batch_size_bytes: int
 def crc_behind(
     crc: int, damaged: memoryview, base_offset: Offset, leader_epoch: LeaderEpoch
 ) -> int:
-    """CRC-32C of a file behind a damaged batch, if that was as its own header says.
+    """Extend a file's CRC-32C over a corrupt batch as if the batch were intact.
+
+    The result is correct if the CRC stored in the batch's header is undamaged.
 
     Args:
-        crc: of the file up to the batch.
-        damaged: all of the batch; what its CRC covers may be anything.
-        base_offset: that it had.
-        leader_epoch: that it had.
+        crc: The CRC of the file up to the batch.
+        damaged: The whole batch. The bytes covered by its own CRC may have any value.
+        base_offset: The batch's original base offset.
+        leader_epoch: The batch's original leader epoch.
     """
     body = damaged[_CRC_START:]
     (_offset, _length, _epoch, _magic, said, _attributes, _delta) = _STORED.unpack_from(damaged)
     head = assign(base_offset, leader_epoch, len(damaged))
     crc = crc32c(damaged[len(head) : _CRC_START], crc32c(head, crc))
-    # A CRC is linear: what these bytes do to it is taken out, and what the right ones did put in.
+    # CRCs are linear: XOR out the corrupt body's contribution and XOR in the original CRC.
     return crc32c(body, crc) ^ crc32c(body) ^ int(said)
 
 
 def end_of_stored(
     view: memoryview, position: int, base_offset: Offset, leader_epoch: LeaderEpoch
 ) -> tuple[int, Offset] | None:
-    """Check a batch that was checked before it was stored: the quick way to read it back.
+    """Quickly validate a stored batch, which was fully validated when it was appended.
 
     Args:
-        view: holds the batch, and perhaps more.
-        position: of its first byte.
-        base_offset: what the log expects there.
-        leader_epoch: what the log expects there.
+        view: A buffer that contains the batch and possibly more.
+        position: The position of the batch's first byte.
+        base_offset: The expected base offset.
+        leader_epoch: The expected leader epoch.
 
     Returns:
-        Its size in bytes and its next offset; None when it is cut, or anything differs, and
-        `check_batch` has to say what.
+        The batch's size in bytes and its exclusive end offset, or None if it is truncated or
+            invalid. Use `check_batch` to get the specific error.
     """
     if len(view) - position < HEADER_SIZE:
         return None
@@ -362,12 +370,12 @@ def end_of_stored(
 
 
 def iter_batches(buffer: Buffer) -> Iterator[tuple[int, BatchHeader]]:
-    """Yield byte position and header of each whole batch, in order. No CRC is checked.
+    """Yield the byte position and header of each complete batch, without verifying CRCs.
 
-    A batch that the end of the buffer cuts ends the iteration, as after a bounded read.
+    A partial batch at the end, as left by a size-limited read, is ignored.
 
     Raises:
-        CorruptBatch: a header is invalid; `position` is where it starts.
+        CorruptBatch: A header is invalid. The error's `position` is the start of that batch.
     """
     position = 0
     end = len(buffer)
@@ -380,14 +388,14 @@ def iter_batches(buffer: Buffer) -> Iterator[tuple[int, BatchHeader]]:
 
 
 def pack_header(header: BatchHeader, records: Buffer) -> bytes:
-    """Header bytes for `records`, CRC computed; `header.crc` is ignored.
+    """Encode the header for `records`, computing the CRC and ignoring `header.crc`.
 
     Raises:
-        TooLarge: `header.size_bytes` does not fit the length field.
+        TooLarge: `header.size_bytes` does not fit in the length field.
     """
     if header.size_bytes > MAX_BATCH_BYTES:
         raise TooLarge(
-            f"the batch has {header.size_bytes} bytes, the format allows {MAX_BATCH_BYTES}",
+            f"the batch has {header.size_bytes} bytes, but the format allows {MAX_BATCH_BYTES}",
             hint="send smaller batches",
         )
     under_crc = _UNDER_CRC.pack(

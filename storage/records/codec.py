@@ -1,29 +1,22 @@
-"""Records to bytes and back: what lies behind the header of a batch.
+"""Encoding records into batches and decoding them again.
 
-Owns the record layout and its limits. Must not know files, offsets of a log beyond the header,
-or who sends a batch.
+Records follow the batch header and use Kafka's format for magic 2:
 
-    record   length      varint   bytes that follow
-             attributes  i8       always 0
-             time delta  varint64 ms, to the batch's base timestamp
-             offset delta varint  to the batch's base offset; ascending
-             key         varint length (-1: none), bytes
-             value       varint length (-1: none), bytes
-             headers     varint count, then per header: key (UTF-8, never none), value
+    length           varint    number of bytes that follow
+    attributes       i8        always 0
+    timestamp delta  varint64  ms since the batch's base timestamp
+    offset delta     varint    relative to the batch's base offset; increasing
+    key              varint length (-1 for null), then bytes
+    value            varint length (-1 for null), then bytes
+    headers          varint count, then a name (UTF-8, never null) and a value for each
 
-All varints are zigzag (`storage.records.varint`). In a compressed batch all records together are
-one
-frame.
+All varints are zigzag-encoded. A compressed batch has a single frame that contains all records.
 
-Invariants:
-    RC1 On any bytes whatever the decoder returns records or raises CorruptBatch, TooLarge or
-        CodecMissing, and what it builds stays in proportion to what it was allowed to open.
-    RC2 What the encoder accepts, the decoder with default bounds gives back unchanged.
+For any input, decoding either returns records or raises CorruptBatch, TooLarge or CodecMissing. Its
+memory use is proportional to the decompression limit. Everything that the encoder accepts decodes
+unchanged with the default limits.
 
-Both hot paths avoid calls per record: see `record_parts` for the encoder's, `record_reading` for
-the decoder's.
-
-Source: Kafka's record, magic 2.
+The fast paths, which avoid per-record function calls, are in `encoder` and `decoder`.
 """
 
 from collections.abc import Callable, Sequence
@@ -64,17 +57,19 @@ from ringlog.storage.types import (
 )
 
 MAX_HEADER_COUNT = 2**20
-"""Most headers in all records of a batch together."""
+"""Maximum total number of record headers in one batch."""
 
 MAX_TIMESTAMP = 2**48 - 2
-"""Largest timestamp written, in ms: the year 10889. Microseconds since 1970 are beyond it, and a
-delta between it and `NO_TIMESTAMP` still fits 7 bytes."""
+"""Largest timestamp that can be encoded, in ms (the year 10889).
+
+The limit rejects timestamps given in microseconds by mistake, and keeps every delta within 7 bytes.
+"""
 
 R = TypeVar("R")
 
 
 class Record(msgspec.Struct, gc=False, frozen=True):
-    """One record as a reader sees it. `timestamp` is in ms since 1970, or `NO_TIMESTAMP`."""
+    """A decoded record. `timestamp` is in milliseconds since the epoch, or `NO_TIMESTAMP`."""
 
     offset: Offset
     timestamp: int
@@ -84,10 +79,10 @@ class Record(msgspec.Struct, gc=False, frozen=True):
 
 
 class EncodedRecords(msgspec.Struct, gc=False, frozen=True):
-    """The records section of a batch, waiting for the header that `seal_batch` makes."""
+    """A batch's encoded records, to which `seal_batch` adds the header."""
 
     data: bytes
-    """Compressed already, if `codec` says so."""
+    """The records, compressed according to `codec`."""
     codec: int
     record_count: int
     last_offset_delta: int
@@ -96,18 +91,18 @@ class EncodedRecords(msgspec.Struct, gc=False, frozen=True):
 
     @property
     def batch_size_bytes(self) -> int:
-        """Size of the sealed batch."""
+        """The size of the batch including its header."""
         return HEADER_SIZE + len(self.data)
 
 
 def record_size_bound(
     value: bytes | None, key: bytes | None = None, headers: Sequence[Header] = ()
 ) -> int:
-    """Upper bound of a record's size in an uncompressed batch, in bytes.
+    """Return an upper bound for a record's size in an uncompressed batch, in bytes.
 
-    The bound holds wherever the record stands in its batch and whatever its timestamp.
+    The bound holds for any timestamp and any position in the batch.
     """
-    # Attributes 1, time delta 7 (MAX_TIMESTAMP), offset delta 3 (MAX_RECORD_COUNT).
+    # 1 byte of attributes, at most 7 for the timestamp delta and 3 for the offset delta.
     size = 11 + len(encode_varint(len(headers)))
     for part in (key, value):
         if part is None:
@@ -121,7 +116,10 @@ def record_size_bound(
 
 
 def record_size(value: bytes | None, key: bytes | None, headers: Sequence[Header]) -> int:
-    """Bytes of a record that is alone in an uncompressed batch. Slower than the bound."""
+    """Return a record's exact size as the only record of an uncompressed batch, in bytes.
+
+    This is slower than `record_size_bound`.
+    """
     return sum(map(len, encode_parts([value], [key], [headers], None, None)))
 
 
@@ -138,7 +136,7 @@ def encode_batch(  # noqa: PLR0913  # one argument per field of the format
     producer_epoch: int = NO_EPOCH,
     base_sequence: int = NO_SEQUENCE,
 ) -> bytes:
-    """Make a whole batch: `encode_body`, then `seal_batch`; arguments and errors are theirs."""
+    """Encode a complete batch. See `encode_body` and `seal_batch` for arguments and errors."""
     body = encode_body(
         values, keys=keys, headers=headers, timestamps=timestamps, compression=compression
     )
@@ -161,17 +159,17 @@ def encode_records(
     producer_epoch: int = NO_EPOCH,
     base_sequence: int = NO_SEQUENCE,
 ) -> bytes:
-    """Make a whole batch that keeps the records' own offsets, gaps included.
+    """Encode a complete batch that preserves the records' offsets, including gaps.
 
-    The first record's offset becomes the base offset. Arguments and errors otherwise as in
+    The first record's offset becomes the base offset. Other arguments and errors are as in
     `encode_batch`.
 
     Raises:
-        ValueError: offsets do not ascend.
+        ValueError: The offsets are not strictly increasing.
     """
     offsets = [record.offset for record in records]
     if any(after <= before for before, after in pairwise(offsets)):
-        raise ValueError("the offsets of the records do not ascend")
+        raise ValueError("record offsets must be strictly increasing")
     body = encode_body(
         [record.value for record in records],
         keys=[record.key for record in records],
@@ -199,20 +197,22 @@ def encode_body(
     compression: str | None = None,
     offset_deltas: Sequence[int] | None = None,
 ) -> EncodedRecords:
-    """Encode records given as parallel columns.
+    """Encode records that are given as parallel sequences.
 
     Args:
-        values: one per record, at least one; None is a null value (a tombstone).
-        keys: one per record, or None when no record has a key.
-        headers: one sequence of (name, value) per record, or None when no record has any.
-        timestamps: ms since 1970, one for all or one per record; `NO_TIMESTAMP` for none.
-        compression: None or "lz4"; lz4 that would not pay off is left out.
-        offset_deltas: ascending from 0; None means without gaps.
+        values: One value per record, and at least one. None is a null value (a tombstone).
+        keys: One key per record, or None if no record has a key.
+        headers: One sequence of (name, value) per record, or None if no record has headers.
+        timestamps: Milliseconds since the epoch or `NO_TIMESTAMP`, either one for all records or
+            one per record.
+        compression: None or "lz4". The records stay uncompressed if LZ4 does not help.
+        offset_deltas: Increasing deltas that start at 0, or None for consecutive offsets.
 
     Raises:
-        ValueError: no records, columns of different lengths, another compression, a timestamp
-            outside [`NO_TIMESTAMP`, `MAX_TIMESTAMP`], or a header name that is not UTF-8.
-        TooLarge: over `MAX_RECORD_COUNT` records or `MAX_HEADER_COUNT` headers.
+        ValueError: There are no records, the sequences differ in length, the compression is
+            unknown, a timestamp is outside [`NO_TIMESTAMP`, `MAX_TIMESTAMP`], or a header name
+            cannot be encoded as UTF-8.
+        TooLarge: There are more than `MAX_RECORD_COUNT` records or `MAX_HEADER_COUNT` headers.
     """
     count = len(values)
     _check_columns(count, headers, compression)
@@ -243,13 +243,13 @@ def seal_batch(
     producer_epoch: int = NO_EPOCH,
     base_sequence: int = NO_SEQUENCE,
 ) -> bytes:
-    """Put the header in front of encoded records.
+    """Add a header to encoded records and return the complete batch.
 
-    Producer fields lie under the CRC, so they are given here, when the batch is sent, and the
-    same body may be sealed again with others.
+    The CRC covers the producer fields, so they are supplied here, at send time. The same body can
+    be sealed again with different values.
 
     Raises:
-        TooLarge: the batch would pass the 2 GiB its length field can state.
+        TooLarge: The batch would exceed the format's limit of 2 GiB.
     """
     header = BatchHeader(
         base_offset=Offset(base_offset),
@@ -272,17 +272,20 @@ def _check_columns(
     count: int, headers: Sequence[Sequence[Header]] | None, compression: str | None
 ) -> None:
     if compression not in {None, "lz4"}:
-        raise ValueError(f"compression {compression!r} is not one of None, 'lz4'")
+        raise ValueError(f"unknown compression {compression!r}; valid values: None, 'lz4'")
     if not count:
-        raise ValueError("a batch has at least one record")
+        raise ValueError("a batch must have at least one record")
     if count > MAX_RECORD_COUNT:
-        raise TooLarge(f"{count} records, a batch holds {MAX_RECORD_COUNT}", hint="split them")
+        raise TooLarge(
+            f"{count} records exceed the limit of {MAX_RECORD_COUNT} per batch",
+            hint="split the batch",
+        )
     if headers is not None and sum(map(len, headers)) > MAX_HEADER_COUNT:
-        raise TooLarge(f"over {MAX_HEADER_COUNT} headers in one batch", hint="split the batch")
+        raise TooLarge(f"more than {MAX_HEADER_COUNT} headers in one batch", hint="split the batch")
 
 
 def _time_columns(timestamps: Sequence[int] | int, count: int) -> tuple[int, int, list[int] | None]:
-    """Base timestamp, largest timestamp, and deltas to the base (None: all 0)."""
+    """Return the base timestamp, the max timestamp, and the deltas or None if all are 0."""
     if isinstance(timestamps, int):
         base = newest = oldest = timestamps
         deltas = None
@@ -302,7 +305,7 @@ def _time_columns(timestamps: Sequence[int] | int, count: int) -> tuple[int, int
 def decode_records(
     buffer: Buffer, position: int = 0, header: BatchHeader | None = None, **options: int
 ) -> list[Record]:
-    """`decode_as` with `Record`; `options` are its keywords."""
+    """Decode a batch into `Record` objects. `options` are passed to `decode_as`."""
     return decode_as(Record, buffer, position, header, **options)
 
 
@@ -319,18 +322,18 @@ def decode_as(
     """Decode the records of the batch at `position`, in offset order.
 
     Args:
-        make: called with the fields of `Record` in their order; what it returns is the record.
-        buffer: holds the whole batch; keys and values are copied out of it.
-        position: of the first byte of the batch.
-        header: what `check_batch` returned for it; None: the batch is checked here, CRC included.
-        max_decompressed_bytes: largest records section a compressed batch may open to.
-        max_ratio: see `compression.open_compressed`.
-        from_offset: leave out records below this offset; the rest of them is not looked at.
+        make: The record factory, called with the fields of `Record` as positional arguments.
+        buffer: A buffer that contains the whole batch. Keys and values are copied from it.
+        position: The position of the batch's first byte.
+        header: The result of `check_batch`. If None, the batch and its CRC are validated here.
+        max_decompressed_bytes: The maximum size of the decompressed records.
+        max_ratio: The maximum compression ratio, as in `compression.decompress`.
+        from_offset: Skip records below this offset. They may not be fully validated.
 
     Raises:
-        CorruptBatch: the batch or one of its records fails a check; `position` is the batch's.
-        TooLarge: a bound on size, ratio or count is passed.
-        CodecMissing: compressed with snappy or zstd.
+        CorruptBatch: The batch or a record is invalid. The error's `position` is the batch's.
+        TooLarge: A size, ratio or count exceeds its limit.
+        CodecMissing: The batch is compressed with snappy or zstd.
     """
     if header is None:
         header = check_batch(buffer, position, max_bytes=len(buffer))
@@ -341,7 +344,7 @@ def decode_as(
                 header.codec, data, max_bytes=max_decompressed_bytes, max_ratio=max_ratio
             )
         if header.record_count * MIN_RECORD_BYTES > len(data):
-            raise CorruptBatch(f"{header.record_count} records do not fit {len(data)} bytes")
+            raise CorruptBatch(f"{header.record_count} records do not fit in {len(data)} bytes")
         return read_records(
             data,
             header,
@@ -350,7 +353,7 @@ def decode_as(
             max_headers=MAX_HEADER_COUNT,
         )
     except IndexError:
-        raise CorruptBatch("the records end inside a record", position=position) from None
+        raise CorruptBatch("the batch ends in the middle of a record", position=position) from None
     except CorruptBatch as error:
         error.position = position
         raise

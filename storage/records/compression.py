@@ -1,18 +1,12 @@
-"""Compression of the records section of a batch, with bounds on what it opens to.
+"""LZ4 compression, and LZ4 and gzip decompression with limits against compression bombs.
 
-Owns the codec numbers, lz4 and gzip. Must not know records or headers.
+Decompression counts the bytes that it actually produces and never trusts a size declared by the
+input. It stops at `decompressed_limit_bytes`, and works in slices so that it needs only a few MiB
+beyond the output. The ratio limit applies only above `RATIO_FREE_BYTES`, since a small batch of
+identical records can legitimately compress very well.
 
-Invariants:
-    CO1 Opening counts its own output; no size claimed by the input is trusted or allocated.
-    CO2 Output never passes `opened_limit_bytes`, and working memory stays within a few MiB of
-        the output: input and output both go in slices.
-    CO3 What `shrink` returns, `open_compressed` with default bounds opens.
-
-The ratio bound only holds above `RATIO_FREE_BYTES`: a small batch of equal records is not a
-bomb, however well it packs.
-
-Source: Kafka's codec numbers; LZ4 frame format 1.6. Blocks are independent and there is no
-content checksum, because Java's reader refuses linked blocks and the batch has its own CRC.
+The codec numbers are Kafka's, and LZ4 uses frame format 1.6. Blocks are independent because Java
+readers reject linked blocks. There is no content checksum because the batch has its own CRC.
 """
 
 import zlib
@@ -42,15 +36,15 @@ _GZIP_WBITS = 31
 
 
 def opened_limit_bytes(compressed_bytes: int, max_bytes: int, max_ratio: int) -> int:
-    """Largest size (inclusive) that `compressed_bytes` of input may open to."""
+    """Return the maximum allowed decompressed size for `compressed_bytes` of input."""
     return min(max_bytes, max(RATIO_FREE_BYTES, max_ratio * compressed_bytes))
 
 
 def shrink(data: bytes) -> bytes | None:
-    """Compress into one LZ4 frame, or None when the plain bytes are the better choice.
+    """Compress `data` into one LZ4 frame, or return None if it should stay uncompressed.
 
-    None means that the frame is not smaller, or that a reader with default bounds would refuse
-    it as a bomb.
+    The result is None if the frame is not smaller than `data`, or if `decompress` would reject it
+    with the default limits.
     """
     frame: bytes = lz4.frame.compress(
         data, block_linked=False, content_checksum=False, store_size=False
@@ -62,29 +56,29 @@ def shrink(data: bytes) -> bytes | None:
 
 
 def open_compressed(codec: int, data: Buffer, *, max_bytes: int, max_ratio: int) -> bytes:
-    """Decompress all of `data`, which must be exactly one frame of `codec`.
+    """Decompress `data`, which must be exactly one frame.
 
     Args:
-        codec: a codec number other than `CODEC_NONE`.
-        data: the compressed records section.
-        max_bytes: largest output allowed (inclusive).
-        max_ratio: largest output per byte of input, once beyond `RATIO_FREE_BYTES`.
+        codec: A codec number other than `CODEC_NONE`.
+        data: The compressed records.
+        max_bytes: The maximum output size.
+        max_ratio: The maximum ratio of output to input size, for output above `RATIO_FREE_BYTES`.
 
     Raises:
-        CodecMissing: snappy, zstd, or a number without a name.
-        TooLarge: the output passes a bound; at most that much was produced.
-        CorruptBatch: damaged, cut short, or more than one frame.
+        CodecMissing: The codec is snappy, zstd or unknown.
+        TooLarge: The output exceeds a limit. Decompression stops at that point.
+        CorruptBatch: The frame is corrupt, truncated or followed by more data.
     """
     limit = opened_limit_bytes(len(data), max_bytes, max_ratio)
     if codec == CODEC_LZ4:
         return _open_lz4(bytes(data), limit)
     if codec == CODEC_GZIP:
         return _open_gzip(data, limit)
-    name = CODEC_NAMES[codec] if 0 <= codec < len(CODEC_NAMES) else f"number {codec}"
+    name = CODEC_NAMES[codec] if 0 <= codec < len(CODEC_NAMES) else f"codec number {codec}"
     raise CodecMissing(
-        f"the batch is compressed with {name}, which ringlog does not open",
-        hint="produce with compression='lz4' (or none); what is stored stays readable for "
-        f"clients that have {name}",
+        f"the batch is compressed with {name}, which ringlog cannot decompress",
+        hint="produce with compression='lz4' or without compression; clients that support "
+        f"{name} can still read the stored batch",
     )
 
 
@@ -100,30 +94,32 @@ def _open_lz4(data: bytes, limit: int) -> bytes:
             piece = data[position : position + _SLICE_BYTES]
             position += len(piece)
             if not piece:
-                raise CorruptBatch("the lz4 frame is cut short")
+                raise CorruptBatch("the lz4 frame is truncated")
         room = min(limit - total + 1, _MAX_OUTPUT_SLICE_BYTES)
         try:
             chunk = frame.decompress(piece, max_length=room)
         except RuntimeError as error:
             raise CorruptBatch(f"the lz4 frame is damaged: {error}") from error
         if not chunk and not piece:
-            raise CorruptBatch("the lz4 frame makes no progress")
+            raise CorruptBatch("decompression of the lz4 frame makes no progress")
         total += len(chunk)
         if total > limit:
             raise _bomb("lz4", len(data), limit)
         chunks.append(chunk)
     if frame.unused_data or position < len(data):
-        raise CorruptBatch("bytes follow the lz4 frame; a batch holds exactly one")
+        raise CorruptBatch(
+            "extra bytes follow the lz4 frame; a batch must contain exactly one frame"
+        )
     return chunks[0] if len(chunks) == 1 else b"".join(chunks)
 
 
 def _check_lz4_header(data: bytes, limit: int) -> None:
-    """Refuse what the library would accept: skippable frames, dictionaries, absurd sizes."""
+    """Reject skippable frames, dictionaries and excessive sizes, which the library accepts."""
     if data[:4] != _LZ4_MAGIC:
         raise CorruptBatch("the records section does not start with an lz4 frame")
     flags = data[4] if len(data) > 4 else 0
     if flags & _LZ4_FLAG_DICTIONARY:
-        raise CorruptBatch("the lz4 frame asks for a dictionary")
+        raise CorruptBatch("the lz4 frame requires a dictionary, which is not supported")
     if flags & _LZ4_FLAG_CONTENT_SIZE and int.from_bytes(data[6:14], "little") > limit:
         raise _bomb("lz4", len(data), limit)
 
@@ -137,15 +133,17 @@ def _open_gzip(data: Buffer, limit: int) -> bytes:
     if len(opened) > limit:
         raise _bomb("gzip", len(data), limit)
     if not stream.eof:
-        raise CorruptBatch("the gzip member is cut short")
+        raise CorruptBatch("the gzip member is truncated")
     if stream.unused_data:
-        raise CorruptBatch("bytes follow the gzip member; a batch holds exactly one")
+        raise CorruptBatch(
+            "extra bytes follow the gzip member; a batch must contain exactly one member"
+        )
     return opened
 
 
 def _bomb(name: str, compressed_bytes: int, limit: int) -> TooLarge:
     return TooLarge(
-        f"{compressed_bytes} bytes of {name} open to more than the {limit} bytes allowed",
-        hint="the producer must send smaller batches, or uncompressed ones; skip this batch by "
-        "seeking behind it",
+        f"{compressed_bytes} bytes of {name} decompress to more than the {limit} bytes allowed",
+        hint="the producer must send smaller or uncompressed batches; seek past this batch "
+        "to skip it",
     )

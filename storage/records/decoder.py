@@ -1,36 +1,18 @@
-"""The records section of a batch to records.
+"""Decoding of a batch's uncompressed records, whose format is in `storage.records.codec`.
 
-Owns the decoder's paths, as `record_parts` owns the encoder's, and the choice among them. Must not
-know compression, or what `make` makes of a record's fields.
+There are three paths, which return the same records for the same bytes. The first two require all
+records to have the same timestamp.
 
-    path             takes records that have
-    `_alike`         the base timestamp, and all one shape (`storage.records.decoder`)
-    `_plain`         the base timestamp, no key, no headers
-    `_read_any`      anything; it alone says what is wrong
+- `_read_uniform` handles records whose keys, values and headers have the same lengths. Such records
+  form a grid with one row per record, which is unpacked by column with no Python code per record.
+  All bytes other than the contents must match what the encoder would write.
+- `_read_plain` handles records without keys or headers. It extracts the values using the record
+  lengths, then re-encodes them to confirm that they produce the same bytes.
+- `_read_any` handles everything else. For speed, it decodes one- and two-byte varints inline.
 
-Invariants:
-    DP1 All paths give the same records for the same bytes.
-    DP2 A length is compared with the bytes left before it is used; a record ends exactly where
-        its length says, the last one exactly where the records end.
-
-The path for all records makes no call per record but `make`: it reads varints of one and two bytes
-in place. The plain path guesses where the values lie, and then asks the encoder: if it makes the
-same bytes of them, they were plain and nothing was damaged.
-
-Source: the record layout of `storage.records.codec`.
-
-Records of one shape, read column by column.
-
-Records whose keys, values and headers are as long as each other's lie in a grid: each is a row, and
-but for contents and offset every byte is that of the row above. Owns that arithmetic. Must not know
-batches, or how any other record is read.
-
-Invariants:
-    RGD1 Columns are given only if every byte that is no content is the one that the encoder writes
-        there. So a wrong guess of the shape, or damage, gives None and never other records.
-    RGD2 No Python code runs per record.
-
-Source: the record layout of `storage.records.codec`.
+A fast path returns None for unsuitable or corrupt data, so only `_read_any` reports errors. Every
+length is checked against the remaining bytes before use. Each record must end exactly where its
+length says, and the last one at the end of the data.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -56,15 +38,15 @@ R = TypeVar("R")
 
 
 FEWEST_ROWS = 32
-"""Fewer records are read sooner one by one."""
+"""Minimum record count for the grid path. Smaller batches decode faster record by record."""
 _MOST_CELLS = 32_768
 _MOST_FRAME_BYTES = 256
-"""These two bound what is kept of a grid for the next batch: some 1 MB and 2 MB."""
+"""This and `_MAX_CELLS` limit the size of a cached grid, to about 2 MB and 1 MB respectively."""
 _NULL = -1
 
 
 class Columns(NamedTuple):
-    """Of all records of a batch. Each can be gone through once, and may have no end."""
+    """The keys, values and headers of a batch. Each is single-use and may be infinite."""
 
     keys: Iterable[bytes | None]
     values: Iterable[bytes | None]
@@ -73,16 +55,16 @@ class Columns(NamedTuple):
 
 class _Grid(NamedTuple):
     contents: Struct
-    """Cuts out whatever is not null, row by row."""
+    """Unpacks all non-null keys, values and header values, row by row."""
     frame: list[tuple[slice, bytes]]
-    """Each other byte of a row: where it lies in all rows, and what has to be there."""
+    """For each other byte of a row, a slice that selects it in all rows and the expected bytes."""
 
 
 def row_bytes(data: bytes, count: int) -> int:
-    """Size of the first record, if `count` like it would fill `data`; else 0."""
+    """Return the first record's size if `count` records of one shape could fill `data`, else 0."""
     if not FEWEST_ROWS <= count <= len(VARINTS):
         return 0
-    # From some record on the offset takes a byte more.
+    # Offset deltas from ONE_BYTE on take one more byte.
     size, rest = divmod(len(data) - max(0, count - ONE_BYTE), count)
     return 0 if rest else size
 
@@ -90,7 +72,7 @@ def row_bytes(data: bytes, count: int) -> int:
 def cut(
     data: bytes, count: int, key: bytes | None, value: bytes | None, headers: Sequence[Header]
 ) -> Columns | None:
-    """The columns of `count` records in the shape of this one; None: `data` is something else."""
+    """Split `count` records shaped like the given one into columns, or return None on mismatch."""
     names = tuple(name for name, _ in headers)
     fields = (key, value, *(content for _, content in headers))
     sizes = tuple(_NULL if field is None else len(field) for field in fields)
@@ -114,13 +96,13 @@ def _columns(cells: tuple[bytes, ...], sizes: Sequence[int]) -> Iterator[Iterabl
 
 @lru_cache(maxsize=8)
 def _grid(names: tuple[str, ...], sizes: tuple[int, ...], count: int) -> _Grid:
-    """`sizes`: of key, value, and the header of each name."""
+    """Build the grid for `count` records. `sizes` are the key, value and header value lengths."""
     body = _body(names, sizes)
     body_bytes = sum(piece if isinstance(piece, int) else len(piece) for piece in body)
     layout, frame, start = "", [], 0
     for offsets in filter(None, (VARINTS[: min(count, ONE_BYTE)], VARINTS[ONE_BYTE:count])):
         rows, width, joined = len(offsets), len(offsets[0]), b"".join(offsets)
-        # Length, attributes, time delta.
+        # Record length, attributes and timestamp delta.
         head = encode_varint(2 + width + body_bytes) + b"\x00\x00"
         wanted = {at: bytes((byte,)) * rows for at, byte in enumerate(head)}
         wanted |= {len(head) + at: joined[at::width] for at in range(width)}
@@ -139,7 +121,7 @@ def _grid(names: tuple[str, ...], sizes: tuple[int, ...], count: int) -> _Grid:
 
 
 def _body(names: Sequence[str], sizes: Sequence[int]) -> list[bytes | int]:
-    """A record behind its offset: bytes that all have in common, and sizes of contents."""
+    """Return a record's layout after the offset delta, as fixed bytes and content lengths."""
 
     def field(size: int) -> list[bytes | int]:
         return [encode_varint(size)] if size == _NULL else [encode_varint(size), size]
@@ -163,12 +145,12 @@ def read_records(
     from_offset: int,
     max_headers: int,
 ) -> list[R]:
-    """Read the records of an open section; see `record_codec.decode_as`.
+    """Decode uncompressed records. See `codec.decode_as` for the arguments.
 
     Raises:
-        CorruptBatch: a record fails a check.
-        TooLarge: over `max_headers` headers.
-        IndexError: `data` ends inside a record.
+        CorruptBatch: A record is invalid.
+        TooLarge: There are more than `max_headers` headers.
+        IndexError: `data` ends in the middle of a record.
     """
     count, base = header.record_count, header.base_offset
     columns = None
@@ -187,7 +169,7 @@ def _base_time(header: BatchHeader) -> int:
 
 
 def _alike(data: bytes, header: BatchHeader, max_headers: int) -> Columns | None:
-    """The columns of records that all have the shape of the first; None: not so, or damaged."""
+    """Return the columns if all records are valid and shaped like the first, otherwise None."""
     count = header.record_count
     size = row_bytes(data, count)
     if not size:
@@ -203,7 +185,7 @@ def _alike(data: bytes, header: BatchHeader, max_headers: int) -> Columns | None
 
 
 def _plain(data: bytes, count: int) -> Columns | None:
-    """The columns of records that are all plain; None: they are not, or are damaged."""
+    """Return the columns if all records are valid and have no key or headers, otherwise None."""
     may_be_plain = (
         count <= _TABLE_SIZE
         and len(data) < count * SHORT
@@ -217,7 +199,7 @@ def _plain(data: bytes, count: int) -> Columns | None:
 
 
 def _cut_by_lengths(data: bytes, count: int) -> list[bytes]:
-    """The values as the lengths of the records tell; empty where they tell nonsense."""
+    """Extract the values, assuming no keys or headers. Return [] if a length overruns `data`."""
     values: list[bytes] = []
     position = 0
     try:
@@ -228,7 +210,7 @@ def _cut_by_lengths(data: bytes, count: int) -> list[bytes]:
                 raw = raw & 127 | data[position] << 7
             start = position + 1 + head_bytes
             position += 1 + (raw >> 1)
-            # Before the value its length, behind it the number of headers.
+            # The value is preceded by its length and followed by the header count.
             start += 1 if position - start < ONE_BYTE + 2 else 2
             values.append(data[start : position - 1])
     except IndexError:
@@ -236,7 +218,7 @@ def _cut_by_lengths(data: bytes, count: int) -> list[bytes]:
     return values
 
 
-# The one long function of the codec: a call per field would cost more than all of its work.
+# This function is long on purpose: a call per field would cost more than the decoding itself.
 def _read_any(  # noqa: C901, PLR0912, PLR0915
     data: bytes, header: BatchHeader, make: Callable[..., R], from_offset: int, headers_left: int
 ) -> list[R]:
@@ -255,7 +237,7 @@ def _read_any(  # noqa: C901, PLR0912, PLR0915
             raw, position = read_raw_varint(data, position - 1, MAX_VARINT32_BYTES)
         end = position + (raw >> 1)
         if raw & 1 or end > len(data):
-            raise CorruptBatch("a record passes the end of the records section")
+            raise CorruptBatch("a record extends past the end of the batch")
         if delta < _TABLE_SIZE - 1 and data.startswith(HEADS[delta + 1], position):
             delta, timestamp = delta + 1, base_time
             position += 3 if delta < ONE_BYTE else 4
@@ -281,16 +263,16 @@ def _read_any(  # noqa: C901, PLR0912, PLR0915
             raw, position = read_raw_varint(data, position - 1, MAX_VARINT32_BYTES)
         stop = position + (raw >> 1)
         if stop > end or (raw & 1 and raw > 1):
-            raise CorruptBatch("a value has a bad length")
+            raise CorruptBatch("a value has an invalid length")
         value = None if raw == 1 else data[position:stop]
         position = end
-        if data[stop:end] != headers_bytes:  # else they are those of the record before
+        if data[stop:end] != headers_bytes:  # otherwise reuse the previous record's headers
             headers = _read_headers(data, stop, end, headers_left)
             headers_left -= len(headers)
             headers_bytes = data[stop:end]
         records.append(make(base_offset + delta, timestamp, key, value, headers))
     if delta > header.last_offset_delta:
-        raise CorruptBatch("an offset passes the last one of the header")
+        raise CorruptBatch("a record's offset delta exceeds the batch's last offset delta")
     if position != len(data):
         raise CorruptBatch(f"{len(data) - position} bytes follow the last record")
     return records
@@ -299,9 +281,9 @@ def _read_any(  # noqa: C901, PLR0912, PLR0915
 def _read_head(
     data: bytes, position: int, previous: int, header: BatchHeader
 ) -> tuple[int, int, int]:
-    """Read attributes, time and offset of a record: timestamp, offset delta, position behind."""
+    """Read a record's leading fields. Return its timestamp, offset delta and the next position."""
     if data[position]:
-        raise CorruptBatch(f"record attributes {data[position]:#04x} are not known")
+        raise CorruptBatch(f"unknown record attributes {data[position]:#04x}")
     raw = data[position + 1]
     position += 2
     if raw > 127 and data[position] < 128:
@@ -313,7 +295,7 @@ def _read_head(
     if header.attributes & LOG_APPEND_TIME_FLAG:
         timestamp = header.max_timestamp
     if not -_INT64_END <= timestamp < _INT64_END:
-        raise CorruptBatch("a timestamp passes 64 bits")
+        raise CorruptBatch("a timestamp does not fit in 64 bits")
     raw = data[position]
     position += 1
     if raw > 127 and data[position] < 128:
@@ -323,12 +305,15 @@ def _read_head(
         raw, position = read_raw_varint(data, position - 1, MAX_VARINT32_BYTES)
     delta = raw >> 1
     if raw & 1 or delta <= previous:
-        raise CorruptBatch(f"offset delta {(raw >> 1) ^ -(raw & 1)} follows {previous}")
+        raise CorruptBatch(
+            f"offset delta {(raw >> 1) ^ -(raw & 1)} must be greater than the previous one, "
+            f"{previous}"
+        )
     return timestamp, delta, position
 
 
 def _read_field(data: bytes, position: int, end: int) -> tuple[bytes | None, int]:
-    """Read a key or value with its length; it must end at `end` or before."""
+    """Read a length-prefixed field that ends by `end`. Return it and the next position."""
     raw = data[position]
     position += 1
     if raw > 127:
@@ -337,19 +322,19 @@ def _read_field(data: bytes, position: int, end: int) -> tuple[bytes | None, int
         return None, position
     stop = position + (raw >> 1)
     if raw & 1 or stop > end:
-        raise CorruptBatch("a key or value has a bad length")
+        raise CorruptBatch("a key or value has an invalid length")
     return data[position:stop], stop
 
 
 def _read_headers(data: bytes, position: int, end: int, most: int) -> tuple[Header, ...]:
-    """Read the headers of one record, at most `most`; they must end at `end`."""
+    """Read one record's headers, which must end exactly at `end` and number at most `most`."""
     raw = data[position]
     position += 1
     if raw > 127:
         raw, position = read_raw_varint(data, position - 1, MAX_VARINT32_BYTES)
     count = raw >> 1
     if raw & 1 or 2 * count > end - position:
-        raise CorruptBatch("a record has a bad number of headers")
+        raise CorruptBatch("a record has an invalid header count")
     if count > most:
         raise TooLarge("too many headers in one batch", hint="skip the batch")
     headers: list[Header] = []
@@ -364,5 +349,5 @@ def _read_headers(data: bytes, position: int, end: int, most: int) -> tuple[Head
         content, position = _read_field(data, position, end)
         headers.append((name, content))
     if position != end:
-        raise CorruptBatch("a record does not end where its length says")
+        raise CorruptBatch("a record's length does not match its contents")
     return tuple(headers)

@@ -1,18 +1,13 @@
-"""Columns of records to a list of byte parts, for one join.
+"""Encoding of records into a list of byte strings, which the caller joins once.
 
-Owns the encoder's paths. Must not know batches; limits are checked before
-(`storage.records.codec`).
+`storage.records.codec` describes the format and checks the limits. There are three paths, which
+produce the same bytes for the same records. The first two require all records to have the same
+timestamp, and use lookup tables to avoid a Python call per record.
 
-    path            takes records that have
-    `plain_parts`   the base timestamp, no key, no headers: most of a fast producer's batches
-    `keyed_parts`   the base timestamp, and all a key or none, and all headers of the same names
-    `encode_parts`  anything; the others leave to it what is null or long
-
-Invariants:
-    RP1 All paths give the same bytes for the same records.
-    RP2 The first two call no Python function per record: columns go through tables.
-
-Source: the record layout of `storage.records.codec`.
+- `plain_parts` handles records without keys or headers, the usual case for fast producers.
+- `keyed_parts` handles records that all have a key or all have none, and that share their header
+  names.
+- `encode_parts` handles everything, including the null or long fields that the others do not.
 """
 
 from collections.abc import Iterable, Sequence
@@ -23,19 +18,19 @@ from operator import add, itemgetter
 from ringlog.storage.records.varint import VARINTS, encode_varint
 
 Header = tuple[str, bytes | None]
-"""Name and value of one header."""
+"""A record header's name and value."""
 
 _ATTRIBUTES = b"\x00"
 _NULL = b"\x01"
 _NO_HEADERS = b"\x00"
 _TABLE_SIZE = len(VARINTS)
 SHORT = 2048
-"""Values below this size take the encoder's fast path."""
+"""Values shorter than this many bytes can use the fast path."""
 ONE_BYTE = 64
-"""Integers from here on need two bytes as a varint; from `_TABLE_SIZE` on, three."""
+"""Smallest integer whose varint needs two bytes. From `_TABLE_SIZE` on, it needs three."""
 
-# The fast path writes a record as [length][attributes..key][value length][value], and the
-# previous record's empty headers in front of the length, so that four parts make a record.
+# The fast path emits four parts per record: [length][attributes..key][value length][value]. The
+# previous record's zero header count is prepended to the length, to save a fifth part.
 _LENGTHS = tuple(
     tuple(
         _NO_HEADERS + VARINTS[4 + offset_bytes + len(VARINTS[size]) + size] for size in range(SHORT)
@@ -43,28 +38,28 @@ _LENGTHS = tuple(
     for offset_bytes in (1, 2)
 )
 HEADS = tuple(b"\x00\x00" + offset for offset in VARINTS)
-"""By offset delta: attributes 0, time delta 0, the delta."""
+"""The encoded attributes (0), timestamp delta (0) and offset delta, indexed by offset delta."""
 PLAIN_HEADS = tuple(head + _NULL for head in HEADS)
-"""The same, and no key."""
+"""`HEADS` with a null key appended to each entry."""
 _FIELD_BYTES = tuple(size + len(varint) for size, varint in enumerate(VARINTS))
-"""By size of a key or value: what it takes with its length."""
+"""Encoded size of a key or value including its length prefix, indexed by its length."""
 _FEWEST_ROWS = 16
-"""Fewer records are encoded sooner one by one."""
+"""Minimum record count for `keyed_parts`. Smaller batches encode faster record by record."""
 
 _Column = Sequence[bytes | None]
 
 
 def plain_parts(values: Sequence[bytes | None]) -> list[bytes]:
-    """Parts of records that have no key, no headers and the base timestamp."""
+    """Encode records that have the same timestamp and no keys or headers."""
     return short_parts(values) or encode_parts(values, None, None, None, None)
 
 
 def short_parts(values: Sequence[bytes | None]) -> list[bytes] | None:
-    """The same where no value is null or long, else None."""
+    """Run the fast path of `plain_parts`, or return None if a value is null or too long."""
     table_end = min(len(values), _TABLE_SIZE)
     short = values[:table_end]
     try:
-        sizes = list(map(len, short))  # type: ignore[arg-type]  # None: caught below
+        sizes = list(map(len, short))  # type: ignore[arg-type]  # a None is caught below
     except TypeError:
         return None
     are_alike = sizes.count(sizes[0]) == table_end
@@ -73,7 +68,7 @@ def short_parts(values: Sequence[bytes | None]) -> list[bytes] | None:
     if are_alike:
         parts = [b""] * (2 * table_end)
         parts[0::2] = _alike(sizes[0], 1 << table_end.bit_length())[:table_end]
-        parts[1::2] = short  # type: ignore[assignment]  # no None among them
+        parts[1::2] = short  # type: ignore[assignment]  # contains no None
     else:
         near, far = _LENGTHS
         pick = itemgetter(*sizes)
@@ -83,7 +78,7 @@ def short_parts(values: Sequence[bytes | None]) -> list[bytes] | None:
         parts[0] = parts[0][1:]
         parts[1::4] = PLAIN_HEADS[:table_end]
         parts[2::4] = pick(VARINTS)
-        parts[3::4] = short  # type: ignore[assignment]  # no None among them
+        parts[3::4] = short  # type: ignore[assignment]  # contains no None
     parts.append(_NO_HEADERS)
     if table_end < len(values):
         rest = values[table_end:]
@@ -93,7 +88,7 @@ def short_parts(values: Sequence[bytes | None]) -> list[bytes] | None:
 
 @lru_cache(maxsize=32)
 def _alike(size: int, count: int) -> list[bytes]:
-    """What stands before each of `count` values that are all `size` long: common, and cheaper."""
+    """Return the bytes that precede each of `count` values of equal `size`, a common case."""
     near, far = _LENGTHS
     heads = PLAIN_HEADS[:count]
     parts = [near[size] + head + VARINTS[size] for head in heads[:ONE_BYTE]]
@@ -104,7 +99,7 @@ def _alike(size: int, count: int) -> list[bytes]:
 def keyed_parts(
     values: _Column, keys: _Column | None, headers: Sequence[Sequence[Header]] | None
 ) -> list[bytes]:
-    """Parts of records that have the base timestamp. A column that is None is null, or empty."""
+    """Encode records that have the same timestamp. `keys` and `headers` are None if unused."""
     parts = None
     if _FEWEST_ROWS <= len(values) <= _TABLE_SIZE:
         tail = [_NO_HEADERS] if headers is None else _header_pieces(headers)
@@ -114,7 +109,7 @@ def keyed_parts(
 
 
 def _header_pieces(headers: Sequence[Sequence[Header]]) -> Sequence[bytes | _Column] | None:
-    """Headers as pieces for `_weave`; None: not all records have the same names."""
+    """Return the headers as pieces for `_interleave`, or None if the records' names differ."""
     counts = set(map(len, headers))
     if len(counts) != 1 or 0 in counts:
         return None
@@ -129,7 +124,7 @@ def _header_pieces(headers: Sequence[Sequence[Header]]) -> Sequence[bytes | _Col
 
 
 def _weave(count: int, pieces: Sequence[bytes | _Column]) -> list[bytes] | None:
-    """Records out of bytes that all have, and columns; None: something is null or long."""
+    """Build records from constant bytes and columns. Return None if a field is null or long."""
     columns: list[_Column] = [HEADS[:count]]
     common, common_bytes = b"", 0
     lengths: Iterable[int] = map(len, HEADS[:count])
@@ -138,7 +133,7 @@ def _weave(count: int, pieces: Sequence[bytes | _Column]) -> list[bytes] | None:
             if isinstance(piece, bytes):
                 common, common_bytes = common + piece, common_bytes + len(piece)
                 continue
-            sizes = list(map(len, piece))  # type: ignore[arg-type]  # None: caught below
+            sizes = list(map(len, piece))  # type: ignore[arg-type]  # a None is caught below
             if len(sizes) != count:
                 return None
             if sizes.count(sizes[0]) == count:
@@ -156,7 +151,7 @@ def _weave(count: int, pieces: Sequence[bytes | _Column]) -> list[bytes] | None:
     width = len(columns) + bool(common)
     parts = [common] * (width * count)
     for place, column in enumerate(columns):
-        parts[place::width] = column  # type: ignore[assignment]  # no None among them
+        parts[place::width] = column  # type: ignore[assignment]  # contains no None
     return parts
 
 
@@ -167,7 +162,11 @@ def encode_parts(
     time_deltas: Sequence[int] | None,
     offset_deltas: Sequence[int] | None,
 ) -> list[bytes]:
-    """Parts of any records. A column that is None is null, empty, 0, and 0 1 2 and so on."""
+    """Encode arbitrary records.
+
+    Passing None selects null keys, no headers, zero timestamp deltas or consecutive offsets,
+    respectively.
+    """
     count = len(values)
     parts: list[bytes] = []
     for value, key, record_headers, time_delta, offset_delta in zip(
@@ -202,7 +201,7 @@ def encode_parts(
 
 
 def _encode_headers(headers: Sequence[Header]) -> bytes:
-    # No list of parts: to join millions takes a large part of a second, and no other thread runs.
+    # Use a bytearray, because joining millions of parts would hold the GIL for most of a second.
     data = bytearray(encode_varint(len(headers)))
     for name, content in headers:
         raw_name = name.encode()

@@ -1,14 +1,10 @@
-"""Zigzag varints, the integers inside a record.
+"""Zigzag varints, as used in Kafka records and protobuf.
 
-Owns the encoding of one integer. Must not know records.
+Zigzag encoding maps 0, -1, 1, -2 to 0, 1, 2, 3. The result is written in groups of 7 bits, least
+significant first, with the top bit set in every byte but the last.
 
-Invariants:
-    VI1 Reading never takes more than 5 bytes for a 32-bit integer or 10 for a 64-bit one, and
-        never yields a value that does not fit its width.
-    VI2 `VARINTS[n] == encode_varint(n)` for every `n` of the table.
-
-Source: Kafka's record format (protobuf's ZigZag: 0, -1, 1, -2 become 0, 1, 2, 3; then base 128,
-least significant group first, top bit set on all bytes but the last).
+Decoding reads at most 5 bytes for a 32-bit integer or 10 for a 64-bit one, and rejects values that
+exceed that width.
 """
 
 from ringlog.storage.errors import CorruptBatch
@@ -36,24 +32,24 @@ VARINTS = (
     *(bytes((2 * value,)) for value in range(64)),
     *(bytes((2 * value & 0x7F | 0x80, value >> 6)) for value in range(64, 8192)),
 )
-"""Encodings of 0 to 8191: all that fit two bytes, which covers most lengths and deltas."""
+"""Precomputed encodings of 0 to 8191, which fit in two bytes and cover most lengths and deltas."""
 
 
 def read_raw_varint(data: bytes, position: int, max_bytes: int) -> tuple[int, int]:
-    """Read the unsigned (still zigzag) integer at `position`.
+    """Read the varint at `position` without undoing the zigzag encoding.
 
     Args:
-        data: where to read; an end inside the integer raises IndexError, so that callers check
-            the end of the data once and not per integer.
-        position: of the first byte.
+        data: The buffer to read from.
+        position: The position of the varint's first byte.
         max_bytes: `MAX_VARINT32_BYTES` or `MAX_VARINT64_BYTES`.
 
     Returns:
-        The integer, and the position behind it.
+        The unsigned value and the position after the varint.
 
     Raises:
-        CorruptBatch: it is longer than `max_bytes` or wider than its width.
-        IndexError: `data` ends inside it.
+        CorruptBatch: The varint is longer than `max_bytes`, or its value is too large.
+        IndexError: `data` ends within the varint. Callers catch this once instead of checking
+            bounds for every integer.
     """
     raw = 0
     for shift in range(0, 7 * max_bytes, 7):

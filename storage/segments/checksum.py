@@ -1,17 +1,11 @@
-"""Whether the bytes of a segment are those that this partition wrote.
+"""Whole-file CRCs, which verify that a segment is the one that this partition wrote.
 
-Owns the CRC-32C of a whole file and its comparison with the one expected. Must not know segments,
-or where that was kept.
+A batch does not name its topic or partition. Another log's segment with the same offsets and epochs
+would therefore pass all batch checks. The whole-file CRC-32C detects this, because it is seeded
+with the topic UUID and partition number.
 
-A batch says neither topic nor partition, so a segment of another log whose batches have the
-same offsets and epochs passes every check of a batch. The CRC of a file is seeded with topic
-UUID and partition: it tells.
-
-Invariants:
-    WF1 A file is compared at most once with success; whoever comes meanwhile waits for it.
-    WF2 What is appended behind the expected bytes is not looked at.
-    WF3 Damaged batches explain a difference only if the file has the expected CRC with them as
-        their headers say that they were: that proves all others.
+A mismatch may also be caused by individually corrupt batches. If the file matches when each of
+those is counted with the CRC stored in its header, all other batches are verified.
 """
 
 import threading
@@ -29,9 +23,9 @@ _READ_BYTES: Final = 1 << 20
 
 
 def crc_of(file: File, size_bytes: int, seed: int, begin: int = 0) -> int:
-    """CRC-32C of `file` from byte `begin` to `size_bytes` (exclusive), or to its end before that.
+    """Return the CRC-32C of bytes [`begin`, `size_bytes`) of `file`, stopping early at EOF.
 
-    `seed`: that of what stands before it.
+    `seed` is the initial value, such as the CRC of the preceding bytes.
     """
     crc, position = seed, begin
     while position < size_bytes:
@@ -44,7 +38,7 @@ def crc_of(file: File, size_bytes: int, seed: int, begin: int = 0) -> int:
 
 
 def crc_of_pieces(pieces: Iterable[bytes], seed: int) -> int:
-    """The same, for who reads a file by itself: a `File` needs the right to write."""
+    """Return the seeded CRC-32C of `pieces`, for callers that lack the write access of a `File`."""
     for piece in pieces:
         seed = crc32c(piece, seed)
     return seed
@@ -53,9 +47,9 @@ def crc_of_pieces(pieces: Iterable[bytes], seed: int) -> int:
 def stated_crc(
     file: File, size_bytes: int, seed: int, first_offset: Offset, epoch_at: EpochAt
 ) -> int | None:
-    """CRC-32C that `file` had when every batch in it was as its header says (WF3).
+    """Return the CRC-32C that `file` would have if its corrupt batches were intact.
 
-    None: a header does not lead to the next batch. Raises ReadFailed.
+    Return None if a corrupt batch's length field is unusable. Raises ReadFailed if a read fails.
     """
     crc, position, offset = seed, 0, first_offset
     while position < size_bytes:
@@ -75,23 +69,23 @@ def stated_crc(
                 return None
             crc = crc_behind(crc, damaged, offset, epoch_at(offset))
             position += batch_bytes
-            # How many records it had may be damaged: the next one says where it begins.
+            # The batch's record count may be corrupt, so read the next batch's base offset.
             offset = Offset(int.from_bytes(file.pread(8, position), signed=True))
     return crc
 
 
 class ExpectedBytes:
-    """What a file has to hold from its begin on. Any worker may ask."""
+    """The expected size and CRC of a segment file. Thread-safe."""
 
     __slots__ = ("_lock", "_passed", "crc", "next_offset", "size_bytes")
 
     def __init__(self, size_bytes: int, next_offset: Offset, crc: int | None) -> None:
-        """Take what was noted when the file was whole.
+        """Store the values that were recorded when the file was intact.
 
         Args:
-            size_bytes: how many bytes; what lies behind does not matter (WF2).
-            next_offset: first offset behind them.
-            crc: CRC-32C of them, seeded; None: nothing tells it any more, and no file will do.
+            size_bytes: The number of bytes that the CRC covers. Later bytes are ignored.
+            next_offset: The exclusive end offset of the batches in those bytes.
+            crc: Their seeded CRC-32C, or None if it is lost, in which case no file matches.
         """
         self.size_bytes = size_bytes
         self.next_offset = next_offset
@@ -100,11 +94,14 @@ class ExpectedBytes:
         self._lock = threading.Lock()
 
     def anew(self) -> "ExpectedBytes":
-        """The same, not compared with anything so far."""
+        """Return a copy that has not been verified yet."""
         return ExpectedBytes(self.size_bytes, self.next_offset, self.crc)
 
     def holds(self, file: File, seed: int) -> bool:
-        """Whether `file` has the bytes; the first call reads them all. Raises ReadFailed."""
+        """Return True if `file` has the expected CRC. Raises ReadFailed if a read fails.
+
+        A match is cached, and concurrent callers wait for the running check.
+        """
         if self.crc is None:
             return False
         with self._lock:
@@ -112,7 +109,10 @@ class ExpectedBytes:
             return self._passed
 
     def held(self, file: File, seed: int, first_offset: Offset, epoch_at: EpochAt) -> bool:
-        """Whether nothing but damaged batches keeps `file` from it (WF3). Raises ReadFailed."""
+        """Return True if `file` has the expected CRC, apart from individually corrupt batches.
+
+        Raises ReadFailed if a read fails.
+        """
         return self.crc is not None and self.crc == stated_crc(
             file, self.size_bytes, seed, first_offset, epoch_at
         )

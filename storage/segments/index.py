@@ -1,27 +1,22 @@
-"""The sparse index of one segment: offset and time to byte position.
+"""A segment's sparse index, which maps offsets and timestamps to byte positions.
 
-Owns the arrays in memory and the two cache files `.index` and `.timeindex`. Must not know
-files (it makes and takes bytes) or batches.
+Each entry holds a batch's base offset, its byte position, and the largest timestamp of all
+*earlier* batches in the segment. None of the three ever decreases, so both lookups are binary
+searches. The first batch always has an entry.
 
-An entry stands for the batch that begins at (offset, position); its third part is the largest
-record time of all batches *before* it in the segment, which never decreases, so that both
-lookups are a bisection. The first batch of a segment always has an entry.
+The index is stored in two files with the same header (sizes in bytes):
 
-    both files    | magic 4 | format 1 | owner 4 | base offset 8 | size 8 | next offset 8 |
-                  | max time 8 | created 8 | CRC of the segment 4 | count 4 | crc 4 | entries ... |
-    .index        entry = offset - base 4 | position 4
-    .timeindex    entry = max time before it 8
-    owner = CRC-32C of topic UUID and partition; it seeds the CRC of the segment
-    crc = CRC-32C of head and entries
+    header            magic 4 | format 1 | owner 4 | base offset 8 | size 8 | next offset 8 |
+                      max timestamp 8 | creation time 8 | segment crc 4 | count 4 | crc 4
+    .index entry      offset minus base offset 4 | byte position 4
+    .timeindex entry  largest earlier timestamp 8
 
-Invariants:
-    I1  Offsets and positions ascend, times before never decrease.
-    I2  Both files are caches: what does not decode, or covers another size or end than the
-        segment has, is not used, and the index is built again from the batches.
-    I3  A reader on another thread may look up while one thread adds: an entry is complete in
-        all arrays before it is visible in `offsets`, which is added to last.
+`owner` is the partition seed, which also seeds the segment CRC. `crc` covers the header and the
+entries. Both files are caches. If they are corrupt or do not match the segment's size and end
+offset, the index is rebuilt from the batches.
 
-Source: sparse indexes of Kafka's log; layout ours.
+One thread may add entries while others look them up. `_offsets` is appended to last, so an entry is
+complete before it becomes visible.
 """
 
 import struct
@@ -42,11 +37,11 @@ _TIME_MAGIC: Final = b"RLTX"
 _HEAD: Final = struct.Struct(">4sBIqqqqqII")
 _CRC: Final = struct.Struct(">I")
 MAX_RELATIVE_OFFSET: Final = 2**32 - 1
-"""Largest distance of a batch from the base of its segment (inclusive)."""
+"""Largest difference between a batch's base offset and its segment's base offset."""
 
 
 class Coverage(msgspec.Struct, frozen=True, gc=False):
-    """What a segment held when its index was saved."""
+    """The state of a segment at the time its index was saved."""
 
     base_offset: Offset
     size_bytes: int
@@ -54,11 +49,11 @@ class Coverage(msgspec.Struct, frozen=True, gc=False):
     max_timestamp: int
     created_ms: int
     segment_crc: int
-    """Of its `size_bytes` bytes, seeded with the owner."""
+    """CRC-32C of the segment's first `size_bytes` bytes, seeded with the partition seed."""
 
 
 class SparseIndex:
-    """Entries of one segment. Added to by the reactor or by recovery; looked up anywhere."""
+    """One segment's index. The reactor or recovery adds entries, and any thread may read them."""
 
     __slots__ = ("_interval_bytes", "_max_before", "_next_position", "_offsets", "_positions",
                  "base_offset")  # fmt: skip
@@ -71,10 +66,10 @@ class SparseIndex:
         positions: "array[int] | None" = None,
         max_before: "array[int] | None" = None,
     ) -> None:
-        """Take the entries in three columns of one length, or none of them."""
+        """Create an empty index, or one from three arrays of equal length."""
         self.base_offset = base_offset
         self._interval_bytes = interval_bytes
-        # 32 bits: relative to the base offset, and segments are below 2 GiB.
+        # 32 bits suffice, because offsets are relative and segments are smaller than 2 GiB.
         self._offsets = array("I") if offsets is None else offsets
         self._positions = array("I") if positions is None else positions
         self._max_before = array("q") if max_before is None else max_before
@@ -85,12 +80,12 @@ class SparseIndex:
         return len(self._offsets)
 
     def note(self, offset: Offset, position: int, max_before: int) -> None:
-        """Take note of a batch; it gets an entry when the last one is an interval behind.
+        """Add an entry for a batch if it is at least one index interval after the last entry.
 
         Args:
-            offset: base offset of the batch.
-            position: of its first byte in the segment.
-            max_before: largest record time of the batches before it, or `NO_TIMESTAMP`.
+            offset: The batch's base offset.
+            position: The batch's byte position in the segment.
+            max_before: The largest timestamp of the earlier batches, or `NO_TIMESTAMP`.
         """
         if position < self._next_position:
             return
@@ -100,14 +95,14 @@ class SparseIndex:
         self._offsets.append(offset - self.base_offset)
 
     def at_offset(self, offset: Offset) -> tuple[Offset, int]:
-        """Offset and position of the last entry at or below `offset`; the base when none is."""
+        """Return (offset, position) of the last entry at or below `offset`, else of the base."""
         i = bisect_right(self._offsets, offset - self.base_offset) - 1
         if i < 0:
             return self.base_offset, 0
         return Offset(self.base_offset + self._offsets[i]), self._positions[i]
 
     def before_offset(self, offset: Offset) -> tuple[Offset, int, int]:
-        """Return `at_offset`, and the largest record time before that entry."""
+        """Like `at_offset`, but also return the largest timestamp before that entry."""
         i = bisect_right(self._offsets, offset - self.base_offset) - 1
         if i < 0:
             return self.base_offset, 0, NO_TIMESTAMP
@@ -118,9 +113,9 @@ class SparseIndex:
         )
 
     def at_timestamp(self, timestamp_ms: int) -> tuple[Offset, int]:
-        """Offset and position from which a batch with a record of that time or later may be.
+        """Return the (offset, position) at which to start searching for `timestamp_ms`.
 
-        Every batch before it holds only earlier records.
+        All records before that position have earlier timestamps.
         """
         i = bisect_left(self._max_before, timestamp_ms, 0, len(self._offsets)) - 1
         if i < 0:
@@ -128,14 +123,15 @@ class SparseIndex:
         return Offset(self.base_offset + self._offsets[i]), self._positions[i]
 
     def position_behind(self, offset: Offset) -> int | None:
-        """Position of the first entry at or above `offset`: all below it ends there or before."""
+        """Return the byte position of the first entry at or above `offset`, or None."""
         i = bisect_left(self._offsets, max(0, offset - self.base_offset))
         return self._positions[i] if i < len(self._offsets) else None
 
     def edge_within(self, begin: int, limit: int) -> int | None:
-        """Position of an entry at which a read from `begin` to about `limit` may end.
+        """Return a batch boundary near `limit` at which a read from byte `begin` can stop.
 
-        The last entry in (begin, limit], else the first one behind `begin`, else None.
+        This is the last entry in (begin, limit], or else the first entry after `begin`, or else
+        None.
         """
         count = len(self._offsets)
         i = bisect_right(self._positions, limit, 0, count) - 1
@@ -145,17 +141,17 @@ class SparseIndex:
         return self._positions[i] if i < count else None
 
     def entries(self) -> Iterator[tuple[Offset, int]]:
-        """Yield offset and position of all entries, ascending."""
+        """Yield the (offset, position) of each entry in order."""
         for offset, position in zip(self._offsets, self._positions, strict=False):
             yield Offset(self.base_offset + offset), position
 
     def offset_behind(self, position: int) -> Offset | None:
-        """Offset of the first entry behind byte `position`, or None."""
+        """Return the offset of the first entry after byte `position`, or None."""
         i = bisect_right(self._positions, position, 0, len(self._offsets))
         return Offset(self.base_offset + self._offsets[i]) if i < len(self._offsets) else None
 
     def prefix(self, size_bytes: int) -> "SparseIndex":
-        """Copy of the entries of batches that begin below byte `size_bytes`."""
+        """Return a copy with only the entries below byte `size_bytes`."""
         count = bisect_left(self._positions, size_bytes, 0, len(self._offsets))
         return SparseIndex(
             self.base_offset,
@@ -166,7 +162,7 @@ class SparseIndex:
         )
 
     def with_entry(self, offset: Offset, position: int, max_timestamp: int) -> "SparseIndex":
-        """Copy with an entry for one more batch; `max_timestamp`: of the segment."""
+        """Return a copy with one more entry. `max_timestamp` is the segment's largest timestamp."""
         offsets, positions, max_before = self._offsets[:], self._positions[:], self._max_before[:]
         i = bisect_left(positions, position)
         max_before.insert(i, max_before[i] if i < len(max_before) else max_timestamp)
@@ -175,7 +171,7 @@ class SparseIndex:
         return SparseIndex(self.base_offset, self._interval_bytes, offsets, positions, max_before)
 
     def encode(self, coverage: Coverage, *, seed: int) -> tuple[bytes, bytes]:
-        """Bytes of `.index` and `.timeindex`."""
+        """Return the contents of the `.index` and `.timeindex` files."""
         count = len(self._offsets)
         pairs = array("I", bytes(8 * count))
         pairs[0::2] = self._offsets[:count]
@@ -190,7 +186,7 @@ class SparseIndex:
 def decode_index(
     index_file: Buffer, time_file: Buffer, *, interval_bytes: int, seed: int
 ) -> tuple[SparseIndex, Coverage] | None:
-    """Read both cache files of the owner `seed`, or return None on any doubt (I2)."""
+    """Decode both index files. Return None if they are corrupt, differ, or have another owner."""
     offsets = _decode_file(_OFFSET_MAGIC, index_file, 8)
     times = _decode_file(_TIME_MAGIC, time_file, 8)
     if offsets is None or times is None or offsets[:2] != times[:2] or offsets[0] != seed:
@@ -207,7 +203,7 @@ def decode_index(
 
 
 def told_by_index(index_file: Buffer) -> tuple[int, Coverage] | None:
-    """Owner of a whole `.index` file and what it covers, or None."""
+    """Return the owner seed and coverage of an `.index` file, or None if it is corrupt."""
     found = _decode_file(_OFFSET_MAGIC, index_file, 8)
     return None if found is None else found[:2]
 

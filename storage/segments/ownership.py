@@ -1,11 +1,7 @@
-"""Whose a segment is that has no good cache of this partition.
+"""Detection of segments that were copied from another partition with their seal or index.
 
-Owns the comparison of a segment with the caches of another log that lie beside it: segments
-that were exchanged between partitions, with their seals and indexes. Must not know recovery.
-
-Invariants:
-    SO1 A cache of another log that came here alone proves nothing: only one whose CRC fits the
-        bytes of the segment says that they are the other log's.
+A foreign seal or index alone does not show that the segment is foreign too. The segment must also
+match the CRC in that file.
 """
 
 from ringlog.storage.segments.checksum import crc_of
@@ -24,9 +20,9 @@ from ringlog.storage.types import Offset
 
 
 def end_in_other_log(place: Place, segment: Segment, file_size: int) -> Offset | None:
-    """First offset behind the bytes that another log's cache proves its own, or None.
+    """Return the segment's end offset if it matches another log's seal or index, otherwise None.
 
-    Reads the file only where such a cache lies beside it. Raises ReadFailed.
+    The segment is read only if such a file exists. Raises ReadFailed if that read fails.
     """
     seal = read_cache(place.directory, segment_name(segment.base_offset, SEAL_SUFFIX))
     index = read_cache(place.directory, segment_name(segment.base_offset, INDEX_SUFFIX))
@@ -42,7 +38,7 @@ def end_in_other_log(place: Place, segment: Segment, file_size: int) -> Offset |
 
 
 def refuse_other_log(place: Place, segment: Segment, file_size: int) -> None:
-    """Raise DamagedLog when the segment is another log's. Raises ReadFailed."""
+    """Raise DamagedLog if the segment belongs to another log, or ReadFailed if a read fails."""
     end = end_in_other_log(place, segment, file_size)
     if end is not None:
         raise other_bytes(place, segment.base_offset, end)

@@ -1,15 +1,11 @@
-"""Reading a range of a segment batch by batch, every batch checked.
+"""Sequential scanning and validation of the batches in a segment file.
 
-Owns the walk that recovery, index building, time lookup and verification share. Must not know
-segments, indexes or what a fault means: it says where the chain of good batches ends.
+Recovery, index building, timestamp search and verification all use this scan. It yields a batch
+only if the batch lies within the range, passes its CRC, and has the expected base offset and leader
+epoch, which the CRC does not cover.
 
-Invariants:
-    W1  A batch is yielded only if its CRC holds, its base offset is the one expected, its
-        leader epoch is what the Raft log says for that offset, and it ends within the range.
-    W2  Memory is bounded by one read and one batch; a length is compared with the range before
-        anything is allocated for it.
-
-Source: ringlog's rule for the 16 bytes of a batch that lie outside its CRC.
+Memory use is limited to one read buffer and one batch. A batch's length is checked against the
+range before memory is allocated for it.
 """
 
 from collections.abc import Callable, Iterator
@@ -29,11 +25,11 @@ from ringlog.storage.types import Buffer, LeaderEpoch, Offset
 SCAN_READ_BYTES: Final = 1 << 20
 
 EpochAt = Callable[[Offset], LeaderEpoch]
-"""Leader epoch that a batch beginning at the offset must carry."""
+"""A function that returns the expected leader epoch of the batch at an offset."""
 
 
 class BrokenChain(CorruptBatch):
-    """The batch at `position` of a segment fails a check; `offset` was expected there."""
+    """A scan found an invalid batch at byte `position`, where it expected base offset `offset`."""
 
     def __init__(self, text: str, *, position: int, offset: Offset) -> None:
         super().__init__(text, position=position)
@@ -41,7 +37,7 @@ class BrokenChain(CorruptBatch):
 
 
 class ScannedBatch(NamedTuple):
-    """One good batch. `data` is valid until the next one is asked for."""
+    """A validated batch. `data` is valid only until the scan advances."""
 
     header: BatchHeader
     position: int
@@ -51,11 +47,11 @@ class ScannedBatch(NamedTuple):
 def check_at(
     window: Buffer, at: int, *, position: int, offset: Offset, epoch_at: EpochAt
 ) -> BatchHeader:
-    """Check the batch at byte `at` of `window`, which is byte `position` of its segment.
+    """Validate the batch at index `at` of `window`. `position` is its position in the file.
 
     Raises:
-        BrokenChain: it is cut short, its CRC differs, or what lies outside the CRC is not the
-            base offset and leader epoch that the log expects there.
+        BrokenChain: The batch is truncated or corrupt, or has the wrong base offset or leader
+            epoch.
     """
     try:
         header = check_batch(window, at, max_bytes=MAX_BATCH_BYTES)
@@ -69,7 +65,7 @@ def check_at(
         )
     if header.leader_epoch != epoch_at(offset):
         raise BrokenChain(
-            f"the batch has leader epoch {header.leader_epoch}, the Raft log says "
+            f"the batch has leader epoch {header.leader_epoch}, but the Raft log says "
             f"{epoch_at(offset)}",
             position=position,
             offset=offset,
@@ -78,10 +74,10 @@ def check_at(
 
 
 def check_room(size_bytes: int, left: int, *, position: int, offset: Offset) -> None:
-    """Raise BrokenChain when a batch states more bytes than are left for it."""
+    """Raise BrokenChain if a batch's declared size exceeds the `left` remaining bytes."""
     if size_bytes > left:
         raise BrokenChain(
-            f"the batch states {size_bytes} bytes, {left} are left",
+            f"the batch declares {size_bytes} bytes, but only {left} are left",
             position=position,
             offset=offset,
         )
@@ -96,11 +92,11 @@ def scan_batches(
     epoch_at: EpochAt,
     read_bytes: int = SCAN_READ_BYTES,
 ) -> Iterator[ScannedBatch]:
-    """Yield the batches between byte `begin` (a batch edge) and byte `end` (exclusive).
+    """Yield the validated batches in bytes [`begin`, `end`). `begin` must be a batch boundary.
 
     Raises:
-        BrokenChain: the chain ends before `end`; `position` is the byte where.
-        ReadFailed: as `File.pread`.
+        BrokenChain: A batch is invalid, or the file ends before `end`.
+        ReadFailed: A disk read failed.
     """
     offset, position = first_offset, begin
     window, window_begin = memoryview(b""), begin

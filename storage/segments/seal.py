@@ -1,21 +1,18 @@
-"""The seal of a closed segment: its size, its ends and the CRC-32C of the whole file.
+"""The `.seal` file, which records a closed segment's size, offset range and whole-file CRC.
 
-Owns the bytes of `.seal`. Must not know files or batches.
+The layout is (sizes in bytes):
 
-    | magic 4 | format 1 | owner 4 | base offset 8 | size 8 | next offset 8 | max time 8 |
-    | rolled 8 | CRC of the segment 4 | crc 4 |
-    owner = CRC-32C of topic UUID and partition; it seeds the CRC of the segment
-    crc = CRC-32C of what is before it
+    magic 4 | format 1 | owner 4 | base offset 8 | size 8 | next offset 8 |
+    max timestamp 8 | roll time 8 | segment crc 4 | crc 4
 
-A seal is a cache as long as its segment can be read: one that is missing or does not decode is
-made again from the batches. A good seal over other bytes is damage of the segment, or of a
-segment that was swapped with another partition's: what the CRC of single batches cannot tell.
+`owner` is the partition seed, which also seeds the segment CRC. `crc` covers all preceding fields.
+A missing or corrupt seal is rebuilt from the index. A valid seal that does not match its segment
+means that the segment is damaged or belongs to another partition.
 
-Invariants:
-    S1  A segment is flushed before its seal is written, so a sealed segment was durable.
-    S2  Truncation into a segment removes its seal, durably, before anything is written.
-    S3  A seal is durable before anything behind its segment is marked as flushed: where it is lost,
-        and the index too, that is no crash.
+- A segment is flushed before its seal is written.
+- A seal is durable before the durable mark moves into the next segment, so a crash cannot explain
+  the loss of both seal and index below the mark.
+- Truncating into a closed segment durably removes its seal before anything new is written.
 """
 
 import struct
@@ -33,34 +30,34 @@ _CRC: Final = struct.Struct(">I")
 
 
 class Seal(msgspec.Struct, frozen=True, gc=False):
-    """What a closed segment holds."""
+    """The summary of a closed segment."""
 
     base_offset: Offset
     size_bytes: int
     next_offset: Offset
-    """Base offset of the segment behind it."""
+    """Base offset of the next segment."""
     max_timestamp: int
-    """Largest record time, milliseconds since 1970, or `NO_TIMESTAMP`."""
+    """Largest record timestamp in milliseconds since the epoch, or `NO_TIMESTAMP`."""
     rolled_ms: int
-    """When it was closed, milliseconds since 1970."""
+    """Time at which the segment was closed, in milliseconds since the epoch."""
     segment_crc: int
-    """Of every byte of the segment, seeded with the owner."""
+    """CRC-32C of the whole segment, seeded with the partition seed."""
 
 
 def encode_seal(seal: Seal, *, seed: int) -> bytes:
-    """Bytes of the `.seal` file."""
+    """Return the contents of the `.seal` file."""
     body = _BODY.pack(_MAGIC, SEAL_FORMAT, seed, *msgspec.structs.astuple(seal))
     return body + _CRC.pack(crc32c(body))
 
 
 def decode_seal(data: Buffer, *, seed: int) -> Seal | None:
-    """Read a `.seal` file of the owner `seed`, or return None on any doubt."""
+    """Decode a `.seal` file. Return None if it is corrupt or its owner is not `seed`."""
     found = told_by_seal(data)
     return found[1] if found is not None and found[0] == seed else None
 
 
 def told_by_seal(data: Buffer) -> tuple[int, Seal] | None:
-    """Owner of a whole `.seal` file and what it says, or None."""
+    """Return the owner seed and contents of a `.seal` file, or None if it is corrupt."""
     if len(data) != _BODY.size + _CRC.size:
         return None
     magic, seal_format, owner, *fields = _BODY.unpack_from(data)

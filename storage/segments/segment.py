@@ -1,24 +1,20 @@
-"""One segment of a log: what is known of it in memory, and the names of its files.
+"""One log segment: its in-memory state, its file names, and its cache files (seal and indexes).
 
-Owns base offset, size, ends, times and index of one `.log` file, and how its caches are saved
-and loaded. Must not know the other segments or the Raft log.
+The last segment of a log is *active* and receives appends. All others are *closed* (or *sealed*)
+and immutable. Truncation creates a shorter `Segment` object instead of modifying one that a reader
+may be using.
 
-A segment is *active* (the last one, appended to) or *sealed* (closed, immutable). Truncation
-never changes a segment that a reader may hold: it makes a shorter one in its place.
-
-Invariants:
-    G1  `size_bytes` and `next_offset` count all appended batches, also those that a worker has
-        still to write.
-    G2  `file` and `written_crc` belong to the jobs of the partition, which run one at a time.
-    G3  An index that disagrees with the batches costs time, never a wrong answer.
-    G4  What another process wrote is `unchecked` until a worker has compared it with the CRC
-        in its seal, or, for the active segment, with the one that a clean stop left beside
-        the index. After a crash the active segment has none: its batches are checked alone.
-    G5  The proof of a closed segment stays in memory: caches that somebody exchanges together with
-        it while the broker runs prove nothing.
-    G6  Of a closed segment that has lost its seal and its index nothing is served, good as its
-        batches may be: others bring it back (`storage.integrity.replica_repair`), or a repair takes
-        it as it is.
+- `size_bytes` and `next_offset` include appended batches that are not yet written.
+- Only the partition's write jobs, which run one at a time, append to the file and advance
+  `written_crc`.
+- A wrong index slows reads down but never causes a wrong result.
+- A segment written before a restart is `unchecked` until a worker has verified its whole-file CRC.
+  The expected CRC comes from the seal or, for the active segment, from the index saved at a clean
+  shutdown. After a crash, recovery scans the active segment instead.
+- A closed segment's expected CRC stays in memory, so replacing the file together with its seal
+  while the broker runs is detected.
+- A closed segment that has lost both seal and index is not served until
+  `storage.integrity.replica_repair` restores it or an offline repair accepts it.
 """
 
 import threading
@@ -54,12 +50,12 @@ _NAME_DIGITS: Final = 20
 
 
 def segment_name(base_offset: Offset, suffix: str = LOG_SUFFIX) -> str:
-    """File name of a segment, or of one of its caches."""
+    """Return the file name of a segment, or of its seal or index."""
     return f"{base_offset:0{_NAME_DIGITS}d}{suffix}"
 
 
 def segment_base(name: str, suffix: str = LOG_SUFFIX) -> Offset | None:
-    """Base offset that a file name states, or None when it is no such file."""
+    """Return the base offset in a segment file name, or None if the name has another form."""
     digits = name[: -len(suffix)]
     if not name.endswith(suffix) or len(digits) != _NAME_DIGITS or not digits.isdecimal():
         return None
@@ -67,19 +63,18 @@ def segment_base(name: str, suffix: str = LOG_SUFFIX) -> Offset | None:
 
 
 class Place(msgspec.Struct, frozen=True):
-    """Where a partition's files are and what binds them to it."""
+    """A partition's directory and the parameters needed to read and verify its files."""
 
     directory: Directory
     seed: int
-    """CRC-32C of topic UUID and partition."""
+    """The partition seed: a CRC-32C of the topic UUID and the partition number."""
     index_interval_bytes: int
     open_lock: threading.Lock = msgspec.field(default_factory=threading.Lock)
-    """Held by workers while they open a file or load an index, so that it happens once, and while
-    they remove segments or put another file in the place of one."""
+    """Held by workers while they open, remove or replace a segment file, or load an index."""
 
 
 class Segment:
-    """One segment. The reactor changes it, workers read it and write its file."""
+    """One segment. The reactor updates its metadata, and workers read and write its file."""
 
     __slots__ = ("_file", "_index", "base_offset", "created_ms", "max_timestamp", "next_offset",
                  "proof", "rolled_ms", "size_bytes", "unchecked", "written_crc",
@@ -107,13 +102,13 @@ class Segment:
         self.written_crc: int | None = None
         self.written_crc_size = 0
         self.proof: ExpectedBytes | None = None
-        """What its file holds since it was sealed; None: it is not."""
+        """The size and CRC recorded when the segment was sealed, or None if it is not sealed."""
         self.unchecked: ExpectedBytes | None = None
-        """What `check` has to find before a byte is served; None: nothing is in doubt."""
+        """The size and CRC that `check` must verify before data is served, or None if verified."""
 
     @classmethod
     def from_seal(cls, seal: Seal) -> "Segment":
-        """Return the closed segment that `seal` describes; its index is loaded when needed."""
+        """Return the closed segment that `seal` describes. Its index is loaded on demand."""
         segment = cls(
             seal.base_offset,
             created_ms=seal.rolled_ms,
@@ -132,14 +127,14 @@ class Segment:
     def unproven(
         cls, base_offset: Offset, next_offset: Offset, size_bytes: int, now_ms: int
     ) -> "Segment":
-        """Return a closed segment whose caches are lost, and perhaps its file (G6)."""
+        """Return a closed segment that has lost its seal and index, and possibly its file."""
         segment = cls(
             base_offset,
             created_ms=now_ms,
             index=None,
             size_bytes=size_bytes,
             next_offset=next_offset,
-            max_timestamp=now_ms,  # it may have any: who searches by time is told
+            max_timestamp=now_ms,  # unknown; makes timestamp searches report the damage
             rolled_ms=now_ms,
         )
         segment.unchecked = segment.proof = ExpectedBytes(size_bytes, next_offset, None)
@@ -147,7 +142,7 @@ class Segment:
 
     @classmethod
     def from_coverage(cls, covered: Coverage, index: SparseIndex) -> "Segment":
-        """Return the active segment that a clean stop left with `index`."""
+        """Return the active segment described by an index that was saved at a clean shutdown."""
         segment = cls(
             covered.base_offset,
             created_ms=covered.created_ms,
@@ -164,21 +159,21 @@ class Segment:
 
     @property
     def is_sealed(self) -> bool:
-        """Whether it is closed."""
+        """True if the segment is closed."""
         return self.rolled_ms is not None
 
     @property
     def last_time_ms(self) -> int:
-        """Time that retention counts from: the later of record time and close."""
+        """The time from which retention counts: the later of max timestamp and roll time."""
         return max(self.max_timestamp, self.rolled_ms or 0)
 
     def bound_close(self, now_ms: int) -> None:
-        """A close in the future was stamped by a clock that was ahead: let it count from now."""
+        """Cap the roll time at `now_ms`, in case the clock was ahead when the segment rolled."""
         if self.rolled_ms is not None:
             self.rolled_ms = min(self.rolled_ms, now_ms)
 
     def note(self, header: BatchHeader, offset: Offset) -> int:
-        """Count a batch that is appended at `offset`; return its byte position."""
+        """Account for a batch appended at `offset`, and return its byte position."""
         position = self.size_bytes
         assert self._index is not None
         self._index.note(offset, position, self.max_timestamp)
@@ -190,7 +185,7 @@ class Segment:
     def shortened(
         self, size_bytes: int, next_offset: Offset, max_timestamp: int, index: SparseIndex
     ) -> "Segment":
-        """Return an active segment with only the batches below `next_offset`."""
+        """Return a new active segment with only the batches below `next_offset`."""
         short = Segment(
             self.base_offset,
             created_ms=self.created_ms,
@@ -200,21 +195,21 @@ class Segment:
             max_timestamp=max_timestamp,
         )
         short._file = self._file
-        # Bytes that stay are served from now on, bytes that go are needed to check them.
+        # The expected CRC covers the whole old file, so it must be verified before the truncation.
         short.unchecked = self.unchecked
         return short
 
     def check(self, place: Place, epoch_at: EpochAt | None) -> None:
-        """Compare the file with what it has to hold, unless that was done. On a worker.
+        """Verify the whole-file CRC unless that was already done. Must run on a worker.
 
         Args:
-            place: of the partition.
-            epoch_at: of the Raft log, to tell a damaged batch from another file; None: any
-                difference is refused.
+            place: The partition's directory and checksum seed.
+            epoch_at: Returns the expected leader epoch for an offset. If given, a mismatch that is
+                fully explained by individually corrupt batches is tolerated.
 
         Raises:
-            DamagedLog: it holds something else, batch by batch as good as ours.
-            ReadFailed: the disk cannot give it back.
+            DamagedLog: The file does not match, or its expected CRC is lost.
+            ReadFailed: A disk read failed.
         """
         expected = self.unchecked
         if expected is not None:
@@ -222,9 +217,9 @@ class Segment:
             self.unchecked = None
 
     def check_anew(self, place: Place, epoch_at: EpochAt) -> None:
-        """Compare the file with its proof, whatever was compared before. On a worker.
+        """Verify a closed segment's whole-file CRC, even if that was done before.
 
-        An active one has none: its batches are checked alone. Raises as `check`.
+        This must run on a worker and raises like `check`. It does nothing for an active segment.
         """
         if self.proof is not None:
             self._compare(place, self.proof.anew(), epoch_at)
@@ -233,12 +228,12 @@ class Segment:
         file, seed, base = self.file(place), place.seed, self.base_offset
         if expected.holds(file, seed):
             return
-        # What is damaged alone is met by its readers, where it is.
+        # Individually corrupt batches are tolerated here, and reported when they are read.
         if epoch_at is None or not expected.held(file, seed, base, epoch_at):
             raise refusal(place, base, expected)
 
     def file(self, place: Place) -> File:
-        """Its open file. On a worker: the first call opens it."""
+        """Return the segment's file, opening it on first use. Must run on a worker."""
         file = self._file
         if file is None:
             with place.open_lock:
@@ -247,10 +242,13 @@ class Segment:
         return file
 
     def check_name(self, place: Place) -> None:
-        """Raise RemovedFile when the next start would not find a closed one. On a worker."""
+        """Raise RemovedFile if a closed segment's file was deleted or replaced externally.
+
+        Must run on a worker.
+        """
         if self.is_sealed and not self.file(place).has_name():
             raise RemovedFile(
-                "somebody removed or replaced the file, and it is still open",
+                "the file was deleted or replaced externally while the broker had it open",
                 path=f"{place.directory.path}/{segment_name(self.base_offset)}",
                 position=0,
                 first_offset=self.base_offset,
@@ -258,17 +256,17 @@ class Segment:
             )
 
     def put_back(self, place: Place) -> None:
-        """Let the next start find the open file of a closed segment. On a worker."""
+        """Durably recreate an externally deleted file from the open one. Must run on a worker."""
         if not self.file(place).has_name():
             self.file(place).put_back()
             place.directory.sync()
 
     def file_if_open(self) -> File | None:
-        """Its file if a worker has opened it."""
+        """Return the segment's file if it is already open, otherwise None."""
         return self._file
 
     def create_file(self, place: Place) -> File:
-        """Make its file, empty, whatever a crash may have left under the name. Not flushed."""
+        """Create the segment's file without flushing, emptying any file left by a crash."""
         self._file = place.directory.open(segment_name(self.base_offset), create=True)
         if self._file.size_bytes():
             self._file.truncate(0)
@@ -276,28 +274,28 @@ class Segment:
         return self._file
 
     def replace_file(self, file: File) -> None:
-        """Use `file`, which has taken its name; calls under way on the old one end (F4)."""
+        """Switch to `file`, which replaced the old file on disk. Running calls finish normally."""
         self._file = file
 
     def begin_crc(self, place: Place) -> None:
-        """Its file is empty, or is read from its begin on: `note_written` tells the bytes."""
+        """Reset the running CRC, before passing the file's bytes to `note_written` from byte 0."""
         self.written_crc, self.written_crc_size = place.seed, 0
 
     def close(self) -> None:
-        """Let go of its file."""
+        """Close the segment's file if it is open."""
         if self._file is not None:
             self._file.close()
             self._file = None
 
     def index_if_loaded(self) -> SparseIndex | None:
-        """Its index if it is in memory."""
+        """Return the index if it is in memory, otherwise None."""
         return self._index
 
     def index(self, place: Place, epoch_at: EpochAt) -> SparseIndex:
-        """Its index. On a worker: the first call loads it, or builds it from the batches.
+        """Return the index, loading or rebuilding it on first use. Must run on a worker.
 
         Raises:
-            CorruptBatch: it has to be built, and a batch is damaged.
+            CorruptBatch: The index had to be rebuilt and a batch is damaged.
         """
         index = self._index
         if index is None:
@@ -309,7 +307,7 @@ class Segment:
         return index
 
     def build_index(self, place: Place, epoch_at: EpochAt) -> SparseIndex:
-        """Read all batches and return an index of them. Raises CorruptBatch."""
+        """Build an index by scanning all batches. Raises CorruptBatch if one is damaged."""
         index = SparseIndex(self.base_offset, place.index_interval_bytes)
         max_timestamp = NO_TIMESTAMP
         batches = scan_batches(
@@ -325,11 +323,11 @@ class Segment:
         return index
 
     def replace_index(self, index: SparseIndex | None) -> None:
-        """Use `index` from now on; None lets the next look-up load it again."""
+        """Replace the in-memory index. None unloads it until the next lookup."""
         self._index = index
 
     def note_written(self, buffers: list[Buffer], position: int) -> None:
-        """Continue the CRC of the file over what stands at `position`: just written, or read."""
+        """Extend the running CRC with the bytes at `position`, or invalidate it after a gap."""
         if self.written_crc is None or self.written_crc_size != position:
             self.written_crc = None
             return
@@ -340,7 +338,7 @@ class Segment:
         self.written_crc = crc
 
     def coverage(self, segment_crc: int) -> Coverage:
-        """What the index describes at present; `segment_crc` is that of the file."""
+        """Return the segment's current state for an index header, with the given whole-file CRC."""
         return Coverage(
             self.base_offset, self.size_bytes, self.next_offset, self.max_timestamp,
             self.created_ms, segment_crc,
@@ -348,18 +346,18 @@ class Segment:
 
 
 class ClosedSegment(NamedTuple):
-    """A closed segment of a log, for a worker to read from one end to the other."""
+    """A closed segment with the context that a worker needs to scan it."""
 
     segment: Segment
     place: Place
     epoch_at: EpochAt
-    """Of the Raft log."""
+    """Returns the expected leader epoch for an offset."""
     is_stale: Callable[[], bool]
-    """Whether the log was cut back, trimmed or reset since: what seems damaged may be gone."""
+    """Returns True if the log was since truncated, trimmed or reset, making errors unreliable."""
 
 
 def whole_crc(place: Place, segment: Segment) -> int:
-    """CRC-32C of the file of `segment`, from what was written or else by reading it."""
+    """Return the segment's whole-file CRC, reading the file if the running CRC is incomplete."""
     if segment.written_crc is None or segment.written_crc_size != segment.size_bytes:
         segment.written_crc = crc_of(segment.file(place), segment.size_bytes, place.seed)
         segment.written_crc_size = segment.size_bytes
@@ -367,11 +365,11 @@ def whole_crc(place: Place, segment: Segment) -> int:
 
 
 def refusal(place: Place, base_offset: Offset, told: ExpectedBytes) -> DamagedLog:
-    """Say that a file does not hold what it was sealed with, or that nothing tells what that is."""
+    """Return the error for a segment that failed its whole-file check or has no expected CRC."""
     if told.crc is not None:
         return other_bytes(place, base_offset, told.next_offset)
     return UnprovenLog(
-        "its seal and its index are lost: nothing proves that this partition wrote the file",
+        "its seal and index are lost, so the file cannot be verified as this partition's",
         path=f"{place.directory.path}/{segment_name(base_offset)}",
         position=0,
         first_offset=base_offset,
@@ -380,10 +378,10 @@ def refusal(place: Place, base_offset: Offset, told: ExpectedBytes) -> DamagedLo
 
 
 def other_bytes(place: Place, base_offset: Offset, next_offset: Offset) -> DamagedLog:
-    """Say that the file is not the one that this partition wrote."""
+    """Return the error for a segment that does not match its whole-file CRC."""
     return DamagedLog(
-        "the file is not the one that this partition wrote: of another log or of an older copy, "
-        "or damaged",
+        "the file is not the one that this partition wrote: it is a segment of another "
+        "log, an outdated copy, or damaged",
         path=f"{place.directory.path}/{segment_name(base_offset)}",
         position=0,
         first_offset=base_offset,
@@ -392,7 +390,7 @@ def other_bytes(place: Place, base_offset: Offset, next_offset: Offset) -> Damag
 
 
 def unreadable(place: Place, segment: Segment, error: StorageError) -> DamagedLog:
-    """Say that the disk does not give the file back, or has it no more."""
+    """Return the error for a segment whose file is unreadable or missing."""
     return DamagedLog(
         str(error),
         path=f"{place.directory.path}/{segment_name(segment.base_offset)}",
@@ -403,9 +401,9 @@ def unreadable(place: Place, segment: Segment, error: StorageError) -> DamagedLo
 
 
 def write_whole(directory: Directory, name: str, data: bytes, *, sync: bool = False) -> None:
-    """Write a cache file; not flushed without `sync`, because its CRC tells whether it arrived.
+    """Write a cache file. Flushing is optional, because its CRC reveals an incomplete write.
 
-    It is a new one each time: the disk may not take back what it could not read.
+    The file is always recreated, since overwriting an unreadable page may fail.
     """
     directory.unlink(name)
     file = directory.open(name, create=True)
@@ -418,7 +416,7 @@ def write_whole(directory: Directory, name: str, data: bytes, *, sync: bool = Fa
 
 
 def read_whole(directory: Directory, name: str) -> bytes | None:
-    """Bytes of a file, or None when it does not exist."""
+    """Return a file's contents, or None if it does not exist."""
     try:
         file = directory.open(name)
     except FileMissing:
@@ -430,15 +428,15 @@ def read_whole(directory: Directory, name: str) -> bytes | None:
 
 
 def read_cache(directory: Directory, name: str) -> bytes | None:
-    """Bytes of a cache file, or None when there is none, or the disk cannot give it back."""
+    """Return a cache file's contents, or None if it is missing or unreadable."""
     try:
         return read_whole(directory, name)
-    except (FileMissing, ReadFailed):  # missing: it was written anew meanwhile
+    except (FileMissing, ReadFailed):  # FileMissing: replaced during the read
         return None
 
 
 def save_index(place: Place, segment: Segment) -> None:
-    """Write both index caches of `segment`, whose file is written, if its index is in memory."""
+    """Write both index files if the index is in memory. The segment must be fully written."""
     index = segment.index_if_loaded()
     if index is None:
         return
@@ -449,7 +447,7 @@ def save_index(place: Place, segment: Segment) -> None:
 
 
 def read_index(place: Place, base_offset: Offset) -> tuple[SparseIndex, Coverage] | None:
-    """Read the index caches of a segment, or None on any doubt."""
+    """Load a segment's index files, or return None if they are missing or invalid."""
     offsets = read_cache(place.directory, segment_name(base_offset, INDEX_SUFFIX))
     times = read_cache(place.directory, segment_name(base_offset, TIME_INDEX_SUFFIX))
     if offsets is None or times is None:
@@ -458,7 +456,7 @@ def read_index(place: Place, base_offset: Offset) -> tuple[SparseIndex, Coverage
 
 
 def load_coverage(place: Place, base_offset: Offset) -> Coverage | None:
-    """What the index of a segment says of it, or None when there is no good one."""
+    """Return the segment state stored in its `.index` file, or None if missing or invalid."""
     data = read_cache(place.directory, segment_name(base_offset, INDEX_SUFFIX))
     told = None if data is None else told_by_index(data)
     if told is None or (told[0], told[1].base_offset) != (place.seed, base_offset):
@@ -467,7 +465,7 @@ def load_coverage(place: Place, base_offset: Offset) -> Coverage | None:
 
 
 def load_index(place: Place, segment: Segment) -> SparseIndex | None:
-    """Index of a sealed segment from its caches, or None when they do not fit it."""
+    """Load a closed segment's index, or return None if it does not match the segment."""
     loaded = read_index(place, segment.base_offset)
     if loaded is None:
         return None
@@ -481,7 +479,7 @@ def load_index(place: Place, segment: Segment) -> SparseIndex | None:
 
 
 def save_seal(place: Place, segment: Segment) -> None:
-    """Write the seal of a closed, flushed segment; durable once the directory is flushed."""
+    """Write and flush the seal of a closed, flushed segment. The caller syncs the directory."""
     assert segment.rolled_ms is not None
     seal = Seal(
         segment.base_offset, segment.size_bytes, segment.next_offset, segment.max_timestamp,
@@ -493,7 +491,7 @@ def save_seal(place: Place, segment: Segment) -> None:
 
 
 def load_seal(place: Place, base_offset: Offset) -> Seal | None:
-    """Read the seal of a segment, or None when there is no good one."""
+    """Load a segment's seal, or return None if it is missing or invalid."""
     data = read_cache(place.directory, segment_name(base_offset, SEAL_SUFFIX))
     seal = None if data is None else decode_seal(data, seed=place.seed)
     return seal if seal is not None and seal.base_offset == base_offset else None

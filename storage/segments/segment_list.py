@@ -1,13 +1,10 @@
-"""The segments of one log in order of offset; the last one is the active one.
+"""The segments of one log, ordered by offset.
 
-Owns the order, the look-up by offset, and which closed segments keep their index in memory.
-Must not know files or what a segment holds.
+Each segment starts where the previous one ends, and all but the last are closed. Only a blank
+replica has no segments.
 
-Invariants:
-    N1  Each segment begins where the one before it ends; all but the last are sealed.
-    N2  A log that is not blank has at least one segment.
-    N3  Of the closed segments that were used through here, the last `KEPT_INDEXES` keep their
-        index; others load it again when they are read.
+The `KEPT_INDEXES` most recently used closed segments keep their index in memory. The others reload
+it when they are read.
 """
 
 from bisect import bisect_right
@@ -18,11 +15,11 @@ from ringlog.storage.segments.segment import Segment
 from ringlog.storage.types import Offset
 
 KEPT_INDEXES: Final = 4
-"""An index is 1 MiB for a segment full of the smallest batches, and 40 KiB for usual ones."""
+"""Number of closed segments' indexes kept in memory. Each takes about 40 KiB, at most 1 MiB."""
 
 
 class SegmentList:
-    """Owned by `PartitionLog`; readers on workers get single segments or copies."""
+    """The segments of a `PartitionLog`. Workers only receive single segments or a snapshot."""
 
     __slots__ = ("_bases", "_segments", "_used")
 
@@ -39,22 +36,22 @@ class SegmentList:
 
     @property
     def active(self) -> Segment:
-        """The one that is appended to."""
+        """The last segment, which receives appends."""
         return self._segments[-1]
 
     @property
     def size_bytes(self) -> int:
-        """Bytes of all segments."""
+        """The total size of all segments."""
         return sum(segment.size_bytes for segment in self._segments)
 
     def containing(self, offset: Offset) -> Segment:
-        """Last segment with base offset <= `offset`, which must not be below the first."""
+        """Return the last segment whose base offset is at most `offset`. One must exist."""
         i = bisect_right(self._bases, offset) - 1
         assert i >= 0, f"offset {offset} lies below the first segment"
         return self._segments[i]
 
     def note_used(self, segment: Segment) -> None:
-        """Keep the index of a closed segment in memory; the one used longest ago is let go."""
+        """Mark a closed segment as recently used, and unload the least recently used index."""
         self._used.pop(segment.base_offset, None)
         self._used[segment.base_offset] = segment
         if len(self._used) > KEPT_INDEXES:
@@ -64,29 +61,31 @@ class SegmentList:
 
     def append(self, segment: Segment) -> None:
         """Add a new active segment."""
-        assert not self._segments or segment.base_offset == self.active.next_offset, "N1"
+        assert not self._segments or segment.base_offset == self.active.next_offset, (
+            "segments must be contiguous"
+        )
         self._segments.append(segment)
         self._bases.append(segment.base_offset)
 
     def cut(self, offset: Offset) -> list[Segment]:
-        """Take out the segments with base offset > `offset`, and return them."""
+        """Remove and return the segments whose base offset is above `offset`."""
         keep = bisect_right(self._bases, offset)
         dropped = self._segments[keep:]
         del self._segments[keep:], self._bases[keep:]
         return dropped
 
     def replace_active(self, segment: Segment) -> None:
-        """Put `segment` in the place of the last one, which has the same base."""
-        assert segment.base_offset == self._bases[-1], "N1"
+        """Replace the last segment with one that has the same base offset."""
+        assert segment.base_offset == self._bases[-1], "the base offset must not change"
         self._segments[-1] = segment
 
     def drop_below(self, offset: Offset) -> list[Segment]:
-        """Take out the segments that lie whole below the one with base <= `offset`."""
+        """Remove and return all segments before the one that contains `offset`."""
         count = max(0, bisect_right(self._bases, offset) - 1)
         dropped = self._segments[:count]
         del self._segments[:count], self._bases[:count]
         return dropped
 
     def snapshot(self) -> tuple[Segment, ...]:
-        """All segments, for a worker to walk."""
+        """Return an immutable copy of the list, for use on a worker."""
         return tuple(self._segments)

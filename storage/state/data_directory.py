@@ -1,23 +1,19 @@
-"""Whose data directory this is: `broker.json`, the lock, and refusing a directory that is not ours.
+"""Opening and locking a data directory, and checking its identity in `broker.json`.
 
-Owns the identity of a data directory and the order of checks when it is opened. Must not know
-partitions or what a registry holds, only which kind the directory follows. Whether a directory
-with a *new* identity may take the place of a lost one is the registry's question: it compares
-`directory_id`.
+The outcome depends on the directory's contents and on how the broker is started:
 
-    | `broker.json`   | started alone | with ZooKeeper      | with ZooKeeper, adopting |
-    |-----------------|---------------|---------------------|--------------------------|
-    | none, empty     | made          | made, id is needed  | refused                  |
-    | stands alone    | opened        | refused             | opened; then `become`    |
-    | of a cluster    | refused       | opened              | opened                   |
-    | none, not empty | refused       | refused             | refused                  |
+    | Directory                  | Standalone | With ZooKeeper          | With --adopt |
+    |----------------------------|------------|-------------------------|--------------|
+    | absent or empty            | created    | created with cluster id | rejected     |
+    | standalone broker's        | opened     | rejected                | opened       |
+    | cluster member's           | rejected   | opened                  | opened       |
+    | files, but no broker.json  | rejected   | rejected                | rejected     |
 
-Invariants:
-    ID1 Nothing is created or changed in a directory that is not empty and not ours.
-    ID2 `directory_id` is drawn once and never changes: votes belong to it, not to a broker id.
-    ID3 No two processes have the directory open at once.
-    ID4 A directory follows one registry. It goes from its own to a cluster's once (`become`), as
-        a whole, and never back; a software that knows no clusters cannot read it from then on.
+- A rejected directory is never modified, and only one process at a time can open a directory.
+- `directory_id` is generated once and never changes. Raft votes belong to it, not to the broker id.
+  The registry uses it to decide whether a new directory may replace a lost one.
+- `join_cluster` converts a standalone directory atomically and irreversibly. Versions without
+  cluster support cannot open it afterwards.
 """
 
 import enum
@@ -34,37 +30,37 @@ from ringlog.storage.types import BrokerId
 
 IDENTITY_NAME: Final = "broker.json"
 IDENTITY_FORMAT: Final = 2
-"""Newest format. A directory that stands alone is written in format 1, as before clusters."""
+"""Newest format of `broker.json`. Standalone directories use format 1, which predates clusters."""
 
 _FORMAT_ALONE: Final = 1
 
 _NOT_CONTENT: Final = frozenset({"lock", "lost+found", IDENTITY_NAME + TEMPORARY_SUFFIX})
-"""Names that an empty directory may hold: a mount's own, and those of a start cut short."""
+"""Entries allowed in an "empty" directory, left by the file system or an interrupted start."""
 
 NAMES_OF_A_NEW_DIRECTORY: Final = _NOT_CONTENT | {IDENTITY_NAME}
-"""All that `open_data_directory` leaves in a directory that was absent or empty."""
+"""All entries that can exist after `open_data_directory` has initialized a new directory."""
 
 
 class RegistryKind(enum.StrEnum):
-    """What says which topics a data directory holds."""
+    """Where the topic metadata for a data directory is stored."""
 
     STANDALONE = "standalone"
-    """A file in the directory itself."""
+    """In a file in the data directory itself."""
     ZOOKEEPER = "zookeeper"
 
 
 class DirectoryIdentity(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The body of `broker.json`."""
+    """The contents of `broker.json`."""
 
     cluster_id: str
     broker_id: BrokerId
     directory_id: str
-    """UUID of this directory."""
+    """The directory's UUID."""
     registry: RegistryKind = RegistryKind.STANDALONE
 
 
 class DataDirectory:
-    """An open, locked data directory. Owned by the broker process until `close`."""
+    """An open data directory, locked by this process until `close`."""
 
     __slots__ = ("_lock", "created", "directory", "identity")
 
@@ -79,20 +75,22 @@ class DataDirectory:
         self.directory = directory
         self.identity = identity
         self.created = created
-        """Whether the identity was drawn by this start: the directory was absent or empty."""
+        """True if the directory was absent or empty and has just been given its identity."""
         self._lock = lock
 
     def become(self, cluster_id: str, broker_id: BrokerId) -> None:
-        """Make a directory that stands alone the cluster's, durably and as a whole (ID4).
+        """Atomically and durably convert a standalone directory into a cluster member's.
 
-        The last step of an adoption: afterwards the directory is opened only beside ZooKeeper.
+        This commits an adoption. Afterwards the directory can only be opened with ZooKeeper.
 
         Raises:
-            DiskFull: no space; the directory still stands alone.
-            LogDirFailed: any other failure; the broker must stop. The next start reads which of
-                the two it is.
+            DiskFull: There is no space. The directory is still standalone.
+            LogDirFailed: Any other failure. The broker must stop, and the next start finds either
+                the old or the new identity.
         """
-        assert self.identity.registry is RegistryKind.STANDALONE, "ID4: once, and never back"
+        assert self.identity.registry is RegistryKind.STANDALONE, (
+            "the directory is already in a cluster"
+        )
         identity = DirectoryIdentity(
             cluster_id, broker_id, self.identity.directory_id, RegistryKind.ZOOKEEPER
         )
@@ -100,7 +98,7 @@ class DataDirectory:
         self.identity = identity
 
     def close(self) -> None:
-        """Let another process have it. Idempotent."""
+        """Release the directory's lock. Idempotent."""
         self._lock.release()
 
 
@@ -113,31 +111,33 @@ def open_data_directory(
     registry: RegistryKind = RegistryKind.STANDALONE,
     adopt: bool = False,
 ) -> DataDirectory:
-    """Lock a data directory and check that it is the one asked for; make it when absent or empty.
+    """Lock a data directory and check its identity, or initialize it if it is absent or empty.
 
     Args:
-        directory: the data directory; need not exist.
-        cluster_id: cluster it must belong to; None takes any, or, alone, draws a new one.
-        broker_id: broker it must belong to, unless it is to be adopted.
-        rng: source of new identities; `random.SystemRandom()` in a real broker.
-        registry: kind of registry it must follow.
-        adopt: whether one that stands alone may be opened to be adopted (ZooKeeper only). It is
-            opened as it is: whoever adopts calls `become`.
+        directory: The data directory, which need not exist.
+        cluster_id: The expected cluster id. None accepts any, and generates one for a new
+            standalone directory.
+        broker_id: The expected broker id. Not checked for a directory that is being adopted.
+        rng: The source of new UUIDs. A real broker passes `random.SystemRandom()`.
+        registry: The expected kind of registry.
+        adopt: With ZooKeeper, also accept a standalone directory. It is opened unchanged, and the
+            caller completes the adoption with `join_cluster`.
 
     Raises:
-        DirectoryInUse: another process has it open.
-        WrongDirectory: it is another broker's or cluster's, follows another registry, is of a
-            newer format, holds files but no `broker.json`, or is new and its cluster unknown.
-        DamagedState: both copies of `broker.json` fail their check.
-        DiskFull: no space to make it.
-        LogDirFailed: it cannot be made or locked.
+        DirectoryInUse: Another process has the directory open.
+        WrongDirectory: The directory has another broker id, cluster id or registry kind, has a
+            newer format, contains files but no `broker.json`, or is new while the cluster id is
+            unknown.
+        DamagedState: Both copies in `broker.json` are corrupt.
+        DiskFull: There is no space to create the directory.
+        LogDirFailed: The directory cannot be created or locked.
     """
     asked = _Asked(cluster_id, broker_id, registry, adopt)
     _check(directory, peek_identity(directory), asked)
     directory.create()
     lock = directory.lock()
     try:
-        # Again: it may have been filled, or adopted, before we had the lock.
+        # Check again, as another process may have changed the directory before it was locked.
         found = peek_identity(directory)
         _check(directory, found, asked)
         if found is None:
@@ -153,11 +153,11 @@ def open_data_directory(
 
 
 def peek_identity(directory: Directory) -> DirectoryIdentity | None:
-    """Whose a data directory is, without its lock and without a change; None: absent or empty.
+    """Read a directory's identity without locking it. Return None if it is absent or empty.
 
     Raises:
-        WrongDirectory: it holds files but no `broker.json`, or is of a newer format.
-        DamagedState: both copies of `broker.json` fail their check.
+        WrongDirectory: The directory contains files but no `broker.json`, or has a newer format.
+        DamagedState: Both copies in `broker.json` are corrupt.
     """
     try:
         names = directory.names()
@@ -168,8 +168,9 @@ def peek_identity(directory: Directory) -> DirectoryIdentity | None:
     others = [name for name in names if name not in _NOT_CONTENT]
     if others:
         raise WrongDirectory(
-            f"{directory.path} holds files ({', '.join(others[:3])}) but no {IDENTITY_NAME}",
-            hint="name an empty directory, or restore broker.json from a backup of this one",
+            f"{directory.path} contains files ({', '.join(others[:3])}) but no {IDENTITY_NAME}",
+            hint="specify an empty directory, or restore broker.json from a backup of this "
+            "directory",
         )
     return None
 
@@ -183,12 +184,13 @@ def check_asked(
     registry: RegistryKind,
     adopt: bool,
 ) -> None:
-    """Refuse what `open_data_directory` would refuse, before anything else is asked or made.
+    """Run the identity checks of `open_data_directory` early, without any side effects.
 
-    With `cluster_id` None a new directory passes: its cluster can still be asked for.
+    A new cluster directory passes even without `cluster_id`, which can still be read from
+    ZooKeeper.
 
     Raises:
-        WrongDirectory: as there.
+        WrongDirectory: `open_data_directory` would reject the directory.
     """
     if identity is None and registry is RegistryKind.ZOOKEEPER and not adopt:
         return
@@ -224,12 +226,12 @@ def _new_identity(asked: _Asked, rng: random.Random) -> DirectoryIdentity:
 
 
 def draw_uuid(rng: random.Random) -> str:
-    """A random UUID, as identities of directories, clusters and runs are."""
+    """Return a random version 4 UUID generated from `rng`."""
     return str(uuid.UUID(int=rng.getrandbits(128), version=4))
 
 
 def _check(directory: Directory, identity: DirectoryIdentity | None, asked: _Asked) -> None:
-    """The table of this module. Raises WrongDirectory."""
+    """Raise WrongDirectory if the directory is rejected by the table in the module docstring."""
     if identity is None:
         _check_new(directory, asked)
     elif identity.registry is not asked.registry:
@@ -242,30 +244,30 @@ def _check_new(directory: Directory, asked: _Asked) -> None:
     if asked.adopt:
         raise WrongDirectory(
             f"{directory.path} is absent or empty: there is nothing to adopt",
-            hint="leave --adopt out to start a new broker, or name the directory of the one "
-            "that stood alone (--data-dir)",
+            hint="omit --adopt to start a new broker, or pass the standalone broker's "
+            "directory as --data-dir",
         )
     if asked.registry is RegistryKind.ZOOKEEPER and asked.cluster_id is None:
         raise WrongDirectory(
-            f"{directory.path} is new, and which cluster it will belong to is not known",
-            hint="start it again once ZooKeeper can be reached",
+            f"{directory.path} is new, and the id of the cluster to join is unknown",
+            hint="restart the broker once ZooKeeper is reachable",
         )
 
 
 def _check_other_registry(directory: Directory, identity: DirectoryIdentity, asked: _Asked) -> None:
     if asked.registry is RegistryKind.STANDALONE:
         raise WrongDirectory(
-            f"{directory.path} belongs to cluster {identity.cluster_id} beside ZooKeeper, and "
-            f"the broker was started without it",
+            f"{directory.path} belongs to cluster {identity.cluster_id}, but the broker "
+            "was started without ZooKeeper",
             hint=f"ringlog broker --zookeeper HOST:PORT --id {identity.broker_id} "
             f"--data-dir {directory.path}",
         )
     if not asked.adopt:
         raise WrongDirectory(
-            f"{directory.path} belongs to a broker that stands alone, not to a cluster",
-            hint=f"ringlog broker --zookeeper HOST:PORT --id {asked.broker_id} "
-            f"--data-dir {directory.path} --adopt takes its topics and records into the cluster, "
-            f"for good",
+            f"{directory.path} belongs to a standalone broker, not to a cluster",
+            hint=f"ringlog broker --zookeeper HOST:PORT --id {asked.broker_id} --data-dir "
+            f"{directory.path} --adopt permanently moves its topics and records into "
+            "the cluster",
         )
 
 

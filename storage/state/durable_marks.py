@@ -1,29 +1,24 @@
-"""How far the log of each partition is known to be flushed: one file for the data directory.
+"""The `durable-marks` file, which records how far each partition's log is flushed.
 
-Owns the slots of `durable-marks`. Must not know logs or segments. Recovery tells damage from a
-torn tail by these marks: what fails a check below its mark had been flushed and is damage.
+Recovery treats invalid data below a partition's mark as damage, and invalid data above it as a torn
+write. One file serves the whole data directory.
 
-The file is blocks of two pages of 4,096 bytes; a page has 32 slots of 128 bytes. Slot i of the
-first page and slot i of the second are the pair of one partition, so that the loss of a page
-or sector costs no pair. A slot, big-endian, the rest of it zero::
+The file consists of blocks of two 4,096-byte pages, each with 32 slots of 128 bytes. A partition
+uses slot i of both pages, so losing one page never destroys both slots of a pair. A slot is
+big-endian and padded with zeros (sizes in bytes)::
 
-    | crc 4 | format 1 | flags 1 | partition 4 | topic UUID 16 | sequence 8 |
-    | offset 8 | own 8 | segment base 8 | position in the segment 8 | CRC of the segment 4 |
+    crc 4 | format 1 | flags 1 | partition 4 | topic UUID 16 | sequence 8 | offset 8 |
+    control entry count 8 | segment base offset 8 | position in segment 8 | segment crc 4
 
-crc is CRC-32C of the rest, seeded with the slot's number, so that a slot written to a wrong
-place is seen. Flag 1 = clean stop, 2 = the CRC of the segment is known. A slot of zeros is free.
+`crc` is a CRC-32C of the rest of the slot. It is seeded with the slot number to detect misdirected
+writes. Flag 1 means a clean shutdown, and flag 2 means that the segment CRC is known. An all-zero
+slot is free.
 
-Invariants:
-    DM1  At every moment at least one slot of a pair in use is durable and whole: the one that
-         is written is never the only durable one. So after a crash `get` gives the mark
-         flushed last or one put since, never another.
-    DM2  The slot with the higher sequence counts.
-    DM3  A mark moves down only by `lower`, which is durable in both slots when it returns; the
-         first mark of a partition is written the same way. So a pair with one damaged and one
-         free slot was never in use, and two damaged slots are damage.
-
-Source: the alternating header slots known from databases; ringlog's raft-log rules (durable
-mark, "Order on disk" 2 and 3).
+- The slot with the higher sequence number is current.
+- A write never overwrites a pair's only durable slot. After a crash, `get` therefore returns the
+  last flushed mark or a later one.
+- Creating or lowering a mark writes and flushes both slots in turn. A pair with one corrupt and one
+  free slot was thus never in use, whereas two corrupt slots indicate damage.
 """
 
 import itertools
@@ -52,51 +47,51 @@ _CRC = struct.Struct(">I")
 _PADDING = bytes(_SLOT_BYTES - _CRC.size - _SLOT.size)
 _FREE_SLOT = bytes(_SLOT_BYTES)
 _LOST_SLOT = b"\xff" * _SLOT_BYTES
-"""Neither free nor good."""
+"""Placeholder for an unreadable slot, which decodes as neither free nor valid."""
 _LOST_PAGE = _LOST_SLOT * _SLOTS_PER_PAGE
 _FLAG_CLEAN = 1
 _FLAG_CRC = 2
 
 
 class MarkKey(NamedTuple):
-    """One partition, by what never changes."""
+    """Identifies a partition by topic UUID and partition number."""
 
     topic_uuid: UUID
     partition: int
 
 
 class Mark(msgspec.Struct, frozen=True, gc=False):
-    """How far one log is flushed."""
+    """The position up to which one log is flushed."""
 
     position: Position
-    """Both files are flushed up to here (exclusive)."""
+    """Exclusive end of the flushed data in both the segments and `raft-log`."""
     segment_base: Offset
-    """Base offset of the segment in which the position lies."""
+    """Base offset of the segment that contains the position."""
     position_bytes: int
-    """Byte position in that segment (exclusive end of what is flushed)."""
+    """Number of flushed bytes in that segment."""
     clean: bool
-    """The log was closed in order and nothing was written since."""
+    """True if the log was shut down cleanly at this position."""
     segment_crc: int | None = None
-    """CRC-32C of the segment up to that byte, seeded with the partition; None: it is not known."""
+    """Seeded CRC-32C of the segment's first `position_bytes` bytes, or None if unknown."""
 
 
 FIRST_MARK = Mark(LOG_BEGIN, Offset(0), 0, clean=True)
-"""Of a partition that is being made."""
+"""The mark of a newly created partition."""
 
 
 class _Pair(msgspec.Struct, gc=False):
-    """Where the marks of one partition lie, and its newest one."""
+    """A partition's pair of slots and its current mark."""
 
     number: int
-    """Number of the pair in the file."""
+    """Index of the pair in the file."""
     newest: int
-    """Which slot of the pair holds `mark`: 0 or 1."""
+    """The slot that holds `mark`, 0 or 1."""
     sequence: int
     mark: Mark
     generation: int
-    """Value of the file's put counter when `newest` was written."""
+    """The file's write counter when slot `newest` was written."""
     is_twice: bool = False
-    """Whether both slots are known to hold `mark`, durably."""
+    """True if both slots are known to hold `mark` durably."""
 
 
 class _Slot(NamedTuple):
@@ -106,44 +101,45 @@ class _Slot(NamedTuple):
 
 
 class DurableMarks:
-    """The open file. Any thread may call; for one partition, one call at a time.
+    """The open `durable-marks` file.
 
-    A shell of the flusher and of recovery: the reactor thread calls none of this.
+    The class is thread-safe, but calls for the same partition must not overlap. Its methods can
+    block on the disk, so the reactor thread must not call them.
     """
 
     def __init__(self, directory: Directory, file: File) -> None:
         self._path = f"{directory.path}/{DURABLE_MARKS_NAME}"
         self._file = file
-        # Guards all below; held over writes to the page cache, never over a flush.
+        # Guards the fields below. It is held during writes but never during a flush.
         self._lock = threading.Lock()
-        # Held while pairs are made, flushes included: the file grows by slots of one page at a
-        # time, so what a power cut leaves behind its old end is never both slots of a pair (DM3).
+        # Held while pairs are created, including the flushes. The file then grows one page at a
+        # time, so a power cut cannot leave garbage in both slots of a new pair.
         self._growth = threading.Lock()
         self._pairs: dict[MarkKey, _Pair] = {}
-        # Pairs whose making failed for lack of space: the next attempt for the same partition
-        # goes on with its pair, else the partition would be in two of them after a restart.
+        # Pairs whose creation failed on a full disk. A retry must reuse the same pair, or the
+        # partition would have two pairs after a restart.
         self._unfinished: dict[MarkKey, _Pair] = {}
         self._free: list[int] = []
         self._end_number = 0
         self._lost_pairs: list[int] = []
-        # Puts are numbered; what was put up to `_flushed` is durable.
+        # Writes are numbered, and all writes up to `_flushed` are durable.
         self._generation = 0
         self._flushed = 0
 
     @classmethod
     def open(cls, directory: Directory, *, mend: bool = True) -> "DurableMarks":
-        """Read all marks, making the file if there is none.
+        """Open the file, creating it if needed, and read all marks.
 
-        With `mend` the file is made anew where the disk cannot give a page of it back: nothing
-        can be put into a part of such a page.
+        With `mend`, a file that has an unreadable page is rebuilt, because a partial write to
+        such a page would fail.
 
         Raises:
-            WrongDirectory: a whole slot is of a newer format.
-            LogDirFailed, DiskFull: the file cannot be made durable, or anew.
+            WrongDirectory: A valid slot has a newer format.
+            LogDirFailed, DiskFull: The file cannot be flushed or rebuilt.
         """
         created = not directory.exists(DURABLE_MARKS_NAME)
         file = directory.open(DURABLE_MARKS_NAME, create=created)
-        # What a killed process wrote may be in the page cache only, even a first mark.
+        # Marks written by a killed process, even initial ones, may be only in the page cache.
         file.sync()
         if created:
             directory.sync()
@@ -154,11 +150,11 @@ class DurableMarks:
         return marks
 
     def get(self, key: MarkKey) -> Mark | None:
-        """Return the newest mark, or None when the partition never got one.
+        """Return the partition's current mark, or None if it has none.
 
         Raises:
-            DamagedState: both slots of the partition are damaged, or those of a partition that
-                can no longer be told, which may be this one.
+            DamagedState: No mark was found, and the file has a corrupt pair that may be this
+                partition's.
         """
         with self._lock:
             pair = self._pairs.get(key)
@@ -167,40 +163,40 @@ class DurableMarks:
             if self._lost_pairs:
                 positions = ", ".join(str(_position(number, 0)) for number in self._lost_pairs)
                 raise DamagedState(
-                    f"both copies of a mark are damaged (bytes {positions}); it may be the one "
-                    f"of partition {key.partition} of topic {key.topic_uuid}",
+                    f"both copies of a mark are damaged (at bytes {positions}); it may "
+                    f"belong to partition {key.partition} of topic {key.topic_uuid}",
                     path=self._path,
-                    hint="a replicated partition is fetched again from its leader; for a single "
-                    "replica run ringlog log verify --repair --dry-run DATA_DIR",
+                    hint="a replicated partition is re-replicated from its leader; for a "
+                    "single replica, run ringlog log verify --repair --dry-run DATA_DIR",
                 )
             return None
 
     def keys(self) -> list[MarkKey]:
-        """Return the partitions that have a mark."""
+        """Return the keys of all partitions that have a mark."""
         with self._lock:
             return list(self._pairs)
 
     def put(self, key: MarkKey, mark: Mark) -> None:
-        """Move the mark up: written, durable after the next `flush`.
+        """Advance a partition's mark. The change is durable after the next `flush`.
 
-        The first mark of a partition is made durable as by `lower`.
+        A partition's first mark is made durable immediately, as with `lower`.
 
         Raises:
-            LogDirFailed, DiskFull: the write failed.
+            LogDirFailed, DiskFull: The write failed.
         """
         with self._lock:
             pair = self._pairs.get(key)
             if pair is not None:
-                assert mark.position >= pair.mark.position, "DM3: a mark is lowered by lower()"
+                assert mark.position >= pair.mark.position, "only lower() may lower a mark"
                 self._write(key, pair, self._slot_to_write(pair), mark)
                 return
         self.lower(key, mark)
 
     def lower(self, key: MarkKey, mark: Mark) -> None:
-        """Set the mark, in both slots, durably: it may go down, or lose `clean`.
+        """Write and flush a mark in both slots. Unlike `put`, this may move it backwards.
 
         Raises:
-            LogDirFailed, DiskFull: a write or flush failed.
+            LogDirFailed, DiskFull: A write or flush failed.
         """
         with self._lock:
             pair = self._pairs.get(key)
@@ -210,24 +206,24 @@ class DurableMarks:
             self._write_both([(key, pair)], mark)
 
     def begin(self, keys: Iterable[MarkKey], mark: Mark = FIRST_MARK) -> None:
-        """Give many partitions their first mark, as `lower` does; those that have one keep it.
+        """Durably write the first mark of several partitions, skipping those that have one.
 
         Raises:
-            LogDirFailed, DiskFull: a write or flush failed.
+            LogDirFailed, DiskFull: A write or flush failed.
         """
         with self._growth:
             with self._lock:
                 new = [(self._new_pair(key, mark), key) for key in keys if key not in self._pairs]
             new.sort(key=lambda row: row[0].number)
-            # A block at a time: no slot of a second page lies behind unflushed ones (DM3).
+            # Write one block at a time, so a crash cannot corrupt both slots of a new pair.
             for _, block in itertools.groupby(new, lambda row: row[0].number // _SLOTS_PER_PAGE):
                 self._write_both([(key, pair) for pair, key in block], mark)
 
     def flush(self) -> None:
-        """Make all that was put before this call durable. Free when nothing was.
+        """Make all earlier `put` calls durable. Does no I/O if they already are.
 
         Raises:
-            LogDirFailed: the flush failed; it is not known what is durable.
+            LogDirFailed: The flush failed, and it is unknown which marks are durable.
         """
         with self._lock:
             generation = self._generation
@@ -238,10 +234,10 @@ class DurableMarks:
             self._flushed = max(self._flushed, generation)
 
     def forget(self, key: MarkKey) -> None:
-        """Free the slots of a partition that was removed. Durable when it returns.
+        """Durably free the slots of a removed partition.
 
         Raises:
-            LogDirFailed: a write or flush failed.
+            LogDirFailed: A write or flush failed.
         """
         with self._lock:
             pair = self._pairs.get(key)
@@ -258,7 +254,7 @@ class DurableMarks:
             self._free.append(pair.number)
 
     def close(self) -> None:
-        """Release the file; does not flush."""
+        """Close the file without flushing it."""
         self._file.close()
 
     def _new_pair(self, key: MarkKey, mark: Mark) -> _Pair:
@@ -271,7 +267,7 @@ class DurableMarks:
         with self._lock:
             for key, pair in rows:
                 self._write(key, pair, self._slot_to_write(pair), mark)
-        # One after the other: a crash in the first write leaves the second slot as it was (DM1).
+        # Flush between the two writes, so that a crash can tear at most one slot.
         self.flush()
         with self._lock:
             for key, pair in rows:
@@ -283,7 +279,7 @@ class DurableMarks:
             pair.is_twice = True
 
     def _slot_to_write(self, pair: _Pair) -> int:
-        """Return the slot that may be written: not the only durable one (DM1)."""
+        """Return the slot to write next, which is never the pair's only durable slot."""
         return 1 - pair.newest if pair.generation <= self._flushed else pair.newest
 
     def _write(self, key: MarkKey, pair: _Pair, slot: int, mark: Mark) -> None:
@@ -306,7 +302,7 @@ class DurableMarks:
         return self._end_number - 1
 
     def _make_anew(self, directory: Directory) -> None:
-        """Let a file with all that is known take the name."""
+        """Atomically replace the file with one rebuilt from the marks in memory."""
         new_name = DURABLE_MARKS_NAME + TEMPORARY_SUFFIX
         new = directory.open(new_name, create=True)
         new.truncate(0)
@@ -329,7 +325,7 @@ class DurableMarks:
             return _LOST_PAGE
 
     def _read_all(self) -> bool:
-        """Take in what the file holds; return whether all of it can be read."""
+        """Load all pairs from the file. Return False if a page is unreadable."""
         pages = [self._read_page(at) for at in range(0, self._file.size_bytes(), _PAGE_BYTES)]
         data = b"".join(pages)
         blocks = -(-len(data) // (2 * _PAGE_BYTES))
@@ -337,7 +333,7 @@ class DurableMarks:
         self._end_number = blocks * _SLOTS_PER_PAGE
         for number in range(self._end_number):
             self._read_pair(data, number)
-        # The lowest free number is taken first.
+        # Reverse the list so that `pop` returns the lowest free pair.
         self._free.reverse()
         return _LOST_PAGE not in pages
 
@@ -361,17 +357,17 @@ class DurableMarks:
             newest = whole[0]
         slot = slots[newest]
         assert slot is not None
-        # One partition twice cannot be told from two: neither is believed.
+        # Treat the pair as corrupt if it names two partitions or repeats another pair's.
         if not same or self._pairs.pop(slot.key, None) is not None:
             self._lost_pairs.append(number)
             return
-        # All that was read is durable, so the other slot is written next. Only after a failed
-        # flush may the disk hold the slot's earlier mark instead, until the next flush.
+        # The file was just flushed, so the other slot can be written next. Only after a failed
+        # flush can the disk still hold this slot's previous mark, until the next flush.
         self._pairs[slot.key] = _Pair(number, newest, slot.sequence, slot.mark, self._flushed)
 
 
 def _position(number: int, slot: int) -> int:
-    """Return the byte position of one slot of pair `number`."""
+    """Return the byte position of a slot in pair `number`."""
     block, index = divmod(number, _SLOTS_PER_PAGE)
     return (2 * block + slot) * _PAGE_BYTES + index * _SLOT_BYTES
 
@@ -402,8 +398,9 @@ def _decode(raw: bytes, slot_number: int, path: str) -> _Slot | None:
      segment_crc) = _SLOT.unpack_from(rest)  # fmt: skip
     if mark_format != MARK_FORMAT:
         raise WrongDirectory(
-            f"{path} holds a mark of format {mark_format}; this version reads {MARK_FORMAT}",
-            hint="start the version of ringlog that wrote this data directory, or a newer one",
+            f"{path} contains a mark in format {mark_format}; this version supports "
+            f"format {MARK_FORMAT}",
+            hint="use the ringlog version that wrote this data directory, or a newer one",
         )
     mark = Mark(
         Position(Offset(offset), own),

@@ -1,15 +1,13 @@
-"""The offset behind all that a partition in memory has ever given out, kept on disk.
+"""A durable upper bound on the offsets that an in-memory partition has assigned.
 
-Owns how far ahead it is reserved, and its mark in `durable-marks` of the data directory. Must not
-know logs or records. The next life of the partition begins there, so that readers and groups meet
-a gap, as after retention, and never other records at offsets that they have passed.
+After a restart, the partition continues from this ceiling. Consumers then see a gap, as after
+retention, and never different records at offsets that they have already read. The ceiling is stored
+in the partition's slots in `durable-marks`.
 
-Invariants:
-    OC1 It is durable at or above the end of a batch before that is written, and so before anybody
-        can hear of its offsets.
-    OC2 It comes down only to the end of a log that is closed: a stop in order skips no offset.
-    OC3 It is ahead by as much as this life has used, within `LEAST_AHEAD` and `MOST_AHEAD`: a busy
-        partition seldom waits for the disk, and a crash skips few offsets of a quiet one.
+The ceiling is flushed before a batch that would exceed it is written. Each increase reserves as
+many offsets as were used since the start, between `MIN_RESERVE` and `MAX_RESERVE`. A busy partition
+thus rarely waits for the disk, and a crash skips few offsets of a quiet one. A clean shutdown
+lowers the ceiling to the log end, so that no offsets are skipped.
 """
 
 from typing import Final
@@ -22,23 +20,23 @@ MOST_AHEAD: Final = 1_000_000
 
 
 class OffsetCeiling:
-    """Of one life of one partition. Used by one job at a time.
+    """The offset ceiling of one open partition. Only one job at a time may use it.
 
     Attributes:
-        first: offset at which this life begins.
+        first: The ceiling when the partition was opened, at which its new log starts.
     """
 
     __slots__ = ("_key", "_marks", "_reserved", "first")
 
     def __init__(self, marks: DurableMarks, key: MarkKey) -> None:
-        """Read it from the marks of the data directory. Raises DamagedState."""
+        """Load the ceiling from the durable marks. Raises DamagedState if its slots are corrupt."""
         mark = marks.get(key)
         self._marks = marks
         self._key = key
         self.first = self._reserved = Offset(0) if mark is None else mark.position.offset
 
     def cover(self, end: Offset) -> None:
-        """Offsets below `end` are about to be used (OC1). Raises LogDirFailed, DiskFull."""
+        """Durably raise the ceiling if it is below `end`. May raise LogDirFailed or DiskFull."""
         if end > self._reserved:
             reserved = Offset(end + min(max(end - self.first, LEAST_AHEAD), MOST_AHEAD))
             self._marks.put(self._key, _mark(reserved))
@@ -46,7 +44,7 @@ class OffsetCeiling:
             self._reserved = reserved
 
     def close(self, end: Offset) -> None:
-        """The log ends at `end` for good (OC2). Raises LogDirFailed, DiskFull."""
+        """Lower the ceiling to the closed log's `end`. May raise LogDirFailed or DiskFull."""
         if end < self._reserved:
             self._marks.lower(self._key, _mark(end))
             self._reserved = end

@@ -1,12 +1,8 @@
-"""`partition.json`: which partition a directory holds.
+"""The `partition.json` file, which identifies the partition stored in a directory.
 
-Owns its fields and what is derived from them: the key of the durable mark and the seed of
-checksums over whole files. Must not know names of directories; those can be renamed, a topic's
-UUID cannot change, and a topic made again under the same name has another one.
-
-Invariants:
-    PI1  The file is written once. Key and seed depend on the topic's UUID and the partition
-         alone, so they hold for the life of the directory.
+The file is written once. The durable mark's key and the checksum seed depend only on the topic UUID
+and partition number. They survive a rename of the directory, and differ for a topic that is
+recreated under the same name.
 """
 
 from uuid import UUID
@@ -24,41 +20,41 @@ PARTITION_IDENTITY_FORMAT = 1
 
 
 class PartitionIdentity(msgspec.Struct, frozen=True, kw_only=True):
-    """Written once, when the partition is made."""
+    """The contents of `partition.json`."""
 
     topic: str
     topic_uuid: UUID
     partition: int
     created_ms: int
-    """Milliseconds since 1970, for people; nothing is decided by it."""
+    """Creation time in milliseconds since the epoch. For information only."""
 
     @property
     def topic_partition(self) -> TopicPartition:
-        """Topic and partition by name."""
+        """The topic name and partition number."""
         return TopicPartition(self.topic, self.partition)
 
     @property
     def mark_key(self) -> MarkKey:
-        """Key in `durable-marks`."""
+        """The partition's key in `durable-marks`."""
         return MarkKey(self.topic_uuid, self.partition)
 
     @property
     def checksum_seed(self) -> int:
-        """CRC-32C that seeds whole-file checksums, so that no file passes for another's."""
+        """The partition seed, an initial CRC value that ties files to this partition."""
         return crc32c(self.topic_uuid.bytes + self.partition.to_bytes(4, "big"))
 
 
 def save_partition_identity(directory: Directory, identity: PartitionIdentity) -> None:
-    """Write the file. Durable when it returns. Raises LogDirFailed, DiskFull."""
+    """Write `partition.json` durably. May raise LogDirFailed or DiskFull."""
     write_state(directory, PARTITION_IDENTITY_NAME, identity, format=PARTITION_IDENTITY_FORMAT)
 
 
 def load_partition_identity(directory: Directory) -> PartitionIdentity:
-    """Read the file.
+    """Read `partition.json`.
 
     Raises:
-        DamagedState: both copies are damaged.
-        FileMissing: there is none: the directory is not one of a partition.
+        DamagedState: Both copies are corrupt.
+        FileMissing: The file does not exist, so the directory does not hold a partition.
     """
     return read_state(
         directory, PARTITION_IDENTITY_NAME, PartitionIdentity, format=PARTITION_IDENTITY_FORMAT

@@ -1,37 +1,21 @@
-"""What a partition remembers of its idempotent producers, to answer duplicates.
+"""A partition's idempotent producer state, used to detect duplicates and fence old epochs.
 
-Owns the rule of sequences: which batch of a producer may come next, which one is a duplicate
-and of what offset, which one is fenced. Must not know files, clocks or the log; the same
-batches in the same order give the same table on every replica.
+`ProducerTable` has one row per producer, with its current epoch and most recent batches. It depends
+only on the sequence of appended batches, so it is the same on every replica. For that reason, the
+least recently active producer is evicted by count and never by time. Restoring a snapshot and
+applying the later batches gives the same table as applying all batches. The sequence rules follow
+Kafka's KIP-98 and KIP-360.
 
-Invariants:
-    PT1  Rows are in the order of each producer's last batch; the first one is forgotten first,
-         by count and never by clock, so all replicas forget the same one.
-    PT2  A row holds one producer epoch and its last `remembered` batches, oldest first.
-    PT3  `check` changes nothing; `note` judges nothing. The log is the truth: what was appended
-         is noted, also when it is replayed from disk.
-    PT4  Restoring a snapshot and noting the batches behind it equals noting them all.
+`ProducerHistory` keeps two snapshots and the batches since the older one, so that a short
+truncation can be undone in memory. After a deeper truncation, the table is unknown until a job has
+rebuilt it from disk. Snapshots share their rows with the table, and cost 8 bytes and about 20 ns
+per producer.
 
-A cache file `producer-snapshot`, big-endian::
+The `producer-snapshot` cache file is big-endian (sizes in bytes)::
 
-    | format 1 | crc 4 | offset 8 | own 8 | MessagePack of TableSnapshot ... |
-    crc = CRC-32C of all that follows it, seeded by the caller with the partition's identity
+    format 1 | crc 4 | offset 8 | control entry count 8 | TableSnapshot as MessagePack
 
-Source: KIP-98 (sequences), KIP-360 (unknown producers), Kafka's remembered batches.
-
-The producer table of a log that can be cut back: two snapshots and the batches since.
-
-Owns how the table of an earlier offset is found again after a truncation. Must not know files:
-where memory does not reach back far enough the table is unknown, until the job that cuts the
-files has replayed it and brings it back.
-
-Invariants:
-    H1  Restoring the older snapshot and noting all kept batches gives the present table.
-    H2  While the table is known, at most two spans of batches are kept. A snapshot shares its rows
-        with the table: it costs 8 bytes and some 20 ns a producer.
-    H3  Where the files do not tell the table either, no batch is kept before they are read again.
-
-Source: "Truncation: ... producer state is derived again", ringlog's raft-log rules.
+`crc` is a CRC-32C of everything after it, seeded with the partition seed.
 """
 
 import struct
@@ -47,49 +31,49 @@ from ringlog.storage.types import NO_PRODUCER_ID, Buffer, Offset, Position, Prod
 SNAPSHOT_NAME = "producer-snapshot"
 SNAPSHOT_FORMAT = 1
 MAX_SEQUENCE = 2**31 - 1
-"""Largest sequence (inclusive); the next one is 0."""
+"""Largest sequence number, after which sequences wrap to 0."""
 
 _SNAPSHOT_HEAD = struct.Struct(">BI")
 _SNAPSHOT_POSITION = struct.Struct(">qq")
 
 
 class BatchSnapshot(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """One batch of a producer, as remembered."""
+    """The sequence range and offset of one of a producer's recent batches."""
 
     base_sequence: int
-    """Sequence of its first record."""
+    """Sequence number of the first record."""
     last_sequence: int
-    """Sequence of its last record (inclusive)."""
+    """Sequence number of the last record."""
     base_offset: Offset
-    """Offset of its first record."""
+    """Offset of the first record."""
 
 
 class ProducerSnapshot(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """One producer with its newest epoch: a row, which a table and its snapshots share."""
+    """One producer's row in the table. It is immutable, so tables and snapshots can share it."""
 
     producer_id: ProducerId
     producer_epoch: int
     batches: tuple[BatchSnapshot, ...]
-    """Oldest first, at least one."""
+    """The recent batches of this epoch, oldest first. Never empty."""
 
 
 class TableSnapshot(msgspec.Struct, frozen=True):
-    """A whole table, as `start-state` and the cache file hold it."""
+    """An immutable copy of a producer table, as stored in `start-state` and snapshot files."""
 
     producers: tuple[ProducerSnapshot, ...] = ()
-    """The producer whose last batch is oldest comes first."""
+    """The rows, with the least recently active producer first."""
 
 
 def next_sequence(sequence: int, count: int = 1) -> int:
-    """Return the sequence `count` after `sequence`; 0 follows `MAX_SEQUENCE`."""
+    """Return `sequence + count`, wrapping to 0 after `MAX_SEQUENCE`."""
     return (sequence + count) & MAX_SEQUENCE
 
 
 def share_rows(snapshot: TableSnapshot, other: TableSnapshot) -> TableSnapshot:
-    """Return the equal of `snapshot` that is made of the rows of `other` wherever they are equal.
+    """Return a copy of `snapshot` that reuses equal row objects from `other`, to save memory.
 
-    A log keeps the table at its base beside that at its end. Who last wrote below the base has the
-    same row in both, and need not take memory twice.
+    A log keeps the tables for both its base and its end. A producer that last wrote below the base
+    has the same row in both.
     """
     known = {row.producer_id: row for row in other.producers}
     return TableSnapshot(
@@ -101,7 +85,7 @@ def share_rows(snapshot: TableSnapshot, other: TableSnapshot) -> TableSnapshot:
 
 
 class ProducerTable:
-    """The producers of one partition. Owned by `PartitionLog`; its thread alone may call."""
+    """The producer state of one partition. Not thread-safe."""
 
     __slots__ = ("_max_producers", "_remembered", "_rows")
 
@@ -114,14 +98,15 @@ class ProducerTable:
         return len(self._rows)
 
     def check(self, header: BatchHeader) -> Offset | None:
-        """Judge a batch that a producer asks to append.
+        """Check a produced batch's epoch and sequence numbers, without changing the table.
 
         Returns:
-            The base offset of the original when the batch is a duplicate, else None: append it.
+            The original batch's base offset if this is a duplicate, or None if it should be
+                appended.
 
         Raises:
-            ProducerFenced: its epoch is older than the newest seen.
-            SequenceError: it does not follow the producer's last batch.
+            ProducerFenced: The batch's epoch is older than the producer's current one.
+            SequenceError: The batch is out of sequence.
         """
         if header.producer_id == NO_PRODUCER_ID:
             return None
@@ -130,18 +115,18 @@ class ProducerTable:
                 f"producer {header.producer_id} sent epoch {header.producer_epoch} and sequence "
                 f"{header.base_sequence}; none of them may be negative",
                 expected=0,
-                hint="the producer must ask for a producer id before it sends sequences",
+                hint="the producer must obtain a producer id before it sends sequence numbers",
             )
         row = self._rows.get(header.producer_id)
         if row is None:
-            # Forgotten or new: nothing is known that a first sequence could contradict.
+            # The producer is new or was evicted, so any sequence number is accepted.
             return None
         if header.producer_epoch < row.producer_epoch:
             raise ProducerFenced(
                 f"producer {header.producer_id} is fenced: epoch {header.producer_epoch} is older "
                 f"than {row.producer_epoch}",
                 expected=next_sequence(row.batches[-1].last_sequence),
-                hint="another incarnation of this producer is active; close this one",
+                hint="a newer instance of this producer is active; close this one",
             )
         if header.producer_epoch > row.producer_epoch:
             if header.base_sequence != 0:
@@ -149,18 +134,18 @@ class ProducerTable:
                     f"producer {header.producer_id} begins epoch {header.producer_epoch} at "
                     f"sequence {header.base_sequence}",
                     expected=0,
-                    hint="a new producer epoch begins at sequence 0",
+                    hint="a new producer epoch must begin at sequence 0",
                 )
             return None
         return _check_same_epoch(header, row)
 
     def note(self, header: BatchHeader, base_offset: Offset) -> None:
-        """Remember a batch that was appended at `base_offset`, or was read back from the log."""
+        """Record a batch that is in the log at `base_offset`, without validating it."""
         producer_id = header.producer_id
         if producer_id == NO_PRODUCER_ID:
             return
         rows = self._rows
-        # Taken out and put back: the dict's order is the order of last batches (PT1).
+        # Remove and reinsert the row, to keep the dict ordered by most recent batch.
         row = rows.pop(producer_id, None)
         epoch = header.producer_epoch
         last_sequence = next_sequence(header.base_sequence, header.last_offset_delta)
@@ -171,11 +156,11 @@ class ProducerTable:
             del rows[next(iter(rows))]
 
     def snapshot(self) -> TableSnapshot:
-        """Return the whole table; the table may change afterwards."""
+        """Return an immutable copy of the table."""
         return TableSnapshot(tuple(self._rows.values()))
 
     def restore(self, snapshot: TableSnapshot) -> None:
-        """Become `snapshot`, cut to this table's bounds."""
+        """Replace the table's contents with `snapshot`, trimmed to this table's limits."""
         self._rows, most = {}, self._remembered
         for row in snapshot.producers[-self._max_producers :]:
             is_long = len(row.batches) > most
@@ -183,18 +168,18 @@ class ProducerTable:
             self._rows[row.producer_id] = kept
 
     def encode_snapshot(self, position: Position, *, seed: int = 0) -> bytes:
-        """Return the cache file for the table as it is at `position`.
+        """Encode the table as a snapshot file.
 
         Args:
-            position: log end that the table belongs to.
-            seed: CRC-32C of the partition's identity, so that another's file is not taken.
+            position: The log position that the table describes.
+            seed: The partition seed, which makes the file invalid for other partitions.
         """
         body = _SNAPSHOT_POSITION.pack(*position) + msgspec.msgpack.encode(self.snapshot())
         return _SNAPSHOT_HEAD.pack(SNAPSHOT_FORMAT, crc32c(body, seed)) + body
 
 
 def decode_snapshot(data: Buffer, *, seed: int = 0) -> tuple[Position, TableSnapshot] | None:
-    """Read a cache file, or return None on any doubt: the log tells the same, only slower."""
+    """Decode a snapshot file. Return None if it is invalid, so the caller replays the log."""
     smallest = _SNAPSHOT_HEAD.size + _SNAPSHOT_POSITION.size
     if len(data) < smallest:
         return None
@@ -215,25 +200,30 @@ def _check_same_epoch(header: BatchHeader, row: ProducerSnapshot) -> Offset | No
     if header.base_sequence == expected:
         return None
     last_sequence = next_sequence(header.base_sequence, header.last_offset_delta)
-    # Newest first: a retry is nearly always of the last batches.
+    # Search newest first, since a retry is almost always of a recent batch.
     for batch in reversed(row.batches):
         if batch.base_sequence == header.base_sequence and batch.last_sequence == last_sequence:
             return batch.base_offset
     raise SequenceError(
         f"producer {header.producer_id} sent sequences {header.base_sequence} to "
-        f"{last_sequence}, but {expected} is next and no remembered batch has them",
+        f"{last_sequence}, but {expected} is next and they match no recent batch",
         expected=expected,
-        hint="a batch before it is missing, or it repeats one that is no longer remembered; "
-        "if its outcome matters, read the topic, then go on under a new producer epoch",
+        hint="an earlier batch is missing, or this is a retry of a batch that is no longer "
+        "remembered; read the topic if its outcome matters, then continue with a new "
+        "producer epoch",
     )
 
 
 SPAN_BATCHES: Final = 256
-"""Truncation this many batches back needs no disk. Each takes some 400 bytes of memory."""
+"""Number of batches that can be truncated without reading the disk. Each takes about 400 bytes."""
 
 
 class ProducerHistory:
-    """Owned by `PartitionLog`; its thread alone may call."""
+    """A producer table with enough history to undo recent batches. Not thread-safe.
+
+    While the table is known, it equals the older snapshot plus the kept batches, of which there are
+    at most two spans.
+    """
 
     __slots__ = ("_batches", "_is_lost", "_newer", "_newer_begin", "_older", "_older_offset",
                  "_span", "_table", "is_known")  # fmt: skip
@@ -241,7 +231,7 @@ class ProducerHistory:
     def __init__(
         self, table: ProducerTable | None, offset: Offset, *, span: int = SPAN_BATCHES
     ) -> None:
-        """Begin with `table`, which belongs to the log end `offset`; None: files do not tell it."""
+        """Start with the `table` for log end `offset`, or None if damage made it unavailable."""
         self._span = span
         self._table = ProducerTable() if table is None else table
         self._batches: list[tuple[BatchHeader, Offset]] = []
@@ -255,16 +245,16 @@ class ProducerHistory:
 
     @property
     def table(self) -> ProducerTable:
-        """The table at the log end, which must be known."""
-        assert self.is_known, "the table is being replayed: nobody may ask for it"
+        """The table at the log end. Only available while `is_known` is True."""
+        assert self.is_known, "the producer table is unavailable while it is being replayed"
         return self._table
 
     def snapshot(self) -> TableSnapshot | None:
-        """Return the whole table, or None while it is unknown."""
+        """Return a snapshot of the table, or None while it is unknown."""
         return self._table.snapshot() if self.is_known else None
 
     def note(self, header: BatchHeader, offset: Offset) -> None:
-        """Note a batch that was appended at `offset`."""
+        """Record a batch that was appended at `offset`."""
         if header.producer_id == NO_PRODUCER_ID or self._is_lost:
             return
         if self.is_known:
@@ -274,12 +264,12 @@ class ProducerHistory:
         self._batches.append((header, offset))
 
     def restart(self, snapshot: TableSnapshot, offset: Offset) -> None:
-        """Forget everything; the log now ends at `offset`, where `snapshot` is the table."""
+        """Discard the history and restart from `snapshot`, the table at log end `offset`."""
         self._table.restore(snapshot)
         self._begin_at(snapshot, offset)
 
     def truncate(self, offset: Offset) -> bool:
-        """Become the table at `offset`, or return False: it is unknown until `bring_back`."""
+        """Roll the table back to `offset`. Return False if it is unknown until `finish_rebuild`."""
         while self._batches and self._batches[-1][1] >= offset:
             self._batches.pop()
         if offset < self._older_offset or self._is_lost:
@@ -293,16 +283,20 @@ class ProducerHistory:
         return self.is_known
 
     def expect(self, offset: Offset) -> None:
-        """Become unknown until `bring_back` or `lose`; `offset` is the end of the log.
+        """Mark the table at log end `offset` as unknown until `finish_rebuild` is called.
 
-        What is known from here on are the batches that will be appended.
+        Batches appended in the meantime are buffered and applied afterwards.
         """
         self.is_known, self._is_lost, self._older_offset = False, False, offset
         self._newer, self._newer_begin = None, 0
         self._batches = []
 
     def bring_back(self, snapshot: TableSnapshot | None, offset: Offset) -> None:
-        """Take the table at `offset` that was expected, perhaps no longer; None: H3."""
+        """Install the rebuilt table for `offset`, unless that rebuild has become obsolete.
+
+        None means that the rebuild failed. No batches are then buffered until the next
+        `start_rebuild`.
+        """
         if self.is_known or offset != self._older_offset:
             return
         if snapshot is None:

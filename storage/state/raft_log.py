@@ -1,24 +1,20 @@
-"""The own entries of a partition's Raft log: their bytes in `raft-log` and their lookups.
+"""Raft control entries: their format in the `raft-log` file, and their in-memory index.
 
-Owns the record format of `raft-log`, the scan that ends at the first bad byte, and the
-history of terms in memory. Must not know files, segments, or what a body means.
+Control entries take no offsets. Entry number n is the count of earlier control entries, and is the
+`own` field of a `Position`. See "Log positions" in docs/storage.md. The file is a sequence of
+big-endian records (sizes in bytes)::
 
-One record of the file, big-endian, records one behind the other::
+    size 4 | crc 4 | format 1 | kind 1 | n 8 | offset 8 | term 8 | body
 
-    | size 4 | crc 4 | format 1 | kind 1 | n 8 | offset 8 | term 8 | body ... |
-               crc = CRC-32C of size and of all that follows crc, seeded with the partition's
-              identity, so that another's file does not pass
-    size = bytes of format..body, so 26 and more
+`size` counts the bytes after `crc` and is at least 26. `crc` is a CRC-32C of `size` and those
+bytes, seeded with the partition seed so that another partition's file is rejected.
 
-Invariants:
-    RL1  Numbers are dense: entry `i` kept has n = base.own + i.
-    RL2  Offsets and terms never decrease, nor lie below those of the base.
-    RL3  `base.own` counts the own entries with offset < base.offset; own entries with offset =
-         base.offset are kept.
-    RL4  A scan returns a prefix of the entries once written, never another entry.
+- Entry numbers are consecutive, starting at `base.own`.
+- Offsets and terms never decrease, and are never below those of the base.
+- `base.own` counts the entries below `base.offset`. Entries at that offset are retained.
+- A scan always returns a prefix of the entries that were written.
 
-Source: Raft section 5.3 (log matching), 5.4.1 (term of the last entry); KIP-101 (history of
-leader epochs); ringlog's rule that own entries take no offset.
+See sections 5.3 and 5.4.1 of the Raft paper, and KIP-101 for the leader epoch history.
 """
 
 import struct
@@ -42,7 +38,7 @@ _FIELDS = struct.Struct(">BBqqq")
 
 
 class EntryKind(IntEnum):
-    """What an own entry says."""
+    """The type of a control entry."""
 
     TERM_OPENING = 1
     CONFIGURATION = 2
@@ -53,22 +49,21 @@ _KINDS = frozenset(EntryKind)
 
 
 class OwnEntry(msgspec.Struct, frozen=True, gc=False):
-    """One entry of Raft itself. It begins at position (offset, n) and ends at (offset, n+1)."""
+    """A Raft control entry, which spans the positions (offset, n) to (offset, n + 1)."""
 
     n: int
-    """Number of own entries before it since the partition was made."""
+    """Number of earlier control entries since the partition was created."""
     offset: Offset
-    """Log end offset when it was appended: it stands before the batch that begins here."""
+    """The log end offset when the entry was appended. It precedes the batch at this offset."""
     term: LeaderEpoch
-    """Term of the leader that appended it."""
+    """Term of the leader that appended the entry."""
     kind: EntryKind
-    """What the body is."""
     body: bytes
-    """Bytes that belong to `replication`, opaque here."""
+    """The payload, which the `replication` package defines."""
 
 
 def encode_entry(entry: OwnEntry, *, seed: int = 0) -> bytes:
-    """Return the record for `entry` in the `raft-log` of the partition that `seed` stands for."""
+    """Encode `entry` as a `raft-log` record, using the partition seed `seed`."""
     fields = _FIELDS.pack(ENTRY_FORMAT, entry.kind, entry.n, entry.offset, entry.term)
     size = _SIZE.pack(len(fields) + len(entry.body))
     crc = crc32c(entry.body, crc32c(fields, crc32c(size, seed)))
@@ -76,19 +71,19 @@ def encode_entry(entry: OwnEntry, *, seed: int = 0) -> bytes:
 
 
 def scan_entries(data: Buffer, *, first_n: int | None, seed: int = 0) -> tuple[list[OwnEntry], int]:
-    """Read entries up to the first record that fails a check or does not follow the one before.
+    """Decode entries up to the first corrupt or out-of-order record.
 
     Args:
-        data: the whole file.
-        first_n: number the first entry must have, or None when any may come first.
-        seed: CRC-32C of the partition's identity.
+        data: The contents of `raft-log`.
+        first_n: The required number of the first entry, or None to accept any.
+        seed: The partition seed.
 
     Returns:
-        The entries, and the number of bytes they take (exclusive end of what is good).
+        The valid entries and their total size in bytes.
 
     Raises:
-        WrongDirectory: a record is whole but of a newer format. It is not torn, and cutting it
-            would lose an entry that a newer version of ringlog has written.
+        WrongDirectory: A valid record has a newer format. Treating it as a torn write would lose an
+            entry written by a newer version.
     """
     view = memoryview(data)
     entries: list[OwnEntry] = []
@@ -109,7 +104,7 @@ def scan_entries(data: Buffer, *, first_n: int | None, seed: int = 0) -> tuple[l
 
 
 def _record_at(view: memoryview, position: int, seed: int) -> memoryview | None:
-    """Return format..body of the record at `position`, or None when it is torn or flipped."""
+    """Return the bytes after the CRC of the record at `position`, or None if it is corrupt."""
     if len(view) - position < _HEAD.size + _FIELDS.size:
         return None
     size, crc = _HEAD.unpack_from(view, position)
@@ -117,7 +112,7 @@ def _record_at(view: memoryview, position: int, seed: int) -> memoryview | None:
     if size < _FIELDS.size or size > len(view) - begin:
         return None
     record = view[begin : begin + size]
-    # The size is inside the CRC, so that a flip in it is a bad CRC and not a shorter body.
+    # The CRC covers the size, so a corrupt size cannot pass as a shorter body.
     if crc32c(record, crc32c(view[position : position + _SIZE.size], seed)) != crc:
         return None
     return record
@@ -127,9 +122,10 @@ def _decode_fields(record: memoryview) -> OwnEntry:
     entry_format, kind, n, offset, term = _FIELDS.unpack_from(record)
     if entry_format != ENTRY_FORMAT or kind not in _KINDS:
         raise WrongDirectory(
-            f"{RAFT_LOG_NAME} holds an entry of format {entry_format} and kind {kind}; "
-            f"this version reads format {ENTRY_FORMAT} and kinds 1 to {max(EntryKind)}",
-            hint="start the version of ringlog that wrote this data directory, or a newer one",
+            f"{RAFT_LOG_NAME} contains an entry of format {entry_format} and kind "
+            f"{kind}; this version supports format {ENTRY_FORMAT} and kinds 1 to "
+            f"{max(EntryKind)}",
+            hint="use the ringlog version that wrote this data directory, or a newer one",
         )
     body = bytes(record[_FIELDS.size :])
     return OwnEntry(n, Offset(offset), LeaderEpoch(term), EntryKind(kind), body)
@@ -144,10 +140,10 @@ def _follows(entry: OwnEntry, previous: OwnEntry) -> bool:
 
 
 class _Columns(NamedTuple):
-    """Offsets and terms of the entries, for bisect; both ascend (RL2).
+    """The entries' offsets and terms as sorted lists, for binary search.
 
-    Replaced as a whole where entries go, so that a reader on another thread sees the history
-    of one moment. A new entry's term is added before its offset, which alone is searched.
+    Removing entries replaces the whole tuple, so that readers on other threads see a consistent
+    state. Appending adds the term before the offset, since those readers search only the offsets.
     """
 
     base_term: LeaderEpoch
@@ -156,13 +152,12 @@ class _Columns(NamedTuple):
 
 
 class RaftLog:
-    """The own entries kept, and the term of every position from `base` on. In memory only.
+    """The retained control entries in memory, which determine the term of every position.
 
-    Owned by `PartitionLog`; its thread alone may call anything but `epoch_at`. Entries are
-    appended, truncated from the end and trimmed from the front.
+    Only the thread that owns the `PartitionLog` may call its methods, except for `epoch_at`.
 
     Attributes:
-        base: first position known here; see RL3.
+        base: The position at which the retained log begins.
     """
 
     __slots__ = ("_columns", "_entries", "base")
@@ -180,11 +175,11 @@ class RaftLog:
     def from_scan(
         cls, base: Position, term_before: LeaderEpoch, scanned: Iterable[OwnEntry]
     ) -> "RaftLog":
-        """Build from what `scan_entries` returned, keeping what belongs behind `base`.
+        """Build a log from the result of `scan_entries`, keeping the entries from `base` on.
 
-        Entries with an offset below the base are those that a log-start move was about to
-        drop. If what remains does not continue at `base`, nothing of it is kept, and the
-        caller's comparison with the durable mark decides whether that is damage.
+        Entries below the base are leftovers of an interrupted log start move. If the others do not
+        continue from `base`, none are kept. The caller detects real losses by comparing with the
+        durable mark.
         """
         log = cls(base, term_before)
         for entry in scanned:
@@ -196,47 +191,53 @@ class RaftLog:
         return log
 
     def copy(self) -> "RaftLog":
-        """Return a log of its own with the same entries, for another thread to look up."""
+        """Return an independent copy for use on another thread."""
         return RaftLog(self.base, self._columns.base_term, self._entries)
 
     @property
     def entries(self) -> Sequence[OwnEntry]:
-        """The entries kept, in order of n."""
+        """The retained entries, in order."""
         return self._entries
 
     @property
     def end_own(self) -> int:
-        """Number that the next own entry takes (exclusive end)."""
+        """The number that the next control entry will have."""
         return self.base.own + len(self._entries)
 
     @property
     def last_term(self) -> LeaderEpoch:
-        """Term of the last own entry, or the term before the base."""
+        """The term of the last control entry, or the term at the base if there is none."""
         base_term, _offsets, terms = self._columns
         return terms[-1] if terms else base_term
 
     def append(self, entry: OwnEntry) -> None:
-        """Add `entry` behind the last one."""
-        assert entry.n == self.end_own, f"RL1: entry {entry.n} at {self.end_own}"
+        """Append `entry`, which must follow the last entry in number, offset and term."""
+        assert entry.n == self.end_own, f"entry {entry.n} is out of order, expected {self.end_own}"
         _base_term, offsets, terms = self._columns
         last_offset = offsets[-1] if offsets else self.base.offset
-        assert entry.offset >= last_offset, f"RL2: offset {entry.offset} behind {last_offset}"
-        assert entry.term >= self.last_term, f"RL2: term {entry.term} behind {self.last_term}"
+        assert entry.offset >= last_offset, (
+            f"offset {entry.offset} is out of order after {last_offset}"
+        )
+        assert entry.term >= self.last_term, (
+            f"term {entry.term} is out of order after {self.last_term}"
+        )
         self._entries.append(entry)
         terms.append(entry.term)
         offsets.append(entry.offset)
 
     def truncate(self, own: int) -> None:
-        """Drop the own entries with n >= `own`."""
-        assert own >= self.base.own, f"RL1: truncation to {own} below base {self.base.own}"
+        """Remove the control entries numbered `own` or higher."""
+        assert own >= self.base.own, f"truncation to {own} is below base {self.base.own}"
         keep = own - self.base.own
         base_term, offsets, terms = self._columns
         self._entries = self._entries[:keep]
         self._columns = _Columns(base_term, offsets[:keep], terms[:keep])
 
     def trim(self, base: Position) -> None:
-        """Move the base up to `base`, as `lowest_at(base.offset)` gives it, dropping entries."""
-        assert base == self.lowest_at(base.offset), f"RL3: {base} is not the lowest at its offset"
+        """Remove the entries before `base`, which must equal `lowest_at(base.offset)`."""
+        assert base == self.lowest_at(base.offset), (
+            f"{base} is not the lowest position at its offset"
+        )
         drop = base.own - self.base.own
         base_term, offsets, terms = self._columns
         if drop:
@@ -246,30 +247,27 @@ class RaftLog:
         self.base = base
 
     def lowest_at(self, offset: Offset) -> Position:
-        """Position at the end of the batch that ends at `offset` (>= base offset)."""
+        """Return the position at `offset` that precedes all control entries at that offset."""
         assert offset >= self.base.offset, f"offset {offset} below base {self.base.offset}"
         return Position(offset, self.base.own + bisect_left(self._columns.offsets, offset))
 
     def highest_at(self, offset: Offset) -> Position:
-        """Position at the begin of the batch that begins at `offset` (>= base offset)."""
+        """Return the position at `offset` that follows all control entries at that offset."""
         assert offset >= self.base.offset, f"offset {offset} below base {self.base.offset}"
         return Position(offset, self.base.own + bisect_right(self._columns.offsets, offset))
 
     def epoch_at(self, offset: Offset) -> LeaderEpoch:
-        """Return the leader epoch that a batch beginning at `offset` carries.
+        """Return the leader epoch of the batch that starts at `offset`. Thread-safe.
 
-        Any thread may call. A reader whose log is trimmed or truncated under it gets some
-        term, not an error: it finds out by itself that what it read is stale.
+        If the log is trimmed or truncated concurrently, the result may be wrong but no error is
+        raised. Readers detect stale reads separately.
         """
         base_term, offsets, terms = self._columns
         count = bisect_right(offsets, offset)
         return terms[count - 1] if count else base_term
 
     def end_of_epoch(self, epoch: LeaderEpoch) -> Offset | None:
-        """Return the offset from which on every batch has a later epoch than `epoch`.
-
-        None: there is no later epoch in this log.
-        """
+        """Return the offset at which the first epoch after `epoch` starts, or None if none does."""
         base_term, offsets, terms = self._columns
         if base_term > epoch:
             return self.base.offset
@@ -277,7 +275,7 @@ class RaftLog:
         return offsets[place] if place < len(offsets) else None
 
     def epoch_starts(self) -> list[tuple[LeaderEpoch, Offset]]:
-        """Return (epoch, first offset) of the last epoch, and of those before that have batches."""
+        """Return (epoch, start offset) for the last epoch and each earlier one that has batches."""
         last, offsets, terms = self._columns
         epochs = {self.base.offset: last}
         for offset, term in zip(offsets, terms, strict=True):
@@ -289,42 +287,43 @@ class RaftLog:
         """Return the term of the entry that ends at `position`, which must be in this log."""
         base_term, _offsets, terms = self._columns
         count = position.own - self.base.own
-        assert 0 <= count <= len(terms), f"{position} outside own entries"
+        assert 0 <= count <= len(terms), f"{position} is outside the retained control entries"
         return terms[count - 1] if count else base_term
 
     def term_begin(self, position: Position) -> Position:
-        """Return where the term of the entry that ends at `position` begins in this log.
+        """Return the start position of the term of the entry that ends at `position`.
 
-        That is the begin of its opening, or the base when the opening is no longer kept.
+        This is the start of its term-start entry, or the base if that entry is no longer retained.
         """
         base_term, _offsets, terms = self._columns
         count = position.own - self.base.own
-        assert 0 <= count <= len(terms), f"{position} outside own entries"
+        assert 0 <= count <= len(terms), f"{position} is outside the retained control entries"
         if not count or terms[count - 1] == base_term:
             return self.base
         opening = self._entries[bisect_left(terms, terms[count - 1])]
         return Position(opening.offset, opening.n)
 
     def holds(self, position: Position, log_end: Position) -> bool:
-        """Whether `position` is a place in this log, which ends at `log_end`.
+        """Return True if `position` is a valid position in this log, which ends at `log_end`.
 
-        If the terms there match as well, its offset is a batch edge in both logs.
+        If another log has the same term at this position, the offset is a batch boundary in both
+        logs.
         """
-        # the own part must be one that this log knows or has known up to its base
+        # The control entry count must be within the retained range.
         if not self.base.own <= position.own <= self.end_own:
             return False
         if not self.base <= position <= log_end:
             return False
-        # own entry n-1, which ends at or before it, must not stand behind its offset,
+        # The control entry before the position must not have a higher offset,
         offsets = self._columns.offsets
         count = position.own - self.base.own
         if count and offsets[count - 1] > position.offset:
             return False
-        # and own entry n, which begins at or after it, must not stand before its offset
+        # and the control entry after it must not have a lower offset.
         return count == len(offsets) or offsets[count] >= position.offset
 
     def last_of(self, kind: EntryKind, *, before_own: int | None = None) -> OwnEntry | None:
-        """Return the last entry of `kind` kept with n < `before_own` (None = of all)."""
+        """Return the last retained entry of `kind`, optionally only among n < `before_own`."""
         end = len(self._entries) if before_own is None else before_own - self.base.own
         for entry in reversed(self._entries[: max(end, 0)]):
             if entry.kind is kind:
@@ -332,5 +331,5 @@ class RaftLog:
         return None
 
     def encode(self, *, seed: int = 0) -> bytes:
-        """Return the whole file of the entries kept, as recovery and a trim write it."""
+        """Return the contents of a `raft-log` file with the retained entries."""
         return b"".join([encode_entry(entry, seed=seed) for entry in self._entries])

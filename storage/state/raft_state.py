@@ -1,15 +1,11 @@
-"""`raft-state`: what one replica must never forget of its votes.
+"""The `raft-state` file, which holds a replica's term, vote and voting restriction.
 
-Owns its fields. Must not know the rules that change them: `replication` decides, and flushes
-this file before it says anything in the new term.
+The `replication` package changes this state, and flushes it before sending any message in a new
+term. The term and the incarnation number never decrease, and a replica votes at most once per term.
+A missing or damaged file must never be treated as a new replica, which could then vote twice.
 
-Invariants:
-    RS1  Term and life never decrease; one vote per term. Who changes the state keeps this, and
-         it holds over a crash because a save is durable before it returns.
-    RS2  A missing or damaged file is never taken for a fresh replica: it could vote twice.
-
-Source: Raft section 5.1 and figure 2 (currentTerm, votedFor); the life of the log and the
-term without a vote are ringlog's, for a replica that has lost flushed bytes.
+The term and vote are Raft's currentTerm and votedFor (figure 2 of the paper). For the other fields,
+see "Discarding and re-replicating a log" in docs/replication.md.
 """
 
 import msgspec
@@ -22,39 +18,47 @@ RAFT_STATE_NAME = "raft-state"
 RAFT_STATE_FORMAT = 1
 
 FIRST_TERM = LeaderEpoch(1)
-"""Of the vote that a replica may be made with."""
+"""The term of the initial vote with which a replica can be created."""
 
 MAY_VOTE = LeaderEpoch(-1)
-"""`no_vote_up_to` of a replica that was never quarantined: below every term."""
+"""The `no_vote_up_to` value of an unrestricted replica. It is lower than every term."""
 
 
 class RaftState(msgspec.Struct, frozen=True, kw_only=True):
-    """Term, vote and what the loss of a log leaves behind."""
+    """A replica's term and vote, and the restrictions that follow from discarding its log."""
 
     term: LeaderEpoch = LeaderEpoch(0)
-    """Newest term seen."""
+    """The highest term seen."""
     voted_for: str | None = None
-    """Directory UUID of the candidate that got the vote of `term`."""
+    """Directory UUID of the candidate that this replica voted for in `term`."""
     life: int = 0
-    """How often this replica lost its log; a leader forgets what an earlier life acked."""
+    """The log's incarnation number, incremented on each discard. Leaders ignore older acks."""
     no_vote_up_to: LeaderEpoch = MAY_VOTE
-    """The term in which the log was given up: it leads nothing until a leader of this term or a
-    later one has named `life`, and what it had committed by then is held here."""
+    """The term in which the log was discarded, or `MAY_VOTE` if the replica is unrestricted.
+
+    The replica cannot lead until a leader of this or a later term has confirmed its incarnation and
+    it has caught up to that leader's commit position.
+    """
     given_up_end: Position | None = None
-    """Where a log ended that was given up in the term `no_vote_up_to`: who holds that much gets a
-    vote all the same. None: not known, so nobody does."""
+    """The end position of the discarded log, or None if it is unknown.
+
+    While restricted, the replica votes only for candidates whose logs reach this position. If it is
+    None, the replica does not vote.
+    """
     begun_in: LeaderEpoch = LeaderEpoch(0)
-    """Term of the leader that began this log out of nothing, behind a recovery by force: old as
-    its entries are, it has not missed that."""
+    """Term of the leader that filled this log from scratch after an unsafe recovery.
+
+    It shows that the replica has not missed that recovery, however old its entries are.
+    """
 
 
 def without_log(old: RaftState, end: Position | None = None) -> RaftState:
-    """The state of a replica that no longer holds what it has acknowledged.
+    """Return the Raft state for a replica that is discarding data that it acknowledged.
 
-    `end`: of the log that is lost, at or behind all that it has acknowledged; None: not known.
+    `end` is the end of the discarded log, which must cover all of its acks, or None if unknown.
     """
     if end is not None and old.no_vote_up_to != MAY_VOTE:
-        # Lost before it was filled: what its earlier log had acknowledged counts as well.
+        # The replica is still catching up from an earlier discard, whose acks also count.
         end = None if old.given_up_end is None else max(end, old.given_up_end)
     return msgspec.structs.replace(
         old, life=old.life + 1, no_vote_up_to=max(old.term, old.no_vote_up_to), given_up_end=end
@@ -64,10 +68,7 @@ def without_log(old: RaftState, end: Position | None = None) -> RaftState:
 def save_raft_state(
     directory: Directory, state: RaftState, *, seed: int = 0, sync_names: bool = True
 ) -> None:
-    """Replace the file of the partition whose identity is `seed`, as `write_state` does.
-
-    Raises LogDirFailed, DiskFull.
-    """
+    """Replace `raft-state`. See `write_state` for the arguments and errors."""
     write_state(
         directory,
         RAFT_STATE_NAME,
@@ -79,11 +80,11 @@ def save_raft_state(
 
 
 def load_raft_state(directory: Directory, *, seed: int = 0, mend: bool = False) -> RaftState:
-    """Read the file. `mend` as in `read_state`.
+    """Read `raft-state`. With `mend`, rewrite it if one copy is damaged.
 
     Raises:
-        DamagedState: both copies are damaged: the replica must not vote.
-        FileMissing: there is none, although a partition is made with one: likewise.
+        DamagedState: Both copies are corrupt. The replica must not vote.
+        FileMissing: The file was lost. The replica must not vote.
     """
     return read_state(
         directory, RAFT_STATE_NAME, RaftState, format=RAFT_STATE_FORMAT, seed=seed, mend=mend

@@ -1,15 +1,10 @@
-"""`start-state`: what a partition's log begins from, and the snapshot that a reset carries.
+"""The `start-state` file: a snapshot of a partition's state at the base of its retained log.
 
-Owns its fields and the rule between them. Must not know segments or how it is applied. A
-partition directory without it is a blank replica: it refuses appends and waits for a reset.
+It plays the role of the snapshot in section 7 of the Raft paper, and a leader sends it to reset a
+replica. A replica without this file is *blank*: it rejects appends until it is reset.
 
-Invariants:
-    SS1  `base_offset` is the edge of a batch; `base_own` counts the own entries with a smaller
-         offset, so those with the same offset are still in `raft-log`.
-    SS2  Configuration, term before and producers are those at the base, not the newest ones.
-    SS3  base_offset <= log_start; the log start may lie inside a batch.
-
-Source: Raft section 7 (snapshot: last included term and configuration).
+The term, membership and producer state are those at the base, not the latest ones. The base is
+always a batch boundary. The log start is at or above the base and may lie inside a batch.
 """
 
 import msgspec
@@ -25,41 +20,40 @@ START_STATE_FORMAT = 1
 
 
 class StartState(msgspec.Struct, frozen=True, kw_only=True):
-    """The log's begin. Replaced whole by a log-start move or a reset."""
+    """The state at the base of a log. A log start move or a reset replaces it."""
 
     base_offset: Offset = Offset(0)
-    """First offset of the first segment kept."""
+    """Base offset of the first retained segment."""
     base_own: int = 0
-    """Own entries with offset < base_offset since the partition was made."""
+    """Number of control entries below `base_offset`. Those at that offset remain in `raft-log`."""
     term_before: LeaderEpoch = LeaderEpoch(0)
-    """Term of the entry that ends at the base; 0 when there is none."""
+    """Term of the entry that ends at the base, or 0 if there is none."""
     configuration: tuple[str, ...] = ()
-    """Directory UUIDs of the voters at the base, sorted."""
+    """Sorted directory UUIDs of the voters at the base."""
     learners: tuple[str, ...] = ()
-    """Directory UUIDs of the learners at the base, sorted."""
+    """Sorted directory UUIDs of the learners at the base."""
     generation: int = 0
-    """Of the assignment that asked for these members."""
+    """Generation of the replica assignment that requested this membership."""
     producers: TableSnapshot = TableSnapshot()
-    """Producer table at the base."""
+    """The producer state at the base."""
     log_start: Offset = Offset(0)
-    """First offset that may be read (inclusive)."""
+    """First readable offset."""
     reset_under_way: bool = False
-    """Files of the log that was there before may still lie in the directory: drop them."""
+    """True during a reset, when files of the previous log may still need to be removed."""
 
     @property
     def base(self) -> Position:
-        """The base as a position."""
+        """The log position of the base."""
         return Position(self.base_offset, self.base_own)
 
 
 def save_start_state(
     directory: Directory, state: StartState, *, seed: int = 0, sync_names: bool = True
 ) -> None:
-    """Replace the file of the partition whose identity is `seed`, as `write_state` does.
-
-    Raises LogDirFailed, DiskFull.
-    """
-    assert 0 <= state.base_offset <= state.log_start, f"SS3: {state.base_offset} {state.log_start}"
+    """Replace `start-state`. See `write_state` for the arguments and errors."""
+    assert 0 <= state.base_offset <= state.log_start, (
+        f"invalid base {state.base_offset} for log start {state.log_start}"
+    )
     write_state(
         directory,
         START_STATE_NAME,
@@ -73,10 +67,12 @@ def save_start_state(
 def load_start_state(
     directory: Directory, *, seed: int = 0, mend: bool = False
 ) -> StartState | None:
-    """Read the file, or return None when the replica is blank. `mend` as in `read_state`.
+    """Read `start-state`, or return None if the replica is blank.
+
+    With `mend`, rewrite the file if one copy is damaged.
 
     Raises:
-        DamagedState: both copies are damaged, or the fields contradict one another.
+        DamagedState: Both copies are corrupt, or the fields are inconsistent.
     """
     if not directory.exists(START_STATE_NAME):
         return None

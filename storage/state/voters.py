@@ -1,14 +1,12 @@
-"""The body of a CONFIGURATION entry: who votes and who learns.
+"""The body of a CONFIGURATION control entry, which lists a partition's voters and learners.
 
-Owns its bytes, because a log-start move writes the configuration at its new base into
-`start-state`. Must not know what a configuration is good for.
+The format is defined in the storage layer because a log start move copies the membership into
+`start-state`. The body is one format byte followed by a JSON array:
 
-    | format 1 | JSON list of two lists, sorted: directory UUIDs of the voters, of the learners |
-    | format 2 | the same, and the generation of the assignment that asked for them |
+    format 1    [voters, learners]
+    format 2    [voters, learners, assignment generation]
 
-Invariants:
-    VO1 Equal sets of members of one generation have equal bodies.
-    VO2 Whatever bytes come, decoding raises `WrongDirectory` or nothing.
+Both lists hold sorted directory UUIDs, so equal memberships have equal bodies.
 """
 
 from collections.abc import Iterable
@@ -24,34 +22,34 @@ FORMATS: Final = (1, VOTERS_FORMAT)
 
 
 class Members(NamedTuple):
-    """Directory UUIDs of the replicas of a partition, sorted."""
+    """The sorted directory UUIDs of a partition's voters and learners."""
 
     voters: tuple[str, ...]
     learners: tuple[str, ...] = ()
     generation: int = 0
-    """Of the assignment that asked for them; 0: the first, or not known."""
+    """Generation of the replica assignment that requested them, or 0 if initial or unknown."""
 
 
 def encode_voters(
     voters: Iterable[str], learners: Iterable[str] = (), generation: int = 0
 ) -> bytes:
-    """Return the body of a CONFIGURATION entry."""
+    """Encode the body of a CONFIGURATION entry."""
     members = (sorted(voters), sorted(learners), generation)
     return bytes([VOTERS_FORMAT]) + msgspec.json.encode(members)
 
 
 def decode_voters(body: Buffer) -> Members:
-    """Return the members that a CONFIGURATION entry names. Raises WrongDirectory."""
+    """Decode the body of a CONFIGURATION entry. Any invalid input raises WrongDirectory."""
     if not body or body[0] not in FORMATS:
         raise WrongDirectory(
-            f"a configuration has format {body[0] if body else 'none'}; this version reads up "
-            f"to {VOTERS_FORMAT}",
-            hint="start the version of ringlog that wrote this data directory, or a newer one",
+            f"a configuration entry has format {body[0] if body else 'none'}; this "
+            f"version supports up to {VOTERS_FORMAT}",
+            hint="use the ringlog version that wrote this data directory, or a newer one",
         )
     try:
         return msgspec.json.decode(bytes(body[1:]), type=Members)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise WrongDirectory(
-            f"a configuration does not decode: {error}",
-            hint="start the version of ringlog that wrote this data directory, or a newer one",
+            f"a configuration entry cannot be decoded: {error}",
+            hint="use the ringlog version that wrote this data directory, or a newer one",
         ) from error

@@ -1,7 +1,8 @@
-"""A log on a simulated disk beside a list model, driven step by step; what recovery must give.
+"""A harness that drives a log on a simulated disk together with a reference model.
 
-Used by the crash sweep and by the stateful property test. The model keeps every entry ever
-appended, in order, and the versions that a truncation not yet on disk has left behind.
+The crash tests and the stateful property test use the model to check recovered logs. It keeps all
+appended entries in order, as well as older versions of the log whose truncation may not be durable
+yet.
 """
 
 import random
@@ -37,7 +38,7 @@ CONFIG = LogConfig(
 
 @dataclass(frozen=True)
 class Entry:
-    """An own entry or a batch as it stands in the log, with the position where it ends."""
+    """A control entry or a batch, with its start and end positions."""
 
     end: Position
     begin: Position
@@ -48,19 +49,19 @@ class Entry:
 
 @dataclass(frozen=True)
 class Version:
-    """One log that a crash may leave, or any shorter one down to what was acknowledged of it."""
+    """A state of the log that may survive a crash, possibly shortened as far as `acked`."""
 
     origin: StartState
     entries: tuple[Entry, ...]
     acked: Position
     written: Position
-    """As `acked`, after a kill, when the page cache survives."""
+    """The lowest allowed end after a process kill, which preserves the page cache."""
     lowest_start: Offset
     highest_start: Offset
 
 
 def replay(origin: StartState, entries: Iterable[Entry]) -> TableSnapshot:
-    """The producer table that the entries give, all of them noted in order."""
+    """Return the producer state after applying `entries` to `origin`."""
     table = ProducerTable()
     table.restore(origin.producers)
     for entry in entries:
@@ -71,7 +72,7 @@ def replay(origin: StartState, entries: Iterable[Entry]) -> TableSnapshot:
 
 @dataclass
 class Model:
-    """The log as a list."""
+    """The reference model: the log as a list of entries."""
 
     origin: StartState = field(default_factory=lambda: StartState(configuration=FIRST_VOTERS))
     entries: list[Entry] = field(default_factory=list)
@@ -92,7 +93,7 @@ class Model:
         )  # fmt: skip
 
     def versions(self) -> tuple[Version, ...]:
-        """The log now, then what truncations and resets may not have cut on disk yet."""
+        """Return the current version, then older ones that may still be on disk."""
         return (self.version(), *self.older)
 
     def truncate(self, position: Position) -> None:
@@ -116,7 +117,7 @@ class Model:
 
 
 class Harness:
-    """One life of a broker after the other, on one disk."""
+    """Applies each operation to both a real log and the model, across restarts."""
 
     def __init__(self, disk: SimulatedDisk, config: LogConfig = CONFIG) -> None:
         self.disk = disk
@@ -129,20 +130,20 @@ class Harness:
         self._job_state = 0
         self._job_start = Offset(0)
         self.seen: Counter[str] = Counter()
-        """Kinds of steps that jobs have run."""
+        """Number of job steps taken, by class name."""
         self.full = 0
-        """How often the disk was full."""
+        """Number of DiskFull errors so far."""
         self.marks: DurableMarks
         self.log: PartitionLog
 
     def start(self) -> OpenedLog:
-        """Make the partition if it is not there, and open it."""
+        """Open the partition, creating it if needed."""
         self.marks, opened = open_on(self.disk, self.config, now_ms=self.now_ms)
         self.log = opened.log
         self.job = None
         return opened
 
-    # -- steps
+    # -- operations
 
     def append(self, count: int, producer: int | None, time_ms: int, padding: int = 0) -> None:
         if not self.term:
@@ -191,14 +192,14 @@ class Harness:
         self.model.log_start = max(self.model.log_start, offset)
 
     def delete_records(self, offset: Offset) -> None:
-        """A move as the driver applies it."""
+        """Move the log start and drop deleted segments, as the Raft driver does."""
         self.move_log_start(offset)
         self.log.drop_deleted()
 
     def reset(self, ahead: int, own: int, inside: int) -> None:
-        """Take the log of a leader that begins `ahead` offsets behind the end of this one.
+        """Reset to a leader's log whose base is `ahead` offsets after this log's end.
 
-        Before it, where `ahead` is negative: this log is a longer one that has no future.
+        A negative `ahead` models a longer log that has diverged from the leader's.
         """
         end = self.model.end
         offset = max(self.log.base.offset, end.offset + ahead)
@@ -217,7 +218,10 @@ class Harness:
         self.term = start.term_before
 
     def advance_job(self) -> None:
-        """Do the next part of the job in flight, or take one; a full disk is tried again."""
+        """Run the current job's next phase or take a new job.
+
+        After DiskFull, a later call retries.
+        """
         try:
             self._advance_job()
         except DiskFull:
@@ -253,7 +257,7 @@ class Harness:
             self.model.acked = self.log.durable
 
     def write_only(self) -> None:
-        """A job of a weak flush policy: written, never flushed."""
+        """Run a job without flushing it, as the `interval` and `os` flush policies do."""
         self.drain()
         self.advance_job()
         while self.job is not None and self._job_state == 0:
@@ -266,7 +270,7 @@ class Harness:
             self.advance_job()
 
     def flush(self) -> None:
-        """Group flush: everything pending is acked, and the marks of the last group flushed."""
+        """Flush the previous marks, then write, flush and acknowledge all pending changes."""
         self.drain()
         self.marks.flush()
         self._take(flush=True)
@@ -283,7 +287,7 @@ class Harness:
         return self.start()
 
     def take_over(self, opened: OpenedLog, marks: DurableMarks, disk: SimulatedDisk) -> None:
-        """Go on with a log that was recovered from a crash of this one, as `check` found it."""
+        """Check a log that was recovered after a crash, and continue with it."""
         version = check(opened.log, self.model.versions())
         self.disk, self.marks, self.log = disk, marks, opened.log
         end = opened.log.end
@@ -305,7 +309,7 @@ class Harness:
 def open_on(
     disk: SimulatedDisk, config: LogConfig = CONFIG, *, now_ms: int = 1_000
 ) -> tuple[DurableMarks, OpenedLog]:
-    """Open the partition on `disk`, making it first when a crash left it unfinished."""
+    """Open the partition on `disk`, creating it if it is missing or incomplete."""
     root = disk.directory()
     root.create()
     marks = DurableMarks.open(root)
@@ -316,7 +320,7 @@ def open_on(
 
 
 def read_all(log: PartitionLog, begin: Offset, max_bytes: int = 300) -> bytes:
-    """Everything from `begin` (a batch edge) to the end, read piece by piece."""
+    """Read the log in chunks from the batch boundary `begin` to its end."""
     parts, offset = [], begin
     while offset < log.end.offset:
         result = log.read(offset, max_bytes, end=log.end.offset, from_base=True)
@@ -328,11 +332,11 @@ def read_all(log: PartitionLog, begin: Offset, max_bytes: int = 300) -> bytes:
 
 
 def check(log: PartitionLog, versions: tuple[Version, ...], *, killed: bool = False) -> Version:
-    """Assert that `log` is one that a crash may leave; return the version that it is of."""
+    """Assert that the recovered `log` matches one of `versions`, and return that version."""
     assert log.end == log.durable == log.written
     data = read_all(log, log.base.offset)
     own = list(log.raft_log.entries)
-    failure = AssertionError(f"{log.end} is no prefix of what was appended: {own} {data!r}")
+    failure = AssertionError(f"{log.end} is not a prefix of what was appended: {own} {data!r}")
     for version in versions:
         kept = [entry for entry in version.entries if entry.end <= log.end]
         end = kept[-1].end if kept else version.origin.base
@@ -346,7 +350,7 @@ def check(log: PartitionLog, versions: tuple[Version, ...], *, killed: bool = Fa
             try:
                 check_version(log, version, kept, versions[0], killed=killed)
             except AssertionError as error:
-                # Another version may begin alike.
+                # Another version may have the same prefix.
                 failure = error
             else:
                 return version
@@ -356,7 +360,7 @@ def check(log: PartitionLog, versions: tuple[Version, ...], *, killed: bool = Fa
 def check_version(
     log: PartitionLog, version: Version, kept: list[Entry], current: Version, *, killed: bool
 ) -> None:
-    """Nothing acknowledged is missing or replaced; everything derived fits the entries `kept`."""
+    """Assert that no acknowledged entry was lost or replaced, and derived state matches `kept`."""
     lowest = version.written if killed else version.acked
     assert log.end >= lowest, f"acknowledged entries are missing: {log.end} < {lowest}"
     assert version.lowest_start <= log.log_start <= version.highest_start
@@ -381,7 +385,7 @@ def check_version(
 
 
 def check_by_time(log: PartitionLog, entries: list[Entry], time_ms: int) -> None:
-    """A search by time finds what a walk over all records finds."""
+    """Assert that a timestamp search agrees with a linear scan of all records."""
     wanted = None
     for entry in entries:
         if entry.own is None and wanted is None and entry.end.offset > log.log_start:
@@ -393,7 +397,7 @@ def check_by_time(log: PartitionLog, entries: list[Entry], time_ms: int) -> None
 
 
 def random_step(harness: Harness, rng: random.Random) -> None:
-    """One step of a scripted life."""
+    """Apply one random operation to the harness."""
     harness.now_ms += rng.randrange(300)
     roll = rng.random()
     model = harness.model
@@ -411,7 +415,7 @@ def random_step(harness: Harness, rng: random.Random) -> None:
     elif roll < 0.88:
         harness.write_only()
     elif roll < 0.92:
-        # What is committed is never cut; what is only acked here may be.
+        # Entries that only this replica acknowledged may be truncated, unlike committed ones.
         harness.truncate(rng.choice(model.edges()[-8:]))
     elif roll < 0.925:
         harness.reset(rng.randrange(-12, 4), rng.randrange(3), rng.choice([0, 0, 2]))

@@ -1,4 +1,4 @@
-"""A scripted life of a log is cut at every call of the file seam; nothing acknowledged is lost."""
+"""Crash a random workload at every file operation, and check that no acknowledged data is lost."""
 
 import contextlib
 import random
@@ -15,7 +15,7 @@ STEPS = 200
 
 
 class WatchedDisk(SimulatedDisk):
-    """Tells a watcher before each call that changes something."""
+    """A disk that notifies a watcher before each mutating call."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -32,7 +32,7 @@ class WatchedDisk(SimulatedDisk):
 def recover_and_check(
     image: SimulatedDisk, harness: Harness, rng: random.Random, *, killed: bool
 ) -> None:
-    """Recover; crash again, losing all that is unflushed; recover: the same log, all of it."""
+    """Recover, crash again losing all unflushed data, and check that the same log is recovered."""
     expected = harness.model.versions()
     _marks, opened = open_on(image)
     check(opened.log, expected, killed=killed)
@@ -47,7 +47,7 @@ def recover_and_check(
 def crash_in_recovery(
     image: SimulatedDisk, spare: SimulatedDisk, harness: Harness, rng: random.Random
 ) -> None:
-    """Cut the recovery itself at a random call; the next one still gives all that was acked."""
+    """Crash recovery at a random call, and check that the next recovery loses no acked data."""
     _marks, opened = open_on(spare)
     calls = spare.call_count
     if not calls:
@@ -60,7 +60,7 @@ def crash_in_recovery(
 
 
 class Cutter:
-    """Cuts a life before each call on its disk, which is also after the one before it."""
+    """Simulates a crash between every two disk calls."""
 
     def __init__(self, disk: WatchedDisk, seed: int) -> None:
         self.harness = Harness(disk)
@@ -69,11 +69,11 @@ class Cutter:
         self._rng = random.Random(seed)
 
     def begin(self) -> None:
-        """Cut from now on."""
+        """Start injecting crashes."""
         self._disk.watch = self.cut
 
     def cut(self) -> None:
-        """Try three kinds of crash, and one that is followed by a crash of the recovery."""
+        """Check recovery from three kinds of crash, and from a further crash during recovery."""
         self.cuts += 1
         rng, disk = self._rng, self._disk
         for mode in (KILL, LOSE_ALL, POWER_CUT):
@@ -89,7 +89,7 @@ class Cutter:
 
 
 def run_script(seed: int, steps: int) -> tuple[int, set[str]]:
-    """Live `steps` steps, cut at every call; return the number of cuts and the kinds of steps."""
+    """Run `steps` operations, crashing at every call. Return the crash count and the step kinds."""
     rng, cutter = random.Random(seed), Cutter(WatchedDisk(), seed + 1)
     harness = cutter.harness
     cutter.begin()
@@ -106,8 +106,8 @@ ALL_STEPS = {
 }  # fmt: skip
 
 
-def test_every_call_of_two_lives_of_200_steps_may_be_the_last() -> None:
-    """Cut before each call, which is also after the one before it; with three kinds of crash."""
+def test_crash_at_every_call_of_two_200_step_workloads() -> None:
+    """Each call is tested with three kinds of crash."""
     seen: set[str] = set()
     for seed in (1, 3):
         cuts, kinds = run_script(seed, STEPS)
@@ -117,8 +117,8 @@ def test_every_call_of_two_lives_of_200_steps_may_be_the_last() -> None:
 
 
 @pytest.mark.parametrize("ahead", [-9, -8, -1, 0, 3])
-def test_a_reset_may_be_cut_at_every_call(ahead: int) -> None:
-    """Also where the log that goes is longer than the begin of the one that comes."""
+def test_crash_at_every_call_of_a_reset(ahead: int) -> None:
+    """Includes an old log that extends beyond the new log's base."""
     cutter = Cutter(WatchedDisk(), seed=ahead + 20)
     harness = cutter.harness
     harness.start()
@@ -136,13 +136,13 @@ def test_a_reset_may_be_cut_at_every_call(ahead: int) -> None:
 
 
 @pytest.mark.long
-def test_every_call_of_60_lives_of_200_steps_may_be_the_last() -> None:
+def test_crash_at_every_call_of_60_200_step_workloads() -> None:
     for seed in range(10, 70):
         run_script(seed, STEPS)
 
 
-def test_a_recovery_may_be_cut_at_every_one_of_its_calls() -> None:
-    """And the recovery after that one again: what was acknowledged is there each time."""
+def test_crash_at_every_call_of_recovery() -> None:
+    """The following recovery crashes too, and acknowledged data must survive each time."""
     harness = Harness(SimulatedDisk())
     harness.start()
     rng = random.Random(7)
@@ -169,8 +169,8 @@ def test_a_recovery_may_be_cut_at_every_one_of_its_calls() -> None:
                 check(opened.log, harness.model.versions())
 
 
-def test_the_sweep_sees_the_loss_when_jobs_do_not_flush(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Without this the tests above would prove nothing (fault D5)."""
+def test_crash_sweep_detects_loss_when_jobs_skip_the_flush(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Shows that the other tests in this file are able to fail."""
     monkeypatch.setattr(LogJob, "sync", lambda _job: None)
     with pytest.raises(AssertionError, match="acknowledged entries are missing"):
         run_script(1, STEPS)

@@ -1,4 +1,4 @@
-"""A flush fails once and then seems to work; the disk is full for a while; a read fails."""
+"""The log under disk errors: failed flushes and writes, a full disk, and failed reads."""
 
 import errno
 import random
@@ -14,7 +14,7 @@ STEPS = 120
 
 
 def run_until_failure(harness: Harness, seed: int) -> bool:
-    """Live until a flush fails; False when all steps were done."""
+    """Run the workload until a flush fails. Return False if it finishes without a failure."""
     rng = random.Random(seed)
     try:
         for _step in range(STEPS):
@@ -25,9 +25,10 @@ def run_until_failure(harness: Harness, seed: int) -> bool:
 
 
 @pytest.mark.parametrize("call", [Call.SYNC, Call.SYNC_DIRECTORY])
-def test_each_flush_may_fail_once_and_its_clean_lies_are_not_believed(call: Call) -> None:
-    """The process stops at once (the broker's rule); the next one sees pages that the disk never
-    got, writes them again, and only then counts on them: the power cut after it costs nothing.
+def test_recovery_after_a_failed_flush_does_not_trust_the_page_cache(call: Call) -> None:
+    """The broker stops on the failure, and the next process sees pages that are not on disk.
+
+    Recovery must rewrite them, so that a later power cut loses nothing.
     """
     skip, failures = 0, 0
     while True:
@@ -65,7 +66,7 @@ def test_a_failed_write_is_not_acknowledged() -> None:
 
 
 def test_a_full_disk_delays_a_job_and_loses_nothing() -> None:
-    """Each write of a life fails once with ENOSPC, partly done; the job is simply run again."""
+    """Each write fails once with ENOSPC after writing partially, and the job is retried."""
     full = 0
     for skip in range(60):
         harness = Harness(SimulatedDisk())
@@ -82,7 +83,7 @@ def test_a_full_disk_delays_a_job_and_loses_nothing() -> None:
     assert full > 30
 
 
-def test_a_read_error_and_a_wrong_bit_are_damage() -> None:
+def test_read_error_and_flipped_bit_are_damage() -> None:
     harness = Harness(SimulatedDisk())
     harness.start()
     harness.append(2, 1, 1)

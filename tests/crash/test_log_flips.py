@@ -1,7 +1,7 @@
-"""Every byte of a partition is flipped and every file is cut at every length.
+"""Flip every byte of a partition's files, and truncate each file at every length.
 
-Whatever is served afterwards is what was appended, byte for byte. Damage is refused by name, or
-it was in a cache or a second copy and is made good again.
+Any data that is served must be exactly what was appended. Damage must either raise an error that
+names the file, or be repaired because it is in a cache or a redundant copy.
 """
 
 import functools
@@ -28,7 +28,7 @@ NOWHERE = random.Random(0)
 
 
 def fill(harness: Harness) -> None:
-    """Three segments, a moved log start, three terms, a truncation, producers."""
+    """Build a log with three segments, three terms, producers, a truncation and a moved start."""
     harness.start()
     for i in range(3):
         harness.append(2, 1, 100 + i, 120)
@@ -63,7 +63,7 @@ def stopped() -> Harness:
 
 @functools.cache
 def killed() -> Harness:
-    """The same with one group above the mark, written and never flushed."""
+    """Return the disk of a killed broker that has written, unflushed data above the mark."""
     harness = Harness(SimulatedDisk())
     fill(harness)
     harness.append(2, 1, 500, 30)
@@ -88,7 +88,7 @@ def content(disk: SimulatedDisk, name: str) -> bytes:
 
 
 def refused_by(disk: SimulatedDisk, harness: Harness) -> StorageError | None:
-    """Open and read everything; return what refused it, or None when all of it came back."""
+    """Open and read the whole log. Return the error, or None if all data was read."""
     try:
         _marks, opened = open_on(disk)
         check(opened.log, harness.model.versions())
@@ -98,7 +98,7 @@ def refused_by(disk: SimulatedDisk, harness: Harness) -> StorageError | None:
 
 
 def worst(disk: SimulatedDisk, name: str) -> Severity | None:
-    """The worst that verify says about the file, having changed nothing: it may only flush."""
+    """Return the file's most severe finding, and check that verification changed nothing."""
     disk.fail(Call.WRITE)
     disk.fail(Call.TRUNCATE)
     disk.fail(Call.UNLINK)
@@ -133,7 +133,7 @@ def is_cache(name: str) -> bool:
 def assert_judged(
     name: str, what: str, error: StorageError | None, severity: Severity | None
 ) -> None:
-    """Logs are refused, caches made again; a state file has a second copy, or is refused."""
+    """Assert that log damage is rejected, caches are rebuilt, and state files recover or fail."""
     if is_log(name):
         assert error is not None, f"{name} {what} was served or cut"
     if is_cache(name):
@@ -159,7 +159,7 @@ def flip_all(harness: Harness, name: str, size: int, stride: int = 1) -> None:
             assert_names_the_place(error, name, position)
 
 
-def test_every_flipped_byte_of_a_stopped_partition_is_refused_or_harmless() -> None:
+def test_flipped_byte_after_clean_shutdown_is_rejected_or_harmless() -> None:
     harness = stopped()
     for name, size in files_of(harness.disk.image(NOWHERE, KILL)):
         flip_all(harness, name, size)
@@ -188,15 +188,15 @@ def cut_all(harness: Harness, name: str, size: int) -> None:
         assert_judged(name, f"cut to {length}", error, severity)
 
 
-def test_every_cut_of_a_stopped_partition_is_refused_or_harmless() -> None:
+def test_truncated_file_after_clean_shutdown_is_rejected_or_harmless() -> None:
     harness = stopped()
     for name, size in files_of(harness.disk.image(NOWHERE, KILL)):
         cut_all(harness, name, size)
 
 
 @pytest.mark.parametrize("fill_byte", [0, 0xFF])
-def test_a_missing_file_is_refused_or_made_again(fill_byte: int) -> None:
-    """Missing, empty, and as long as before but all one byte."""
+def test_missing_file_is_rejected_or_rebuilt(fill_byte: int) -> None:
+    """Each file is deleted, emptied, and overwritten with one repeated byte."""
     harness = stopped()
     for name, size in files_of(harness.disk.image(NOWHERE, KILL)):
         for missing in (True, False):
@@ -206,7 +206,7 @@ def test_a_missing_file_is_refused_or_made_again(fill_byte: int) -> None:
             else:
                 image.damage(f"{NAME}/{name}", 0, bytes([fill_byte]) * size)
             if name == "partition.json" and missing:
-                continue  # such a directory is none of a partition
+                continue  # without it, the directory is not a partition
             severity = worst(image, name)
             error = refused_by(image, harness)
             if missing and is_cache(name):
@@ -216,7 +216,7 @@ def test_a_missing_file_is_refused_or_made_again(fill_byte: int) -> None:
 
 
 def cuts_after_kill(harness: Harness, name: str, position: int, image: SimulatedDisk) -> None:
-    """Below the mark: refused. Above it: cut, reported, and the rest is what it was."""
+    """Check that damage is rejected below the mark, and truncated and reported above it."""
     try:
         _marks, opened = open_on(image)
     except StorageError as error:
@@ -225,10 +225,10 @@ def cuts_after_kill(harness: Harness, name: str, position: int, image: Simulated
     check(opened.log, harness.model.versions())
     assert opened.log.end < harness.model.end
     assert opened.report.cut_reason or opened.report.cut_bytes or opened.report.cut_own_entries
-    assert any(note.startswith("cut ") for note in opened.report.notes())
+    assert any(note.startswith("truncated ") for note in opened.report.notes())
 
 
-def test_after_a_kill_flips_below_the_mark_are_refused_and_above_it_cut() -> None:
+def test_flip_after_a_kill_is_rejected_below_the_mark_and_truncated_above() -> None:
     harness = killed()
     image = harness.disk.image(NOWHERE, KILL)
     flushed = dict(files_of(image))
@@ -250,7 +250,7 @@ def test_after_a_kill_flips_below_the_mark_are_refused_and_above_it_cut() -> Non
     assert refused == marked
 
 
-def test_after_a_kill_a_cut_below_the_mark_is_refused_and_above_it_shortens() -> None:
+def test_truncation_after_a_kill_is_rejected_only_below_the_mark() -> None:
     harness = killed()
     image = harness.disk.image(NOWHERE, KILL)
     marked = harness.log._limit_bytes
@@ -262,8 +262,8 @@ def test_after_a_kill_a_cut_below_the_mark_is_refused_and_above_it_shortens() ->
         assert (error is not None) == (length < marked)
 
 
-def test_a_good_batch_of_another_place_or_partition_is_never_served() -> None:
-    """A misdirected write: a valid batch stands where another one was."""
+def test_valid_batch_from_another_position_or_partition_is_never_served() -> None:
+    """Simulates a misdirected write, which replaces a batch with another valid one."""
     harness = stopped()
     image = harness.disk.image(NOWHERE, KILL)
     name = min(name for name, _size in files_of(image) if segment_base(name) is not None)
@@ -279,8 +279,8 @@ def test_a_good_batch_of_another_place_or_partition_is_never_served() -> None:
             assert worst(broken, name) is Severity.DAMAGE
 
 
-def test_a_stale_copy_of_a_closed_segment_is_found_by_its_seal() -> None:
-    """Batches that are good in themselves, with the right offsets and epochs, but not ours."""
+def test_stale_copy_of_a_closed_segment_is_detected_by_its_seal() -> None:
+    """The batches are valid and have the right offsets and epochs, but different contents."""
     harness = stopped()
     image = harness.disk.image(NOWHERE, KILL)
     name = min(name for name, _size in files_of(image) if segment_base(name) is not None)
@@ -291,7 +291,7 @@ def test_a_stale_copy_of_a_closed_segment_is_found_by_its_seal() -> None:
     assert ours == theirs
     assert read_all(log, log.base.offset).startswith(ours)
     twin = bytearray(ours)
-    # the same batch with another value: its CRC is made good
+    # The same batch with a different value and a recomputed CRC.
     header = read_header(ours)
     records = decode_records(ours)
     again = encode_batch(

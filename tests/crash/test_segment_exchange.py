@@ -1,6 +1,6 @@
-"""Segments of two partitions of the same shape are exchanged; neither serves the other's records.
+"""Swap segments between two partitions, and check that neither serves the other's records.
 
-Nothing in a batch says of which partition it is: offsets, epochs and sizes are all the same here.
+A batch does not name its partition, and both logs have the same offsets, epochs and sizes.
 """
 
 import functools
@@ -128,13 +128,13 @@ def damage_of(disk: SimulatedDisk) -> list[str]:
 
 
 def refuse(disk: SimulatedDisk, i: int, base: Offset) -> DamagedLog:
-    """Open and read the segment: at one of the two it is refused."""
-    with pytest.raises(DamagedLog, match=r"of another log|nothing proves") as refused:
+    """Assert that opening the log or reading the segment fails."""
+    with pytest.raises(DamagedLog, match=r"of another log|cannot be verified") as refused:
         open_log(disk, i).log.read(base, 300, end=Offset(COUNT))
     return refused.value
 
 
-def test_the_shape_is_the_same_and_the_bases_are_those_used_here() -> None:
+def test_both_partitions_have_the_same_layout() -> None:
     ours, theirs = (
         [segment.base_offset for segment in open_log(stopped().image(), i).log._segments]
         for i in (0, 1)
@@ -147,7 +147,7 @@ def test_the_shape_is_the_same_and_the_bases_are_those_used_here() -> None:
 @pytest.mark.parametrize("caches", [False, True])
 @pytest.mark.parametrize("base", [SEALED, ACTIVE])
 @pytest.mark.parametrize("i", [0, 1])
-def test_an_exchanged_segment_is_refused_and_named(i: int, base: Offset, caches: bool) -> None:
+def test_swapped_segment_is_rejected_by_name(i: int, base: Offset, caches: bool) -> None:
     disk = stopped().image()
     exchange(disk, names_of(disk, base, caches=caches))
     assert damage_of(disk) == [segment_name(base)] * 2
@@ -158,7 +158,7 @@ def test_an_exchanged_segment_is_refused_and_named(i: int, base: Offset, caches:
 
 
 @pytest.mark.parametrize("base", [SEALED, ACTIVE])
-def test_the_reactor_serves_nothing_of_it_and_the_other_segments_are_served(base: Offset) -> None:
+def test_swapped_segment_is_not_served_from_cache_but_others_are(base: Offset) -> None:
     disk = stopped().image()
     exchange(disk, names_of(disk, base, caches=False))
     log = open_log(disk, 0).log
@@ -176,8 +176,8 @@ def caches_of(disk: SimulatedDisk, base: Offset) -> list[str]:
 
 
 @pytest.mark.parametrize("kept", [".seal", ".index", LOG_SUFFIX])
-def test_caches_that_were_exchanged_alone_cost_nothing_but_time(kept: str) -> None:
-    """One that is left of a closed segment will do; the active one has the durable mark."""
+def test_swapping_only_cache_files_loses_no_data(kept: str) -> None:
+    """A closed segment needs only one of seal and index. The active one has the durable mark."""
     disk = stopped().image()
     names = caches_of(disk, ACTIVE)
     if kept != LOG_SUFFIX:
@@ -193,7 +193,7 @@ def test_caches_that_were_exchanged_alone_cost_nothing_but_time(kept: str) -> No
 
 
 @pytest.mark.parametrize("is_exchanged", [True, False])
-def test_without_any_cache_a_closed_segment_is_refused_until_a_repair_takes_it(
+def test_segment_without_seal_or_index_is_rejected_until_a_repair_accepts_it(
     *, is_exchanged: bool
 ) -> None:
     disk = stopped().image()
@@ -214,15 +214,15 @@ def test_without_any_cache_a_closed_segment_is_refused_until_a_repair_takes_it(
     marks = DurableMarks.open(root)
     plan = plan_repair(directory, marks)
     assert plan is not None
-    assert "which nothing proves" in " ".join(plan.lines())
+    assert "although it cannot be verified" in " ".join(plan.lines())
     assert plan.lost_end == plan.lost_first
     apply_repair(directory, marks, plan)
     assert plan_repair(directory, marks) is None
     assert read_all(open_log(disk, 0).log, Offset(0)) == stopped().data[0]
 
 
-def test_what_is_appended_behind_an_exchanged_segment_does_not_hide_it() -> None:
-    """Nobody reads before the next stop: the note of the bytes goes on, it is not made anew."""
+def test_appending_to_a_swapped_segment_does_not_hide_the_swap() -> None:
+    """Nothing is read before the shutdown, so the saved CRC must extend the old one."""
     disk = stopped().image()
     exchange(disk, names_of(disk, ACTIVE, caches=False))
     for i in (0, 1):
@@ -235,8 +235,8 @@ def test_what_is_appended_behind_an_exchanged_segment_does_not_hide_it() -> None
 
 
 @pytest.mark.parametrize("base", [SEALED, ACTIVE])
-def test_a_truncation_into_an_exchanged_segment_is_refused(base: Offset) -> None:
-    """After the cut nobody could tell whose bytes they were."""
+def test_truncation_into_a_swapped_segment_is_rejected(base: Offset) -> None:
+    """After the truncation, the swap could no longer be detected."""
     disk = stopped().image()
     exchange(disk, names_of(disk, base, caches=False))
     log = open_log(disk, 0).log
@@ -248,10 +248,10 @@ def test_a_truncation_into_an_exchanged_segment_is_refused(base: Offset) -> None
         job.write()
 
 
-def test_producers_are_not_learned_from_an_exchanged_segment(
+def test_producer_state_is_not_rebuilt_from_a_swapped_segment(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A move of the log start replays what it drops: nothing, when that is another log's."""
+    """A log start move replays the segments that it drops, but must skip a foreign one."""
     disk = stopped().image()
     exchange(disk, names_of(disk, SEALED, caches=False))
     log = open_log(disk, 0).log
@@ -263,7 +263,7 @@ def test_producers_are_not_learned_from_an_exchanged_segment(
     assert log.base.offset == 4
 
 
-def test_a_plan_whose_segment_is_no_longer_of_the_log_finds_no_damage() -> None:
+def test_stale_plan_for_a_removed_segment_reports_no_damage() -> None:
     disk = stopped().image()
     exchange(disk, names_of(disk, SEALED, caches=False))
     log = open_log(disk, 0).log
@@ -273,7 +273,7 @@ def test_a_plan_whose_segment_is_no_longer_of_the_log_finds_no_damage() -> None:
     assert plan.run(cached_only=False) is None
 
 
-def test_a_truncation_into_a_good_segment_is_served_and_stopped() -> None:
+def test_truncated_intact_segment_is_served_after_a_clean_restart() -> None:
     disk = stopped().image()
     log = open_log(disk, 0).log
     log.truncate(Position(Offset(ACTIVE + 1), 1))
@@ -287,10 +287,10 @@ def test_a_truncation_into_a_good_segment_is_served_and_stopped() -> None:
 
 
 @pytest.mark.parametrize("base", [SEALED, ACTIVE])
-def test_after_a_kill_exchanged_segments_are_refused_and_so_after_the_next_stop(
+def test_swap_after_a_kill_is_rejected_also_after_the_next_shutdown(
     base: Offset,
 ) -> None:
-    """The durable mark tells what the active one held."""
+    """The durable mark has the active segment's CRC."""
     disk = SimulatedDisk()
     for i in (0, 1):
         filled(disk, i, closing=False)
@@ -309,7 +309,7 @@ def test_after_a_kill_exchanged_segments_are_refused_and_so_after_the_next_stop(
 
 
 def counted_reads(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, int, int]]:
-    """Name, size and position of each read of a segment from now on."""
+    """Start recording the file name, size and position of each segment read."""
     reads: list[tuple[str, int, int]] = []
     pread = SimulatedFile.pread
 
@@ -322,7 +322,7 @@ def counted_reads(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, int, int]]
     return reads
 
 
-def test_a_stop_after_a_crash_notes_what_the_recovery_has_read(
+def test_roll_and_shutdown_reuse_the_crc_computed_by_recovery(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     disk = SimulatedDisk()
@@ -336,7 +336,7 @@ def test_a_stop_after_a_crash_notes_what_the_recovery_has_read(
     assert reads == []
 
 
-def test_opening_reads_no_segment_and_reading_compares_each_file_once(
+def test_opening_reads_no_segment_and_reading_verifies_each_file_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     disk = stopped().image()
@@ -356,10 +356,10 @@ def test_opening_reads_no_segment_and_reading_compares_each_file_once(
         reads.clear()
 
 
-def test_a_read_that_fails_leaves_the_comparison_for_the_next() -> None:
+def test_failed_verification_is_repeated_by_the_next_read() -> None:
     disk = stopped().image()
     log = open_log(disk, 0).log
-    for skip in range(3):  # the length of the first batch, whoever looks at it
+    for skip in range(3):  # corrupt the first batch's length in each of three reads
         disk.flip_read(65, name=segment_name(SEALED), skip=skip)
     with pytest.raises(DamagedLog, match="or damaged"):
         log.read(SEALED, 1, end=Offset(COUNT))
@@ -373,14 +373,14 @@ def content(disk: SimulatedDisk, i: int, base: Offset) -> bytes:
 
 
 def put(disk: SimulatedDisk, base: Offset, data: bytes) -> None:
-    """In the place of a segment of partition 0."""
+    """Overwrite a segment of partition 0."""
     file = disk.directory().subdirectory(directory_name(0)).open(segment_name(base))
     file.pwrite([data], 0)
     file.truncate(len(data))
 
 
 def of_values(size_bytes: int) -> bytes:
-    """What another partition has at the offsets of the closed segment."""
+    """Return another partition's batches for the closed segment's offsets."""
     return b"".join(
         encode_batch([b"x" * size_bytes], timestamps=1, base_offset=i, leader_epoch=1)
         for i in range(ACTIVE)
@@ -402,7 +402,7 @@ def flipped(data: bytes, at: int) -> bytes:
     ],
     ids=["smaller batches", "larger ones", "one less", "one damaged", "a header damaged"],
 )
-def test_neither_size_nor_damage_explains_another_file(
+def test_foreign_segment_is_rejected_even_if_resized_or_corrupt(
     wrong: Callable[[bytes], bytes],
 ) -> None:
     disk = stopped().image()
@@ -412,7 +412,7 @@ def test_neither_size_nor_damage_explains_another_file(
         refuse(disk, 0, SEALED)
 
 
-def test_all_files_of_a_segment_that_are_exchanged_while_it_is_open_fill_no_replica() -> None:
+def test_segment_swapped_with_its_caches_while_open_is_not_replicated() -> None:
     disk = stopped().image()
     log = open_log(disk, 0).log
     assert read_all(log, Offset(0)) == stopped().data[0]
@@ -429,8 +429,8 @@ def test_all_files_of_a_segment_that_are_exchanged_while_it_is_open_fill_no_repl
 
 
 @pytest.mark.parametrize("at", [0, 12, HEADER_SIZE - 20, HEADER_SIZE + 30])
-def test_beside_a_damaged_batch_the_others_are_proven(at: int) -> None:
-    """In its base offset, its epoch, the count of its records or one of them."""
+def test_batches_next_to_a_damaged_one_are_verified_and_served(at: int) -> None:
+    """The damage is in the batch's base offset, epoch, record count or records."""
     disk = stopped().image()
     whole = content(disk, 0, SEALED)
     second = read_header(whole).size_bytes
@@ -446,7 +446,7 @@ def test_beside_a_damaged_batch_the_others_are_proven(at: int) -> None:
 
 
 @pytest.mark.parametrize("base", [SEALED, ACTIVE])
-def test_a_damaged_batch_is_told_where_it_is_and_the_good_ones_before_it_are_served(
+def test_damaged_batch_is_located_and_earlier_batches_are_served(
     base: Offset,
 ) -> None:
     disk = stopped().image()

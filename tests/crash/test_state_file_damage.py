@@ -1,4 +1,4 @@
-"""State files under every flip, every truncation and every cut: old, new, or refused."""
+"""After any corruption or crash, a state file yields the old value, the new one or an error."""
 
 import random
 from collections.abc import Callable
@@ -24,7 +24,7 @@ GOOD = encode_state(VALUE, format=1)
 
 
 def outcome(data: bytes) -> tuple[Vote, bool] | None:
-    """Value and whether a copy is damaged; None when the file is refused as damaged."""
+    """Return the value and whether a copy is damaged, or None if the file is rejected."""
     root = MemoryDirectory()
     root.create()
     root.open("raft-state", create=True).pwrite([data], 0)
@@ -35,7 +35,7 @@ def outcome(data: bytes) -> tuple[Vote, bool] | None:
     return loaded.value, loaded.damaged_copy
 
 
-def test_any_one_byte_changed_leaves_the_value_and_is_reported() -> None:
+def test_one_changed_byte_keeps_the_value_and_is_reported() -> None:
     for place in range(len(GOOD)):
         for change in (*(1 << bit for bit in range(8)), 0xFF, GOOD[place]):
             data = bytearray(GOOD)
@@ -43,7 +43,7 @@ def test_any_one_byte_changed_leaves_the_value_and_is_reported() -> None:
             assert outcome(bytes(data)) == (VALUE, True), (place, change)
 
 
-def test_the_same_byte_changed_in_both_copies_is_refused() -> None:
+def test_same_byte_changed_in_both_copies_is_rejected() -> None:
     half = len(GOOD) // 2
     for place in range(half):
         for change in (*(1 << bit for bit in range(8)), 0xFF):
@@ -53,7 +53,7 @@ def test_the_same_byte_changed_in_both_copies_is_refused() -> None:
             assert outcome(bytes(data)) is None, (place, change)
 
 
-def test_two_bytes_changed_anywhere_give_the_value_or_nothing() -> None:
+def test_two_changed_bytes_yield_the_value_or_an_error() -> None:
     rng = random.Random(1)
     refused = 0
     for _ in range(20_000):
@@ -66,7 +66,7 @@ def test_two_bytes_changed_anywhere_give_the_value_or_nothing() -> None:
     assert 0 < refused < 20_000
 
 
-def test_every_truncation_gives_the_value_or_nothing() -> None:
+def test_truncated_file_yields_the_value_or_an_error() -> None:
     half = len(GOOD) // 2
     for size in range(len(GOOD)):
         assert outcome(GOOD[:size]) == ((VALUE, True) if size >= half else None), size
@@ -74,7 +74,7 @@ def test_every_truncation_gives_the_value_or_nothing() -> None:
 
 
 @pytest.mark.parametrize("fill", [bytes, random.Random(2).randbytes], ids=["zeros", "garbage"])
-def test_every_lost_sector_gives_the_value_or_nothing(fill: Callable[[int], bytes]) -> None:
+def test_lost_sector_yields_the_value_or_an_error(fill: Callable[[int], bytes]) -> None:
     value = Vote(1, "", "x" * 2_000)
     data = encode_state(value, format=1)
     for start in range(0, len(data), SECTOR_BYTES):
@@ -111,9 +111,7 @@ def calls_of_a_replacement() -> int:
 
 @pytest.mark.parametrize("mode", CrashMode)
 @pytest.mark.parametrize("after", [False, True])
-def test_a_cut_at_every_call_gives_the_old_value_or_the_new_one(
-    mode: CrashMode, after: bool
-) -> None:
+def test_crash_at_any_call_leaves_the_old_or_the_new_value(mode: CrashMode, after: bool) -> None:
     seen = set()
     for number in range(1, calls_of_a_replacement() + 1):
         disk = before_replacement()
@@ -134,7 +132,7 @@ def test_a_cut_at_every_call_gives_the_old_value_or_the_new_one(
         assert seen == {OLD}, "the new name is not durable before the last call"
 
 
-def test_once_written_it_stays_whatever_happens_next() -> None:
+def test_completed_write_survives_any_crash() -> None:
     disk = before_replacement()
     write_state(disk.directory(), "raft-state", NEW, format=1)
     for mode in CrashMode:
@@ -143,7 +141,7 @@ def test_once_written_it_stays_whatever_happens_next() -> None:
             assert load_state(directory, "raft-state", Vote, format=1).value == NEW
 
 
-def test_the_first_write_gives_nothing_or_the_value() -> None:
+def test_crash_during_the_first_write_leaves_no_file_or_the_value() -> None:
     for after in (False, True):
         for number in range(1, calls_of_a_replacement() + 1):
             disk = SimulatedDisk()

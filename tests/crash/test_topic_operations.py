@@ -1,4 +1,4 @@
-"""Topic operations cut at every call to the disk: a start finishes them or takes them back."""
+"""Crash topic operations at every disk call. A restart must complete them or roll them back."""
 
 import contextlib
 
@@ -16,7 +16,7 @@ MODES = [CrashMode.LOSE_ALL, CrashMode.KILL, CrashMode.POWER_CUT]
 
 
 def calls_of(operation: str) -> int:
-    """Mutating calls to the disk that an operation makes."""
+    """Count the mutating disk calls that an operation makes."""
     bench = _prepared()
     before = bench.disk.call_count
     _run(bench, operation)
@@ -24,7 +24,7 @@ def calls_of(operation: str) -> int:
 
 
 def is_settled(bench: Bench) -> bool:
-    """Whether nothing is left half done, and every partition serves."""
+    """Return True if no operation is unfinished and every partition is available."""
     topics = bench.registry.view().topics.values()
     return (
         all(topic.state is TopicState.ONLINE for topic in topics)
@@ -58,10 +58,8 @@ def _run(bench: Bench, operation: str) -> None:
 
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("operation", ["create", "delete", "grow", "alter"])
-def test_a_crash_at_any_call_leaves_what_a_start_can_finish(
-    operation: str, mode: CrashMode
-) -> None:
-    # The modes take turns, so that together they cut at every call.
+def test_restart_resolves_a_crash_at_any_call(operation: str, mode: CrashMode) -> None:
+    # The crash modes alternate, so that together they cover every call.
     for number in range(1 + MODES.index(mode), calls_of(operation) + 1, len(MODES)):
         bench = _prepared()
         bench.disk.crash_at(bench.disk.call_count + number, after=number % 2 == 0)
@@ -71,7 +69,7 @@ def test_a_crash_at_any_call_leaves_what_a_start_can_finish(
         assert after.start_error is None, f"call {number}"
         assert after.fetch(topic="other") == [0]
         assert is_settled(after), f"call {number}"
-        # What was asked for can be asked for again, and then holds.
+        # Repeating the request must succeed and take effect.
         allowed = (UnknownTopic, InvalidPartitions) if operation in {"delete", "grow"} else ()
         with contextlib.suppress(*allowed):
             _run(after, operation)

@@ -1,4 +1,4 @@
-"""The three implementations of the file seam, as the contract tests take them."""
+"""Factories for the three implementations of the file system interface."""
 
 from collections.abc import Callable
 from pathlib import Path

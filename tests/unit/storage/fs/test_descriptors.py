@@ -1,4 +1,4 @@
-"""The bounded set of descriptors: eviction, pins, flushes before eviction, EMFILE."""
+"""The descriptor cache: eviction, pinning, flushing before eviction, and EMFILE."""
 
 import errno
 import os
@@ -26,17 +26,17 @@ def root(tmp_path: Path) -> RealDirectory:
 
 
 def open_under(root: RealDirectory) -> int:
-    """Descriptors of this process on files below the directory."""
+    """Return this process's open descriptors for files under the directory."""
     return sum(path.startswith(root.path + "/") for path in targets())
 
 
 def targets() -> list[str]:
-    """What each descriptor of this process is open on."""
+    """Return the path that each of this process's descriptors refers to."""
     found = []
     for fd in Path("/proc/self/fd").iterdir():
         try:
             found.append(str(fd.readlink()))
-        except FileNotFoundError:  # closed meanwhile
+        except FileNotFoundError:  # closed since the listing
             continue
     return found
 
@@ -51,7 +51,7 @@ def make_files(root: RealDirectory, count: int) -> list[RealFile]:
     return files
 
 
-def test_the_limit_holds_and_every_file_works(root: RealDirectory) -> None:
+def test_all_files_stay_usable_within_the_descriptor_limit(root: RealDirectory) -> None:
     files = make_files(root, 50)
     for n, file in enumerate(files):
         assert file.pread(10, 10) == b"%010d" % n
@@ -61,7 +61,7 @@ def test_the_limit_holds_and_every_file_works(root: RealDirectory) -> None:
     assert open_under(root) == 0
 
 
-def test_the_least_recently_used_goes_first(root: RealDirectory) -> None:
+def test_least_recently_used_descriptor_is_evicted_first(root: RealDirectory) -> None:
     files = make_files(root, LIMIT)
     files[0].size_bytes()
     root.open("one-more", create=True)
@@ -69,7 +69,7 @@ def test_the_least_recently_used_goes_first(root: RealDirectory) -> None:
     assert files[0]._handle.fd >= 0
 
 
-def test_threads_read_and_write_through_few_descriptors(root: RealDirectory) -> None:
+def test_threads_read_and_write_with_few_descriptors(root: RealDirectory) -> None:
     files = make_files(root, 50)
     failures: list[BaseException] = []
     most = [0]
@@ -91,7 +91,7 @@ def test_threads_read_and_write_through_few_descriptors(root: RealDirectory) -> 
                     again.close()
                 if round_ % 50 == 0:
                     most[0] = max(most[0], open_under(root))
-        except BaseException as error:  # noqa: BLE001 - shown by the main thread
+        except BaseException as error:  # noqa: BLE001 - reported by the main thread
             failures.append(error)
 
     threads = [threading.Thread(target=work, args=(seed,)) for seed in range(8)]
@@ -100,7 +100,7 @@ def test_threads_read_and_write_through_few_descriptors(root: RealDirectory) -> 
     for thread in threads:
         thread.join()
     assert failures == []
-    assert most[0] <= LIMIT + 2 * len(threads), "a thread holds its own and one it is closing"
+    assert most[0] <= LIMIT + 2 * len(threads), "per thread: one in use and one being closed"
     root.open("one-more", create=True)
     assert open_under(root) <= LIMIT
     for n, file in enumerate(files):
@@ -112,7 +112,7 @@ def test_threads_read_and_write_through_few_descriptors(root: RealDirectory) -> 
 def paused(
     call: Callable[..., object],
 ) -> tuple[Callable[..., object], threading.Event, threading.Event]:
-    """A system call that waits in its first use, with events for `it began` and `go on`."""
+    """Make a system call block on first use, with events for "started" and "resume"."""
     began, go_on = threading.Event(), threading.Event()
 
     def wait(*arguments: object) -> object:
@@ -125,7 +125,7 @@ def paused(
 
 
 @pytest.mark.parametrize("ending", ["evict", "close", "unlink", "replace", "remove tree"])
-def test_no_descriptor_is_closed_under_a_running_read(
+def test_descriptor_is_not_closed_during_a_read(
     root: RealDirectory, monkeypatch: pytest.MonkeyPatch, ending: str
 ) -> None:
     root.make_directory("orders-0")
@@ -147,7 +147,7 @@ def test_no_descriptor_is_closed_under_a_running_read(
     elif ending == "unlink":
         below.unlink("a")
     elif ending == "replace":
-        below.rename("b", "a")  # nobody has b open
+        below.rename("b", "a")  # b is not open
     elif ending == "remove tree":
         root.remove_tree("orders-0")
     make_files(root, 20)
@@ -156,13 +156,13 @@ def test_no_descriptor_is_closed_under_a_running_read(
     assert data == [b"a" * 10]
     if ending != "evict":
         assert not any(path.startswith(f"{below.path}/a") for path in targets()), (
-            "its space comes back at once"
+            "the space is freed immediately"
         )
     make_files(root, 20)
     assert open_under(root) <= LIMIT
 
 
-def test_unflushed_writes_are_flushed_before_their_descriptor_goes(
+def test_dirty_descriptor_is_flushed_before_eviction(
     root: RealDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     dirty = [root.open(f"dirty-{n}", create=True) for n in range(LIMIT)]
@@ -178,10 +178,10 @@ def test_unflushed_writes_are_flushed_before_their_descriptor_goes(
     assert flushed == ["dirty-0"]
     assert dirty[0]._handle.fd < 0
     root.open("two-more", create=True)
-    assert flushed == ["dirty-0"], "the clean one goes before the unflushed ones"
+    assert flushed == ["dirty-0"], "clean descriptors are evicted first"
 
 
-def test_a_truncation_is_flushed_before_its_descriptor_goes(
+def test_truncated_file_is_flushed_before_eviction(
     root: RealDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     flushed: list[int] = []
@@ -193,7 +193,7 @@ def test_a_truncation_is_flushed_before_its_descriptor_goes(
     assert len(flushed) == 1
 
 
-def test_a_flush_that_fails_at_eviction_poisons_the_file(
+def test_flush_failure_during_eviction_poisons_the_file(
     root: RealDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     dirty = [root.open(f"dirty-{n}", create=True) for n in range(LIMIT + 1)]
@@ -211,10 +211,10 @@ def test_a_flush_that_fails_at_eviction_poisons_the_file(
     dirty[LIMIT].sync()
 
 
-def test_of_two_flushes_at_once_none_hides_the_failure(
+def test_concurrent_flushes_both_report_a_failure(
     root: RealDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The kernel tells a failure once; the second flush would be told of success."""
+    """The kernel reports an error only once, so the second flush would appear to succeed."""
     file, same = root.open("a", create=True), root.open("a")
     calls: list[int] = []
     began, go_on = threading.Event(), threading.Event()
@@ -247,7 +247,7 @@ def test_of_two_flushes_at_once_none_hides_the_failure(
     assert len(calls) == 1
 
 
-def test_a_write_beside_a_flush_stays_unflushed(
+def test_write_during_a_flush_leaves_the_file_dirty(
     root: RealDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = root.open("a", create=True)
@@ -257,7 +257,9 @@ def test_a_write_beside_a_flush_stays_unflushed(
     assert file._handle.dirty
 
 
-def test_a_cached_read_never_opens(root: RealDirectory, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cached_read_never_opens_a_descriptor(
+    root: RealDirectory, monkeypatch: pytest.MonkeyPatch
+) -> None:
     files = make_files(root, LIMIT + 1)
 
     def refuse(*_: object) -> int:
@@ -269,8 +271,7 @@ def test_a_cached_read_never_opens(root: RealDirectory, monkeypatch: pytest.Monk
     assert files[0].pread_cached(10, 0) is None
 
 
-def test_no_descriptor_left_makes_room(tmp_path: Path) -> None:
-    """EMFILE of the kernel: others are closed, and the call goes on."""
+def test_emfile_evicts_a_descriptor_and_retries(tmp_path: Path) -> None:
     root = RealDirectory(tmp_path / "data", handle_limit=10_000)
     root.create()
     files = make_files(root, 10)
@@ -287,7 +288,7 @@ def test_no_descriptor_left_makes_room(tmp_path: Path) -> None:
         file.close()
 
 
-def test_no_descriptor_left_and_none_to_close_is_a_failure(
+def test_emfile_fails_if_nothing_can_be_evicted(
     root: RealDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(*_: object) -> int:
@@ -312,7 +313,7 @@ def test_no_descriptor_left_and_none_to_close_is_a_failure(
         lambda _, files: files[1].put_back(),
     ],
 )
-def test_whatever_opens_waits_for_a_descriptor_and_says_so(
+def test_opening_calls_wait_for_a_descriptor_and_log_a_warning(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
@@ -336,18 +337,18 @@ def test_whatever_opens_waits_for_a_descriptor_and_says_so(
     assert caplog.text.count("ulimit -n") == 1
 
 
-def test_a_flush_of_a_file_that_somebody_removed_fails_for_good(
+def test_flush_of_an_externally_deleted_file_fails_permanently(
     root: RealDirectory, tmp_path: Path
 ) -> None:
     (file,) = make_files(root, 1)
     file.pwrite([b"new"], 0)
     (tmp_path / "data" / "file-0").unlink()
     for _ in range(2):
-        with pytest.raises(LogDirFailed, match="somebody removed it"):
+        with pytest.raises(LogDirFailed, match="deleted externally"):
             file.sync()
 
 
-def test_a_file_that_is_removed_here_while_it_is_flushed_is_no_failure(
+def test_unlink_during_a_flush_is_not_a_failure(
     root: RealDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (file,) = make_files(root, 1)

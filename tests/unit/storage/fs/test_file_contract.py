@@ -1,4 +1,4 @@
-"""What every implementation of the file seam does, real, in memory and simulated."""
+"""Contract tests for the local, in-memory and simulated file systems."""
 
 import sys
 import threading
@@ -25,7 +25,7 @@ def root(absent: Directory) -> Directory:
 
 @pytest.fixture
 def many_switches() -> Iterator[None]:
-    """Threads take turns so often that a missing lock shows."""
+    """Switch threads often enough to expose a missing lock."""
     before = sys.getswitchinterval()
     sys.setswitchinterval(1e-6)
     yield
@@ -49,20 +49,20 @@ def put(directory: Directory, name: str, data: bytes) -> None:
 # Files
 
 
-def test_a_new_file_is_empty_and_named_from_the_root(root: Directory) -> None:
+def test_new_file_is_empty_and_named_relative_to_the_root(root: Directory) -> None:
     root.make_directory("orders-0")
     file = root.subdirectory("orders-0").open("a.log", create=True)
     assert (file.size_bytes(), file.name) == (0, "orders-0/a.log")
     assert file.pread(10, 0) == b""
 
 
-def test_open_without_create_refuses_an_absent_file(root: Directory) -> None:
+def test_open_without_create_fails_for_a_missing_file(root: Directory) -> None:
     with pytest.raises(FileMissing, match=r"a\.log"):
         root.open("a.log")
     assert root.names() == []
 
 
-def test_open_in_an_absent_directory_is_refused(root: Directory) -> None:
+def test_open_fails_in_a_missing_directory(root: Directory) -> None:
     with pytest.raises(FileMissing):
         root.subdirectory("orders-0").open("a.log", create=True)
 
@@ -72,13 +72,13 @@ def test_open_does_not_truncate(root: Directory) -> None:
     assert root.open("a", create=True).pread(9, 0) == b"abc"
 
 
-def test_a_directory_can_not_be_opened_as_a_file(root: Directory) -> None:
+def test_directory_cannot_be_opened_as_a_file(root: Directory) -> None:
     root.make_directory("orders-0")
     with pytest.raises(LogDirFailed):
         root.open("orders-0")
 
 
-def test_writes_land_where_told_and_buffers_follow_one_another(root: Directory) -> None:
+def test_buffers_are_written_consecutively_at_the_position(root: Directory) -> None:
     file = root.open("a", create=True)
     file.pwrite([b"abc", bytearray(b"def"), memoryview(b"-ghi-")[1:4]], 0)
     file.pwrite([b"XY"], 2)
@@ -87,7 +87,7 @@ def test_writes_land_where_told_and_buffers_follow_one_another(root: Directory) 
     assert file.size_bytes() == 10
 
 
-def test_a_write_over_the_end_keeps_what_is_before_it(root: Directory) -> None:
+def test_write_past_the_end_keeps_earlier_data(root: Directory) -> None:
     file = root.open("a", create=True)
     file.pwrite([b"abcd"], 0)
     file.pwrite([b"123456"], 2)
@@ -100,14 +100,14 @@ def test_a_gap_before_a_write_reads_as_zeros(root: Directory) -> None:
     assert file.pread(100, 0) == b"\0\0\0x"
 
 
-def test_writing_nothing_changes_nothing(root: Directory) -> None:
+def test_empty_write_changes_nothing(root: Directory) -> None:
     file = root.open("a", create=True)
     file.pwrite([], 5)
     file.pwrite([b"", b""], 5)
     assert file.size_bytes() == 0
 
 
-def test_more_buffers_than_one_system_call_takes(root: Directory) -> None:
+def test_write_with_more_buffers_than_iov_max(root: Directory) -> None:
     file = root.open("a", create=True)
     parts = [b"%05d" % n for n in range(5_000)]
     file.pwrite(parts, 7)
@@ -124,7 +124,7 @@ def test_reads_are_short_only_at_the_end(root: Directory) -> None:
     assert file.pread(0, 0) == b""
 
 
-def test_a_cached_read_gives_the_same_bytes_or_none(root: Directory) -> None:
+def test_cached_read_returns_the_same_bytes_or_none(root: Directory) -> None:
     put(root, "a", bytes(range(256)) * 64)
     file = root.open("a")
     for size_bytes, position in [(3, 1), (1 << 20, 16_000), (9, 16_384), (9, 99_999), (0, 0)]:
@@ -132,14 +132,14 @@ def test_a_cached_read_gives_the_same_bytes_or_none(root: Directory) -> None:
     assert file.pread_cached(10, 0) == bytes(range(10)), "it was read just before"
 
 
-def test_a_read_of_what_nobody_asked_for_gives_the_same_bytes(root: Directory) -> None:
+def test_pread_once_returns_the_same_bytes(root: Directory) -> None:
     put(root, "a", bytes(range(256)) * 64)
     file = root.open("a")
     for size_bytes, position in [(3, 1), (1 << 20, 16_000), (9, 16_384), (9, 99_999), (0, 0)]:
         assert file.pread_once(size_bytes, position) == file.pread(size_bytes, position)
 
 
-def test_truncate_cuts_and_extends_with_zeros(root: Directory) -> None:
+def test_truncate_shrinks_or_pads_with_zeros(root: Directory) -> None:
     file = root.open("a", create=True)
     file.pwrite([b"abcdef"], 0)
     file.truncate(2)
@@ -150,7 +150,7 @@ def test_truncate_cuts_and_extends_with_zeros(root: Directory) -> None:
     assert file.pread(9, 0) == b"ab\0\0Z"
 
 
-def test_two_openers_see_one_file(root: Directory) -> None:
+def test_two_handles_share_one_file(root: Directory) -> None:
     one = root.open("a", create=True)
     two = root.open("a")
     one.pwrite([b"abc"], 0)
@@ -162,7 +162,7 @@ def test_two_openers_see_one_file(root: Directory) -> None:
     assert two.pread(9, 0) == b"abcd"
 
 
-def test_a_closed_file_is_not_used_again(root: Directory) -> None:
+def test_closed_file_cannot_be_used(root: Directory) -> None:
     file = root.open("a", create=True)
     file.close()
     calls: list[Callable[[], object]] = [
@@ -179,7 +179,7 @@ def test_a_closed_file_is_not_used_again(root: Directory) -> None:
             call()
 
 
-# Open files and their names
+# Renaming and removing open files
 
 
 def uses(file_of: Directory, name: str) -> list[Callable[[], object]]:
@@ -200,7 +200,7 @@ def assert_gone(calls: list[Callable[[], object]]) -> None:
             call()
 
 
-def test_an_open_file_ends_with_its_name(root: Directory) -> None:
+def test_open_file_is_unusable_after_unlink(root: Directory) -> None:
     put(root, "a", b"old")
     calls = uses(root, "a")
     file = root.open("a")
@@ -213,7 +213,7 @@ def test_an_open_file_ends_with_its_name(root: Directory) -> None:
     assert content(root, "a") == b"new"
 
 
-def test_an_open_file_that_is_replaced_never_reaches_the_new_one(root: Directory) -> None:
+def test_replaced_open_file_never_accesses_its_replacement(root: Directory) -> None:
     put(root, "a", b"old")
     put(root, "b", b"new")
     calls = uses(root, "a")
@@ -222,19 +222,19 @@ def test_an_open_file_that_is_replaced_never_reaches_the_new_one(root: Directory
     assert content(root, "a") == b"new"
 
 
-def test_an_open_file_follows_its_rename(root: Directory) -> None:
+def test_open_file_survives_a_rename(root: Directory) -> None:
     put(root, "a", b"abc")
     file = root.open("a")
     root.rename("a", "b")
     for n in range(9):
-        root.open(f"other-{n}", create=True).size_bytes()  # evicts descriptors of the real one
+        root.open(f"other-{n}", create=True).size_bytes()  # evicts local descriptors
     assert (file.pread(9, 0), file.name) == (b"abc", "b")
     file.pwrite([b"d"], 3)
     file.close()
     assert content(root, "b") == b"abcd"
 
 
-def test_an_open_file_follows_the_rename_of_its_directory(root: Directory) -> None:
+def test_open_file_survives_a_rename_of_its_directory(root: Directory) -> None:
     root.make_directory("orders-0")
     put(root.subdirectory("orders-0"), "a", b"abc")
     root.make_directory("orders-00")
@@ -248,7 +248,7 @@ def test_an_open_file_follows_the_rename_of_its_directory(root: Directory) -> No
     assert (other.pread(9, 0), other.name) == (b"other", "orders-00/a")
 
 
-def test_files_of_a_removed_tree_are_gone(root: Directory) -> None:
+def test_open_files_are_unusable_after_remove_tree(root: Directory) -> None:
     root.make_directory("orders-0")
     put(root.subdirectory("orders-0"), "a", b"abc")
     calls = uses(root.subdirectory("orders-0"), "a")
@@ -259,7 +259,7 @@ def test_files_of_a_removed_tree_are_gone(root: Directory) -> None:
 # Directories
 
 
-def test_names_are_sorted_and_exist(root: Directory) -> None:
+def test_names_are_sorted_and_agree_with_exists(root: Directory) -> None:
     for name in ("b", "a", "c"):
         put(root, name, b"")
     root.make_directory("aa")
@@ -270,7 +270,7 @@ def test_names_are_sorted_and_exist(root: Directory) -> None:
     assert not root.subdirectory("d").exists("e")
 
 
-def test_an_absent_directory_has_no_names(absent: Directory) -> None:
+def test_listing_a_missing_directory_fails(absent: Directory) -> None:
     for directory in (absent, absent.subdirectory("orders-0")):
         with pytest.raises(FileMissing):
             directory.names()
@@ -278,7 +278,7 @@ def test_an_absent_directory_has_no_names(absent: Directory) -> None:
             directory.sync()
 
 
-def test_create_makes_the_parents_too_and_may_be_repeated(absent: Directory) -> None:
+def test_create_makes_parents_and_is_idempotent(absent: Directory) -> None:
     below = absent.subdirectory("a").subdirectory("b")
     below.create()
     put(below, "file", b"abc")
@@ -287,7 +287,7 @@ def test_create_makes_the_parents_too_and_may_be_repeated(absent: Directory) -> 
     assert content(below, "file") == b"abc"
 
 
-def test_make_directory_may_be_repeated(root: Directory) -> None:
+def test_make_directory_is_idempotent(root: Directory) -> None:
     root.make_directory("orders-0")
     put(root.subdirectory("orders-0"), "a", b"abc")
     root.make_directory("orders-0")
@@ -295,7 +295,7 @@ def test_make_directory_may_be_repeated(root: Directory) -> None:
     assert content(root.subdirectory("orders-0"), "a") == b"abc"
 
 
-def test_make_directory_refuses_a_file_and_an_absent_parent(root: Directory) -> None:
+def test_make_directory_rejects_a_file_or_a_missing_parent(root: Directory) -> None:
     put(root, "a", b"abc")
     with pytest.raises(LogDirFailed):
         root.make_directory("a")
@@ -319,7 +319,7 @@ def test_rename_to_itself_changes_nothing(root: Directory) -> None:
     assert file.pread(9, 0) == b"abc"
 
 
-def test_rename_refuses_an_absent_name(root: Directory) -> None:
+def test_rename_rejects_a_missing_source(root: Directory) -> None:
     put(root, "a", b"abc")
     with pytest.raises(FileMissing):
         root.rename("b", "a")
@@ -339,21 +339,21 @@ def test_rename_does_not_replace_a_directory(root: Directory, full: bool) -> Non
     assert root.names() == ["file", "one", "two"]
 
 
-def test_unlink_removes_a_file_and_may_be_repeated(root: Directory) -> None:
+def test_unlink_removes_a_file_and_is_idempotent(root: Directory) -> None:
     put(root, "a", b"abc")
     root.unlink("a")
     root.unlink("a")
     assert root.names() == []
 
 
-def test_unlink_refuses_a_directory(root: Directory) -> None:
+def test_unlink_rejects_a_directory(root: Directory) -> None:
     root.make_directory("orders-0")
     with pytest.raises(LogDirFailed):
         root.unlink("orders-0")
     assert root.names() == ["orders-0"]
 
 
-def test_remove_tree_takes_all_below_and_may_be_repeated(root: Directory) -> None:
+def test_remove_tree_is_recursive_and_idempotent(root: Directory) -> None:
     deep = root.subdirectory("a").subdirectory("b")
     deep.create()
     put(deep, "file", b"abc")
@@ -363,7 +363,7 @@ def test_remove_tree_takes_all_below_and_may_be_repeated(root: Directory) -> Non
     assert root.names() == ["other"]
 
 
-def test_remove_tree_refuses_a_file(root: Directory) -> None:
+def test_remove_tree_rejects_a_file(root: Directory) -> None:
     put(root, "a", b"abc")
     file = root.open("a")
     with pytest.raises(LogDirFailed):
@@ -372,7 +372,7 @@ def test_remove_tree_refuses_a_file(root: Directory) -> None:
 
 
 @pytest.mark.parametrize("name", ["", ".", "..", "a/b", "/", "/etc", "a\0b", "x" * 256, "é" * 128])
-def test_a_name_is_one_component(root: Directory, name: str) -> None:
+def test_names_must_be_single_path_components(root: Directory, name: str) -> None:
     put(root, "a", b"abc")
     calls: list[Callable[[], object]] = [
         lambda: root.open(name, create=True),
@@ -390,11 +390,11 @@ def test_a_name_is_one_component(root: Directory, name: str) -> None:
     assert root.names() == ["a"]
 
 
-def test_free_bytes_is_a_count(root: Directory) -> None:
+def test_free_bytes_returns_a_byte_count(root: Directory) -> None:
     assert root.free_bytes() > 0
 
 
-def test_one_lock_at_a_time(root: Directory) -> None:
+def test_directory_lock_is_exclusive(root: Directory) -> None:
     lock = root.lock()
     with pytest.raises(DirectoryInUse, match="in use by"):
         root.lock()
@@ -408,8 +408,8 @@ def test_one_lock_at_a_time(root: Directory) -> None:
         root.subdirectory("absent").lock()
 
 
-def test_reads_run_beside_appends(root: Directory, many_switches: None) -> None:
-    """Each read sees whole what was appended before it began."""
+def test_reads_run_concurrently_with_appends(root: Directory, many_switches: None) -> None:
+    """Each read sees all data that was appended before it started."""
     file = root.open("a", create=True)
     others = [root.open(f"other-{n}", create=True) for n in range(6)]
     appended = 0
@@ -422,7 +422,7 @@ def test_reads_run_beside_appends(root: Directory, many_switches: None) -> None:
                 end = appended
                 data = file.pread(end * 10, 0)
                 assert data == b"".join(b"%010d" % n for n in range(end))
-        except BaseException as error:  # noqa: BLE001 - shown by the main thread
+        except BaseException as error:  # noqa: BLE001 - reported by the main thread
             failures.append(error)
 
     readers = [threading.Thread(target=read) for _ in range(3)]

@@ -1,4 +1,4 @@
-"""The rule for names, and that the three implementations are what the protocols ask for."""
+"""File name validation, and that each implementation provides the whole interface."""
 
 from pathlib import Path
 
@@ -9,24 +9,24 @@ from tests.unit.storage.file_seams import SEAMS
 
 
 @pytest.mark.parametrize("name", ["a", "orders-0", "...", ".hidden", "a b", "é", "x" * 255])
-def test_a_component_is_a_name(name: str) -> None:
+def test_single_path_component_is_a_valid_name(name: str) -> None:
     assert check_name(name) == name
 
 
 @pytest.mark.parametrize("name", ["", ".", "..", "/", "a/b", "../a", "a/", "a\0", "\0"])
-def test_what_leads_elsewhere_is_none(name: str) -> None:
-    with pytest.raises(ValueError, match="not the name of a directory entry"):
+def test_name_that_escapes_the_directory_is_rejected(name: str) -> None:
+    with pytest.raises(ValueError, match="not a valid file name"):
         check_name(name)
 
 
-def test_the_length_is_counted_in_bytes() -> None:
+def test_name_length_is_counted_in_bytes() -> None:
     assert check_name("é" * (MAX_NAME_BYTES // 2))
-    with pytest.raises(ValueError, match="256 bytes is over 255"):
+    with pytest.raises(ValueError, match="256 bytes, the limit is 255"):
         check_name("é" * 128)
 
 
 @pytest.mark.parametrize("kind", SEAMS)
-def test_each_implementation_has_every_call_of_the_protocols(kind: str, tmp_path: Path) -> None:
+def test_each_implementation_has_all_protocol_methods(kind: str, tmp_path: Path) -> None:
     root = SEAMS[kind](tmp_path)
     root.create()
     for protocol, made in (

@@ -1,4 +1,4 @@
-"""Reads that do not wait, on a Python that was built without them."""
+"""Non-blocking reads on a Python that was built without preadv2."""
 
 import errno
 import os
@@ -23,7 +23,7 @@ print(file.pread_cached(9, 1), file.pread_once(9, 1))
 
 
 @pytest.mark.parametrize(("build", "cached"), [("conda", b"bc"), ("no ctypes", None)])
-def test_a_python_without_the_flag_reads_and_does_not_wait(
+def test_cached_reads_work_without_os_rwf_nowait(
     tmp_path: Path, build: str, cached: bytes | None
 ) -> None:
     (tmp_path / "a").write_bytes(b"abc")
@@ -31,7 +31,7 @@ def test_a_python_without_the_flag_reads_and_does_not_wait(
     assert subprocess.check_output(command, text=True) == f"{cached!r} b'bc'\n"
 
 
-def test_the_stand_in_passes_far_positions_flags_and_errors(tmp_path: Path) -> None:
+def test_ctypes_preadv_passes_large_positions_flags_and_errors(tmp_path: Path) -> None:
     preadv = libc.find_preadv2()
     assert preadv is not None
     assert getattr(os, "RWF_NOWAIT", 8) == libc.RWF_NOWAIT
@@ -41,9 +41,9 @@ def test_the_stand_in_passes_far_positions_flags_and_errors(tmp_path: Path) -> N
         assert preadv(file.fileno(), [view[1:3]], 5 << 30, 0) == 2
         assert preadv(file.fileno(), [view[:0]], 0, 0) == 0
         with pytest.raises(OSError) as refused:
-            preadv(file.fileno(), [view], 0, 1 << 30)  # no kernel knows this flag
+            preadv(file.fileno(), [view], 0, 1 << 30)  # an unknown flag
     assert (bytes(buffer), refused.value.errno) == (b".ab.", errno.EOPNOTSUPP)
 
 
-def test_a_function_that_is_missing_is_none() -> None:
+def test_missing_c_function_returns_none() -> None:
     assert libc.function("no_such_function") is None

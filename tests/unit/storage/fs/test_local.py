@@ -1,4 +1,4 @@
-"""What only the real file seam does: modes, symbolic links, errno, cached reads, the lock."""
+"""Behaviour specific to local files: modes, symbolic links, errno, cached reads and locking."""
 
 import errno
 import os
@@ -48,7 +48,7 @@ def mode_of(path: Path) -> int:
 # Modes and links
 
 
-def test_directories_are_private_and_files_too(root: RealDirectory, tmp_path: Path) -> None:
+def test_directories_and_files_are_private(root: RealDirectory, tmp_path: Path) -> None:
     old = os.umask(0)
     try:
         root.make_directory("orders-0")
@@ -67,7 +67,7 @@ def test_create_makes_an_existing_directory_private(tmp_path: Path) -> None:
     assert mode_of(tmp_path / "data") == 0o700
 
 
-def test_create_leaves_the_mode_of_a_directory_of_another_user(
+def test_create_keeps_the_mode_of_another_users_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "data").mkdir()
@@ -101,7 +101,7 @@ def test_remove_tree_does_not_follow_links(root: RealDirectory, tmp_path: Path) 
     assert (outside / "keep").exists()
 
 
-def test_a_pipe_is_refused(root: RealDirectory, tmp_path: Path) -> None:
+def test_named_pipe_is_rejected(root: RealDirectory, tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "data" / "a")
     with pytest.raises(LogDirFailed, match="regular file"):
         root.open("a")
@@ -121,7 +121,7 @@ CALLS: list[tuple[str, str, Callable[[RealDirectory, RealFile], object]]] = [
     ("pwritev", "writing", lambda root, file: file.pwrite([b"x"], 0)),
     ("ftruncate", "truncating", lambda root, file: file.truncate(0)),
     ("fdatasync", "flushing", lambda root, file: file.sync()),
-    ("fsync", "flushing names of", lambda root, file: root.sync()),
+    ("fsync", "flushing directory", lambda root, file: root.sync()),
     ("rename", "renaming", lambda root, file: root.rename("a", "b")),
     ("unlink", "removing", lambda root, file: root.unlink("a")),
     ("mkdir", "creating directory", lambda root, file: root.make_directory("b")),
@@ -131,7 +131,7 @@ CALLS: list[tuple[str, str, Callable[[RealDirectory, RealFile], object]]] = [
 
 @pytest.mark.parametrize(("call", "doing", "act"), CALLS, ids=[row[0] for row in CALLS])
 @pytest.mark.parametrize("code", [errno.EIO, errno.EROFS, errno.ENOSPC, errno.EDQUOT])
-def test_a_failed_call_says_what_where_why_and_what_next(
+def test_error_names_the_action_path_cause_and_next_step(
     root: RealDirectory,
     monkeypatch: pytest.MonkeyPatch,
     call: str,
@@ -153,7 +153,7 @@ def test_a_failed_call_says_what_where_why_and_what_next(
     assert failed.value.hint
 
 
-def test_a_failed_read_is_the_loss_of_a_replica_only(
+def test_read_error_raises_read_failed(
     root: RealDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = root.open("a", create=True)
@@ -172,8 +172,8 @@ def test_a_failed_read_is_the_loss_of_a_replica_only(
             file.size_bytes()
 
 
-def test_a_full_device_is_disk_full(root: RealDirectory, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The kernel's own ENOSPC, through /dev/full."""
+def test_enospc_raises_disk_full(root: RealDirectory, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Uses /dev/full to get a real ENOSPC from the kernel."""
     file = root.open("a", create=True)
     full = os.open("/dev/full", os.O_RDWR)
     try:
@@ -199,7 +199,7 @@ def test_short_writes_are_continued(
     assert file.pread(100, 5) == b"abcdefghijklmnop"
 
 
-def test_a_write_that_takes_nothing_is_a_failure(
+def test_write_that_makes_no_progress_fails(
     root: RealDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = root.open("a", create=True)
@@ -219,10 +219,10 @@ def test_interrupted_reads_are_continued(
     assert file.pread(70, 0) == b"abcdefgh"
 
 
-# Flushes that fail
+# Flush failures
 
 
-def test_a_failed_flush_poisons_the_file_for_good(
+def test_failed_flush_poisons_the_file_permanently(
     root: RealDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file, other = root.open("a", create=True), root.open("b", create=True)
@@ -232,20 +232,20 @@ def test_a_failed_flush_poisons_the_file_for_good(
         patch.setattr(os, "fdatasync", fail_with(errno.EIO, calls))
         with pytest.raises(LogDirFailed, match="EIO"):
             file.sync()
-        with pytest.raises(LogDirFailed, match=r"not written any more.*EIO"):
+        with pytest.raises(LogDirFailed, match=r"no longer writable.*EIO"):
             file.sync()
     assert calls == [errno.EIO], "a failed flush is not retried"
     file.close()
     again = root.open("a")
     for act in (again.sync, lambda: again.pwrite([b"x"], 0), lambda: again.truncate(0)):
-        with pytest.raises(LogDirFailed, match="not written any more"):
+        with pytest.raises(LogDirFailed, match="no longer writable"):
             act()
     assert again.pread(9, 0) == b"abc"
     other.pwrite([b"x"], 0)
     other.sync()
 
 
-def test_the_poison_follows_a_rename_and_ends_with_the_file(
+def test_file_stays_poisoned_after_rename_until_it_is_removed(
     root: RealDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = root.open("a", create=True)
@@ -261,7 +261,7 @@ def test_the_poison_follows_a_rename_and_ends_with_the_file(
     root.open("b", create=True).sync()
 
 
-def test_a_failed_flush_of_names_poisons_the_directory(
+def test_failed_directory_flush_poisons_the_directory(
     root: RealDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     root.make_directory("orders-0")
@@ -277,7 +277,7 @@ def test_a_failed_flush_of_names_poisons_the_directory(
 # Cached reads
 
 
-def test_a_cold_page_is_not_waited_for(
+def test_cached_read_does_not_wait_for_an_uncached_page(
     root: RealDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = root.open("a", create=True)
@@ -287,7 +287,7 @@ def test_a_cold_page_is_not_waited_for(
     assert file.pread_cached(3, 0) is None
 
 
-def test_pages_are_forgotten_and_the_bytes_come_from_the_disk(root: RealDirectory) -> None:
+def test_reads_go_to_disk_after_dropping_the_page_cache(root: RealDirectory) -> None:
     below = root.subdirectory("t-0")
     below.create()
     file = below.open("a", create=True)
@@ -295,15 +295,15 @@ def test_pages_are_forgotten_and_the_bytes_come_from_the_disk(root: RealDirector
     file.sync()
     if file.pread_cached(3, 0) is None:
         pytest.skip("this file system does not tell what is in memory")
-    for _ in range(100):  # a page may be in use for a moment
+    for _ in range(100):  # a page may be briefly in use
         root.forget_pages()
         blocks = resource.getrusage(resource.RUSAGE_THREAD).ru_inblock
-        # A read that may not wait asks the disk all the same, and a quick one answers in time.
+        # A non-blocking read still starts the I/O, and a fast disk can finish it in time.
         is_cold = file.pread_cached(3, 0) is None
         if is_cold or resource.getrusage(resource.RUSAGE_THREAD).ru_inblock > blocks:
             break
     else:
-        assert _is_memory(root.path), "a file system in memory has no other place"
+        assert _is_memory(root.path), "only an in-memory file system keeps its pages"
     assert file.pread(3, 0) == b"abc"
 
 
@@ -313,7 +313,7 @@ def _is_memory(path: str) -> bool:
     return max(inside)[1] in {"tmpfs", "ramfs"}
 
 
-def test_a_half_cached_read_is_none_but_the_end_of_the_file_is_short(
+def test_partly_cached_read_returns_none_except_at_end_of_file(
     root: RealDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = root.open("a", create=True)
@@ -327,9 +327,7 @@ def test_a_half_cached_read_is_none_but_the_end_of_the_file_is_short(
     assert file.pread_cached(4, 4) == b"ef"
 
 
-def test_the_kernel_is_asked_not_to_wait(
-    root: RealDirectory, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_cached_read_uses_rwf_nowait(root: RealDirectory, monkeypatch: pytest.MonkeyPatch) -> None:
     file = root.open("a", create=True)
     flags: list[int] = []
 
@@ -343,7 +341,7 @@ def test_the_kernel_is_asked_not_to_wait(
 
 
 @pytest.mark.parametrize("code", [errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS])
-def test_where_the_kernel_can_not_say_it_reads(
+def test_cached_read_falls_back_if_rwf_nowait_is_unsupported(
     root: RealDirectory, monkeypatch: pytest.MonkeyPatch, code: int
 ) -> None:
     file = root.open("a", create=True)
@@ -352,7 +350,7 @@ def test_where_the_kernel_can_not_say_it_reads(
     monkeypatch.setattr(local, "_preadv2", fail_with(code, calls))
     assert file.pread_cached(3, 0) == b"abc"
     assert file.pread_cached(3, 0) == b"abc"
-    assert calls == [code], "asked once only"
+    assert calls == [code], "the flag is tried only once"
 
 
 def test_cached_reads_larger_than_the_scratch_buffer(root: RealDirectory) -> None:
@@ -363,10 +361,10 @@ def test_cached_reads_larger_than_the_scratch_buffer(root: RealDirectory) -> Non
     assert file.pread_cached(10, 3) == data[3:13]
 
 
-# The lock
+# Locking
 
 
-def test_the_lock_names_its_holder_in_another_process(root: RealDirectory) -> None:
+def test_lock_error_names_the_holding_process(root: RealDirectory) -> None:
     code = (
         "import sys; from ringlog.storage.fs.local import lock_directory\n"
         f"lock = lock_directory({root.path!r}); print(flush=True); sys.stdin.read()"
@@ -387,14 +385,14 @@ def test_the_lock_names_its_holder_in_another_process(root: RealDirectory) -> No
         root.lock().release()
 
 
-def test_the_lock_file_holds_the_process_id(root: RealDirectory, tmp_path: Path) -> None:
+def test_lock_file_contains_the_process_id(root: RealDirectory, tmp_path: Path) -> None:
     (tmp_path / "data" / "lock").write_text("123456789012\n")
     lock = lock_directory(root.path)
     assert (tmp_path / "data" / "lock").read_text() == f"{os.getpid()}\n"
     lock.release()
 
 
-def test_a_file_system_without_locks_is_a_failure(
+def test_lock_fails_if_the_file_system_cannot_lock(
     root: RealDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     before = {fd.name for fd in Path("/proc/self/fd").iterdir()}
@@ -410,7 +408,7 @@ def test_a_file_system_without_locks_is_a_failure(
     ("free", "total", "is_limit"),
     [(0, 9, True), (9, 9, True), (0, 0, False), (-1, 9, False), (10, 9, False), (5, 2**63, False)],
 )
-def test_inodes_are_a_limit_only_where_their_counts_make_sense(
+def test_implausible_inode_counts_mean_no_limit(
     root: RealDirectory, monkeypatch: pytest.MonkeyPatch, free: int, total: int, *, is_limit: bool
 ) -> None:
     status = os.statvfs_result((4096, 4096, 1, 1, 1, total, free, free, 0, 255))
@@ -418,13 +416,13 @@ def test_inodes_are_a_limit_only_where_their_counts_make_sense(
     assert root.inodes() == ((free, total) if is_limit else None)
 
 
-def test_free_bytes_is_that_of_the_file_system(root: RealDirectory) -> None:
+def test_free_bytes_matches_the_file_system(root: RealDirectory) -> None:
     status = os.statvfs(root.path)
     assert abs(root.free_bytes() - status.f_bavail * status.f_frsize) < 1 << 30
 
 
 @pytest.mark.parametrize("is_replaced", [False, True])
-def test_a_removed_file_is_put_back_from_what_is_open(
+def test_deleted_file_is_restored_from_its_descriptor(
     root: RealDirectory, tmp_path: Path, *, is_replaced: bool
 ) -> None:
     file, reader = root.open("a", create=True), root.open("a")
@@ -444,7 +442,9 @@ def test_a_removed_file_is_put_back_from_what_is_open(
     assert root.names() == ["a"]
 
 
-def test_a_file_that_has_its_name_is_not_copied(root: RealDirectory, tmp_path: Path) -> None:
+def test_restoring_a_file_that_still_exists_copies_nothing(
+    root: RealDirectory, tmp_path: Path
+) -> None:
     file = root.open("a", create=True)
     before = (tmp_path / "data" / "a").stat().st_ino
     file.put_back()
@@ -455,7 +455,7 @@ def test_a_file_that_has_its_name_is_not_copied(root: RealDirectory, tmp_path: P
     assert root.names() == []
 
 
-def test_what_nobody_asked_for_leaves_the_page_cache_as_it_was(
+def test_pread_once_leaves_the_page_cache_unchanged(
     root: RealDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = root.open("a", create=True)
@@ -463,13 +463,13 @@ def test_what_nobody_asked_for_leaves_the_page_cache_as_it_was(
     dropped: list[tuple[int, int]] = []
     monkeypatch.setattr(os, "posix_fadvise", lambda _fd, at, size, _how: dropped.append((at, size)))
     assert file.pread_once(4, 1) == b"bcde"
-    assert dropped == [], "others use it"
+    assert dropped == [], "pages that were already cached must stay"
     monkeypatch.setattr(local, "_preadv2", fail_with(errno.EAGAIN))
     assert file.pread_once(4, 1) == b"bcde"
     assert dropped == [(1, 4)]
 
 
-def test_nothing_is_written_where_a_directory_has_the_name_of_a_file(
+def test_restore_writes_nothing_if_a_directory_occupies_the_path(
     root: RealDirectory, tmp_path: Path
 ) -> None:
     file, path = root.open("a", create=True), tmp_path / "data" / "a"
@@ -477,7 +477,7 @@ def test_nothing_is_written_where_a_directory_has_the_name_of_a_file(
     path.mkdir()
     with pytest.raises(AccessRefused, match=f"{path} is a directory") as refusal:
         file.put_back()
-    assert "move that directory away, and let the broker run" in refusal.value.hint
+    assert "move that directory away, and keep the broker running" in refusal.value.hint
     assert root.names() == ["a"]
     path.rmdir()
     file.put_back()

@@ -1,4 +1,4 @@
-"""What only the memory seam does: capacity, cost of an append, nothing shared between trees."""
+"""Behaviour specific to in-memory files: capacity, cost of appends, and isolation of trees."""
 
 import pytest
 
@@ -12,7 +12,7 @@ def make(capacity_bytes: int) -> MemoryDirectory:
     return root
 
 
-def test_a_write_over_the_capacity_writes_what_fits_and_says_so() -> None:
+def test_write_over_capacity_writes_what_fits_and_raises() -> None:
     root = make(10)
     file = root.open("a", create=True)
     file.pwrite([b"abcdef"], 0)
@@ -27,7 +27,7 @@ def test_a_write_over_the_capacity_writes_what_fits_and_says_so() -> None:
     assert file.pread(99, 0) == b"XYZdefghij"
 
 
-def test_a_gap_that_does_not_fit_leaves_the_file_as_it_was() -> None:
+def test_gap_over_capacity_leaves_the_file_unchanged() -> None:
     root = make(10)
     file = root.open("a", create=True)
     file.pwrite([b"ab"], 0)
@@ -36,7 +36,7 @@ def test_a_gap_that_does_not_fit_leaves_the_file_as_it_was() -> None:
     assert (file.pread(99, 0), root.free_bytes()) == (b"ab", 8)
 
 
-def test_space_comes_back_by_truncation_unlink_and_replacement() -> None:
+def test_truncate_unlink_and_replace_free_space() -> None:
     root = make(10)
     for name in ("a", "b"):
         root.open(name, create=True).pwrite([b"12345"], 0)
@@ -49,7 +49,7 @@ def test_space_comes_back_by_truncation_unlink_and_replacement() -> None:
     assert root.free_bytes() == 10
 
 
-def test_space_comes_back_from_a_removed_tree() -> None:
+def test_remove_tree_frees_space() -> None:
     root = make(10)
     root.make_directory("orders-0")
     root.subdirectory("orders-0").open("a", create=True).pwrite([b"12345"], 0)
@@ -57,7 +57,7 @@ def test_space_comes_back_from_a_removed_tree() -> None:
     assert root.free_bytes() == 10
 
 
-def test_growing_over_the_capacity_changes_nothing() -> None:
+def test_growing_beyond_capacity_changes_nothing() -> None:
     root = make(10)
     file = root.open("a", create=True)
     with pytest.raises(LogDirFailed, match="no space"):
@@ -67,8 +67,8 @@ def test_growing_over_the_capacity_changes_nothing() -> None:
     assert root.free_bytes() == 10
 
 
-def test_an_append_does_not_copy_what_is_before_it() -> None:
-    """A file of 64 MiB grows by a byte 20,000 times: copied each time, that were 1.3 TB."""
+def test_append_does_not_copy_existing_data() -> None:
+    """20,000 one-byte appends to a 64 MiB file would otherwise copy 1.3 TB."""
     file = make(1 << 30).open("a", create=True)
     file.truncate(64 << 20)
     for n in range(20_000):
@@ -76,14 +76,14 @@ def test_an_append_does_not_copy_what_is_before_it() -> None:
     assert file.size_bytes() == (64 << 20) + 20_000
 
 
-def test_reading_the_end_of_a_large_file_copies_the_end_only() -> None:
+def test_reading_the_end_of_a_large_file_copies_only_the_end() -> None:
     file = make(1 << 30).open("a", create=True)
     file.truncate(64 << 20)
     for n in range(20_000):
         assert file.pread(4, (64 << 20) - 4 - n) == b"\0\0\0\0"
 
 
-def test_trees_share_nothing() -> None:
+def test_trees_are_independent() -> None:
     one, two = make(10), make(10)
     one.open("a", create=True)
     assert two.names() == []

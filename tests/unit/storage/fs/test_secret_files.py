@@ -1,4 +1,4 @@
-"""A secret is read from a file that is its owner's alone."""
+"""Secrets are read only from files that no other user can access."""
 
 import os
 from pathlib import Path
@@ -15,13 +15,13 @@ def test_a_secret_is_read_up_to_its_limit(tmp_path: Path) -> None:
     path.chmod(0o400)
     assert read_secret_file(path, limit_bytes=10) == b"x" * 10
     link = tmp_path / "link"
-    link.symlink_to(path)  # as a mounted secret is
+    link.symlink_to(path)  # like a mounted secret
     assert read_secret_file(link, limit_bytes=10) == b"x" * 10
     with pytest.raises(AccessRefused, match="longer than 9 bytes"):
         read_secret_file(path, limit_bytes=9)
 
 
-def test_a_secret_that_others_can_open_is_refused_also_behind_a_link(tmp_path: Path) -> None:
+def test_secret_accessible_to_others_is_rejected_even_through_a_link(tmp_path: Path) -> None:
     path = tmp_path / "secret"
     path.write_bytes(b"hunter2")
     path.chmod(0o640)
@@ -33,7 +33,7 @@ def test_a_secret_that_others_can_open_is_refused_also_behind_a_link(tmp_path: P
         assert "hunter2" not in str(refused.value)
 
 
-def test_a_secret_is_a_file_and_a_pipe_does_not_hold_up_the_start(tmp_path: Path) -> None:
+def test_named_pipe_as_secret_is_rejected_without_blocking(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe", 0o600)
     for path in (tmp_path, tmp_path / "pipe"):
         with pytest.raises(AccessRefused, match="is not a regular file"):

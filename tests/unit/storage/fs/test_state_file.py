@@ -1,4 +1,4 @@
-"""The envelope of state files: both copies, one copy, none, and formats."""
+"""State files: round trips, damage to one or both copies, and format versions."""
 
 import errno
 import os
@@ -45,7 +45,7 @@ def line_of(body: bytes, *, format_: int = 1) -> bytes:
     return b'{"crc32c":"%08x",%b\n' % (crc32c.crc32c(rest), rest)
 
 
-def test_what_is_written_is_read() -> None:
+def test_state_round_trips() -> None:
     root = make()
     write_state(root, "raft-state", Vote(7, "ä\n"), format=1)
     assert read_state(root, "raft-state", Vote, format=1) == Vote(7, "ä\n")
@@ -54,7 +54,7 @@ def test_what_is_written_is_read() -> None:
     assert root.names() == ["raft-state"]
 
 
-def test_the_file_is_one_line_twice_and_a_person_can_read_it() -> None:
+def test_file_contains_the_same_readable_line_twice() -> None:
     data = encode_state(Vote(7, "b"), format=3)
     rest = b'"format":3,"body":{"term":7,"voted_for":"b"}}'
     line = b'{"crc32c":"%08x",%b\n' % (crc32c.crc32c(rest), rest)
@@ -62,7 +62,7 @@ def test_the_file_is_one_line_twice_and_a_person_can_read_it() -> None:
     assert msgspec.json.decode(line)["body"] == {"term": 7, "voted_for": "b"}
 
 
-def test_a_longer_value_and_a_leftover_do_not_shine_through() -> None:
+def test_longer_old_value_and_leftover_temporary_file_leave_no_trace() -> None:
     root = make()
     root.open("raft-state.tmp", create=True).pwrite([b"left over " * 1000], 0)
     write_state(root, "raft-state", Vote(1, "x" * 1000), format=1)
@@ -70,7 +70,7 @@ def test_a_longer_value_and_a_leftover_do_not_shine_through() -> None:
     assert read_state(root, "raft-state", Vote, format=1) == Vote(2)
 
 
-def test_a_leftover_alone_is_no_state() -> None:
+def test_leftover_temporary_file_is_ignored() -> None:
     root = make()
     root.open("raft-state.tmp", create=True).pwrite([encode_state(Vote(1), format=1)], 0)
     with pytest.raises(FileMissing, match="raft-state"):
@@ -87,9 +87,9 @@ def test_a_leftover_alone_is_no_state() -> None:
         lambda line: line + line + b"garbage",
         lambda line: line + bytes(len(line)),
     ],
-    ids=["cut", "second bad", "first bad", "one only", "garbage behind", "second zeros"],
+    ids=["cut", "second bad", "first bad", "one only", "trailing garbage", "second zeros"],
 )
-def test_one_good_copy_is_enough_and_the_other_is_reported(make_data: object) -> None:
+def test_one_valid_copy_suffices_and_the_damage_is_reported(make_data: object) -> None:
     assert callable(make_data)
     root = make()
     put(root, make_data(line_of(b'{"term":7}')))
@@ -97,7 +97,7 @@ def test_one_good_copy_is_enough_and_the_other_is_reported(make_data: object) ->
 
 
 @pytest.mark.parametrize("data", [b"", b"\n", b"\n\n", b"{}", bytes(100), b"x" * 100])
-def test_no_good_copy_is_damage_that_names_the_file(data: bytes) -> None:
+def test_two_corrupt_copies_raise_an_error_naming_the_file(data: bytes) -> None:
     root = make()
     put(root, data)
     with pytest.raises(DamagedState, match="/memory/raft-state: both copies") as damaged:
@@ -105,7 +105,7 @@ def test_no_good_copy_is_damage_that_names_the_file(data: bytes) -> None:
     assert damaged.value.path == "/memory/raft-state"
 
 
-def test_two_good_copies_that_differ_are_damage() -> None:
+def test_two_valid_copies_that_differ_are_damage() -> None:
     root = make()
     put(root, line_of(b'{"term":7}') + line_of(b'{"term":8}'))
     with pytest.raises(DamagedState, match="differ"):
@@ -113,14 +113,14 @@ def test_two_good_copies_that_differ_are_damage() -> None:
 
 
 @pytest.mark.parametrize("body", [b'{"term":"x"}', b"{}", b"[7]", b"7", b'{"term":7', b""])
-def test_a_good_crc_over_a_wrong_body_is_damage(body: bytes) -> None:
+def test_invalid_body_with_a_valid_crc_is_damage(body: bytes) -> None:
     root = make()
     put(root, line_of(body) * 2)
-    with pytest.raises(DamagedState, match="not as expected"):
+    with pytest.raises(DamagedState, match="body is invalid"):
         read_state(root, "raft-state", Vote, format=1)
 
 
-def test_a_newer_format_is_not_guessed_at() -> None:
+def test_newer_format_is_rejected() -> None:
     root = make()
     put(root, line_of(b'{"quorum":7}', format_=2) * 2)
     with pytest.raises(WrongDirectory, match=r"newer ringlog \(format 2.*up to 1") as refused:
@@ -129,13 +129,13 @@ def test_a_newer_format_is_not_guessed_at() -> None:
     assert refused.value.hint
 
 
-def test_an_older_format_is_read_with_defaults_and_named() -> None:
+def test_older_format_is_read_with_defaults_and_reported() -> None:
     root = make()
     write_state(root, "raft-state", OlderVote(7), format=1)
     assert load_state(root, "raft-state", Vote, format=2) == (Vote(7, ""), 1, False)
 
 
-def test_the_format_is_under_the_crc() -> None:
+def test_crc_covers_the_format_version() -> None:
     root = make()
     put(root, line_of(b'{"term":7}', format_=2).replace(b'"format":2', b'"format":1') * 2)
     with pytest.raises(DamagedState):
@@ -155,7 +155,7 @@ def test_a_failed_replacement_leaves_the_old_value(call: Call, code: int) -> Non
     assert read_state(directory, "raft-state", Vote, format=1) == Vote(1)
 
 
-def test_a_full_disk_is_waited_out() -> None:
+def test_write_succeeds_after_a_full_disk_is_freed() -> None:
     disk = SimulatedDisk(capacity_bytes=300)
     directory = disk.directory()
     directory.create()
@@ -170,7 +170,7 @@ def test_a_full_disk_is_waited_out() -> None:
     assert read_state(directory, "raft-state", Vote, format=1) == Vote(3)
 
 
-def test_a_failed_flush_of_the_name_is_a_failure() -> None:
+def test_failed_directory_flush_fails_the_write() -> None:
     disk = SimulatedDisk()
     directory = disk.directory()
     directory.create()
@@ -179,7 +179,7 @@ def test_a_failed_flush_of_the_name_is_a_failure() -> None:
         write_state(directory, "raft-state", Vote(1), format=1)
 
 
-def test_a_large_state() -> None:
+def test_large_state_round_trips() -> None:
     root = make()
     value = Vote(1, os.urandom(100_000).hex())
     write_state(root, "raft-state", value, format=1)

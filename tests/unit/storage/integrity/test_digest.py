@@ -1,4 +1,4 @@
-"""Digests of ranges: the same for the same batches, however they are read and cut."""
+"""Range digests depend only on the batches, not on read sizes or segment boundaries."""
 
 import pytest
 from crc32c import crc32c
@@ -11,7 +11,7 @@ from tests.crash.log_harness import Harness, read_all
 
 @pytest.fixture
 def harness() -> Harness:
-    """A log with several segments."""
+    """Return a log with several segments."""
     harness = Harness(SimulatedDisk())
     harness.start()
     for _ in range(12):
@@ -21,7 +21,7 @@ def harness() -> Harness:
 
 
 def digest(harness: Harness, max_bytes: int, begin: int = 0) -> RangeDigest:
-    """Of all from `begin` on, read in pieces."""
+    """Return the digest of the log from `begin` on, read in chunks."""
     found, log = RangeDigest(Offset(begin)), harness.log
     while found.next_offset < log.end.offset:
         plan = log.plan_read(found.next_offset, max_bytes, end=log.end.offset, from_base=True)
@@ -31,19 +31,19 @@ def digest(harness: Harness, max_bytes: int, begin: int = 0) -> RangeDigest:
 
 
 @pytest.mark.parametrize("max_bytes", [1, 500, 1 << 20])
-def test_pieces_and_segments_do_not_matter(harness: Harness, max_bytes: int) -> None:
+def test_digest_is_independent_of_read_size_and_segments(harness: Harness, max_bytes: int) -> None:
     assert len(list(harness.log._segments)) > 2
     data = read_all(harness.log, Offset(0))
     found = digest(harness, max_bytes)
     assert (found.size_bytes, found.crc) == (len(data), crc32c(data))
 
 
-def test_a_batch_counts_whole_wherever_the_range_begins_in_it(harness: Harness) -> None:
+def test_range_starting_inside_a_batch_includes_the_whole_batch(harness: Harness) -> None:
     assert digest(harness, 500, 3).crc == digest(harness, 500, 2).crc
     assert digest(harness, 500, 4).crc != digest(harness, 500, 2).crc
 
 
-def test_a_plan_of_a_log_that_changed_adds_nothing(harness: Harness) -> None:
+def test_stale_plan_adds_nothing(harness: Harness) -> None:
     found, log = RangeDigest(Offset(0)), harness.log
     plan = log.plan_read(Offset(0), 500, end=log.end.offset)
     assert plan is not None

@@ -1,9 +1,9 @@
-"""What counts as damage."""
+"""Which findings make a partition count as damaged."""
 
 from ringlog.storage.integrity.findings import PartitionVerdict, Severity
 
 
-def test_a_partition_is_damaged_only_by_damage() -> None:
+def test_only_serious_findings_mark_a_partition_as_damaged() -> None:
     verdict = PartitionVerdict("orders-3", [])
     seen = [verdict.is_damaged]
     verdict.add(Severity.HARMLESS, "x.index", "is a cache")

@@ -1,4 +1,4 @@
-"""Repairs: what they keep, what they cost, and a crash in the middle."""
+"""Offline repair: what it keeps, what it drops, and crashes during a repair."""
 
 import random
 
@@ -60,7 +60,7 @@ def test_a_healthy_partition_has_no_plan() -> None:
     assert plan_of(stopped()) is None
 
 
-def test_a_repair_says_what_it_costs_keeps_the_rest_and_a_copy_of_what_it_cuts() -> None:
+def test_repair_reports_the_loss_keeps_earlier_data_and_backs_up_the_rest() -> None:
     harness, disk = with_indexes()
     name = segment_name(Offset(0))
     directory = disk.directory().subdirectory(NAME)
@@ -84,7 +84,7 @@ def test_a_repair_says_what_it_costs_keeps_the_rest_and_a_copy_of_what_it_cuts()
     assert plan_of(disk) is None
 
 
-def test_a_repair_removes_an_empty_segment_behind_the_end_and_no_hole_is_left() -> None:
+def test_repair_removes_an_empty_segment_after_the_end() -> None:
     harness = Harness(SimulatedDisk())
     harness.start()
     for _i in range(3):
@@ -107,7 +107,7 @@ def test_a_repair_removes_an_empty_segment_behind_the_end_and_no_hole_is_left() 
     assert opened.log.end.offset == 0
 
 
-def test_lost_own_entries_take_the_batches_of_their_terms_with_them() -> None:
+def test_losing_control_entries_drops_the_batches_of_their_terms() -> None:
     harness = filled()
     disk = harness.disk.image(NOWHERE, KILL)
     directory = disk.directory().subdirectory(NAME)
@@ -120,7 +120,7 @@ def test_lost_own_entries_take_the_batches_of_their_terms_with_them() -> None:
     assert read_all(opened.log, Offset(0)) == prefix(harness, 16)
 
 
-def test_a_lost_mark_is_set_to_the_end_and_costs_nothing() -> None:
+def test_lost_mark_is_restored_at_the_log_end_without_data_loss() -> None:
     disk = stopped()
     disk.directory().unlink("durable-marks")
     plan = repair(disk)
@@ -129,7 +129,7 @@ def test_a_lost_mark_is_set_to_the_end_and_costs_nothing() -> None:
     assert opened.log.end.offset == 17
 
 
-def test_a_lost_vote_state_is_written_anew_in_the_newest_term() -> None:
+def test_lost_raft_state_is_recreated_with_the_latest_term() -> None:
     disk = stopped()
     disk.directory().subdirectory(NAME).unlink("raft-state")
     plan = repair(disk)
@@ -140,9 +140,7 @@ def test_a_lost_vote_state_is_written_anew_in_the_newest_term() -> None:
 
 @pytest.mark.parametrize("lost", ["raft-state", "batches"])
 @pytest.mark.parametrize("told_by", ["start-state", "raft-log", "a newer version"])
-def test_a_replica_of_several_is_refused_it_would_vote_without_what_it_acknowledged(
-    lost: str, told_by: str
-) -> None:
+def test_repair_of_a_replicated_partition_is_refused(lost: str, told_by: str) -> None:
     harness = Harness(SimulatedDisk())
     if told_by == "start-state":
         harness.start()
@@ -171,7 +169,7 @@ def test_a_replica_of_several_is_refused_it_would_vote_without_what_it_acknowled
 
 
 def damaged_replica() -> SimulatedDisk:
-    """Of three, with a bad byte in the last segment."""
+    """Return one of three replicas, with a corrupt byte in its last segment."""
     harness = Harness(SimulatedDisk())
     harness.start()
     harness.append_own(EntryKind.CONFIGURATION, encode_voters(["a", "b", "c"], []))
@@ -191,7 +189,7 @@ def repair_one_of_several(disk: SimulatedDisk) -> None:
     apply_repair(root.subdirectory(NAME), marks, plan)
 
 
-def test_where_no_replica_is_whole_one_is_cut_back_and_loses_its_vote_first() -> None:
+def test_replicated_repair_restricts_voting_before_truncating() -> None:
     spare = damaged_replica()
     begin = spare.call_count
     repair_one_of_several(spare)
@@ -212,7 +210,7 @@ def test_where_no_replica_is_whole_one_is_cut_back_and_loses_its_vote_first() ->
             assert state.life == 1 or image.durable_bytes(path) == before
 
 
-def test_without_its_vote_state_one_of_several_is_refused_even_then() -> None:
+def test_replicated_repair_is_refused_without_raft_state() -> None:
     disk = damaged_replica()
     directory = disk.directory().subdirectory(NAME)
     directory.unlink("raft-state")
@@ -222,7 +220,7 @@ def test_without_its_vote_state_one_of_several_is_refused_even_then() -> None:
 
 
 @pytest.mark.parametrize("name", ["start-state", "partition.json"])
-def test_a_lost_state_file_is_refused_by_name(name: str) -> None:
+def test_repair_is_refused_and_names_a_lost_state_file(name: str) -> None:
     disk = stopped()
     directory = disk.directory().subdirectory(NAME)
     directory.open(name).truncate(20)
@@ -233,7 +231,7 @@ def test_a_lost_state_file_is_refused_by_name(name: str) -> None:
         apply_repair(directory, DurableMarks.open(disk.directory()), plan)
 
 
-def test_a_segment_that_is_not_the_one_closed_is_dropped_with_all_behind_it() -> None:
+def test_segment_that_fails_its_seal_is_dropped_with_all_later_ones() -> None:
     harness, disk = with_indexes()
     segments = list(harness.log._segments)
     name = segment_name(segments[1].base_offset, ".seal")
@@ -251,7 +249,7 @@ def test_a_segment_that_is_not_the_one_closed_is_dropped_with_all_behind_it() ->
     assert read_all(opened.log, Offset(0)) == prefix(harness, plan.end.offset)
 
 
-def test_a_plan_for_something_else_is_not_carried_out() -> None:
+def test_outdated_plan_is_not_applied() -> None:
     _harness, disk = with_indexes()
     name = f"{NAME}/{segment_name(Offset(0))}"
     disk.damage(name, 300, b"\xff")
@@ -263,7 +261,7 @@ def test_a_plan_for_something_else_is_not_carried_out() -> None:
         apply_repair(root.subdirectory(NAME), DurableMarks.open(root), plan)
 
 
-def test_a_repair_may_be_cut_anywhere_and_the_copy_is_there_before_anything_goes() -> None:
+def test_crash_during_repair_never_drops_data_before_its_backup() -> None:
     harness, disk = with_indexes()
     position = sum(len(entry.data) for entry in harness.model.entries[:4])
     disk.damage(f"{NAME}/{segment_name(Offset(0))}", position + 70, b"\xff")
@@ -286,7 +284,7 @@ def test_a_repair_may_be_cut_anywhere_and_the_copy_is_there_before_anything_goes
             assert sorted(sizes) == sorted(cut.size_bytes for cut in plan.cuts)
 
 
-def test_a_second_repair_leaves_the_copy_of_the_first_one_alone() -> None:
+def test_second_repair_keeps_the_first_backup() -> None:
     _harness, disk = with_indexes()
     directory = disk.directory().subdirectory(NAME)
     name = f"{segment_name(Offset(0))}.damaged-0"
@@ -297,7 +295,7 @@ def test_a_second_repair_leaves_the_copy_of_the_first_one_alone() -> None:
     assert directory.open(f"{name}.2").size_bytes() == plan.cuts[0].size_bytes
 
 
-def test_own_entries_behind_the_damage_are_cut_and_kept_as_a_copy() -> None:
+def test_control_entries_after_the_damage_are_backed_up_and_dropped() -> None:
     disk = stopped()
     before = disk.durable_bytes(f"{NAME}/raft-log")
     disk.damage(f"{NAME}/{segment_name(Offset(0))}", 70, b"damage")
@@ -308,13 +306,13 @@ def test_own_entries_behind_the_damage_are_cut_and_kept_as_a_copy() -> None:
     assert kept + copy == before
 
 
-def test_a_repair_that_costs_no_record_announces_no_loss() -> None:
+def test_repair_that_loses_no_records_reports_no_loss() -> None:
     disk = stopped()
     disk.directory().subdirectory(NAME).unlink("raft-state")
     assert "LOSES" not in " ".join(repair(disk).lines())
 
 
-def test_no_power_cut_finds_own_entries_cut_and_their_copy_without_a_name() -> None:
+def test_raft_log_backup_is_durable_before_raft_log_is_truncated() -> None:
     disk = stopped()
     before = disk.durable_bytes(f"{NAME}/raft-log")
     disk.damage(f"{NAME}/{segment_name(Offset(0))}", 70, b"damage")

@@ -1,4 +1,4 @@
-"""Giving up a log, cut off at every call."""
+"""Discarding a log or its tail, including crashes at every file operation."""
 
 import random
 
@@ -40,7 +40,7 @@ def quarantine(disk: SimulatedDisk) -> RaftState:
     return quarantine_partition(directory, marks, IDENTITY)
 
 
-def test_a_replica_becomes_blank_with_a_higher_life_and_no_vote() -> None:
+def test_quarantined_replica_is_blank_and_restricted_with_a_new_incarnation() -> None:
     disk = stopped()
     directory = disk.directory().subdirectory(NAME)
     save_raft_state(
@@ -57,7 +57,7 @@ def test_a_replica_becomes_blank_with_a_higher_life_and_no_vote() -> None:
     assert opened.log.is_blank
 
 
-def test_without_its_vote_state_nothing_is_given_up() -> None:
+def test_nothing_is_discarded_without_raft_state() -> None:
     disk = stopped()
     directory = disk.directory().subdirectory(NAME)
     directory.unlink("raft-state")
@@ -67,8 +67,8 @@ def test_without_its_vote_state_nothing_is_given_up() -> None:
     assert directory.names() == before
 
 
-def test_cut_off_anywhere_it_never_leaves_a_shorter_log() -> None:
-    """The old log opens whole, or nothing opens until it is given up again, or it is blank."""
+def test_interrupted_quarantine_never_leaves_a_shorter_log() -> None:
+    """After the crash, the log is complete, blank, or unopenable until it is discarded again."""
     spare = stopped()
     begin = spare.call_count
     _marks, opened = open_on(stopped())
@@ -97,7 +97,7 @@ def test_cut_off_anywhere_it_never_leaves_a_shorter_log() -> None:
 
 
 def not_cut(loss: str) -> tuple[Harness, Offset]:
-    """A log whose truncation has met damage in its second segment, and where that begins."""
+    """Return a log whose truncation hit damage in its second segment, and that segment's base."""
     harness = started()
     for number in range(30):
         harness.append(2, 1, 1)
@@ -134,7 +134,7 @@ def reopen(harness: Harness, uncut: Offset) -> PartitionLog | None:
 
 
 @pytest.mark.parametrize("loss", ["batch", "batch and index", "end", "file"])
-def test_a_segment_that_cannot_be_cut_goes_and_those_before_it_stay(loss: str) -> None:
+def test_untruncatable_segment_is_removed_and_earlier_ones_are_kept(loss: str) -> None:
     harness, base = not_cut(loss)
     log = reopen(harness, base)
     assert log is not None
@@ -144,7 +144,7 @@ def test_a_segment_that_cannot_be_cut_goes_and_those_before_it_stay(loss: str) -
     assert log.producers.snapshot() == replay(harness.model.origin, kept)
 
 
-def test_cut_off_amid_that_a_shorter_log_has_lost_its_vote() -> None:
+def test_interrupted_tail_discard_never_leaves_a_shorter_unrestricted_log() -> None:
     spare, base = not_cut("batch")
     begin, whole = spare.disk.call_count, spare.log.end
     reopen(spare, base)
@@ -161,8 +161,8 @@ def test_cut_off_amid_that_a_shorter_log_has_lost_its_vote() -> None:
             assert opened.log.end == whole or opened.raft_state.life == 1
 
 
-def test_the_end_of_another_log_does_not_come_back_with_a_power_cut() -> None:
-    """Once the mark is lowered, nothing tells its good batches from this log's own."""
+def test_discarded_foreign_tail_does_not_reappear_after_a_power_cut() -> None:
+    """Once the mark is lowered, the foreign batches would be indistinguishable from valid ones."""
     harness = written(1)
     harness.restart_cleanly()
     base = Offset(bases(harness)[-1])
@@ -176,7 +176,7 @@ def test_the_end_of_another_log_does_not_come_back_with_a_power_cut() -> None:
     assert (opened.log.end.offset, opened.report.cut_bytes) == (base, 0)
 
 
-def test_a_log_that_has_lost_its_start_is_not_opened_without_its_end() -> None:
+def test_discarding_the_tail_does_not_open_a_log_without_start_state() -> None:
     root = stopped().directory()
     directory = root.subdirectory(NAME)
     directory.unlink("start-state")

@@ -1,4 +1,4 @@
-"""Closed segments that lost bytes, made whole from another replica's batches."""
+"""Repairing damaged closed segments with another replica's batches."""
 
 import dataclasses
 import errno
@@ -23,7 +23,7 @@ FIRST = f"{NAME}/{segment_name(Offset(0))}"
 
 
 def written(clock: int, config: LogConfig = CONFIG, padding: int = 90) -> Harness:
-    """A log with closed segments."""
+    """Return a log with closed segments."""
     harness = Harness(SimulatedDisk(), config)
     harness.start()
     for _ in range(12):
@@ -44,7 +44,7 @@ def content(harness: Harness, path: str = FIRST) -> bytes:
 
 
 def mending(harness: Harness) -> SegmentMending:
-    """Of the first segment, for the damage that a check finds there, or none."""
+    """Return a repair of the first segment, starting at any damage that a scrub finds."""
     closed = harness.log.closed_segment(Offset(0))
     assert closed is not None
     check = SegmentCheck(closed)
@@ -57,7 +57,7 @@ def mending(harness: Harness) -> SegmentMending:
 
 
 def from_other(whole: bytes, offset: Offset) -> bytes:
-    """One batch, as when no more fits into an answer."""
+    """Return a single batch, like a response that has no space for more."""
     return next(
         whole[at : at + header.size_bytes]
         for at, header in iter_batches(whole)
@@ -75,11 +75,11 @@ def go_through(mended: SegmentMending, whole: bytes) -> SegmentMending:
         if mended.wanted is None:
             return mended
         mended.run(from_other(whole, mended.wanted))
-        assert mended.has_taken, "whoever brought it has more"
-    raise AssertionError("it comes to no end")
+        assert mended.has_taken, "the same replica should be asked again"
+    raise AssertionError("the repair never finishes")
 
 
-def test_each_flipped_byte_is_made_good_by_one_batch(harness: Harness) -> None:
+def test_each_flipped_byte_is_repaired_with_one_batch(harness: Harness) -> None:
     whole = content(harness)
     sizes = {header.size_bytes for _at, header in iter_batches(whole)}
     for at in range(len(whole)):
@@ -90,7 +90,7 @@ def test_each_flipped_byte_is_made_good_by_one_batch(harness: Harness) -> None:
         assert content(harness) == whole
 
 
-def test_damage_in_two_places_is_made_good_whichever_was_met(harness: Harness) -> None:
+def test_two_damaged_batches_are_repaired_whichever_was_reported(harness: Harness) -> None:
     whole = content(harness)
     first, second = (at + 70 for at, _header in list(iter_batches(whole))[:2])
     closed = harness.log.closed_segment(Offset(0))
@@ -103,7 +103,7 @@ def test_damage_in_two_places_is_made_good_whichever_was_met(harness: Harness) -
         assert content(harness) == whole
 
 
-def test_in_a_whole_segment_nothing_is_written(harness: Harness) -> None:
+def test_intact_segment_is_not_written(harness: Harness) -> None:
     mended = mend(harness, content(harness))
     assert (mended.is_whole, mended.mended_bytes) == (True, 0)
 
@@ -117,7 +117,7 @@ def test_in_a_whole_segment_nothing_is_written(harness: Harness) -> None:
     ],
     ids=["zeros", "good batches of another log", "sectors exchanged"],
 )
-def test_a_segment_of_which_little_is_left_comes_back(
+def test_mostly_lost_segment_is_restored(
     harness: Harness, damage: Callable[[bytes], bytes]
 ) -> None:
     whole, seal = content(harness), FIRST.replace(".log", SEAL_SUFFIX)
@@ -131,7 +131,7 @@ def test_a_segment_of_which_little_is_left_comes_back(
 
 @pytest.mark.parametrize("count", [1, 3, 5])
 @pytest.mark.parametrize("padding", [10, 90, 300])
-def test_batches_of_another_log_need_not_have_the_same_edges(
+def test_foreign_segment_with_different_batch_boundaries_is_repaired(
     harness: Harness, count: int, padding: int
 ) -> None:
     whole, seal = content(harness), content(harness, FIRST.replace(".log", SEAL_SUFFIX))
@@ -149,7 +149,7 @@ def test_batches_of_another_log_need_not_have_the_same_edges(
     assert content(harness, FIRST.replace(".log", SEAL_SUFFIX)) == seal
 
 
-def test_a_segment_whose_file_was_removed_is_made_anew(harness: Harness) -> None:
+def test_deleted_segment_file_is_recreated(harness: Harness) -> None:
     whole = content(harness)
     harness.disk.directory().subdirectory(NAME).unlink(segment_name(Offset(0)))
     with pytest.raises(DamagedLog, match="cannot be read"):
@@ -158,7 +158,7 @@ def test_a_segment_whose_file_was_removed_is_made_anew(harness: Harness) -> None
     assert content(harness) == whole
 
 
-def test_what_the_disk_does_not_give_back_is_written_again(harness: Harness) -> None:
+def test_unreadable_data_is_rewritten(harness: Harness) -> None:
     whole = content(harness)
     harness.disk.damage(FIRST, 0, bytes(len(whole)))
     for _ in range(2):
@@ -168,13 +168,13 @@ def test_what_the_disk_does_not_give_back_is_written_again(harness: Harness) -> 
 
 
 def paged() -> Harness:
-    """Its first segment has five batches of 3,000 bytes: they lie across the edges of pages."""
+    """Return a log whose first segment has five 3,000-byte batches that span page boundaries."""
     return written(1, dataclasses.replace(CONFIG, segment_size_bytes=16_000), padding=1_400)
 
 
 @pytest.mark.parametrize("page", range(4))
-def test_a_page_that_cannot_be_read_is_written_as_a_whole(page: int) -> None:
-    """Not the last one of the file, which ends in it: the segment gets another file."""
+def test_unreadable_page_is_rewritten_in_one_write(page: int) -> None:
+    """The file's last page is only partly filled, so repairing it needs a new file."""
     harness = paged()
     whole = content(harness)
     assert 3 * PAGE_BYTES < len(whole) < 4 * PAGE_BYTES
@@ -190,9 +190,7 @@ def test_a_page_that_cannot_be_read_is_written_as_a_whole(page: int) -> None:
 
 @pytest.mark.parametrize("is_sealed", [True, False])
 @pytest.mark.parametrize("call", [Call.WRITE, Call.SYNC])
-def test_where_the_disk_takes_nothing_back_the_segment_gets_another_file(
-    call: Call, *, is_sealed: bool
-) -> None:
+def test_segment_file_is_replaced_if_writing_in_place_fails(call: Call, *, is_sealed: bool) -> None:
     harness = paged()
     whole = content(harness)
     for at in (70, 7_000):
@@ -206,7 +204,7 @@ def test_where_the_disk_takes_nothing_back_the_segment_gets_another_file(
     assert not mend(harness, whole).mended_bytes
 
 
-def test_a_crash_while_it_gets_another_file_costs_nothing_more() -> None:
+def test_crash_while_replacing_the_file_causes_no_further_loss() -> None:
     whole = content(paged())
     for number in range(1, 40):
         harness = paged()
@@ -220,10 +218,10 @@ def test_a_crash_while_it_gets_another_file_costs_nothing_more() -> None:
                 assert left.durable_bytes(FIRST) == whole
         else:
             return
-    raise AssertionError("it never ends")
+    raise AssertionError("the repair never finishes")
 
 
-def test_without_room_for_another_file_none_is_left() -> None:
+def test_full_disk_leaves_no_partial_replacement_file() -> None:
     harness = paged()
     whole = content(harness)
     harness.disk.lose_page(FIRST, 3 * PAGE_BYTES)
@@ -236,7 +234,7 @@ def test_without_room_for_another_file_none_is_left() -> None:
     assert mend(harness, whole).is_whole
 
 
-def test_a_failed_flush_stays_one_where_another_file_cannot_be_opened() -> None:
+def test_flush_failure_is_raised_if_the_replacement_cannot_be_opened() -> None:
     harness = paged()
     whole = content(harness)
     harness.disk.damage(FIRST, 70, b"damage")
@@ -247,7 +245,7 @@ def test_a_failed_flush_stays_one_where_another_file_cannot_be_opened() -> None:
     assert not isinstance(failure.value, AccessRefused)
 
 
-def test_another_file_does_not_take_a_name_that_was_given_up_meanwhile() -> None:
+def test_replacement_file_is_not_installed_for_a_removed_segment() -> None:
     harness = paged()
     whole = content(harness)
     harness.disk.lose_page(FIRST, 3 * PAGE_BYTES)
@@ -266,7 +264,7 @@ def test_another_file_does_not_take_a_name_that_was_given_up_meanwhile() -> None
     assert directory.names() == before
 
 
-def test_a_seal_that_was_made_over_damage_is_made_anew(harness: Harness) -> None:
+def test_segment_with_a_wrong_seal_is_repaired_and_resealed(harness: Harness) -> None:
     whole = content(harness)
     seal = FIRST.replace(".log", SEAL_SUFFIX)
     sealed, other = content(harness, seal), content(written(2), seal)
@@ -278,7 +276,7 @@ def test_a_seal_that_was_made_over_damage_is_made_anew(harness: Harness) -> None
     assert harness.log.read(Offset(0), 1 << 20, end=harness.log.end.offset, from_base=True)
 
 
-def test_what_does_not_fit_is_not_taken(harness: Harness) -> None:
+def test_unusable_batches_are_ignored(harness: Harness) -> None:
     whole = content(harness)
     harness.disk.damage(FIRST, 70, b"damage")
     damaged = content(harness)
@@ -292,7 +290,7 @@ def test_what_does_not_fit_is_not_taken(harness: Harness) -> None:
         assert content(harness) == damaged
 
 
-def test_good_batches_of_another_log_are_not_written_before_they_are_proven(
+def test_foreign_batches_are_not_written_before_verification(
     harness: Harness,
 ) -> None:
     whole, other = content(harness), content(written(2))
@@ -308,19 +306,19 @@ def test_good_batches_of_another_log_are_not_written_before_they_are_proven(
     assert content(harness) == whole
 
 
-def test_of_a_log_that_was_trimmed_meanwhile_nothing_is_written(harness: Harness) -> None:
+def test_repair_writes_nothing_after_the_log_is_trimmed(harness: Harness) -> None:
     whole = content(harness)
     harness.disk.damage(FIRST, 70, b"damage")
     mended = mending(harness)
     mended.run()
-    harness.disk.damage(FIRST, 0, whole)  # else the producers of what goes cannot be read
+    harness.disk.damage(FIRST, 0, whole)  # so that the dropped segment can be replayed
     harness.move_log_start(mended.end)
     harness.flush()
     mended.run(whole)
     assert (mended.wanted, mended.is_whole, mended.mended_bytes) == (None, False, 0)
 
 
-def test_the_name_of_a_file_that_was_put_back_outlasts_a_power_cut(harness: Harness) -> None:
+def test_restored_file_survives_a_power_cut(harness: Harness) -> None:
     whole, closed = content(harness), harness.log.closed_segment(Offset(0))
     assert closed is not None
     directory, name = closed.place.directory, segment_name(Offset(0))
@@ -329,7 +327,7 @@ def test_the_name_of_a_file_that_was_put_back_outlasts_a_power_cut(harness: Harn
     directory.sync()
 
     def put_back(_file: SimulatedFile) -> None:
-        """As a real file does; a simulated one has no bytes once it is removed."""
+        """Imitate a local file, since a simulated file loses its contents when it is removed."""
         copy = directory.open(name, create=True)
         copy.pwrite([whole], 0)
         copy.sync()

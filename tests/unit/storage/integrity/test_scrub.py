@@ -1,4 +1,4 @@
-"""Checks of closed segments: what passes, what is damage, and what only looks like it."""
+"""Scrubbing closed segments: intact data, damage, and false alarms."""
 
 import pytest
 
@@ -12,7 +12,7 @@ from tests.crash.log_harness import NAME, Harness, read_all
 
 @pytest.fixture
 def harness() -> Harness:
-    """A log with closed segments."""
+    """Return a log with closed segments."""
     harness = Harness(SimulatedDisk())
     harness.start()
     for _ in range(12):
@@ -40,7 +40,7 @@ def flip(harness: Harness, name: str, at: int) -> None:
     harness.disk.damage(path, at, bytes([data[at] ^ 1]))
 
 
-def test_all_closed_segments_pass_one_behind_the_other(harness: Harness) -> None:
+def test_all_closed_segments_pass_in_order(harness: Harness) -> None:
     offset, bases = Offset(0), []
     while (closed := harness.log.closed_segment(offset)) is not None:
         check = SegmentCheck(closed)
@@ -71,8 +71,8 @@ def test_every_flipped_byte_of_a_closed_segment_is_found(
     run(first(harness))
 
 
-def test_good_batches_that_the_seal_does_not_fit_are_damage(harness: Harness) -> None:
-    """A batch of equal shape, written at another time: each check of a batch passes."""
+def test_valid_batches_that_fail_the_seal_are_damage(harness: Harness) -> None:
+    """The substituted batch differs only in its timestamp, so it passes all batch checks."""
     other = Harness(SimulatedDisk())
     other.start()
     for _ in range(12):
@@ -85,7 +85,7 @@ def test_good_batches_that_the_seal_does_not_fit_are_damage(harness: Harness) ->
         run(first(harness))
 
 
-def test_a_segment_that_goes_away_meanwhile_is_no_damage(harness: Harness) -> None:
+def test_segment_deleted_during_a_check_is_not_damage(harness: Harness) -> None:
     check = first(harness)
     harness.move_log_start(check.next_offset)
     harness.flush()
@@ -94,7 +94,7 @@ def test_a_segment_that_goes_away_meanwhile_is_no_damage(harness: Harness) -> No
     assert again.next_offset > check.next_offset
 
 
-def test_an_open_segment_and_a_blank_log_are_left_alone() -> None:
+def test_active_segment_and_blank_log_are_not_scrubbed() -> None:
     harness = Harness(SimulatedDisk())
     harness.start()
     harness.append(1, None, 1)
@@ -102,14 +102,14 @@ def test_an_open_segment_and_a_blank_log_are_left_alone() -> None:
     assert harness.log.closed_segment(Offset(0)) is None
 
 
-def test_a_segment_that_the_disk_does_not_give_back_is_damaged(harness: Harness) -> None:
+def test_unreadable_segment_is_damage(harness: Harness) -> None:
     harness.disk.fail(Call.READ, name=segment_name(Offset(0)))
     with pytest.raises(DamagedLog, match="cannot be read"):
         run(first(harness))
 
 
 @pytest.mark.parametrize("piece_bytes", [1, 1 << 20])
-def test_without_a_proof_each_byte_is_counted_once(
+def test_without_a_sealed_crc_each_byte_is_read_once(
     harness: Harness, monkeypatch: pytest.MonkeyPatch, piece_bytes: int
 ) -> None:
     monkeypatch.setattr("ringlog.storage.integrity.scrub.PIECE_BYTES", piece_bytes)
@@ -119,7 +119,7 @@ def test_without_a_proof_each_byte_is_counted_once(
 
 
 @pytest.mark.parametrize("suffix", [".index", ".timeindex"])
-def test_a_damaged_index_is_no_damage_and_no_answer_changes(suffix: str) -> None:
+def test_corrupt_index_is_not_damage_and_does_not_affect_reads(suffix: str) -> None:
     harness = Harness(SimulatedDisk())
     harness.start()
     for time_ms in range(12):

@@ -21,7 +21,7 @@ def findings(disk: SimulatedDisk) -> list[Finding]:
     return verdict.findings
 
 
-def test_a_partition_in_order_gives_its_counts_and_no_finding() -> None:
+def test_healthy_partition_reports_counts_and_no_findings() -> None:
     (verdict,) = verify_data_directory(stopped().directory())
     assert verdict.findings == []
     assert not verdict.is_damaged
@@ -32,7 +32,7 @@ def test_a_partition_in_order_gives_its_counts_and_no_finding() -> None:
     assert verdict.identity.topic == "orders"
 
 
-def test_a_torn_tail_above_the_mark_is_told_from_damage() -> None:
+def test_torn_tail_above_the_mark_is_not_damage() -> None:
     harness = filled()
     harness.append(1, None, 1)
     harness.append_own()
@@ -48,7 +48,7 @@ def test_a_torn_tail_above_the_mark_is_told_from_damage() -> None:
     assert [finding.severity for finding in torn] == [Severity.TORN_TAIL]
 
 
-def test_foreign_files_and_copies_of_a_repair_are_named() -> None:
+def test_unknown_files_and_repair_backups_are_listed() -> None:
     disk = stopped()
     directory = disk.directory().subdirectory(NAME)
     directory.open("notes.txt", create=True)
@@ -58,7 +58,7 @@ def test_foreign_files_and_copies_of_a_repair_are_named() -> None:
 
 
 @pytest.mark.parametrize("name", PRODUCER_CACHES)
-def test_a_spoiled_cache_of_producers_is_named_and_harmless(name: str) -> None:
+def test_corrupt_producer_snapshot_is_harmless(name: str) -> None:
     disk = stopped()
     disk.damage(f"{NAME}/{name}", 0, b"spoiled")
     found = [(finding.path, finding.severity) for finding in findings(disk)]
@@ -78,11 +78,11 @@ def test_a_lost_state_file_is_damage(name: str) -> None:
 def test_a_lost_mark_is_damage() -> None:
     disk = stopped()
     verdict = verify_partition(disk.directory().subdirectory(NAME), None)
-    assert [finding.text for finding in verdict.findings] == ["holds no mark of this partition"]
+    assert [finding.text for finding in verdict.findings] == ["has no mark for this partition"]
     assert verdict.is_damaged
 
 
-def test_a_blank_replica_and_a_reset_under_way_are_no_damage() -> None:
+def test_blank_replica_and_interrupted_reset_are_not_damage() -> None:
     harness = Harness(SimulatedDisk())
     harness.start()
     harness.append(1, None, 1)
@@ -98,7 +98,7 @@ def test_a_blank_replica_and_a_reset_under_way_are_no_damage() -> None:
     assert any("reset" in finding.text for finding in verdict.findings)
 
 
-def test_own_entries_that_were_flushed_and_are_gone_are_the_first_finding() -> None:
+def test_lost_flushed_control_entries_are_the_first_finding() -> None:
     disk = stopped()
     disk.directory().subdirectory(NAME).open("raft-log").truncate(0)
     first = findings(disk)[0]
@@ -106,13 +106,13 @@ def test_own_entries_that_were_flushed_and_are_gone_are_the_first_finding() -> N
     assert "2 were flushed" in first.text
 
 
-def test_one_damaged_copy_of_a_state_is_named_and_harmless() -> None:
+def test_one_damaged_copy_in_a_state_file_is_harmless() -> None:
     disk = stopped()
     disk.damage(f"{NAME}/start-state", 20, b"\xff")
     assert [(f.severity, f.path) for f in findings(disk)] == [(Severity.HARMLESS, "start-state")]
 
 
-def test_a_log_amid_a_reset_ends_where_the_next_start_will_have_it_end() -> None:
+def test_interrupted_reset_reports_the_end_that_recovery_will_produce() -> None:
     harness = Harness(SimulatedDisk())
     harness.start()
     harness.append(1, None, 1)

@@ -1,4 +1,4 @@
-"""Verification of segments, beyond damage too."""
+"""Verification of segments, including the data after a damaged batch."""
 
 import random
 
@@ -17,7 +17,7 @@ CONFIG = LogConfig(segment_size_bytes=1000, index_interval_bytes=1, retention_ms
 
 
 def filled() -> tuple[Harness, SimulatedDisk]:
-    """Three segments with an index entry per batch."""
+    """Return a log of three segments with one index entry per batch."""
     harness = Harness(SimulatedDisk(), CONFIG)
     harness.start()
     for _i in range(24):
@@ -31,7 +31,7 @@ def verdict_of(disk: SimulatedDisk) -> PartitionVerdict:
     return verdict
 
 
-def test_damage_costs_its_batch_only_where_the_index_shows_the_next_one() -> None:
+def test_damage_affects_one_batch_if_the_index_locates_the_next() -> None:
     harness, disk = filled()
     data = harness.model.entries[4].data  # offsets 6 and 7
     name = segment_name(Offset(0))
@@ -56,7 +56,7 @@ def test_without_an_index_the_rest_of_the_segment_counts_as_lost() -> None:
     assert [(f.first_offset, f.end_offset) for f in damage] == [(0, next_base)]
 
 
-def test_two_damaged_places_are_two_findings() -> None:
+def test_two_damaged_batches_are_two_findings() -> None:
     _harness, disk = filled()
     name = segment_name(Offset(0))
     for position in (70, 400):
@@ -64,7 +64,7 @@ def test_two_damaged_places_are_two_findings() -> None:
     assert [f.severity for f in verdict_of(disk).findings] == [Severity.DAMAGE] * 2
 
 
-def test_an_index_of_another_moment_is_named() -> None:
+def test_index_that_does_not_match_its_segment_is_harmless() -> None:
     harness, disk = filled()
     directory = disk.directory().subdirectory(NAME)
     place = harness.log._disk.place
@@ -75,10 +75,10 @@ def test_an_index_of_another_moment_is_named() -> None:
     directory.open(segment_name(Offset(0), ".index")).pwrite([offsets], 0)
     (finding,) = verdict_of(disk).findings
     assert finding.severity is Severity.HARMLESS
-    assert "does not fit" in finding.text
+    assert "does not match" in finding.text
 
 
-def test_leftovers_are_named() -> None:
+def test_leftover_files_are_reported() -> None:
     _harness, disk = filled()
     directory = disk.directory().subdirectory(NAME)
     directory.open(segment_name(Offset(999), ".seal"), create=True)
@@ -86,7 +86,7 @@ def test_leftovers_are_named() -> None:
     assert (finding.severity, finding.text) == (Severity.HARMLESS, "has no segment")
 
 
-def test_a_segment_behind_the_end_is_named_and_the_hole_before_it_is_no_torn_tail() -> None:
+def test_segment_after_the_log_end_is_reported_but_not_the_gap() -> None:
     harness = Harness(SimulatedDisk(), CONFIG)
     harness.start()
     harness.append(2, None, 1, 10)
@@ -99,7 +99,7 @@ def test_a_segment_behind_the_end_is_named_and_the_hole_before_it_is_no_torn_tai
     assert (finding.severity, finding.first_offset, finding.end_offset) == (
         Severity.HARMLESS, 99, 99,
     )  # fmt: skip
-    assert "lies behind the end of the log, which is offset 2" in finding.text
+    assert "starts after the log end at offset 2" in finding.text
     directory.open(left).pwrite([b"bytes"], 0)
     torn = [f for f in verdict_of(disk).findings if f.path == left and f.position == 0]
     assert torn[0].severity is Severity.TORN_TAIL
@@ -112,19 +112,19 @@ def damage_of(disk: SimulatedDisk) -> list[tuple[object, ...]]:
 
 
 @pytest.mark.parametrize("place", [0, 1, -1])
-def test_a_missing_segment_is_named_with_its_offsets(place: int) -> None:
+def test_missing_segment_is_reported_with_its_offsets(place: int) -> None:
     harness, disk = filled()
     segments = list(harness.log._segments)
     lost = segments[place]
     disk.directory().subdirectory(NAME).unlink(segment_name(lost.base_offset))
-    # In the middle it cannot be told from a file before it that ends early.
+    # A missing middle segment looks the same as a preceding segment that ends early.
     named, position = (segments[0], segments[0].size_bytes) if place == 1 else (lost, 0)
     name = segment_name(named.base_offset)
     assert damage_of(disk) == [(name, position, lost.base_offset, lost.next_offset)]
     assert verdict_of(disk).end.offset == lost.base_offset
 
 
-def test_damaged_neighbours_are_one_finding() -> None:
+def test_adjacent_damaged_batches_are_one_finding() -> None:
     harness, disk = filled()
     name = segment_name(Offset(0))
     for position in (0, len(harness.model.entries[1].data)):
@@ -132,7 +132,7 @@ def test_damaged_neighbours_are_one_finding() -> None:
     assert damage_of(disk) == [(name, 0, 0, 4)]
 
 
-def test_a_segment_that_only_the_seal_of_another_log_proves_is_damage() -> None:
+def test_segment_matching_another_logs_seal_is_damage() -> None:
     harness, disk = filled()
     directory = disk.directory().subdirectory(NAME)
     ours = next(iter(harness.log._segments))
@@ -144,7 +144,7 @@ def test_a_segment_that_only_the_seal_of_another_log_proves_is_damage() -> None:
 
 
 @pytest.mark.parametrize("is_flipped", [False, True])
-def test_bytes_behind_a_seal_are_no_damage_and_hide_none(is_flipped: bool) -> None:
+def test_bytes_after_the_sealed_size_are_harmless_and_do_not_hide_damage(is_flipped: bool) -> None:
     harness, disk = filled()
     name, first = segment_name(Offset(0)), next(iter(harness.log._segments))
     disk.directory().subdirectory(NAME).open(name).pwrite([b"junk" * 100], first.size_bytes)

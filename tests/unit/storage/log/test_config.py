@@ -1,4 +1,4 @@
-"""Settings of a log and their limits."""
+"""Validation of log settings."""
 
 import dataclasses
 from collections.abc import Callable
@@ -9,11 +9,11 @@ import pytest
 from ringlog.storage.log.config import LogConfig
 
 
-def test_the_defaults_are_valid_and_cannot_be_changed() -> None:
+def test_default_config_is_valid_and_frozen() -> None:
     config = LogConfig()
     assert config.segment_size_bytes == 32 << 20
     with pytest.raises(dataclasses.FrozenInstanceError):
-        setattr(config, "retention_ms", 1)  # noqa: B010 - mypy refuses the plain form, as it should
+        setattr(config, "retention_ms", 1)  # noqa: B010 - mypy rejects a direct assignment
 
 
 @pytest.mark.parametrize(
@@ -30,7 +30,7 @@ def test_the_defaults_are_valid_and_cannot_be_changed() -> None:
         ("flush_policy", "sometimes"),
     ],
 )
-def test_a_setting_outside_its_limits_is_refused_by_name(name: str, value: int | str) -> None:
+def test_out_of_range_setting_is_rejected_by_name(name: str, value: int | str) -> None:
     make = cast("Callable[..., LogConfig]", LogConfig)
     with pytest.raises(ValueError, match=name):
         make(**{name: value})
@@ -40,7 +40,5 @@ def test_a_setting_outside_its_limits_is_refused_by_name(name: str, value: int |
     ("age_ms", "retention_ms", "expected"),
     [(100, -1, 100), (100, 40, 40), (40, 100, 40), (9, 0, 1)],
 )
-def test_a_segment_is_closed_before_its_records_may_go(
-    age_ms: int, retention_ms: int, expected: int
-) -> None:
+def test_roll_age_is_capped_by_retention(age_ms: int, retention_ms: int, expected: int) -> None:
     assert LogConfig(segment_age_ms=age_ms, retention_ms=retention_ms).roll_age_ms == expected

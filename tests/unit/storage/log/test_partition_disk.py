@@ -1,4 +1,4 @@
-"""The files of a partition: what is flushed before what."""
+"""The order of writes and flushes in `PartitionDisk`."""
 
 import contextlib
 from collections.abc import Iterator
@@ -17,7 +17,7 @@ from tests.crash.log_harness import IDENTITY
 
 
 class RecordingDisk(SimulatedDisk):
-    """Notes every call that changes something, as `kind name`."""
+    """A disk that records each mutating call as `kind name`."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -53,7 +53,7 @@ def make_segment(disk: PartitionDisk, base: int = 0) -> Segment:
     return segment
 
 
-def test_own_entries_are_flushed_before_a_batch_behind_them_is_written() -> None:
+def test_control_entries_are_flushed_before_the_next_batch_is_written() -> None:
     recording, disk = make_disk()
     segment = make_segment(disk)
     recording.taken()
@@ -67,7 +67,7 @@ def test_own_entries_are_flushed_before_a_batch_behind_them_is_written() -> None
     assert [file.name.rsplit("/", 1)[-1] for file in disk.dirty_files()] == [log]
 
 
-def test_dirty_files_are_those_not_flushed_yet() -> None:
+def test_dirty_files_lists_unflushed_files() -> None:
     _recording, disk = make_disk()
     segment = make_segment(disk)
     disk.write_batches(segment, 0, [b"batch"])
@@ -81,7 +81,7 @@ def test_dirty_files_are_those_not_flushed_yet() -> None:
     assert disk.dirty_files() == []
 
 
-def test_a_new_raft_log_takes_the_place_of_the_old_one_only_when_it_is_flushed() -> None:
+def test_new_raft_log_is_flushed_before_it_replaces_the_old_one() -> None:
     recording, disk = make_disk()
     disk.replace_own(b"rest")
     disk.append_own(b"more")
@@ -95,7 +95,7 @@ def test_a_new_raft_log_takes_the_place_of_the_old_one_only_when_it_is_flushed()
     assert file.pread(100, 0) == b"rest"
 
 
-def test_segments_go_from_the_last_to_the_first_each_log_after_its_caches() -> None:
+def test_segments_are_removed_newest_first_and_after_their_caches() -> None:
     recording, disk = make_disk()
     for base in (0, 5):
         make_segment(disk, base)
@@ -110,12 +110,12 @@ def test_segments_go_from_the_last_to_the_first_each_log_after_its_caches() -> N
     assert disk.segment_bases() == []
 
 
-def test_a_mark_is_put_upwards_and_set_both_ways() -> None:
+def test_put_mark_only_advances_but_set_mark_can_lower() -> None:
     _recording, disk = make_disk()
     segment = make_segment(disk)
     segment.size_bytes = 40
     disk.put_mark(mark_at(Position(Offset(3), 1), segment))
-    with pytest.raises(AssertionError, match="K2"):
+    with pytest.raises(AssertionError, match="only set_mark may lower"):
         disk.put_mark(mark_at(Position(Offset(2), 1), segment))
     disk.set_mark(mark_at(Position(Offset(1), 0), segment))
     assert disk.marks.get(disk.key) == Mark(Position(Offset(1), 0), Offset(0), 40, clean=False)

@@ -1,4 +1,4 @@
-"""The log in memory: positions, rolling, retention, log start."""
+"""`PartitionLog`: positions, rolling, retention and the log start."""
 
 import dataclasses
 import random
@@ -26,7 +26,7 @@ def bases(harness: Harness) -> list[int]:
     return [segment.base_offset for segment in harness.log._segments]
 
 
-def test_a_topic_starts_at_offset_0_and_an_election_makes_no_gap() -> None:
+def test_log_starts_at_offset_0_and_elections_leave_no_gap() -> None:
     harness = started()
     harness.append(2, None, 1)
     harness.append_own()
@@ -34,14 +34,14 @@ def test_a_topic_starts_at_offset_0_and_an_election_makes_no_gap() -> None:
     assert harness.log.end == Position(Offset(3), 2)
 
 
-def test_positions_move_when_a_job_is_written_and_when_it_is_flushed() -> None:
+def test_written_and_durable_advance_with_their_job_phases() -> None:
     harness = started()
     harness.append(2, None, 1)
     log = harness.log
     assert (log.end.offset, log.written.offset, log.durable.offset) == (2, 0, 0)
     job = log.take_job()
     assert job is not None
-    assert log.take_job() is None  # one at a time
+    assert log.take_job() is None  # a job is already in flight
     job.write()
     assert log.written.offset == 0
     job.sync()
@@ -51,7 +51,7 @@ def test_positions_move_when_a_job_is_written_and_when_it_is_flushed() -> None:
     assert log.take_job() is None  # nothing pending
 
 
-def test_a_job_taken_before_a_truncation_moves_nothing() -> None:
+def test_job_taken_before_a_truncation_advances_nothing() -> None:
     harness = started()
     harness.append(1, None, 1)
     harness.append(1, None, 1)
@@ -68,9 +68,9 @@ def test_a_job_taken_before_a_truncation_moves_nothing() -> None:
     assert log.durable == log.end == Position(Offset(1), 1)
 
 
-def test_a_segment_is_closed_by_size_and_by_age_but_never_empty() -> None:
+def test_segment_rolls_by_size_and_age_unless_empty() -> None:
     harness = started(dataclasses.replace(CONFIG, segment_size_bytes=300, segment_age_ms=1000))
-    harness.append(1, None, 1, 400)  # larger than a segment: alone
+    harness.append(1, None, 1, 400)  # oversized, so it gets its own segment
     harness.append(1, None, 1)
     assert bases(harness) == [0, 1]
     harness.now_ms += 1000
@@ -85,7 +85,7 @@ def test_a_segment_is_closed_by_size_and_by_age_but_never_empty() -> None:
     assert bases(harness) == [0, 1, 2, 3]
 
 
-def test_the_age_of_a_segment_outlives_a_clean_restart() -> None:
+def test_segment_age_survives_a_clean_restart() -> None:
     harness = started(dataclasses.replace(CONFIG, segment_age_ms=1000))
     harness.append(1, None, 1)
     harness.now_ms += 900
@@ -121,17 +121,17 @@ def test_retention_drops_whole_closed_segments_oldest_first(
     assert log.proposed_log_start(harness.now_ms + after_ms) == expected
 
 
-def test_retention_counts_from_the_later_of_record_time_and_close() -> None:
+def test_retention_counts_from_the_later_of_record_time_and_roll_time() -> None:
     harness = started(dataclasses.replace(CONFIG, segment_size_bytes=100, retention_ms=1000))
     harness.append(1, None, harness.now_ms + 700)
     harness.append(1, None, 0)
     harness.append(1, None, 0)
     log, now_ms = harness.log, harness.now_ms
-    assert log.proposed_log_start(now_ms + 1699) is None  # the newest record is younger
+    assert log.proposed_log_start(now_ms + 1699) is None  # the newest record has not expired
     assert log.proposed_log_start(now_ms + 1700) == 2
 
 
-def test_the_log_start_moves_at_once_and_the_base_with_whole_segments() -> None:
+def test_log_start_moves_immediately_and_the_base_by_whole_segments() -> None:
     harness = started(dataclasses.replace(CONFIG, segment_size_bytes=100))
     for _i in range(4):
         harness.append(2, None, 1)
@@ -155,7 +155,7 @@ def test_the_log_start_moves_at_once_and_the_base_with_whole_segments() -> None:
 
 
 @pytest.mark.parametrize("then", ["goes on", "is stopped", "is killed"])
-def test_a_producer_whose_records_are_gone_takes_memory_once(then: str) -> None:
+def test_producer_row_is_shared_between_base_and_end(then: str) -> None:
     harness = started()
     for producer in (1, 2, 3):
         harness.append(1, producer, 1)
@@ -177,11 +177,11 @@ def test_a_producer_whose_records_are_gone_takes_memory_once(then: str) -> None:
     assert [row.producer_id for row in at_end.producers if id(row) in at_base] == [1, 3]
 
 
-def test_an_idempotent_batch_is_known_after_a_truncation_far_back() -> None:
+def test_duplicate_batch_is_detected_after_a_deep_truncation() -> None:
     harness = started()
     for i in range(12):
         harness.append(1, i % 2, 1, 150)
-    harness.restart_cleanly()  # memory reaches back to here only
+    harness.restart_cleanly()  # the in-memory history starts here
     harness.truncate(Position(Offset(3), 1))
     harness.append(1, 1, 1)
     assert not _knows_producers(harness)
@@ -192,14 +192,14 @@ def test_an_idempotent_batch_is_known_after_a_truncation_far_back() -> None:
     assert harness.log.producers.snapshot() == replay(harness.model.origin, harness.model.entries)
 
 
-def test_a_batch_carries_the_term_of_the_last_own_entry() -> None:
+def test_batch_epoch_must_match_the_last_control_entry() -> None:
     harness = started()
     harness.term = LeaderEpoch(harness.term + 1)
-    with pytest.raises(AssertionError, match="L3"):
+    with pytest.raises(AssertionError, match="wrong epoch"):
         harness.append(1, None, 1)
 
 
-def test_changes_and_truncations_count_what_readers_and_jobs_must_know() -> None:
+def test_changes_and_truncations_counters() -> None:
     harness = started()
     for _i in range(3):
         harness.append(1, None, 1)
@@ -215,12 +215,12 @@ def test_changes_and_truncations_count_what_readers_and_jobs_must_know() -> None
 
 
 def _knows_producers(harness: Harness) -> bool:
-    """Anew each time: what was so before a call need not be so behind it."""
+    """Wrap the property in a call, so that type checkers do not assume it is constant."""
     return harness.log.knows_producers
 
 
-def test_a_damaged_segment_can_be_let_go() -> None:
-    """Retention of a partition with a bad sector in its oldest segment."""
+def test_retention_can_delete_a_damaged_segment() -> None:
+    """The oldest segment has a bad sector."""
     harness = started()
     for _ in range(12):
         harness.append(2, 1, 1, padding=90)
@@ -235,8 +235,8 @@ def test_a_damaged_segment_can_be_let_go() -> None:
     assert harness.log.read(Offset(second), 1 << 20, end=harness.log.end.offset)
 
 
-def test_a_deep_cut_above_a_damaged_segment_costs_the_producers_only() -> None:
-    """They are known again once the segment is whole, with what was appended meanwhile."""
+def test_deep_truncation_above_a_damaged_segment_only_loses_producer_state() -> None:
+    """Once the segment is repaired, the state is rebuilt and includes later appends."""
     harness = started()
     for _ in range(12):
         harness.append(2, 1, 1, padding=90)
@@ -255,7 +255,7 @@ def test_a_deep_cut_above_a_damaged_segment_costs_the_producers_only() -> None:
     assert job.damage.first_offset == 0
     assert not _knows_producers(harness)
     harness.append(1, 2, 1)
-    assert not harness.log._history._batches, "kept for nobody knows how long"
+    assert not harness.log._history._batches, "batches must not pile up until the repair"
     harness.disk.damage(path, 0, whole)
     harness.log.find_producers()
     harness.append(1, 3, 1)

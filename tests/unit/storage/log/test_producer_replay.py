@@ -1,4 +1,4 @@
-"""The producer table from files, with and without its caches."""
+"""Rebuilding the producer state from disk, with and without snapshot files."""
 
 import pytest
 
@@ -41,7 +41,7 @@ def expected_at(harness: Harness, offset: int) -> TableSnapshot:
     return replay(harness.model.origin, entries)
 
 
-def test_the_table_at_every_edge_with_and_without_caches() -> None:
+def test_table_is_correct_at_every_batch_boundary() -> None:
     harness = filled()
     for offset in range(13):
         assert table_at(harness, offset) == expected_at(harness, offset)
@@ -51,7 +51,7 @@ def test_the_table_at_every_edge_with_and_without_caches() -> None:
         assert table_at(harness, offset) == expected_at(harness, offset)
 
 
-def test_the_nearest_cache_below_saves_reading_what_it_covers() -> None:
+def test_replay_starts_at_the_nearest_snapshot() -> None:
     harness = filled()
     harness.disk.damage(f"{NAME}/{segment_name(Offset(0))}", 30, b"\xff")
     assert table_at(harness, 12) == expected_at(harness, 12)
@@ -59,7 +59,7 @@ def test_the_nearest_cache_below_saves_reading_what_it_covers() -> None:
         table_at(harness, 2)
 
 
-def test_another_partitions_cache_is_not_taken() -> None:
+def test_another_partitions_snapshot_is_ignored() -> None:
     harness = filled()
     place = harness.log._disk.place
     for name in (SNAPSHOT_NAME, ROLL_SNAPSHOT_NAME):
@@ -71,13 +71,13 @@ def test_another_partitions_cache_is_not_taken() -> None:
     assert table_at(harness, 12) != expected_at(harness, 12)
 
 
-def test_a_cache_that_cannot_be_read_costs_no_more_than_an_absent_one() -> None:
+def test_unreadable_snapshot_is_treated_as_missing() -> None:
     harness = filled()
     harness.disk.fail(Call.READ, name=ROLL_SNAPSHOT_NAME)
     assert table_at(harness, 12) == expected_at(harness, 12)
 
 
-def test_behind_a_damaged_segment_only_those_are_known_who_wrote_there() -> None:
+def test_skipping_damage_keeps_only_producers_that_wrote_after_it() -> None:
     harness = filled()
     for name in PRODUCER_CACHES:
         harness.log._disk.place.directory.unlink(name)
@@ -89,14 +89,14 @@ def test_behind_a_damaged_segment_only_those_are_known_who_wrote_there() -> None
     assert table_at(harness, 12, is_past_damage=True) == replay(StartState(), rest)
 
 
-def test_a_segment_that_cannot_be_read_is_not_taken_for_an_empty_one() -> None:
+def test_unreadable_segment_is_not_treated_as_empty() -> None:
     harness = filled()
     harness.disk.fail(Call.READ, name=segment_name(Offset(0)))
     with pytest.raises(DamagedLog, match="cannot be read"):
         table_at(harness, 2)
 
 
-def test_no_producers_are_learnt_from_the_good_batches_of_another_log() -> None:
+def test_foreign_segment_is_not_replayed() -> None:
     harness, other = filled(), Harness(SimulatedDisk())
     other.start()
     for i in range(12):

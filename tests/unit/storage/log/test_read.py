@@ -1,4 +1,4 @@
-"""Reads: bounds, hot and cold pages, wrong indexes, damage."""
+"""Reads: limits, cached and uncached pages, wrong indexes and damage."""
 
 import pytest
 
@@ -16,7 +16,7 @@ CONFIG = LogConfig(segment_size_bytes=1000, index_interval_bytes=250, retention_
 
 
 def filled(config: LogConfig = CONFIG) -> Harness:
-    """Batches of two records, about 100 bytes each, in three segments."""
+    """Return a log of three segments, with two-record batches of about 100 bytes."""
     harness = Harness(SimulatedDisk(), config)
     harness.start()
     for _i in range(24):
@@ -38,7 +38,7 @@ def offsets(log: PartitionLog, offset: int, max_bytes: int, end: int | None = No
     return range(offset, found.next_offset)
 
 
-def test_whole_batches_from_the_one_that_contains_the_offset() -> None:
+def test_read_returns_whole_batches_from_the_one_containing_the_offset() -> None:
     harness = filled()
     size = len(harness.model.entries[1].data)
     for offset in range(8):
@@ -46,12 +46,12 @@ def test_whole_batches_from_the_one_that_contains_the_offset() -> None:
         assert found is not None
         first = offset - offset % 2
         assert found.data == data_of(harness, first, found.next_offset)
-        # perhaps fewer than fit: a read ends at an index entry
+        # A read stops at an index entry, so it may return fewer batches than would fit.
         assert offset < found.next_offset <= min(first + 6, 8)
         assert len(found.data) <= 3 * size
 
 
-def test_one_batch_is_returned_even_when_it_is_larger_than_asked_for() -> None:
+def test_first_batch_is_returned_even_if_it_exceeds_max_bytes() -> None:
     harness = filled()
     assert offsets(harness.log, 5, 1) == range(5, 6)
     harness.append(1, None, 1, 50_000)
@@ -60,16 +60,16 @@ def test_one_batch_is_returned_even_when_it_is_larger_than_asked_for() -> None:
     assert offsets(harness.log, last, 1) == range(last, last + 1)
 
 
-def test_a_read_ends_at_the_end_of_its_segment_and_at_the_end_given() -> None:
+def test_read_stops_at_the_segment_end_and_the_requested_end() -> None:
     harness = filled()
     bases = [segment.base_offset for segment in harness.log._segments]
     assert offsets(harness.log, 0, 10**6) == range(bases[1])
     assert offsets(harness.log, 0, 10**6, end=6) == range(6)
-    assert offsets(harness.log, 0, 10**6, end=7) == range(6)  # not half a batch
+    assert offsets(harness.log, 0, 10**6, end=7) == range(6)  # no partial batch
     assert offsets(harness.log, 6, 10**6, end=7) == range(6, 6)
 
 
-def test_nothing_beyond_what_is_written_is_read() -> None:
+def test_unwritten_batches_are_not_read() -> None:
     harness = filled()
     end = harness.log.end.offset
     harness.append(2, None, 1)
@@ -78,7 +78,7 @@ def test_nothing_beyond_what_is_written_is_read() -> None:
         harness.log.read(Offset(end + 1), 100, end=harness.log.end.offset)
 
 
-def test_what_would_wait_for_a_disk_is_not_read_on_the_reactor() -> None:
+def test_cached_only_read_returns_none_instead_of_blocking() -> None:
     harness = filled()
     harness.restart_cleanly()
     log, end = harness.log, harness.log.end.offset
@@ -92,8 +92,8 @@ def test_what_would_wait_for_a_disk_is_not_read_on_the_reactor() -> None:
 
 
 @pytest.mark.parametrize(("cut", "appended"), [(20, 3), (46, 3), (46, 0)])
-def test_a_plan_that_a_truncation_overtook_answers_none(cut: int, appended: int) -> None:
-    """Its file is gone, other batches stand where its own were, or nothing does."""
+def test_plan_returns_none_after_a_truncation(cut: int, appended: int) -> None:
+    """The planned batches may be deleted with their file, overwritten, or truncated away."""
     harness = filled()
     log = harness.log
     plan = log.plan_read(Offset(46), 1000, end=log.end.offset)
@@ -105,7 +105,7 @@ def test_a_plan_that_a_truncation_overtook_answers_none(cut: int, appended: int)
     assert plan.run(cached_only=False) is None
 
 
-def test_a_plan_whose_segment_was_dropped_answers_none() -> None:
+def test_plan_returns_none_after_its_segment_is_deleted() -> None:
     harness = filled()
     log = harness.log
     plan = log.plan_read(Offset(0), 1000, end=log.end.offset)
@@ -115,14 +115,14 @@ def test_a_plan_whose_segment_was_dropped_answers_none() -> None:
     assert plan.run(cached_only=False) is None
 
 
-def test_a_file_that_somebody_removed_is_an_error() -> None:
+def test_externally_deleted_file_is_an_error() -> None:
     harness = filled()
     harness.disk.directory().subdirectory(NAME).unlink(segment_name(Offset(0)))
     with pytest.raises(DamagedLog):
         harness.log.read(Offset(0), 100, end=harness.log.end.offset)
 
 
-def test_a_wrong_index_with_a_right_crc_costs_time_and_is_made_again() -> None:
+def test_wrong_index_with_a_valid_crc_is_rebuilt() -> None:
     harness = filled()
     harness.restart_cleanly()
     log, place = harness.log, harness.log._disk.place
@@ -143,7 +143,7 @@ def test_a_wrong_index_with_a_right_crc_costs_time_and_is_made_again() -> None:
     assert list(index.entries()) != list(wrong.entries())
 
 
-def test_damage_names_file_byte_and_offsets_and_costs_only_its_batch() -> None:
+def test_damage_error_names_file_position_and_offsets_of_one_batch() -> None:
     harness = filled()
     size = len(harness.model.entries[1].data)
     harness.disk.damage(f"{NAME}/{segment_name(Offset(0))}", 4 * size + 70, b"\xff")
@@ -161,8 +161,8 @@ def test_damage_names_file_byte_and_offsets_and_costs_only_its_batch() -> None:
     assert offsets(log, after, size) == range(after, after + 2)
 
 
-def test_a_damaged_batch_hides_none_of_those_behind_it() -> None:
-    """All of them lie between two entries of the index, or there is none."""
+def test_batches_after_a_damaged_one_are_readable() -> None:
+    """The batches all lie between two index entries, or the index is missing."""
     harness = filled(LogConfig(segment_size_bytes=1000, retention_ms=-1))
     log, end = harness.log, harness.log.end.offset
     size, last = len(harness.model.entries[1].data), log._segments.containing(Offset(0)).next_offset
@@ -181,7 +181,7 @@ def test_a_damaged_batch_hides_none_of_those_behind_it() -> None:
             assert found.data == data_of(harness, offset - offset % 2, found.next_offset)
 
 
-def test_a_size_that_leads_to_no_batch_is_not_believed() -> None:
+def test_corrupt_length_is_not_used_to_skip_a_batch() -> None:
     harness = filled(LogConfig(segment_size_bytes=1000, retention_ms=-1))
     log, end = harness.log, harness.log.end.offset
     size, last = len(harness.model.entries[1].data), log._segments.containing(Offset(0)).next_offset
@@ -197,11 +197,11 @@ def test_a_length_that_points_beyond_the_segment_is_damage() -> None:
     active = log._segments.active
     name = f"{NAME}/{segment_name(active.base_offset)}"
     harness.disk.damage(name, 8, (2**31 - 100).to_bytes(4, "big"))
-    with pytest.raises(DamagedLog, match="states 2147483560 bytes"):
+    with pytest.raises(DamagedLog, match="declares 2147483560 bytes"):
         log.read(active.base_offset, 100, end=log.end.offset)
 
 
-def test_closed_segments_that_are_not_read_give_their_index_back() -> None:
+def test_unused_closed_segments_unload_their_index() -> None:
     harness = Harness(SimulatedDisk(), LogConfig(segment_size_bytes=100, retention_ms=-1))
     harness.start()
     for _i in range(20):

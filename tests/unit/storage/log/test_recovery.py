@@ -1,4 +1,4 @@
-"""Making and opening a partition."""
+"""Creating, opening and recovering a partition."""
 
 import random
 
@@ -54,7 +54,7 @@ def stopped() -> SimulatedDisk:
     return harness.disk.image(NOWHERE, KILL)
 
 
-def test_making_a_partition_may_be_cut_anywhere_and_repeated() -> None:
+def test_partition_creation_can_be_interrupted_and_repeated() -> None:
     disk, directory, marks = empty()
     before = disk.call_count
     create_partition(directory, marks, IDENTITY, configuration=["b", "a"], first_vote="b")
@@ -78,7 +78,7 @@ def test_making_a_partition_may_be_cut_anywhere_and_repeated() -> None:
             assert (voted.term, voted.voted_for) == (FIRST_TERM, "b")
 
 
-def test_another_partitions_directory_is_refused() -> None:
+def test_another_partitions_directory_is_rejected() -> None:
     _disk, directory, marks = empty()
     create_partition(directory, marks, IDENTITY, configuration=["a"])
     create_partition(directory, marks, IDENTITY, configuration=["a"])
@@ -89,7 +89,7 @@ def test_another_partitions_directory_is_refused() -> None:
         open_partition_log(directory, marks, other, LogConfig(), now_ms=0)
 
 
-def test_a_blank_replica_takes_a_reset_first_and_then_lives() -> None:
+def test_blank_replica_accepts_appends_only_after_a_reset() -> None:
     disk, directory, marks = empty()
     create_partition(directory, marks, IDENTITY, configuration=None)
     log = open_partition_log(directory, marks, IDENTITY, LogConfig(), now_ms=0).log
@@ -131,7 +131,7 @@ def test_a_blank_replica_can_be_closed_and_opened() -> None:
         log.close()
 
 
-def test_a_reset_that_was_cut_off_is_finished() -> None:
+def test_interrupted_reset_is_completed() -> None:
     disk = stopped()
     directory = disk.directory().subdirectory(NAME)
     start = StartState(
@@ -156,7 +156,7 @@ def test_a_clean_start_reads_no_segment() -> None:
     assert opened.report.notes() == []
 
 
-def test_one_crash_after_another_reads_the_last_segment_only() -> None:
+def test_repeated_crashes_scan_only_the_last_segment() -> None:
     disk = filled().disk
     for _ in range(3):
         disk = disk.image(NOWHERE, KILL)
@@ -172,7 +172,7 @@ def test_one_crash_after_another_reads_the_last_segment_only() -> None:
 @pytest.mark.parametrize(
     "name", ["index", "timeindex", "seal", "producer-snapshot", "producer-snapshot-roll"]
 )
-def test_caches_that_are_gone_are_made_again(name: str) -> None:
+def test_missing_caches_are_rebuilt(name: str) -> None:
     disk = stopped()
     directory = disk.directory().subdirectory(NAME)
     for found in directory.names():
@@ -180,42 +180,42 @@ def test_caches_that_are_gone_are_made_again(name: str) -> None:
             directory.unlink(found)
     _marks, opened = open_on(disk)
     assert opened.log.end == Position(Offset(17), 2)
-    made_again = any("made again" in note for note in opened.report.notes())
+    made_again = any("rebuilt" in note for note in opened.report.notes())
     assert made_again == (name != "producer-snapshot-roll")
 
 
-def test_without_its_durable_mark_a_partition_is_not_opened() -> None:
+def test_partition_without_a_durable_mark_does_not_open() -> None:
     disk = stopped()
     disk.directory().unlink("durable-marks")
     with pytest.raises(DamagedState, match="no durable mark"):
         open_on(disk)
 
 
-def test_without_its_start_state_a_partition_is_not_taken_for_a_blank_one() -> None:
+def test_partition_that_lost_start_state_is_not_treated_as_blank() -> None:
     disk = stopped()
     directory = disk.directory().subdirectory(NAME)
     directory.unlink("start-state")
-    with pytest.raises(DamagedState, match="start-state is gone"):
+    with pytest.raises(DamagedState, match="start-state is missing"):
         open_on(disk)
     for name in directory.names():
         if name not in {PARTITION_IDENTITY_NAME, "raft-state"}:
             directory.unlink(name)
-    with pytest.raises(DamagedState, match="start-state is gone"):
+    with pytest.raises(DamagedState, match="start-state is missing"):
         open_on(disk)
 
 
-def test_lost_own_entries_are_told_from_lost_batches() -> None:
+def test_lost_control_entries_are_distinguished_from_lost_batches() -> None:
     disk = stopped()
     directory = disk.directory().subdirectory(NAME)
     directory.open("raft-log").truncate(10)
-    with pytest.raises(DamagedLog, match="own entries from number 0 on") as caught:
+    with pytest.raises(DamagedLog, match="control entries from number 0 on") as caught:
         open_on(disk)
     assert caught.value.path.endswith("raft-log")
 
 
 @pytest.mark.parametrize("kind", [*CACHE_SUFFIXES, *PRODUCER_CACHES])
-def test_caches_that_cannot_be_read_cost_nothing_and_are_made_anew(kind: str) -> None:
-    """The disk does not take them back in their place either. Of seal and index one is a proof."""
+def test_unreadable_caches_are_rebuilt(kind: str) -> None:
+    """The files cannot be overwritten in place either. One of seal and index must survive."""
     disk = stopped()
     directory = disk.directory().subdirectory(NAME)
     caches = [name for name in directory.names() if name.endswith(kind)]
@@ -230,7 +230,7 @@ def test_caches_that_cannot_be_read_cost_nothing_and_are_made_anew(kind: str) ->
     assert open_on(disk)[1].report.clean
 
 
-def test_files_below_the_base_and_half_written_ones_are_removed() -> None:
+def test_files_below_the_base_and_partial_files_are_removed() -> None:
     disk = filled().disk.image(NOWHERE, KILL)
     directory = disk.directory().subdirectory(NAME)
     write_whole(directory, segment_name(Offset(900)), b"torn")
@@ -244,7 +244,7 @@ def test_files_below_the_base_and_half_written_ones_are_removed() -> None:
     assert opened.report.cut_bytes == 4
 
 
-def test_the_vote_state_is_written_again_but_never_changed() -> None:
+def test_recovery_repairs_raft_state_without_changing_it() -> None:
     disk = filled().disk.image(NOWHERE, KILL)
     directory = disk.directory().subdirectory(NAME)
     state = RaftState(term=LeaderEpoch(9), voted_for="a", life=2)
@@ -260,7 +260,7 @@ def test_the_vote_state_is_written_again_but_never_changed() -> None:
         open_on(disk)
 
 
-def test_what_lies_above_the_mark_is_written_again_before_it_counts() -> None:
+def test_data_above_the_mark_is_rewritten_and_flushed() -> None:
     harness = filled()
     harness.append(1, None, 1)
     harness.write_only()
@@ -269,7 +269,7 @@ def test_what_lies_above_the_mark_is_written_again_before_it_counts() -> None:
     assert opened.log.end == harness.log.end
     mark = marks.get(IDENTITY.mark_key)
     assert mark is not None
-    assert mark.position == opened.log.end  # from now on it is damage that cuts it
+    assert mark.position == opened.log.end  # later corruption now counts as damage
     assert opened.report.rewritten_bytes == len(harness.model.entries[-1].data)
     assert any("wrote" in note for note in opened.report.notes())
     _marks, again = open_on(disk.crash(NOWHERE, LOSE_ALL))
@@ -277,8 +277,8 @@ def test_what_lies_above_the_mark_is_written_again_before_it_counts() -> None:
     assert again.log.end == harness.log.end
 
 
-def test_a_cut_whose_flush_failed_is_made_again() -> None:
-    """The page cache says that the file is short; behind that the disk still has the rest."""
+def test_truncation_whose_flush_failed_is_repeated() -> None:
+    """The file is short in the page cache, but the truncated data is still on disk."""
     harness = Harness(SimulatedDisk())
     harness.start()
     for _ in range(3):
@@ -300,8 +300,8 @@ def test_a_cut_whose_flush_failed_is_made_again() -> None:
     assert len(after) == opened.log.size_bytes < len(before)
 
 
-def test_a_truncation_that_was_killed_does_not_come_undone_behind_a_clean_mark() -> None:
-    """The log is as long as its clean mark says, but the cut was never flushed."""
+def test_unflushed_truncation_is_made_durable_by_a_clean_start() -> None:
+    """The log's length matches its clean mark, but the truncation was never flushed."""
     for call in range(1, 9):
         harness = Harness(SimulatedDisk())
         harness.start()
@@ -327,8 +327,8 @@ def test_a_truncation_that_was_killed_does_not_come_undone_behind_a_clean_mark()
             assert again.log.end == opened.log.end
 
 
-def test_what_was_cut_never_comes_back() -> None:
-    """A good batch behind a torn one must not follow the one that takes its place."""
+def test_truncated_batches_never_reappear() -> None:
+    """A valid batch after a torn one must not reappear after the torn one's replacement."""
     harness = Harness(SimulatedDisk())
     harness.start()
     harness.append_own()
@@ -341,15 +341,15 @@ def test_what_was_cut_never_comes_back() -> None:
     marks, opened = open_on(disk)
     harness.take_over(opened, marks, disk)
     assert opened.log.end.offset == 0
-    harness.append(1, None, 1)  # as long as the one that was torn
+    harness.append(1, None, 1)  # same size as the torn batch
     harness.write_only()
     _marks, again = open_on(disk.crash(NOWHERE, KILL))
     assert again.log.end.offset == 1
 
 
 @pytest.mark.parametrize("name", ["raft-log", "raft-state", "start-state"])
-def test_a_file_of_another_partition_does_not_pass(name: str) -> None:
-    """Two partitions with the same history: only what binds a file to its own tells them apart."""
+def test_another_partitions_file_is_rejected(name: str) -> None:
+    """The two partitions have identical histories, so only the partition seed differs."""
     disk = SimulatedDisk()
     root = disk.directory()
     root.create()
@@ -376,7 +376,7 @@ def test_a_file_of_another_partition_does_not_pass(name: str) -> None:
         open_partition_log(mine, marks, IDENTITY, LogConfig(), now_ms=0)
 
 
-def test_a_blank_replica_inherits_no_voters_from_a_making_that_failed() -> None:
+def test_blank_replica_inherits_no_voters_from_a_failed_creation() -> None:
     disk, directory, marks = empty()
     disk.fail(Call.WRITE, name=PARTITION_IDENTITY_NAME)
     with pytest.raises(LogDirFailed):

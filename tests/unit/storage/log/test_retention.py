@@ -1,4 +1,4 @@
-"""At which size the active segment is closed. What goes is tested with the log."""
+"""The size at which the active segment rolls. test_partition_log.py covers deletion."""
 
 import pytest
 
@@ -23,13 +23,15 @@ def active(size_bytes: int) -> Segment:
         (2 * SEGMENT_BYTES, SEGMENT_BYTES),
     ],
 )
-def test_an_append_closes_it_at_the_lower_limit(keep_bytes: int, limit_bytes: int) -> None:
+def test_append_rolls_at_the_lower_of_segment_and_retention_size(
+    keep_bytes: int, limit_bytes: int
+) -> None:
     config = LogConfig(segment_size_bytes=SEGMENT_BYTES, retention_size_bytes=keep_bytes)
     assert not must_roll(active(limit_bytes - 100), config, 100, 0)
     assert must_roll(active(limit_bytes - 100), config, 101, 0)
 
 
-def test_a_round_closes_it_once_it_has_all_that_is_kept() -> None:
+def test_periodic_check_rolls_a_segment_that_reaches_retention_size() -> None:
     config = LogConfig(retention_size_bytes=100)
     assert [is_due(active(size), config, 0) for size in (99, 100)] == [False, True]
     assert not is_due(active(100), LogConfig(retention_size_bytes=-1), 0)

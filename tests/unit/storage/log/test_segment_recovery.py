@@ -1,4 +1,4 @@
-"""Which segments a start reads, and what it reports."""
+"""Which segments recovery reads, and what it reports."""
 
 import random
 
@@ -29,7 +29,7 @@ def test_after_a_kill_closed_segments_below_the_mark_are_not_read() -> None:
     assert opened.log.end == harness.log.end
 
 
-def test_a_closed_segment_without_a_good_seal_is_read_and_sealed_again() -> None:
+def test_missing_seal_is_rebuilt() -> None:
     harness = filled()
     disk = harness.disk.image(NOWHERE, KILL)
     directory = disk.directory().subdirectory(NAME)
@@ -41,7 +41,7 @@ def test_a_closed_segment_without_a_good_seal_is_read_and_sealed_again() -> None
     assert directory.exists(name)
 
 
-def test_a_closed_segment_that_is_too_short_is_damage_for_whoever_reads_it() -> None:
+def test_truncated_closed_segment_is_reported_when_read() -> None:
     disk = stopped()
     directory = disk.directory().subdirectory(NAME)
     name = segment_name(Offset(0))
@@ -51,7 +51,7 @@ def test_a_closed_segment_that_is_too_short_is_damage_for_whoever_reads_it() -> 
         log.read(Offset(0), 1 << 20, end=log.end.offset, from_base=True)
 
 
-def test_a_hole_above_the_mark_ends_the_log_and_below_it_is_damage() -> None:
+def test_gap_ends_the_log_above_the_mark_and_is_damage_below_it() -> None:
     harness = Harness(SimulatedDisk())
     harness.start()
     harness.append(1, None, 1, 600)
@@ -67,7 +67,7 @@ def test_a_hole_above_the_mark_ends_the_log_and_below_it_is_damage() -> None:
     assert opened.report.cut_bytes > 600
 
 
-def test_a_report_is_silent_about_nothing() -> None:
+def test_report_has_one_note_per_recovery_action() -> None:
     assert RecoveryReport(clean=True, end=LOG_BEGIN, mark=LOG_BEGIN).notes() == []
     report = RecoveryReport(
         clean=False,
@@ -80,4 +80,4 @@ def test_a_report_is_silent_about_nothing() -> None:
         rebuilt=["x.seal"],
     )
     assert len(report.notes()) == 4
-    assert "cut 3 bytes and 1 own entries" in report.notes()[1]
+    assert "truncated 3 bytes and 1 control entries" in report.notes()[1]

@@ -1,4 +1,4 @@
-"""The first record at or after a time."""
+"""Finding the first record at or after a timestamp."""
 
 import crc32c
 import pytest
@@ -29,7 +29,7 @@ def look_up(harness: Harness, time_ms: int, end: int | None = None) -> tuple[int
     return harness.log.offset_for_timestamp(time_ms, end=Offset(bound))
 
 
-def test_the_first_record_by_offset_whose_time_is_late_enough() -> None:
+def test_search_returns_the_matching_record_with_the_lowest_offset() -> None:
     harness = with_times(5, 9, 3, 7, 9, 20, 1, 30, 2, 2, 2)
     assert look_up(harness, 0) == (0, 5)
     assert look_up(harness, 6) == (1, 9)
@@ -39,7 +39,7 @@ def test_the_first_record_by_offset_whose_time_is_late_enough() -> None:
     assert look_up(harness, 31) is None
 
 
-def test_only_records_between_log_start_and_end_count() -> None:
+def test_search_is_limited_to_the_readable_offsets() -> None:
     harness = with_times(5, 9, 3, 7, 9, 20)
     harness.move_log_start(Offset(2))
     harness.flush()
@@ -49,7 +49,7 @@ def test_only_records_between_log_start_and_end_count() -> None:
     assert look_up(with_times(), 0) is None
 
 
-def test_the_record_inside_a_batch_is_found() -> None:
+def test_search_finds_a_record_inside_a_batch() -> None:
     harness = Harness(SimulatedDisk(), CONFIG)
     harness.start()
     harness.append_own()
@@ -61,7 +61,7 @@ def test_the_record_inside_a_batch_is_found() -> None:
     assert look_up(harness, 2) == (2, 4)
 
 
-def test_a_header_that_promises_too_much_is_passed_over() -> None:
+def test_batch_with_an_overstated_max_timestamp_is_skipped() -> None:
     harness = Harness(SimulatedDisk(), CONFIG)
     harness.start()
     harness.append_own()
@@ -79,14 +79,14 @@ def test_a_header_that_promises_too_much_is_passed_over() -> None:
     assert look_up(harness, 100) == (1, 120)
 
 
-def test_damage_on_the_way_is_damage() -> None:
+def test_search_reports_damage() -> None:
     harness = with_times(1, 2, 3)
     harness.disk.damage(f"{NAME}/{segment_name(Offset(0))}", 30, b"\xff")
     with pytest.raises(DamagedLog):
         look_up(harness, 1)
 
 
-def test_without_an_index_what_lies_before_damage_is_found() -> None:
+def test_record_before_damage_is_found_without_an_index() -> None:
     harness = with_times(*range(1, 9))
     harness.restart_cleanly()
     segment = f"{NAME}/{segment_name(Offset(0))}"
@@ -97,10 +97,10 @@ def test_without_an_index_what_lies_before_damage_is_found() -> None:
         look_up(harness, 3)
 
 
-def test_a_batch_that_cannot_be_opened_is_answered_with_its_first_offset() -> None:
+def test_batch_that_cannot_be_decompressed_yields_its_first_offset() -> None:
     harness = with_times(1, 2)
     payload = bytearray(encode_batch([b"a", b"b"], timestamps=[7, 9]))
-    payload[22] |= 4  # zstd, which no reader here has
+    payload[22] |= 4  # zstd, which is not supported
     payload[17:21] = crc32c.crc32c(payload[21:]).to_bytes(4, "big")
     batch = bytes(payload)
     harness.log.append(batch, read_header(batch), leader_epoch=LeaderEpoch(1), now_ms=0)

@@ -1,4 +1,4 @@
-"""Where a batch begins that becomes the end of the log."""
+"""Locating the byte position of a truncation point."""
 
 import pytest
 
@@ -10,7 +10,7 @@ from tests.crash.log_harness import NAME, Harness
 from tests.unit.storage.log.test_read import filled
 
 
-def test_places_of_batches_that_are_not_written() -> None:
+def test_positions_of_unwritten_batches_are_tracked() -> None:
     batches = UnwrittenBatches()
     for i in range(5):
         batches.add(Offset(10 + 2 * i), 100 * i, i)
@@ -26,7 +26,7 @@ def test_places_of_batches_that_are_not_written() -> None:
     assert batches.find(Offset(14)) is not None
 
 
-def test_every_edge_of_a_segment_is_found_by_reading_less_than_all_of_it() -> None:
+def test_every_batch_boundary_is_found_without_a_full_scan() -> None:
     harness: Harness = filled()
     log = harness.log
     segment = log._segments.containing(Offset(0))
@@ -37,7 +37,7 @@ def test_every_edge_of_a_segment_is_found_by_reading_less_than_all_of_it() -> No
         assert (place.size_bytes, place.max_before) == (size, 1 if i else -1)
 
 
-def test_damage_on_the_way_is_damage() -> None:
+def test_locating_a_boundary_reports_damage() -> None:
     harness = filled()
     log = harness.log
     harness.disk.damage(f"{NAME}/{segment_name(Offset(0))}", 30, b"\xff")

@@ -1,4 +1,4 @@
-"""The order of calls on the disk, for each kind of step (raft-log rules, "Order on disk")."""
+"""The order of disk calls for each kind of step. See "Write order" in docs/storage.md."""
 
 from ringlog.storage.state.raft_log import EntryKind
 from ringlog.storage.types import Offset, Position
@@ -19,14 +19,14 @@ def started() -> tuple[RecordingDisk, Harness]:
 
 
 def order_of(calls: list[str], *wanted: str) -> None:
-    """Assert that the calls hold `wanted` in this order."""
+    """Assert that the calls include `wanted` in this order."""
     position = 0
     for call in wanted:
-        assert call in calls[position:], f"{call} not behind {calls[:position]} in {calls}"
+        assert call in calls[position:], f"{call} not found after {calls[:position]} in {calls}"
         position += calls[position:].index(call) + 1
 
 
-def test_a_plain_job_is_one_write_one_flush_and_the_mark_last() -> None:
+def test_simple_job_writes_flushes_and_then_advances_the_mark() -> None:
     disk, harness = started()
     for _i in range(3):
         harness.append(1, None, 1)
@@ -36,7 +36,7 @@ def test_a_plain_job_is_one_write_one_flush_and_the_mark_last() -> None:
     ]  # fmt: skip
 
 
-def test_an_own_entry_is_flushed_before_the_batch_behind_it_is_written() -> None:
+def test_control_entry_is_flushed_before_the_next_batch_is_written() -> None:
     disk, harness = started()
     harness.append(1, None, 1)
     harness.append_own()
@@ -66,7 +66,7 @@ def test_a_roll_flushes_the_old_segment_before_its_seal_and_the_new_file() -> No
     )
 
 
-def test_a_truncation_lowers_the_mark_cuts_segments_then_own_entries_then_writes() -> None:
+def test_truncation_lowers_the_mark_then_cuts_segments_then_raft_log() -> None:
     disk, harness = started()
     for _i in range(3):
         harness.append(1, 1, 1, 500)
@@ -97,7 +97,7 @@ def test_a_truncation_lowers_the_mark_cuts_segments_then_own_entries_then_writes
     )
 
 
-def test_a_truncation_above_the_mark_leaves_it_alone() -> None:
+def test_truncation_above_the_mark_leaves_the_mark_unchanged() -> None:
     disk, harness = started()
     harness.append(1, 1, 1)
     harness.append(1, 1, 1)
@@ -107,7 +107,7 @@ def test_a_truncation_above_the_mark_leaves_it_alone() -> None:
     assert "WRITE durable-marks" not in disk.taken()
 
 
-def test_a_log_start_is_flushed_before_segments_go_and_the_raft_log_is_replaced_last() -> None:
+def test_log_start_move_flushes_start_state_first_and_replaces_raft_log_last() -> None:
     disk, harness = started()
     for _i in range(3):
         harness.append(1, 1, 1, 500)
@@ -131,7 +131,7 @@ def test_a_log_start_is_flushed_before_segments_go_and_the_raft_log_is_replaced_
     )
 
 
-def test_a_reset_raises_its_flag_first_and_lowers_it_last() -> None:
+def test_reset_sets_its_flag_first_and_clears_it_last() -> None:
     disk, harness = started()
     harness.append(1, 1, 1, 500)
     harness.append(1, 1, 1, 500)
@@ -157,7 +157,7 @@ def test_a_reset_raises_its_flag_first_and_lowers_it_last() -> None:
     )
 
 
-def test_a_job_that_is_only_written_is_flushed_with_a_later_one() -> None:
+def test_unflushed_job_is_flushed_by_a_later_job() -> None:
     disk, harness = started()
     harness.append(1, None, 1)
     harness.write_only()
@@ -177,7 +177,7 @@ def test_a_job_that_is_only_written_is_flushed_with_a_later_one() -> None:
     assert harness.log.take_job(flush=True) is None
 
 
-def test_the_last_job_saves_the_caches_and_a_clean_mark() -> None:
+def test_close_job_saves_the_caches_and_a_clean_mark() -> None:
     disk, harness = started()
     harness.append(1, 1, 1)
     harness.flush()

@@ -1,4 +1,4 @@
-"""The header of a batch: a golden vector, each check, and what the broker writes into it."""
+"""The batch header: a golden vector, validation, and the fields that the broker assigns."""
 
 import struct
 
@@ -64,18 +64,18 @@ GOLDEN_RECORDS = [
 
 
 def changed(**fields: int) -> bytes:
-    """The golden batch with other header fields and a CRC that fits them."""
+    """Return the golden batch with changed header fields and a recomputed CRC."""
     header = msgspec.structs.replace(GOLDEN_HEADER, **fields)
     return pack_header(header, GOLDEN[HEADER_SIZE:]) + GOLDEN[HEADER_SIZE:]
 
 
-def test_the_golden_batch_is_read() -> None:
+def test_golden_batch_is_decoded() -> None:
     assert read_header(GOLDEN) == GOLDEN_HEADER
     assert check_batch(GOLDEN, max_bytes=81) == GOLDEN_HEADER
     assert decode_records(GOLDEN) == GOLDEN_RECORDS
 
 
-def test_the_golden_batch_is_written() -> None:
+def test_golden_batch_is_encoded() -> None:
     batch = encode_batch(
         [b"hi", None],
         keys=[b"k", None],
@@ -111,7 +111,7 @@ def test_sequences_wrap_to_zero() -> None:
     assert msgspec.structs.replace(GOLDEN_HEADER, base_sequence=-1).last_sequence == -1
 
 
-def test_a_batch_is_found_behind_other_bytes() -> None:
+def test_batch_is_read_at_a_nonzero_position() -> None:
     buffer = memoryview(b"???" + GOLDEN + b"!!")
     assert read_header(buffer, 3) == GOLDEN_HEADER
     assert check_batch(buffer, 3, max_bytes=81) == GOLDEN_HEADER
@@ -126,7 +126,7 @@ def test_peek_needs_twelve_bytes() -> None:
 
 
 @pytest.mark.parametrize("length", range(HEADER_SIZE))
-def test_a_header_cut_short_is_refused(length: int) -> None:
+def test_truncated_header_is_rejected(length: int) -> None:
     with pytest.raises(CorruptBatch, match=f"{length} bytes are left"):
         read_header(GOLDEN[:length])
 
@@ -140,13 +140,13 @@ def test_a_header_is_read_without_the_rest_of_its_batch() -> None:
     [
         (16, b"\x01", "magic byte is 1"),
         (16, b"\x82", "magic byte is -126"),
-        (8, struct.pack(">i", 48), "cannot have 60 bytes"),
-        (8, struct.pack(">i", -1), "cannot have 11 bytes"),
-        (8, struct.pack(">i", 2**31 - 1), "cannot have 2147483659 bytes"),
+        (8, struct.pack(">i", 48), "size of 60 bytes"),
+        (8, struct.pack(">i", -1), "size of 11 bytes"),
+        (8, struct.pack(">i", 2**31 - 1), "size of 2147483659 bytes"),
         (0, b"\xff" * 8, "base offset -1 is negative"),
     ],
 )
-def test_an_impossible_header_is_refused(position: int, written: bytes, text: str) -> None:
+def test_invalid_header_is_rejected(position: int, written: bytes, text: str) -> None:
     batch = bytearray(b"..." + GOLDEN)
     batch[3 + position : 3 + position + len(written)] = written
     with pytest.raises(CorruptBatch, match=text) as caught:
@@ -154,7 +154,7 @@ def test_an_impossible_header_is_refused(position: int, written: bytes, text: st
     assert caught.value.position == 3
 
 
-def test_a_batch_cut_short_is_refused() -> None:
+def test_truncated_batch_is_rejected() -> None:
     for length in range(len(GOLDEN)):
         for before in (b"", b"..."):
             with pytest.raises(CorruptBatch, match=f"{length} (bytes )?are left") as caught:
@@ -162,7 +162,7 @@ def test_a_batch_cut_short_is_refused() -> None:
             assert caught.value.position == len(before)
 
 
-def test_each_flipped_bit_behind_the_epoch_is_found() -> None:
+def test_every_flipped_bit_after_the_epoch_is_detected() -> None:
     for position in range(16, len(GOLDEN)):
         for bit in range(8):
             batch = bytearray(GOLDEN)
@@ -173,7 +173,7 @@ def test_each_flipped_bit_behind_the_epoch_is_found() -> None:
 
 def test_the_size_limit_is_inclusive() -> None:
     assert check_batch(GOLDEN, max_bytes=81).size_bytes == 81
-    with pytest.raises(TooLarge, match="81 bytes, 80 are allowed") as caught:
+    with pytest.raises(TooLarge, match="81 bytes, but the limit is 80") as caught:
         check_batch(GOLDEN, max_bytes=80)
     assert "max.message.bytes" in caught.value.hint
 
@@ -185,21 +185,21 @@ def test_the_size_limit_is_inclusive() -> None:
         ({"attributes": -0x8000}, "unknown attributes"),
         ({"attributes": 5}, "unknown attributes"),
         ({"attributes": 7}, "unknown attributes"),
-        ({"record_count": 0}, "0 records"),
-        ({"record_count": -1}, "-1 records"),
-        ({"record_count": 3}, "last offset delta of 1"),
-        ({"last_offset_delta": 0}, "last offset delta of 0"),
-        ({"last_offset_delta": -1}, "last offset delta of -1"),
-        ({"base_offset": 2**63 - 2}, "largest offset"),
-        ({"record_count": 9, "last_offset_delta": 8}, "9 records do not fit 20 bytes"),
+        ({"record_count": 0}, "record count 0"),
+        ({"record_count": -1}, "record count -1"),
+        ({"record_count": 3}, "last offset delta 1"),
+        ({"last_offset_delta": 0}, "last offset delta 0"),
+        ({"last_offset_delta": -1}, "last offset delta -1"),
+        ({"base_offset": 2**63 - 2}, "maximum offset"),
+        ({"record_count": 9, "last_offset_delta": 8}, "9 records do not fit in 20 bytes"),
     ],
 )
-def test_fields_that_contradict_each_other_are_refused(fields: dict[str, int], text: str) -> None:
+def test_inconsistent_fields_are_rejected(fields: dict[str, int], text: str) -> None:
     with pytest.raises(CorruptBatch, match=text):
         check_batch(changed(**fields), max_bytes=LIMIT_BYTES)
 
 
-def test_the_last_possible_offset_is_taken() -> None:
+def test_largest_offset_is_accepted() -> None:
     batch = changed(base_offset=2**63 - 3)
     assert check_batch(batch, max_bytes=LIMIT_BYTES).next_offset == 2**63 - 1
 
@@ -210,7 +210,7 @@ def test_a_record_count_over_the_limit_is_too_large() -> None:
         check_batch(batch, max_bytes=LIMIT_BYTES)
 
 
-def test_gaps_codecs_and_flags_are_no_damage() -> None:
+def test_offset_gaps_codecs_and_flags_are_valid_in_stored_batches() -> None:
     for fields in ({"last_offset_delta": 5}, *({"attributes": n} for n in (1, 2, 3, 4, 0x3C))):
         check_batch(changed(**fields), max_bytes=LIMIT_BYTES)
 
@@ -219,12 +219,12 @@ def append(batch: bytes, now_ms: int = NOW_MS) -> BatchHeader:
     return check_for_append(batch, max_bytes=LIMIT_BYTES, now_ms=now_ms)
 
 
-def test_a_fresh_batch_may_be_appended() -> None:
+def test_valid_produced_batch_is_accepted() -> None:
     assert append(GOLDEN) == GOLDEN_HEADER
     assert append(encode_batch([b"x"])).max_timestamp == -1
 
 
-def test_bytes_behind_the_batch_are_refused() -> None:
+def test_trailing_bytes_are_rejected() -> None:
     with pytest.raises(CorruptBatch, match="1 bytes follow") as caught:
         append(GOLDEN + b"\0")
     assert caught.value.position == 81
@@ -233,13 +233,13 @@ def test_bytes_behind_the_batch_are_refused() -> None:
 
 
 @pytest.mark.parametrize("flag", [0x08, 0x10, 0x20])
-def test_flags_that_only_brokers_set_are_refused(flag: int) -> None:
-    with pytest.raises(CorruptBatch, match="not taken from producers"):
+def test_broker_only_flags_are_rejected(flag: int) -> None:
+    with pytest.raises(CorruptBatch, match="not accepted from producers"):
         append(changed(attributes=flag))
 
 
-def test_a_new_batch_with_gaps_is_refused() -> None:
-    with pytest.raises(CorruptBatch, match="has no gaps"):
+def test_produced_batch_with_offset_gaps_is_rejected() -> None:
+    with pytest.raises(CorruptBatch, match="must not have offset gaps"):
         append(changed(last_offset_delta=2))
 
 
@@ -247,7 +247,7 @@ def test_a_new_batch_with_gaps_is_refused() -> None:
     "fields",
     [{"producer_id": -2}, {"producer_epoch": -1}, {"base_sequence": -1}, {"base_sequence": -5}],
 )
-def test_incomplete_producer_fields_are_refused(fields: dict[str, int]) -> None:
+def test_incomplete_producer_fields_are_rejected(fields: dict[str, int]) -> None:
     with pytest.raises(CorruptBatch, match="producer id"):
         append(changed(**fields))
 
@@ -255,12 +255,12 @@ def test_incomplete_producer_fields_are_refused(fields: dict[str, int]) -> None:
 @pytest.mark.parametrize(
     ("base", "newest"), [(-2, NOW_MS), (NOW_MS, NOW_MS - 1), (-2, -2), (0, -1)]
 )
-def test_impossible_timestamps_are_refused(base: int, newest: int) -> None:
+def test_invalid_timestamps_are_rejected(base: int, newest: int) -> None:
     with pytest.raises(BadTimestamp, match="timestamps from"):
         append(changed(base_timestamp=base, max_timestamp=newest))
 
 
-def test_timestamps_up_to_an_hour_ahead_are_taken() -> None:
+def test_timestamps_up_to_an_hour_ahead_are_accepted() -> None:
     batch = changed(max_timestamp=NOW_MS + HOUR_MS)
     append(batch)
     with pytest.raises(BadTimestamp, match="1 ms further ahead") as caught:
@@ -268,7 +268,7 @@ def test_timestamps_up_to_an_hour_ahead_are_taken() -> None:
     assert "clock" in caught.value.hint
 
 
-def test_the_broker_assigns_offset_and_epoch_without_a_new_crc() -> None:
+def test_assigning_offset_and_epoch_keeps_the_crc_valid() -> None:
     head = assign(Offset(1234), LeaderEpoch(9), len(GOLDEN))
     assert len(head) == 16
     header = check_batch(head + GOLDEN[16:], max_bytes=LIMIT_BYTES)
@@ -277,7 +277,7 @@ def test_the_broker_assigns_offset_and_epoch_without_a_new_crc() -> None:
     )
 
 
-def test_whole_batches_are_listed_and_a_cut_one_ends_the_list() -> None:
+def test_iter_batches_stops_at_a_partial_batch() -> None:
     second = encode_batch([b"x" * 50], base_offset=9)
     buffer = GOLDEN + second
     found = [(position, header.base_offset) for position, header in iter_batches(buffer)]
@@ -287,7 +287,7 @@ def test_whole_batches_are_listed_and_a_cut_one_ends_the_list() -> None:
     assert list(iter_batches(b"")) == []
 
 
-def test_an_invalid_header_in_a_list_of_batches_says_where_it_is() -> None:
+def test_iter_batches_reports_the_position_of_an_invalid_header() -> None:
     with pytest.raises(CorruptBatch) as caught:
         list(iter_batches(GOLDEN + b"\0" * HEADER_SIZE))
     assert caught.value.position == 81
@@ -298,7 +298,7 @@ def test_a_batch_over_two_gibibytes_cannot_be_packed() -> None:
         pack_header(msgspec.structs.replace(GOLDEN_HEADER, size_bytes=2**31), b"")
 
 
-def test_the_quick_check_of_a_stored_batch_takes_it_only_as_it_was_stored() -> None:
+def test_end_of_stored_rejects_any_change_to_the_batch() -> None:
     place = (Offset(7), LeaderEpoch(3))
     padded = b"??" + GOLDEN + b"behind"
     assert end_of_stored(memoryview(padded), 2, *place) == (81, 9)

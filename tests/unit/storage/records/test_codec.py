@@ -1,4 +1,4 @@
-"""Records to bytes and back: each field's edges, each refusal, and the bounds."""
+"""Encoding and decoding records: edge cases, invalid input and limits."""
 
 import gzip
 from collections.abc import Sequence
@@ -34,7 +34,7 @@ NOW_MS = 1_700_000_000_000
 
 
 def batch_of(section: bytes, count: int = 1, **fields: int) -> bytes:
-    """A batch with a good CRC around any records section."""
+    """Return a batch with a valid CRC around arbitrary record bytes."""
     header = msgspec.structs.replace(
         read_header(encode_batch([b""])),
         size_bytes=HEADER_SIZE + len(section),
@@ -50,7 +50,7 @@ def raw(text: str) -> bytes:
     return bytes.fromhex(text)
 
 
-def test_nulls_empties_and_headers_come_back() -> None:
+def test_null_and_empty_fields_and_headers_round_trip() -> None:
     keys = [None, b"", b"k", None]
     values = [None, b"", b"v", b"\0" * 3]
     headers: list[Sequence[Header]] = [[], [("", b"")], [("ä", None), ("ä", b"x")], []]
@@ -64,7 +64,7 @@ def test_nulls_empties_and_headers_come_back() -> None:
 
 @pytest.mark.parametrize("compression", [None, "lz4"])
 @pytest.mark.parametrize("size", [0, 63, 64, 8191, 8192, 70_000, 1 << 20, 10 << 20])
-def test_values_and_keys_of_any_size_come_back(size: int, compression: str | None) -> None:
+def test_values_and_keys_of_any_size_round_trip(size: int, compression: str | None) -> None:
     part = bytes(range(256)) * (size // 256) + b"x" * (size % 256)
     plain = decode_records(encode_batch([part, b""], compression=compression))
     assert [record.value for record in plain] == [part, b""]
@@ -76,7 +76,7 @@ def test_values_and_keys_of_any_size_come_back(size: int, compression: str | Non
     "timestamps",
     [[-1], [0], [NOW_MS, NOW_MS - 70, NOW_MS + 9000, -1, 0, MAX_TIMESTAMP], [5, 5, 5], [-1, 7]],
 )
-def test_timestamps_come_back_in_any_order(timestamps: list[int]) -> None:
+def test_unordered_timestamps_round_trip(timestamps: list[int]) -> None:
     batch = encode_batch([b"v"] * len(timestamps), timestamps=timestamps)
     assert [record.timestamp for record in decode_records(batch)] == timestamps
     header = read_header(batch)
@@ -92,13 +92,13 @@ def test_equal_timestamps_are_encoded_as_one_common_timestamp() -> None:
 
 
 @pytest.mark.parametrize("moment", [-2, MAX_TIMESTAMP + 1, NOW_MS * 1000])
-def test_timestamps_that_are_not_milliseconds_are_refused(moment: int) -> None:
+def test_out_of_range_timestamps_are_rejected(moment: int) -> None:
     for timestamps in (moment, [0, moment]):
         with pytest.raises(ValueError, match="not milliseconds"):
             encode_batch([b"a"] * 2, timestamps=timestamps)
 
 
-def test_columns_of_different_lengths_are_refused() -> None:
+def test_columns_of_different_lengths_are_rejected() -> None:
     with pytest.raises(ValueError, match="3 timestamps for 2 records"):
         encode_batch([b"a"] * 2, timestamps=[1, 1, 1])
     with pytest.raises(ValueError, match="zip"):
@@ -107,16 +107,16 @@ def test_columns_of_different_lengths_are_refused() -> None:
         encode_batch([b"a"] * 2, headers=[[], [], []])
 
 
-def test_no_records_and_unknown_compressions_are_refused() -> None:
+def test_empty_batch_and_unknown_compression_are_rejected() -> None:
     with pytest.raises(ValueError, match="at least one record"):
         encode_batch([])
-    with pytest.raises(ValueError, match="'zstd' is not one of"):
+    with pytest.raises(ValueError, match="unknown compression 'zstd'"):
         encode_batch([b"v"], compression="zstd")
     with pytest.raises(ValueError, match="surrogates"):
         encode_batch([b"v"], headers=[[("\ud800", None)]])
 
 
-def test_too_many_records_or_headers_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_too_many_records_or_headers_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(TooLarge, match="1048577 records"):
         encode_batch([b""] * (MAX_RECORD_COUNT + 1))
     monkeypatch.setattr(record_codec, "MAX_HEADER_COUNT", 3)
@@ -130,7 +130,7 @@ def test_too_many_records_or_headers_are_refused(monkeypatch: pytest.MonkeyPatch
         decode_records(fits)
 
 
-def test_one_body_is_sealed_for_several_producers() -> None:
+def test_one_body_can_be_sealed_with_different_producer_fields() -> None:
     body = encode_body([b"v", b"w"], timestamps=NOW_MS)
     for producer_id, epoch, sequence in ((-1, -1, -1), (2**62, 3, 2**31 - 1)):
         batch = seal_batch(
@@ -155,14 +155,14 @@ def test_records_keep_their_offsets_and_gaps() -> None:
     assert (header.base_offset, header.next_offset, header.record_count) == (100, 9001, 3)
 
 
-def test_records_whose_offsets_do_not_ascend_are_refused() -> None:
+def test_non_increasing_offsets_are_rejected() -> None:
     record = Record(Offset(1), 5, None, b"a")
-    with pytest.raises(ValueError, match="do not ascend"):
+    with pytest.raises(ValueError, match="strictly increasing"):
         encode_records([record, record])
 
 
 @pytest.mark.parametrize("compression", [None, "lz4"])
-def test_decoding_from_an_offset_leaves_out_what_is_below(compression: str | None) -> None:
+def test_from_offset_skips_earlier_records(compression: str | None) -> None:
     values = [b"value %d" % number for number in range(100)]
     batch = encode_batch(values, base_offset=50, compression=compression)
     for first in (0, 50, 51, 120, 149):
@@ -181,7 +181,7 @@ def test_decoding_checks_the_crc_unless_a_header_is_given() -> None:
     assert decode_records(batch, header=header)[0].value == b"valud"
 
 
-def test_lz4_that_does_not_pay_is_left_out() -> None:
+def test_incompressible_records_stay_uncompressed() -> None:
     assert encode_batch([b"ab"], compression="lz4") == encode_batch([b"ab"])
     small = encode_batch([b"ab" * 200], compression="lz4")
     assert read_header(small).codec == 3
@@ -192,7 +192,7 @@ def compressed(codec: int, section: bytes, count: int = 1) -> bytes:
     return batch_of(section, count, attributes=codec)
 
 
-def test_gzip_is_opened_and_other_codecs_are_named() -> None:
+def test_gzip_is_decompressed_and_unsupported_codecs_are_named() -> None:
     section = encode_body([b"v"]).data
     assert decode_records(compressed(1, gzip.compress(section)))[0].value == b"v"
     for codec, name in ((2, "snappy"), (4, "zstd")):
@@ -200,7 +200,7 @@ def test_gzip_is_opened_and_other_codecs_are_named() -> None:
             decode_records(compressed(codec, section))
 
 
-def test_bounds_of_decompression_are_the_callers() -> None:
+def test_caller_sets_the_decompression_limits() -> None:
     section = encode_body([bytes(10_000_000)]).data
     batch = compressed(3, lz4.frame.compress(section))
     with pytest.raises(TooLarge):
@@ -210,22 +210,22 @@ def test_bounds_of_decompression_are_the_callers() -> None:
         decode_records(batch, max_ratio=1000, max_decompressed_bytes=9_000_000)
 
 
-def test_a_count_that_the_opened_section_cannot_hold_is_refused_before_reading() -> None:
+def test_record_count_too_large_for_the_decompressed_data_is_rejected() -> None:
     with pytest.raises(CorruptBatch, match="1000 records do not fit"):
         decode_records(compressed(3, lz4.frame.compress(bytes(6999)), 1000))
 
 
-def test_time_of_append_is_the_time_of_each_record() -> None:
+def test_log_append_time_applies_to_every_record() -> None:
     section = encode_body([b"a", b"b"], timestamps=[7, 9]).data
     records = decode_records(batch_of(section, 2, attributes=8))
     assert [record.timestamp for record in records] == [2000, 2000]
 
 
-# A record: 0c length 6, attributes, time delta, offset delta, key, value, header count.
+# One record: length 6 (0c), attributes, timestamp delta, offset delta, key, value, header count.
 PLAIN = "0c 00 00 00 01 01 00"
 
 
-def test_the_record_that_the_refusals_start_from_is_good() -> None:
+def test_base_record_for_the_corruption_cases_is_valid() -> None:
     assert decode_records(batch_of(raw(PLAIN))) == [Record(Offset(0), 1000, None, None)]
     assert len(decode_records(batch_of(raw(PLAIN + "0c 00 00 02 01 01 00"), 2))) == 2
 
@@ -233,56 +233,56 @@ def test_the_record_that_the_refusals_start_from_is_good() -> None:
 @pytest.mark.parametrize(
     ("section", "text"),
     [
-        ("0e 00 00 00 01 01 00", "passes the end"),
-        ("0d 00 00 00 01 01 00", "passes the end"),
-        ("feffffff0f 00 00 00 01 01 00", "passes the end"),
-        ("0a 00 00 00 01 01 00", "bad number of headers"),
-        ("0e 00 00 00 01 01 00 00", "does not end where"),
+        ("0e 00 00 00 01 01 00", "extends past the end"),
+        ("0d 00 00 00 01 01 00", "extends past the end"),
+        ("feffffff0f 00 00 00 01 01 00", "extends past the end"),
+        ("0a 00 00 00 01 01 00", "invalid header count"),
+        ("0e 00 00 00 01 01 00 00", "length does not match"),
         ("0c 00 00 00 01 01 00 00", "1 bytes follow"),
         (PLAIN + PLAIN, "7 bytes follow"),
         ("0c 01 00 00 01 01 00", "record attributes 0x01"),
-        ("0c 00 00 01 01 01 00", "offset delta -1 follows -1"),
-        ("0c 00 00 02 01 01 00", "passes the last one"),
-        ("0c 00 00 00 03 01 00", "key or value has a bad length"),
-        ("0c 00 00 00 01 03 00", "value has a bad length"),
-        ("0c 00 00 00 06 01 00", "key or value has a bad length"),
-        ("0c 00 00 00 01 04 00", "value has a bad length"),
-        ("14 00 00 00 01 feffffff0f 00", "value has a bad length"),
-        ("0c 00 00 00 01 01 01", "bad number of headers"),
-        ("0c 00 00 00 01 01 02", "bad number of headers"),
+        ("0c 00 00 01 01 01 00", "offset delta -1 must be greater than the previous one, -1"),
+        ("0c 00 00 02 01 01 00", "exceeds the batch's last"),
+        ("0c 00 00 00 03 01 00", "key or value has an invalid length"),
+        ("0c 00 00 00 01 03 00", "value has an invalid length"),
+        ("0c 00 00 00 06 01 00", "key or value has an invalid length"),
+        ("0c 00 00 00 01 04 00", "value has an invalid length"),
+        ("14 00 00 00 01 feffffff0f 00", "value has an invalid length"),
+        ("0c 00 00 00 01 01 01", "invalid header count"),
+        ("0c 00 00 00 01 01 02", "invalid header count"),
         ("10 00 00 00 01 01 02 01 01", "header has no name"),
-        ("10 00 00 00 01 01 02 00 03", "key or value has a bad length"),
+        ("10 00 00 00 01 01 02 00 03", "key or value has an invalid length"),
         ("12 00 00 00 01 01 02 02 ff 01", "not UTF-8"),
         ("12 00 00 00 01 01 02 02 c0 01", "not UTF-8"),
-        ("12 00 00 00 01 01 02 06 68 01", "key or value has a bad length"),
+        ("12 00 00 00 01 01 02 06 68 01", "key or value has an invalid length"),
         ("80 80 80 80 80 01 00 00", "longer than 5 bytes"),
         ("ff ff ff ff 1f 01 00 00", "wider than 32 bits"),
         ("22 00 80808080808080808080 00 00 01 01 00 00", "longer than 10 bytes"),
         ("1a 00 00 8080808080 01 01 00 00 00 00", "longer than 5 bytes"),
-        ("1e 00 feffffffffffffffff01 00 01 01 00", "timestamp passes 64 bits"),
+        ("1e 00 feffffffffffffffff01 00 01 01 00", "timestamp does not fit in 64 bits"),
     ],
 )
-def test_a_damaged_record_is_refused(section: str, text: str) -> None:
+def test_corrupt_record_is_rejected(section: str, text: str) -> None:
     with pytest.raises(CorruptBatch, match=text) as caught:
         decode_records(b"##" + batch_of(raw(section)), 2)
     assert caught.value.position == 2
 
 
 @pytest.mark.parametrize("second", ["0c 00 00 00 01 01 00", "0c 00 00 04 01 01 00"])
-def test_offset_deltas_must_ascend_within_the_header(second: str) -> None:
+def test_offset_deltas_must_increase_and_stay_within_the_header(second: str) -> None:
     with pytest.raises(CorruptBatch, match="offset"):
         decode_records(batch_of(raw(PLAIN + second), 2))
 
 
-def test_a_section_that_ends_inside_a_record_is_refused() -> None:
-    # Compressed, so that the header's own check of count against size does not see it first.
+def test_data_that_ends_inside_a_record_is_rejected() -> None:
+    # Compress the records, so that the header's count-versus-size check does not fail first.
     section = encode_body([b"a" * 70, b"b" * 70], keys=[b"k", None], timestamps=[1, 9]).data
     for length in range(len(section)):
         with pytest.raises(CorruptBatch):
             decode_records(compressed(3, lz4.frame.compress(section[:length]), 2))
 
 
-def test_size_bound_holds_at_the_last_place_of_the_largest_batch() -> None:
+def test_size_bound_holds_for_the_last_record_of_the_largest_batch() -> None:
     for value, key, headers in (
         (None, None, ()),
         (b"", b"", [("", None)]),
@@ -303,12 +303,12 @@ def test_size_bound_holds_at_the_last_place_of_the_largest_batch() -> None:
         assert len(body.data) - first_bytes <= bound
 
 
-def test_size_bound_is_close_for_plain_records() -> None:
+def test_size_bound_is_tight_for_plain_records() -> None:
     for size in (0, 10, 100, 5000, 100_000):
         assert record_size_bound(b"x" * size) - len(encode_body([b"x" * size]).data) <= 14
 
 
-def test_a_header_that_was_not_checked_still_cannot_make_the_decoder_crash() -> None:
+def test_unvalidated_header_cannot_crash_the_decoder() -> None:
     batch = encode_batch([b"v"] * 3)
     header: BatchHeader = msgspec.structs.replace(read_header(batch), size_bytes=10**6)
     assert len(decode_records(batch, header=header)) == 3

@@ -1,4 +1,4 @@
-"""Bounded decompression: bombs, damaged frames, and what is left uncompressed."""
+"""Compression: bombs, corrupt frames, and data that stays uncompressed."""
 
 import contextlib
 import gzip
@@ -39,7 +39,7 @@ def opened(
     return open_compressed(codec, data, max_bytes=max_bytes, max_ratio=max_ratio)
 
 
-def test_what_is_compressed_opens_again() -> None:
+def test_compression_round_trips() -> None:
     packed = shrink(TEXT)
     assert packed is not None
     assert len(packed) < len(TEXT) // 20
@@ -57,28 +57,30 @@ def test_frames_have_independent_blocks_and_no_checksum_or_size() -> None:
     )
 
 
-def test_noise_is_left_uncompressed() -> None:
+def test_random_data_stays_uncompressed() -> None:
     assert shrink(random.Random(1).randbytes(5000)) is None
     assert shrink(b"") is None
 
 
-def test_what_a_reader_would_refuse_as_a_bomb_is_left_uncompressed() -> None:
+def test_data_that_readers_would_reject_as_a_bomb_stays_uncompressed() -> None:
     assert shrink(bytes(RATIO_FREE_BYTES)) is not None
     assert shrink(bytes(3 * RATIO_FREE_BYTES)) is None
 
 
 @pytest.mark.parametrize("variant", [{}, {"sized": True}, {"linked": True}, {"summed": True}])
 @pytest.mark.parametrize("size", [0, 1, 65_535, 65_536, 65_537, 180_000])
-def test_foreign_variants_of_the_frame_open(size: int, variant: dict[str, bool]) -> None:
+def test_frames_with_other_lz4_options_are_decompressed(
+    size: int, variant: dict[str, bool]
+) -> None:
     assert opened(frame(TEXT[:size], **variant)) == TEXT[:size]
 
 
-def test_noise_in_many_slices_opens() -> None:
+def test_random_data_spanning_many_slices_is_decompressed() -> None:
     data = random.Random(2).randbytes(3 * MIB + 17)
     assert opened(frame(data), max_bytes=4 * MIB) == data
 
 
-def test_bytes_behind_a_frame_that_ends_with_an_input_slice_are_refused() -> None:
+def test_trailing_bytes_at_a_slice_boundary_are_rejected() -> None:
     packed = frame(random.Random(3).randbytes(3 * 65_536 + 65_509))
     assert len(packed) == 256 * 1024
     assert len(opened(packed)) == 3 * 65_536 + 65_509
@@ -86,25 +88,25 @@ def test_bytes_behind_a_frame_that_ends_with_an_input_slice_are_refused() -> Non
         opened(packed + b"\0")
 
 
-def test_gzip_opens() -> None:
+def test_gzip_is_decompressed() -> None:
     assert opened(gzip.compress(TEXT), CODEC_GZIP) == TEXT
     assert opened(gzip.compress(b"", mtime=0), CODEC_GZIP) == b""
 
 
 @pytest.mark.parametrize(("codec", "name"), [(CODEC_SNAPPY, "snappy"), (CODEC_ZSTD, "zstd")])
-def test_a_codec_that_is_not_there_is_named(codec: int, name: str) -> None:
+def test_error_names_the_unsupported_codec(codec: int, name: str) -> None:
     with pytest.raises(CodecMissing, match=name) as caught:
         opened(b"x", codec)
     assert "lz4" in caught.value.hint
 
 
-def test_a_codec_without_a_name_is_refused() -> None:
+def test_unknown_codec_number_is_rejected() -> None:
     with pytest.raises(CodecMissing, match="number 6"):
         opened(b"x", 6)
 
 
 @pytest.mark.parametrize(("codec", "pack"), [(CODEC_LZ4, frame), (CODEC_GZIP, gzip.compress)])
-def test_the_size_bound_is_inclusive(codec: int, pack: Callable[[bytes], bytes]) -> None:
+def test_size_limit_is_inclusive(codec: int, pack: Callable[[bytes], bytes]) -> None:
     packed = pack(TEXT)
     assert opened(packed, codec, max_bytes=len(TEXT)) == TEXT
     with pytest.raises(TooLarge, match=f"more than the {len(TEXT) - 1} bytes"):
@@ -112,7 +114,7 @@ def test_the_size_bound_is_inclusive(codec: int, pack: Callable[[bytes], bytes])
 
 
 @pytest.mark.parametrize(("codec", "pack"), [(CODEC_LZ4, frame), (CODEC_GZIP, gzip.compress)])
-def test_the_ratio_bound_holds_above_the_free_size(
+def test_ratio_limit_applies_above_ratio_free_bytes(
     codec: int, pack: Callable[[bytes], bytes]
 ) -> None:
     free = pack(bytes(RATIO_FREE_BYTES))
@@ -123,7 +125,7 @@ def test_the_ratio_bound_holds_above_the_free_size(
     assert len(opened(bomb, codec, max_bytes=64 * MIB, max_ratio=2000)) == RATIO_FREE_BYTES + 1
 
 
-def test_the_limit_is_the_smaller_of_both_bounds() -> None:
+def test_smaller_of_size_and_ratio_limit_applies() -> None:
     assert opened_limit_bytes(10 * MIB, 64 * MIB, 100) == 64 * MIB
     assert opened_limit_bytes(MIB, 512 * MIB, 100) == 100 * MIB
     assert opened_limit_bytes(1, 64 * MIB, 100) == RATIO_FREE_BYTES
@@ -131,7 +133,7 @@ def test_the_limit_is_the_smaller_of_both_bounds() -> None:
 
 
 @pytest.mark.parametrize(("codec", "pack"), [(CODEC_LZ4, frame), (CODEC_GZIP, gzip.compress)])
-def test_a_bomb_costs_no_more_memory_than_its_bound(
+def test_bomb_uses_no_more_memory_than_the_limit(
     codec: int, pack: Callable[[bytes], bytes]
 ) -> None:
     bomb = pack(bytes(200 * MIB))
@@ -145,7 +147,7 @@ def test_a_bomb_costs_no_more_memory_than_its_bound(
     assert peak_bytes < 8 * MIB
 
 
-def test_a_frame_cut_anywhere_is_refused() -> None:
+def test_truncated_frame_is_rejected() -> None:
     packed = frame(TEXT[:1000])
     for length in range(len(packed)):
         with pytest.raises(CorruptBatch):
@@ -166,26 +168,26 @@ def test_a_frame_cut_anywhere_is_refused() -> None:
         (b"\x02\x21\x4c\x18" + bytes(20), "does not start with an lz4 frame"),
         (TEXT, "does not start with an lz4 frame"),
         (b"", "does not start with an lz4 frame"),
-        (frame(TEXT)[:4], "cut short"),
+        (frame(TEXT)[:4], "truncated"),
         (frame(TEXT)[:4] + b"\x61" + bytes(20), "dictionary"),
-        (frame(TEXT)[:7] + EMPTY_STORED_BLOCK * 3, "cut short"),
+        (frame(TEXT)[:7] + EMPTY_STORED_BLOCK * 3, "truncated"),
     ],
 )
-def test_anything_but_one_whole_frame_is_refused(data: bytes, text: str) -> None:
+def test_anything_but_one_complete_frame_is_rejected(data: bytes, text: str) -> None:
     with pytest.raises(CorruptBatch, match=text):
         opened(data)
 
 
 @pytest.mark.parametrize("block", [EMPTY_STORED_BLOCK, EMPTY_PACKED_BLOCK])
-def test_a_million_empty_blocks_end(block: bytes) -> None:
+def test_decompressing_a_million_empty_blocks_terminates(block: bytes) -> None:
     data = frame(b"")[:7] + block * 1_000_000
     assert opened(data + END_MARK) == b""
-    with pytest.raises(CorruptBatch, match="cut short"):
+    with pytest.raises(CorruptBatch, match="truncated"):
         opened(data)
 
 
 def stating(content_size: int) -> bytes:
-    """A frame of 1,000 bytes that states another size, its header checksum made to fit."""
+    """Return a frame of 1,000 bytes that declares another size and has a valid header checksum."""
     packed = bytearray(frame(TEXT[:1000], sized=True))
     packed[6:14] = struct.pack("<Q", content_size)
     for packed[14] in range(256):
@@ -196,21 +198,21 @@ def stating(content_size: int) -> bytes:
 
 
 @pytest.mark.parametrize("stated", [1, 999, 1001, MIB])
-def test_a_wrong_content_size_is_refused(stated: int) -> None:
+def test_wrong_content_size_is_rejected(stated: int) -> None:
     with pytest.raises(CorruptBatch, match="frameSize_wrong"):
         opened(stating(stated))
 
 
-def test_a_right_content_size_is_taken_and_zero_states_none() -> None:
+def test_correct_or_zero_content_size_is_accepted() -> None:
     assert opened(stating(1000)) == opened(stating(0)) == TEXT[:1000]
 
 
-def test_a_content_size_over_the_bound_is_refused_before_anything_is_opened() -> None:
+def test_content_size_over_the_limit_is_rejected_before_decompressing() -> None:
     with pytest.raises(TooLarge):
         opened(stating(2**63))
 
 
-def test_a_frame_that_makes_no_progress_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_frame_that_makes_no_progress_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     class Stuck:
         eof = False
         needs_input = False
@@ -225,6 +227,6 @@ def test_a_frame_that_makes_no_progress_is_refused(monkeypatch: pytest.MonkeyPat
 
 
 @pytest.mark.parametrize("tail", [b"\0", gzip.compress(b"more", mtime=0)])
-def test_bytes_behind_a_gzip_member_are_refused(tail: bytes) -> None:
+def test_trailing_bytes_after_a_gzip_member_are_rejected(tail: bytes) -> None:
     with pytest.raises(CorruptBatch, match="bytes follow"):
         opened(gzip.compress(TEXT) + tail, CODEC_GZIP)

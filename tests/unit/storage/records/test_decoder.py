@@ -1,4 +1,4 @@
-"""The decoder's paths give the same records."""
+"""All decoder paths return the same records."""
 
 from collections.abc import Sequence
 
@@ -61,10 +61,10 @@ def test_plain_records_take_the_plain_path(size: int, count: int) -> None:
 
 @pytest.mark.parametrize("size", [size for size in SIZES if size != 57])
 @pytest.mark.parametrize("count", COUNTS[1:])
-def test_values_of_one_length_are_cut_out_evenly(
+def test_values_of_equal_length_use_a_fast_path(
     monkeypatch: pytest.MonkeyPatch, size: int, count: int
 ) -> None:
-    # With 57 bytes the length of a record takes a byte more where its offset does.
+    # With 57-byte values, the record length needs a second byte exactly when the offset delta does.
     monkeypatch.setattr(decoder, "_plain", None)
     values = values_of(size, count)
     assert read(encode_batch(values, timestamps=NOW_MS, base_offset=100)) == as_read(values)
@@ -72,7 +72,7 @@ def test_values_of_one_length_are_cut_out_evenly(
 
 @pytest.mark.parametrize("count", COUNTS)
 @pytest.mark.usefixtures("plain_path_only")
-def test_plain_records_of_mixed_lengths_take_it_too(count: int) -> None:
+def test_plain_records_of_mixed_lengths_take_the_plain_path(count: int) -> None:
     values = [b"v" * SIZES[number % len(SIZES)] for number in range(count)]
     assert read(encode_batch(values, timestamps=NOW_MS, base_offset=100)) == as_read(values)
 
@@ -80,7 +80,7 @@ def test_plain_records_of_mixed_lengths_take_it_too(count: int) -> None:
 @pytest.mark.parametrize("size", [*SIZES, 2047, 2048, 8185, 8192])
 @pytest.mark.parametrize("count", COUNTS)
 @pytest.mark.usefixtures("without_plain_path")
-def test_the_other_path_reads_them_too(size: int, count: int) -> None:
+def test_general_path_decodes_plain_records(size: int, count: int) -> None:
     values = values_of(size, count)
     batch = encode_batch(values, timestamps=NOW_MS, base_offset=100)
     assert read(batch) == as_read(values)
@@ -89,21 +89,19 @@ def test_the_other_path_reads_them_too(size: int, count: int) -> None:
 
 @pytest.mark.parametrize("odd_one", [None, b"x" * 20_000])
 @pytest.mark.parametrize("place", [0, 1, 70, 8195])
-def test_one_value_that_is_not_plain_is_read_all_the_same(
-    odd_one: bytes | None, place: int
-) -> None:
+def test_batch_with_one_non_plain_value_is_decoded(odd_one: bytes | None, place: int) -> None:
     values: list[bytes | None] = [b"v"] * 8200
     values[place] = odd_one
     assert read(encode_batch(values, timestamps=NOW_MS, base_offset=100)) == as_read(values)
 
 
-def test_times_on_both_sides_of_the_first_come_back() -> None:
+def test_timestamps_before_and_after_the_base_round_trip() -> None:
     times = [NOW_MS, NOW_MS + 63, NOW_MS - 64, NOW_MS + 64, NOW_MS - 65, NOW_MS]
     batch = encode_batch([b"v"] * 6, timestamps=times)
     assert [record.timestamp for record in read(batch)] == times
 
 
-def test_a_time_beyond_64_bits_is_refused() -> None:
+def test_timestamp_beyond_64_bits_is_rejected() -> None:
     batch = encode_batch([b"v", b"w"], timestamps=[1, 3])
     newest = 2**63 - 1
     assert read(batch, base_timestamp=newest - 2)[1].timestamp == newest
@@ -111,7 +109,7 @@ def test_a_time_beyond_64_bits_is_refused() -> None:
         read(batch, base_timestamp=newest - 1)
 
 
-def test_headers_like_those_of_the_record_before_are_read_once() -> None:
+def test_repeated_headers_are_decoded_once() -> None:
     same: list[Header] = [("a", b"1"), ("b", None)]
     headers: list[list[Header]] = [same, same, same, [], [("a", b"2")], same]
     batch = encode_batch([b"v"] * 6, headers=headers)
@@ -122,7 +120,7 @@ def test_headers_like_those_of_the_record_before_are_read_once() -> None:
         read(batch, max_headers=4)
 
 
-def test_records_of_one_shape_keep_to_the_bound_on_headers() -> None:
+def test_uniform_records_respect_the_header_limit() -> None:
     batch = encode_batch([b"v"] * 40, headers=[[("a", bytes([number]))] for number in range(40)])
     assert len(read(batch, max_headers=40)) == 40
     with pytest.raises(TooLarge):
@@ -130,7 +128,7 @@ def test_records_of_one_shape_keep_to_the_bound_on_headers() -> None:
 
 
 @pytest.mark.usefixtures("without_plain_path")
-def test_a_key_of_negative_length_is_refused() -> None:
+def test_negative_key_length_is_rejected() -> None:
     batch = encode_batch([b"v"], keys=[b"kk"], timestamps=NOW_MS)
     with pytest.raises(CorruptBatch):
         read(batch.replace(b"\x04kk", b"\x05kk"))

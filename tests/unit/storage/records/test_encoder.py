@@ -1,4 +1,4 @@
-"""The encoder's paths give the same bytes."""
+"""All encoder paths produce the same bytes."""
 
 import pytest
 
@@ -28,7 +28,7 @@ def test_both_paths_agree_where_offset_deltas_need_another_byte(count: int, size
 
 @pytest.mark.parametrize("odd_one", [None, b"x" * 5000])
 @pytest.mark.parametrize("place", [0, 5, 8191, 8192])
-def test_one_record_that_is_not_short_is_encoded_all_the_same(
+def test_batch_with_one_value_unfit_for_the_fast_path_is_encoded(
     odd_one: bytes | None, place: int
 ) -> None:
     values: list[bytes | None] = [b"v"] * 8200
@@ -36,7 +36,7 @@ def test_one_record_that_is_not_short_is_encoded_all_the_same(
     assert b"".join(plain_parts(values)) == general(values)
 
 
-def test_a_plain_record_is_written_as_the_format_says() -> None:
+def test_plain_record_matches_the_documented_format() -> None:
     # length 8, attributes, time, offset, no key, value of 2, no headers; then offset 1
     assert b"".join(plain_parts([b"hi", b""])).hex(" ") == (
         "10 00 00 00 01 04 68 69 00 0c 00 00 02 01 00 00"
@@ -49,7 +49,9 @@ def test_plain_heads_are_attributes_time_offset_and_no_key() -> None:
 
 
 @pytest.mark.parametrize("count", [16, 65, 8192])
-def test_keys_and_headers_go_by_columns(monkeypatch: pytest.MonkeyPatch, count: int) -> None:
+def test_keys_and_headers_are_encoded_by_column(
+    monkeypatch: pytest.MonkeyPatch, count: int
+) -> None:
     values = [b"v" * (i % 130) for i in range(count)]
     keys = [b"%d" % i for i in range(count)]
     headers = [[("id", b"%8d" % i), ("ü", b"%d" % i)] for i in range(count)]

@@ -1,4 +1,4 @@
-"""Zigzag varints: known encodings, the table, and what a reader refuses."""
+"""Zigzag varints: known encodings, the lookup table and invalid input."""
 
 import pytest
 
@@ -37,27 +37,27 @@ def test_known_encodings(value: int, encoded: str) -> None:
     assert position == len(encoded) // 2
 
 
-def test_the_table_holds_the_same_encodings() -> None:
+def test_table_matches_encode_varint() -> None:
     assert len(VARINTS) == 8192
     assert all(VARINTS[value] == encode_varint(value) for value in range(8192))
 
 
-def test_reading_stops_behind_the_integer() -> None:
+def test_read_stops_after_the_varint() -> None:
     assert read_raw_varint(b"\xff\x80\x01\x7f", 1, MAX_VARINT32_BYTES) == (128, 3)
 
 
 @pytest.mark.parametrize("size", [MAX_VARINT32_BYTES, MAX_VARINT64_BYTES])
-def test_an_integer_without_end_is_refused_at_its_bound(size: int) -> None:
+def test_unterminated_varint_is_rejected_at_the_length_limit(size: int) -> None:
     with pytest.raises(CorruptBatch, match=f"longer than {size} bytes"):
         read_raw_varint(b"\x80" * 1000, 0, size)
 
 
 @pytest.mark.parametrize(("encoded", "size"), [("ffffffff10", 5), ("ffffffffffffffffff02", 10)])
-def test_an_integer_wider_than_its_width_is_refused(encoded: str, size: int) -> None:
+def test_value_exceeding_the_bit_width_is_rejected(encoded: str, size: int) -> None:
     with pytest.raises(CorruptBatch, match="wider"):
         read_raw_varint(bytes.fromhex(encoded), 0, size)
 
 
-def test_data_that_ends_inside_an_integer_is_an_index_error() -> None:
+def test_truncated_varint_raises_index_error() -> None:
     with pytest.raises(IndexError):
         read_raw_varint(b"\x80\x80", 0, MAX_VARINT32_BYTES)

@@ -1,4 +1,4 @@
-"""The CRC of a whole file, and that it is compared once."""
+"""Whole-file CRCs and the caching of their verification."""
 
 import threading
 
@@ -22,7 +22,7 @@ def made(data: bytes = DATA) -> File:
 
 
 class Counted(MemoryFile):
-    """A file that counts its reads and lets them wait."""
+    """A file that counts its reads and can block them."""
 
     def __init__(self, data: bytes = DATA) -> None:
         file = made(data)
@@ -42,7 +42,7 @@ def expected(size_bytes: int = len(DATA)) -> ExpectedBytes:
     return ExpectedBytes(size_bytes, Offset(5), crc32c(DATA[:size_bytes], SEED))
 
 
-def test_the_crc_is_that_of_the_bytes_and_of_the_seed_in_bounded_reads() -> None:
+def test_crc_depends_on_bytes_and_seed_and_uses_bounded_reads() -> None:
     file = Counted()
     assert crc_of(file, len(DATA), SEED) == crc32c(DATA, SEED)
     assert len(file.sizes) == 3
@@ -51,20 +51,20 @@ def test_the_crc_is_that_of_the_bytes_and_of_the_seed_in_bounded_reads() -> None
     assert crc_of(made(), len(DATA), SEED + 1) != crc32c(DATA, SEED)
 
 
-def test_a_file_that_ends_early_is_another() -> None:
+def test_truncated_file_does_not_match() -> None:
     file = made(DATA[:-1])
     assert crc_of(file, len(DATA), SEED) == crc32c(DATA[:-1], SEED)
     assert not expected().holds(file, SEED)
 
 
-def test_what_lies_behind_does_not_matter_and_what_lies_below_does() -> None:
+def test_only_bytes_within_the_expected_size_are_checked() -> None:
     assert expected(1000).holds(made(), SEED)
     flipped = DATA[:999] + b"\xff" + DATA[1000:]
     assert not expected(1000).holds(made(flipped), SEED)
     assert not expected(1000).holds(made(), SEED + 1)
 
 
-def test_what_was_found_good_is_not_read_again_and_what_was_not_is() -> None:
+def test_match_is_cached_but_mismatch_is_not() -> None:
     want = expected()
     bad = made(b"!" + DATA[1:])
     assert not want.holds(bad, SEED)

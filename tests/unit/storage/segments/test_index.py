@@ -1,4 +1,4 @@
-"""The sparse index: look-ups at the edges, and files that must not be used."""
+"""The sparse index: boundary lookups and invalid index files."""
 
 import pytest
 
@@ -9,14 +9,14 @@ COVERED = Coverage(Offset(100), 900, Offset(200), 77, 5, 9)
 
 
 def filled() -> SparseIndex:
-    """Batches of 10 offsets and 50 bytes from offset 100 on, times 0, 1, 2, ...; every other."""
+    """Index every second 50-byte batch of 10 offsets, from offset 100, with timestamps 0, 1, ..."""
     index = SparseIndex(Offset(100), 100)
     for i in range(10):
         index.note(Offset(100 + 10 * i), 50 * i, i - 1)
     return index
 
 
-def test_an_entry_is_made_per_interval_and_always_for_the_first_batch() -> None:
+def test_one_entry_per_interval_including_the_first_batch() -> None:
     assert list(filled().entries()) == [(100 + 20 * i, 100 * i) for i in range(5)]
 
 
@@ -24,7 +24,9 @@ def test_an_entry_is_made_per_interval_and_always_for_the_first_batch() -> None:
     ("offset", "expected"),
     [(100, (100, 0, -1)), (119, (100, 0, -1)), (120, (120, 100, 1)), (10_000, (180, 400, 7))],
 )
-def test_the_last_entry_at_or_below_an_offset(offset: int, expected: tuple[int, int, int]) -> None:
+def test_at_offset_returns_the_last_entry_at_or_below(
+    offset: int, expected: tuple[int, int, int]
+) -> None:
     assert filled().before_offset(Offset(offset)) == expected
     assert filled().at_offset(Offset(offset)) == expected[:2]
 
@@ -32,13 +34,11 @@ def test_the_last_entry_at_or_below_an_offset(offset: int, expected: tuple[int, 
 @pytest.mark.parametrize(
     ("time_ms", "expected"), [(-1, (100, 0)), (1, (100, 0)), (2, (120, 100)), (99, (180, 400))]
 )
-def test_no_batch_before_the_entry_of_a_time_has_that_time(
-    time_ms: int, expected: tuple[int, int]
-) -> None:
+def test_at_timestamp_never_skips_a_matching_batch(time_ms: int, expected: tuple[int, int]) -> None:
     assert filled().at_timestamp(time_ms) == expected
 
 
-def test_an_empty_index_answers_with_the_base() -> None:
+def test_empty_index_returns_the_segment_start() -> None:
     index = SparseIndex(Offset(100), 100)
     assert index.before_offset(Offset(170)) == (100, 0, -1)
     assert index.at_timestamp(5) == (100, 0)
@@ -46,19 +46,19 @@ def test_an_empty_index_answers_with_the_base() -> None:
     assert index.edge_within(0, 50) is None
 
 
-def test_edges_for_reads() -> None:
+def test_boundaries_for_ending_a_read() -> None:
     index = filled()
     assert index.position_behind(Offset(101)) == 100
     assert index.position_behind(Offset(120)) == 100
     assert index.position_behind(Offset(181)) is None
     assert index.edge_within(0, 350) == 300
-    assert index.edge_within(100, 150) == 200  # nothing within: the first one behind
+    assert index.edge_within(100, 150) == 200  # no entry in range, so use the next one
     assert index.edge_within(400, 500) is None
     assert index.offset_behind(100) == 140
     assert index.offset_behind(400) is None
 
 
-def test_a_prefix_goes_on_as_if_the_rest_had_never_been() -> None:
+def test_prefix_behaves_as_if_later_entries_never_existed() -> None:
     index = filled().prefix(250)
     assert list(index.entries()) == [(100, 0), (120, 100), (140, 200)]
     index.note(Offset(150), 250, 4)
@@ -66,7 +66,7 @@ def test_a_prefix_goes_on_as_if_the_rest_had_never_been() -> None:
     assert list(index.entries())[-1] == (160, 300)
 
 
-def test_one_more_entry_skips_nothing_that_is_looked_for_by_time() -> None:
+def test_inserted_entry_keeps_timestamp_lookups_safe() -> None:
     index = filled()
     more = index.with_entry(Offset(130), 150, 99).with_entry(Offset(190), 450, 99)
     assert list(more.entries()) == sorted([*index.entries(), (130, 150), (190, 450)])
@@ -74,7 +74,7 @@ def test_one_more_entry_skips_nothing_that_is_looked_for_by_time() -> None:
     assert more.before_offset(Offset(190))[2] == 99
 
 
-def test_both_files_read_back() -> None:
+def test_index_files_round_trip() -> None:
     offsets, times = filled().encode(COVERED, seed=3)
     decoded = decode_index(offsets, times, interval_bytes=100, seed=3)
     assert decoded is not None
@@ -86,7 +86,7 @@ def test_both_files_read_back() -> None:
     assert len(index) == 5
 
 
-def test_another_partitions_files_a_flip_or_a_cut_are_not_used() -> None:
+def test_foreign_corrupt_or_truncated_files_are_ignored() -> None:
     offsets, times = filled().encode(COVERED, seed=3)
     assert decode_index(offsets, times, interval_bytes=100, seed=4) is None
     assert decode_index(times, offsets, interval_bytes=100, seed=3) is None
@@ -100,7 +100,7 @@ def test_another_partitions_files_a_flip_or_a_cut_are_not_used() -> None:
         assert decode_index(offsets, times[:i], interval_bytes=100, seed=3) is None
 
 
-def test_files_of_two_moments_do_not_go_together() -> None:
+def test_index_files_from_different_saves_are_ignored() -> None:
     offsets, _times = filled().encode(COVERED, seed=3)
     other = Coverage(Offset(100), 901, Offset(200), 77, 5, 9)
     _offsets, times = filled().encode(other, seed=3)

@@ -1,4 +1,4 @@
-"""What the caches of another log say of the segment beside them."""
+"""Detecting another log's segment by its seal or index."""
 
 import pytest
 
@@ -20,7 +20,7 @@ OURS, THEIRS = 55, 56
 
 
 def moved() -> tuple[Place, Segment]:
-    """Our place with a segment and caches that another log wrote."""
+    """Return a partition that contains another log's segment, seal and indexes."""
     directory = MemoryDirectory()
     directory.create()
     theirs = Place(directory, THEIRS, 100)
@@ -31,30 +31,30 @@ def moved() -> tuple[Place, Segment]:
 
 
 @pytest.mark.parametrize("kept", [".seal", ".index"])
-def test_one_cache_of_the_other_log_tells(kept: str) -> None:
+def test_foreign_seal_or_index_identifies_a_foreign_segment(kept: str) -> None:
     place, segment = moved()
     for suffix in CACHE_SUFFIXES:
         if suffix != kept:
             place.directory.unlink(segment_name(segment.base_offset, suffix))
     assert end_in_other_log(place, segment, segment.size_bytes) == segment.next_offset
-    # What was appended since changes nothing.
+    # Data appended later does not affect the result.
     segment.file(place).pwrite([b"more"], segment.size_bytes)
     with pytest.raises(DamagedLog, match="offsets 10 to 18"):
         refuse_other_log(place, segment, segment.size_bytes + 4)
 
 
-def test_caches_that_came_alone_prove_nothing() -> None:
+def test_foreign_caches_without_their_segment_are_ignored() -> None:
     place, segment = moved()
     segment.file(place).pwrite([b"!"], 70)
     refuse_other_log(place, segment, segment.size_bytes)
 
 
-def test_a_segment_that_is_shorter_than_they_say_is_not_theirs() -> None:
+def test_segment_shorter_than_the_foreign_caches_is_not_foreign() -> None:
     place, segment = moved()
     refuse_other_log(place, segment, segment.size_bytes - 1)
 
 
-def test_our_own_caches_and_broken_ones_and_none_are_not_asked() -> None:
+def test_own_corrupt_or_missing_caches_are_ignored() -> None:
     place, segment = moved()
     refuse_other_log(Place(place.directory, THEIRS, 100), segment, segment.size_bytes)
     for suffix in CACHE_SUFFIXES:

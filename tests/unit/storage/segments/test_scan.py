@@ -1,4 +1,4 @@
-"""The walk over batches: every cut and flip ends it where it stands."""
+"""Scanning batches: any truncation or corruption stops the scan at the affected batch."""
 
 from typing import cast
 
@@ -20,7 +20,7 @@ EDGES = [sum(map(len, BATCHES[:i])) for i in range(7)]
 
 
 class CountingFile:
-    """Counts how much is asked for."""
+    """A file that records how many bytes are requested."""
 
     def __init__(self, file: File) -> None:
         self._file = file
@@ -58,12 +58,12 @@ def scan(
 
 
 @pytest.mark.parametrize("read_bytes", [1, 12, 61, 62, 100, 255, 10_000])
-def test_all_batches_come_whole_whatever_is_read_at_a_time(read_bytes: int) -> None:
+def test_scan_yields_whole_batches_for_any_read_size(read_bytes: int) -> None:
     assert scan(DATA, read_bytes=read_bytes) == EDGES[:-1]
 
 
 @pytest.mark.parametrize("read_bytes", [1, 100, 10_000])
-def test_every_cut_ends_the_chain_at_the_last_whole_batch(read_bytes: int) -> None:
+def test_truncation_stops_the_scan_after_the_last_whole_batch(read_bytes: int) -> None:
     for end in range(len(DATA)):
         whole = [edge for edge in EDGES if edge <= end]
         if end in EDGES:
@@ -75,17 +75,17 @@ def test_every_cut_ends_the_chain_at_the_last_whole_batch(read_bytes: int) -> No
         assert caught.value.offset == 10 + 2 * (len(whole) - 1)
 
 
-def test_every_flip_ends_the_chain_at_its_batch() -> None:
+def test_flipped_byte_stops_the_scan_at_its_batch() -> None:
     for i in range(len(DATA)):
         with pytest.raises(BrokenChain) as caught:
             scan(DATA[:i] + bytes([DATA[i] ^ 0x10]) + DATA[i + 1 :])
         assert caught.value.position == max(edge for edge in EDGES if edge <= i)
 
 
-def test_another_offset_or_epoch_outside_the_crc_is_seen() -> None:
+def test_wrong_base_offset_or_epoch_is_detected() -> None:
     with pytest.raises(BrokenChain, match="base offset 99, expected 10"):
         scan(assign(Offset(99), LeaderEpoch(3), len(BATCHES[0])) + DATA[16:])
-    with pytest.raises(BrokenChain, match="leader epoch 3, the Raft log says 4"):
+    with pytest.raises(BrokenChain, match="leader epoch 3, but the Raft log says 4"):
         scan(DATA, epoch=4)
 
 
@@ -105,7 +105,7 @@ def test_a_huge_length_allocates_nothing() -> None:
     assert file.largest <= len(huge)
 
 
-def test_a_file_that_is_shorter_than_the_range_ends_the_chain() -> None:
+def test_file_shorter_than_the_range_stops_the_scan() -> None:
     with pytest.raises(BrokenChain):
         scan(DATA[:-1], end=len(DATA))
     with pytest.raises(BrokenChain):

@@ -1,4 +1,4 @@
-"""One segment: names, ends, caches."""
+"""`Segment`: file names, size and offset tracking, seals and indexes."""
 
 import pytest
 
@@ -37,7 +37,7 @@ def epoch_at(_offset: Offset) -> LeaderEpoch:
 
 
 def written(place: Place, count: int = 4) -> Segment:
-    """A closed segment of batches of two records from offset 10 on."""
+    """Return a closed segment of two-record batches that starts at offset 10."""
     segment = Segment(Offset(10), created_ms=1, index=SparseIndex(Offset(10), 100))
     segment.create_file(place)
     for i in range(count):
@@ -60,20 +60,20 @@ def written(place: Place, count: int = 4) -> Segment:
         ("x.log", None),
     ],
 )
-def test_names_state_the_base_offset(name: str, base: int | None) -> None:
+def test_file_names_encode_the_base_offset(name: str, base: int | None) -> None:
     assert segment_base(name) == base
     if base is not None:
         assert segment_name(Offset(base)) == name
 
 
-def test_noting_batches_moves_size_ends_and_times() -> None:
+def test_appends_update_size_end_offset_and_max_timestamp() -> None:
     segment = written(make_place())
     assert segment.size_bytes == 4 * len(batch(10))
     assert (segment.next_offset, segment.max_timestamp, segment.last_time_ms) == (18, 3, 99)
     assert segment.is_sealed
 
 
-def test_the_index_is_saved_loaded_and_built_again_when_it_does_not_fit() -> None:
+def test_index_is_saved_loaded_and_rebuilt_on_mismatch() -> None:
     place = make_place()
     segment = written(place)
     save_index(place, segment)
@@ -88,7 +88,7 @@ def test_the_index_is_saved_loaded_and_built_again_when_it_does_not_fit() -> Non
     assert list(segment.index(place, epoch_at).entries()) == entries
 
 
-def test_a_seal_holds_the_crc_that_reading_gives_too() -> None:
+def test_sealed_crc_matches_the_file() -> None:
     place = make_place()
     segment = written(place)
     save_seal(place, segment)
@@ -102,13 +102,13 @@ def test_a_seal_holds_the_crc_that_reading_gives_too() -> None:
     assert load_seal(place, Offset(11)) is None
 
 
-def test_the_crc_of_what_was_written_is_given_up_at_a_gap() -> None:
+def test_running_crc_is_invalidated_by_a_gap() -> None:
     segment = written(make_place())
     segment.note_written([b"x"], segment.size_bytes + 1)
     assert segment.written_crc is None
 
 
-def test_a_shortened_segment_is_active_and_leaves_the_old_one_alone() -> None:
+def test_shortened_segment_is_active_and_the_original_is_unchanged() -> None:
     place = make_place()
     segment = written(place)
     size = len(batch(10))
@@ -118,14 +118,14 @@ def test_a_shortened_segment_is_active_and_leaves_the_old_one_alone() -> None:
     assert (segment.size_bytes, segment.next_offset) == (4 * size, 18)
 
 
-def test_what_a_crash_left_under_the_name_of_a_new_segment_is_gone() -> None:
+def test_creating_a_segment_empties_a_leftover_file() -> None:
     place = make_place()
     write_whole(place.directory, segment_name(Offset(10)), b"leftover")
     segment = Segment(Offset(10), created_ms=1, index=SparseIndex(Offset(10), 100))
     assert segment.create_file(place).size_bytes() == 0
 
 
-def test_whole_files() -> None:
+def test_write_whole_replaces_the_file_and_read_whole_reads_it() -> None:
     place = make_place()
     write_whole(place.directory, "cache", b"12345")
     write_whole(place.directory, "cache", b"67")

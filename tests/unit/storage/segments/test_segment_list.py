@@ -1,4 +1,4 @@
-"""The segments in order."""
+"""`SegmentList`: lookup and removal of segments."""
 
 import pytest
 
@@ -20,11 +20,11 @@ def bases(found: "SegmentList | list[Segment]") -> list[int]:
 
 
 @pytest.mark.parametrize(("offset", "base"), [(3, 3), (9, 3), (10, 10), (20, 20), (99, 20)])
-def test_the_segment_that_contains_an_offset(offset: int, base: int) -> None:
+def test_containing_finds_the_segment_for_an_offset(offset: int, base: int) -> None:
     assert segments(3, 10, 20).containing(Offset(offset)).base_offset == base
 
 
-def test_an_offset_below_all_is_our_own_bug() -> None:
+def test_offset_below_the_first_segment_fails_an_assertion() -> None:
     with pytest.raises(AssertionError):
         segments(3, 10).containing(Offset(2))
 
@@ -32,7 +32,7 @@ def test_an_offset_below_all_is_our_own_bug() -> None:
 @pytest.mark.parametrize(
     ("offset", "kept", "dropped"), [(10, [3, 10], [20]), (9, [3], [10, 20]), (25, [3, 10, 20], [])]
 )
-def test_cutting_keeps_the_segment_that_begins_at_the_cut(
+def test_cut_keeps_the_segment_that_starts_at_the_offset(
     offset: int, kept: list[int], dropped: list[int]
 ) -> None:
     found = segments(3, 10, 20)
@@ -50,15 +50,15 @@ def test_only_whole_segments_below_an_offset_are_dropped(offset: int, dropped: l
     assert bases(found) == [base for base in (3, 10, 20) if base not in dropped]
 
 
-def test_a_new_segment_begins_where_the_last_one_ends() -> None:
+def test_segments_must_be_contiguous() -> None:
     found = segments(3)
-    with pytest.raises(AssertionError, match="N1"):
+    with pytest.raises(AssertionError, match="contiguous"):
         found.append(Segment(Offset(9), created_ms=0, index=None))
     found.append(Segment(Offset(8), created_ms=0, index=None))
     assert bases(found) == [3, 8]
     assert len(found) == 2
     assert found.size_bytes == 10
-    with pytest.raises(AssertionError, match="N1"):
+    with pytest.raises(AssertionError, match="must not change"):
         found.replace_active(Segment(Offset(3), created_ms=0, index=None))
     new = Segment(Offset(8), created_ms=0, index=None)
     found.replace_active(new)

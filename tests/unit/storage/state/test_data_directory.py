@@ -1,4 +1,4 @@
-"""Whose data directory it is: made, opened again, refused."""
+"""Creating, reopening and rejecting data directories."""
 
 import errno
 import random
@@ -50,7 +50,7 @@ def put(directory: Directory, name: str, data: bytes) -> None:
     file.close()
 
 
-def test_an_absent_directory_is_made_and_found_again(absent: Directory) -> None:
+def test_absent_directory_is_created_and_can_be_reopened(absent: Directory) -> None:
     first = open_data_directory(absent, cluster_id=None, broker_id=ONE, rng=random.Random(1))
     assert first.created
     assert first.identity.broker_id == 1
@@ -68,12 +68,12 @@ def test_an_absent_directory_is_made_and_found_again(absent: Directory) -> None:
         again.close()
 
 
-def test_a_given_cluster_is_kept(absent: Directory) -> None:
+def test_given_cluster_id_is_stored(absent: Directory) -> None:
     opened = open_data_directory(absent, cluster_id="c", broker_id=ONE, rng=random.Random(1))
     assert opened.identity.cluster_id == "c"
 
 
-def test_two_do_not_have_it_at_once(absent: Directory) -> None:
+def test_directory_cannot_be_opened_twice(absent: Directory) -> None:
     first = open_data_directory(absent, cluster_id=None, broker_id=ONE, rng=random.Random(1))
     with pytest.raises(DirectoryInUse):
         open_data_directory(absent, cluster_id=None, broker_id=ONE, rng=random.Random(1))
@@ -81,7 +81,7 @@ def test_two_do_not_have_it_at_once(absent: Directory) -> None:
     open_data_directory(absent, cluster_id=None, broker_id=ONE, rng=random.Random(1)).close()
 
 
-def test_an_empty_mount_is_taken(absent: Directory) -> None:
+def test_empty_mount_point_is_accepted(absent: Directory) -> None:
     absent.create()
     absent.make_directory("lost+found")
     put(absent, "broker.json.tmp", b"a start cut short")
@@ -89,7 +89,7 @@ def test_an_empty_mount_is_taken(absent: Directory) -> None:
     assert opened.created
 
 
-def test_files_of_somebody_else_are_not_touched(absent: Directory) -> None:
+def test_directory_with_unrelated_files_is_not_modified(absent: Directory) -> None:
     absent.create()
     put(absent, "family-photos", b"x")
     with pytest.raises(WrongDirectory, match=r"family-photos.*no broker\.json") as refused:
@@ -99,7 +99,7 @@ def test_files_of_somebody_else_are_not_touched(absent: Directory) -> None:
     assert absent.names() == ["family-photos"]
 
 
-def test_files_that_came_before_the_lock_was_had_are_not_touched(tmp_path: Path) -> None:
+def test_files_added_before_locking_are_not_modified(tmp_path: Path) -> None:
     class Filled(RealDirectory):
         def lock(self) -> FlockedDirectory:
             put(self, "family-photos", b"x")
@@ -111,7 +111,7 @@ def test_files_that_came_before_the_lock_was_had_are_not_touched(tmp_path: Path)
     assert directory.names() == ["family-photos", "lock"]
 
 
-def test_the_mode_of_somebody_elses_directory_stays(tmp_path: Path) -> None:
+def test_rejected_directory_keeps_its_mode(tmp_path: Path) -> None:
     (tmp_path / "photos").write_bytes(b"")
     tmp_path.chmod(0o755)
     with pytest.raises(WrongDirectory):
@@ -129,7 +129,7 @@ def test_the_mode_of_somebody_elses_directory_stays(tmp_path: Path) -> None:
         (1, "d", "belongs to cluster c, not to d"),
     ],
 )
-def test_another_brokers_or_clusters_directory_is_refused_and_unlocked(
+def test_another_brokers_or_clusters_directory_is_rejected_and_unlocked(
     absent: Directory, broker_id: int, cluster_id: str | None, text: str
 ) -> None:
     open_data_directory(absent, cluster_id="c", broker_id=ONE, rng=random.Random(1)).close()
@@ -141,7 +141,7 @@ def test_another_brokers_or_clusters_directory_is_refused_and_unlocked(
     open_data_directory(absent, cluster_id="c", broker_id=ONE, rng=random.Random(1)).close()
 
 
-def test_a_damaged_copy_is_written_again(absent: Directory) -> None:
+def test_damaged_identity_copy_is_repaired(absent: Directory) -> None:
     open_data_directory(absent, cluster_id="c", broker_id=ONE, rng=random.Random(1)).close()
     file = absent.open("broker.json")
     file.pwrite([b"X"], 20)
@@ -153,7 +153,7 @@ def test_a_damaged_copy_is_written_again(absent: Directory) -> None:
     assert loaded.value == again.identity
 
 
-def test_two_damaged_copies_are_refused_and_nothing_is_written(absent: Directory) -> None:
+def test_two_damaged_copies_are_rejected_without_writing(absent: Directory) -> None:
     open_data_directory(absent, cluster_id="c", broker_id=ONE, rng=random.Random(1)).close()
     put(absent, "broker.json", b"X" * 300)
     with pytest.raises(DamagedState, match=r"broker\.json"):
@@ -161,7 +161,7 @@ def test_two_damaged_copies_are_refused_and_nothing_is_written(absent: Directory
     assert absent.open("broker.json").pread(999, 0) == b"X" * 300
 
 
-def test_a_newer_format_is_refused(absent: Directory) -> None:
+def test_newer_format_is_rejected(absent: Directory) -> None:
     absent.create()
     identity = DirectoryIdentity("c", ONE, "d")
     put(absent, "broker.json", encode_state(identity, format=IDENTITY_FORMAT + 1))
@@ -169,7 +169,7 @@ def test_a_newer_format_is_refused(absent: Directory) -> None:
         open_data_directory(absent, cluster_id="c", broker_id=ONE, rng=random.Random(1))
 
 
-def test_a_start_cut_at_any_call_can_be_repeated() -> None:
+def test_interrupted_initialization_can_be_repeated() -> None:
     identities = set()
     for number in range(1, 20):
         for after in (False, True):
@@ -190,13 +190,13 @@ def test_a_start_cut_at_any_call_can_be_repeated() -> None:
                         directory, cluster_id="c", broker_id=ONE, rng=random.Random(2)
                     )
                     identities.add(opened.identity.directory_id)
-    assert len(identities) == 2, "that of the first start or that of the second"
+    assert len(identities) == 2, "the identity comes from the first or the second start"
 
 
-def test_a_state_of_another_type_is_damage(absent: Directory) -> None:
+def test_identity_with_missing_fields_is_damage(absent: Directory) -> None:
     absent.create()
     write_state(absent, "broker.json", IdentityWithoutBroker("c"), format=1)
-    with pytest.raises(DamagedState, match="not as expected"):
+    with pytest.raises(DamagedState, match="body is invalid"):
         open_data_directory(absent, cluster_id="c", broker_id=ONE, rng=random.Random(1))
 
 
@@ -206,7 +206,7 @@ class IdentityWithoutBroker(DirectoryIdentity, frozen=True, rename=str.upper):
 
 
 def alone(directory: Directory) -> DataDirectory:
-    """Open it as broker 0 that stands alone in a "cluster" called a."""
+    """Open the directory as standalone broker 0 with cluster id "a"."""
     return open_data_directory(
         directory, cluster_id="a", broker_id=BrokerId(0), rng=random.Random(1)
     )
@@ -230,7 +230,7 @@ def clustered(
 
 
 def refused(directory: Directory, registry: RegistryKind, *, adopt: bool = False) -> WrongDirectory:
-    """What opening and what `check_asked` say; the same, with nothing changed by either."""
+    """Return the rejection, checking that opening and `check_identity` agree and change nothing."""
     before = contents(directory)
     with pytest.raises(WrongDirectory) as early:
         check_asked(
@@ -256,7 +256,7 @@ def refused(directory: Directory, registry: RegistryKind, *, adopt: bool = False
 
 
 def contents(directory: Directory) -> dict[str, bytes] | None:
-    """Every file but the lock, whose content is a process number; None: it is absent."""
+    """Return the contents of all files except the lock, or None if the directory is absent."""
     try:
         names = directory.names()
     except FileMissing:
@@ -270,13 +270,13 @@ def contents(directory: Directory) -> dict[str, bytes] | None:
     return found
 
 
-def test_a_new_directory_of_a_cluster_stays_the_clusters(absent: Directory) -> None:
+def test_new_cluster_directory_remembers_its_cluster(absent: Directory) -> None:
     first = clustered(absent)
     assert first.created
     assert (first.identity.cluster_id, first.identity.broker_id) == ("c", 1)
     assert first.identity.registry is ZOOKEEPER
     first.close()
-    # ZooKeeper away: the directory knows its cluster.
+    # Without ZooKeeper, the cluster id comes from the directory.
     for cluster_id in (None, "c"):
         again = clustered(absent, cluster_id=cluster_id)
         assert again.identity == first.identity
@@ -287,7 +287,7 @@ def test_a_new_directory_of_a_cluster_stays_the_clusters(absent: Directory) -> N
     ("broker_id", "cluster_id", "text"),
     [(2, None, "belongs to broker 1, not to broker 2"), (1, "d", "belongs to cluster c, not to d")],
 )
-def test_a_cluster_broker_with_another_brokers_or_clusters_directory_is_refused(
+def test_cluster_broker_rejects_another_brokers_or_clusters_directory(
     absent: Directory, broker_id: int, cluster_id: str | None, text: str
 ) -> None:
     clustered(absent).close()
@@ -297,35 +297,35 @@ def test_a_cluster_broker_with_another_brokers_or_clusters_directory_is_refused(
         assert caught.value.hint
 
 
-def test_a_new_directory_whose_cluster_is_not_known_is_not_made(absent: Directory) -> None:
-    with pytest.raises(WrongDirectory, match="is new, and which cluster") as caught:
+def test_new_directory_is_not_created_without_a_cluster_id(absent: Directory) -> None:
+    with pytest.raises(WrongDirectory, match="is new, and the id of the cluster") as caught:
         clustered(absent, cluster_id=None)
     assert "ZooKeeper" in caught.value.hint
     assert contents(absent) is None
-    # Asking before the cluster's id is known is no mistake.
+    # The early check passes, because the cluster id can still be fetched.
     check_asked(absent, None, cluster_id=None, broker_id=ONE, registry=ZOOKEEPER, adopt=False)
 
 
-def test_a_directory_that_stands_alone_is_not_taken_into_a_cluster_unasked(
+def test_standalone_directory_does_not_join_a_cluster_without_adopt(
     absent: Directory,
 ) -> None:
     alone(absent).close()
     error = refused(absent, ZOOKEEPER)
-    assert "belongs to a broker that stands alone" in str(error)
+    assert "belongs to a standalone broker" in str(error)
     assert f"--id 1 --data-dir {absent.path} --adopt" in error.hint
 
 
-def test_a_directory_of_a_cluster_never_stands_alone_again(absent: Directory) -> None:
+def test_cluster_directory_cannot_be_opened_standalone(absent: Directory) -> None:
     clustered(absent).close()
     error = refused(absent, STANDALONE)
-    assert "belongs to cluster c beside ZooKeeper" in str(error)
+    assert "belongs to cluster c, but the broker was started without ZooKeeper" in str(error)
     assert f"ringlog broker --zookeeper HOST:PORT --id 1 --data-dir {absent.path}" in error.hint
 
 
 def test_there_is_nothing_to_adopt_in_an_absent_or_empty_directory(absent: Directory) -> None:
     error = refused(absent, ZOOKEEPER, adopt=True)
     assert "there is nothing to adopt" in str(error)
-    assert "leave --adopt out" in error.hint
+    assert "omit --adopt" in error.hint
     absent.create()
     absent.make_directory("lost+found")
     with pytest.raises(WrongDirectory, match="nothing to adopt"):
@@ -333,46 +333,46 @@ def test_there_is_nothing_to_adopt_in_an_absent_or_empty_directory(absent: Direc
     assert absent.names() == ["lost+found"]
 
 
-def test_adopting_opens_it_as_it_is_and_changes_nothing(absent: Directory) -> None:
+def test_opening_for_adoption_changes_nothing(absent: Directory) -> None:
     before = alone(absent)
     before.close()
     kept = contents(absent)
-    opened = clustered(absent, adopt=True)  # as another broker, of another cluster
+    opened = clustered(absent, adopt=True)  # with different broker and cluster ids
     assert opened.identity == before.identity
     opened.close()
     assert contents(absent) == kept
     alone(absent).close()
 
 
-def test_it_becomes_the_clusters_and_keeps_its_uuid(absent: Directory) -> None:
+def test_joining_a_cluster_keeps_the_directory_uuid(absent: Directory) -> None:
     first = alone(absent)
     directory_id = first.identity.directory_id
     first.become("c", ONE)
     expected = DirectoryIdentity("c", ONE, directory_id, ZOOKEEPER)
     assert first.identity == peek_identity(absent) == expected
     first.close()
-    clustered(absent, adopt=True).close()  # nothing to do, no error
+    clustered(absent, adopt=True).close()  # adopting again is a no-op
     again = clustered(absent)
     assert again.identity == expected
     with pytest.raises(AssertionError):
         again.become("d", ONE)
 
 
-def test_a_directory_that_stands_alone_is_written_as_before_clusters(absent: Directory) -> None:
+def test_standalone_directory_uses_format_1(absent: Directory) -> None:
     alone(absent).close()
     loaded = load_state(absent, "broker.json", IdentityBeforeClusters, format=1)
     assert not loaded.damaged_copy
     assert loaded.value.cluster_id == "a"
 
 
-def test_software_without_clusters_refuses_a_clusters_directory(absent: Directory) -> None:
+def test_version_without_cluster_support_rejects_a_cluster_directory(absent: Directory) -> None:
     opened = alone(absent)
     opened.become("c", ONE)
     opened.close()
     put_damaged = absent.open("broker.json")
     put_damaged.pwrite([b"X"], 20)
     put_damaged.close()
-    clustered(absent).close()  # mends the copy, in the same format
+    clustered(absent).close()  # repairs the copy and keeps the format
     with pytest.raises(WrongDirectory, match="newer ringlog"):
         load_state(absent, "broker.json", IdentityBeforeClusters, format=1)
 
@@ -393,14 +393,14 @@ def test_peeking_changes_nothing_and_needs_no_lock(absent: Directory) -> None:
         peek_identity(absent)
 
 
-def test_peeking_into_somebody_elses_directory_is_refused(absent: Directory) -> None:
+def test_peeking_rejects_a_directory_with_unrelated_files(absent: Directory) -> None:
     absent.create()
     put(absent, "family-photos", b"x")
     with pytest.raises(WrongDirectory, match="family-photos"):
         peek_identity(absent)
 
 
-def test_a_directory_that_was_taken_while_we_waited_is_refused_and_unlocked(tmp_path: Path) -> None:
+def test_directory_claimed_before_locking_is_rejected_and_unlocked(tmp_path: Path) -> None:
     class Adopted(RealDirectory):
         def lock(self) -> FlockedDirectory:
             clustered(RealDirectory(tmp_path / "data")).close()
@@ -408,10 +408,10 @@ def test_a_directory_that_was_taken_while_we_waited_is_refused_and_unlocked(tmp_
 
     with pytest.raises(WrongDirectory, match="belongs to cluster c"):
         alone(Adopted(tmp_path / "data"))
-    clustered(RealDirectory(tmp_path / "data")).close()  # the lock was given back
+    clustered(RealDirectory(tmp_path / "data")).close()  # the lock was released
 
 
-def test_becoming_cut_at_any_call_leaves_one_of_the_two() -> None:
+def test_interrupted_join_leaves_the_old_or_the_new_identity() -> None:
     reference = SimulatedDisk()
     before = alone(reference.directory())
     calls = reference.call_count
@@ -445,7 +445,7 @@ def test_becoming_cut_at_any_call_leaves_one_of_the_two() -> None:
     ("call", "code", "kind"),
     [(Call.WRITE, errno.ENOSPC, DiskFull), (Call.SYNC, errno.EIO, LogDirFailed)],
 )
-def test_a_disk_that_fails_leaves_it_standing_alone(
+def test_disk_failure_during_join_leaves_the_directory_standalone(
     call: Call, code: int, kind: type[Exception]
 ) -> None:
     disk = SimulatedDisk()

@@ -1,4 +1,4 @@
-"""Durable marks: pairs of slots in one file, read back, damaged, freed and used again."""
+"""The `durable-marks` file: slot pairs, durability, damage and reuse."""
 
 import errno
 import random
@@ -49,7 +49,7 @@ def durable(disk: SimulatedDisk) -> bytes:
     return data
 
 
-def test_a_new_file_has_no_marks_and_its_name_is_durable(disk: SimulatedDisk) -> None:
+def test_new_file_is_empty_and_durable(disk: SimulatedDisk) -> None:
     marks = opened(disk)
     assert marks.get(KEY) is None
     assert marks.keys() == []
@@ -67,7 +67,7 @@ def test_a_slot_is_laid_out_as_documented(disk: SimulatedDisk) -> None:
         assert raw[66:] == bytes(62)
 
 
-def test_marks_are_read_back(disk: SimulatedDisk) -> None:
+def test_marks_round_trip(disk: SimulatedDisk) -> None:
     marks = opened(disk)
     for number in range(70):
         marks.put(key(number), mark(number, own=number))
@@ -79,13 +79,13 @@ def test_marks_are_read_back(disk: SimulatedDisk) -> None:
     again.close()
 
 
-def test_a_first_mark_is_durable_in_both_slots_at_once(disk: SimulatedDisk) -> None:
+def test_first_mark_is_immediately_durable_in_both_slots(disk: SimulatedDisk) -> None:
     opened(disk).put(KEY, mark(1))
     assert struct.unpack_from(">q", durable(disk), 34) == (1,)
     assert struct.unpack_from(">q", durable(disk), 4096 + 34) == (1,)
 
 
-def test_a_later_mark_is_durable_after_the_flush_only(disk: SimulatedDisk) -> None:
+def test_later_mark_is_durable_only_after_a_flush(disk: SimulatedDisk) -> None:
     marks = opened(disk)
     marks.put(KEY, mark(1))
     before = durable(disk)
@@ -95,7 +95,7 @@ def test_a_later_mark_is_durable_after_the_flush_only(disk: SimulatedDisk) -> No
     assert durable(disk) != before
 
 
-def test_a_flush_with_nothing_put_costs_nothing(disk: SimulatedDisk) -> None:
+def test_flush_without_changes_does_no_io(disk: SimulatedDisk) -> None:
     marks = opened(disk)
     marks.put(KEY, mark(1))
     calls = disk.call_count
@@ -103,7 +103,7 @@ def test_a_flush_with_nothing_put_costs_nothing(disk: SimulatedDisk) -> None:
     assert disk.call_count == calls
 
 
-def test_puts_without_a_flush_never_touch_the_durable_slot(disk: SimulatedDisk) -> None:
+def test_unflushed_puts_never_overwrite_the_durable_slot(disk: SimulatedDisk) -> None:
     marks = opened(disk)
     marks.put(KEY, mark(1))
     before = durable(disk)
@@ -115,7 +115,7 @@ def test_puts_without_a_flush_never_touch_the_durable_slot(disk: SimulatedDisk) 
     assert len(changed) == 1
 
 
-def test_flushed_puts_alternate(disk: SimulatedDisk) -> None:
+def test_flushed_puts_alternate_slots(disk: SimulatedDisk) -> None:
     marks = opened(disk)
     slots = []
     for offset in range(4):
@@ -142,27 +142,27 @@ def test_only_lower_moves_a_mark_down(disk: SimulatedDisk) -> None:
     marks = opened(disk)
     marks.put(KEY, mark(50, own=2))
     for lower in (mark(49, own=9), mark(50, own=1)):
-        with pytest.raises(AssertionError, match="DM3"):
+        with pytest.raises(AssertionError, match="may lower a mark"):
             marks.put(KEY, lower)
 
 
-def test_a_damaged_slot_leaves_the_other(disk: SimulatedDisk) -> None:
+def test_other_slot_is_used_if_one_is_damaged(disk: SimulatedDisk) -> None:
     marks = opened(disk)
     marks.put(KEY, mark(1))
     marks.put(KEY, mark(2))
     marks.flush()
-    # mark 2 took slot 0, slot 1 still holds mark 1
+    # Mark 2 is in slot 0, and slot 1 still holds mark 1.
     disk.damage(DURABLE_MARKS_NAME, 40, b"\xff")
     again = opened(disk)
     assert again.get(KEY) == mark(1)
-    # the only whole slot is not written next
+    # The next write must not overwrite the only valid slot.
     again.put(KEY, mark(3))
     disk.damage(DURABLE_MARKS_NAME, 40, b"\xee")
     assert opened(disk).get(KEY) == mark(1)
 
 
 @pytest.mark.parametrize("page", range(4))
-def test_a_page_that_cannot_be_read_costs_no_mark(disk: SimulatedDisk, page: int) -> None:
+def test_one_unreadable_page_loses_no_mark(disk: SimulatedDisk, page: int) -> None:
     marks = opened(disk)
     keys = [key(number) for number in range(40)]
     for number, one in enumerate(keys):
@@ -181,7 +181,7 @@ def test_a_page_that_cannot_be_read_costs_no_mark(disk: SimulatedDisk, page: int
     assert [after.get(keys[0]), after.get(keys[39]), after.get(KEY)] == [mark(100)] * 2 + [mark(3)]
 
 
-def test_marks_on_two_pages_that_cannot_be_read_stay_damaged(disk: SimulatedDisk) -> None:
+def test_marks_on_two_unreadable_pages_stay_damaged(disk: SimulatedDisk) -> None:
     marks = opened(disk)
     for number in range(40):
         marks.put(key(number), mark(number))
@@ -194,7 +194,7 @@ def test_marks_on_two_pages_that_cannot_be_read_stay_damaged(disk: SimulatedDisk
             again.get(key(0))
 
 
-def test_a_crash_while_the_file_is_made_anew_costs_no_mark() -> None:
+def test_crash_while_rebuilding_the_file_loses_no_mark() -> None:
     for number in range(1, 100):
         disk = SimulatedDisk()
         disk.directory().create()
@@ -210,10 +210,10 @@ def test_a_crash_while_the_file_is_made_anew_costs_no_mark() -> None:
             after = opened(disk.crash(random.Random(0), CrashMode.LOSE_ALL))
             assert after.get(KEY) == mark(1)
             return
-    raise AssertionError("it never ends")
+    raise AssertionError("the operation never completes")
 
 
-def test_two_damaged_slots_are_damage_of_whoever_is_not_found(disk: SimulatedDisk) -> None:
+def test_corrupt_pair_fails_lookups_of_all_unknown_partitions(disk: SimulatedDisk) -> None:
     marks = opened(disk)
     marks.put(KEY, mark(1))
     marks.put(key(1), mark(2))
@@ -227,7 +227,7 @@ def test_two_damaged_slots_are_damage_of_whoever_is_not_found(disk: SimulatedDis
     assert caught.value.hint
 
 
-def test_a_pair_of_two_partitions_belongs_to_neither(disk: SimulatedDisk) -> None:
+def test_pair_naming_two_partitions_is_corrupt(disk: SimulatedDisk) -> None:
     marks = opened(disk)
     marks.put(KEY, mark(1))
     other = SimulatedDisk()
@@ -238,7 +238,7 @@ def test_a_pair_of_two_partitions_belongs_to_neither(disk: SimulatedDisk) -> Non
         opened(disk).get(KEY)
 
 
-def test_a_slot_written_to_a_wrong_place_does_not_count(disk: SimulatedDisk) -> None:
+def test_misdirected_slot_write_is_ignored(disk: SimulatedDisk) -> None:
     marks = opened(disk)
     marks.put(KEY, mark(1))
     marks.put(key(1), mark(2))
@@ -247,7 +247,7 @@ def test_a_slot_written_to_a_wrong_place_does_not_count(disk: SimulatedDisk) -> 
     assert opened(disk).get(key(1)) == mark(2)
 
 
-def test_a_newer_format_is_refused(disk: SimulatedDisk) -> None:
+def test_newer_format_is_rejected(disk: SimulatedDisk) -> None:
     marks = opened(disk)
     marks.put(KEY, mark(1))
     raw = bytearray(durable(disk)[:128])
@@ -258,7 +258,7 @@ def test_a_newer_format_is_refused(disk: SimulatedDisk) -> None:
         opened(disk)
 
 
-def test_forgotten_slots_are_free_and_used_again(disk: SimulatedDisk) -> None:
+def test_freed_slots_are_reused(disk: SimulatedDisk) -> None:
     marks = opened(disk)
     for number in range(3):
         marks.put(key(number), mark(number))
@@ -275,10 +275,10 @@ def test_forgotten_slots_are_free_and_used_again(disk: SimulatedDisk) -> None:
     again.forget(key(9))
     opened(disk).put(key(10), mark(10))
     assert opened(disk).get(key(10)) == mark(10)
-    assert len(durable(disk)) == size, "what was free before the start is used"
+    assert len(durable(disk)) == size, "slots freed before the restart are reused"
 
 
-def test_a_failed_flush_is_told_and_not_repeated(disk: SimulatedDisk) -> None:
+def test_failed_flush_is_reported_and_not_retried(disk: SimulatedDisk) -> None:
     marks = opened(disk)
     marks.put(KEY, mark(1))
     marks.put(KEY, mark(2))
@@ -289,7 +289,7 @@ def test_a_failed_flush_is_told_and_not_repeated(disk: SimulatedDisk) -> None:
         marks.flush()
 
 
-def test_threads_put_their_own_partitions(disk: SimulatedDisk) -> None:
+def test_threads_update_different_partitions_concurrently(disk: SimulatedDisk) -> None:
     marks = opened(disk)
 
     def work(number: int) -> None:
@@ -308,7 +308,7 @@ def test_threads_put_their_own_partitions(disk: SimulatedDisk) -> None:
     assert [again.get(key(number)) for number in range(4)] == [mark(n) for n in range(4)]
 
 
-def test_one_partition_in_two_pairs_is_believed_in_neither(disk: SimulatedDisk) -> None:
+def test_partition_in_two_pairs_is_corrupt(disk: SimulatedDisk) -> None:
     opened(disk).put(KEY, mark(1))
     raw = bytearray(durable(disk)[:128])
     raw[:4] = struct.pack(">I", crc32c(raw[4:], 2))
@@ -318,9 +318,7 @@ def test_one_partition_in_two_pairs_is_believed_in_neither(disk: SimulatedDisk) 
 
 
 @pytest.mark.parametrize("writes", [0, 1])
-def test_a_first_mark_that_found_no_space_goes_on_with_its_pair(
-    disk: SimulatedDisk, writes: int
-) -> None:
+def test_first_mark_reuses_its_pair_after_a_full_disk(disk: SimulatedDisk, writes: int) -> None:
     marks = opened(disk)
     disk.fail(Call.WRITE, name=DURABLE_MARKS_NAME, skip=writes, code=errno.ENOSPC, short=5)
     with pytest.raises(DiskFull):
@@ -333,20 +331,20 @@ def test_a_first_mark_that_found_no_space_goes_on_with_its_pair(
     assert len(again.keys()) == 2
 
 
-def test_many_first_marks_take_two_flushes_a_page(disk: SimulatedDisk) -> None:
+def test_bulk_creation_takes_two_flushes_per_block(disk: SimulatedDisk) -> None:
     marks = opened(disk)
     keys = [key(number) for number in range(100)]
     marks.put(keys[0], mark(7))
     before = disk.flush_count
     marks.begin(keys)
-    assert disk.flush_count - before == 2 * 4, "32 pairs lie in a page"
+    assert disk.flush_count - before == 2 * 4, "a block holds 32 pairs"
     marks.lower(keys[50], FIRST_MARK)
     assert disk.flush_count - before == 8, "both slots hold it already"
     again = opened(disk.crash(random.Random(0), CrashMode.POWER_CUT))
     assert [again.get(one) for one in keys] == [mark(7), *[FIRST_MARK] * 99]
 
 
-def test_a_cut_while_many_get_their_first_marks_damages_none() -> None:
+def test_crash_during_bulk_creation_damages_no_mark() -> None:
     keys = [key(number) for number in range(40)]
     for number in range(1, 200):
         disk = SimulatedDisk()
@@ -363,10 +361,10 @@ def test_a_cut_while_many_get_their_first_marks_damages_none() -> None:
                 assert {again.get(one) for one in keys} <= {None, FIRST_MARK}
         else:
             return
-    raise AssertionError("it never ends")
+    raise AssertionError("the operation never completes")
 
 
-def test_a_file_made_anew_has_no_marks_of_an_earlier_attempt(disk: SimulatedDisk) -> None:
+def test_rebuilt_file_has_no_marks_from_an_earlier_attempt(disk: SimulatedDisk) -> None:
     marks = opened(disk)
     marks.put(KEY, mark(1))
     marks.put(key(1), mark(2))

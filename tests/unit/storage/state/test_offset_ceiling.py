@@ -1,4 +1,4 @@
-"""The offset at which the next life of a partition in memory begins."""
+"""The offset from which an in-memory partition continues after a restart."""
 
 from uuid import UUID
 
@@ -15,7 +15,7 @@ KEY = MarkKey(UUID(int=1), 0)
 @pytest.mark.parametrize(
     ("used", "ahead"), [(1, LEAST_AHEAD), (5_000, 5_000), (3 * MOST_AHEAD, MOST_AHEAD)]
 )
-def test_each_life_reserves_by_what_it_has_used_itself(used: int, ahead: int) -> None:
+def test_reserve_depends_on_offsets_used_since_the_restart(used: int, ahead: int) -> None:
     root = MemoryDirectory()
     root.create()
     marks = DurableMarks.open(root)

@@ -1,4 +1,4 @@
-"""`partition.json` and what is derived from it."""
+"""`partition.json` and the values derived from it."""
 
 from uuid import UUID
 
@@ -20,7 +20,7 @@ IDENTITY = PartitionIdentity(
 )
 
 
-def test_it_is_read_back_and_can_be_read_by_people() -> None:
+def test_identity_round_trips_and_is_human_readable() -> None:
     directory = MemoryDirectory()
     directory.create()
     with pytest.raises(FileMissing):
@@ -31,7 +31,7 @@ def test_it_is_read_back_and_can_be_read_by_people() -> None:
     assert b'"topic":"orders","topic_uuid":"00000000-0000' in file.pread(400, 0)
 
 
-def test_names_keys_and_seeds() -> None:
+def test_derived_name_mark_key_and_seed() -> None:
     assert str(IDENTITY.topic_partition) == "orders-3"
     assert IDENTITY.mark_key == MarkKey(UUID(int=77), 3)
     assert IDENTITY.checksum_seed == crc32c(UUID(int=77).bytes + b"\0\0\0\3")

@@ -1,4 +1,4 @@
-"""The table of producers: duplicates, order, epochs, forgetting, snapshots."""
+"""The producer table: duplicates, sequence order, epochs, eviction and snapshots."""
 
 import msgspec
 import pytest
@@ -31,7 +31,7 @@ def table_of(*batches: tuple[BatchHeader, int]) -> ProducerTable:
     return table
 
 
-def test_a_batch_without_a_producer_is_none_of_our_business() -> None:
+def test_batch_without_a_producer_id_is_ignored() -> None:
     table = ProducerTable()
     header = batch(-1, producer_id=-1, epoch=-1)
     assert table.check(header) is None
@@ -56,7 +56,7 @@ def test_sixteen_batches_are_remembered() -> None:
 
 
 @pytest.mark.parametrize("header", [batch(6), batch(4), batch(0, count=4), batch(1, count=4)])
-def test_a_gap_or_another_cut_of_batches_is_refused(header: BatchHeader) -> None:
+def test_sequence_gap_or_different_batch_boundaries_are_rejected(header: BatchHeader) -> None:
     table = table_of((batch(0, count=5), 0))
     with pytest.raises(SequenceError) as caught:
         table.check(header)
@@ -64,7 +64,7 @@ def test_a_gap_or_another_cut_of_batches_is_refused(header: BatchHeader) -> None
     assert not isinstance(caught.value, ProducerFenced)
 
 
-def test_an_unknown_producer_may_begin_anywhere() -> None:
+def test_unknown_producer_may_start_at_any_sequence() -> None:
     table = table_of((batch(12345, epoch=3), 0))
     assert table.check(batch(12346, epoch=3)) is None
 
@@ -86,7 +86,7 @@ def test_an_older_epoch_is_fenced_even_for_a_duplicate() -> None:
         table.check(batch(1, epoch=1))
 
 
-def test_a_newer_epoch_begins_at_zero() -> None:
+def test_new_epoch_must_start_at_sequence_zero() -> None:
     table = table_of((batch(0), 0), (batch(1), 1))
     with pytest.raises(SequenceError) as caught:
         table.check(batch(2, epoch=1))
@@ -97,19 +97,19 @@ def test_a_newer_epoch_begins_at_zero() -> None:
 
 
 @pytest.mark.parametrize("header", [batch(-1), batch(0, epoch=-1), batch(0, producer_id=-2)])
-def test_negative_fields_are_refused(header: BatchHeader) -> None:
+def test_negative_fields_are_rejected(header: BatchHeader) -> None:
     with pytest.raises(SequenceError, match="negative"):
         ProducerTable().check(header)
 
 
-def test_the_producer_whose_last_batch_is_oldest_is_forgotten() -> None:
+def test_least_recently_active_producer_is_evicted() -> None:
     table = ProducerTable(max_producers=2)
     table.note(batch(0, producer_id=1), Offset(0))
     table.note(batch(0, producer_id=2), Offset(1))
     table.note(batch(1, producer_id=1), Offset(2))
     table.note(batch(0, producer_id=3), Offset(3))
     assert [row.producer_id for row in table.snapshot().producers] == [1, 3]
-    # forgotten: any sequence may come, known ones are still judged
+    # The evicted producer may use any sequence. The others are still checked.
     assert table.check(batch(40, producer_id=2)) is None
     with pytest.raises(SequenceError):
         table.check(batch(5, producer_id=1))
@@ -126,19 +126,19 @@ def test_a_snapshot_restores_the_same_table_and_order() -> None:
     assert [row.producer_id for row in snapshot.producers] == [8, 7]
 
 
-def test_a_snapshot_holds_all_that_is_remembered() -> None:
+def test_snapshot_includes_all_remembered_batches() -> None:
     table = table_of(*((batch(n), 10 + n) for n in range(17)))
     other = ProducerTable()
     other.restore(table.snapshot())
     assert [other.check(batch(n)) for n in range(1, 17)] == list(range(11, 27))
 
 
-def test_a_snapshot_survives_json_as_in_start_state() -> None:
+def test_snapshot_round_trips_through_json() -> None:
     snapshot = table_of((batch(0, producer_id=2**63 - 1), 2**62)).snapshot()
     assert msgspec.json.decode(msgspec.json.encode(snapshot), type=TableSnapshot) == snapshot
 
 
-def test_restoring_into_smaller_bounds_keeps_the_newest() -> None:
+def test_restoring_with_smaller_limits_keeps_the_newest() -> None:
     table = table_of(*((batch(n, producer_id=n), n) for n in range(5)))
     for n in range(4):
         table.note(batch(5 + n, producer_id=4), Offset(5 + n))
@@ -158,7 +158,7 @@ def test_sharing_rows_changes_neither_rows_nor_their_order() -> None:
     assert shared.producers[2] is other.producers[0]
 
 
-def test_the_cache_file_is_taken_whole_or_not_at_all() -> None:
+def test_snapshot_file_is_loaded_completely_or_not_at_all() -> None:
     table = table_of((batch(0, count=3), 5), (batch(9, producer_id=8, epoch=2), 8))
     position = Position(Offset(9), 4)
     data = table.encode_snapshot(position, seed=99)

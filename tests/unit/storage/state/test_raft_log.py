@@ -1,4 +1,4 @@
-"""Own entries: records of `raft-log`, the scan, and the questions asked of the history."""
+"""Control entries: the `raft-log` format, scanning, and term and position lookups."""
 
 import struct
 from collections.abc import Callable
@@ -42,14 +42,14 @@ def test_a_record_is_laid_out_as_documented() -> None:
     assert crc == crc32c(record[:4] + record[8:])
 
 
-def test_a_scan_reads_back_what_was_encoded() -> None:
+def test_encoded_entries_round_trip() -> None:
     data = file_of(ENTRIES)
     assert scan_entries(data, first_n=0) == (ENTRIES, len(data))
     assert scan_entries(memoryview(data), first_n=None) == (ENTRIES, len(data))
     assert scan_entries(b"", first_n=0) == ([], 0)
 
 
-def test_a_scan_stops_at_another_first_number() -> None:
+def test_scan_stops_at_an_unexpected_first_number() -> None:
     assert scan_entries(file_of(ENTRIES[2:]), first_n=0) == ([], 0)
     assert scan_entries(file_of(ENTRIES[2:]), first_n=2)[0] == ENTRIES[2:]
 
@@ -62,14 +62,16 @@ def test_a_scan_stops_at_a_break_in_number_offset_or_term(breaking: OwnEntry) ->
     assert scan_entries(good + encode_entry(breaking), first_n=0) == (ENTRIES, len(good))
 
 
-def test_garbage_and_zeros_behind_the_end_are_no_entries() -> None:
+def test_trailing_garbage_and_zeros_are_ignored() -> None:
     good = file_of(ENTRIES)
     for tail in (bytes(200), b"\xff" * 200, b"\0\0\0\x1a" + bytes(60)):
         assert scan_entries(good + tail, first_n=0) == (ENTRIES, len(good))
 
 
 @pytest.mark.parametrize(("version", "kind"), [(2, 1), (1, 4), (1, 0)])
-def test_a_whole_record_of_a_newer_version_is_refused_not_cut(version: int, kind: int) -> None:
+def test_valid_record_in_a_newer_format_raises_instead_of_being_truncated(
+    version: int, kind: int
+) -> None:
     fields = struct.pack(">BBqqq", version, kind, 5, 25, 4)
     size = struct.pack(">I", len(fields))
     record = size + struct.pack(">I", crc32c(size + fields)) + fields
@@ -78,17 +80,17 @@ def test_a_whole_record_of_a_newer_version_is_refused_not_cut(version: int, kind
     assert caught.value.hint
 
 
-def test_epoch_and_edges_follow_the_own_entries() -> None:
+def test_epochs_and_positions_follow_the_control_entries() -> None:
     log = RaftLog(LOG_BEGIN, LeaderEpoch(0), ENTRIES)
     assert [log.epoch_at(Offset(o)) for o in (0, 9, 10, 24, 25, 99)] == [1, 1, 3, 3, 4, 4]
-    # own entries of offset 10 stand after the batch that ends there, before the one beginning
+    # Control entries at offset 10 lie between the batch that ends and the one that starts there.
     assert log.lowest_at(Offset(10)) == position(10, 2)
     assert log.highest_at(Offset(10)) == position(10, 4)
     assert log.lowest_at(Offset(0)) == position(0, 0)
     assert log.highest_at(Offset(11)) == log.lowest_at(Offset(11)) == position(11, 4)
 
 
-def test_terms_before_and_where_they_begin() -> None:
+def test_term_before_and_term_begin() -> None:
     log = RaftLog(LOG_BEGIN, LeaderEpoch(0), ENTRIES)
     assert [log.term_before(position(o, n)) for o, n in ((0, 0), (0, 1), (10, 3), (10, 4))] == [
         0, 1, 1, 3,
@@ -99,13 +101,13 @@ def test_terms_before_and_where_they_begin() -> None:
     assert log.term_begin(position(99, 5)) == position(25, 4)
 
 
-def test_a_term_opened_below_the_base_begins_at_the_base() -> None:
+def test_term_that_started_below_the_base_begins_at_the_base() -> None:
     for base in (position(10, 2), position(5, 2)):
         log = RaftLog(base, LeaderEpoch(1), ENTRIES[2:])
         assert log.term_begin(position(10, 3)) == base
 
 
-def test_holds_tells_places_in_this_log() -> None:
+def test_contains_accepts_only_positions_in_the_log() -> None:
     log = RaftLog(LOG_BEGIN, LeaderEpoch(0), ENTRIES)
     end = position(30, 5)
     for held in ((0, 0), (0, 2), (10, 2), (10, 3), (10, 4), (24, 4), (25, 5), (30, 5)):
@@ -115,14 +117,14 @@ def test_holds_tells_places_in_this_log() -> None:
         assert not log.holds(position(*absent), end), absent
 
 
-def test_holds_nothing_below_the_base() -> None:
+def test_contains_rejects_positions_below_the_base() -> None:
     log = RaftLog(position(10, 2), LeaderEpoch(1), ENTRIES[2:])
     assert log.holds(position(10, 2), position(30, 5))
     for absent in ((9, 2), (10, 1), (20, 0), (0, 0)):
         assert not log.holds(position(*absent), position(30, 5)), absent
 
 
-def test_truncation_drops_from_a_number_on() -> None:
+def test_truncate_removes_entries_from_a_number_on() -> None:
     log = RaftLog(LOG_BEGIN, LeaderEpoch(0), ENTRIES)
     log.truncate(3)
     assert list(log.entries) == ENTRIES[:3]
@@ -143,16 +145,16 @@ def test_a_trim_keeps_the_entries_at_its_offset() -> None:
         log.trim(position(50, 4))
 
 
-def test_what_a_scan_found_is_taken_from_the_base_on() -> None:
+def test_from_scan_keeps_entries_from_the_base_on() -> None:
     base = position(10, 2)
     log = RaftLog.from_scan(base, LeaderEpoch(1), ENTRIES)
     assert list(log.entries) == ENTRIES[2:]
-    # a file cut short by a crash in the middle of its replacement is no continuation
+    # Entries that do not continue from the base are discarded.
     assert RaftLog.from_scan(base, LeaderEpoch(1), ENTRIES[3:]).entries == []
     assert RaftLog.from_scan(base, LeaderEpoch(2), ENTRIES).entries == []
 
 
-def test_the_last_entry_of_a_kind() -> None:
+def test_last_of_returns_the_last_entry_of_a_kind() -> None:
     log = RaftLog(LOG_BEGIN, LeaderEpoch(0), ENTRIES)
     assert log.last_of(EntryKind.TERM_OPENING) == ENTRIES[4]
     assert log.last_of(EntryKind.TERM_OPENING, before_own=4) == ENTRIES[3]
@@ -161,20 +163,20 @@ def test_the_last_entry_of_a_kind() -> None:
 
 
 @pytest.mark.parametrize("entry", [own(6, 30, 4), own(5, 24, 4), own(5, 25, 3)], ids=str)
-def test_an_entry_out_of_order_is_our_own_bug(entry: OwnEntry) -> None:
+def test_out_of_order_entry_fails_an_assertion(entry: OwnEntry) -> None:
     log = RaftLog(LOG_BEGIN, LeaderEpoch(0), ENTRIES)
-    with pytest.raises(AssertionError, match=r"RL[12]"):
+    with pytest.raises(AssertionError, match="out of order"):
         log.append(entry)
 
 
-def test_encode_gives_the_file_of_what_is_kept() -> None:
+def test_encode_returns_the_retained_entries() -> None:
     log = RaftLog(LOG_BEGIN, LeaderEpoch(0), ENTRIES)
     log.trim(log.lowest_at(Offset(10)))
     assert log.encode() == file_of(ENTRIES[2:])
 
 
 class Interrupted(int):
-    """An offset whose first comparison lets another thread's change happen, all of it."""
+    """An offset that runs a simulated concurrent change during its first comparison."""
 
     changes: list[Callable[[], None]]
 
@@ -195,7 +197,7 @@ class Interrupted(int):
     ],
 )
 @pytest.mark.parametrize("offset", [0, 9, 10, 24, 25, 99])
-def test_a_reader_on_another_thread_sees_the_history_of_one_moment(
+def test_concurrent_reader_sees_a_consistent_history(
     change: Callable[[RaftLog], None], offset: int
 ) -> None:
     log = RaftLog(LOG_BEGIN, LeaderEpoch(0), ENTRIES)
@@ -207,7 +209,7 @@ def test_a_reader_on_another_thread_sees_the_history_of_one_moment(
     assert answer in {before, log.epoch_at(Offset(offset))}
 
 
-def test_a_reader_between_the_steps_of_an_append_gets_an_answer() -> None:
+def test_reader_in_the_middle_of_an_append_gets_an_epoch() -> None:
     log = RaftLog(LOG_BEGIN, LeaderEpoch(0))
     answers = []
 
@@ -222,7 +224,7 @@ def test_a_reader_between_the_steps_of_an_append_gets_an_answer() -> None:
     assert answers == [0, 1, 1, 2, 2, 3]
 
 
-def test_a_reader_below_the_base_gets_some_term_and_no_error() -> None:
+def test_epoch_lookup_below_the_base_does_not_raise() -> None:
     log = RaftLog(position(10, 2), LeaderEpoch(1), ENTRIES[2:])
     assert log.epoch_at(Offset(0)) == 1
 

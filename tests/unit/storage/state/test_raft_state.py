@@ -1,4 +1,4 @@
-"""`raft-state`: term, vote, life and the term without a vote, durable when saved."""
+"""`raft-state`: durability of the term, vote, incarnation and voting restriction."""
 
 import random
 
@@ -31,30 +31,30 @@ def test_a_new_replica_may_vote_in_every_term() -> None:
     assert RaftState().no_vote_up_to == MAY_VOTE < RaftState().term
 
 
-def test_what_was_saved_survives_a_power_cut(disk: SimulatedDisk) -> None:
+def test_saved_state_survives_a_power_cut(disk: SimulatedDisk) -> None:
     save_raft_state(disk.directory(), RaftState())
     save_raft_state(disk.directory(), STATE)
     after = disk.crash(random.Random(1), CrashMode.LOSE_ALL)
     assert load_raft_state(after.directory()) == STATE
 
 
-def test_what_is_known_of_a_log_that_is_given_up() -> None:
+def test_repeated_discards_keep_the_highest_or_unknown_end() -> None:
     end, later = Position(Offset(7), 1), Position(Offset(9), 1)
     once = without_log(RaftState(term=LeaderEpoch(3)), later)
     assert (once.life, once.no_vote_up_to, once.given_up_end) == (1, 3, later)
-    assert without_log(once, end).given_up_end == later, "it had acknowledged that much"
+    assert without_log(once, end).given_up_end == later, "the earlier log's acks still count"
     unknown = without_log(once)
     assert unknown.given_up_end is None
-    assert without_log(unknown, end).given_up_end is None, "nor is what it had before"
+    assert without_log(unknown, end).given_up_end is None, "an unknown end stays unknown"
 
 
-def test_the_end_of_a_log_that_was_given_up_is_saved(disk: SimulatedDisk) -> None:
+def test_end_of_a_discarded_log_is_saved(disk: SimulatedDisk) -> None:
     state = without_log(RaftState(term=STATE.term), Position(Offset(7), 1))
     save_raft_state(disk.directory(), state)
     assert load_raft_state(disk.directory()) == state
 
 
-def test_a_missing_or_damaged_file_is_never_a_fresh_one(disk: SimulatedDisk) -> None:
+def test_missing_or_damaged_file_is_not_treated_as_a_new_replica(disk: SimulatedDisk) -> None:
     with pytest.raises(FileMissing):
         load_raft_state(disk.directory())
     save_raft_state(disk.directory(), STATE)

@@ -1,4 +1,4 @@
-"""`start-state`: written whole, read back, refused when it contradicts itself."""
+"""`start-state`: round trips and consistency checks."""
 
 import pytest
 
@@ -35,12 +35,12 @@ def directory() -> MemoryDirectory:
     return directory
 
 
-def test_a_directory_without_it_is_blank(directory: MemoryDirectory) -> None:
+def test_directory_without_start_state_is_blank(directory: MemoryDirectory) -> None:
     assert load_start_state(directory) is None
 
 
 @pytest.mark.parametrize("state", [STATE, StartState()])
-def test_it_is_read_back(directory: MemoryDirectory, state: StartState) -> None:
+def test_start_state_round_trips(directory: MemoryDirectory, state: StartState) -> None:
     save_start_state(directory, state)
     assert load_start_state(directory) == state
 
@@ -58,16 +58,14 @@ def test_the_base_is_a_position() -> None:
         StartState(base_offset=Offset(-1)),
     ],
 )
-def test_fields_that_contradict_one_another_are_damage(
-    directory: MemoryDirectory, wrong: StartState
-) -> None:
+def test_inconsistent_fields_are_damage(directory: MemoryDirectory, wrong: StartState) -> None:
     write_state(directory, START_STATE_NAME, wrong, format=START_STATE_FORMAT)
     with pytest.raises(DamagedState, match="contradict") as caught:
         load_start_state(directory)
     assert caught.value.path.endswith(START_STATE_NAME)
 
 
-def test_a_log_start_below_the_base_is_our_own_bug(directory: MemoryDirectory) -> None:
-    with pytest.raises(AssertionError, match="SS3"):
+def test_saving_a_log_start_below_the_base_fails_an_assertion(directory: MemoryDirectory) -> None:
+    with pytest.raises(AssertionError, match="invalid base"):
         save_start_state(directory, StartState(base_offset=Offset(5)))
     assert load_start_state(directory) is None

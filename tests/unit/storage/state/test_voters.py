@@ -6,7 +6,7 @@ from ringlog.storage.errors import WrongDirectory
 from ringlog.storage.state.voters import Members, decode_voters, encode_voters
 
 
-def test_members_read_back_sorted() -> None:
+def test_members_round_trip_sorted() -> None:
     assert decode_voters(encode_voters(["c", "a", "b"], ["e", "d"])) == Members(
         ("a", "b", "c"), ("d", "e")
     )
@@ -19,12 +19,12 @@ def test_members_of_format_1_have_no_generation() -> None:
 
 
 @pytest.mark.parametrize("body", [b"", b"\x03[[],[],0]"])
-def test_another_format_is_refused(body: bytes) -> None:
+def test_unknown_format_is_rejected(body: bytes) -> None:
     with pytest.raises(WrongDirectory, match="format"):
         decode_voters(body)
 
 
 @pytest.mark.parametrize("body", [b"\x01", b"\x01[", b"\x01[[1],[]]", b'\x01["a"]', b"\x01\xff"])
-def test_what_is_no_configuration_is_refused(body: bytes) -> None:
-    with pytest.raises(WrongDirectory, match="does not decode"):
+def test_invalid_body_is_rejected(body: bytes) -> None:
+    with pytest.raises(WrongDirectory, match="cannot be decoded"):
         decode_voters(body)

@@ -1,4 +1,4 @@
-"""The producer table after a truncation, against a replay."""
+"""`ProducerHistory` after truncations, compared with a full replay."""
 
 import random
 import tracemalloc
@@ -33,7 +33,7 @@ def replayed(batches: list[tuple[BatchHeader, Offset]]) -> TableSnapshot:
 
 
 @pytest.mark.parametrize("span", [1, 2, 5, 1000])
-def test_any_cut_gives_the_replayed_table_or_says_that_it_is_too_deep(span: int) -> None:
+def test_truncation_matches_a_replay_or_requires_a_rebuild(span: int) -> None:
     rng = random.Random(span)
     history = ProducerHistory(ProducerTable(), Offset(0), span=span)
     batches: list[tuple[BatchHeader, Offset]] = []
@@ -62,7 +62,7 @@ def test_any_cut_gives_the_replayed_table_or_says_that_it_is_too_deep(span: int)
     assert len(history._batches) <= 2 * span
 
 
-def test_what_is_kept_is_little_however_many_producers_there_are() -> None:
+def test_history_stays_small_with_many_producers() -> None:
     for producers in (1, 1000):
         history = ProducerHistory(ProducerTable(), Offset(0))
         for number in range(5000):
@@ -70,7 +70,7 @@ def test_what_is_kept_is_little_however_many_producers_there_are() -> None:
         assert SPAN_BATCHES <= len(history._batches) <= 2 * SPAN_BATCHES
 
 
-def test_a_producer_that_has_come_and_gone_costs_a_few_hundred_bytes() -> None:
+def test_inactive_producer_takes_a_few_hundred_bytes() -> None:
     tracemalloc.start()
     try:
         history = ProducerHistory(ProducerTable(), Offset(0))
@@ -82,7 +82,7 @@ def test_a_producer_that_has_come_and_gone_costs_a_few_hundred_bytes() -> None:
     assert taken_bytes < 3000 * 400
 
 
-def test_a_table_that_is_brought_back_for_an_older_cut_is_not_taken() -> None:
+def test_obsolete_rebuild_result_is_ignored() -> None:
     history = ProducerHistory(ProducerTable(), Offset(50))
     assert not history.truncate(Offset(40))
     assert not history.truncate(Offset(30))
@@ -92,7 +92,7 @@ def test_a_table_that_is_brought_back_for_an_older_cut_is_not_taken() -> None:
     assert history.snapshot() == replayed([(header(1, 0), Offset(29))])
 
 
-def test_a_cut_above_the_unknown_point_still_waits_for_the_same_table() -> None:
+def test_truncation_above_a_pending_rebuild_keeps_waiting_for_it() -> None:
     history = ProducerHistory(ProducerTable(), Offset(50))
     assert not history.truncate(Offset(40))
     history.note(header(1, 0), Offset(40))
@@ -102,7 +102,7 @@ def test_a_cut_above_the_unknown_point_still_waits_for_the_same_table() -> None:
     assert history.snapshot() == replayed([(header(1, 0), Offset(40))])
 
 
-def test_restarting_forgets_what_was() -> None:
+def test_restart_discards_the_history() -> None:
     history = ProducerHistory(ProducerTable(), Offset(0))
     history.note(header(1, 0), Offset(0))
     snapshot = replayed([(header(9, 4), Offset(70))])

@@ -1,4 +1,4 @@
-"""Records of one shape come out by columns; anything else is left to others."""
+"""The decoder's grid path, which unpacks records of identical shape by column."""
 
 from itertools import islice
 
@@ -9,7 +9,7 @@ from ringlog.storage.records.encoder import Header, encode_parts
 
 Row = tuple[bytes | None, bytes | None, tuple[Header, ...]]
 CONTENT = 0xFF
-"""No other byte of the records below has this value."""
+"""A byte value that occurs only in the contents of the test records."""
 
 
 def section(rows: list[Row]) -> bytes:
@@ -25,7 +25,7 @@ def content(size: int | None, number: int) -> bytes | None:
 @pytest.mark.parametrize(
     "sizes", [(None, 100), (None, None), (0, 0), (8, None), (70, 9_000), (3, 5, 16, None, 0, 64)]
 )
-def test_columns_are_those_that_were_written(sizes: tuple[int | None, ...], count: int) -> None:
+def test_columns_match_the_encoded_records(sizes: tuple[int | None, ...], count: int) -> None:
     rows: list[Row] = []
     for number in range(count):
         key, value, *rest = (content(size, number + at) for at, size in enumerate(sizes))
@@ -37,7 +37,7 @@ def test_columns_are_those_that_were_written(sizes: tuple[int | None, ...], coun
     assert list(islice(zip(*columns, strict=False), count)) == rows
 
 
-def test_every_byte_that_is_no_content_is_looked_at() -> None:
+def test_every_framing_byte_is_validated() -> None:
     row: Row = (bytes([CONTENT]), bytes([CONTENT] * 2), (("id", bytes([CONTENT])), ("n", None)))
     data = section([row] * 70)
     for place, byte in enumerate(data):
@@ -47,6 +47,6 @@ def test_every_byte_that_is_no_content_is_looked_at() -> None:
 
 
 @pytest.mark.parametrize(("name", "headers", "count"), [("n" * 300, 1, 32), ("", 100, 400)])
-def test_no_grid_is_kept_that_would_be_large(name: str, headers: int, count: int) -> None:
+def test_large_grids_are_not_built(name: str, headers: int, count: int) -> None:
     row: Row = (None, b"v", ((name, b"x"),) * headers)
     assert cut(section([row] * count), count, *row) is None

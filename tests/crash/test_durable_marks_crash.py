@@ -1,7 +1,7 @@
-"""`durable-marks` under a power cut at every call, and under every flipped byte.
+"""`durable-marks` with a power cut at every file operation, and with every byte flipped.
 
-DM1: after a crash a partition's mark is the one flushed last or one put since, never another.
-DM3: what `lower` set is all there is once it has returned, whatever is damaged later but both.
+After a crash, a partition's mark must be the last flushed one or a later one. Once `lower` has
+returned, no earlier mark may reappear, even if one slot is then damaged.
 """
 
 import random
@@ -23,7 +23,7 @@ Cut = Callable[[SimulatedDisk, random.Random], SimulatedDisk]
 
 
 def torn_at_any_byte(disk: SimulatedDisk, rng: random.Random) -> SimulatedDisk:
-    """A power cut of a disk that does not even keep sectors whole: a piece of each write."""
+    """Simulate a power cut on a disk without atomic sectors, which can tear a write at any byte."""
     survivor = disk.crash(rng, CrashMode.LOSE_ALL)
     assert disk.root is not None
     node = disk.root.entries.get(DURABLE_MARKS_NAME)
@@ -52,30 +52,30 @@ def mark(offset: int, own: int) -> Mark:
 
 
 class Expected:
-    """Per partition: what a crash now may leave. None = no mark."""
+    """The marks that each partition may have after a crash. None means no mark."""
 
     def __init__(self) -> None:
         self.allowed: dict[MarkKey, list[Mark | None]] = {}
         self._newest: dict[MarkKey, Mark | None] = {}
 
     def begin(self, partition: MarkKey, value: Mark | None) -> None:
-        """A change has begun: from here a crash may leave the new value as well."""
+        """Record the start of a change, after which a crash may also leave the new value."""
         self.allowed.setdefault(partition, [None]).append(value)
         self._newest[partition] = value
 
     def flushed(self, *partitions: MarkKey) -> None:
-        """All that was put for these is durable (no partition named: for all)."""
+        """Record that these partitions' marks are durable, or all marks if none are named."""
         for partition in partitions or self.allowed:
             self.allowed[partition] = [self._newest[partition]]
 
 
 def history(marks: DurableMarks, expected: Expected, rng: random.Random) -> None:
-    """Some life of a data directory. `expected` is kept before and after each step."""
+    """Run a random series of operations, updating `expected` before and after each one."""
     live: dict[MarkKey, int] = {}
     for step in range(24):
         partition = key(rng.randrange(5))
         if partition not in live or rng.random() < 0.15:
-            # a first mark and a lowering, also to another history, are durable on return
+            # A first mark and a lowered mark are durable as soon as the call returns.
             offset = rng.randrange(live.get(partition, 50) + 1)
             expected.begin(partition, mark(offset, step))
             marks.lower(partition, mark(offset, step))
@@ -103,7 +103,7 @@ def check(disk: SimulatedDisk, expected: Expected) -> DurableMarks:
 
 
 def lives(seed: int, cut: Cut) -> Iterator[int]:
-    """Crash the same history at each of its calls; yield the call after which all held."""
+    """Crash the same series of operations at each file call, yielding each call that passes."""
     call = 0
     while True:
         call += 1
@@ -117,7 +117,7 @@ def lives(seed: int, cut: Cut) -> Iterator[int]:
         except SimulatedCrash:
             survivor = cut(disk, random.Random(call))
             marks = check(survivor, expected)
-            # a second life on top of what the first one left, and a second crash
+            # Continue on the recovered disk and crash a second time.
             for partition in expected.allowed:
                 left = marks.get(partition)
                 if left is None:
@@ -132,14 +132,14 @@ def lives(seed: int, cut: Cut) -> Iterator[int]:
 
 
 @pytest.mark.parametrize("cut", CUTS)
-def test_a_crash_at_any_call_leaves_a_mark_that_was_put(cut: str) -> None:
+def test_crash_at_any_call_leaves_a_mark_that_was_written(cut: str) -> None:
     calls = sum(1 for seed in range(4) for _call in lives(seed, CUTS[cut]))
     assert calls > 4 * 2 * 24
 
 
 @pytest.mark.parametrize("cut", CUTS)
-def test_a_crash_while_the_file_grows_is_not_taken_for_damage(cut: str) -> None:
-    """What lies behind the old end may be anything afterwards, the pages between included."""
+def test_crash_while_the_file_grows_is_not_damage(cut: str) -> None:
+    """The crash may leave garbage anywhere after the old end of the file, even in skipped pages."""
     for call in range(2 * 4):
         for seed, before in product(range(5), (0, 1, 31, 32, 33)):
             disk = SimulatedDisk()
@@ -155,8 +155,8 @@ def test_a_crash_while_the_file_grows_is_not_taken_for_damage(cut: str) -> None:
             assert all(found.get(key(n)) == mark(1, n) for n in range(before))
 
 
-def test_after_a_failed_flush_an_earlier_mark_may_come_back_but_no_other() -> None:
-    """The pages of a failed flush are shown to the next process and are not on disk."""
+def test_failed_flush_can_only_revert_to_an_earlier_mark() -> None:
+    """After a failed flush, the next process sees pages that are not on disk."""
     came_back = set()
     for seed in range(200):
         disk = SimulatedDisk()
@@ -190,12 +190,12 @@ def test_lower_is_durable_before_it_returns() -> None:
             marks.put(key(0), mark(offset, 1))
         marks.lower(key(0), mark(10, 1))
         survivor = disk.crash(random.Random(seed), MODES[seed % len(MODES)])
-        # even when one of the slots is lost afterwards
+        # This holds even if one slot is lost afterwards.
         survivor.damage(DURABLE_MARKS_NAME, 4096 * (seed % 2), b"\xff" * 128)
         assert DurableMarks.open(survivor.directory()).get(key(0)) == mark(10, 1)
 
 
-def test_every_flipped_byte_leaves_the_other_slot_or_is_damage() -> None:
+def test_flipped_byte_falls_back_to_the_other_slot_or_is_damage() -> None:
     disk = SimulatedDisk()
     disk.directory().create()
     marks = DurableMarks.open(disk.directory())
@@ -221,7 +221,7 @@ def test_every_flipped_byte_leaves_the_other_slot_or_is_damage() -> None:
     assert newest_lost == older_lost == 3 * 128
 
 
-def test_two_flipped_bytes_in_one_pair_are_told_as_damage() -> None:
+def test_flipped_bytes_in_both_slots_are_damage() -> None:
     disk = SimulatedDisk()
     disk.directory().create()
     marks = DurableMarks.open(disk.directory())
@@ -242,7 +242,7 @@ def test_two_flipped_bytes_in_one_pair_are_told_as_damage() -> None:
             disk.damage(DURABLE_MARKS_NAME, place, bytes([data[place]]))
 
 
-def test_a_file_cut_anywhere_never_gives_another_mark() -> None:
+def test_truncated_file_never_yields_a_wrong_mark() -> None:
     disk = SimulatedDisk()
     disk.directory().create()
     marks = DurableMarks.open(disk.directory())

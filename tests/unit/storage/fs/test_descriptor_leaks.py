@@ -1,4 +1,4 @@
-"""Whatever was done with a file, and whatever failed, nothing stays open behind its close."""
+"""No file descriptor leaks, whether operations succeed or fail."""
 
 import contextlib
 import errno
@@ -38,7 +38,7 @@ def directory(tmp_path: Path) -> Iterator[RealDirectory]:
 
 
 @pytest.mark.parametrize(("call", "system_call", "error"), CALLS)
-def test_a_call_that_fails_says_so_and_holds_nothing(
+def test_failed_call_raises_and_leaks_no_descriptor(
     directory: RealDirectory,
     call: Callable[[File], object],
     system_call: str,
@@ -53,7 +53,7 @@ def test_a_call_that_fails_says_so_and_holds_nothing(
         call(file)
 
 
-def test_a_file_is_put_back_only_once_its_copy_is_flushed(directory: RealDirectory) -> None:
+def test_deleted_file_is_restored_only_after_its_copy_is_flushed(directory: RealDirectory) -> None:
     with contextlib.closing(directory.open("a")) as file:
         Path(directory.path, "a").unlink()
         with mock.patch.object(os, "fsync", side_effect=BROKEN), pytest.raises(LogDirFailed):
@@ -64,14 +64,14 @@ def test_a_file_is_put_back_only_once_its_copy_is_flushed(directory: RealDirecto
             assert file.pread_once(3, 0) == b"abc"
 
 
-def test_a_file_stays_open_for_its_last_user(directory: RealDirectory) -> None:
+def test_file_stays_open_until_its_last_user_closes_it(directory: RealDirectory) -> None:
     with contextlib.closing(directory.open("a")) as file:
         directory.open("a").close()
         directory.rename("a", "b")
         assert (file.name, file.pread(3, 0)) == ("b", b"abc")
 
 
-def test_what_is_refused_or_only_looked_at_is_let_go(directory: RealDirectory) -> None:
+def test_rejected_and_short_lived_opens_leak_no_descriptor(directory: RealDirectory) -> None:
     lock = directory.lock()
     with pytest.raises(DirectoryInUse):
         directory.lock()
@@ -87,7 +87,7 @@ def test_what_is_refused_or_only_looked_at_is_let_go(directory: RealDirectory) -
     ReadyFile(f"{directory.path}/ready").announce("a:1")
 
 
-def test_two_lives_of_a_log_and_a_verification_close_all_they_open(
+def test_reopening_and_verifying_a_log_leaks_no_descriptor(
     directory: RealDirectory,
 ) -> None:
     directory.unlink("a")
@@ -104,6 +104,6 @@ def test_two_lives_of_a_log_and_a_verification_close_all_they_open(
         bench.advance(120_000)
         log = bench.partition().log
         bench.stop()
-        log.close()  # the core leaves the segments to the server: workers may still read them
+        log.close()  # the server closes segments, not the core, as workers may still read them
         assert not verify_partition(directory.subdirectory("t-0"), bench.marks).is_damaged
         bench.marks.close()
