@@ -1,4 +1,1 @@
-"""broker: one broker process: reactor, dispatch, partitions.
-
-`docs/ARCHITECTURE.md` lists the modules.
-"""
+"""The broker process. `docs/ARCHITECTURE.md` describes its packages."""

@@ -1,12 +1,12 @@
-"""Every partition and handler of one broker, put together (`broker.runtime.interface.Core`).
+"""The broker core, which wires the partitions, the cluster logic and the handlers together.
 
-Owns the handler table, the order of start and stop, who follows a change of the registry in
-which order, and the periodic work: measuring free space, applying retention, checking what nobody
-reads. Must not know what a handler does.
+`BrokerCore` implements `broker.runtime.interface.Core`. It builds the handler table, sets the order
+of startup and shutdown, and schedules the periodic work: measuring free disk space, applying
+retention and scrubbing.
 
-Invariants:
-    C1  After `start` has ended, every partition is open, or its slot says why not.
-    C2  A round of retention touches each partition once; one tick of it a bounded number.
+When `start` has finished, every partition is either open or has recorded the error that prevented
+it from opening. A retention pass visits each partition once, a few per timer tick, so that it does
+not block the reactor.
 """
 
 import logging
@@ -41,7 +41,7 @@ from ringlog.client.protocol.messages import ApiKey
 from ringlog.storage.fs.interface import Inodes
 
 RETENTION_SLICE = 64
-"""Partitions looked at in one tick of a retention round."""
+"""Number of partitions that a retention pass processes per timer tick."""
 
 RETENTION_PAUSE_MS = 10
 
@@ -49,7 +49,7 @@ _log = logging.getLogger(__name__)
 
 
 class BrokerCore:
-    """Built once by `broker.server`; lives on the reactor thread."""
+    """All partitions and request handlers of one broker. Reactor thread only."""
 
     def __init__(self, context: Context) -> None:
         config, shell = context.config, context.shell
@@ -151,7 +151,7 @@ class BrokerCore:
         )
 
     def handlers(self) -> Mapping[ApiKey, Handler]:
-        """One handler for each API but Versions, which the shell answers."""
+        """Return the handler of each API except Versions, which the server handles itself."""
         topics, broker = self._topic_handlers, self._broker_handlers
         cluster, plans = self._cluster_handlers, self._plan_handlers
         return {
@@ -180,7 +180,7 @@ class BrokerCore:
         }
 
     def start(self, on_done: Callable[[Exception | None], None]) -> None:
-        """Learn time and free space, open what the registry names, begin the periodic work."""
+        """Load the retention clock, measure free space, open partitions and start periodic work."""
 
         def measured() -> None:
             if not self._stopped:
@@ -198,22 +198,24 @@ class BrokerCore:
         self._retention_clock.start(lambda: self._measure_space(measured))
 
     def stop(self, on_done: Callable[[], None]) -> None:
-        """Graceful stop: hand leadership over, flush, answer every waiter, close the logs."""
+        """Shut down cleanly: transfer leadership, flush, fail pending requests and close logs."""
         self._end_periodic_work()
         stopping = BrokerStopping("the broker is shutting down", hint="try again in a moment")
         self._topic_handlers.abandon(
             RequestTimedOut(
-                "the broker is shutting down; the outcome is unknown", hint="ask another broker"
+                "the broker is shutting down; the outcome is unknown",
+                hint="retry on another broker",
             )
         )
         self._groups.stop(stopping)
-        # A topic under way would be half closed; dispatch lets no further operation in.
+        # Let running topic operations finish before closing the partitions, or a topic could be
+        # left half closed. The dispatcher already rejects new operations.
         self.partitions.hand_over(
             lambda: self.cluster.stop(lambda: self.partitions.close_all(stopping, on_done))
         )
 
     def abandon(self, error: BrokerError) -> None:
-        """Answer every waiter with `error` at once."""
+        """Fail every pending request with `error` immediately, without flushing."""
         self._end_periodic_work()
         self._groups.stop(error)
         self._topic_handlers.abandon(error)
@@ -246,8 +248,8 @@ class BrokerCore:
 
         def measured(found: tuple[int, Inodes | None] | None, error: Exception | None) -> None:
             if found is None:
-                # The last measurement, minus what was appended since, goes on to hold.
-                _log.warning("free space of the data directory cannot be told: %s", error)
+                # Keep using the previous measurement, minus the bytes appended since.
+                _log.warning("cannot measure the free space of the data directory: %s", error)
             else:
                 free_bytes, inodes = found
                 self._space.measured(free_bytes, token, inodes)
@@ -263,14 +265,14 @@ class BrokerCore:
         return [slot.partition for slot in self.partitions.slots() if slot.partition is not None]
 
     def _schedule_retention(self, left: list[Partition]) -> None:
-        """Look at a slice of `left` at the next tick; with none left begin the next round."""
+        """Schedule the next tick for the partitions in `left`, or a new pass if it is empty."""
         if self._stopped:
             return
         if left:
             delay_ms = RETENTION_PAUSE_MS
         else:
             interval_ms = self._context.config.retention_check_interval_ms
-            # Jittered, so that brokers started together do not unlink together.
+            # Add jitter so that brokers started together do not all delete files at once.
             delay_ms = round(interval_ms * self._context.rng.uniform(0.8, 1.2))
         self._timers["retention"] = self._shell.call_at(
             self._shell.monotonic_ms() + delay_ms, lambda: self._retain(left)

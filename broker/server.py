@@ -1,22 +1,23 @@
-"""One broker: everything is made, started, stopped and taken apart here.
+"""The broker's life cycle: startup, shutdown, signal handling and the exit code.
 
-Owns the order of start and stop, and the exit code. Must not know what a request means.
+- Startup: lock the data directory, bind the listeners, open the registry (and register in the
+  cluster), open the durable marks and the partitions, then start reading requests and print
+  "listening on".
+- Clean shutdown: reject writes, respond to pending requests, flush and close the logs, send the
+  last responses, stop the threads, release the lock and exit with code 0.
+- Fatal error: stop reading requests, fail pending ones with STORAGE_FAILED, send those responses
+  and exit with code 1.
 
-    start    lock the data directory -> bind -> registry (in a cluster: registered there), marks
-             -> core opens the partitions -> requests are read, "listening on" is announced
-    stop     writes are refused -> core answers waiters, flushes, closes the logs -> replies
-             leave -> threads end -> lock released -> exit 0
-    fatal    requests are left unread -> waiters get STORAGE_FAILED -> replies leave -> exit 1
+The data directory is only accessed while its lock is held. Exit code 0 means that every log was
+marked as cleanly closed.
 
-Invariants:
-    SV1 Nothing of the data directory is touched without its lock.
-    SV2 No request is read before the core has started, nor after a fatal error.
-    SV3 Exit code 0 means that every log was closed with a clean mark.
-    SV4 A stop ends within `stop_timeout_ms`, or by force a few seconds later, also when the reactor
-        is stuck. A second signal ends it at once.
-    SV5 Want of a descriptor ends no broker: who opens a file waits, at most until the broker ends.
-        Connections over the caps are ended meanwhile, and while a start waits for its registry.
-    SV6 Under `run` no thread waits for whoever reads the output (`broker.runtime.stdio`).
+A shutdown that exceeds `stop_timeout_ms` is aborted. Under `run`, the process is killed a few
+seconds later even if the reactor is stuck, and no thread blocks on writing to stdout or stderr (see
+`broker.runtime.stdio`).
+
+Running out of file descriptors is not fatal: a thread that needs one waits until it gets one or the
+broker stops. Connections over the limits are still closed during that wait, and while startup waits
+for the registry.
 """
 
 import contextlib
@@ -69,13 +70,13 @@ from ringlog.storage.state.data_directory import DataDirectory, draw_uuid
 from ringlog.storage.state.durable_marks import DurableMarks
 
 SWITCH_INTERVAL_S = 0.0005
-"""How long a thread may keep the interpreter from the reactor (Python's default: 5 ms)."""
+"""Time that another thread may hold the GIL while the reactor waits (Python's default is 5 ms)."""
 
 LAST_REPLIES_MS = 1000
-"""How long the end waits for peers to take replies."""
+"""Time that shutdown waits for clients to read their last responses."""
 
 AT_ONCE_S = 0.1
-"""How long a second signal waits for lines that are not written yet."""
+"""Time allowed for writing buffered output when a second signal forces an exit."""
 
 EXIT_OK = 0
 EXIT_FAILED = 1
@@ -84,9 +85,10 @@ _log = logging.getLogger(__name__)
 
 
 class Server:
-    """A broker of this process. `serve` runs it; `start` and `stop` do so on a thread.
+    """A broker that runs in this process.
 
-    Life: new -> `serve` (opening, serving, stopping) -> ended. Used once.
+    `serve` runs the broker on the calling thread. `start` and `stop` run it on a background thread.
+    An instance cannot be restarted.
     """
 
     def __init__(
@@ -97,17 +99,18 @@ class Server:
         announce: Callable[[str], None] = _log.info,
         give_up: Callable[[float], None] | None = None,
     ) -> None:
-        """Make a broker that has touched nothing yet.
+        """Create the broker without opening its data directory or binding a port.
 
         Args:
-            config: its settings.
-            build_core: makes partitions and handlers.
-            announce: gets the lines a person should see at start.
-            give_up: told once, when an end is asked for, after how many seconds to force it:
-                `stop_timeout_ms` and a little, for a disk may never answer.
+            config: The broker's settings.
+            build_core: Factory for the core, which holds the partitions and handlers.
+            announce: Called with each startup message for the operator.
+            give_up: Called once when shutdown begins, with the number of seconds after which the
+                caller should kill the process in case the disk hangs. That is `stop_timeout_ms`
+                plus a small margin.
 
         Raises:
-            UnsupportedRuntime: no GIL, or patched threads.
+            UnsupportedRuntime: The interpreter has no GIL, or threading is monkey-patched.
         """
         check_runtime()
         self._config = config
@@ -134,36 +137,39 @@ class Server:
         self._reactor = Reactor(config)
         self._workers = Workers(self._reactor.post, threads=config.worker_threads)
         self.failure: Exception | None = None
-        """Why it did not start, or ended with a code other than 0."""
+        """The error that prevented startup or caused a non-zero exit code."""
         self.first_fatal: Exception | None = None
-        """What `fatal` was told first; a reactor that is stuck never makes it the `failure`."""
-        self.endpoint: Endpoint | None = None
-        """Address that is bound; None before."""
+        """The first error passed to `fatal`.
 
-    # -- For whoever runs it -------------------------------------------------------------
+        Unlike `failure`, it is set even if the reactor is stuck.
+        """
+        self.endpoint: Endpoint | None = None
+        """The address of the client listener, or None until it is bound."""
+
+    # -- Public methods ------------------------------------------------------------------
 
     def serve(self) -> int:
-        """Run until stopped; gives the exit code. A failed start is in `failure`."""
+        """Run until stopped and return the exit code. Any error is stored in `failure`."""
         try:
             self._open()
             self._reactor.run()
-        # Every reason not to start ends the same way: taken apart, and told in one line.
+        # Handle every failure the same way: release the resources and report one line.
         except Exception as error:  # noqa: BLE001
             if not (self._stop_asked.is_set() and isinstance(error, RegistryAway)):
                 self._note_failure(error)
         finally:
             self._take_apart()
             if self.failure is None:
-                _log.info("stopped")  # a failure has its own line
+                _log.info("stopped")  # the caller reports failures
             self._ready.set()
         return self._exit_code
 
     def start(self, timeout: float = 30.0) -> Endpoint:
-        """Serve on a thread of its own; returns once requests are served.
+        """Start the broker on a background thread, and return its address when it is ready.
 
         Raises:
-            RinglogError, StorageError: the broker cannot start.
-            TimeoutError: it does not start in `timeout` seconds.
+            RinglogError, StorageError: The broker cannot start.
+            TimeoutError: The broker did not start within `timeout` seconds.
         """
         self._thread = threading.Thread(target=self.serve, name="ringlog-broker", daemon=True)
         self._thread.start()
@@ -175,35 +181,35 @@ class Server:
         return self.endpoint
 
     def stop(self, timeout: float = 30.0) -> int:
-        """Stop gracefully and wait; gives the exit code. For brokers begun by `start`.
+        """Cleanly shut down a broker that was started with `start`, and return its exit code.
 
         Raises:
-            TimeoutError: it does not end in `timeout` seconds.
+            TimeoutError: The broker did not stop within `timeout` seconds.
         """
         self.request_stop()
         return self.wait(timeout)
 
     def wait(self, timeout: float = 30.0) -> int:
-        """Wait for the end; gives the exit code. Raises TimeoutError."""
+        """Wait for the broker to stop and return its exit code, or raise TimeoutError."""
         if self._thread is not None:
             self._thread.join(timeout)
             if self._thread.is_alive():
-                raise TimeoutError(f"the broker did not end within {timeout} s")
+                raise TimeoutError(f"the broker did not stop within {timeout} s")
         return self._exit_code
 
     def request_stop(self) -> None:
-        """Begin a graceful stop. Any thread."""
-        self._arm_give_up()  # here: the reactor may never get to it
+        """Begin a clean shutdown without waiting for it. Thread-safe."""
+        self._arm_give_up()  # on the calling thread, because the reactor may be stuck
         self._stop_asked.set()
         self._reactor.post(self._begin_stop)
 
     def fatal(self, error: Exception) -> None:
-        """Stop because of `error` (`broker.runtime.interface.Shell.fatal`). Any thread."""
+        """Stop the broker because of an unrecoverable error. Thread-safe."""
         self.first_fatal = self.first_fatal or error
         self._arm_give_up()
         self._reactor.post(lambda: self._begin_fatal(error))
 
-    # -- Start ---------------------------------------------------------------------------
+    # -- Startup -------------------------------------------------------------------------
 
     def _open(self) -> None:
         config = self._config
@@ -219,7 +225,8 @@ class Server:
         bound = self.endpoint = self._reactor.bind(config.listen_endpoint)
         me = self._introduce(data, str(config.advertise_endpoint or bound), rng)
         registry = self._registry = open_registry(config, data, me, rng, self._gives_up_waiting)
-        # Only now: a directory with marks and without a registry has lost it.
+        # Open the marks after the registry. Marks without a registry mean that the registry was
+        # lost, so a new directory must not get its marks first.
         self._marks = DurableMarks.open(directory)
         shell = BrokerShell(self._reactor, self._workers, self.fatal)
         self._flusher = Flusher(
@@ -252,28 +259,34 @@ class Server:
         self._core.start(self._core_started)
 
     def _keep_trying(self) -> bool:
-        """Whether to wait on for a descriptor (SV5). Any thread; at a start the reactor's too."""
+        """Return True if the caller should keep waiting for a free file descriptor.
+
+        Called on any thread, including the reactor thread during startup.
+        """
         if self._ended or (self._stop_asked.is_set() and not self._started):
             return False
         self._make_room()
         return True
 
     def _gives_up_waiting(self) -> bool:
-        """Asked again and again by a start that waits for its registry, with both ports bound."""
+        """Close excess connections, and return True if a shutdown was requested.
+
+        Polled while startup waits for the registry, when both ports are already bound.
+        """
         self._make_room()
         return self._stop_asked.is_set()
 
     def _make_room(self) -> None:
-        """End connections over the caps if it is the reactor's own thread that waits."""
+        """Close connections over the limits if the waiting thread is the reactor thread."""
         if self._reactor.is_own_thread():
             self._reactor.count_connections()
-            # No greeting is read meanwhile.
+            # No requests are read during this wait, so no connection can identify itself.
             self._reactor.connections.end_trials(self._reactor.monotonic_ms(), at_once=True)
             if self._peers is not None:
                 self._peers.count_connections()
 
     def _introduce(self, data: DataDirectory, advertise: str, rng: random.Random) -> BrokerInfo:
-        """What the others are told of this broker; in a cluster its peer listener is bound."""
+        """Return this broker's registry entry. In a cluster, bind the peer listener first."""
         config = self._config
         peer_endpoint = ""
         if config.zookeeper:
@@ -313,12 +326,14 @@ class Server:
         assert self._data is not None
         self._reactor.receive_from(self._dispatcher.on_message, self._dispatcher.on_oversized)
         self._announce(f"data directory {self._data.directory.path}")
-        self._announce("flush policy majority: an acknowledged record is on disk")
+        self._announce(
+            "flush policy majority: records are flushed to disk before they are acknowledged"
+        )
         self._announce(f"listening on {self.endpoint}")
         self._ready_file.announce(str(self.endpoint))
         self._ready.set()
 
-    # -- End -----------------------------------------------------------------------------
+    # -- Shutdown ------------------------------------------------------------------------
 
     def _begin_stop(self) -> None:
         if self._stopping:
@@ -328,7 +343,7 @@ class Server:
         deadline_ms = self._reactor.monotonic_ms() + self._config.stop_timeout_ms
         self._expiry = self._reactor.call_at(deadline_ms, self._stop_expired)
         self._ready_file.withdraw()
-        # The loop runs: `_open` has made both. The core may still be starting.
+        # The event loop only runs after `_open` has created both. The core may still be starting.
         assert self._dispatcher is not None
         assert self._core is not None
         self._dispatcher.stopping = True
@@ -338,24 +353,27 @@ class Server:
         self._note_failure(
             BrokerStopping(
                 f"the stop took longer than stop_timeout_ms = {self._config.stop_timeout_ms}",
-                hint="the next start re-reads what was not flushed; nothing acknowledged is lost",
+                hint="no acknowledged record is lost; the next start recovers the unflushed data",
             )
         )
         self._abandon(BrokerStopping("the broker is shutting down", hint="try again in a moment"))
 
     def _begin_fatal(self, error: Exception) -> None:
         if self.failure is not None:
-            # Something broke while the waiters were told: enough.
+            # A second failure occurred while failing the pending requests, so stop right away.
             self._reactor.end()
             return
         self._note_failure(error)
         if not is_known(error):
-            _log.error("a bug of the broker, please report it", exc_info=error)
+            _log.error(
+                "unexpected exception; this is a bug of the broker, please report it",
+                exc_info=error,
+            )
         self._abandon(
             StorageFailed(
-                f"the broker stops: {error}",
-                hint="it is unknown whether the request was stored; another broker or a restart "
-                "will tell",
+                f"the broker is stopping after a fatal error: {error}",
+                hint="the request may or may not have been stored; check on another broker "
+                "or after a restart",
             )
         )
 
@@ -368,7 +386,7 @@ class Server:
         self._send_last_replies()
 
     def _send_last_replies(self) -> None:
-        """End the loop once all replies have left, or after `LAST_REPLIES_MS`."""
+        """Stop the event loop when all responses are sent, or after `LAST_REPLIES_MS`."""
         if self._expiry is not None:
             self._expiry.cancel()
         give_up_ms = self._reactor.monotonic_ms() + LAST_REPLIES_MS
@@ -393,9 +411,9 @@ class Server:
         self._exit_code = EXIT_FAILED
 
     def _take_apart(self) -> None:
-        """Release everything, in the reverse order of `_open`. The lock goes last (SV1)."""
+        """Release all resources in the reverse order of `_open`, the directory lock last."""
         self._ended = True
-        if self._data is not None:  # else the file may be that of the broker that has the lock
+        if self._data is not None:  # without the lock, the file may belong to another broker
             with contextlib.suppress(StorageError):
                 self._ready_file.withdraw()
         self._workers.close()
@@ -411,16 +429,16 @@ class Server:
         if self._marks is not None:
             self._marks.close()
         if self._directory is not None:
-            self._directory.close_files()  # only now is no worker reading a segment
+            self._directory.close_files()  # safe now that no worker can be reading a segment
         if self._data is not None:
             self._data.close()
 
 
 def run(config: BrokerConfig) -> int:
-    """Run a broker in this process until a signal ends it; gives the exit code.
+    """Run a broker in this process until a signal stops it, and return the exit code.
 
-    SIGTERM, SIGINT and the SIGHUP of a terminal that is closed stop gracefully; a second SIGTERM or
-    SIGINT ends the process at once.
+    SIGTERM, SIGINT and SIGHUP start a clean shutdown. A SIGTERM or SIGINT during the shutdown exits
+    immediately.
     """
     limit_arenas()
     stdio.divert()
@@ -430,7 +448,7 @@ def run(config: BrokerConfig) -> int:
         stream=sys.stderr,
     )
     sys.setswitchinterval(SWITCH_INTERVAL_S)
-    # Modules live as long as the process. Measured: a full collection over them takes 15 ms.
+    # Modules live as long as the process, and scanning them adds 15 ms to each full collection.
     gc.freeze()
 
     def give_up(wait_s: float) -> None:
@@ -438,13 +456,14 @@ def run(config: BrokerConfig) -> int:
 
     server = Server(config, announce=_say, give_up=give_up)
     numbers = [signal.SIGTERM, signal.SIGINT]
-    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # as `nohup` wants it
+    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # respect `nohup`
         numbers.append(signal.SIGHUP)
-    # One handler for all: a SIGINT after a SIGTERM is the second signal.
+    # Share one handler, so that a SIGINT after a SIGTERM counts as the second signal.
     hear_signals(numbers, _signal_handler(server))
     code = server.serve()
     _tell(server.failure)
-    # All is closed. The interpreter's last collection would take seconds over many partitions.
+    # Everything is closed. Skip the garbage collection at exit, which takes seconds with many
+    # partitions.
     gc.freeze()
     return code
 
@@ -461,9 +480,10 @@ def _signal_handler(server: Server) -> Callable[[int], None]:
 
     def on_signal(number: int) -> None:
         nonlocal asked
-        # Shells and the kernel both say that a terminal is gone: nobody insists by that.
+        # When a terminal closes, both the shell and the kernel send SIGHUP, so a repeated SIGHUP
+        # must not force an exit.
         if asked and number != signal.SIGHUP:
-            # Somebody insists: no clean marks, the next start recovers.
+            # Exit without closing the logs. The next start runs recovery.
             stdio.drain(AT_ONCE_S)
             os._exit(128 + number)
         asked = True

@@ -1,23 +1,16 @@
-"""The broker's settings: one frozen, validated dataclass.
+"""The broker's settings, as one frozen and validated dataclass.
 
-Owns every setting's name, default, limits and meaning; `tools.pages.settings_page` shows them. Must
-not know where values come from (`broker.config.sources`), and reads no file.
+Each field declares its default, its limits and its description, from which `docs/settings.md` is
+generated. Numbers have inclusive limits, and strings that are stored in the registry have a maximum
+length. A `BrokerConfig` is validated when it is created, so other code does not check the values
+again. `broker.config.sources` reads them from the file, the environment and the flags.
 
-Invariants:
-    CF1 A value that exists as a `BrokerConfig` is within its limits; nothing checks it again.
-    CF2 Each field has a text and, if it is a number, inclusive limits. Text that goes into the
-        registry has a longest length.
-    CF3 A listener that others can reach exists only with `insecure`; one on a wildcard address
-        only with an advertised one.
-    CF4 Credentials are read from files and never a setting's value. They go to ZooKeeper in
-        clear only on this machine, or with `insecure`.
+Validation also enforces these rules:
 
-One field of the broker's settings: how it is declared, and how a value is held against that.
-
-Owns the rules that need no second setting. Must not know which settings there are.
-
-Invariants:
-    CFF1 A value that is refused is named with its setting and what is allowed.
+- Listening on an address that other machines can reach requires `insecure`.
+- Listening on a wildcard address requires an advertised address.
+- Credentials are read from files and are never the value of a setting. Sending them to a remote
+  ZooKeeper without TLS requires `insecure`.
 """
 
 import dataclasses
@@ -36,7 +29,7 @@ from ringlog.registry.model import MAX_WEIGHT
 
 
 class ConfigError(RinglogError):
-    """A setting that cannot be used. The text names the setting, the value and the limit."""
+    """A setting is invalid. The message names the setting, its value and what is allowed."""
 
     code = "INVALID_SETTING"
 
@@ -50,20 +43,29 @@ def setting(
     longest: int | None = None,
     too_low: str = "",
 ) -> Any:  # noqa: ANN401  as dataclasses.field, whose result takes the field's type
-    """Declare a field. `limits` and `longest` (characters) are inclusive; `too_low` says why."""
+    """Declare a field of `BrokerConfig`.
+
+    Args:
+        default: The default value, which also determines the setting's type.
+        text: The description for `docs/settings.md`.
+        limits: The inclusive minimum and maximum of a number.
+        choices: The valid values of a string.
+        longest: The maximum length of a string, in characters.
+        too_low: The explanation to add to the error when a value is below the minimum.
+    """
     rules = {"limits": limits, "choices": choices, "longest": longest, "too_low": too_low}
     return dataclasses.field(default=default, metadata={"text": text, **rules})
 
 
 def type_of(field: "dataclasses.Field[Any]") -> type:
-    """Of the values of a field."""
+    """Return the type of a setting, which is the type of its default."""
     return type(field.default)
 
 
 def check_field(field: "dataclasses.Field[Any]", value: object) -> None:
-    """Raise ConfigError unless the field may have this value."""
+    """Raise ConfigError if `value` is not valid for `field`."""
     expected = type_of(field)
-    # bool is an int to Python; `max_topics = true` is a mistake all the same.
+    # Compare exact types: bool is a subclass of int, but `max_topics = true` is a mistake.
     if type(value) is not expected:
         raise ConfigError(
             f"{field.name} = {value!r} is {_kind(type(value))}; it must be {_kind(expected)}",
@@ -71,27 +73,27 @@ def check_field(field: "dataclasses.Field[Any]", value: object) -> None:
         )
     limits = field.metadata["limits"]
     if limits is not None and isinstance(value, int) and not limits[0] <= value <= limits[1]:
-        text = f"{field.name} = {value} is outside {limits[0]} to {limits[1]}"
+        text = f"{field.name} = {value} is outside the range {limits[0]} to {limits[1]}"
         hint = f"the default is {field.default!r}"
         if value < limits[0] and (why := field.metadata["too_low"]):
-            text, hint = f"{text}: {why}", f"raise it; {hint}"
+            text, hint = f"{text}: {why}", f"use a higher value; {hint}"
         raise ConfigError(text, hint=hint)
     longest = field.metadata["longest"]
     if longest is not None and isinstance(value, str):
         if len(value) > longest:
             raise ConfigError(
-                f"{field.name} has {len(value)} characters; at most {longest} are taken",
-                hint="choose a shorter one",
+                f"{field.name} has {len(value)} characters; the maximum is {longest}",
+                hint="use a shorter value",
             )
         if not value.isprintable():
-            raise ConfigError(f"{field.name} = {value!r} has unprintable characters")
+            raise ConfigError(f"{field.name} = {value!r} contains unprintable characters")
     choices = field.metadata["choices"]
     if choices and value not in choices:
-        raise ConfigError(f"{field.name} = {value!r} is none of {', '.join(choices)}")
+        raise ConfigError(f"unknown {field.name} {value!r}; valid values: {', '.join(choices)}")
 
 
 def _kind(kind: type) -> str:
-    names = {bool: "true or false", int: "a whole number", str: "a text"}
+    names = {bool: "true or false", int: "an integer", str: "a string"}
     return names.get(kind, f"of type {kind.__name__}")
 
 
@@ -100,252 +102,328 @@ MIB = 1 << 20
 GIB = 1 << 30
 
 MIN_COPY_BYTES_PER_SECOND = 64 * KIB
-"""Slower, a new replica would never be filled."""
+"""Minimum rate for copying a log to a new replica. A slower copy might never catch up."""
 MIN_CONNECTIONS = 2
 
 _AT_LEAST = (
-    ("max_session_bytes", "max_message_bytes", "the largest frame would never fit"),
-    ("max_request_bytes", "max_session_bytes", "one connection could never use its share"),
-    ("max_session_outbound_bytes", "max_message_bytes", "a batch could never be fetched"),
+    ("max_session_bytes", "max_message_bytes", "the largest batch would always be rejected"),
+    ("max_request_bytes", "max_session_bytes", "a connection could never reach its own limit"),
+    ("max_session_outbound_bytes", "max_message_bytes", "the largest batch could never be fetched"),
 )
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True, slots=True)
 class BrokerConfig:
-    """All settings of one broker. Sizes are bytes, times milliseconds."""
+    """The settings of one broker. Sizes are in bytes and times in milliseconds."""
 
-    # Where it is.
-    listen: str = setting("127.0.0.1:5555", "Address clients connect to; port 0 takes a free one.")
-    advertise: str = setting("", "Address told to clients; empty: the same as `listen`.")
-    data_dir: str = setting("ringlog-data", "Directory of all data; made when absent.")
+    # Identity and addresses.
+    listen: str = setting(
+        "127.0.0.1:5555",
+        "Address to listen on for clients, as `HOST:PORT`. Port 0 picks a free port.",
+    )
+    advertise: str = setting(
+        "", "Address that clients are told to connect to. Defaults to `listen`."
+    )
+    data_dir: str = setting(
+        "ringlog-data", "Directory in which the broker stores all its data. Created if missing."
+    )
     broker_id: int = setting(
         0,
-        "Number of this broker in its cluster, its own for ever, 1 or more; 0: it stands alone.",
+        "Unique and permanent ID of this broker in its cluster, 1 or higher. A "
+        "standalone broker has ID 0.",
         limits=(0, 2**31 - 1),
     )
     rack: str = setting(
-        "", "Failure domain of this broker; empty: the name of the host, in a cluster.", longest=255
+        "",
+        "Failure domain of this broker, used to spread replicas. In a cluster, "
+        "defaults to the host name.",
+        longest=255,
     )
     insecure: bool = setting(
         False,  # noqa: FBT003  the default of a boolean field
-        "Allow a listener that other machines can reach, without keys; and credentials for "
-        "ZooKeeper in clear.",
+        "Allow listening on an address that other machines can reach, although clients "
+        "are not authenticated. Also allow sending credentials to a remote ZooKeeper "
+        "without TLS.",
     )
-    ready_file: str = setting("", "File that gets `HOST:PORT` once requests are served.")
+    ready_file: str = setting(
+        "", "File to which the broker writes its `HOST:PORT` when it is ready for requests."
+    )
     log_level: str = setting(
-        "info", "Least severe log lines shown.", choices=("debug", "info", "warning", "error")
+        "info",
+        "Minimum severity of the messages to log.",
+        choices=("debug", "info", "warning", "error"),
     )
 
-    # The cluster; all of it is without effect while `zookeeper` is empty.
+    # Cluster settings. A standalone broker ignores them, except that it rejects `adopt`.
     zookeeper: str = setting(
         "",
-        "Addresses of ZooKeeper, `HOST:PORT,HOST:PORT/CHROOT`; empty: the broker stands alone.",
+        "ZooKeeper connection string, as `HOST:PORT,HOST:PORT/CHROOT`. The chroot is "
+        "optional. If empty, the broker runs standalone.",
     )
     adopt: bool = setting(
         False,  # noqa: FBT003  the default of a boolean field
-        "Take a data directory that stood alone into the cluster, with its topics and records, "
-        "for good; once that is done, without effect.",
+        "Bring a standalone broker's data directory into the cluster, with its topics "
+        "and records. Cannot be undone. Has no effect once the directory has been "
+        "adopted.",
     )
     peer_listen: str = setting(
         "",
-        "Address other brokers connect to; empty: the host and next port of `listen` (a free one "
-        "if that is 0).",
+        "Address to listen on for other brokers. Defaults to `listen` with its port "
+        "plus 1, or with a free port if the port of `listen` is 0.",
     )
     peer_advertise: str = setting(
         "",
-        "Address told to brokers; empty: the host of `advertise`, or else of `peer_listen`, and "
-        "the port of `peer_listen`.",
+        "Address that other brokers are told to connect to. Defaults to `peer_listen`, "
+        "with the host replaced by that of `advertise` if that is set.",
     )
     weight: int = setting(
-        1, "Share of the partitions, relative to the other brokers'.", limits=(1, MAX_WEIGHT)
+        1,
+        "Relative share of the cluster's replicas to assign to this broker.",
+        limits=(1, MAX_WEIGHT),
     )
     zookeeper_session_timeout_ms: int = setting(
         6000,
-        "After this long without a word of it the registry drops a broker.",
+        "ZooKeeper session timeout. A broker that ZooKeeper does not hear from for "
+        "this long is removed from the list of live brokers.",
         limits=(1000, 600_000),
     )
     zookeeper_start_timeout_ms: int = setting(
         30_000,
-        "How long a start waits for ZooKeeper; then a broker that has served before goes on with "
-        "what it knows, a new one gives up.",
+        "Time to wait for ZooKeeper at startup. After that, a broker that has run in "
+        "the cluster before starts from its cached metadata, and a new broker exits.",
         limits=(100, 600_000),
     )
     zookeeper_auth_file: str = setting(
-        "", "File with `USER:PASSWORD` for ZooKeeper (digest), mode 0600; empty: no credentials."
+        "",
+        "File containing `USER:PASSWORD` for ZooKeeper digest authentication. Must "
+        "have mode 0600. If empty, the broker does not authenticate.",
     )
     zookeeper_tls_ca: str = setting(
-        "", "File with the authorities that sign ZooKeeper's certificate; empty: no TLS."
+        "", "File containing the CA certificates used to verify ZooKeeper. Setting it enables TLS."
     )
-    zookeeper_tls_certificate: str = setting("", "File with this broker's certificate for it.")
-    zookeeper_tls_key: str = setting("", "File with the key of that certificate, mode 0600.")
+    zookeeper_tls_certificate: str = setting(
+        "", "File containing this broker's TLS client certificate for ZooKeeper."
+    )
+    zookeeper_tls_key: str = setting(
+        "", "File containing the private key for `zookeeper_tls_certificate`. Must have mode 0600."
+    )
     peer_heartbeat_interval_ms: int = setting(
         500,
-        "Silent connections to other brokers are asked for a sign of life; two missed end them.",
+        "Interval between pings on connections between brokers. A connection that "
+        "misses two in a row is closed.",
         limits=(50, 60_000),
     )
     digest_interval_ms: int = setting(
-        5000, "How often brokers compare what they announced to each other.", limits=(100, 600_000)
+        5000,
+        "Interval at which brokers exchange checksums of their replica states, to "
+        "detect missed updates.",
+        limits=(100, 600_000),
     )
     leader_balance_interval_ms: int = setting(
-        5000, "How often leadership seeks its way back to preferred brokers.", limits=(10, 600_000)
+        5000,
+        "Interval at which a broker checks whether to transfer leadership back to each "
+        "partition's preferred leader.",
+        limits=(10, 600_000),
     )
     moves_at_once: int = setting(
-        8, "Partitions that move to other brokers at the same time.", limits=(1, 1_000)
+        8,
+        "Maximum number of partitions that a reassignment moves at the same time.",
+        limits=(1, 1_000),
     )
     replica_copy_bytes_per_second: int = setting(
         32 * MIB,
-        "Most that a broker sends to replicas that are filled anew, all together: those of a plan, "
-        "which may name another speed, of an empty disk, and those fetched anew after damage or on "
-        "demand. One without which nothing can be acknowledged is filled as fast as it can be.",
+        "Maximum total rate at which this broker copies logs to new replicas. Applies "
+        "to reassignments (unless the plan sets its own rate), to brokers with a "
+        "replaced disk, and to replicas that are re-replicated after damage or on "
+        "request. A replica that is needed for a majority is not throttled.",
         limits=(MIN_COPY_BYTES_PER_SECOND, 100 * GIB),
     )
 
     # Connections.
     max_connections: int = setting(
         1000,
-        "Connections kept; further ones are closed, but for 32 of group coordinators. Lowered to "
-        "fit the limit on open files.",
+        "Maximum number of client connections. Further connections are closed, except "
+        "for up to 32 from group coordinators. Lowered automatically to fit the "
+        "open-file limit.",
         limits=(MIN_CONNECTIONS, 100_000),
-        too_low="the coordinator of a group needs a connection beside that of its member",
+        too_low="a consumer group needs one connection for a member and one for its coordinator",
     )
     max_message_bytes: int = setting(
         10 * MIB + 64 * KIB,
-        "Largest batch taken from a client; a topic's `max.message.bytes` must fit.",
+        "Largest record batch that the broker accepts from a client. A topic's "
+        "`max.message.bytes` cannot exceed it.",
         limits=(64 * KIB, MAX_FRAME_BYTES),
     )
     send_queue: int = setting(
-        8, "Replies of one connection handed to ZeroMQ at once (ZMQ_SNDHWM).", limits=(1, 1000)
+        8,
+        "Maximum number of responses queued inside ZeroMQ for one connection (ZMQ_SNDHWM).",
+        limits=(1, 1000),
     )
     handshake_timeout_ms: int = setting(
-        3000, "A connection that has not finished its handshake is closed.", limits=(100, 60_000)
+        3000,
+        "Time allowed for a new connection to complete its handshake before it is closed.",
+        limits=(100, 60_000),
     )
     heartbeat_interval_ms: int = setting(
         5000,
-        "Silent connections are asked for a sign of life; three missed end the connection, "
-        "but one that has taken 16 KiB not before 15 s.",
+        "Interval between pings on client connections. A connection that misses three "
+        "in a row is closed. A client that has received 16 KiB or more gets at least "
+        "15 s, because pings can be delayed by responses on a slow network.",
         limits=(100, 600_000),
     )
 
-    # What one peer, and all together, may hold.
+    # Flow control, per connection and in total.
     max_session_requests: int = setting(
         256,
-        "Unanswered requests of one connection; more get BUSY.",
+        "Maximum number of requests in progress on one connection. Further requests get BUSY.",
         limits=(16, 100_000),
-        too_low="a member of a group keeps heartbeats and fetches waiting, and needs more beside",
+        too_low="a group member keeps heartbeats and fetches pending, and must still be able "
+        "to send other requests",
     )
     max_session_bytes: int = setting(
         64 * MIB,
-        "Bytes of unanswered requests of one connection; more get BUSY. Also the largest request. "
-        "A connection of which this, max_message_bytes and 1 MiB wait unread is closed.",
+        "Maximum total size of the requests in progress on one connection, and so also "
+        "the largest request. Further requests get BUSY. A connection is closed if the "
+        "data that the broker has yet to read from it exceeds this value plus "
+        "`max_message_bytes` plus 1 MiB.",
         limits=(64 * KIB, 2 * GIB),
     )
     max_request_bytes: int = setting(
         256 * MIB,
-        "Bytes of unanswered requests of all connections; more get BUSY.",
+        "Maximum total size of the requests in progress on all connections. Further "
+        "requests get BUSY.",
         limits=(64 * KIB, 64 * GIB),
     )
     max_session_outbound_bytes: int = setting(
         64 * MIB,
-        "Bytes of replies waiting for one slow connection. At the cap new requests get BUSY; twice "
-        "max_message_bytes beyond it a reply is dropped and counted.",
+        "Maximum total size of the responses buffered for one slow client. At the "
+        "limit, its new requests get BUSY. A response that would exceed the limit by "
+        "more than twice `max_message_bytes` is dropped.",
         limits=(64 * KIB, 2 * GIB),
     )
     max_outbound_bytes: int = setting(
         512 * MIB,
-        "Bytes of replies waiting for all slow connections; these get BUSY at half of it, and are "
-        "closed if they take nothing for two heartbeats. At the cap nobody gets records.",
+        "Maximum total size of the responses buffered for all slow clients. From half "
+        "of the limit, clients with unread responses get BUSY, and are disconnected if "
+        "they read nothing for two heartbeat intervals. At the limit, no client can "
+        "fetch records.",
         limits=(64 * KIB, 64 * GIB),
     )
     max_unflushed_bytes: int = setting(
         256 * MIB,
-        "Bytes of produced batches not yet flushed; more get BUSY.",
+        "Maximum total size of the produced batches waiting to be flushed. Further "
+        "produce requests get BUSY.",
         limits=(MIB, 64 * GIB),
     )
     max_waiting_fetches: int = setting(
-        10_000, "Fetches and watches that wait for records; more get BUSY.", limits=(1, 1_000_000)
+        10_000,
+        "Maximum number of long-polling requests (fetches and end-offset watches) "
+        "waiting for new records. Further ones get BUSY.",
+        limits=(1, 1_000_000),
     )
     fetch_max_bytes: int = setting(
         50 * MIB,
-        "Most bytes one fetch answers with (one batch always fits).",
+        "Maximum size of the records in one fetch response. The first batch is "
+        "returned even if it is larger.",
         limits=(MIB, MAX_FRAME_BYTES),
     )
     fetch_max_wait_ms: int = setting(
         30_000,
-        "Longest a fetch waits, whatever it asks for.",
+        "Maximum time that a fetch waits for records, even if the client asks for longer.",
         limits=(10, 600_000),
-        too_low="idle consumers would ask without a pause",
+        too_low="idle consumers would poll the broker in a busy loop",
     )
 
     # Topics.
-    max_topics: int = setting(10_000, "Topics of this broker.", limits=(1, 1_000_000))
+    max_topics: int = setting(
+        10_000,
+        "Maximum number of topics. In a cluster, all topics count, whichever brokers hold them.",
+        limits=(1, 1_000_000),
+    )
     max_partitions: int = setting(
         10_000,
-        "Partitions of this broker, over all topics; in a cluster each replica counts.",
+        "Maximum number of partitions per broker, over all topics. A cluster allows "
+        "this many replicas times the number of live brokers.",
         limits=(1, 1_000_000),
     )
     auto_create_topics: bool = setting(
         False,  # noqa: FBT003  the default of a boolean field
-        "Create a topic when a client first asks for it.",
+        "Create a topic automatically when a client first uses it.",
     )
     default_partitions: int = setting(
-        1, "Partitions of a topic that is created on first use.", limits=(1, 10_000)
+        1, "Number of partitions of an automatically created topic.", limits=(1, 10_000)
     )
 
     # Disk.
     max_memory_topic_bytes: int = setting(
         256 * MIB,
-        "Memory of all topics with `storage=memory` together; beyond it produce is refused with "
-        "DISK_FULL.",
+        "Maximum total size of all topics with `storage=memory`. Beyond it, producing "
+        "to them fails with DISK_FULL.",
         limits=(MIB, 64 * GIB),
     )
     disk_reserve_bytes: int = setting(
         512 * MIB,
-        "Free space below which produce is refused with DISK_FULL, also by leaders whose majority "
-        "needs this broker. Below half of it replicas store "
-        "no records either, and catch up when there is room. What is kept lets retention, "
-        "deletes and a stop still write what frees space; with 0 a full disk can refuse those too. "
-        "Groups go on storing offsets, but not in its last 16 MiB (a quarter, if that is less). "
-        "For each 16 KiB of it an inode is kept in the same way, an eighth of all at most.",
+        "Free disk space to keep in reserve. With less free space, produce requests "
+        "fail with DISK_FULL, also on leaders that need this broker for a majority. "
+        "With less than half, this broker stops replicating records, and catches up "
+        "when space is freed. Retention, deletion and shutdown use the reserve; with "
+        "0, a full disk can block them too. Consumer groups can use all but the last "
+        "16 MiB (or the last quarter, if that is smaller) to commit offsets. One inode "
+        "per 16 KiB is reserved in the same way, up to an eighth of all inodes.",
         limits=(0, 1024 * GIB),
     )
     disk_check_interval_ms: int = setting(
-        1000, "How often free space is looked up.", limits=(10, 600_000)
+        1000, "Interval between checks of the free disk space.", limits=(10, 600_000)
     )
     retention_check_interval_ms: int = setting(
-        60_000, "How often old segments are looked for.", limits=(10, 86_400_000)
+        60_000,
+        "Interval between checks for segments that retention can delete.",
+        limits=(10, 86_400_000),
     )
     group_offsets_retention_ms: int = setting(
-        604_800_000, "How long empty groups are kept; checked every 10 min.", limits=(60_000, 2**53)
+        604_800_000,
+        "Time to keep a consumer group and its offsets after it becomes empty. Checked "
+        "every 10 minutes.",
+        limits=(60_000, 2**53),
     )
     max_open_files: int = setting(
-        512, "Descriptors of log files kept open.", limits=(16, 1_000_000)
+        512, "Maximum number of log files to keep open at the same time.", limits=(16, 1_000_000)
     )
     sync_threads: int = setting(
-        3, "Threads that flush the files of one group side by side.", limits=(1, 64)
+        3, "Number of threads that flush log files to disk in parallel.", limits=(1, 64)
     )
     scrub_bytes_per_second: int = setting(
         8 * MIB,
-        "Pace at which closed segments that nobody reads are read and checked; 0: never.",
+        "Rate at which closed segments are read in the background to detect corruption "
+        "(scrubbing). 0 disables scrubbing.",
         limits=(0, 64 * GIB),
     )
     scrub_interval_ms: int = setting(
         604_800_000,
-        "From the begin of one such round to the next; a round may take longer.",
+        "Interval between the starts of two scrubbing passes. A pass may take longer than this.",
         limits=(10, 2**53),
     )
     worker_threads: int = setting(
-        4, "Threads for cold reads, opening and removing.", limits=(1, 64)
+        4,
+        "Number of threads for reading data that is not in the page cache, and for "
+        "opening and removing partitions.",
+        limits=(1, 64),
     )
     stop_timeout_ms: int = setting(
-        20_000, "A stop that takes longer is cut short, by force 2 s later.", limits=(100, 600_000)
+        20_000,
+        "Time allowed for a clean shutdown. After that the shutdown is aborted, and 2 "
+        "s later the process is killed.",
+        limits=(100, 600_000),
     )
 
     def __post_init__(self) -> None:
-        """Check every field and what fields demand of one another. Raises ConfigError."""
+        """Validate each setting and the rules between settings, or raise ConfigError."""
         for field in dataclasses.fields(self):
             check_field(field, getattr(self, field.name))
         if not self.data_dir:
-            raise ConfigError("data_dir is empty", hint="name a directory; . is the current one")
+            raise ConfigError(
+                "data_dir is empty", hint="set it to a directory; use . for the current one"
+            )
         self._check_listener()
         self._check_cluster()
         for name, other, why in _AT_LEAST:
@@ -357,36 +435,36 @@ class BrokerConfig:
 
     @property
     def listen_endpoint(self) -> Endpoint:
-        """`listen`, parsed."""
+        """The parsed `listen` address."""
         return parse_endpoint(self.listen, listener=True)
 
     @property
     def advertise_endpoint(self) -> Endpoint | None:
-        """`advertise`, parsed; None: the address that `listen` got."""
+        """The parsed `advertise` address, or None if the bound address is to be advertised."""
         return parse_endpoint(self.advertise, listener=False) if self.advertise else None
 
     @property
     def zookeeper_address(self) -> ZooKeeperAddress | None:
-        """`zookeeper`, parsed; None: the broker stands alone."""
+        """The parsed `zookeeper` connection string, or None for a standalone broker."""
         return parse_zookeeper(self.zookeeper) if self.zookeeper else None
 
     @property
     def peer_listen_endpoint(self) -> Endpoint:
-        """`peer_listen`, parsed, or the host and next port of `listen`; port 0: any free one."""
+        """The parsed `peer_listen` address, or its default. Port 0 means any free port."""
         if self.peer_listen:
             return parse_endpoint(self.peer_listen, listener=True)
         host, port = self.listen_endpoint
         return Endpoint(host, port + 1 if port else 0)
 
     def peer_endpoint(self, bound: Endpoint) -> Endpoint:
-        """What other brokers are told, once the peer listener is `bound` (with its real port)."""
+        """Return the address to advertise to brokers, given the peer listener's bound address."""
         if self.peer_advertise:
             return parse_endpoint(self.peer_advertise, listener=False)
         advertise = self.advertise_endpoint
         return Endpoint(advertise.host, bound.port) if advertise is not None else bound
 
     def rack_on(self, host_name: str) -> str:
-        """`rack`, or in a cluster the name of the host, so that replicas go to several hosts."""
+        """Return `rack`. In a cluster it defaults to `host_name`, to spread replicas over hosts."""
         return self.rack or (host_name if self.zookeeper else "")
 
     def _check_listener(self) -> None:
@@ -396,17 +474,18 @@ class BrokerConfig:
             raise _unguarded("listen", str(listen))
         if listen.is_wildcard and not self.advertise:
             raise ConfigError(
-                f"listen = {self.listen} is no address that clients can dial",
+                f"listen = {self.listen} is a wildcard address, which clients cannot connect to",
                 hint=f"set advertise (--advertise HOST:{listen.port}) to this machine's name",
             )
         if advertise.is_wildcard:
             raise ConfigError(
-                f"advertise = {self.advertise} is no address that clients can dial",
+                f"advertise = {self.advertise} is a wildcard address, which clients "
+                "cannot connect to",
                 hint="set advertise to this machine's name or address",
             )
 
     def _check_cluster(self) -> None:
-        """What the settings of a cluster demand; without `zookeeper` only that they parse."""
+        """Validate the cluster settings. In standalone mode, peer addresses only have to parse."""
         try:
             address = self.zookeeper_address
         except ValueError as error:
@@ -421,24 +500,25 @@ class BrokerConfig:
         if address is not None:
             if not self.broker_id:
                 raise ConfigError(
-                    "zookeeper is set, and broker_id is not: a broker of a cluster has a number of "
-                    "its own, for ever",
-                    hint="set broker_id (--id N), 1 or more, another one for each broker",
+                    "zookeeper is set but broker_id is not: each broker in a cluster "
+                    "needs a permanent ID",
+                    hint="set broker_id (--id N) to a number that is 1 or higher and unique "
+                    "in the cluster",
                 )
             self._check_peer_listener()
             self._check_credentials(address)
         elif self.adopt:
             raise ConfigError(
-                "adopt is set, and zookeeper is not: there is no cluster to take a data directory "
-                "into",
-                hint="name it with zookeeper (--zookeeper HOST:PORT), or leave adopt out",
+                "adopt is set but zookeeper is not: there is no cluster to bring the "
+                "data directory into",
+                hint="set zookeeper (--zookeeper HOST:PORT), or remove adopt",
             )
         elif self.broker_id:
             raise ConfigError(
-                f"broker_id is {self.broker_id}, and zookeeper is not set: the broker would stand "
-                "alone, and its records would be in no cluster",
-                hint="name the cluster (--zookeeper HOST:PORT); one that is to stand alone has no "
-                "broker_id (--id)",
+                f"broker_id is {self.broker_id} but zookeeper is not set: the broker "
+                "would run standalone, outside any cluster",
+                hint="set zookeeper (--zookeeper HOST:PORT) to join a cluster, or remove "
+                "broker_id (--id) to run standalone",
             )
 
     def _check_peer_listener(self) -> None:
@@ -446,19 +526,21 @@ class BrokerConfig:
         told = self.peer_endpoint(peer_listen)
         if peer_listen.port > 65_535:
             raise ConfigError(
-                f"there is no port behind that of listen = {self.listen} for other brokers",
+                f"listen = {self.listen} uses the highest port, so peer_listen cannot "
+                "default to the next one",
                 hint="set peer_listen (--peer-listen HOST:PORT)",
             )
         if peer_listen == listen and listen.port:
             raise ConfigError(
-                f"peer_listen = {self.peer_listen} is the address of listen",
-                hint="give other brokers a port of their own",
+                f"peer_listen = {self.peer_listen} is the same address as listen",
+                hint="use a different port for peer_listen",
             )
         if not peer_listen.is_loopback and not self.insecure:
             raise _unguarded("peer_listen", str(peer_listen))
         if told.is_wildcard:
             raise ConfigError(
-                f"other brokers would be told {told}, which is no address that they can dial",
+                f"the peer address {told} is a wildcard address, which other brokers "
+                "cannot connect to",
                 hint=f"set peer_advertise (--peer-advertise HOST:{told.port}) to this machine's "
                 f"name",
             )
@@ -468,22 +550,21 @@ class BrokerConfig:
         if bool(certificate) != bool(key):
             given, missing = ("certificate", "key") if certificate else ("key", "certificate")
             raise ConfigError(
-                f"zookeeper_tls_{given} is set, and zookeeper_tls_{missing} is not",
-                hint="set both, or neither",
+                f"zookeeper_tls_{given} is set but zookeeper_tls_{missing} is not",
+                hint="set both or neither",
             )
         if certificate and not self.zookeeper_tls_ca:
             raise ConfigError(
-                "zookeeper_tls_certificate is set, and zookeeper_tls_ca is not: without it there "
-                "is no TLS",
-                hint="set zookeeper_tls_ca to the file with the authorities of ZooKeeper's own "
-                "certificate",
+                "zookeeper_tls_certificate is set but zookeeper_tls_ca is not, so TLS is disabled",
+                hint="set zookeeper_tls_ca to the CA file that verifies ZooKeeper's certificate",
             )
 
     def _check_credentials(self, address: ZooKeeperAddress) -> None:
         clear = self.zookeeper_auth_file and not self.zookeeper_tls_ca
         if clear and not address.is_loopback and not self.insecure:
             raise ConfigError(
-                f"the credentials of zookeeper_auth_file would go to {address.hosts} in clear",
+                "the credentials in zookeeper_auth_file would be sent to "
+                f"{address.hosts} in clear text",
                 hint="set zookeeper_tls_ca, or insecure (--insecure) if the network is trusted",
             )
 
@@ -498,17 +579,16 @@ def _parsed(name: str, text: str, *, listener: bool) -> Endpoint:
 
 def _unguarded(name: str, address: str) -> ConfigError:
     return ConfigError(
-        f"{name} = {address} can be reached by other machines, and nothing would ask them who "
-        f"they are",
+        f"{name} = {address} can be reached by other machines, and ringlog has no authentication",
         hint=f"set {name} to 127.0.0.1:PORT, or insecure (--insecure) if the network is trusted",
     )
 
 
 def setting_names() -> list[str]:
-    """Names of all settings, in the order of the page."""
+    """Return the names of all settings, in declaration order."""
     return [field.name for field in dataclasses.fields(BrokerConfig)]
 
 
 def setting_types() -> Mapping[str, type]:
-    """Type of each setting: `str`, `int` or `bool`."""
+    """Return the type of each setting (`str`, `int` or `bool`), by name."""
     return {field.name: type_of(field) for field in dataclasses.fields(BrokerConfig)}

@@ -1,11 +1,7 @@
-"""Credentials for ZooKeeper: read from a file, and kept out of every text.
+"""Read ZooKeeper credentials from files without exposing them.
 
-Owns the content of the files that `zookeeper_auth_file` and `zookeeper_tls_key` name. Must not
-know ZooKeeper. Whether others can open the file is `storage.fs.local`' to check.
-
-Invariants:
-    SE1 No error, `repr` or `str` from here holds anything of a file's content.
-    SE2 A file that another user owns, or that others can open, is refused before it is used.
+No error message, `repr` or `str` from this module contains a password or a key. A file that another
+user owns or can open is rejected; `storage.fs.local` does that check.
 """
 
 from typing import Final, NamedTuple
@@ -19,23 +15,23 @@ _KEY_LIMIT_BYTES: Final = 64 * 1024
 
 
 class Credentials(NamedTuple):
-    """A user and a password (ZooKeeper's scheme `digest`)."""
+    """A user name and password for ZooKeeper's `digest` authentication scheme."""
 
     user: str
     password: str
 
     def __repr__(self) -> str:
-        """The user alone (SE1), also inside of what holds it."""
+        """Hide the password, which would otherwise appear in the `repr` of any container too."""
         return f"Credentials(user={self.user!r}, password=...)"
 
 
 def read_credentials(path: str) -> Credentials | None:
-    """Read the one line `USER:PASSWORD` of a file; none for an empty path.
+    """Read a file containing the single line `USER:PASSWORD`. Return None if `path` is empty.
 
-    The password may hold further colons.
+    The password may contain colons.
 
     Raises:
-        ConfigError: the file is missing, can be opened by others, or holds something else.
+        ConfigError: The file is missing, malformed or accessible to other users.
     """
     if not path:
         return None
@@ -43,11 +39,11 @@ def read_credentials(path: str) -> Credentials | None:
     try:
         text = data.decode("utf-8")
     except UnicodeDecodeError:
-        # Without its cause: that quotes the bytes.
+        # Suppress the original exception, because it contains the file's bytes.
         raise _malformed(path, "it is not UTF-8") from None
     line = text.removesuffix("\n").removesuffix("\r")
     if not line.isprintable():
-        raise _malformed(path, "it has more than one line, or unprintable characters")
+        raise _malformed(path, "it has more than one line or contains unprintable characters")
     user, colon, password = line.partition(":")
     if not (user and colon and password):
         raise _malformed(path, "the user, the colon or the password is missing")
@@ -55,27 +51,27 @@ def read_credentials(path: str) -> Credentials | None:
 
 
 def check_key_file(path: str) -> None:
-    """Refuse a `zookeeper_tls_key` that others can open, before a library reads it.
-
-    An empty path passes: there is none.
+    """Check the `zookeeper_tls_key` file, if there is one, before the TLS library reads it.
 
     Raises:
-        ConfigError: the file is missing, or can be opened by others.
+        ConfigError: The file is missing, empty or accessible to other users.
     """
     if path and not _read("zookeeper_tls_key", path, _KEY_LIMIT_BYTES).strip():
-        raise ConfigError(f"zookeeper_tls_key: {path} is empty", hint="name the key's PEM file")
+        raise ConfigError(
+            f"zookeeper_tls_key: {path} is empty", hint="set it to the PEM file of the key"
+        )
 
 
 def _read(setting: str, path: str, limit_bytes: int) -> bytes:
     try:
         return read_secret_file(path, limit_bytes=limit_bytes)
     except StorageError as error:
-        hint = error.hint or f"correct {setting}"
+        hint = error.hint or f"check the value of {setting}"
         raise ConfigError(f"{setting}: {error}", hint=hint) from error
 
 
 def _malformed(path: str, why: str) -> ConfigError:
     return ConfigError(
         f"zookeeper_auth_file: {path} cannot be used: {why}",
-        hint="write one line into it, USER:PASSWORD, with a printable password",
+        hint="the file must contain the single line USER:PASSWORD, with a printable password",
     )

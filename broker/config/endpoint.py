@@ -1,13 +1,11 @@
-"""`host:port` addresses: parsing, who can reach them, and why one cannot be listened on.
+"""Parsing of `host:port` addresses and ZooKeeper connection strings.
 
-Owns the spelling of listeners (`127.0.0.1:5555`, `[::1]:5555`, `localhost:5555`) and of
-ZooKeeper (`zk1:2181,zk2:2181/chroot`). Must not know sockets.
+A listener's host must be an IP address or `localhost`, as in `127.0.0.1:5555` or `[::1]:5555`. Host
+names are only allowed in addresses to connect to. Any host that is not known to be loopback is
+treated as reachable from other machines.
 
-Invariants:
-    N1  A listener's host is an IP address or `localhost`; a name belongs into `advertise`.
-    N2  What is not certainly loopback counts as reachable from outside.
-
-Source: connection string, "ZooKeeper Programmer's Guide"; rules of paths, its "Data Model".
+Connection strings (`zk1:2181,zk2:2181/chroot`) and chroot paths follow the ZooKeeper Programmer's
+Guide.
 """
 
 import errno
@@ -19,27 +17,27 @@ from ringlog.client.errors import RinglogError
 from ringlog.client.runtime.config import lacks_interface
 
 LONGEST_HOST = 253
-"""Characters of a name in DNS (RFC 1035)."""
+"""Maximum length of a DNS name, in characters (RFC 1035)."""
 
 
 class Endpoint(NamedTuple):
-    """Where something listens. `port` 0: any free one."""
+    """A host and a port. For a listener, port 0 means any free port."""
 
     host: str
     port: int
 
     def __str__(self) -> str:
-        """`host:port`, IPv6 in brackets."""
+        """Return `host:port`, with an IPv6 address in brackets."""
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
     @property
     def address(self) -> str:
-        """The host as an IP address; `localhost` is 127.0.0.1."""
+        """The host, with `localhost` replaced by 127.0.0.1."""
         return "127.0.0.1" if self.host == "localhost" else self.host
 
     @property
     def is_loopback(self) -> bool:
-        """Whether only this machine reaches it; False for names (N2)."""
+        """True if the host is a loopback address. Names other than `localhost` are not resolved."""
         try:
             return ipaddress.ip_address(self.address).is_loopback
         except ValueError:
@@ -47,7 +45,7 @@ class Endpoint(NamedTuple):
 
     @property
     def is_wildcard(self) -> bool:
-        """Whether it means every address of this machine, so that no client can dial it."""
+        """True if the host is `0.0.0.0` or `::`, which clients cannot connect to."""
         try:
             return ipaddress.ip_address(self.address).is_unspecified
         except ValueError:
@@ -55,10 +53,10 @@ class Endpoint(NamedTuple):
 
 
 def parse_endpoint(text: str, *, listener: bool) -> Endpoint:
-    """Parse `host:port`. A `listener` needs an address (N1) and may have port 0.
+    """Parse `host:port`. With `listener`, require an IP address or `localhost` and allow port 0.
 
     Raises:
-        ValueError: with a text that says what is wrong.
+        ValueError: The address is invalid.
     """
     host, colon, port_text = text.rpartition(":")
     if not colon or not host:
@@ -68,26 +66,26 @@ def parse_endpoint(text: str, *, listener: bool) -> Endpoint:
         _check_ipv6(host, text)
     elif ":" in host:
         ipv6 = "put an IPv6 address in brackets, as in [::1]:5555"
-        scheme = "it has a scheme; give HOST:PORT alone"
+        scheme = "remove the URL scheme and give only HOST:PORT"
         raise ValueError(f"{text!r}: {scheme if '//' in host else ipv6}")
     if not (port_text.isascii() and port_text.isdigit() and len(port_text) <= 5):
-        raise ValueError(f"{text!r}: {port_text!r} is no port number")
+        raise ValueError(f"{text!r}: {port_text!r} is not a port number")
     port = int(port_text)
     if port > 65_535 or (port == 0 and not listener):
-        raise ValueError(f"{text!r}: the port is outside {0 if listener else 1} to 65535")
+        raise ValueError(f"{text!r}: the port is outside the range {0 if listener else 1} to 65535")
     endpoint = Endpoint(host, port)
     if listener:
         try:
             ipaddress.ip_address(endpoint.address)
         except ValueError as error:
             raise ValueError(
-                f"{text!r}: a listener needs an IP address or localhost; "
-                f"the name clients dial goes into advertise"
+                f"{text!r}: a listener needs an IP address or localhost; put the host "
+                "name for clients in advertise"
             ) from error
     elif not host.isprintable() or any(character.isspace() for character in host):
-        raise ValueError(f"{text!r}: the host name has unprintable characters")
+        raise ValueError(f"{text!r}: the host name contains whitespace or unprintable characters")
     elif len(host) > LONGEST_HOST:
-        raise ValueError(f"a host name has at most {LONGEST_HOST} characters, this one {len(host)}")
+        raise ValueError(f"the host name has {len(host)} characters; the maximum is {LONGEST_HOST}")
     return endpoint
 
 
@@ -95,7 +93,7 @@ def _check_ipv6(host: str, text: str) -> None:
     try:
         ip = ipaddress.IPv6Address(host)
     except ValueError as error:
-        raise ValueError(f"{text!r}: the brackets hold no IPv6 address") from error
+        raise ValueError(f"{text!r}: the brackets contain no IPv6 address") from error
     if lacks_interface(ip):
         raise ValueError(f"{text!r}: a link-local address needs an interface, as in [{ip}%eth0]")
 
@@ -104,44 +102,45 @@ _CHROOT = re.compile(r"(/[A-Za-z0-9._-]+)+", re.ASCII)
 
 
 class ZooKeeperAddress(NamedTuple):
-    """Where ZooKeeper is."""
+    """A parsed ZooKeeper connection string."""
 
     servers: tuple[Endpoint, ...]
-    """At least one."""
+    """The ZooKeeper servers; never empty."""
     chroot: str
-    """Path that all paths begin with, `/a/b`; empty: none."""
+    """The prefix of all znode paths, such as `/a/b`, or an empty string."""
 
     def __str__(self) -> str:
-        """As it is typed: `zk1:2181,zk2:2181/chroot`."""
+        """Return the connection string, such as `zk1:2181,zk2:2181/chroot`."""
         return self.hosts + self.chroot
 
     @property
     def hosts(self) -> str:
-        """The servers without the chroot: `zk1:2181,zk2:2181`."""
+        """The connection string without the chroot, such as `zk1:2181,zk2:2181`."""
         return ",".join(map(str, self.servers))
 
     @property
     def is_loopback(self) -> bool:
-        """Whether what is sent there stays on this machine."""
+        """True if every server has a loopback address."""
         return all(server.is_loopback for server in self.servers)
 
 
 def parse_zookeeper(text: str) -> ZooKeeperAddress:
-    """Parse `HOST:PORT,HOST:PORT/CHROOT`; the chroot may be left out.
+    """Parse `HOST:PORT,HOST:PORT/CHROOT`, in which the chroot is optional.
 
     Raises:
-        ValueError: with a text that says what is wrong.
+        ValueError: The connection string is invalid.
     """
     hosts, slash, path = text.partition("/")
     chroot = slash + path
     if chroot and _CHROOT.fullmatch(chroot) is None:
         raise ValueError(
-            f"{text!r}: {chroot!r} is no chroot; it is /NAME or /NAME/NAME of letters, digits, "
-            f"'.', '_' and '-', once, behind the last server"
+            f"{text!r}: {chroot!r} is not a valid chroot; give one path such as /NAME "
+            "or /NAME/NAME after the last server, using only letters, digits, '.', '_' "
+            "and '-'"
         )
     if not {".", ".."}.isdisjoint(path.split("/")) or chroot.split("/")[1:2] == ["zookeeper"]:
         raise ValueError(
-            f"{text!r}: ZooKeeper has no chroot {chroot!r} for others; take another name"
+            f"{text!r}: ZooKeeper does not allow the chroot {chroot!r}; choose another path"
         )
     servers = []
     for server in hosts.split(","):
@@ -150,12 +149,12 @@ def parse_zookeeper(text: str) -> ZooKeeperAddress:
         except ValueError as error:
             raise ValueError(f"{text!r}: server {error}") from error
     if len(set(servers)) < len(servers):
-        raise ValueError(f"{text!r} names a server twice")
+        raise ValueError(f"{text!r} lists a server twice")
     return ZooKeeperAddress(tuple(servers), chroot)
 
 
 class ListenFailed(RinglogError):
-    """The address cannot be listened on."""
+    """The broker cannot bind to its listen address."""
 
     code = "LISTEN_FAILED"
 
@@ -163,12 +162,15 @@ class ListenFailed(RinglogError):
 def listen_failed(
     endpoint: Endpoint, number: int | None, reason: str, option: str = "--listen"
 ) -> ListenFailed:
-    """What errno `number` of a bind means; `option` is the flag that sets the address."""
+    """Return the error for a bind that failed with errno `number`.
+
+    `option` is the command-line flag that the hint tells the user to change.
+    """
     hints = {
-        errno.EADDRINUSE: "another process listens there; stop it, or choose another port "
-        f"({option} HOST:PORT)",
-        errno.EADDRNOTAVAIL: "the address is not one of this machine's",
-        errno.ENODEV: "the address is not one of this machine's",
+        errno.EADDRINUSE: "another process is listening on that port; stop it, or choose "
+        f"another port ({option} HOST:PORT)",
+        errno.EADDRNOTAVAIL: "use an address that belongs to this machine",
+        errno.ENODEV: "use an address that belongs to this machine",
         errno.EACCES: "ports below 1024 need privileges; choose a higher one",
     }
     return ListenFailed(

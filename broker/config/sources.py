@@ -1,13 +1,8 @@
-"""Where settings come from: TOML text, then the environment, then flags.
+"""Merge the broker's settings from a TOML file, the environment and command-line flags.
 
-Owns precedence, names and conversions. Must not know what a setting means, and reads no file:
-the caller brings the text.
-
-Invariants:
-    S1  A later source wins, setting by setting.
-    S2  A name that no setting has is refused, with the nearest name that exists.
-    S3  TOML values keep their type (`"1"` is no number); environment values are texts and are
-        converted by the type of the setting.
+Flags override the environment, which overrides the file, one setting at a time. An unknown name is
+rejected, with the closest valid name as a hint. TOML values must have the right type (`"1"` is not
+a number), while environment values are converted to the setting's type.
 """
 
 import difflib
@@ -21,7 +16,7 @@ PREFIX = "RINGLOG_"
 CLIENT_VARIABLES = frozenset(
     PREFIX + name for name in ("BOOTSTRAP_SERVERS", "DEBUG", "TEST_LOGS", "VENV", "PYTHON")
 )
-"""Variables of clients, commands, tools and tests, which a broker's environment may hold too."""
+"""`RINGLOG_*` variables that clients, tools and tests use, and that the broker ignores."""
 
 _TRUE = frozenset({"true", "yes", "on", "1"})
 _FALSE = frozenset({"false", "no", "off", "0"})
@@ -34,16 +29,16 @@ def build_config(
     environment: Mapping[str, str],
     flags: Mapping[str, object],
 ) -> BrokerConfig:
-    """Merge all sources into one configuration.
+    """Merge all sources into one validated configuration.
 
     Args:
-        toml: text of the file, or "" for none.
-        toml_name: path of the file, for messages.
-        environment: all variables of the process; only `RINGLOG_*` is looked at.
-        flags: settings by name, as typed by the command line; None means not given.
+        toml: The contents of the configuration file, or "" if there is none.
+        toml_name: The file's path, for error messages.
+        environment: The process environment. Only `RINGLOG_*` variables are used.
+        flags: Command-line values by setting name. None means that the flag was not given.
 
     Raises:
-        ConfigError: unknown name, wrong type, value outside its limits, unusable combination.
+        ConfigError: A name is unknown, a value is invalid, or two settings conflict.
     """
     values: dict[str, object] = {}
     values.update(_from_toml(toml, toml_name))
@@ -59,12 +54,12 @@ def _from_toml(text: str, source: str) -> dict[str, object]:
     try:
         table = tomllib.loads(text)
     except (tomllib.TOMLDecodeError, RecursionError) as error:
-        raise ConfigError(f"{source} is no TOML: {error}") from error
+        raise ConfigError(f"{source} is not valid TOML: {error}") from error
     for name, value in table.items():
         if isinstance(value, dict):
             raise ConfigError(
                 f"{source} has a section [{name}]",
-                hint="leave that line out: there are no sections",
+                hint="remove the section header; all settings go at the top level",
             )
         _check_name(name, f"{name} in {source}")
     return table
@@ -87,12 +82,12 @@ def _converted(variable: str, text: str, kind: type) -> object:
         lowered = text.strip().lower()
         if lowered in _TRUE or lowered in _FALSE:
             return lowered in _TRUE
-        raise ConfigError(f"{variable} = {text!r} is neither true nor false")
+        raise ConfigError(f"{variable} = {text!r} must be true or false")
     if kind is int:
         try:
             return int(text, 10)
         except ValueError as error:
-            raise ConfigError(f"{variable} = {text[:80]!r} is no whole number") from error
+            raise ConfigError(f"{variable} = {text[:80]!r} is not an integer") from error
     return text
 
 
@@ -102,6 +97,6 @@ def _check_name(name: str, where: str, *, spelled: Callable[[str], str] = str) -
         return
     near = difflib.get_close_matches(name, names, n=1, cutoff=0.6)
     raise ConfigError(
-        f"{where} is no setting",
+        f"{where} is not a known setting",
         hint=f"did you mean {spelled(near[0])}?" if near else "docs/settings.md lists all settings",
     )

@@ -1,18 +1,14 @@
-"""A topic's dotted settings: names, defaults, limits, and what they mean for its logs.
+"""Topic settings: their names, defaults, limits and validation.
 
-Owns the one table of topic settings; `docs/settings.md` and INVALID_CONFIG texts come from it.
-Must not know where a topic's settings are kept, nor the broker's own settings.
+`docs/settings.md` and the INVALID_CONFIG messages are generated from the `SETTINGS` table. Names
+and meanings follow Kafka, except for `flush.policy` and `storage`, which are ringlog's own.
 
-Invariants:
-    O1  Only settings that `parse_settings` accepts reach the registry, so that a topic that
-        exists can always be opened.
-    O2  Policies that answer before the flush, and `storage=memory`, need replication factor 1:
-        under Raft a power loss would let them rewrite committed offsets.
-    O3  What the broker notes about a topic of its own stands among the settings, and only the
-        broker puts it there: a request that names it is refused like any unknown name. This is
-        `DEAD_LETTER_OF`, of the topics that `broker.groups.internal_topics` makes.
-
-Source: Kafka's topic settings, names and meanings; `flush.policy` and `storage` are ringlog's.
+- Only settings that `parse_settings` accepts are written to the registry, so an existing topic can
+  always be opened.
+- `storage=memory` and the flush policies that acknowledge before flushing require replication
+  factor 1. Under Raft, a power loss could otherwise overwrite committed records.
+- The broker stores the internal key `DEAD_LETTER_OF` among the settings of the dead-letter topics
+  that it creates. A request that sets this key is rejected like any unknown name.
 """
 
 import dataclasses
@@ -35,7 +31,7 @@ _FLUSH_POLICIES: dict[str, FlushPolicy] = {
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Setting:
-    """One row of the table. Either `limits` (inclusive, a whole number) or `choices`."""
+    """A topic setting's definition: an integer with inclusive `limits`, or one of `choices`."""
 
     default: str
     text: str
@@ -46,80 +42,88 @@ class Setting:
 SETTINGS: dict[str, Setting] = {
     "retention.ms": Setting(
         str(7 * _DAY_MS),
-        "Closed segments whose newest record is older are removed; -1 keeps them for ever.",
+        "Delete a closed segment when its newest record is older than this. -1 means "
+        "no time limit.",
         limits=(-1, _LARGEST),
     ),
     "retention.bytes": Setting(
         "-1",
-        "The oldest segment of a partition is removed while the others hold this much without it, "
-        "and segments are closed early for that. 0 keeps nothing; -1: no limit.",
+        "Size limit per partition. The oldest segment is deleted if the remaining "
+        "segments hold at least this many bytes. Segments are closed early to make "
+        "that possible. 0 keeps nothing, and -1 means no size limit.",
         limits=(-1, _LARGEST),
     ),
     "segment.bytes": Setting(
         str(32 << 20),
-        "A segment is closed before a batch would take it over this size. A start after a crash "
-        "reads the last one of each partition.",
+        "Maximum segment size. A new segment is started when the next batch would not "
+        "fit. Recovery after a crash reads the last segment of each partition.",
         limits=(16 << 10, 2**31 - 1),
     ),
     "segment.ms": Setting(
-        str(7 * _DAY_MS), "A segment is closed at this age.", limits=(1000, _LARGEST)
+        str(7 * _DAY_MS),
+        "Age at which the active segment is closed and a new one is started.",
+        limits=(1000, _LARGEST),
     ),
     "max.message.bytes": Setting(
         str(10 << 20),
-        "Largest record batch. The broker's `max_message_bytes` must let it through.",
+        "Largest record batch that the topic accepts. Cannot exceed the broker's "
+        "`max_message_bytes`.",
         limits=(1 << 10, MAX_FRAME_BYTES),
     ),
     "flush.policy": Setting(
         "majority",
-        "`majority`: acknowledged once flushed on a majority. `interval` and `os`: acknowledged "
-        "from the page cache, flushed every `flush.interval.ms` or when the kernel likes; "
-        "replication factor 1 only, which is then the default, and a power loss loses acknowledged "
-        "records.",
+        "When records are acknowledged. With `majority`, after a majority of the "
+        "replicas have flushed them to disk. With `interval` and `os`, as soon as they "
+        "are in the page cache, so a power loss can lose acknowledged records. "
+        "`interval` flushes every `flush.interval.ms`, and `os` leaves flushing to the "
+        "kernel. Both require replication factor 1 and make it the default.",
         choices=tuple(_FLUSH_POLICIES),
     ),
     "flush.interval.ms": Setting(
         "1000",
-        "With `flush.policy=interval`: longest time between two flushes.",
+        "Maximum time between two flushes when `flush.policy=interval`.",
         limits=(10, 3_600_000),
     ),
     "storage": Setting(
         "wal",
-        "`wal`: files. `memory`: no record survives the broker process, and offsets go on behind "
-        "the old ones; replication factor 1 only, which is then the default. Fixed when the topic "
-        "is created.",
+        "Where records are stored. `wal` stores them on disk. `memory` loses them when "
+        "the broker stops, although their offsets are not reused; it requires "
+        "replication factor 1 and makes it the default. Cannot be changed after the "
+        "topic is created.",
         choices=("wal", "memory"),
     ),
     "cleanup.policy": Setting(
-        "delete", "What happens to old records: `delete` removes them.", choices=("delete",)
+        "delete",
+        "What happens to records past the retention limits. Only `delete` is supported.",
+        choices=("delete",),
     ),
 }
-"""Every topic setting, by name."""
 
 FIXED_AT_CREATION = frozenset({"storage"})
-"""Settings that cannot be altered."""
+"""Settings that cannot be changed after a topic is created."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class TopicSettings:
-    """A topic's settings in force. Made by `parse_settings` only."""
+    """The effective settings of a topic, as returned by `parse_settings`."""
 
     values: Mapping[str, str]
-    """Every setting by its dotted name, in canonical spelling; `DEAD_LETTER_OF` where it is set."""
+    """The normalized value of every setting by name, plus `DEAD_LETTER_OF` if it is set."""
     log: LogConfig
     in_memory: bool
 
     @property
     def is_weak(self) -> bool:
-        """Whether an acknowledged record can be lost by a power loss of one machine."""
+        """True if a power loss on one machine can lose acknowledged records."""
         return self.in_memory or self.log.flush_policy != "majority"
 
 
 def parse_settings(overrides: Mapping[str, str], *, replication_factor: int) -> TopicSettings:
-    """Check what was set by hand and fill in the defaults.
+    """Validate a topic's explicit settings and fill in the defaults.
 
     Raises:
-        InvalidConfig: an unknown name (the text gives the nearest), a value outside its limits,
-            or a policy that does not go with the replication factor.
+        InvalidConfig: A name is unknown, a value is invalid, or the storage or flush policy is not
+            allowed with this replication factor.
     """
     refuse_unknown(overrides.keys() - {DEAD_LETTER_OF})
     values = {
@@ -132,15 +136,15 @@ def parse_settings(overrides: Mapping[str, str], *, replication_factor: int) -> 
     if settings.is_weak and replication_factor != 1:
         name = "storage" if settings.in_memory else "flush.policy"
         raise InvalidConfig(
-            f"{name}={values[name]} needs replication factor 1, the topic has {replication_factor}:"
-            f" a power loss would let it rewrite committed offsets",
+            f"{name}={values[name]} needs replication factor 1, but the topic has "
+            f"{replication_factor}: a power loss could overwrite committed records",
             hint="use flush.policy=majority and storage=wal, or replication factor 1",
         )
     return settings
 
 
 def refuse_unknown(names: Iterable[str]) -> None:
-    """Refuse names that a user cannot set. Raises InvalidConfig."""
+    """Raise InvalidConfig if any name is not a setting that users can set."""
     for name in names:
         if name not in SETTINGS:
             raise _unknown(name)
@@ -149,10 +153,11 @@ def refuse_unknown(names: Iterable[str]) -> None:
 def check_alteration(
     present: Mapping[str, str], changes: Mapping[str, str | None], *, replication_factor: int
 ) -> TopicSettings:
-    """Return the settings in force after `changes` (None: back to the default).
+    """Validate `changes` and return the resulting settings. None resets a setting to its default.
 
     Raises:
-        InvalidConfig: as `parse_settings`, or a setting that is fixed at creation changes.
+        InvalidConfig: `parse_settings` rejects the result, or a change affects a setting that is
+            fixed at creation.
     """
     refuse_unknown(changes)
     merged = {name: value for name, value in present.items() if name not in changes}
@@ -162,14 +167,15 @@ def check_alteration(
     for name in sorted(FIXED_AT_CREATION & changes.keys()):
         if changes[name] is None or before.values[name] != after.values[name]:
             raise InvalidConfig(
-                f"{name} is fixed when a topic is created, here {before.values[name]}",
+                f"{name} cannot be changed after a topic is created; this topic has "
+                f"{before.values[name]}",
                 hint="create another topic with the setting you want and copy the records",
             )
     return after
 
 
 def weakness(name: str, settings: TopicSettings) -> str:
-    """Return a sentence that says what a weak topic may lose; empty for the others."""
+    """Return a warning about the records that the topic can lose, or "" if it is durable."""
     if settings.in_memory:
         return f"topic {name}: storage=memory; all its records are lost when this broker stops"
     policy = settings.log.flush_policy
@@ -184,7 +190,10 @@ def weakness(name: str, settings: TopicSettings) -> str:
 
 
 def max_batch_bytes_of(config: Mapping[str, str]) -> int:
-    """`max.message.bytes` alone, cheap enough for thousands of topics; 0: it is of no use."""
+    """Return `max.message.bytes`, or 0 if its value is invalid.
+
+    This skips the other settings, so it is cheap enough to call for thousands of topics.
+    """
     name = "max.message.bytes"
     try:
         return int(_canonical(name, SETTINGS[name], config.get(name, SETTINGS[name].default)))
@@ -210,12 +219,13 @@ def _unknown(name: str) -> InvalidConfig:
     if name == "min.insync.replicas":
         return InvalidConfig(
             f"there is no topic setting {name!r}: acks=all is always a majority of the replicas",
-            hint="leave it out; 2 of 3 replicas have flushed a record before it is acknowledged",
+            hint="remove the setting; with 3 replicas, a record is acknowledged after 2 "
+            "have flushed it",
         )
     nearest = get_close_matches(name, SETTINGS, n=1, cutoff=0.0)
     return InvalidConfig(
         f"there is no topic setting {name!r}",
-        hint=f"the nearest is {nearest[0]}; settings: {', '.join(SETTINGS)}",
+        hint=f"did you mean {nearest[0]}? Valid settings: {', '.join(SETTINGS)}",
     )
 
 
@@ -223,7 +233,7 @@ def _canonical(name: str, setting: Setting, value: str) -> str:
     if setting.limits is None:
         if value not in setting.choices:
             raise InvalidConfig(
-                f"{name}={value} is none of {', '.join(setting.choices)}",
+                f"unknown {name} {value!r}; valid values: {', '.join(setting.choices)}",
                 hint=f"the default is {setting.default}",
             )
         return value
@@ -232,11 +242,12 @@ def _canonical(name: str, setting: Setting, value: str) -> str:
         number = int(value)
     except ValueError:
         raise InvalidConfig(
-            f"{name}={value} is no whole number", hint=f"the default is {setting.default}"
+            f"{name}={value} is not an integer", hint=f"the default is {setting.default}"
         ) from None
     if not low <= number <= high:
         raise InvalidConfig(
-            f"{name}={value} is outside {low} to {high}", hint=f"the default is {setting.default}"
+            f"{name}={value} is outside the range {low} to {high}",
+            hint=f"the default is {setting.default}",
         )
     return str(number)
 

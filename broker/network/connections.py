@@ -1,25 +1,21 @@
-"""Which connections are open, how many may be, and hanging up on those that do not belong.
+"""Track a listener's TCP connections, enforce their limit and close those that misbehave.
 
-Owns descriptors' numbers, not the descriptors: ZeroMQ holds those and has no call to end one
-connection, so this ends them through a copy. Must not know ZeroMQ.
+ZeroMQ owns the file descriptors and has no call to close one connection, so this module shuts a
+connection down through a duplicate of its descriptor. The descriptor may have been reused by then,
+so it is left alone unless it is still a connection of this listener. If the process is out of
+descriptors, the original is used directly, since that is when closing connections matters most.
 
-Invariants:
-    CN1 At most `most` connections stay open, however many are dialled, and `spare` more that have
-        greeted as coordinators: groups of who is connected stand still without those. Who has not
-        said yet what it is holds a spare place for `GREETING_MS`, and until a newer one needs it.
-    CN2 A connection that sends nothing for `silent_ms` is ended. Not by ZeroMQ's heartbeats,
-        which count whole frames and would cut a slow link amid each large one; and a stranger whose
-        first byte is a length, such as an HTTP client, passes for a ZMTP/1.0 peer, which has none.
-    CN3 A number that meanwhile belongs to something else is left alone, unless that is a
-        connection of the same listener. With no descriptor left for a copy the number itself is
-        used, just after it was looked at: else nobody could be ended when that is needed most.
-    CN4 A peer counts as connected until the connection it was heard on ends. One that is heard
-        only after its number has gone to another connection lasts as long as that one.
-    CN5 `end_deaf` ends no connection on which bytes still leave, however few.
-    CN6 One that has taken `TAKER_BYTES` may be silent for `taker_ms`, if that is longer: pings may
-        wait behind those, in buffers that nobody here sees, and then only its own are heard.
-
-Source: security advisory GHSA-25wp-cf8g-938m on ZMTP/1.0 peers.
+- At most `max_connections` stay open, plus `spare` for group coordinators, without which the groups
+  of connected clients would stall. A connection over the limit is provisional: it holds a spare
+  slot until its first request identifies it, `IDENTIFY_TIMEOUT_MS` passes, or a newer connection
+  needs the slot.
+- A connection that sends nothing for `silent_ms` is closed. ZeroMQ's heartbeat timeout is
+  unsuitable: it only counts complete frames, so it would cut a slow connection in the middle of a
+  large frame. It also misses HTTP and similar clients, which ZeroMQ takes for ZMTP/1.0 peers
+  without heartbeats (see advisory GHSA-25wp-cf8g-938m).
+- A client that has received `SLOW_READER_BYTES` may be silent for `slow_reader_ms`, if that is
+  longer. The broker's pings may be stuck behind that data in network buffers, in which case only
+  the client's own pings arrive.
 """
 
 import contextlib
@@ -36,19 +32,19 @@ from ringlog.client.protocol.framing import MalformedFrame, decode_body, decode_
 from ringlog.client.protocol.messages import ApiKey, VersionsRequest
 
 _NOTHING = Counted(0, 0, 0, 0, 0)
-"""Of a number that is no connection's."""
+"""The TCP statistics reported for a descriptor that is not a connection."""
 
 TAKER_BYTES = 16_384
-"""Enough to hold pings up on a slow link."""
+"""Amount of sent data that is enough to delay pings on a slow network."""
 
 HANDSHAKE_BYTES = 256
-"""More than what ZeroMQ itself says on a connection before either side says anything."""
+"""Upper bound on the size of ZeroMQ's handshake."""
 
 COORDINATOR_ID = "ringlog-coordinator"
-"""Client id of the client inside a broker."""
+"""The client ID of the broker's internal client, which group coordinators use."""
 
 COORDINATOR_PLACES = 32
-"""Twice as many as there can be coordinators at a time."""
+"""Extra connection slots for group coordinators: twice the maximum number of coordinators."""
 
 GREETING_MS = 1_000
 
@@ -57,7 +53,7 @@ _log = logging.getLogger(__name__)
 
 
 class Connections:
-    """Connections of one listener. Used by the reactor thread only."""
+    """The connections of one listener, keyed by file descriptor. Reactor thread only."""
 
     def __init__(
         self,
@@ -71,28 +67,28 @@ class Connections:
         self.most = most
         self._limited_by = limited_by
         self.port = 0
-        """Port of the listener; 0 before it listens."""
+        """The listener's port, or 0 until it is bound."""
         self.refused = 0
         self.strangers = 0
         self.flooders = 0
         self._silent_ms = silent_ms
         self._taker_ms = taker_ms
         self._open: dict[int, list[bytes]] = {}
-        """Who was heard on each."""
+        """The routing IDs seen on each open connection."""
         self._descriptors: dict[bytes, int] = {}
         self._spare = spare
         self._on_trial: dict[int, int] = {}
-        """Those in spare places that have not greeted, oldest first, and until when they may."""
+        """The deadline of each provisional connection, oldest first."""
         self._coordinators: set[int] = set()
-        """Those that have."""
+        """The connections in spare slots that have identified themselves as coordinators."""
         self._limited = LimitedLog(_log)
 
     def __len__(self) -> int:
-        """Connections open, those just ended included until ZeroMQ has noticed."""
+        """Return the number of connections, including closed ones not yet reported by ZeroMQ."""
         return len(self._open)
 
     def opened(self, descriptor: int, now_ms: int) -> None:
-        """A connection was accepted; over the cap it is on trial, or ended at once (CN1)."""
+        """Record an accepted connection. One over the limit becomes provisional or is closed."""
         self._open.setdefault(descriptor, [])
         taken = len(self._on_trial) + len(self._coordinators)
         if len(self._open) - taken > self.most:
@@ -101,7 +97,7 @@ class Connections:
                 self._refuse(next(iter(self._on_trial)), now_ms)
 
     def judge(self, descriptor: int, header: memoryview, now_ms: int) -> None:
-        """End a connection that is on trial, unless its first message is a coordinator's."""
+        """Close a provisional connection unless its first message identifies a coordinator."""
         if descriptor not in self._on_trial:
             return
         if _greets_as_coordinator(header):
@@ -111,7 +107,7 @@ class Connections:
             self._refuse(descriptor, now_ms)
 
     def end_trials(self, now_ms: int, *, at_once: bool = False) -> None:
-        """End those over the cap that have not greeted in time, or with `at_once` by now."""
+        """Close the provisional connections whose deadline has passed, or all with `at_once`."""
         for descriptor, until_ms in list(self._on_trial.items()):
             if at_once or now_ms >= until_ms:
                 self._refuse(descriptor, now_ms)
@@ -124,35 +120,40 @@ class Connections:
                 "refused connections",
                 logging.WARNING,
                 now_ms,
-                "closed a new connection: %d are open (%s)",
+                "closed a new connection: the limit of %d connections is reached (%s)",
                 self.most,
                 self._limited_by,
             )
 
     def closed(self, descriptor: int) -> None:
-        """A connection has ended."""
+        """Forget a closed connection and its routing IDs."""
         self._on_trial.pop(descriptor, None)
         self._coordinators.discard(descriptor)
         for peer in self._open.pop(descriptor, ()):
             del self._descriptors[peer]
 
     def heard(self, peer: bytes, descriptor: int) -> None:
-        """A message of `peer` has come on a connection, which may have ended since (CN4)."""
+        """Associate the routing ID `peer` with the connection that its message arrived on.
+
+        The connection may have closed since. If its descriptor has already been reused, `peer`
+        counts as connected until the new connection closes.
+        """
         if peer not in self._descriptors and descriptor in self._open:
             self._descriptors[peer] = descriptor
             self._open[descriptor].append(peer)
 
     def is_connected(self, peer: bytes) -> bool:
-        """Whether it was heard on a connection that is open."""
+        """Return True if the routing ID `peer` belongs to an open connection."""
         return peer in self._descriptors
 
     def received_bytes(self, descriptor: int) -> int:
-        """How much has come on a connection; 0 where the number is no connection's.
+        """Return the bytes received on a connection, or 0 if the descriptor is not a connection.
 
-        Cheap, so the number is not asked whose it is by now: hanging up asks (CN3).
+        To stay cheap, this does not check whether the descriptor has been reused. That is checked
+        before a connection is closed.
         """
         try:
-            # Kind given: nothing is asked of the number, which stays ZeroMQ's.
+            # Pass the family and type to avoid querying the descriptor. ZeroMQ still owns it.
             borrowed = socket.socket(socket.AF_INET, socket.SOCK_STREAM, 0, fileno=descriptor)
         except OSError:
             return 0
@@ -164,7 +165,7 @@ class Connections:
             borrowed.detach()
 
     def end_silent(self, now_ms: int) -> None:
-        """End connections that have sent nothing for too long (CN2)."""
+        """Close the connections that have sent nothing for too long."""
         for descriptor in list(self._open):
             counted = self._ask(descriptor)
             limit_ms = self._silent_ms
@@ -176,33 +177,37 @@ class Connections:
                     "silent connections",
                     logging.INFO,
                     now_ms,
-                    "closed a connection that sent nothing for %d ms: a stranger, or it hangs",
+                    "closed a connection that sent nothing for %d ms: it has hung or "
+                    "is not from ringlog",
                     limit_ms,
                 )
 
     def end_deaf(self, peers: Iterable[bytes], now_ms: int) -> None:
-        """End the connections of those of `peers`, for whom replies wait, that take nothing."""
-        # Two heartbeats: on a connection that is only idle one leaves in that time.
+        """Close the connections of those `peers` that have stopped reading their responses.
+
+        A connection on which any bytes are still being sent, however few, stays open.
+        """
+        # Two heartbeat intervals. Even an idle connection is sent a ping in that time.
         deaf_ms = self._silent_ms // 2
         for peer in peers:
             descriptor = self._descriptors.get(peer, -1)
             if self._ask(descriptor).since_sent_ms >= deaf_ms and self._hang_up(descriptor):
                 self._limited.log(
-                    "deaf connections",
+                    "stalled connections",
                     logging.WARNING,
                     now_ms,
-                    "closed a connection that took nothing of its replies for %d ms, while half "
-                    "of max_outbound_bytes is in use",
+                    "closed a connection that read none of its responses for %d ms "
+                    "while half of max_outbound_bytes was in use",
                     deaf_ms,
                 )
 
     def end_stranger(self, descriptor: int, now_ms: int) -> None:
-        """End a connection on which nothing sensible was said in time, or too much else."""
+        """Close a connection on the peer port that has not identified itself as a broker."""
         came_bytes = self.received_bytes(descriptor)
         if self._hang_up(descriptor):
             self.strangers += 1
             self._limited.log(
-                "strangers",
+                "unidentified connections",
                 logging.INFO,
                 now_ms,
                 "closed a connection on port %d, which is for other brokers: %s",
@@ -213,30 +218,31 @@ class Connections:
     def end_flooder(
         self, descriptor: int, waiting_bytes: int, limit_bytes: int, now_ms: int
     ) -> None:
-        """End a connection of which more waits to be read than may."""
+        """Close a connection whose backlog of unread data exceeds the limit."""
         if self._hang_up(descriptor):
             self.flooders += 1
             self._limited.log(
                 "flooding connections",
                 logging.WARNING,
                 now_ms,
-                "closed a connection: %d bytes that it sent wait to be read, the limit is %d "
-                "(max_session_bytes + max_message_bytes + 1 MiB); let the client have less under "
-                "way (buffer_memory of a producer), or raise max_session_bytes",
+                "closed a connection with a backlog of %d unread bytes; the limit is "
+                "%d (max_session_bytes + max_message_bytes + 1 MiB); reduce the data "
+                "that the client has in flight (a producer's buffer_memory), or raise "
+                "max_session_bytes",
                 waiting_bytes,
                 limit_bytes,
             )
 
     def turn_away(self, descriptor: int, now_ms: int) -> None:
-        """End a new connection, for too much waits of those that have ended."""
+        """Close a new connection because closed connections have left too much unread data."""
         if self._hang_up(descriptor):
             self.refused += 1
             self._limited.log(
-                "connections turned away",
+                "connections refused for backlog",
                 logging.WARNING,
                 now_ms,
-                "closed a new connection: more than max_request_bytes that ended connections sent "
-                "wait to be read",
+                "closed a new connection: the unread data left by closed connections "
+                "exceeds max_request_bytes",
             )
 
     def _ask(self, descriptor: int) -> Counted:
@@ -247,13 +253,13 @@ class Connections:
         with self._copy_of(descriptor) as connection:
             if connection is None:
                 return False
-            with contextlib.suppress(OSError):  # the peer has just hung up itself
+            with contextlib.suppress(OSError):  # the other side has just closed it
                 connection.shutdown(socket.SHUT_RDWR)
             return True
 
     @contextlib.contextmanager
     def _copy_of(self, descriptor: int) -> Iterator[socket.socket | None]:
-        """The connection behind a number, or None when it is none of this listener (CN3)."""
+        """Yield the descriptor's socket, or None if it is not a connection of this listener."""
         with contextlib.ExitStack() as stack:
             ours = None
             with contextlib.suppress(OSError, IndexError, TypeError):
@@ -273,7 +279,10 @@ def _greets_as_coordinator(header: memoryview) -> bool:
 
 
 def _reach(descriptor: int, stack: contextlib.ExitStack) -> socket.socket:
-    """The socket behind a number until `stack` ends: by a copy, if one can be made (CN3)."""
+    """Return a socket for a duplicate of the descriptor, valid until `stack` exits.
+
+    If the process is out of descriptors, wrap the original instead.
+    """
     try:
         descriptor = socket.dup(descriptor)
         stack.callback(socket.close, descriptor)
@@ -287,15 +296,15 @@ def _reach(descriptor: int, stack: contextlib.ExitStack) -> socket.socket:
 
 def _seen(came_bytes: int) -> str:
     if came_bytes == 0:
-        return "nothing was said on it; somebody looked whether the port is open, or hangs"
+        return "it sent nothing, so it is a port check or a process that has hung"
     if came_bytes <= HANDSHAKE_BYTES:
         return (
-            f"{came_bytes} bytes came, a handshake that was not finished in time; a broker that "
-            f"was stopped or is busy, which dials again, or no broker"
+            f"it sent {came_bytes} bytes but did not finish the handshake in time; if "
+            "it is a paused or busy broker, it will reconnect"
         )
     return (
-        f"{came_bytes} bytes came and no greeting of a broker; clients belong on the port of "
-        f"--listen"
+        f"it sent {came_bytes} bytes without identifying itself as a broker; clients "
+        "must connect to the --listen port"
     )
 
 

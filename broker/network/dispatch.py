@@ -1,17 +1,15 @@
-"""From a message's frames to a handler, and from its answer back to frames.
+"""Decode client requests, pass them to their handlers and encode the responses.
 
-Owns header and version checks, decoding, credit of requests and the mapping of errors. Must
-not know zmq nor partitions: handlers come as a table.
-
-Invariants:
-    D1  Whatever the bytes, no exception leaves `on_message`; each message gets one answer, or
-        none where the request asks for none.
-    D2  A request's credit is taken before its body is decoded and given back with its answer.
-    D3  While stopping, requests that write are refused before they reach a handler; but produce,
-        until leadership is handed over: a client that is sent on does not wait.
-    D4  An answer names the request's correlation id, or `UNKNOWN_CORRELATION` when the header
-        does not even have one, or is not as it was sent. Nothing of such a request is done.
-    D5  An answer has a checksum if the request has one.
+- No input can make `on_message` raise. Each message gets one response, unless its handler discards
+  it.
+- A request counts against the flow-control limits from before its body is decoded until its
+  response is sent.
+- During shutdown, write requests are rejected before they reach a handler. Produce is the
+  exception: it is served until leadership has been transferred, so that clients can be redirected
+  without waiting.
+- A response carries the request's correlation ID. If the header has none or was corrupted in
+  transit, the request is not executed and the error carries `UNKNOWN_CORRELATION`.
+- A response has a checksum if its request had one.
 """
 
 import logging
@@ -62,7 +60,7 @@ WRITING_APIS = frozenset(
 )
 
 UNSEALED_FIELDS = 4
-"""Fields of a request's header without a checksum."""
+"""Number of fields in a request header that has no checksum."""
 
 _log = logging.getLogger(__name__)
 _correlation_decoder = msgspec.msgpack.Decoder(list[Any])
@@ -77,7 +75,7 @@ class _Row(msgspec.Struct, frozen=True):
 
 
 class PeerReply:
-    """The answer to one request of one peer (`broker.runtime.interface.Reply`)."""
+    """The `broker.runtime.interface.Reply` for a request from a network client."""
 
     __slots__ = ("_dispatcher", "_done", "_peer", "_request", "_size_bytes")
 
@@ -92,46 +90,46 @@ class PeerReply:
 
     @property
     def done(self) -> bool:
-        """Whether it was answered or discarded."""
+        """True once the response has been sent or discarded."""
         return self._done
 
     @property
     def sender(self) -> bytes:
-        """The peer's routing id."""
+        """The client's ZeroMQ routing ID."""
         return self._peer
 
     @property
     def is_awaited(self) -> bool:
-        """Whether the peer is still connected, as far as is known."""
+        """False once the client's connection is known to be closed."""
         return self._dispatcher.is_connected(self._peer)
 
     @property
     def room_bytes(self) -> int:
-        """Bytes of payload this peer may be sent now without being in danger of a drop."""
+        """Payload bytes that can be sent to the client now without the response being dropped."""
         return self._dispatcher.sessions.room_bytes(self._peer)
 
     def send(self, body: Message, frames: Sequence[Buffer] = ()) -> None:
-        """Answer with a body and payload frames."""
+        """Send a response with payload frames."""
         self._end()
         self._dispatcher.answer(self._peer, self._request, None, body, frames)
 
     def fail(self, error: BrokerError) -> None:
-        """Answer the whole request with an error."""
+        """Fail the whole request with `error`."""
         self._end()
         self._dispatcher.answer(self._peer, self._request, error.info(), None)
 
     def discard(self) -> None:
-        """End the request without an answer, as if that were lost on its way."""
+        """Finish the request without a response, as if the response had been lost in transit."""
         self._end()
 
     def _end(self) -> None:
-        assert not self._done, "B3: a request is answered at most once"
+        assert not self._done, "a request must get at most one response"
         self._done = True
         self._dispatcher.sessions.finish(self._peer, self._size_bytes)
 
 
 class Dispatcher:
-    """The table of APIs of one broker. Used by the reactor thread only."""
+    """Routes each request to the handler of its API. Reactor thread only."""
 
     def __init__(
         self,
@@ -152,7 +150,7 @@ class Dispatcher:
         self._rows = {int(key): _row(key, handler) for key, handler in handlers.items()}
 
     def on_message(self, peer: bytes, header: bytes | memoryview, frames: list[memoryview]) -> None:
-        """Handle one message: a header and its payload frames."""
+        """Validate and dispatch one request, given its header and payload frames."""
         try:
             request = framing.decode_request(header)
             framing.check_seal(header, request.checksum, frames)
@@ -167,17 +165,17 @@ class Dispatcher:
         reply = PeerReply(self, peer, request, size_bytes)
         try:
             self._handle(request, frames, reply)
-        # Nothing a peer sends may end the broker: our bugs become INTERNAL and a traceback.
+        # No request may stop the broker. A bug is logged and reported to the client as INTERNAL.
         except Exception as error:  # noqa: BLE001
             self._answer_exception(request, reply, error)
 
     def on_oversized(self, peer: bytes, header: bytes | memoryview, cause: str, hint: str) -> None:
-        """Answer a message whose payload frames were thrown away unread."""
+        """Reject a request whose payload was discarded for exceeding a size limit."""
         self._log.log(
             "oversized messages",
             logging.WARNING,
             self._monotonic_ms(),
-            "refused a message of peer %s: %s",
+            "rejected a request from client %s: %s",
             peer.hex(),
             cause,
         )
@@ -191,27 +189,27 @@ class Dispatcher:
         body: Message | None,
         frames: Sequence[Buffer] = (),
     ) -> None:
-        """Answer a request with a body, or with an error."""
+        """Encode and send the response to `request`, with either a body or an error."""
         header = framing.encode_response(request.correlation_id, error, body)
         if request.checksum is not None:
             header = framing.seal(header, frames)
         self.transmit(peer, [header, *frames])
 
     def transmit(self, peer: bytes, frames: Sequence[Buffer]) -> None:
-        """Send frames to a peer; a drop is counted by the sessions, one that is a fault logged."""
+        """Send frames to a client, and warn if they are dropped because it reads too slowly."""
         slow = self.sessions.drops.outbound_full
         if self.sessions.send(peer, frames):
             return
         drops = self.sessions.drops
         if drops.outbound_full == slow:
-            # A client that closes while its fetch waits: everyday life, only counted.
-            _log.debug("peer %s left before its reply", peer.hex())
+            # Clients often disconnect while a fetch is pending, so this is not a warning.
+            _log.debug("client %s disconnected before its response was sent", peer.hex())
             return
         self._log.log(
             "dropped replies",
             logging.WARNING,
             self._monotonic_ms(),
-            "dropped a reply to peer %s, which does not read its replies (so far %d dropped)",
+            "dropped a reply to client %s, which does not read its replies (%d dropped so far)",
             peer.hex(),
             drops.outbound_full,
         )
@@ -226,14 +224,15 @@ class Dispatcher:
         if row is None:
             supported = ", ".join(f"{key} ({ApiKey(key).name})" for key in sorted(self._rows))
             raise UnsupportedVersion(
-                f"api key {request.api_key} is unknown; this broker has {supported}",
-                hint="use a client of the broker's version, or upgrade the broker",
+                f"api key {request.api_key} is unknown; this broker supports {supported}",
+                hint="use a client of the same version as the broker, or upgrade the broker",
             )
         if not row.min_version <= request.api_version <= row.max_version:
             raise UnsupportedVersion(
-                f"{ApiKey(request.api_key).name} version {request.api_version} is unknown; this "
-                f"broker has {row.min_version} to {row.max_version}",
-                hint="ask for the versions first (api key 0) and use one of both sides",
+                f"{ApiKey(request.api_key).name} version {request.api_version} is "
+                f"unknown; this broker supports {row.min_version} to {row.max_version}",
+                hint="send a Versions request (api key 0) and use a version that both sides "
+                "support",
             )
         if self.stopping and row.writes:
             raise BrokerStopping("the broker is shutting down", hint="try again in a moment")
@@ -241,7 +240,8 @@ class Dispatcher:
             body = framing.decode_body(request.body, row.decoder)
         except framing.MalformedFrame as error:
             raise InvalidRequest(
-                f"{ApiKey(request.api_key).name}: {error}", hint="docs/protocol.md has the fields"
+                f"{ApiKey(request.api_key).name}: {error}",
+                hint="see docs/protocol.md for the fields",
             ) from error
         row.handler(body, frames, reply, self._now_ms())
 
@@ -254,7 +254,8 @@ class Dispatcher:
                 "handler failures",
                 error,
                 self._monotonic_ms(),
-                f"api key {request.api_key} failed: a bug of the broker, please report it",
+                f"the handler for api key {request.api_key} failed; this is a bug of "
+                "the broker, please report it",
             )
         if not reply.done:
             reply.fail(broker_error(error))
@@ -266,17 +267,18 @@ class Dispatcher:
             "malformed headers",
             logging.INFO,
             self._monotonic_ms(),
-            "malformed header of peer %s: %s",
+            "malformed request header from client %s: %s",
             peer.hex(),
             escaped(str(error)),
         )
         self._send_error(
             peer,
-            # With a checksum it is one of ours, and was damaged: so may be what looks like its id.
+            # A header with a checksum field was corrupted in transit, so its correlation ID cannot
+            # be trusted.
             _correlation_of(header, most_fields=UNSEALED_FIELDS),
             InvalidRequest(
-                f"the header does not decode: {error}",
-                hint="[api key, api version, correlation id, body]; see docs/protocol.md",
+                f"cannot decode the request header: {error}",
+                hint="expected [api key, api version, correlation id, body]; see docs/protocol.md",
             ),
         )
 
@@ -293,7 +295,7 @@ def _row(key: ApiKey, handler: Handler) -> _Row:
 
 
 def _correlation_of(header: bytes | memoryview, most_fields: int = UNSEALED_FIELDS + 1) -> int:
-    """The correlation id of a header that is wrong elsewhere, if there is one."""
+    """Return the correlation ID of a rejected header, or `UNKNOWN_CORRELATION` if it has none."""
     if len(header) > framing.MAX_HEADER_BYTES:
         return framing.UNKNOWN_CORRELATION
     try:

@@ -1,23 +1,21 @@
-"""Credit of each peer: what it may ask at once, and what may wait to be sent to it.
+"""Flow control: limits on each client's pending requests and buffered responses.
 
-Owns the counters and the queues of replies. Must not know zmq: sending is a callable.
-ZeroMQ's own limits count messages and drop in silence, so the broker keeps its own in bytes.
+ZeroMQ's own limits count messages and drop them silently, so the broker enforces its own limits in
+bytes. A session holds the counters and the response queue of one client. It exists only while the
+client has requests or responses pending.
 
-Invariants:
-    K1  A session holds at most `max_session_requests` unanswered requests and
-        `max_session_bytes` of them; all together at most `max_request_bytes`.
-    K2  A session with `max_session_outbound_bytes` of replies that the network has not taken gets
-        no records and no request in. Twice `max_message_bytes` more are kept, for the last batch
-        that fitted and the answers behind it; or one reply where that is larger.
-    K3  Replies to one peer leave in the order they were given.
-    K4  Every reply that is not sent is counted, with the reason.
-    K5  A session without requests and replies is forgotten: memory follows work, not the
-        number of peers ever seen.
-    K6  Replies that wait leave as soon as the network takes them (`retry`), but a peer that took
-        none between two sweeps is tried by sweeps alone: who does not read costs little.
-    K7  The second half of `max_outbound_bytes` is for peers that have read all their replies, in
-        shares so small that only larger batches fill it. At the cap these get no records, but
-        answers to all else.
+- A session has at most `max_session_requests` requests in progress, of `max_session_bytes` in
+  total. All sessions together have at most `max_request_bytes`.
+- A session with `max_session_outbound_bytes` of unsent responses gets no records, and its new
+  requests are rejected. Another 2 * `max_message_bytes` are buffered, for the last batch that was
+  allowed and the responses after it. A single larger response is also accepted. Anything more is
+  dropped and counted.
+- The second half of `max_outbound_bytes` is reserved for clients that have read all their
+  responses. Each gets a share so small that only batches larger than the share can fill it. At the
+  limit these clients get no records, but their other requests are still served.
+- Responses to one client are sent in order. `retry` sends queued responses as soon as the network
+  accepts them. A client that accepted none between two sweeps is only retried by `sweep`, so that
+  stalled clients cost little.
 """
 
 import collections
@@ -31,31 +29,34 @@ from ringlog.client.errors import BrokerError, Busy, InvalidRequest
 from ringlog.storage.types import Buffer
 
 REPLY_OVERHEAD_BYTES = 512
-"""Counted for each waiting reply on top of its bytes, so that empty ones are not free."""
+"""Bytes added to the size of each buffered response, so that empty responses count too."""
 
 
 class PeerBlocked(Exception):
-    """The peer does not take more now; try again later."""
+    """The client's send queue is full. Retry later."""
 
 
 class PeerGone(Exception):
-    """No such peer is connected."""
+    """The client is not connected."""
 
 
 class Transit(Protocol):
-    """A reply on its way out of this process."""
+    """A response that was handed to the network layer and may still occupy memory."""
 
     @property
     def done(self) -> bool:
-        """Whether its memory has been given back."""
+        """True once the response's memory has been released."""
 
 
 Transmit = Callable[[bytes, Sequence[Buffer]], Transit | None]
-"""(peer, frames) -> what to watch, or None. Raises PeerBlocked, PeerGone."""
+"""A function that sends frames to a client, or raises PeerBlocked or PeerGone.
+
+It returns a `Transit` if the response has to be tracked until it is sent, and otherwise None.
+"""
 
 
 class Drops(msgspec.Struct):
-    """Replies that never left, by reason (K4)."""
+    """The number of dropped responses, by reason."""
 
     vanished: int = 0
     outbound_full: int = 0
@@ -72,7 +73,7 @@ class _Moving(msgspec.Struct):
 
 
 class Session:
-    """One peer, while it has work here."""
+    """The pending requests and responses of one client."""
 
     __slots__ = ("moving", "outbound_bytes", "request_bytes", "requests", "waiting")
 
@@ -85,49 +86,53 @@ class Session:
 
     @property
     def idle(self) -> bool:
-        """Whether it can be forgotten (K5)."""
+        """True if no request or response is pending, so that the session can be removed."""
         return not self.requests and not self.waiting and not self.moving
 
 
 class Sessions:
-    """All peers with work in this broker. Used by the reactor thread only."""
+    """The sessions of all clients with pending requests or responses. Reactor thread only."""
 
     def __init__(self, config: BrokerConfig, transmit: Transmit) -> None:
         self._config = config
         self._transmit = transmit
         self._kept_bytes = config.max_session_outbound_bytes + 2 * config.max_message_bytes
-        # All shares together are a quarter: headers, and batches beyond a share, have the last.
+        # The shares add up to a quarter of the limit. That leaves the last quarter for headers and
+        # for batches larger than a share.
         self._share_bytes = max(1, config.max_outbound_bytes // 4 // config.max_connections)
         self._sessions: dict[bytes, Session] = {}
         self._unsettled: set[bytes] = set()
         self._taking: set[bytes] = set()
-        """Peers whose replies wait and who took one, or were first refused one, since the last
-        sweep."""
+        """Clients with queued responses that, since the last sweep, accepted one or first blocked.
+        """
         self.request_bytes = 0
         self.outbound_bytes = 0
         self.refused = 0
         self.drops = Drops()
 
     def __len__(self) -> int:
-        """Number of peers with work."""
+        """Return the number of sessions."""
         return len(self._sessions)
 
     @property
     def unsettled(self) -> bool:
-        """Whether replies wait or move, so that `sweep` should be called again soon."""
+        """True if responses are queued or in transit, so that `sweep` should be called soon."""
         return bool(self._unsettled)
 
     @property
     def hopeful(self) -> bool:
-        """Whether `retry` should be called as soon as the network takes more (K6)."""
+        """True if `retry` should be called as soon as the network can accept more data."""
         return bool(self._taking)
 
     def admit(self, peer: bytes, size_bytes: int) -> BrokerError | None:
-        """Take a request of `size_bytes` in, or say why not. `finish` gives it back."""
+        """Count a request against the limits, or return the error with which to reject it.
+
+        Call `finish` when an admitted request is complete.
+        """
         session = self._sessions.get(peer)
         if session is None:
             session = self._sessions[peer] = Session()
-        self._release(peer, session)  # a quick reader gets through its room between two sweeps
+        self._release(peer, session)  # a fast reader can use up its limit between two sweeps
         refusal = self._refusal(session, size_bytes)
         if refusal is not None:
             self.refused += 1
@@ -139,17 +144,17 @@ class Sessions:
         return None
 
     def finish(self, peer: bytes, size_bytes: int) -> None:
-        """A request taken in has ended, answered or not."""
+        """Stop counting an admitted request, whether or not it got a response."""
         session = self._sessions[peer]
         session.requests -= 1
         session.request_bytes -= size_bytes
         self.request_bytes -= size_bytes
-        assert session.requests >= 0, "K1: credit given back twice"
-        assert session.request_bytes >= 0, "K1: more credit given back than taken"
+        assert session.requests >= 0, "a request was finished twice"
+        assert session.request_bytes >= 0, "more request bytes were released than admitted"
         self._forget_if_idle(peer, session)
 
     def room_bytes(self, peer: bytes) -> int:
-        """Bytes a reply to `peer` may have without being in danger of a drop; at least 0."""
+        """Return how many bytes can be sent to `peer` now without the response being dropped."""
         session = self._sessions.get(peer)
         used = session.outbound_bytes if session is not None else 0
         cap = self._config.max_outbound_bytes
@@ -159,12 +164,12 @@ class Sessions:
         return max(0, min(room, self._config.max_session_outbound_bytes - used))
 
     def in_the_way(self) -> list[bytes]:
-        """Peers with replies that they have not read, while that costs others room (K7)."""
+        """Return the clients with unsent responses, if half of `max_outbound_bytes` is in use."""
         is_short = self.outbound_bytes >= self._config.max_outbound_bytes // 2
         return list(self._unsettled) if is_short else []
 
     def send(self, peer: bytes, frames: Sequence[Buffer]) -> bool:
-        """Send a reply now, or keep it until the peer takes it. False: dropped and counted."""
+        """Send a response, or queue it if the client is blocked. Return False if it is dropped."""
         size_bytes = REPLY_OVERHEAD_BYTES + sum(len(frame) for frame in frames)
         session = self._sessions.get(peer)
         if session is None:
@@ -192,13 +197,13 @@ class Sessions:
         return True
 
     def sweep(self) -> None:
-        """Try waiting replies again and count what has left. Call while `unsettled`."""
+        """Retry all queued responses and release the sent ones. Call while `has_unsent_replies`."""
         self._taking.clear()
         for peer in list(self._unsettled):
             self._settle(peer)
 
     def retry(self) -> None:
-        """Try waiting replies again, of peers that take some."""
+        """Retry the queued responses of the clients that are still reading."""
         for peer in list(self._taking):
             self._settle(peer)
 
@@ -206,29 +211,34 @@ class Sessions:
         config = self._config
         if size_bytes > config.max_session_bytes:
             return InvalidRequest(
-                f"the request has {size_bytes} bytes, the limit is {config.max_session_bytes}",
+                f"the request has {size_bytes} bytes; the limit is {config.max_session_bytes}",
                 hint="send fewer batches at once, or raise max_session_bytes on the broker",
             )
         if session.requests >= config.max_session_requests:
-            return _busy("unanswered requests of this connection", "max_session_requests", config)
+            return _busy("pending requests on this connection", "max_session_requests", config)
         if session.request_bytes + size_bytes > config.max_session_bytes:
             return _busy(
-                "bytes of unanswered requests of this connection", "max_session_bytes", config
+                "bytes of pending requests on this connection", "max_session_bytes", config
             )
         if self.request_bytes + size_bytes > config.max_request_bytes:
-            return _busy("bytes of unanswered requests", "max_request_bytes", config)
+            return _busy(
+                "bytes of pending requests on all connections", "max_request_bytes", config
+            )
         if session.outbound_bytes >= config.max_session_outbound_bytes:
             return _busy(
-                "bytes of replies this connection has not read",
+                "bytes of unread responses on this connection",
                 "max_session_outbound_bytes",
                 config,
             )
         cap = config.max_outbound_bytes
-        # K7. The last batch that fitted may have gone beyond the cap.
+        # A client without unsent responses is admitted even somewhat over the limit, because the
+        # last batch that was allowed may have exceeded it.
         if self.outbound_bytes >= (
             cap // 2 if session.outbound_bytes else cap + 2 * config.max_message_bytes
         ):
-            return _busy("bytes of replies not read by clients", "max_outbound_bytes", config)
+            return _busy(
+                "bytes of unread responses on all connections", "max_outbound_bytes", config
+            )
         return None
 
     def _settle(self, peer: bytes) -> None:
@@ -292,5 +302,5 @@ class Sessions:
 def _busy(what: str, name: str, config: BrokerConfig) -> Busy:
     return Busy(
         f"too many {what}: the limit is {getattr(config, name)}",
-        hint=f"wait for answers before sending more, or raise {name} on the broker",
+        hint=f"wait for responses before sending more requests, or raise {name} on the broker",
     )

@@ -1,12 +1,9 @@
-"""A client inside the broker: how a coordinator asks the leaders of other partitions.
+"""The broker's internal client, through which group coordinators reach partition leaders.
 
-Owns one client and the way of its answers back to the reactor thread. Must not know what is
-asked, nor why. It speaks the protocol of clients, over the listener of clients: a coordinator
-reads and writes records as anybody else, and a leader need not know coordinators.
-
-Invariants:
-    CO1 Each question is answered exactly once, on the reactor thread, never inside `ask`.
-    CO2 Nothing runs before the first question: a broker without groups has no client.
+It uses the ordinary client protocol and the client listener, so leaders need no special handling
+for coordinators. Each request's callback runs exactly once, on the reactor thread, and never inside
+`request`. The underlying client is created on first use, so a broker without consumer groups has
+none.
 """
 
 from collections.abc import Callable, Sequence
@@ -26,7 +23,7 @@ OnAnswer = Callable[[Answer], None]
 
 
 class Courier(Protocol):
-    """Asks brokers, this one among them. The simulator has one of its own."""
+    """Sends client requests to any broker, including this one."""
 
     def ask(
         self,
@@ -37,17 +34,17 @@ class Courier(Protocol):
         timeout_ms: int,
         on_done: OnAnswer,
     ) -> None:
-        """Ask, with retries until the deadline; `on_done` gets the answer or the error."""
+        """Send a request, retrying until the timeout, and pass the result to `on_done`."""
 
     def refresh(self, topics: Sequence[str]) -> None:
-        """Look up anew who leads: an answer about one partition of many said that others do."""
+        """Refresh the metadata of `topics`, after a response showed that a leader has changed."""
 
     def close(self) -> None:
-        """Stop. What is under way is answered with an error, or not at all."""
+        """Close the client. Pending requests either fail or never call back."""
 
 
 class NoCourier:
-    """Of a broker that can ask nobody (`Courier`): each answer says so."""
+    """An `InternalClient` that fails every request with NoBrokerReachable."""
 
     def __init__(self, shell: Shell) -> None:
         self._shell = shell
@@ -61,23 +58,23 @@ class NoCourier:
         timeout_ms: int,
         on_done: OnAnswer,
     ) -> None:
-        """See `Courier`."""
+        """Post a NoBrokerReachable error to `on_done`."""
         del route, body, frames, timeout_ms
-        answer = Answer(error=NoBrokerReachable("this broker asks nobody"), sent=False)
+        answer = Answer(error=NoBrokerReachable("this broker has no internal client"), sent=False)
         self._shell.post(partial(on_done, answer))
 
     def refresh(self, topics: Sequence[str]) -> None:
-        """See `Courier`."""
+        """Do nothing."""
 
     def close(self) -> None:
-        """See `Courier`."""
+        """Do nothing."""
 
 
 class ClientCourier:
-    """See the module (`Courier`). One per broker."""
+    """The `InternalClient` of a real broker, built on the client library."""
 
     def __init__(self, shell: Shell, bootstrap: Callable[[], Sequence[str]]) -> None:
-        """`bootstrap`: addresses to start from, this broker's own first; asked once."""
+        """`bootstrap` is called once for the bootstrap addresses, with this broker's first."""
         self._shell = shell
         self._bootstrap = bootstrap
         self._client: Client | None = None
@@ -92,7 +89,7 @@ class ClientCourier:
         timeout_ms: int,
         on_done: OnAnswer,
     ) -> None:
-        """See `Courier`."""
+        """Send a request, retrying until the timeout, and post the result to `on_done`."""
 
         def answered(answer: Answer, _now_ms: int) -> None:
             self._shell.post(partial(on_done, answer))
@@ -104,13 +101,13 @@ class ClientCourier:
             self._shell.post(partial(on_done, Answer(error=error, sent=False)))
 
     def refresh(self, topics: Sequence[str]) -> None:
-        """See `Courier`."""
+        """Refresh the metadata of `topics`, if the client has been started."""
         client = self._client
         if client is not None and not self._closed:
             client.post(lambda now_ms: client.session.refresh(topics, now_ms))
 
     def close(self) -> None:
-        """See `Courier`. Does not wait: the process ends soon."""
+        """Close the client without waiting for it, since the process is about to exit."""
         self._closed = True
         if self._client is not None:
             self._client.close(0)
@@ -125,6 +122,6 @@ class ClientCourier:
 
 
 def own_address(listen: str, advertise: str) -> str:
-    """Where a client inside the broker finds it: the listener, unless that is every address."""
+    """Return the internal client's bootstrap address: `listen`, or `advertise` for a wildcard."""
     host, _, _ = listen.rpartition(":")
     return advertise if host in {"0.0.0.0", "[::]", "::"} else listen  # noqa: S104 compared only

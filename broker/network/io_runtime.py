@@ -1,9 +1,6 @@
-"""What the core may ask of the outside, done by the real reactor, flusher and workers.
+"""The real implementation of `broker.runtime.interface.Runtime`.
 
-Owns which of them does what. Must not know when they start and end (`broker.server`).
-
-Invariants:
-    RSH1 What is run or posted calls back in a turn of the reactor, never amid the call.
+`broker.server` starts and stops the reactor, the flusher and the workers behind it.
 """
 
 from collections.abc import Callable
@@ -19,7 +16,7 @@ T = TypeVar("T")
 
 
 class BrokerShell:
-    """`broker.runtime.interface.Shell` over the reactor, the flusher and the workers."""
+    """A `Runtime` that delegates to the reactor, the flusher and the workers."""
 
     def __init__(
         self, reactor: Reactor, workers: Workers, fatal: Callable[[Exception], None]
@@ -28,13 +25,13 @@ class BrokerShell:
         self._workers = workers
         self._flusher: Flusher | None = None
         self.fatal = fatal
-        # Not through a method of this: they are called for each message of each replica.
+        # Bind these directly to save a call, since they are used for every Raft message.
         self.now_ms = reactor.now_ms
         self.monotonic_ms = reactor.monotonic_ms
         self.call_at = reactor.call_at
 
     def attach(self, flusher: Flusher) -> None:
-        """Give it the flusher, which needs the marks, which are opened later."""
+        """Set the flusher, which can only be created after the durable marks are opened."""
         self._flusher = flusher
 
     def flush(
@@ -45,20 +42,20 @@ class BrokerShell:
         *,
         sync: bool = True,
     ) -> None:
-        """Write, flush and mark a job with the next group."""
-        assert self._flusher is not None, "the flusher is attached before the core is made"
+        """Write, flush and mark a job in the next group commit."""
+        assert self._flusher is not None, "the flusher must be attached before the core is created"
         self._flusher.submit(partition, job, on_done, sync=sync)
 
     def run(
         self, fn: Callable[[], T], on_done: Callable[[T | None, Exception | None], None]
     ) -> None:
-        """Call `fn` on a worker."""
+        """Call `fn` on a worker, then pass its result or error to `on_done`."""
         self._workers.run(fn, on_done)
 
     def behind_ms(self) -> int:
-        """For how long requests have been waiting to be read."""
+        """Return how long the backlog of unread requests has lasted, or 0 if there is none."""
         return self._reactor.behind_ms()
 
     def post(self, callback: Callable[[], None]) -> None:
-        """Call back soon, on the reactor thread. Any thread."""
+        """Schedule `callback` to run soon on the reactor thread. Thread-safe."""
         self._reactor.post(callback)

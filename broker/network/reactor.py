@@ -1,34 +1,27 @@
-"""The only event loop of a broker, and clients' way into it.
+"""The broker's event loop and its listener for clients.
 
-Owns the ROUTER socket of clients, the poll and the clock's reading for timers. Others may have
-their own sockets watched in the same poll (`watch`).
-Must not know what a message means: it goes to `on_message`.
+Each iteration polls the sockets until the next timer is due, runs the posted callbacks, reads
+client requests, serves the sockets registered with `watch`, and runs the due timers. Queued
+responses are retried before the next poll. Only the poll may block, and after `bind` only the
+reactor thread may use the socket.
 
-One turn: wait for the sockets, the eventfd or the next deadline; run completions; receive up to
-`MESSAGES_PER_TURN` messages; call who watches; run due timers; try waiting replies again.
+- An iteration stops reading requests after `CLIENTS_MS_PER_ITERATION`, so that expensive requests
+  cannot delay Raft heartbeats for long.
+- A message with too many frames or bytes is read and discarded, a limited number of frames per
+  iteration, and gets an error response. ZeroMQ itself closes a connection that sends a frame larger
+  than any valid batch or header.
+- An exception from a callback may have interrupted a state change, so it is passed to `on_broken`,
+  which stops the broker.
 
-Invariants:
-    RX1 The socket is touched by the thread of `run` only (after `bind`).
-    RX2 Nothing in a turn waits but the poll.
-    RX3 A message with more than `MAX_PAYLOAD_FRAMES` payload frames, or more payload bytes than
-        a batch or a session may have, is read to its end without being kept, a bounded number of
-        frames per turn, and answered. ZeroMQ hangs up on a frame too large for batch and header.
-    RX4 A callback that raises is our bug in the middle of a state change: it goes to
-        `on_broken`, which ends the broker.
-    RX5 The receive queue has no bound of ZeroMQ's (ZMQ_RCVHWM 0): libzmq 4.3.5 aborts the process
-        when a connection whose queue is full ends, and a ping is due on it or behind what it has
-        read. What waits of a connection is looked at every `LOOK_MS`, and beyond
-        what a client may have unanswered, one frame more and its header, it is ended
-        (`broker.network.read_ahead`). While those that ended left more than `max_request_bytes`
-        behind,
-        new ones are turned away.
-    RX6 No request is begun after `CLIENTS_MS_PER_TURN` of a turn went to clients: however many
-        costly ones wait, Raft's heartbeats are sent and heard in between (decision 0061).
-    RX7 No thread of ZeroMQ waits for a monitor to be read (`open_monitor`).
+The socket options work around some behaviours of ZeroMQ:
 
-Source: zmq_socket(7) on ROUTER_MANDATORY; zmq_setsockopt(3); libzmq issues 4364 and 4767 for RX5.
-Measured: without MANDATORY a ROUTER drops in silence towards a slow peer; unbinding ends
-established connections too.
+- The receive queue is unbounded (ZMQ_RCVHWM 0). libzmq 4.3.5 aborts the process if a connection
+  closes while its queue is full and a ping is pending (libzmq issues 4364 and 4767). Instead,
+  `broker.network.read_ahead` measures each connection's backlog every `BACKLOG_CHECK_MS`, and
+  connections over the limit are closed. New connections are refused while closed ones have left
+  more than `max_request_bytes` unread.
+- ROUTER_MANDATORY is set, because a ROUTER otherwise drops responses to slow clients silently.
+- The socket stays bound until it is closed, because unbinding also closes established connections.
 """
 
 import itertools
@@ -59,18 +52,21 @@ LOOK_MS = 50
 SKIPPED_FRAMES_PER_TURN = 10_000
 SWEEP_INTERVAL_MS = 5
 ZERO_COPY_BYTES = 64 << 10
-"""From this size on a frame is neither copied in nor out."""
+"""Frames of at least this size are received and sent without copying."""
 
 MISSED_HEARTBEATS = 3
 
 IO_THREADS = 2
 CLIENT_IO = 1
 PEER_IO = 2
-"""ZMQ_AFFINITY: clients and brokers have a thread each, so that a flood of requests does not
-delay the brokers' heartbeats."""
+"""ZMQ_AFFINITY masks.
+
+Clients and other brokers use separate I/O threads, so that a flood of requests cannot delay the
+heartbeats between brokers.
+"""
 
 LINGER_MS = 500
-"""How long the end of the process waits for replies already handed to ZeroMQ."""
+"""Time that `close` waits for responses that were already handed to ZeroMQ."""
 
 _monitor_numbers = itertools.count()
 
@@ -79,7 +75,7 @@ OnOversized = Callable[[bytes, bytes | memoryview, str, str], None]
 
 
 class _Skipped(NamedTuple):
-    """A message that is being read to its end without being kept."""
+    """An oversized message whose remaining frames are being discarded."""
 
     peer: bytes
     descriptor: int
@@ -89,7 +85,7 @@ class _Skipped(NamedTuple):
 
 
 class _Transits:
-    """Several frames on their way out: done when each is."""
+    """Tracks the zero-copy frames of one response."""
 
     __slots__ = ("_trackers",)
 
@@ -98,12 +94,12 @@ class _Transits:
 
     @property
     def done(self) -> bool:
-        """Whether ZeroMQ has given every frame back."""
+        """True once ZeroMQ has released every frame."""
         return all(tracker.done for tracker in self._trackers)
 
 
 class Reactor:
-    """Poll, timers, completions. `post` may be called from any thread."""
+    """The event loop. Other threads interact with it through `post`."""
 
     def __init__(self, config: BrokerConfig) -> None:
         self._config = config
@@ -111,7 +107,7 @@ class Reactor:
         self._socket: zmq.Socket[bytes] = self._context.socket(zmq.ROUTER)
         self._descriptor = self._socket.getsockopt(zmq.FD)
         self._watched: dict[object, Callable[[], None]] = {}
-        # Not failed accepts: ZeroMQ tries again without a pause, 100,000 times a second.
+        # Do not monitor failed accepts: ZeroMQ retries them 100,000 times a second.
         self._monitor = open_monitor(self._socket, zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED)
         self._listening_thread: threading.Thread | None = None
         self._completions = Completions()
@@ -143,33 +139,33 @@ class Reactor:
 
     @staticmethod
     def monotonic_ms() -> int:
-        """Monotonic clock, milliseconds."""
+        """Return the monotonic time in milliseconds."""
         return time.monotonic_ns() // 1_000_000
 
     @staticmethod
     def now_ms() -> int:
-        """Wall clock, milliseconds since 1970."""
+        """Return milliseconds since the Unix epoch."""
         return time.time_ns() // 1_000_000
 
     def behind_ms(self) -> int:
-        """For how long turns have ended with requests left to read; 0: the last one left none."""
+        """Return how long the backlog of unread requests has lasted, or 0 if there is none."""
         return 0 if self._behind_since_ms is None else self.monotonic_ms() - self._behind_since_ms
 
     def call_at(self, monotonic_ms: int, callback: Callable[[], None]) -> HeapTimer:
-        """Call back once the monotonic clock has reached `monotonic_ms`."""
+        """Schedule `callback` for the given monotonic time."""
         return self._timers.call_at(monotonic_ms, callback)
 
     def post(self, call: Callable[[], None]) -> None:
-        """Run `call` on the reactor thread. Any thread."""
+        """Schedule `call` to run on the reactor thread. Thread-safe."""
         self._completions.post(call)
 
-    # -- Life ----------------------------------------------------------------------------
+    # -- Life cycle ----------------------------------------------------------------------
 
     def bind(self, endpoint: Endpoint) -> Endpoint:
-        """Listen; requests are read only after `receive_from`. Gives the address bound.
+        """Bind the listener and return its address. Requests are read after `receive_from`.
 
         Raises:
-            ListenFailed: the port is taken, the address is not this machine's, no permission.
+            ListenFailed: The port is in use or privileged, or the address is not local.
         """
         self._set_options(endpoint)
         try:
@@ -185,15 +181,15 @@ class Reactor:
         return Endpoint(endpoint.host, port)
 
     def limit_connections(self, most: int) -> None:
-        """Keep at most that many connections (before `bind`)."""
+        """Set the maximum number of client connections. Call this before `bind`."""
         self.connections.most = most
 
     def is_own_thread(self) -> bool:
-        """Whether this is the thread that has called `bind`, and turns."""
+        """Return True on the reactor thread, which is the thread that called `bind`."""
         return threading.current_thread() is self._listening_thread
 
     def receive_from(self, on_message: OnMessage, on_oversized: OnOversized) -> None:
-        """Begin to read requests."""
+        """Start reading requests and passing them to these callbacks."""
         self._on_message = on_message
         self._on_oversized = on_oversized
         if not self._receiving:
@@ -201,39 +197,42 @@ class Reactor:
             self._poller.register(self._socket, zmq.POLLIN)
 
     def stop_receiving(self) -> None:
-        """Leave further requests unread. Idempotent."""
+        """Stop reading requests. Idempotent."""
         if self._receiving:
             self._receiving = False
             self._poller.unregister(self._socket)
 
     def make_socket(self, kind: int) -> "zmq.Socket[bytes]":
-        """A socket of the brokers' IO thread. Its owner closes it before `close`."""
+        """Create a socket on the I/O thread for broker traffic. Close it before the reactor."""
         made: zmq.Socket[bytes] = self._context.socket(kind)
         made.setsockopt(zmq.AFFINITY, PEER_IO)
         return made
 
     def watch(self, socket: "zmq.Socket[bytes]", callback: Callable[[], None]) -> None:
-        """Call back in each turn in which `socket` can be read. Reactor thread, or before `run`."""
+        """Call `callback` in each iteration in which `socket` is readable.
+
+        Call this on the reactor thread, or before `run`.
+        """
         assert socket not in self._watched
         self._watched[socket] = callback
         self._poller.register(socket, zmq.POLLIN)
 
     def unwatch(self, socket: "zmq.Socket[bytes]") -> None:
-        """No longer call back, not even in this turn. Idempotent."""
+        """Stop watching `socket`, even for the current iteration. Idempotent."""
         if self._watched.pop(socket, None) is not None:
             self._poller.unregister(socket)
 
     def run(self) -> None:
-        """Turn until `end`."""
+        """Run the event loop until `end` is called."""
         while self._running:
             try:
                 self._turn()
-            # A callback of ours broke in the middle of something; see RX4.
+            # The callback may have left a state change half done, so the broker has to stop.
             except Exception as error:  # noqa: BLE001
                 self.on_broken(error)
 
     def close(self) -> None:
-        """Close socket and context. Replies already handed over get `LINGER_MS`. Idempotent."""
+        """Close the socket and context, waiting up to `LINGER_MS` for responses. Idempotent."""
         if self._socket.closed:
             return
         self._socket.disable_monitor()
@@ -243,10 +242,10 @@ class Reactor:
         self._completions.close()
 
     def end(self) -> None:
-        """End `run` after the present turn. Reactor thread."""
+        """Make `run` return after the current iteration. Reactor thread only."""
         self._running = False
 
-    # -- One turn ------------------------------------------------------------------------
+    # -- One iteration -------------------------------------------------------------------
 
     def _turn(self) -> None:
         ready = self._wait()
@@ -266,12 +265,13 @@ class Reactor:
             self._sweep_timer = self.call_at(self.monotonic_ms() + SWEEP_INTERVAL_MS, self._sweep)
 
     def _wait(self) -> dict[object, int]:
-        """Poll the sockets; while replies wait, for room for them, too.
+        """Retry queued responses, then poll and return the ready sockets.
 
-        A ROUTER never says which peer can take more, but its descriptor is signalled when one can.
+        A ROUTER does not report which client can accept more data, but its descriptor is signalled
+        when one can. That descriptor is polled too while there are responses to retry.
         """
         if self.sessions.hopeful:
-            is_readable(self._socket)  # takes in what was signalled
+            is_readable(self._socket)  # makes ZeroMQ process its pending signals
             self.sessions.retry()
         self._poller.register(self._descriptor, zmq.POLLIN if self.sessions.hopeful else 0)
         return dict(self._poller.poll(self._timeout_ms()))
@@ -283,7 +283,8 @@ class Reactor:
                 callback()
 
     def _timeout_ms(self) -> int:
-        # Never far away, so that it fits poll's C int: silent connections are looked for often.
+        # The timeout fits poll's C int, because the check for silent connections is always due
+        # soon.
         deadline_ms = self._timers.next_deadline_ms()
         if deadline_ms is None:
             return -1
@@ -296,7 +297,7 @@ class Reactor:
     # -- Receiving -----------------------------------------------------------------------
 
     def _receive_some(self, end_ms: int) -> bool:
-        """Read the share of one turn; whether that was all."""
+        """Read requests up to the limits of one iteration. Return True if none are left."""
         enough_bytes = self._read_ahead.taken_bytes + BYTES_PER_TURN
         for _ in range(MESSAGES_PER_TURN):
             if self._skipping is not None and not self._skip():
@@ -308,18 +309,19 @@ class Reactor:
         return False
 
     def _receive(self) -> bool:
-        """Read one message and hand it on. False: there is none."""
-        # Asking costs 1 us; the exception of a recv in vain 12 us, once each turn.
+        """Read and dispatch one message. Return False if no whole message could be read."""
+        # Checking first costs 1 us, while the exception from a failed recv would cost 12 us in
+        # every iteration.
         if not is_readable(self._socket):
             self._read_ahead.took_all()
             return False
         peer = self._socket.recv(zmq.NOBLOCK)
-        # A ROUTER puts the peer before at least one frame, and all frames of a message arrive
-        # together: none of these calls waits.
+        # A ROUTER delivers the routing ID followed by at least one frame, and all frames of a
+        # message arrive together, so none of these calls blocks.
         first = self._socket.recv(copy=False)
         descriptor = descriptor_of(first)
         if not self.connections.is_connected(peer):
-            self.count_connections()  # its beginning may be told since the poll
+            self.count_connections()  # the connection may have been accepted since the poll
             self.connections.heard(peer, descriptor)
             self.connections.judge(descriptor, first.buffer, self.monotonic_ms())
         header = _kept(first) if len(first.buffer) <= MAX_HEADER_BYTES else first.buffer
@@ -347,7 +349,7 @@ class Reactor:
         self._on_message(peer, header, frames)
 
     def _refusal(self, frames: int, size_bytes: int, last_bytes: int) -> tuple[str, str] | None:
-        """(cause, hint) for a message with so many payload frames and bytes; None: it passes."""
+        """Return (cause, hint) if the payload read so far exceeds a limit, and otherwise None."""
         if frames > MAX_PAYLOAD_FRAMES:
             cause = f"the message has more than {MAX_PAYLOAD_FRAMES} payload frames"
             return cause, "send fewer batches at once"
@@ -359,7 +361,7 @@ class Reactor:
         return None
 
     def _skip(self) -> bool:
-        """Read on without keeping. False: the message goes on in the next turn."""
+        """Discard frames of an oversized message. Return False if more remain to be discarded."""
         assert self._skipping is not None
         taken_bytes = taken = 0
         more = True
@@ -382,7 +384,7 @@ class Reactor:
     # -- Sending -------------------------------------------------------------------------
 
     def _transmit(self, peer: bytes, frames: Sequence[Buffer]) -> Transit | None:
-        """Hand one reply to ZeroMQ (`sessions.Transmit`)."""
+        """Hand one response to ZeroMQ. Implements `flow_control.Transmit`."""
         try:
             self._socket.send(peer, AT_ONCE_AND_MORE)
         except zmq.Again:
@@ -391,12 +393,13 @@ class Reactor:
             if error.errno == zmq.EHOSTUNREACH:
                 raise PeerGone from None
             raise
-        # The peer has taken the first frame; the rest cannot be refused any more.
+        # Once ZeroMQ has accepted the first frame, it accepts the rest of the message.
         trackers: list[zmq.MessageTracker] = []
         last, is_large = len(frames) - 1, sum(map(len, frames)) >= ZERO_COPY_BYTES
         for place, frame in enumerate(frames):
             flags = AT_ONCE if place == last else AT_ONCE_AND_MORE
-            # Of many small frames the last one tells when all have left.
+            # Track the last frame of a large response even if that frame is small, because its
+            # release shows that all the others have been sent.
             if len(frame) >= ZERO_COPY_BYTES or (is_large and place == last):
                 lent = zmq.Frame(frame, copy=False, track=True)
                 trackers.append(self._socket.send(lent, flags, copy=False, track=True))
@@ -407,7 +410,7 @@ class Reactor:
     # -- Connections ---------------------------------------------------------------------
 
     def count_connections(self) -> None:
-        """Take in which have begun and ended, and end those over the cap. Reactor thread."""
+        """Process accept and disconnect events, and close connections over the limit."""
         for kind, descriptor in monitor_events(self._monitor):
             if kind == zmq.EVENT_ACCEPTED:
                 self._accepted(descriptor)
@@ -445,12 +448,12 @@ class Reactor:
         for option, value in (
             (zmq.AFFINITY, CLIENT_IO),
             (zmq.ROUTER_MANDATORY, 1),
-            (zmq.RCVHWM, 0),  # RX5
+            (zmq.RCVHWM, 0),  # a full queue can crash libzmq; see the module docstring
             (zmq.SNDHWM, config.send_queue),
             (zmq.MAXMSGSIZE, max(config.max_message_bytes, MAX_HEADER_BYTES)),
             (zmq.HANDSHAKE_IVL, config.handshake_timeout_ms),
             (zmq.HEARTBEAT_IVL, config.heartbeat_interval_ms),
-            (zmq.HEARTBEAT_TIMEOUT, 0),  # none: `connections` ends silent ones (CN2)
+            (zmq.HEARTBEAT_TIMEOUT, 0),  # disabled: `Connections` closes silent connections
             (zmq.LINGER, LINGER_MS),
             (zmq.BACKLOG, 128),
             (zmq.IPV6, int(":" in endpoint.host)),
@@ -459,12 +462,12 @@ class Reactor:
 
 
 def _kept(frame: zmq.Frame) -> bytes:
-    """A small frame's bytes, copied out so that ZeroMQ's buffer is not held."""
+    """Copy a small frame, so that keeping it does not pin ZeroMQ's receive buffer."""
     return bytes(frame.buffer)
 
 
 def descriptor_of(frame: zmq.Frame) -> int:
-    """Number of the connection a frame came on; -1: ZMTP 1.0 and 2.0 do not tell."""
+    """Return the file descriptor that a frame arrived on, or -1 for ZMTP 1.0 and 2.0 peers."""
     try:
         descriptor = frame.get(zmq.SRCFD)
     except zmq.ZMQError:
@@ -478,7 +481,11 @@ def _raise(error: Exception) -> None:
 
 
 def open_monitor(watched: "zmq.Socket[bytes]", events: int) -> "zmq.Socket[bytes]":
-    """A monitor without a bound: at a full one the IO thread waits, and `disable_monitor` too."""
+    """Return a socket that receives the given monitor events of `watched`.
+
+    Its queue is unbounded, because a full one would block ZeroMQ's I/O thread and
+    `disable_monitor`.
+    """
     address = f"inproc://monitor-{next(_monitor_numbers)}"
     watched.monitor(address, events)
     monitor: zmq.Socket[bytes] = watched.context.socket(zmq.PAIR)
@@ -488,7 +495,7 @@ def open_monitor(watched: "zmq.Socket[bytes]", events: int) -> "zmq.Socket[bytes
 
 
 def monitor_events(monitor: "zmq.Socket[bytes]") -> Iterator[tuple[int, int]]:
-    """(event, value) of what a socket's monitor has reported and nobody has read."""
+    """Yield (event, value) for each unread event of a monitor socket."""
     while not monitor.closed:
         try:
             event = parse_monitor_message(monitor.recv_multipart(zmq.NOBLOCK))

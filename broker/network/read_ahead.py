@@ -1,25 +1,22 @@
-"""How much each connection has sent that the reactor has not taken yet, and which sent too much.
+"""Estimate each connection's backlog of unread data, and flag connections that flood.
 
-Owns the arithmetic. Must not know sockets: what has come on a connection is asked of a callable.
+ZeroMQ reads ahead of the reactor without a limit. A connection's backlog is the number of bytes
+that the kernel has received on it, minus those that the reactor has read. It includes partial
+messages and data still in the kernel, so a client with at most `limit_bytes` of requests in flight
+is never flagged. A connection over the limit is flagged once, and its remaining messages are
+discarded.
 
-Invariants:
-    RA1 What waits of a connection, by the last look, is at most `limit_bytes`, or the connection
-        is named once. Its rest of a message under way and what is still in the kernel are
-        counted, so a client that has no more than the limit unanswered is never named.
-    RA2 Small frames are counted as `FRAME_BYTES` each. How many wait is told by the mean of
-        `SAMPLE_FRAMES` taken of them; a connection is named for it only if a second sample, of what
-        waited when the first was looked at, says so too.
-    RA3 Nobody has credit: messages of a connection that has ended, taken late, count for the next
-        with its number only up to what that one has sent. (They cannot be told from messages of a
-        connection whose beginning is not told yet, and those do count.)
-    RA4 Heartbeats are received and never taken; `PING_BYTES_PER_S` are forgiven.
-    RA5 What connections that have ended left behind is remembered until the reactor has taken as
-        much from connections that are not open, or has found nothing to read.
-    RA6 What a connection that was named sent is not kept, and costs no more than its reading.
+- Small frames count as `FRAME_BYTES` each. Their number is estimated from the mean size of at least
+  `SAMPLE_FRAMES` frames, and two samples in a row must exceed the limit.
+- ZeroMQ consumes heartbeats itself, so `PING_BYTES_PER_S` are deducted from the backlog.
+- Messages that are read after their connection has closed look like those of a new connection with
+  the same descriptor that has not been reported yet. They are credited to the new connection, but
+  only up to the amount that it has sent.
+- The backlog of closed connections is counted until the reactor has read that much from connections
+  that are not open, or finds nothing left to read.
 
-A sample shows nothing of a message that does not end: frames of 2 bytes in it take 32 times that.
-
-Source: ZMTP 3.1 (frames); msg.hpp of libzmq 4.3.5 (64 bytes a frame).
+Sampling cannot see a message that never ends. In such a message, a frame that took 2 bytes on the
+wire occupies 64 bytes of memory (ZMTP 3.1; msg.hpp in libzmq 4.3.5).
 """
 
 from collections import deque
@@ -28,10 +25,10 @@ from collections.abc import Callable
 from ringlog.client.network.traffic import PING_BYTES_PER_S
 
 LOOKS = 256
-"""Connections asked at each look, in turns: 5 us each."""
+"""Maximum number of connections examined per check, round-robin. Each takes about 5 us."""
 
 FRAME_BYTES = 256
-"""What a frame counts at least: ZeroMQ's 64 bytes or more, and the time to take it."""
+"""Minimum size charged for a frame: ZeroMQ's 64 bytes, plus an allowance for reading it."""
 
 SAMPLE_FRAMES = 100
 
@@ -56,38 +53,38 @@ class _Account:
         self.sample_frames = 0
         self.suspect = False
         self.waiting_bytes = 0
-        """As counted at the last look (RA2)."""
+        """The backlog at the last check, in bytes."""
         self.named = False
 
 
 class ReadAhead:
-    """Accounts of the connections of one listener. Used by the reactor thread only."""
+    """Backlog accounting for the connections of one listener. Reactor thread only."""
 
     def __init__(self, limit_bytes: int) -> None:
         self.limit_bytes = limit_bytes
         self.taken_bytes = 0
-        """All that was taken, on the wire."""
+        """Total bytes that the reactor has read, including framing."""
         self.left_bytes = 0
-        """What connections that have ended left behind, by the last look at each (RA5)."""
+        """Unread bytes left by closed connections, as of the last check of each."""
         self._accounts: dict[int, _Account] = {}
         self._turns: deque[int] = deque()
         self._early_bytes: dict[int, int] = {}
-        """Taken of descriptors that are not open: not yet, or no longer."""
+        """Bytes read from descriptors that are not yet, or no longer, known to be open."""
         self._unwanted: set[bytes] = set()
-        """Peers that were named and have ended."""
+        """The routing IDs of flagged connections that have closed."""
 
     def __len__(self) -> int:
-        """Connections open."""
+        """Return the number of open connections."""
         return len(self._accounts)
 
     def opened(self, descriptor: int, now_ms: int) -> None:
-        """A connection was accepted."""
+        """Start tracking an accepted connection."""
         if descriptor not in self._accounts:
             self._turns.append(descriptor)
         self._accounts[descriptor] = _Account(now_ms, self._early_bytes.pop(descriptor, 0))
 
     def closed(self, descriptor: int) -> None:
-        """A connection has ended; its messages may still wait."""
+        """Stop tracking a closed connection, and add its backlog to `orphaned_bytes`."""
         account = self._accounts.pop(descriptor, None)
         if account is None:
             return
@@ -97,7 +94,7 @@ class ReadAhead:
             self._unwanted.add(account.peer)
 
     def took(self, peer: bytes, descriptor: int, size_bytes: int, frames: int) -> bool:
-        """The reactor has taken frames of `size_bytes` on the wire. False: not to be kept (RA6)."""
+        """Record frames that the reactor has read. Return False if they should be discarded."""
         self.taken_bytes += size_bytes
         account = self._accounts.get(descriptor)
         if account is None:
@@ -111,13 +108,13 @@ class ReadAhead:
         return not account.named and peer not in self._unwanted
 
     def took_all(self) -> None:
-        """No message waits."""
+        """Record that the receive queue is empty."""
         self.left_bytes = 0
         if self._unwanted:
             self._unwanted.clear()
 
     def look(self, received_bytes: Callable[[int], int], now_ms: int) -> list[tuple[int, int]]:
-        """(descriptor, bytes that wait) of those beyond the limit, among the next `LOOKS`."""
+        """Check the next connections, and return (descriptor, backlog) for those over the limit."""
         beyond: list[tuple[int, int]] = []
         for _ in range(min(LOOKS, len(self._turns))):
             descriptor = self._turns[0]

@@ -1,1 +1,1 @@
-"""Traffic between brokers."""
+"""Broker-to-broker traffic: gossip and the Raft transport."""

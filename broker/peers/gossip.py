@@ -1,56 +1,26 @@
-"""The brokers of a cluster telling each other what they hold: who leads what, and since when.
+"""Gossip between brokers: which replicas each broker holds and which partitions it leads.
 
-Owns whom to talk to, whom to believe, and when to ask again. Must not know sockets
-(`broker.peers.transport`), or what the rows lead to: whoever reads them decides.
+Each broker connects to every other broker. It sends only on its outgoing links and receives only on
+incoming connections (see `broker.runtime.links`). Raft messages also pass through this module,
+which identifies their sender and forwards them to the Raft transport.
 
-Each broker dials each other one and only speaks on what it dialled; it hears the others on what
-they dialled. So a pair has two links, each with one direction; and two more for the bulk of what
-replicas say, which passes through here to those who know it, once it is clear who speaks.
+- When a link comes up, the broker sends a Hello and then all its replica states, in a numbered
+  series of messages called a round. Later changes follow immediately.
+- Every `digest_interval_ms`, it sends a digest of its states. A receiver asks for a new round if
+  the digest differs, a message is missing, or the sender has been silent for too long. The states
+  therefore converge within a few intervals after any loss, duplication or reordering.
+- When a link goes down, that broker's states are kept, but `is_connected` returns False.
+- When a broker leaves the registry, its links are closed and its states are dropped.
 
-    link up         Hello, then everything in a round of numbered messages; changes follow at once
-    each interval   a digest of all rows; whoever is told one that differs, or has missed a
-                    message, or has heard nothing for long, asks for everything again
-    link down       rows are kept and `is_connected` is False
-    unlisted        (no longer in `set_peers`) the link is given up and the rows are forgotten
+An incoming connection is trusted only after a Hello from this cluster, and can only change the
+states of the broker that the Hello names. Each message is checked against the current registry, so
+a broker that registers after connecting is accepted from then on. Invalid messages never raise;
+they are counted and logged.
 
-Invariants:
-    MH1 Only a connection that has said Hello for a listed broker changes anything, and only that
-        broker's rows.
-    MH2 Once messages arrive again, and nothing changes any more, what is shown of a broker is
-        what it holds, within a few intervals; whatever was lost, doubled or came out of order.
-    MH3 `is_connected` means: our link is up, and since it came up the broker has announced
-        everything, or a digest that agrees; and it was heard within `SILENT_INTERVALS`.
-    MH4 Nothing that arrives raises; what is refused is counted, and logged within a limit.
-    MH5 `on_change` and `on_wish` run on a turn of their own, never inside a call.
-    MH6 Replicas may write to a link once a Hello was sent on it, and never before; what comes for
-        them is handed on under the same proof as everything else (MH1), also after `close`.
-
-On which links to one broker this one has said who it is, so that replicas may speak there.
-
-Owns the order of Hello and replicas' words. Must not know what is said, or when links come up.
-
-Invariants:
-    PG1 Replicas are told that a link is up once a Hello was sent on it, never before, and that it
-        is down exactly if they were told that it is up.
-    PG2 A bulk link carries nothing but its Hello and what replicas say.
-    PG3 A Hello is sent on the bulk link after the other broker has said one. Who says Hello lists
-        this broker; before that it refuses what it is sent, and a link on which nothing follows
-        would be taken for a stranger's.
-
-Which broker speaks on which incoming connection, and which of its runs may speak for it.
-
-Owns who is believed. Must not know what is said.
-
-Who speaks for a broker: the run (boot id) that the registry lists. Where the list is out of date,
-as it may be while ZooKeeper is away: the latest run to say Hello from the listed data directory.
-A run that has spoken before another does not come back, unless the list names it or the other has
-fallen silent.
-
-Invariants:
-    SP1 A connection stands for a broker only after a Hello of this cluster on it.
-    SP2 What it takes to believe is checked for each message, against the list as it is now: a
-        broker that is listed later is believed from then on.
-    SP3 At most `MAX_CONNECTIONS` Hellos are remembered; the one silent longest is forgotten first.
+Messages are accepted from one incarnation (boot ID) of each broker, normally the registered one.
+The registry can be stale while ZooKeeper is down, so a new incarnation with the registered data
+directory takes over when it sends a Hello. An earlier incarnation can only return if the registry
+lists it or the current one has gone silent.
 """
 
 import collections
@@ -85,11 +55,16 @@ _log = logging.getLogger(__name__)
 
 
 RETRY_MS: Final = 20
-"""How long a link that takes no more is left alone."""
+"""Delay before retrying a send on a full link."""
 
 
 class PeerGreetings:
-    """Of one other broker."""
+    """Tracks the Hello on both links to one broker, so that no Raft message precedes it.
+
+    The Raft transport is told that a link is up only after the Hello has been sent on it, and that
+    it is down only if it was told that it was up. The bulk link carries nothing but Hellos and Raft
+    messages.
+    """
 
     __slots__ = (
         "_broker_id", "_bulk_believed", "_bulk_greeted", "_bulk_up", "_clock", "_greeted", "_hello",
@@ -105,7 +80,7 @@ class PeerGreetings:
         replicas: ReplicaEvents,
         clock: Clock,
     ) -> None:
-        """Both links are down; `hello` is sent first on the bulk link."""
+        """Start with both links down. `hello` is the encoded Hello for the bulk link."""
         self._broker_id = broker_id
         self._hello = hello
         self._links = links
@@ -114,31 +89,36 @@ class PeerGreetings:
         self._greeted = self._bulk_up = self._bulk_greeted = self._bulk_believed = False
 
     def greeted(self) -> None:
-        """A Hello was sent on the control link. Once or again."""
+        """Record that a Hello was sent on the control link. Idempotent."""
         if not self._greeted:
             self._greeted = True
             self._replicas.on_up(self._broker_id)
 
     def lost(self) -> None:
-        """The control link is no more. Idempotent."""
+        """Record that the control link is down. Idempotent."""
         if self._greeted:
             self._greeted = False
             self._replicas.on_down(self._broker_id)
 
     def bulk_up(self) -> None:
-        """The bulk link can be written to, and nothing was sent on it yet: greet."""
+        """Record that the bulk link has connected, and send the Hello on it."""
         self._bulk_up = True
         self._greet()
 
     def bulk_lost(self) -> None:
-        """The bulk link is no more. Idempotent."""
+        """Record that the bulk link is down. Idempotent."""
         self._bulk_up = self._bulk_believed = False
         if self._bulk_greeted:
             self._bulk_greeted = False
             self._replicas.on_bulk_down(self._broker_id)
 
     def heard(self) -> None:
-        """The other broker has said Hello, on either link. Once or again (PG3)."""
+        """Repeat the Hello on the bulk link, once, after the other broker has sent its own.
+
+        The other broker rejects our first Hello if it has not yet seen us in the registry, and
+        would later close an idle bulk link as unidentified. Its own Hello shows that it knows us
+        now.
+        """
         if self._bulk_greeted and not self._bulk_believed:
             self._bulk_believed = self._links.send_bulk(self._broker_id, (self._hello,))
 
@@ -158,7 +138,7 @@ RUNS_REMEMBERED = 8
 
 
 class Runs:
-    """Boot ids that have spoken for one broker, in the order of their first word."""
+    """The recent boot IDs of one broker, with the current one last."""
 
     __slots__ = ("_spoken",)
 
@@ -167,20 +147,20 @@ class Runs:
 
     @property
     def present(self) -> str:
-        """The run that speaks for the broker; empty before the first."""
+        """The boot ID whose messages are accepted, or "" before the first message."""
         return self._spoken[-1] if self._spoken else ""
 
     def take_over(self, hello: Hello, info: BrokerInfo, *, is_hello: bool, silent: bool) -> bool:
-        """Let the run of `hello` speak from here on; False: it did already.
+        """Make the boot ID in `hello` the current one. Return False if it already was.
 
         Args:
-            hello: of the connection that speaks.
-            info: the broker as listed.
-            is_hello: it says Hello, rather than going on.
-            silent: nothing was heard of the present run for long.
+            hello: The Hello of the connection that the message arrived on.
+            info: The broker's registry entry.
+            is_hello: True if the message is the Hello itself.
+            silent: True if the current incarnation has been silent for too long.
 
         Raises:
-            RefusedMessage: another run speaks for the broker.
+            RefusedMessage: The sender has been replaced by another incarnation.
         """
         boot_id = hello.boot_id
         if boot_id == self.present:
@@ -188,7 +168,7 @@ class Runs:
         new = is_hello and boot_id not in self._spoken
         if self._spoken and not (new or silent or boot_id == info.boot_id):
             raise RefusedMessage(
-                Refusal.OTHER_BOOT, "another run of it speaks for the broker by now"
+                Refusal.OTHER_BOOT, "another process has taken over this broker ID"
             )
         if boot_id in self._spoken:
             self._spoken.remove(boot_id)
@@ -197,18 +177,22 @@ class Runs:
 
 
 class Speakers:
-    """Hellos of incoming connections."""
+    """The Hello of each incoming connection, for the `MAX_CONNECTIONS` most recently active."""
 
     def __init__(self, cluster_id: str, broker_id: int) -> None:
-        """Know no connection yet; the arguments are this broker's own."""
+        """`cluster_id` and `broker_id` are those of this broker."""
         self._cluster_id = cluster_id
         self._broker_id = broker_id
         self._hellos: collections.OrderedDict[bytes, Hello] = collections.OrderedDict()
 
     def speaker(self, connection: bytes, message: Message | None) -> Hello:
-        """Who says `message`, or what replicas say. Raises RefusedMessage: nobody (SP1)."""
+        """Return the Hello that identifies the sender of `message`, which is None for Raft traffic.
+
+        Raises:
+            RefusedMessage: The connection has not sent a valid Hello.
+        """
         if isinstance(message, Hello):
-            # Whoever it was that spoke here so far does so no longer, also if this is refused.
+            # A new Hello cancels the connection's previous identity, even if it is rejected.
             self._hellos.pop(connection, None)
             self._check(message)
             self._hellos[connection] = message
@@ -216,46 +200,49 @@ class Speakers:
                 self._hellos.popitem(last=False)
         hello = self._hellos.get(connection)
         if hello is None:
-            raise RefusedMessage(Refusal.BEFORE_HELLO, "the sender has not said who it is")
+            raise RefusedMessage(Refusal.BEFORE_HELLO, "the sender has not identified itself")
         self._hellos.move_to_end(connection)
         return hello
 
     def name(self, connection: bytes) -> str:
-        """Whose a connection is, for people."""
+        """Describe a connection's sender for a log line, as in "from broker 2"."""
         hello = self._hellos.get(connection)
-        return "of an unknown sender" if hello is None else f"of broker {hello.broker_id}"
+        return "from an unknown sender" if hello is None else f"from broker {hello.broker_id}"
 
     def _check(self, hello: Hello) -> None:
         if hello.cluster_id != self._cluster_id:
             raise RefusedMessage(
-                Refusal.OTHER_CLUSTER, f"broker {hello.broker_id} of another cluster dials here"
+                Refusal.OTHER_CLUSTER,
+                f"broker {hello.broker_id} of another cluster connected to this broker",
             )
         if hello.broker_id == self._broker_id:
             raise RefusedMessage(
                 Refusal.OWN_ID,
-                f"somebody else is broker {hello.broker_id} too, or this broker dials itself",
+                f"another broker also has ID {hello.broker_id}, or this broker connected to itself",
             )
 
 
 def check_directory(hello: Hello, info: BrokerInfo) -> None:
-    """Refuse a broker whose data directory is not the listed one. Raises RefusedMessage."""
+    """Raise RefusedMessage if the Hello names a different data directory than the registry."""
     if info.directory_id and hello.directory_id != info.directory_id:
-        raise RefusedMessage(Refusal.OTHER_DIRECTORY, f"is the id {hello.broker_id} in use twice?")
+        raise RefusedMessage(
+            Refusal.OTHER_DIRECTORY, f"is broker ID {hello.broker_id} in use twice?"
+        )
 
 
 ROUND_PAUSE_MS = 200
-"""Between two rounds to the same broker, however often it asks."""
+"""Minimum time between two rounds to the same broker, however often it requests one."""
 
 ASK_AFTER_INTERVALS = 2
 SILENT_INTERVALS = 3
-"""Of `digest_interval_ms`: silence after which a broker is asked, and no longer believed."""
+"""Digest intervals of silence after which a broker no longer counts as connected."""
 
 REPLICA_MARK = b"\x92"
-"""First byte of what replicas say, a MessagePack array of two; a message of the mesh has three."""
+"""First byte of Raft traffic: a MessagePack array of two items, where gossip has three."""
 
 
 class PeerIdentity(msgspec.Struct, frozen=True):
-    """Who this broker is to the others."""
+    """The identity that this broker sends in its Hello."""
 
     cluster_id: str
     broker_id: int
@@ -265,7 +252,7 @@ class PeerIdentity(msgspec.Struct, frozen=True):
 
 
 class _Peer:
-    """One other broker of the registry's list."""
+    """The gossip state for one other registered broker."""
 
     __slots__ = (
         "greetings", "heard_ms", "inbox", "info", "outbox", "round_ms", "round_timer", "runs", "up",
@@ -291,7 +278,7 @@ class _Peer:
 
 
 class Mesh:
-    """Of one broker; reactor thread."""
+    """Exchanges replica states with the other brokers. Reactor thread only."""
 
     def __init__(
         self,
@@ -304,16 +291,14 @@ class Mesh:
         on_change: Callable[[], None],
         on_wish: Callable[[Sequence[str]], None],
     ) -> None:
-        """Know nobody yet.
+        """Start with no peers.
 
-        Args:
-            me: told to everybody.
-            links: what dials and sends.
-            replicas: told of links, and given what replicas of other brokers say.
-            shell: tells the time and calls back.
-            digest_interval_ms: between two digests.
-            on_change: rows (own ones too), versions seen or connections have changed.
-            on_wish: other brokers were asked for these topics, which did not exist there.
+        `replicas` is the Raft transport, which receives link events and Raft messages.
+
+        `on_change` is called when the replica states, registry version or connection status of any
+        broker have changed, including this one. `on_topics_requested` is called with the names of
+        topics that a broker asks this one to create automatically. Both run from a timer, never
+        inside a method call.
         """
         self._me = me
         self._hello = Hello(
@@ -340,15 +325,15 @@ class Mesh:
         self._change_timer: Timer | None = None
         self._closed = False
         self.refused: collections.Counter[Refusal] = collections.Counter()
-        """Messages that were not taken, since the start."""
+        """The number of rejected messages since startup, by reason."""
         self._tick_timer = self._call_at(self._monotonic_ms() + digest_interval_ms, self._tick)
 
-    # -- what the core says ------------------------------------------------------------------
+    # -- updates from the core ---------------------------------------------------------------
 
     def set_peers(self, brokers: Sequence[BrokerInfo]) -> None:
-        """Talk to exactly these, this broker itself excepted. Whoever is not listed is forgotten.
+        """Connect to the given brokers and forget all others.
 
-        Brokers without a `peer_endpoint` are passed over.
+        This broker itself and brokers without a `peer_endpoint` are skipped.
         """
         if self._closed:
             return
@@ -373,28 +358,28 @@ class Mesh:
                 self._links.dial(broker_id, info.peer_endpoint)
 
     def hold(self, row: Holding) -> None:
-        """Announce a row of this broker, in the place of the one of the same partition."""
+        """Set and announce this broker's state for a partition."""
         row = announced(row)
         if self._holdings.put(self._me.broker_id, row):
             self._tell(row.key)
 
     def release(self, topic_uuid: bytes, partition: int) -> None:
-        """Announce that this broker has nothing to say of a partition any more."""
+        """Remove this broker's state for a partition, and announce the removal."""
         key = (topic_uuid, partition)
         if self._holdings.drop(self._me.broker_id, key):
             self._tell(key)
 
     def saw_version(self, version: int) -> None:
-        """Announce the version of the registry that this broker goes by."""
+        """Announce the registry version that this broker has applied."""
         if version != self._version:
             self._version = version
             self._flush_soon()
             self._change()
 
     def wish(self, broker_id: int, names: Sequence[str]) -> bool:
-        """Ask a broker (perhaps this one) to create topics; False: it cannot be told now.
+        """Ask a broker, possibly this one, to create topics. Return False if that is not possible.
 
-        What was told may still be lost: ask again as long as the topics are missing.
+        The request can be lost, so repeat it while the topics are missing.
         """
         if self._closed:
             return False
@@ -408,49 +393,56 @@ class Mesh:
         return True
 
     def close(self) -> None:
-        """Say nothing, hear nothing and call back no more. Links are left to their owner."""
+        """Stop gossip and its callbacks. The links stay open and still carry Raft messages."""
         self._closed = True
         for timer in (self._tick_timer, self._flush_timer, self._change_timer):
             if timer is not None:
                 timer.cancel()
 
-    # -- what the core asks ------------------------------------------------------------------
+    # -- queries from the core ---------------------------------------------------------------
 
     def is_connected(self, broker_id: int) -> bool:
-        """Whether what is shown of a broker is fresh (MH3); True for this one."""
+        """Return True if a broker's replica states are up to date. Always True for this broker.
+
+        That requires a control link that is up, a full round or a matching digest received since it
+        came up, and a message within the last `SILENT_INTERVALS`.
+        """
         if broker_id == self._me.broker_id:
             return True
         peer = self._peers.get(broker_id)
         return peer is not None and peer.up and peer.inbox.confirmed
 
     def rows_of(self, topic_uuid: bytes) -> Mapping[int, Mapping[int, Holding]]:
-        """Partition -> broker id -> row, own rows too. A live view: change none meanwhile."""
+        """Return a live view of a topic's replica states, by partition and then by broker ID.
+
+        It includes this broker's states. Do not change any state while iterating over it.
+        """
         return self._holdings.rows_of(topic_uuid)
 
     @property
     def rows_version(self) -> int:
-        """While it is the same, so is what `rows_of` shows of any topic."""
+        """A counter that changes whenever the result of `states_of` changes for any topic."""
         return self._holdings.version
 
     def news(self) -> Collection[Key]:
-        """Partitions of which somebody has news of members."""
+        """Return the partitions for which a leader reports a membership change."""
         return self._holdings.news()
 
     def leader_of(self, topic_uuid: bytes, partition: int) -> Leader | None:
-        """Who announces the highest leader epoch, connected or not; None: nobody leads."""
+        """Return the leader with the highest announced epoch, even if disconnected, or None."""
         return self._holdings.leader_of(topic_uuid, partition)
 
     def version_seen(self, broker_id: int) -> int:
-        """Version of the registry that a broker goes by, as last heard; -1: not known."""
+        """Return the registry version that a broker last announced, or -1 if it is unknown."""
         if broker_id == self._me.broker_id:
             return self._version
         peer = self._peers.get(broker_id)
         return -1 if peer is None else peer.inbox.version
 
-    # -- what the links say ------------------------------------------------------------------
+    # -- events from the transport -----------------------------------------------------------
 
     def on_up(self, broker_id: int) -> None:
-        """The link to a broker can be written to, and nothing was sent on it yet."""
+        """Start a round on a newly connected control link."""
         peer = self._peers.get(broker_id)
         if peer is None or self._closed:
             return
@@ -461,34 +453,33 @@ class Mesh:
         self._change()
 
     def on_down(self, broker_id: int, reason: str) -> None:
-        """The link to a broker has ended; it is being dialled again."""
+        """Mark a broker as disconnected while the transport reconnects its control link."""
         peer = self._peers.get(broker_id)
         if peer is None:
             return
         level = logging.WARNING if peer.up else logging.DEBUG
         self._limited.log(
-            "links that went down", level, self._monotonic_ms(),
+            "lost broker connections", level, self._monotonic_ms(),
             "no connection to broker %d at %s: %s", broker_id, peer.info.peer_endpoint, reason,
         )  # fmt: skip
         self._lose(peer)
 
     def on_bulk_up(self, broker_id: int) -> None:
-        """The bulk link to a broker can be written to, and nothing was sent on it yet."""
+        """Send the Hello on a newly connected bulk link."""
         peer = self._peers.get(broker_id)
         if peer is not None and not self._closed:
             peer.greetings.bulk_up()
 
     def on_bulk_down(self, broker_id: int) -> None:
-        """The bulk link to a broker has ended; it is being dialled again."""
+        """Record that the bulk link to a broker is down while the transport reconnects it."""
         peer = self._peers.get(broker_id)
         if peer is not None:
             peer.greetings.bulk_lost()
 
     def on_message(self, connection: bytes, frames: Sequence[Buffer]) -> bool:
-        """A message came on a connection that somebody has made to this broker.
+        """Handle an incoming message. Return True if it is valid and from a registered broker.
 
-        Without frames: it had more, or larger ones, than are kept. Gives whether it was taken: the
-        connection is one of a listed broker, and speaks sense.
+        `frames` is empty if the message exceeded the size limits and was discarded.
         """
         try:
             if frames and frames[0][:1] == REPLICA_MARK:
@@ -505,14 +496,14 @@ class Mesh:
             return False
         return True
 
-    # -- hearing -----------------------------------------------------------------------------
+    # -- receiving ---------------------------------------------------------------------------
 
     def _speaker(self, connection: bytes, message: Message | None) -> tuple[_Peer, str]:
-        """Who speaks there, from which directory. Raises RefusedMessage: nobody may (MH1)."""
+        """Return the sending broker and its directory ID, or raise RefusedMessage."""
         hello = self._speakers.speaker(connection, message)
         peer = self._peers.get(hello.broker_id)
         if peer is None:
-            raise RefusedMessage(Refusal.UNLISTED, f"broker {hello.broker_id} is not listed")
+            raise RefusedMessage(Refusal.UNLISTED, f"broker {hello.broker_id} is not registered")
         check_directory(hello, peer.info)
         silent = self._silent_ms(peer) > SILENT_INTERVALS * self._interval_ms
         is_hello = isinstance(message, Hello)
@@ -528,7 +519,7 @@ class Mesh:
         match message:
             case Hello():
                 peer.greetings.heard()
-                # It may have lost track of us too: let it compare.
+                # The sender may have lost our states too, so send a digest for it to compare.
                 outbox.digest_due = True
                 self._flush_soon()
             case Announce():
@@ -536,7 +527,7 @@ class Mesh:
             case Digest():
                 changed = inbox.on_digest(message)
             case Resend(heard):
-                # What is under way already answers a question from before it.
+                # A round in progress already satisfies a request that was sent before it began.
                 if not (outbox.in_round and heard < outbox.round):
                     self._begin_round_later(peer)
             case Wish(names):
@@ -548,15 +539,15 @@ class Mesh:
 
     def _refuse(self, connection: bytes, refused: RefusedMessage) -> None:
         self.refused[refused.refusal] += 1
-        # A broker that has just started dials before the registry has told of it.
+        # It is normal for a new broker to connect before we see it in the registry.
         usual = refused.refusal is Refusal.UNLISTED
         self._limited.log(
             refused.refusal, logging.DEBUG if usual else logging.WARNING, self._monotonic_ms(),
-            "refused a message %s, %s: %s",
+            "rejected a message %s (%s): %s",
             self._speakers.name(connection), refused.refusal, refused,
         )  # fmt: skip
 
-    # -- telling -----------------------------------------------------------------------------
+    # -- sending -----------------------------------------------------------------------------
 
     def _tell(self, key: Key) -> None:
         for peer in self._peers.values():
@@ -572,7 +563,7 @@ class Mesh:
         self._flush_soon()
 
     def _begin_round_later(self, peer: _Peer) -> None:
-        """Tell everything again, but not all the time."""
+        """Schedule a new round, at least `ROUND_PAUSE_MS` after the previous one began."""
         if peer.round_timer is not None or not peer.up:
             return
 
@@ -590,7 +581,7 @@ class Mesh:
         self._flush_soon()
 
     def _flush_soon(self, in_ms: int = 0) -> None:
-        """Flush on a turn of its own, so that what is said in one turn travels together."""
+        """Schedule a flush, so that the changes of one event-loop iteration are sent together."""
         at_ms = self._monotonic_ms() + in_ms
         if self._flush_timer is not None:
             if self._flush_at_ms <= at_ms:
@@ -617,7 +608,7 @@ class Mesh:
             peer.greetings.greeted()
         return taken
 
-    # -- peers and time ----------------------------------------------------------------------
+    # -- peers and timers --------------------------------------------------------------------
 
     def _add(self, info: BrokerInfo) -> None:
         inbox = Inbox(info.broker_id, self._holdings)
@@ -642,7 +633,7 @@ class Mesh:
         self._change()
 
     def _lose(self, peer: _Peer) -> None:
-        """The link to a broker is no more."""
+        """Mark the control link to a broker as down."""
         if peer.round_timer is not None:
             peer.round_timer.cancel()
             peer.round_timer = None
@@ -655,7 +646,7 @@ class Mesh:
         return self._monotonic_ms() - peer.heard_ms
 
     def _tick(self) -> None:
-        """Compare, and ask where something is missing."""
+        """Send digests, and request a round from each broker that is out of sync or silent."""
         for peer in self._peers.values():
             peer.outbox.digest_due = True
             silent_ms = self._silent_ms(peer)
@@ -668,7 +659,7 @@ class Mesh:
         self._tick_timer = self._call_at(self._monotonic_ms() + self._interval_ms, self._tick)
 
     def _change(self) -> None:
-        """Tell the core, once for everything of this turn."""
+        """Schedule one `on_change` call for all changes of this event-loop iteration."""
         if self._change_timer is None and not self._closed:
             self._change_timer = self._call_at(self._monotonic_ms(), self._changed)
 

@@ -1,17 +1,13 @@
-"""One link that is dialled to another broker, through all its connections.
+"""One outgoing link to another broker, which reconnects automatically.
 
-Owns a DEALER, its monitor and the pause between two attempts. Must not know what is sent, which
-links there should be, or what listens (`broker.peers.transport`).
+    resolving -> connecting -> up -> closed or timed out -> backoff -> resolving ...
 
-    dial -> resolving -> connecting -> up -> (closed, or silent) -> a pause -> resolving ...
+No method blocks. Host names are resolved on a separate thread, and `send` returns False when the
+link cannot accept a message.
 
-Invariants:
-    DL1 Nothing here waits: names are resolved on threads of their own, and `send` says False.
-    DL2 A DEALER stands for one connection. It is `up` from the end of ZeroMQ's handshake, not from
-        TCP's, which the kernel of a hanging broker goes through too; when the connection ends it is
-        closed, so that nothing sent before is ever taken for a part of the next one.
-
-Source: zmq_setsockopt(3), zmq_socket_monitor(3).
+Each connection attempt uses a new DEALER socket, so that messages queued for one connection are
+never sent on the next. The link is up only after the ZeroMQ handshake, because the kernel completes
+the TCP handshake even for a broker that has hung.
 """
 
 import errno
@@ -39,17 +35,17 @@ LONGEST_PAUSE_MS = 1000
 LINGER_MS = 200
 
 _ENDED: dict[int, str] = {
-    zmq.EVENT_DISCONNECTED: "the connection was closed, or nothing came on it for too long",
+    zmq.EVENT_DISCONNECTED: "the connection was closed or timed out",
     zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL: "something listens there, but no ringlog broker answers",
-    zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL: "what listens there is no ringlog broker",
-    zmq.EVENT_HANDSHAKE_FAILED_AUTH: "this broker is refused there (authentication)",
-    zmq.EVENT_CLOSED: "nothing listens there, or it cannot be reached",
+    zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL: "the process listening there is not a ringlog broker",
+    zmq.EVENT_HANDSHAKE_FAILED_AUTH: "authentication failed",
+    zmq.EVENT_CLOSED: "the connection was refused or the host is unreachable",
 }
-_NO_DESCRIPTOR = "this broker has no descriptor left for a connection (ulimit -n)"
+_NO_DESCRIPTOR = "this broker has run out of file descriptors (ulimit -n)"
 
 
 class PeerLink:
-    """One of the two links to a broker. Reactor thread."""
+    """The control link or the bulk link to one broker. Reactor thread only."""
 
     __slots__ = (
         "_attempts", "_closed", "_config", "_dealer", "_endpoint", "_monitor", "_name", "_on_down",
@@ -66,15 +62,15 @@ class PeerLink:
         on_up: Callable[[], None],
         on_down: Callable[[str], None],
     ) -> None:
-        """Dial nothing yet.
+        """Create the link without connecting it.
 
         Args:
-            reactor: watches the monitor and calls back.
-            config: times of handshake and heartbeats.
-            name: of the thread that resolves.
-            send_queue: messages that ZeroMQ holds for the peer.
-            on_up: the link can be written to, and nothing was sent on it yet.
-            on_down: the link has ended, or could not be made; it is dialled again.
+            reactor: The event loop.
+            config: The source of the handshake and heartbeat timeouts.
+            name: The suffix for the name of the resolver thread.
+            send_queue: The maximum number of messages that ZeroMQ queues for the link.
+            on_up: Called when a new connection is ready for its first message.
+            on_down: Called with the reason when a connection closes or an attempt fails.
         """
         self._reactor = reactor
         self._config = config
@@ -84,7 +80,7 @@ class PeerLink:
         self._on_down = on_down
         self._endpoint = ""
         self._attempts = 0
-        """Since it was last up."""
+        """The number of failures since the link was last up."""
         self._dealer: zmq.Socket[bytes] | None = None
         self._monitor: zmq.Socket[bytes] | None = None
         self._pause: HeapTimer | None = None
@@ -92,36 +88,36 @@ class PeerLink:
         self.up = False
 
     def dial(self, endpoint: str) -> None:
-        """Connect to `host:port` and go on trying until `close`. Once."""
+        """Connect to `host:port`, and keep reconnecting until `close`. Call this only once."""
         self._endpoint = endpoint
         self._resolve()
 
     def close(self, linger_ms: int = 0) -> None:
-        """End the link and no longer try; what was sent gets `linger_ms`. No event follows."""
+        """Close the link without calling `on_down`, allowing `linger_ms` for queued messages."""
         self._closed = True
         self._disconnect(linger_ms)
 
     def send(self, frames: Sequence[Buffer]) -> bool:
-        """Send one message; False: the link is down or takes no more now.
+        """Send a message. Return False if the link is down or its queue is full.
 
-        Large frames are not copied: they are not to change any more.
+        Large frames are not copied, so the caller must not modify them afterwards.
         """
         if self._dealer is None or not self.up:
             return False
         last = len(frames) - 1
         try:
             for place, frame in enumerate(frames):
-                # The first frame is taken or refused with the whole message.
+                # Only the first frame can be refused, so a message is never partly sent.
                 flags = AT_ONCE if place == last else AT_ONCE_AND_MORE
                 self._dealer.send(frame, flags, copy=len(frame) < ZERO_COPY_BYTES)
         except zmq.Again:
             return False
         return True
 
-    # -- dialling ----------------------------------------------------------------------------
+    # -- connecting --------------------------------------------------------------------------
 
     def _resolve(self) -> None:
-        """Find the address to dial. A name may take long, so that is done on a thread."""
+        """Resolve the endpoint and connect. DNS lookups can be slow, so they run on a thread."""
         self._pause = None
         try:
             endpoint = parse_endpoint(self._endpoint, listener=False)
@@ -150,8 +146,9 @@ class PeerLink:
             self._fail(reason)
 
     def _connect(self, address: Endpoint) -> None:
-        # ZeroMQ ends an attempt within two of these times, and says so, unless it could not even
-        # make its TCP socket.
+        # ZeroMQ reports the result of an attempt within two handshake timeouts, unless it could not
+        # create the TCP socket. No result after three therefore means that we are out of file
+        # descriptors.
         wait_ms = 3 * self._config.handshake_timeout_ms
         try:
             self._make_dealer(address)
@@ -168,7 +165,7 @@ class PeerLink:
         for option, value in (
             (zmq.IMMEDIATE, 1),
             (zmq.SNDHWM, self._send_queue),
-            (zmq.RCVHWM, 1),  # nothing comes that way
+            (zmq.RCVHWM, 1),  # nothing is received on this socket
             (zmq.MAXMSGSIZE, MAX_MESSAGE_BYTES),
             (zmq.RECONNECT_IVL, -1),
             (zmq.CONNECT_TIMEOUT, self._config.handshake_timeout_ms),
@@ -183,7 +180,7 @@ class PeerLink:
         dealer.connect(f"tcp://{address}")
 
     def _look(self) -> None:
-        """Read what the monitor has to say."""
+        """Handle the socket monitor's pending events."""
         assert self._monitor is not None
         for event, _ in monitor_events(self._monitor):
             if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
@@ -195,7 +192,7 @@ class PeerLink:
                 self._fail(_ENDED[event])
 
     def _fail(self, reason: str) -> None:
-        """The connection has ended or was never made: say so, and try again after a pause."""
+        """Close the socket, schedule a retry with exponential backoff and call `on_down`."""
         if self.up:
             reason = _ENDED[zmq.EVENT_DISCONNECTED]
         self._disconnect(0)
@@ -223,7 +220,7 @@ class PeerLink:
 
 
 def set_options(made: "zmq.Socket[bytes]", config: BrokerConfig) -> None:
-    """What every socket between brokers has in common."""
+    """Set the socket options that all broker-to-broker sockets share."""
     heartbeat_ms = config.peer_heartbeat_interval_ms
     for option, value in (
         (zmq.HANDSHAKE_IVL, config.handshake_timeout_ms),
@@ -243,9 +240,9 @@ def _is_address(host: str) -> bool:
 
 
 def _addresses(endpoint: Endpoint) -> tuple[list[Endpoint], str]:
-    """Addresses of a name, or none and the reason."""
+    """Resolve a host name. Return its addresses, and the reason to report if there are none."""
     try:
         found = socket.getaddrinfo(endpoint.host, endpoint.port, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError) as error:
         return [], f"the name {endpoint.host!r} does not resolve ({error})"
-    return [Endpoint(ip_of(place), endpoint.port) for *_, place in found], "it has no address"
+    return [Endpoint(ip_of(place), endpoint.port) for *_, place in found], "the name has no address"

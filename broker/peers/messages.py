@@ -1,23 +1,20 @@
-"""What brokers say to each other: typed messages, and strict decoding of what arrives.
+"""The gossip messages between brokers, and their encoding and validation.
 
-Owns the bytes of the peer mesh. Must not know sockets, connections or what a message leads to.
+A message is one frame containing the MessagePack array `[format, kind, body]`. `format` versions
+the whole body. Fields can be appended to a body without changing the format, because older brokers
+ignore them.
 
-A message is one frame, a MessagePack array `[format, kind, body]`. `format` is that of the whole
-body; a body may gain trailing fields, which older brokers pass over.
+    | kind | message  | meaning                                                            |
+    |------|----------|--------------------------------------------------------------------|
+    | 0    | Hello    | the sender's identity; starts each connection and each round       |
+    | 1    | Announce | new, changed and removed replica states, with a sequence number    |
+    | 2    | Digest   | a checksum of all the sender's replica states                      |
+    | 3    | Resend   | a request to announce all replica states again                     |
+    | 4    | Wish     | a request to create topics automatically                           |
 
-    | kind | message  | says                                                                  |
-    |------|----------|-----------------------------------------------------------------------|
-    | 0    | Hello    | who I am; the first message of a connection and of each announcement  |
-    | 1    | Announce | rows that are so now, rows that are no more; numbered                 |
-    | 2    | Digest   | what all my rows come to: ask if yours differ                         |
-    | 3    | Resend   | announce everything to me again                                       |
-    | 4    | Wish     | topics that somebody asked me for, to be created                      |
-
-Invariants:
-    PM1 Decoding untrusted bytes raises `RefusedMessage` and nothing else, and allocates in
-        proportion to the bytes that came.
-    PM2 Every number, text and list of a decoded message is within the bounds written here.
-    PM3 Whatever is encoded here within these bounds is at most `MAX_MESSAGE_BYTES` long.
+Decoding untrusted bytes raises only `RefusedMessage`, and allocates memory in proportion to the
+input. Every field of a decoded message is within the bounds declared here, and a message within
+those bounds encodes to at most `MAX_MESSAGE_BYTES`.
 """
 
 import enum
@@ -34,7 +31,7 @@ FORMAT = 1
 
 MAX_MESSAGE_BYTES = 256 << 10
 MAX_ROWS = 100
-"""Rows of one message, and keys of rows that are no more."""
+"""Maximum number of replica states in one message, and likewise of removed keys."""
 MAX_NAMES = 100
 
 BrokerNumber = Annotated[int, Meta(ge=0, le=2**31 - 1)]
@@ -45,7 +42,7 @@ Name = Annotated[str, Meta(min_length=1, max_length=MAX_TOPIC_NAME_LENGTH)]
 
 
 class Refusal(enum.StrEnum):
-    """Why a message was not taken."""
+    """The reason why a message was rejected. The values appear in log lines."""
 
     MALFORMED = "malformed"
     NEWER_FORMAT = "of a newer format"
@@ -61,7 +58,7 @@ class Refusal(enum.StrEnum):
 
 
 class RefusedMessage(Exception):
-    """A message that is not taken. Its text has nothing of the sender's own words."""
+    """A message was rejected. The error text never quotes the sender, so it is safe to log."""
 
     def __init__(self, refusal: Refusal, text: str) -> None:
         super().__init__(text)
@@ -69,34 +66,34 @@ class RefusedMessage(Exception):
 
 
 class Hello(msgspec.Struct, array_like=True, frozen=True):
-    """Who speaks on this connection from here on."""
+    """Identifies the sender of all following messages on the connection."""
 
     cluster_id: Identifier
     broker_id: BrokerNumber
     boot_id: Identifier
-    """UUID of this run of the process."""
+    """The UUID of this incarnation of the broker, which changes at each restart."""
     directory_id: Annotated[str, Meta(max_length=64)] = ""
     software_version: Annotated[str, Meta(max_length=64)] = ""
 
 
 class Announce(msgspec.Struct, array_like=True, frozen=True):
-    """Changes of the sender's rows: `number` in announcement `round`.
+    """An update to the sender's replica states (`rows`), with sequence `number` in its `round`.
 
-    A round begins with number 0 and holds all rows; it is complete with the message that has
-    `last`. Later numbers of the round are changes.
+    A round starts at number 0 with a snapshot of all states, which ends with the message that has
+    `last` set. Later messages of the round are incremental changes.
     """
 
     round: Count
     number: Count
     version: Version
-    """Version of the registry that the sender has seen."""
+    """The registry version that the sender has applied."""
     last: bool
     rows: Annotated[list[Holding], Meta(max_length=MAX_ROWS)]
     removed: Annotated[list[tuple[Uuid, PartitionNumber]], Meta(max_length=MAX_ROWS)]
 
 
 class Digest(msgspec.Struct, array_like=True, frozen=True):
-    """What the sender's rows come to after all messages below `number` of `round`."""
+    """The count and checksum of the sender's states, before message `number` of `round`."""
 
     round: Count
     number: Count
@@ -106,13 +103,13 @@ class Digest(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Resend(msgspec.Struct, array_like=True, frozen=True):
-    """Ask for a full announcement; `round` is the highest one heard of."""
+    """A request for a new round. `round` is the highest round that the requester has seen."""
 
     round: Count
 
 
 class Wish(msgspec.Struct, array_like=True, frozen=True):
-    """Names of topics to be created, if the receiver sees fit."""
+    """A request to create topics automatically, which the receiver may ignore."""
 
     names: Annotated[list[Name], Meta(max_length=MAX_NAMES)]
 
@@ -137,32 +134,35 @@ _decoders: tuple[msgspec.msgpack.Decoder[Message], ...] = tuple(
 
 
 def encode(message: Message) -> bytes:
-    """The one frame of a message."""
+    """Encode a message as a single frame."""
     return _encoder.encode((FORMAT, _NUMBERS[type(message)], message))
 
 
 def decode(frames: Sequence[Buffer]) -> Message:
-    """The message of a frame; without frames it was too large. Raises RefusedMessage (PM1)."""
+    """Decode a message or raise RefusedMessage. Empty `frames` mean an oversized message."""
     if not frames:
-        raise RefusedMessage(Refusal.TOO_LARGE, "more frames, or more bytes, than are kept")
+        raise RefusedMessage(Refusal.TOO_LARGE, "the message exceeds the limit on frames or bytes")
     if len(frames) != 1:
-        raise RefusedMessage(Refusal.MALFORMED, f"{len(frames)} frames instead of one")
+        raise RefusedMessage(Refusal.MALFORMED, f"expected 1 frame, got {len(frames)}")
     size_bytes = len(frames[0])
     if size_bytes > MAX_MESSAGE_BYTES:
         raise RefusedMessage(
-            Refusal.TOO_LARGE, f"{size_bytes} bytes, at most {MAX_MESSAGE_BYTES} are taken"
+            Refusal.TOO_LARGE,
+            f"the message has {size_bytes} bytes; the limit is {MAX_MESSAGE_BYTES}",
         )
     try:
         envelope = _envelopes.decode(frames[0])
         if envelope.format != FORMAT:
             raise RefusedMessage(
-                Refusal.NEWER_FORMAT, f"format {envelope.format}; this broker reads {FORMAT}"
+                Refusal.NEWER_FORMAT,
+                f"the message has format {envelope.format}; this broker supports format {FORMAT}",
             )
         if not 0 <= envelope.kind < len(_KINDS):
             raise RefusedMessage(Refusal.UNKNOWN_KIND, f"kind {envelope.kind}")
         message = _decoders[envelope.kind].decode(envelope.body)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        # ValidationError is a DecodeError; its text names places and types, no values.
+        # This includes ValidationError, whose text names only paths and types, so it is safe to
+        # log.
         raise RefusedMessage(Refusal.MALFORMED, str(error)) from error
     if isinstance(message, Announce):
         _check_errors(message.rows)
@@ -177,5 +177,5 @@ def _check_errors(rows: Sequence[Holding]) -> None:
             and max(len(error.cause), len(error.hint), len(error.endpoint)) > MAX_TEXT
         ):
             raise RefusedMessage(
-                Refusal.MALFORMED, f"the text of an error has more than {MAX_TEXT} characters"
+                Refusal.MALFORMED, f"an error text is longer than {MAX_TEXT} characters"
             )

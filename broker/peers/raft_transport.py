@@ -1,33 +1,17 @@
-"""What the replicas on this broker say to those on others, and hear of them.
+"""Carry Raft messages between the replicas on this broker and those on other brokers.
 
-Owns who is told what comes, and what travels together. Must not know sockets, what a message
-leads to, or who is a member of which group. A replica's name is the UUID of its data directory.
+A replica is addressed by its partition and the UUID of its broker's data directory.
 
-    send      collected; at the end of the turn all rows for one broker leave as one message
-    payload   (appends, resets) queued per broker in `broker.peers.raft_transport`; leaves on the
-    bulk link
-    arriving  row by row to the replica that has joined for its partition
+- Messages without a payload are collected during an event-loop iteration, and sent to each broker
+  together on the control link.
+- Messages with a payload (appends and resets) wait in a bounded `BulkQueue` per broker, and are
+  sent on the bulk link.
+- An incoming message goes to the replica that is registered for its partition, provided that the
+  registry lists the sender's data directory.
 
-Anything may be lost at any time, without a word to the sender: Raft repeats what matters.
-
-Invariants:
-    LR1 A message reaches only the replica of the partition it names, under the name of the
-        directory that the registry lists for the broker it came from.
-    LR2 Rows of one link arrive in the order in which they were sent, or not at all.
-    LR3 What waits for one broker: the rows of one turn, and `MAX_QUEUED_BYTES` of payload. What
-        waits for a link is dropped when the link ends.
-    LR4 Replicas hear of peers on a turn of its own, never inside a call; whoever joins hears of
-        all that are up, later only of changes.
-    LR5 Nothing that arrives raises. What is dropped is counted.
-
-Appends and resets that wait for the bulk link to one broker.
-
-Owns their order and their bound. Must not know links, or when to send.
-
-Invariants:
-    BQ1 What waits has at most `MAX_QUEUED_BYTES` of payload, but for a lone message that is larger.
-    BQ2 Messages leave in the order in which they came; several small ones travel together.
-    BQ3 What is on its way out stays at the head, the same frames, until `sent`.
+Messages on one link arrive in order, but any message can be dropped without notice, since Raft
+retries. Queued messages are dropped when their link goes down. Drops are counted, and invalid input
+never raises.
 """
 
 import collections
@@ -51,16 +35,20 @@ _log = logging.getLogger(__name__)
 MAX_QUEUED_BYTES: Final = 64 << 20
 
 MESSAGE_BYTES: Final = 1 << 20
-"""Payload that travels together; a message of a replica that has more travels alone."""
+"""Maximum payload combined into one bulk message. A larger Raft message is sent alone."""
 
 BULK_MESSAGE_ROWS: Final = 256
 
 SMALL_FRAME_BYTES: Final = 64 << 10
-"""Adjacent payload frames below this size are joined: a frame costs more than its copy."""
+"""Adjacent payload frames below this size are joined, as copying is cheaper than a frame."""
 
 
 class BulkQueue:
-    """Of one broker."""
+    """The Raft messages waiting for the bulk link to one broker, in order.
+
+    The queue holds at most `MAX_QUEUED_BYTES` of payload, or a single larger message. Small
+    messages are combined into one bulk message.
+    """
 
     __slots__ = ("_head", "_head_bytes", "_head_rows", "_rows", "size_bytes")
 
@@ -69,10 +57,10 @@ class BulkQueue:
         self._head: list[Buffer] | None = None
         self._head_bytes = self._head_rows = 0
         self.size_bytes = 0
-        """Payload that waits, the head's included."""
+        """The total queued payload, including the head."""
 
     def put(self, row: Row, payload: Payload) -> bool:
-        """Queue a message whose payload is not empty; False: there is no room."""
+        """Queue a message with a non-empty payload. Return False if the queue is full."""
         size_bytes = sum(map(len, payload))
         if self.size_bytes and self.size_bytes + size_bytes > MAX_QUEUED_BYTES:
             return False
@@ -84,20 +72,20 @@ class BulkQueue:
         return True
 
     def head(self) -> list[Buffer] | None:
-        """The frames to be sent next; None: nothing waits."""
+        """Return the frames to send next, or None. They stay the same until `sent` is called."""
         if self._head is None and self._rows:
             self._head = self._pack()
         return self._head
 
     def sent(self) -> int:
-        """The link has taken the head; how many messages that were."""
+        """Remove the head after it has been sent, and return its number of Raft messages."""
         assert self._head is not None
         self._head = None
         self.size_bytes -= self._head_bytes
         return self._head_rows
 
     def clear(self) -> int:
-        """Drop everything; how many messages that were."""
+        """Empty the queue, and return the number of Raft messages dropped."""
         dropped = len(self._rows) + (self._head_rows if self._head is not None else 0)
         self._rows.clear()
         self._head = None
@@ -121,7 +109,7 @@ class BulkQueue:
 
 
 def _joined(payload: Sequence[Buffer]) -> Payload:
-    """The same bytes in fewer frames. A frame may hold several batches, whole ones each."""
+    """Join adjacent small frames. Each resulting frame still contains only whole batches."""
     found: list[Buffer] = []
     small: list[Buffer] = []
     for frame in payload:
@@ -138,14 +126,14 @@ def _joined(payload: Sequence[Buffer]) -> Payload:
 
 
 RETRY_MS = 5
-"""How long a bulk link that takes no more is left alone."""
+"""Delay before retrying a send on a full bulk link."""
 
 MESSAGE_ROWS = 2000
-"""Rows of one message on the control link; about 100 KB."""
+"""Maximum number of Raft messages combined on the control link, about 100 KB in total."""
 
 
 class Lost(enum.StrEnum):
-    """Why a message of a replica was dropped."""
+    """The reason why a Raft message was dropped."""
 
     NO_LINK = "no link to the broker"
     CONTROL_FULL = "the control link takes no more"
@@ -157,41 +145,41 @@ class Lost(enum.StrEnum):
 
 
 class Replica(Protocol):
-    """One replica on this broker."""
+    """A local replica that receives Raft messages."""
 
     def on_message(self, sender: str, message: Message, payload: Payload) -> None:
-        """The replica in directory `sender` says something. May raise BadMessage."""
+        """Handle a message from the replica in data directory `sender`. May raise BadMessage."""
 
     def on_peer(self, peer: str, *, is_up: bool) -> None:
-        """The broker that has directory `peer` can be reached, or no longer can."""
+        """Handle a change in whether the broker with data directory `peer` is reachable."""
 
 
 class _Peer:
-    """One other broker."""
+    """The link status and outgoing queues for one other broker."""
 
     __slots__ = ("broker_id", "bulk", "bulk_up", "directory", "is_unsent", "retry", "rows", "up")
 
     def __init__(self, broker_id: int) -> None:
         self.broker_id = broker_id
         self.directory = ""
-        """As listed; empty: not listed."""
+        """The broker's directory ID in the registry, or "" if it is not registered."""
         self.up = False
         self.bulk_up = False
         self.rows: list[Row] = []
         self.bulk = BulkQueue()
         self.retry: Timer | None = None
-        """Pending while the bulk link takes no more."""
+        """The retry timer, set while the bulk link is full."""
         self.is_unsent = False
-        """It is among those that the next flush looks at."""
+        """True if this broker is in the list for the next flush."""
 
 
 class ReplicaLinks:
-    """Of one broker; reactor thread."""
+    """Routes the Raft messages of all replicas on this broker. Reactor thread only."""
 
     def __init__(
         self, broker_id: int, directory_id: str, *, links: PeerLinks, shell: Clock
     ) -> None:
-        """Know nobody yet; `broker_id` and `directory_id` are this broker's own."""
+        """`broker_id` and `directory_id` are those of this broker."""
         self._me = broker_id
         self._directory_id = directory_id
         self._links = links
@@ -201,36 +189,40 @@ class ReplicaLinks:
         self._by_directory: dict[str, _Peer] = {}
         self._replicas: dict[tuple[bytes, int], Replica] = {}
         self._newcomers: dict[tuple[bytes, int], Replica] = {}
-        """Joined, and not yet told who is up."""
+        """Newly registered replicas that have not yet been told which brokers are up."""
         self._told_up: set[str] = set()
         self._unsent: list[_Peer] = []
         self._tell_timer: Timer | None = None
         self._limited = LimitedLog(_log)
         self.sent = 0
-        """Messages of replicas given to links, since the start."""
+        """The number of Raft messages sent since startup."""
         self.received = 0
         self.lost: collections.Counter[Lost] = collections.Counter()
-        """Messages that were dropped, by reason; a bad frame counts as one."""
+        """The number of dropped Raft messages, by reason. An undecodable frame counts as one."""
 
-    # -- what replicas ask -------------------------------------------------------------------
+    # -- calls from replicas -----------------------------------------------------------------
 
     def join(self, topic_uuid: bytes, partition: int, replica: Replica) -> None:
-        """Hand everything about a partition to `replica`; it hears on a later turn who is up."""
+        """Deliver a partition's messages to `replica` from now on.
+
+        In a later event-loop iteration, `on_peer` is called for each broker that is up. After that
+        it is only called for changes.
+        """
         key = (topic_uuid, partition)
-        assert key not in self._replicas, "a partition has one replica here"
+        assert key not in self._replicas, "a broker has at most one replica of a partition"
         self._replicas[key] = replica
         self._newcomers[key] = replica
         self._tell_soon()
 
     def leave(self, topic_uuid: bytes, partition: int) -> None:
-        """Hand it nothing more. Idempotent."""
+        """Stop delivering a partition's messages and peer events. Idempotent."""
         self._replicas.pop((topic_uuid, partition), None)
         self._newcomers.pop((topic_uuid, partition), None)
 
     def send(
         self, to: str, topic_uuid: bytes, partition: int, message: Message, payload: Payload = ()
     ) -> None:
-        """Say something to the replica in directory `to`. It may be lost; this never waits."""
+        """Queue a message for the replica in data directory `to`. It may be dropped."""
         peer = self._by_directory.get(to)
         if peer is None or not peer.up or (payload and not peer.bulk_up):
             self.lost[Lost.NO_LINK] += 1
@@ -247,35 +239,35 @@ class ReplicaLinks:
             self._unsent.append(peer)
 
     def is_up(self, directory: str) -> bool:
-        """Whether the broker that has a directory can be reached; True for this broker's own."""
+        """Return True if the data directory belongs to this broker or to a reachable one."""
         if directory == self._directory_id:
             return True
         peer = self._by_directory.get(directory)
         return peer is not None and peer.up
 
     def broker_of(self, directory: str) -> int | None:
-        """The broker that has a directory, as listed; None: nobody that is known."""
+        """Return the ID of the broker with this data directory, or None if it is unknown."""
         if directory == self._directory_id:
             return self._me
         peer = self._by_directory.get(directory)
         return None if peer is None else peer.broker_id
 
     def directory_of(self, broker_id: int) -> str | None:
-        """The directory that is listed of a broker; None: nobody knows it."""
+        """Return the ID of a broker's data directory, or None if it is unknown."""
         if broker_id == self._me:
             return self._directory_id
         peer = self._peers.get(broker_id)
         return None if peer is None else peer.directory or None
 
-    # -- what the registry says --------------------------------------------------------------
+    # -- updates from the registry -----------------------------------------------------------
 
     def set_brokers(self, brokers: Sequence[BrokerInfo]) -> None:
-        """Know who has which directory. Whoever is not listed is neither heard nor told."""
+        """Set the registered brokers. Messages to and from any other directory are dropped."""
         listed: dict[str, int] = {}
         for info in sorted(brokers, key=lambda info: info.broker_id):
             mine = info.broker_id == self._me or info.directory_id == self._directory_id
             if info.directory_id and not mine:
-                # A copied directory is listed twice for a moment: one of them speaks for it.
+                # A copied directory can briefly be registered twice. Use the lowest broker ID.
                 listed.setdefault(info.directory_id, info.broker_id)
         directories = {broker_id: directory for directory, broker_id in listed.items()}
         for broker_id in directories:
@@ -284,7 +276,7 @@ class ReplicaLinks:
         for broker_id, peer in list(self._peers.items()):
             directory = directories.get(broker_id, "")
             if directory != peer.directory:
-                # What waits is meant for a replica that is not there any more.
+                # The queued messages were addressed to the broker's previous directory.
                 self._drop_rows(peer)
                 self._drop_bulk(peer)
                 peer.directory = directory
@@ -293,16 +285,15 @@ class ReplicaLinks:
             self._forget_unlisted(peer)
         self._tell_soon()
 
-    # -- what the links say (`broker.runtime.links.ReplicaEvents`)
-    # -----------------------------------
+    # -- link events (ReplicaEvents) ---------------------------------------------------------
 
     def on_up(self, broker_id: int) -> None:
-        """The control link is up: the broker can be reached."""
+        """Mark a broker as reachable now that its control link is up."""
         self._peer(broker_id).up = True
         self._tell_soon()
 
     def on_down(self, broker_id: int) -> None:
-        """The control link is no more."""
+        """Mark a broker as unreachable and drop the messages queued for its control link."""
         peer = self._peer(broker_id)
         peer.up = False
         self._drop_rows(peer)
@@ -310,18 +301,18 @@ class ReplicaLinks:
         self._tell_soon()
 
     def on_bulk_up(self, broker_id: int) -> None:
-        """The bulk link takes payload from now on."""
+        """Start accepting messages with a payload for a broker."""
         self._peer(broker_id).bulk_up = True
 
     def on_bulk_down(self, broker_id: int) -> None:
-        """The bulk link is no more; appends are dropped until there is another."""
+        """Drop queued and new messages with a payload until the bulk link is up again."""
         peer = self._peer(broker_id)
         peer.bulk_up = False
         self._drop_bulk(peer)
         self._forget_unlisted(peer)
 
     def on_frames(self, broker_id: int, directory_id: str, frames: Sequence[Buffer]) -> None:
-        """A message of a broker that is proven to be who it says, in that data directory."""
+        """Decode frames from an identified broker and deliver each message to its replica."""
         peer = self._peers.get(broker_id)
         if peer is None or not directory_id or peer.directory != directory_id:
             self.lost[Lost.UNLISTED] += 1
@@ -343,10 +334,10 @@ class ReplicaLinks:
             except BadMessage as bad:
                 self._bad(broker_id, bad)
 
-    # -- inside: sending ---------------------------------------------------------------------
+    # -- sending -----------------------------------------------------------------------------
 
     def _flush(self) -> None:
-        """The turn is over: what was said in it leaves."""
+        """Send the messages that were queued during this event-loop iteration."""
         unsent, self._unsent = self._unsent, []
         for peer in unsent:
             peer.is_unsent = False
@@ -385,7 +376,7 @@ class ReplicaLinks:
             peer.retry.cancel()
             peer.retry = None
 
-    # -- inside: who is up -------------------------------------------------------------------
+    # -- peer status -------------------------------------------------------------------------
 
     def _peer(self, broker_id: int) -> _Peer:
         peer = self._peers.get(broker_id)
@@ -407,20 +398,21 @@ class ReplicaLinks:
         gone, come = sorted(self._told_up - up), sorted(up - self._told_up)
         newcomers, self._newcomers = self._newcomers, {}
         self._told_up = up
-        # Whoever was here before hears only of changes: thousands join one after another.
+        # Visit all replicas only if a peer changed, because thousands register one after another at
+        # startup.
         listeners = self._replicas if gone or come else newcomers
         for key, replica in list(listeners.items()):
             is_new = newcomers.get(key) is replica
             news = [] if is_new else [(peer, False) for peer in gone]
             news += [(peer, True) for peer in (sorted(up) if is_new else come)]
             for peer, is_up in news:
-                # Whoever was told before may have closed it.
+                # An earlier callback may have closed this replica.
                 if self._replicas.get(key) is replica:
                     replica.on_peer(peer, is_up=is_up)
 
     def _bad(self, broker_id: int, bad: BadMessage) -> None:
         self.lost[Lost.BAD] += 1
         self._limited.log(
-            "bad messages of replicas", logging.WARNING, self._monotonic_ms(),
-            "ignored a message of a replica on broker %d: %s", broker_id, bad,
+            "invalid Raft messages", logging.WARNING, self._monotonic_ms(),
+            "ignored an invalid Raft message from broker %d: %s", broker_id, bad,
         )  # fmt: skip

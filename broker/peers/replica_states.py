@@ -1,22 +1,10 @@
-"""Who holds what: the rows that this broker and the others have announced, and looking them up.
+"""The replica states that all brokers have announced, with lookups and digests.
 
-Owns the table and its digests. Must not know how rows travel (`broker.peers.gossip`) or who is
-connected.
+A replica state describes one broker's replica of one partition. Each broker has at most one state
+per partition, and only its own announcements change it. `broker.peers.gossip` spreads the states.
 
-A row says what one broker holds of one partition. Its digest is a 64-bit hash; the digest of a
-broker's rows is the XOR of theirs, so one change costs one step, in any order.
-
-Invariants:
-    HD1 `digest` of a broker equals that of its rows computed anew, whatever changes came before.
-    HD2 One broker has at most one row of a partition, and only its own announcements change it.
-    HD3 `replace` shows the old rows or the new ones, never a part of either.
-    HD4 The hash covers the fields named in `row_hash` and no others, so that brokers of several
-        versions agree: a field added later stays outside of it while it has its default. Sizes
-        stay outside always: one that was lost is made good by the next.
-    HD5 While `version` is the same, so is everything that `rows_of` shows.
-
-Source: set digests by XOR as in Merkle-free anti-entropy; the design's "leaders announce
-(partition, epoch, leader), in full on connect, by digest every 5 s".
+The digest of a broker's states is the XOR of their 64-bit hashes, so it is independent of order and
+can be updated in constant time.
 """
 
 import enum
@@ -29,10 +17,10 @@ import msgspec
 from ringlog.client.errors import ErrorInfo
 
 MAX_TEXT = 300
-"""Characters of an error's cause, and of its hint, that are announced."""
+"""Maximum length of an announced error's cause, and of its hint, in characters."""
 
 WHOLE_TOPIC = -1
-"""Partition number of a row about all partitions of a topic."""
+"""The partition number of a state that applies to all partitions of a topic."""
 
 MAX_INT = 2**63 - 1
 
@@ -40,87 +28,87 @@ Uuid = Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)]
 PartitionNumber = Annotated[int, msgspec.Meta(ge=WHOLE_TOPIC, le=2**31 - 1)]
 
 STEP_BITS = 16
-"""What is less than 64 KiB counts as that in a size that is announced."""
+"""Announced sizes are rounded to a multiple of at least 2**16 bytes (64 KiB)."""
 
 Key = tuple[bytes, int]
-"""(topic UUID, partition): what a row is about."""
+"""The (topic UUID, partition) that a replica state describes."""
 
 
 class HoldingState(enum.IntEnum):
-    """What a broker holds of a partition. Numbers are never reused."""
+    """The status of a broker's replica. The numbers are sent on the wire and never reused."""
 
     LEADING = 0
-    """Serves it as leader, in the row's leader epoch, but for what the row's error says."""
+    """The replica leads in the state's leader epoch. An error describes what it cannot serve."""
     READY = 1
-    """Its directory is durable; the partition is still being created."""
+    """The replica's directory is durable, but the partition is still being created."""
     FAILED = 2
-    """It could not be created; the row has the error."""
+    """The replica could not be created. The state's error gives the reason."""
     DOWN = 3
-    """Held but not served, because of the row's error."""
+    """The replica exists but is offline. The state's error gives the reason."""
     GONE = 4
-    """All directories of the topic are put aside (partition `WHOLE_TOPIC`)."""
+    """The broker has removed all its replicas of the topic. The partition is `WHOLE_TOPIC`."""
     FOLLOWING = 5
-    """A replica of it is open and does not lead; an error says why it helps nobody to."""
+    """The replica is open and is not the leader. An error explains why it cannot support one."""
 
 
 MADE = frozenset({HoldingState.READY, HoldingState.LEADING, HoldingState.FOLLOWING})
-"""States that say that the directory of a replica is durable."""
+"""The statuses that imply that the replica's directory is durable."""
 
 
 class MembersNews(msgspec.Struct, array_like=True, frozen=True):
-    """What a leader says of its group while that is not what the registry's assignment names."""
+    """A leader's progress report while its Raft membership differs from the assigned replicas."""
 
     generation: Annotated[int, msgspec.Meta(ge=0, le=MAX_INT)]
-    """Of the assignment that it goes by."""
+    """The generation of the assignment that the leader is applying."""
     percent: Annotated[int, msgspec.Meta(ge=0, le=100)]
-    """How much of the log the last of the new replicas holds."""
+    """The percentage of the log that the slowest new replica has copied."""
     replicas: tuple[int, ...] = ()
-    """Once all is committed: the brokers of the members, as the assignment wants them."""
+    """The broker IDs of the new membership, in assignment order. Empty until it is committed."""
     directories: tuple[str, ...] = ()
-    """Their data directories, in the same order."""
+    """The data directory IDs of `replicas`, in the same order."""
     missing: tuple[int, ...] = ()
-    """Brokers that the next step needs, and that the leader cannot reach."""
+    """The brokers that the next step needs but that the leader cannot reach."""
     is_still: bool = False
-    """Whether the new replicas have come no nearer to the end for a while."""
+    """True if the new replicas have stopped catching up."""
 
 
 class Holding(msgspec.Struct, array_like=True, frozen=True):
-    """One row."""
+    """The state of one broker's replica of one partition."""
 
     topic_uuid: Uuid
     partition: PartitionNumber
     state: HoldingState
     leader_epoch: Annotated[int, msgspec.Meta(ge=-1, le=MAX_INT)] = -1
-    """-1: does not lead."""
+    """The leader epoch, or -1 if the replica is not the leader."""
     error: ErrorInfo | None = None
     news: MembersNews | None = None
-    """Of a leader."""
+    """The progress of a membership change. Only set by leaders."""
     size_bytes: Annotated[int, msgspec.Meta(ge=0, le=MAX_INT)] = 0
-    """Of a leader: its log, `rounded_up`."""
+    """The log size as returned by `rounded_up`. Only set by leaders."""
     is_being_filled: bool = False
-    """Of a follower: it lost its log, and does not hold all of it again yet."""
+    """True for a follower that lost its log and has not finished re-replicating it."""
 
     @property
     def key(self) -> Key:
-        """What it is about."""
+        """The (topic UUID, partition) that this state describes."""
         return self.topic_uuid, self.partition
 
 
 class Leader(NamedTuple):
-    """A broker that says it leads, and since which epoch."""
+    """A broker that claims to lead a partition, and its leader epoch."""
 
     broker_id: int
     leader_epoch: int
 
 
 def rounded_down(size_bytes: int) -> int:
-    """At most an eighth less, so that what changes all the time is announced seldom."""
+    """Round a size down by up to an eighth or 64 KiB, so that small changes are not announced."""
     step_bits = max(STEP_BITS, size_bytes.bit_length() - 4)
     return size_bytes >> step_bits << step_bits
 
 
 def rounded_up(size_bytes: int) -> int:
-    """At most an eighth more, or up to the next 64 KiB."""
+    """Round a size up by at most an eighth, or to the next multiple of 64 KiB."""
     down = rounded_down(size_bytes)
     if down == size_bytes:
         return size_bytes
@@ -128,7 +116,7 @@ def rounded_up(size_bytes: int) -> int:
 
 
 def announced(row: Holding) -> Holding:
-    """The row as it is told to others: without redirects, texts cut at `MAX_TEXT`."""
+    """Return the state as sent to others, with its error truncated and without a redirect."""
     error = row.error
     if error is None:
         return row
@@ -137,12 +125,16 @@ def announced(row: Holding) -> Holding:
 
 
 def _told(text: str) -> str:
-    # The name of a file may have bytes that are no UTF-8, and no encoder takes those.
+    # A file name in the text may contain surrogates, which cannot be encoded as UTF-8.
     return text.encode("utf-8", "backslashreplace").decode("utf-8")[:MAX_TEXT]
 
 
 def row_hash(row: Holding) -> int:
-    """64-bit hash of a row, the same in every process (HD4)."""
+    """Return a 64-bit hash of a replica state that is the same in every process and release.
+
+    To keep releases compatible, a new field must stay out of the hash while it has its default
+    value. The size is never hashed, because the next update replaces a lost one.
+    """
     error = row.error
     told = None if error is None else (error.code, error.cause, error.hint)
     fields = [row.topic_uuid, row.partition, int(row.state), row.leader_epoch, told]
@@ -155,7 +147,7 @@ def row_hash(row: Holding) -> int:
 
 
 class RowSet:
-    """The rows of one broker and their digest."""
+    """The replica states of one broker, and their digest."""
 
     __slots__ = ("digest", "rows")
 
@@ -166,11 +158,11 @@ class RowSet:
             self.put(row)
 
     def __len__(self) -> int:
-        """Number of rows."""
+        """Return the number of states."""
         return len(self.rows)
 
     def put(self, row: Holding) -> bool:
-        """Set the row of a partition; False: it was so already."""
+        """Set a partition's state. Return False if it is unchanged."""
         before = self.rows.get(row.key)
         if before == row:
             return False
@@ -181,7 +173,7 @@ class RowSet:
         return True
 
     def drop(self, key: Key) -> bool:
-        """Forget the row of a partition; False: there was none."""
+        """Remove a partition's state. Return False if there was none."""
         before = self.rows.pop(key, None)
         if before is None:
             return False
@@ -190,24 +182,24 @@ class RowSet:
 
 
 class Holdings:
-    """Rows of all brokers, by broker and by topic."""
+    """The replica states of all brokers, indexed by broker and by topic."""
 
     def __init__(self) -> None:
         self._sets: dict[int, RowSet] = {}
         self._topics: dict[bytes, dict[int, dict[int, Holding]]] = {}
         self._news: dict[Key, set[int]] = {}
         self.version = 0
-        """Grows with each change of a row (HD5)."""
+        """A counter that increases whenever any state changes."""
 
     def put(self, broker_id: int, row: Holding) -> bool:
-        """Set a broker's row; False: it was so already."""
+        """Set a broker's state for a partition. Return False if it is unchanged."""
         if not self._sets.setdefault(broker_id, RowSet()).put(row):
             return False
         self._index(broker_id, row)
         return True
 
     def drop(self, broker_id: int, key: Key) -> bool:
-        """Forget a broker's row; False: it had none."""
+        """Remove a broker's state for a partition. Return False if there was none."""
         rows = self._sets.get(broker_id)
         if rows is None or not rows.drop(key):
             return False
@@ -215,9 +207,9 @@ class Holdings:
         return True
 
     def replace(self, broker_id: int, rows: RowSet) -> bool:
-        """Put `rows` in the place of all rows of a broker; False: they are the same (HD3).
+        """Replace all of a broker's states at once. Return False if they are unchanged.
 
-        The set is kept, not copied.
+        The table keeps a reference to the given set instead of copying it.
         """
         before = self.of(broker_id)
         self._sets[broker_id] = rows
@@ -232,26 +224,29 @@ class Holdings:
         return changed
 
     def forget(self, broker_id: int) -> bool:
-        """Drop all rows of a broker; False: it had none."""
+        """Remove all of a broker's states. Return False if there were none."""
         changed = self.replace(broker_id, RowSet())
         del self._sets[broker_id]
         return changed
 
     def of(self, broker_id: int) -> RowSet:
-        """All rows of a broker; to read."""
+        """Return all of a broker's states. The caller must not modify them."""
         rows = self._sets.get(broker_id)
         return RowSet() if rows is None else rows
 
     def rows_of(self, topic_uuid: bytes) -> Mapping[int, Mapping[int, Holding]]:
-        """Partition -> broker id -> row. A live view: make no change while going through it."""
+        """Return a live view of a topic's replica states, by partition and then by broker ID.
+
+        Do not change any state while iterating over it.
+        """
         return self._topics.get(topic_uuid, {})
 
     def news(self) -> Collection[Key]:
-        """Partitions of which somebody has news of members."""
+        """Return the partitions for which a leader reports a membership change."""
         return self._news.keys()
 
     def leader_of(self, topic_uuid: bytes, partition: int) -> Leader | None:
-        """Who leads in the highest epoch announced (of equals the lowest id); None: nobody says."""
+        """Return the leader with the highest epoch, or None. The lowest broker ID wins a tie."""
         found: Leader | None = None
         for broker_id, row in self.rows_of(topic_uuid).get(partition, {}).items():
             if row.state is not HoldingState.LEADING:

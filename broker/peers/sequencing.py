@@ -1,33 +1,25 @@
-"""What one other broker has still to be told, and in which order.
+"""Sequence numbering for the gossip with one other broker.
 
-Owns the numbering on the sending side. Must not know sockets, or when to send.
+`Outbox` sends this broker's replica states in rounds. A round is a snapshot of all states followed
+by incremental changes.
 
-Invariants:
-    PO1 A round is told whole, its last message marked; rows that change meanwhile are told again
-        behind it. So the receiver ends with what is so now.
-    PO2 A message counts as told only when the link took it; otherwise the same place is told
-        again, with what is so by then.
-    PO3 A digest is told only when nothing else is left, so that it speaks of what was told.
-    PO4 What waits takes memory in proportion to this broker's rows, however slow the other is.
+- States that change during the snapshot are sent again after it.
+- A message counts as sent only when the link accepts it. Otherwise it is rebuilt from the current
+  states, so a slow receiver costs no more memory than the states themselves.
+- A digest is sent only when nothing else is pending, so that it describes what was sent.
 
-What one other broker has announced to this one, in order and without gaps.
+`Inbox` applies the other broker's messages in order. It ignores earlier rounds and sequence
+numbers, and otherwise changes state as follows:
 
-Owns the numbering on the receiving side. Must not know connections, or when to ask again.
+    | state      | new round  | expected number       | gap  | digest matches | digest differs |
+    |------------|------------|-----------------------|------|----------------|----------------|
+    | initial    | collecting | lost                  | lost | lost           | lost           |
+    | collecting | collecting | collecting or in sync | lost | lost           | lost           |
+    | in sync    | collecting | in sync               | lost | in sync        | lost           |
+    | lost       | collecting | applied, still lost   | lost | lost           | lost           |
 
-    | state      | round begins | next number     | other number | digest agrees | it differs |
-    |------------|--------------|-----------------|--------------|---------------|------------|
-    | nothing    | collecting   | lost            | lost         | lost          | lost       |
-    | collecting | collecting   | more, or in step| lost         | lost          | lost       |
-    | in step    | collecting   | rows change     | lost         | in step       | lost       |
-    | lost       | collecting   | as before       | lost         | lost          | lost       |
-
-Numbers below the next, and rounds below the present, are old news and change nothing.
-
-Invariants:
-    PI1 The table shows the rows of a complete round and the changes after it, in order; never a
-        part of a round.
-    PI2 Whoever has missed a message is `lost` until the next round begins.
-    PI3 `version` never stands for rows that the table does not show yet.
+"Lost" means that a message was missed and a new round is needed. A snapshot only becomes visible
+when it is complete, and `Inbox.version` never runs ahead of the visible states.
 """
 
 import enum
@@ -48,11 +40,11 @@ from ringlog.broker.peers.messages import (
 from ringlog.broker.peers.replica_states import Holdings, Key, RowSet
 
 MAX_KEPT_ROWS = 1 << 20
-"""Rows of one broker; more are refused."""
+"""Maximum number of replica states accepted from one broker."""
 
 
 class Inbox:
-    """One other broker, as heard."""
+    """The receiving side of the gossip with one other broker."""
 
     __slots__ = (
         "_broker_id", "_collected", "_holdings", "_next", "asked", "confirmed", "lost", "round",
@@ -64,25 +56,25 @@ class Inbox:
         self._holdings = holdings
         self._collected: RowSet | None = None
         self.confirmed = False
-        """Whether the table was complete and right at some time since this was last cleared."""
+        """True if the states have been known to be in sync since this flag was last cleared."""
         self.version = -1
         self.begin_run()
 
     def begin_run(self) -> None:
-        """Another run of the broker speaks. What the last one held stays until a round is whole."""
+        """Reset for a new incarnation of the broker, keeping its states until the next snapshot."""
         self.round = 0
         self._next = 0
         self._collected = None
         self.lost = True
         self.asked = False
-        """Whether a full announcement was asked for since something was missed."""
+        """True if a new round has been requested since a message was missed."""
         self.confirmed = False
 
     def on_announce(self, message: Announce) -> bool:
-        """Take rows; gives whether what the table or `version` shows has changed.
+        """Apply an announcement. Return True if the states, `version` or `confirmed` changed.
 
         Raises:
-            RefusedMessage: it would be more rows than are kept.
+            RefusedMessage: The broker would have more than `MAX_STATES` states.
         """
         if message.round < self.round:
             return False
@@ -103,7 +95,7 @@ class Inbox:
         return changed
 
     def on_digest(self, message: Digest) -> bool:
-        """Compare; gives whether what is shown has changed: `version`, or `confirmed`."""
+        """Compare a digest with the states. Return True if `version` or `confirmed` changed."""
         if message.round < self.round:
             return False
         if message.round == self.round and message.number < self._next:
@@ -142,7 +134,8 @@ class Inbox:
         if len(rows) + len(message.rows) > MAX_KEPT_ROWS:
             self.lost = True
             raise RefusedMessage(
-                Refusal.TOO_MANY_ROWS, f"at most {MAX_KEPT_ROWS} rows of a broker are kept"
+                Refusal.TOO_MANY_ROWS,
+                f"a broker can announce at most {MAX_KEPT_ROWS} replica states",
             )
 
     def _see(self, version: int) -> bool:
@@ -159,11 +152,11 @@ class Inbox:
 MESSAGES_PER_FLUSH = 16
 
 MAX_WISHES = 1000
-"""Names that may wait; further ones are not taken."""
+"""Maximum number of topic names queued for automatic creation requests."""
 
 
 class Flow(enum.Enum):
-    """How a flush ended."""
+    """The result of a flush: everything was sent, more is pending, or the link is full."""
 
     IDLE = enum.auto()
     MORE = enum.auto()
@@ -171,7 +164,7 @@ class Flow(enum.Enum):
 
 
 class Outbox:
-    """One other broker, as it is told. Begins with nothing to tell: see `begin_round`."""
+    """The sending side of the gossip with one other broker. Call `begin_round` to start."""
 
     __slots__ = (
         "_changed", "_hello", "_hello_due", "_number", "_resend_round", "_round", "_rows",
@@ -179,13 +172,13 @@ class Outbox:
     )  # fmt: skip
 
     def __init__(self, hello: Hello, rows: RowSet) -> None:
-        """Tell of `rows`, which others change and report with `note`."""
+        """`states` belongs to the caller, which reports each change with `mark_changed`."""
         self._hello = hello
         self._rows = rows
         self._round = 0
         self._number = 0
         self._walk: list[Key] | None = None
-        """Keys of the round under way, or None."""
+        """The keys of the snapshot being sent, or None."""
         self._walked = 0
         self._changed: dict[Key, None] = {}
         self._hello_due = False
@@ -196,16 +189,16 @@ class Outbox:
 
     @property
     def round(self) -> int:
-        """Number of the present round; 0 before the first."""
+        """The number of the current round, or 0 before the first."""
         return self._round
 
     @property
     def in_round(self) -> bool:
-        """Whether a round is not yet told to its end."""
+        """True while the current round's snapshot is still being sent."""
         return self._walk is not None
 
     def begin_round(self, number: int) -> None:
-        """Tell everything from the start, in a round of a number above all before."""
+        """Start a new round with a full snapshot. `number` must exceed all earlier rounds."""
         assert number > self._round
         self._round = number
         self._number = 0
@@ -216,19 +209,20 @@ class Outbox:
         self.digest_due = False
 
     def note(self, key: Key) -> None:
-        """A row was set or dropped."""
+        """Record that a state was set or removed, so that the change is sent."""
         self._changed[key] = None
 
     def ask(self, heard_round: int) -> None:
-        """Ask for everything, having heard of no round above `heard_round`.
+        """Queue a Resend request. `heard_round` is the highest round received so far.
 
-        Says Hello before: where each of two has missed the other's, neither would be answered.
+        A Hello is sent first. Otherwise two brokers that had missed each other's Hello would reject
+        each other's requests forever.
         """
         self._hello_due = True
         self._resend_round = heard_round
 
     def wish(self, names: Iterable[str]) -> bool:
-        """Ask for topics; False: too many wait already, none of these was taken."""
+        """Queue a request to create topics. Queue nothing and return False if too many wait."""
         wishes = self._wishes | dict.fromkeys(names)
         if len(wishes) > MAX_WISHES:
             return False
@@ -236,7 +230,7 @@ class Outbox:
         return True
 
     def flush(self, send: Callable[[Message], bool], version: int) -> Flow:
-        """Tell what there is, until `send` says False or `MESSAGES_PER_FLUSH` are sent."""
+        """Send pending messages until `send` returns False or `MESSAGES_PER_FLUSH` are sent."""
         for _ in range(MESSAGES_PER_FLUSH):
             message = self._next(version)
             if message is None:
@@ -303,4 +297,4 @@ class Outbox:
                 removed.append(key)
             else:
                 rows.append(row)
-        return Announce(self._round, self._number, version, False, rows, removed)  # noqa: FBT003  a field
+        return Announce(self._round, self._number, version, False, rows, removed)  # noqa: FBT003  a struct field

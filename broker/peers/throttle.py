@@ -1,15 +1,11 @@
-"""How fast replicas that are new are filled: what is read from the disk for them may wait.
+"""The rate limit for copying logs to new replicas, like Kafka's replication quotas (KIP-73).
 
-Owns when the next bytes may leave. Must not know who moves, nor how bytes travel, nor whose copy
-may wait: the leader of each partition says so (`replication.leader`, LD10).
+This is a token bucket that can go into debt: a read is let through in full, and the next one waits
+until that debt is paid off. All partitions share the bucket, and each leader decides which of its
+followers to throttle (see `replication.leader`).
 
-Invariants:
-    CP1 Over any time longer than one read, all of them together take no more than the speed that
-        each was asked for.
-    CP2 Nothing is dropped, and what waits has been read: at most one read of each partition.
-    CP3 Another speed holds within `LOOK_MS`, also for what waits.
-
-Source: a token bucket that may go into debt; Kafka's replication quotas (KIP-73).
+Nothing is dropped. Data waits here after it has been read, at most one read per partition. A
+changed rate takes effect within `RECHECK_MS`, even for data that is already waiting.
 """
 
 from collections import deque
@@ -22,23 +18,23 @@ LOOK_MS = 1000
 
 
 class CopyPace:
-    """Of one broker, on the reactor thread."""
+    """The replica copy throttle of one broker. Reactor thread only."""
 
     def __init__(self, clock: Clock, *, bytes_per_second: int) -> None:
-        """`bytes_per_second` holds where no plan names another speed."""
+        """`bytes_per_second` applies unless a reassignment plan sets its own rate."""
         self._clock = clock
         self._bytes_per_second = bytes_per_second
         self._waiting: deque[tuple[int, Callable[[], int], Callable[[], None]]] = deque()
         self._is_busy = False
-        """Whether somebody goes through those that wait, now or by a timer."""
+        """True while the queue is being processed or a timer is set to resume it."""
         self._debt_bytes = 0.0
-        """Let through, and not paid for by time at `_paid_ms`."""
+        """Bytes let through that elapsed time had not yet paid off at `_paid_ms`."""
         self._paid_ms = clock.monotonic_ms()
 
     def let(self, size_bytes: int, speed: Callable[[], int], then: Callable[[], None]) -> None:
-        """Call `then` when `size_bytes` more may leave; perhaps at once.
+        """Call `then` when `size_bytes` may be sent, which can be immediately.
 
-        `speed` gives the bytes per second of the plan; 0: there is none.
+        `speed` returns the reassignment plan's rate in bytes per second, or 0 for the default.
         """
         self._waiting.append((size_bytes, speed, then))
         if not self._is_busy:
@@ -54,12 +50,12 @@ class CopyPace:
                 self._clock.call_at(now_ms + min(wait_ms, LOOK_MS), self._go_on)
                 return
             self._waiting.popleft()
-            self._debt_bytes = size_bytes  # time that nobody used is no credit
+            self._debt_bytes = size_bytes  # idle time earns no credit
             then()
         self._is_busy = False
 
     def _pay(self, bytes_per_second: int) -> int:
-        """Let the time since the last payment pay; the milliseconds that are still missing."""
+        """Reduce the debt by the elapsed time, and return the milliseconds left to wait."""
         now_ms = self._clock.monotonic_ms()
         paid = (now_ms - self._paid_ms) * bytes_per_second / 1000
         self._paid_ms = now_ms

@@ -1,28 +1,22 @@
-"""The sockets between brokers: one that listens, and two dialled to each other broker.
+"""The sockets between brokers: one listener, and two outgoing links to each other broker.
 
-Owns the ROUTER of `peer_listen`, its monitor, and which links there are; all are polled by the
-reactor. Must not know what brokers say (`broker.peers.gossip`), or which of them there should be.
+The listener is only read and the links are only written. The reactor polls all of them, and no
+method blocks. A broker that stops responding is detected within `MISSED_HEARTBEATS` + 1 heartbeat
+intervals.
 
-What is dialled is only written to, what listens is only read, so no reply is ever sent.
+The listener's receive queue is unbounded (ZMQ_RCVHWM 0). libzmq 4.3.5 aborts the process if a
+connection closes while its queue is full and a ping is pending (libzmq issues 4364 and 4767). With
+a bound, a broker could crash after being paused for a few seconds, and anyone could crash it on
+purpose. Other limits keep the queue small instead:
 
-Invariants:
-    PS1 Nothing here waits: see DL1.
-    PS2 A link stands for one connection at a time: see DL2.
-    PS3 A broker that no longer answers is noticed within `MISSED_HEARTBEATS` + 1 heartbeats.
-    PS4 The ROUTER's receive queue has no bound (ZMQ_RCVHWM 0): libzmq 4.3.5 aborts the process when
-        a connection whose queue is full ends, and a ping is due on it or behind what it has read:
-        a broker that was stopped for seconds would not survive its waking, and any stranger could
-        kill one. So what waits unread is what brokers have under way to this one (Raft's windows),
-        and what strangers send between two looks (PS5).
-    PS5 A connection on which nothing sensible was said is ended once `UNPROVEN_BYTES` have come on
-        it, looked for each `UNPROVEN_LOOK_MS`, and after `UNPROVEN_HANDSHAKES` handshake timeouts
-        whatever came. So strangers do not keep brokers out, and hold no more than 4 MiB each and
-        what the network brings in a tenth of a second.
-    PS6 A frame has at most `MAX_FRAME_BYTES`, whatever `max_message_bytes` is here and now: a log
-        holds what its leaders took at their time. A message with more than `MAX_FRAMES` frames or
-        `LARGEST_MESSAGE_BYTES` is read without being kept, a bounded number of frames per turn.
+- Raft's send windows limit what brokers have in flight.
+- A connection that has not sent a valid message is closed after `UNIDENTIFIED_MAX_BYTES`, checked
+  every `UNIDENTIFIED_CHECK_MS`, or after `UNIDENTIFIED_HANDSHAKES` handshake timeouts. Such
+  connections therefore cannot use much memory or lock brokers out.
 
-Source: zmq_setsockopt(3), zmq_socket_monitor(3); libzmq issues 4364 and 4767 for PS4.
+Frames of up to `MAX_FRAME_BYTES` are accepted regardless of `max_message_bytes`, because a log may
+contain batches written under a higher limit. A message that exceeds `MAX_FRAMES` or
+`LARGEST_MESSAGE_BYTES` is discarded, a limited number of frames per event-loop iteration.
 """
 
 from collections.abc import Sequence
@@ -49,13 +43,13 @@ from ringlog.storage.types import Buffer
 MAX_PEER_CONNECTIONS = 128
 SEND_QUEUE = 64
 BULK_SEND_QUEUE = 4
-"""Messages of about a megabyte, or of one larger batch."""
+"""Send queue length of a bulk link. Each message is about 1 MiB, or a single larger batch."""
 
 MAX_FRAMES = 1024
-"""Frames of a message that are handed on; a broker sends fewer."""
+"""Maximum number of frames in an incoming message. Brokers always send fewer."""
 
 LARGEST_MESSAGE_BYTES = MAX_FRAME_BYTES + (3 << 20)
-"""Its frames together: the largest batch, small ones before it, and the words about them."""
+"""Maximum size of an incoming message: the largest batch, plus smaller ones and the headers."""
 
 MESSAGES_PER_TURN = 64
 BYTES_PER_TURN = 8 << 20
@@ -67,7 +61,7 @@ UNPROVEN_LOOK_MS = 100
 
 
 class Peers:
-    """All sockets to and from other brokers (`broker.runtime.links.Links`). Reactor thread."""
+    """The ZeroMQ implementation of `broker.runtime.links.Links`. Reactor thread only."""
 
     def __init__(self, reactor: Reactor, config: BrokerConfig) -> None:
         self._reactor = reactor
@@ -79,26 +73,26 @@ class Peers:
         self._bulk_links: dict[int, PeerLink] = {}
         self._skipping = False
         self._unproven: dict[int, int] = {}
-        """Descriptors of incoming connections that have said nothing sensible: since when (ms)."""
+        """The accept time (ms) of each connection that has not yet sent a valid message."""
         self._guard: HeapTimer | None = None
         self._size_guard: HeapTimer | None = None
         self.connections = Connections(
             most=MAX_PEER_CONNECTIONS,
             silent_ms=(MISSED_HEARTBEATS + 2) * config.peer_heartbeat_interval_ms,
-            limited_by="brokers' connections",
+            limited_by="peer listener",
         )
-        """Incoming ones."""
+        """The incoming connections."""
 
     def bind(self, endpoint: Endpoint) -> Endpoint:
-        """Listen; nothing is read before `attach`. Gives the address bound.
+        """Bind the peer listener and return its address. Messages are read after `attach`.
 
         Raises:
-            ListenFailed: the port is taken, the address is not this machine's, no permission.
+            ListenFailed: The port is in use or privileged, or the address is not local.
         """
         set_options(self._router, self._config)
         for option, value in (
-            (zmq.RCVHWM, 0),  # PS4
-            (zmq.HEARTBEAT_TIMEOUT, 0),  # none: `connections` ends silent ones (CN2)
+            (zmq.RCVHWM, 0),  # a full queue can crash libzmq; see the module docstring
+            (zmq.HEARTBEAT_TIMEOUT, 0),  # disabled: `Connections` closes silent connections
             (zmq.MAXMSGSIZE, MAX_FRAME_BYTES),
             (zmq.BACKLOG, MAX_PEER_CONNECTIONS),
             (zmq.IPV6, int(":" in endpoint.host)),
@@ -115,7 +109,7 @@ class Peers:
         return Endpoint(endpoint.host, port)
 
     def attach(self, events: PeerEvents) -> None:
-        """Begin to read, and tell `events` from here on."""
+        """Start delivering link events and incoming messages to `events`."""
         assert self._events is None
         self._events = events
         self._reactor.watch(self._router, self._receive_some)
@@ -123,7 +117,10 @@ class Peers:
         self._guard_connections()
 
     def close(self) -> None:
-        """Close every socket; what was sent gets `LINGER_MS`. Before the reactor's. Idempotent."""
+        """Close all sockets, allowing `LINGER_MS` for queued messages. Idempotent.
+
+        Call this before closing the reactor.
+        """
         if self._router.closed:
             return
         for timer in (self._guard, self._size_guard):
@@ -139,10 +136,10 @@ class Peers:
         self._monitor.close(linger=0)
         self._router.close(linger=0)
 
-    # -- links: the mesh's side --------------------------------------------------------------
+    # -- outgoing links ----------------------------------------------------------------------
 
     def dial(self, broker_id: int, endpoint: str) -> None:
-        """Make both links to `host:port` and go on trying until `hang_up`."""
+        """Open both links to `host:port`, and keep reconnecting until `disconnect`."""
         assert broker_id not in self._links
         assert self._events is not None
         events = self._events
@@ -168,19 +165,19 @@ class Peers:
         bulk.dial(endpoint)
 
     def hang_up(self, broker_id: int) -> None:
-        """End both links and no longer try. Idempotent."""
+        """Close both links and stop reconnecting. Idempotent."""
         for links in (self._links, self._bulk_links):
             link = links.pop(broker_id, None)
             if link is not None:
                 link.close()
 
     def send(self, broker_id: int, frames: Sequence[Buffer]) -> bool:
-        """Send one message on the control link; False: it is down or takes no more now."""
+        """Send a message on the control link. Return False if the link is down or full."""
         link = self._links.get(broker_id)
         return link is not None and link.send(frames)
 
     def send_bulk(self, broker_id: int, frames: Sequence[Buffer]) -> bool:
-        """As `send`, on the bulk link. The frames are not to change any more."""
+        """Like `send`, but on the bulk link. The caller must not modify the frames afterwards."""
         link = self._bulk_links.get(broker_id)
         return link is not None and link.send(frames)
 
@@ -199,14 +196,14 @@ class Peers:
                 return
 
     def _receive(self) -> int | None:
-        """Read one message and hand it on; its size, or None: there is none."""
+        """Read and deliver one message. Return its size, or None if no message is available."""
         if not is_readable(self._router):
             return None
-        # Whoever speaks was accepted before, which may have been told since this turn began.
+        # The sender's connection may have been accepted since the poll, so register it first.
         if is_readable(self._monitor):
             self.count_connections()
         connection = self._router.recv(zmq.NOBLOCK)
-        # All frames of a message arrive together, so none of these calls waits.
+        # All frames of a message arrive together, so none of these calls blocks.
         frames: list[Buffer] = []
         size_bytes, descriptor = 0, -1
         more = True
@@ -214,7 +211,7 @@ class Peers:
             frame = self._router.recv(copy=False)
             more, descriptor = frame.more, descriptor_of(frame)
             size_bytes += len(frame.buffer)
-            # A small one is copied, so that what ZeroMQ has received with it is not kept.
+            # Copy a small frame, so that keeping it does not pin ZeroMQ's receive buffer.
             is_large = len(frame.buffer) >= ZERO_COPY_BYTES
             frames.append(frame.buffer if is_large else bytes(frame.buffer))
         self._skipping = more
@@ -226,7 +223,7 @@ class Peers:
         return size_bytes
 
     def _skip(self) -> bool:
-        """Read on without keeping. False: the message goes on in the next turn."""
+        """Discard frames of an oversized message. Return False if more remain to be discarded."""
         for _ in range(SKIPPED_FRAMES_PER_TURN):
             if not self._router.recv(copy=False).more:
                 self._skipping = False
@@ -234,7 +231,10 @@ class Peers:
         return False
 
     def count_connections(self) -> None:
-        """Take in which have begun and ended, and end those over the cap. Also before `attach`."""
+        """Process accept and disconnect events, and close connections over the limit.
+
+        This may be called before `attach`.
+        """
         now_ms = self._reactor.monotonic_ms()
         for event, descriptor in monitor_events(self._monitor):
             if event == zmq.EVENT_ACCEPTED:
@@ -247,7 +247,7 @@ class Peers:
                 self.connections.closed(descriptor)
 
     def _guard_connections(self) -> None:
-        """End connections of strangers that had their time, and those that are silent."""
+        """Close connections that are silent or have not identified themselves in time."""
         now_ms = self._reactor.monotonic_ms()
         handshake_ms = self._config.handshake_timeout_ms
         for descriptor, since_ms in list(self._unproven.items()):
@@ -257,7 +257,7 @@ class Peers:
         self._guard = self._reactor.call_at(now_ms + handshake_ms, self._guard_connections)
 
     def _guard_size(self) -> None:
-        """End connections of strangers that have sent much."""
+        """Close unidentified connections that have sent more than `UNIDENTIFIED_MAX_BYTES`."""
         self._size_guard = None
         for descriptor in list(self._unproven):
             if self.connections.received_bytes(descriptor) > UNPROVEN_BYTES:

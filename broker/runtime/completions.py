@@ -1,12 +1,8 @@
-"""Calls that other threads hand to the reactor, and the descriptor that wakes it.
+"""The queue through which other threads pass callbacks to the reactor.
 
-Owns the queue and its eventfd. Must not know what the calls do.
-
-Invariants:
-    CQ1 Calls run on the thread that drains, in the order posted.
-    CQ2 After `post` returns, the descriptor is readable until a drain has begun: no call is
-        left behind while the reactor sleeps.
-    CQ3 Posting never waits. After `close` a post is dropped: nobody is left to run it.
+Callbacks run on the thread that calls `drain`, in the order in which they were posted. After `post`
+returns, an eventfd stays readable until the next drain begins, so the reactor never sleeps while a
+callback is queued. Posting never blocks, and callbacks posted after `close` are dropped.
 """
 
 import collections
@@ -17,22 +13,22 @@ from collections.abc import Callable
 
 
 class Completions:
-    """Thread-safe on `post` and `close`; the rest belongs to the draining thread."""
+    """A callback queue with an eventfd. Only `post` and `close` are thread-safe."""
 
     def __init__(self) -> None:
         self._calls: collections.deque[Callable[[], None]] = collections.deque()
         self._signalled = False
-        # Reentrant: a signal handler may post while the main thread is in here.
+        # Reentrant, because a signal handler may post while its thread holds the lock.
         self._lock = threading.RLock()
         self._fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
 
     def fileno(self) -> int:
-        """Descriptor to poll for reading."""
+        """Return the eventfd, which is readable when callbacks are queued."""
         return self._fd
 
     def post(self, call: Callable[[], None]) -> None:
-        """Queue a call and wake the reactor. Any thread."""
-        # The lock keeps `close` from giving the descriptor's number away under our write.
+        """Queue a callback and wake the reactor. Thread-safe."""
+        # The lock stops `close` from freeing the descriptor for reuse while we write to it.
         with self._lock:
             if self._fd < 0:
                 return
@@ -40,9 +36,10 @@ class Completions:
             self._signal()
 
     def drain(self) -> None:
-        """Run what was posted before this call; what a call posts runs next time."""
-        # Without the lock: who has just woken this thread still holds it. In this order, so that a
-        # call whose poster found it signalled is among those counted.
+        """Run the queued callbacks. Any that they post are left for the next drain."""
+        # Do not take the lock: the thread that just woke us probably still holds it. Read the
+        # eventfd, clear the flag and count the callbacks in this order, so that a callback whose
+        # poster saw the flag set is included in the count.
         with contextlib.suppress(BlockingIOError):
             os.eventfd_read(self._fd)
         self._signalled = False
@@ -50,7 +47,7 @@ class Completions:
             for _ in range(len(self._calls)):
                 self._calls.popleft()()
         except BaseException:
-            # The rest must not be lost when the caller decides to go on.
+            # Signal again, so that the remaining callbacks run if the caller continues.
             with self._lock:
                 if self._calls:
                     self._signal()
@@ -62,7 +59,7 @@ class Completions:
             os.eventfd_write(self._fd, 1)
 
     def close(self) -> None:
-        """Release the descriptor. Idempotent."""
+        """Close the eventfd. Idempotent."""
         with self._lock:
             if self._fd >= 0:
                 os.close(self._fd)

@@ -1,10 +1,7 @@
-"""Which wire error stands for which error of the layers below: the one table.
+"""The mapping from storage and registry errors to the errors that clients receive.
 
-Owns the mapping. Must not know requests. A test walks both sides, so that neither grows alone.
-
-Invariants:
-    X1  Every error class of `storage` and `registry` has a row, its own or an ancestor's.
-    X2  Cause and hint survive the mapping.
+Every error class of `storage` and `registry` is in the table, directly or through a base class, and
+a test checks this. The mapping preserves an error's cause and hint.
 """
 
 from ringlog.client import errors as wire
@@ -51,7 +48,7 @@ TABLE: dict[type[Exception], type[wire.BrokerError]] = {
     registry.RegistryRefused: wire.RegistryLost,
     registry.RegistryError: wire.InternalError,
 }
-"""The nearest class in an error's own line of descent decides."""
+"""The wire error for each internal error. The first match in an error's MRO is used."""
 
 DAMAGE = (
     storage.DamagedLog,
@@ -60,11 +57,11 @@ DAMAGE = (
     storage.ReadFailed,
     storage.WrongDirectory,
 )
-"""Errors that cost one replica, not the broker."""
+"""Errors that take one replica offline without stopping the broker."""
 
 
 def broker_error(error: Exception) -> wire.BrokerError:
-    """The wire error for `error`: itself, its row, or INTERNAL (our bug, for the log)."""
+    """Convert `error` to a wire error. An unexpected exception becomes INTERNAL."""
     if isinstance(error, wire.BrokerError):
         return error
     for kind in type(error).__mro__:
@@ -77,22 +74,27 @@ def broker_error(error: Exception) -> wire.BrokerError:
 
 
 def once_begun(error: Exception) -> wire.BrokerError:
-    """`broker_error` for a change that goes on: DISK_FULL would say that nothing was stored."""
+    """Convert an error from a change that has already started and may still complete.
+
+    Like `broker_error`, except that DISK_FULL, which promises that nothing was stored, becomes
+    REQUEST_TIMED_OUT.
+    """
     told = broker_error(error)
     if isinstance(told, wire.DiskFull):
-        cause = f"{told.cause}; the change was begun, and may go on when there is space"
+        cause = f"{told.cause}; the change has started and may finish when disk space is available"
         return wire.RequestTimedOut(cause, hint=told.hint)
     return told
 
 
 def is_known(error: Exception) -> bool:
-    """Whether `error` is an operating error rather than our bug."""
+    """Return True if `error` is an expected operational error, and False if it is a bug."""
     return isinstance(error, (wire.BrokerError, storage.StorageError, registry.RegistryError))
 
 
 def too_many_wait(max_waiting: int) -> Busy:
-    """The refusal of one more wait for records."""
+    """Return the BUSY error for a long poll that would exceed `max_waiting_fetches`."""
     return Busy(
-        f"{max_waiting} fetches wait for records, max_waiting_fetches is {max_waiting}",
-        hint="fetch again in a moment, with fewer connections or a smaller max_wait_ms",
+        f"{max_waiting} fetches are already waiting for records; max_waiting_fetches is "
+        f"{max_waiting}",
+        hint="retry in a moment, with fewer connections or a smaller max_wait_ms",
     )

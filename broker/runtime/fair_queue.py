@@ -1,17 +1,14 @@
-"""Whose request gets a worker next: connections take turns.
+"""Round-robin scheduling of client requests on the worker threads.
 
-Owns the queues of what clients may ask for at will and only a worker can do: cold reads, searches
-by time, digests. Must not know what a job does.
+Clients can request any number of uncached reads, timestamp lookups and digests, all of which need a
+worker. This queue stops one connection from monopolizing the workers (see RFC 970):
 
-Invariants:
-    WT1 A connection has one job at the workers at most, and all together `JOBS_PER_THREAD` for
-        each thread: the broker's own work, and operations on topics, wait behind no more.
-    WT2 Jobs of one connection begin in their order. Between two of them every other connection
-        that waits gets a turn.
-    WT3 A job is made when its turn has come, so what it reads is held by those of WT1 alone.
-    WT4 A job that had to wait is not made for a connection that has ended: it fails.
-
-Source: round robin over flows (Nagle, RFC 970).
+- At most one job per connection, and `JOBS_PER_THREAD` per thread in total, are submitted to the
+  pool. The broker's own jobs therefore never wait behind more than that.
+- A connection's jobs start in order. Between two of them, every other waiting connection gets to
+  run one.
+- A job is only built when it is about to start, so waiting requests hold no record data.
+- A waiting job fails without being built if its connection has closed.
 """
 
 from collections import deque
@@ -25,7 +22,7 @@ from ringlog.client.errors import Busy
 T = TypeVar("T")
 
 JOBS_PER_THREAD = 2
-"""One runs and one is at hand: a worker does not idle until the reactor has heard of its end."""
+"""One running job and one queued, so that a worker does not idle until the reactor reacts."""
 
 
 class _Job(NamedTuple):
@@ -35,17 +32,17 @@ class _Job(NamedTuple):
 
 
 class WorkerTurns:
-    """One per broker, on the reactor thread."""
+    """Per-connection job queues in front of the worker pool. Reactor thread only."""
 
     def __init__(self, shell: Shell, *, threads: int) -> None:
         self._shell = shell
         self._free = JOBS_PER_THREAD * threads
         self._waiting: dict[bytes, deque[_Job]] = {}
-        """Of each connection that has a job at the workers, or is in `_line`."""
+        """The waiting jobs of each connection that has a job in the pool or is in `_ready`."""
         self._line: deque[bytes] = deque()
 
     def must_wait(self, reply: Reply) -> bool:
-        """Whether a job for this request would not begin at once."""
+        """Return True if a job for this request could not start immediately."""
         return not self._free or bool(self._line) or reply.sender in self._waiting
 
     def run(
@@ -54,7 +51,11 @@ class WorkerTurns:
         make: Callable[[], Callable[[], T]],
         on_done: Callable[[T | None, Exception | None], None],
     ) -> None:
-        """At its turn, perhaps at once, call `make`; then as `Shell.run` with what that gives."""
+        """Queue a job for the request's connection, or start it now if it need not wait.
+
+        When the job starts, `make` is called on the reactor thread. The function that it returns
+        runs on a worker, as in `Runtime.run`.
+        """
         job, sender = _Job(reply, make, on_done), reply.sender
         if not self.must_wait(reply):
             self._begin(job)
@@ -70,7 +71,8 @@ class WorkerTurns:
         self._waiting.setdefault(job.reply.sender, deque())
 
     def _ended(self, job: _Job, result: object, error: Exception | None) -> None:
-        # While it still has the turn: the next piece of its request queues like any other job.
+        # Call back before freeing the slot, so that a follow-up job for the same request has to
+        # queue like any other.
         job.on_done(result, error)
         self._free += 1
         self._to_end_of_line(job.reply.sender)
@@ -80,7 +82,7 @@ class WorkerTurns:
             if following.reply.is_awaited:
                 self._begin(following)
             else:
-                following.on_done(None, Busy("its connection has ended", hint="ask again"))
+                following.on_done(None, Busy("the connection was closed", hint="retry the request"))
                 self._to_end_of_line(sender)
 
     def _to_end_of_line(self, sender: bytes) -> None:

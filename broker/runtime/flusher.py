@@ -1,25 +1,20 @@
-"""Group commit: one thread that writes, flushes and marks the jobs of many partitions at once.
+"""Group commit: one thread that writes and flushes the jobs of many partitions together.
 
-Owns the round. Must not know what a job writes. While one round runs, the next collects, so
-that the number of flushes follows the disk and not the number of requests.
+Jobs that arrive during one round are handled in the next, so the number of flushes depends on the
+disk's speed and not on the request rate. A round has these steps:
 
-One round:
-    1. take every job that waits
-    2. `write()` each, in the order given
-    3. flush all files they left dirty, each once, side by side
-    4. wait until the marks of the round before are flushed; `mark()` each job
-    5. post the completions; flush the marks
+1. Take all queued jobs.
+2. Call `write()` on each, in submission order. Only this thread writes, so the jobs of a partition
+   never overlap.
+3. Flush each dirty file once, in parallel.
+4. Wait until the previous round's durable marks are flushed, then call `mark()` on each job.
+5. Post the completions, then flush the marks.
 
-Invariants:
-    FL1 A job is reported as done only after its writes, the flush of its files and its mark.
-    FL2 After one failure nothing is reported as done and nothing is written any more: the
-        kernel may have dropped the bytes, and a second flush would report success. A job that
-        met a full disk (it may come again) or damage in its own files has failed alone.
-    FL3 The marks of a round are flushed before those of the next are written.
-    FL4 Jobs of one partition keep their order; two of them are never in one round's writes
-        at once, because one thread writes.
-
-Source: Rebello et al., "Can Applications Recover from fsync Failures?", USENIX ATC 2020.
+After a failed write or flush, nothing more is written or reported as successful: the kernel may
+have dropped the dirty pages, and a second fsync would wrongly succeed (Rebello et al., "Can
+Applications Recover from fsync Failures?", USENIX ATC 2020). The exception is a job that finds the
+disk full or its own files damaged. Only that job fails, and after a full disk it can be submitted
+again.
 """
 
 import concurrent.futures
@@ -43,7 +38,7 @@ from ringlog.storage.fs.interface import File
 from ringlog.storage.types import TopicPartition
 
 _ALONE = (DiskFull, DamagedLog, DamagedState, ReadFailed)
-"""Errors that say nothing about the bytes of other jobs."""
+"""Errors that fail only the job that raised them, because other jobs' data is unaffected."""
 
 _log = logging.getLogger(__name__)
 
@@ -55,12 +50,12 @@ class _Entry(NamedTuple, Generic[J]):
     sync: bool
 
     def completion(self, error: Exception | None) -> Callable[[], None]:
-        """The call that reports this job."""
+        """Return the callback that reports this job's result."""
         return lambda: self.on_done(self.job, error)
 
 
 class Flusher:
-    """The flush thread of one broker. `submit` and `close` from the reactor thread."""
+    """The broker's flush thread. Call `submit` and `close` on the reactor thread."""
 
     def __init__(
         self,
@@ -70,15 +65,15 @@ class Flusher:
         on_failure: Callable[[Exception], None],
         sync_threads: int,
     ) -> None:
-        """`on_failure` hears of the first failure, before any job is reported with it."""
+        """`on_failure` is called with the first fatal error, before any job fails with it."""
         self._post = post
         self._flush_marks = flush_marks
         self._on_failure = on_failure
-        # None wakes the thread for its end.
+        # A None entry tells the thread to exit.
         self._entries: queue.SimpleQueue[_Entry[FlushJob] | None] = queue.SimpleQueue()
         self._closing = False
         self.failure: Exception | None = None
-        """The first failure; from then on nothing is written (FL2)."""
+        """The first fatal error. Nothing is written once it is set."""
         self._marks_put = False
         self._marks: concurrent.futures.Future[None] | None = None
         self._pool = concurrent.futures.ThreadPoolExecutor(sync_threads, "ringlog-sync")
@@ -87,7 +82,7 @@ class Flusher:
         self.jobs = 0
 
     def start(self) -> None:
-        """Begin to work."""
+        """Start the flush thread."""
         self._thread.start()
 
     def submit(
@@ -98,15 +93,15 @@ class Flusher:
         *,
         sync: bool = True,
     ) -> None:
-        """Put a job into the next round (`broker.runtime.interface.Shell.flush`)."""
+        """Queue a job for the next round. See `Runtime.flush`."""
         entry = _Entry(partition, job, on_done, sync)
         if self._closing:
             self._post(entry.completion(LogDirFailed("the flusher is closed")))
             return
-        self._entries.put(entry)  # type: ignore[arg-type]  # job and callback fit: one J
+        self._entries.put(entry)  # type: ignore[arg-type]  # job and callback have the same J
 
     def close(self) -> None:
-        """Finish the jobs that wait, flush the last marks, end the threads. Idempotent."""
+        """Finish the queued jobs, flush the last marks and stop the threads. Idempotent."""
         self._closing = True
         self._entries.put(None)
         if self._thread.is_alive():
@@ -114,9 +109,10 @@ class Flusher:
         self._pool.shutdown(wait=True)
 
     def run_round(self, *, wait: bool = False) -> bool:
-        """One round over what waits now; with `wait` until something does or `close` is called.
+        """Run one round over the queued jobs. Return False if there were none.
 
-        For the thread and tests. False: nothing waited.
+        With `wait`, block until a job is queued or `close` is called. Only the flush thread and
+        tests call this method.
         """
         entries = self._take(wait=wait)
         if not entries:
@@ -127,7 +123,7 @@ class Flusher:
         if self.failure is None:
             try:
                 refused = self._write_and_sync(entries)
-            # Any error here means that bytes may be lost; the type does not matter.
+            # Any error here, whatever its type, means that data may have been lost.
             except Exception as error:  # noqa: BLE001
                 self._fail(error)
         for place, entry in enumerate(entries):
@@ -136,7 +132,7 @@ class Flusher:
         return True
 
     def _take(self, *, wait: bool) -> list[_Entry[FlushJob]]:
-        """What waits, in order, up to the end if that was reached."""
+        """Dequeue all jobs in order, stopping at the None that `close` queues."""
         entries: list[_Entry[FlushJob]] = []
         try:
             entry = self._entries.get(block=wait)
@@ -145,14 +141,14 @@ class Flusher:
                 entry = self._entries.get_nowait()
         except queue.Empty:
             return entries
-        self._entries.put(None)  # the end stays in sight for the round after this one
+        self._entries.put(None)  # put the sentinel back for the next round
         return entries
 
     def _flush_marks_put(self) -> None:
-        """Flush the marks of this round, beside the next one if that waits already.
+        """Flush this round's marks, in the background if more jobs are already queued.
 
-        Else here and now: waking another thread would take the interpreter from the reactor
-        just when it answers. Measured: a lone send ends 50 us earlier.
+        Otherwise flush them on this thread. Waking another thread would compete for the GIL just as
+        the reactor sends the responses, which adds 50 us to a single send.
         """
         if not self._marks_put or self.failure is not None:
             return
@@ -166,7 +162,7 @@ class Flusher:
             self._fail(error)
 
     def finish_marks(self) -> None:
-        """Wait until the marks put so far are flushed; a failure counts as any other."""
+        """Wait for the background flush of the marks, and raise its error if it failed."""
         marks, self._marks = self._marks, None
         if marks is not None:
             marks.result()
@@ -180,7 +176,7 @@ class Flusher:
             self._fail(error)
 
     def _write_and_sync(self, entries: list[_Entry[FlushJob]]) -> dict[int, StorageError]:
-        """Steps 2 to 4; gives the jobs that failed alone, by place in `entries`."""
+        """Run steps 2 to 4 of a round. Return the errors of single jobs, by index in `entries`."""
         refused: dict[int, StorageError] = {}
         for place, entry in enumerate(entries):
             try:
@@ -208,7 +204,7 @@ class Flusher:
         distinct = list({id(file): file for file in files}.values())
         if not distinct:
             return
-        # This thread takes its share: a lone file costs no hand-over.
+        # Flush the first file on this thread, so that a single file needs no thread switch.
         others = [self._pool.submit(file.sync) for file in distinct[1:]]
         try:
             distinct[0].sync()
@@ -220,6 +216,6 @@ class Flusher:
     def _fail(self, error: Exception) -> None:
         if self.failure is not None:
             return
-        _log.error("a write or flush failed; the broker stops: %s", error)
+        _log.error("stopping the broker because a write or flush failed: %s", error)
         self.failure = error
         self._on_failure(error)

@@ -1,14 +1,13 @@
-"""What the broker's core may ask of the outside world, as protocols.
+"""The protocols between the broker core and the I/O runtime.
 
-Owns the seam between the shell (`reactor`, `flusher`, `workers`, `server`) and the core
-(partitions and handlers). The simulator implements the same protocols with virtual time. Must
-not know zmq, threads or files.
+The core (partitions and handlers) reaches clocks, timers, threads and clients only through these
+protocols. The real runtime consists of the reactor, the flusher and the workers. The simulator
+implements the same protocols on virtual time.
 
-Invariants:
-    B1  Every callback runs on the reactor thread; no callback runs inside the call that took it.
-    B2  Nothing here waits: a call that needs a disk answers through its callback.
-    B3  A reply is answered at most once; a second answer is our bug and asserts.
-    B4  Jobs of one partition run in the order given, one at a time.
+- Every callback runs on the reactor thread, and never inside the call that registered it.
+- No method blocks. An operation that needs the disk reports its result through a callback.
+- Each request gets at most one response. A second one fails an assertion.
+- The flush jobs of a partition run one at a time, in submission order.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -24,71 +23,72 @@ J = TypeVar("J", bound="FlushJob")
 
 
 class Reply(Protocol):
-    """The one answer to one request. May be kept and answered later, on the reactor thread."""
+    """A handle for responding to one request, immediately or later, on the reactor thread."""
 
     @property
     def done(self) -> bool:
-        """Whether it was answered."""
+        """True once the response has been sent."""
 
     @property
     def sender(self) -> bytes:
-        """The same for all requests of one connection."""
+        """An identifier of the connection that the request arrived on."""
 
     @property
     def is_awaited(self) -> bool:
-        """False once that connection is known to have ended."""
+        """False once the request's connection is known to be closed."""
 
     @property
     def room_bytes(self) -> int:
-        """Payload bytes this peer may be sent now without being in danger of a drop.
+        """Payload bytes that can be sent to the client now without the response being dropped.
 
-        A fetch answers with no more than this (one batch fits unless it is 0).
+        A fetch response stays within this size, except that one batch is always allowed unless the
+        value is 0.
         """
 
     def send(self, body: Message, frames: Sequence[Buffer] = ()) -> None:
-        """Answer with a body and payload frames. To a vanished peer: dropped and counted."""
+        """Send a response with payload frames. It is dropped if the client has disconnected."""
 
     def fail(self, error: BrokerError) -> None:
-        """Answer the whole request with an error."""
+        """Fail the whole request with `error`."""
 
 
 Handler = Callable[[Any, list[memoryview], Reply, int], None]
-"""(typed request, payload frames, reply, now_ms wall clock) -> None.
+"""A request handler, called with (decoded request, payload frames, reply, wall-clock ms).
 
-Runs on the reactor thread and never waits. A `BrokerError` or `StorageError` raised out of it
-becomes the reply; any other exception is our bug: logged, answered INTERNAL. The frames stay
-valid as long as they are referenced; the request type is that of the API table.
+A handler runs on the reactor thread and must not block. If it raises a `BrokerError` or a
+`StorageError`, that error becomes the response. Any other exception is a bug, which is logged and
+reported to the client as INTERNAL. The frames stay valid as long as they are referenced.
 """
 
 
 class Timer(Protocol):
-    """One pending call."""
+    """A scheduled callback."""
 
     def cancel(self) -> None:
-        """Never call back. Idempotent, also after the call."""
+        """Cancel the callback. Does nothing if it has already run or been cancelled."""
 
 
 class FlushJob(Protocol):
-    """What the flusher needs of a `write_job.LogJob`. Phases run once each, in order."""
+    """A job for the flusher, such as a `LogJob`. Each method is called once, in this order."""
 
     def write(self) -> None:
-        """Do the ordered steps; what it leaves to be flushed is in `files_to_sync`."""
+        """Perform the job's writes, leaving the final flush to the flusher."""
 
     def files_to_sync(self) -> Sequence[File]:
-        """Files that `write` left dirty and whose flush the job's answer waits for."""
+        """Return the files that must be flushed before the job is complete."""
 
     def mark(self) -> None:
-        """Put the durable mark, after all of `files_to_sync` were flushed."""
+        """Write the durable mark. Called after all of `files_to_sync` have been flushed."""
 
 
 class Shell(Protocol):
-    """Clock, timers, disk and worker threads, and the way out."""
+    """The services that the core needs: clocks, timers, the flusher, workers and shutdown."""
 
     def now_ms(self) -> int:
-        """Wall clock, milliseconds since 1970: for timestamps and retention only."""
+        """Return milliseconds since the Unix epoch. Use only for timestamps and retention."""
 
     def monotonic_ms(self) -> int:
-        """Monotonic clock, milliseconds: for deadlines only."""
+        """Return the monotonic time in milliseconds. Use only for deadlines."""
 
     def flush(
         self,
@@ -98,10 +98,11 @@ class Shell(Protocol):
         *,
         sync: bool = True,
     ) -> None:
-        """Write, flush and mark `job` with the next group; then `on_done(job, error)`.
+        """Write, flush and mark `job` in the next group commit, then call `on_done(job, error)`.
 
-        `sync` False (weak flush policies): written only, neither flushed nor marked. With an
-        error nothing is known about what reached the disk: call `fatal`.
+        With `sync=False`, which the `interval` and `os` flush policies use, the job is only
+        written. After an error other than a full disk or a damaged log, the state of the disk is
+        unknown and the caller must call `fatal`.
         """
 
     def run(
@@ -110,42 +111,43 @@ class Shell(Protocol):
         """Call `fn` on a worker, then `on_done(result, None)` or `on_done(None, error)`."""
 
     def behind_ms(self) -> int:
-        """For how long requests have been waiting to be read, without a break; 0: none is."""
+        """Return how long the backlog of unread requests has lasted, or 0 if there is none."""
 
     def call_at(self, monotonic_ms: int, callback: Callable[[], None]) -> Timer:
-        """Call back once `monotonic_ms()` has reached the time given."""
+        """Schedule `callback` for the given monotonic time."""
 
     def post(self, callback: Callable[[], None]) -> None:
-        """Call back soon, on the reactor thread. May be called from any thread."""
+        """Schedule `callback` to run soon on the reactor thread. Thread-safe."""
 
     def fatal(self, error: Exception) -> None:
-        """Stop the broker: waiters get STORAGE_FAILED, the text and hint go to stderr, exit 1.
+        """Stop the broker because of an unrecoverable error. Thread-safe.
 
-        Only the first error counts; may be called from any thread.
+        Pending requests fail with STORAGE_FAILED, the error and its hint are printed to stderr, and
+        the exit code is 1. Only the first error is reported.
         """
 
 
 class Core(Protocol):
-    """What the server drives: every partition and handler of one broker."""
+    """The broker's partitions and handlers, as seen by the server that starts and stops them."""
 
     def handlers(self) -> Mapping[ApiKey, Handler]:
-        """One handler for each API this broker serves."""
+        """Return the handler of each API that the core serves."""
 
     def start(self, on_done: Callable[[Exception | None], None]) -> None:
-        """Open what the registry names. Damaged partitions are no error here.
+        """Open the partitions that the registry lists. A damaged partition does not fail this.
 
-        Requests are read only after `on_done(None)`.
+        The server starts reading requests after `on_done(None)`.
         """
 
     def stop(self, on_done: Callable[[], None]) -> None:
-        """Graceful stop: answer every waiter, flush, close the logs with clean marks.
+        """Shut down cleanly: respond to pending requests, then flush and close the logs.
 
-        From this call on dispatch refuses requests that write, with BROKER_STOPPING. It may come
-        during the start, which is then cut short: the callback of `start` need not be called.
+        From now on the dispatcher rejects write requests with BROKER_STOPPING. A call during
+        startup aborts the startup, and the callback of `start` may then never run.
         """
 
     def abandon(self, error: BrokerError) -> None:
-        """Answer every waiter with `error` at once.
+        """Fail every pending request with `error` immediately.
 
-        Nothing of this protocol is called after; callbacks of `Shell` may still come.
+        The server calls no other method afterwards, but runtime callbacks may still arrive.
         """

@@ -1,18 +1,16 @@
-"""The seam between brokers' sockets and those who talk over them, as protocols.
+"""The protocols between the broker-to-broker transport and the code that uses it.
 
-Owns the words of both sides only. `broker.peers.transport` keeps the sockets, `broker.peers.gossip`
-tells rows and
-knows who speaks, `broker.peers.raft_transport` carries what replicas say; simulators stand in for
-any.
+`broker.peers.transport` manages the sockets. `broker.peers.gossip` identifies the senders and
+spreads replica states, and `broker.peers.raft_transport` carries Raft messages. The simulator can
+replace any of them.
 
-A pair of brokers has two links in each direction. The control link is for what is small and must
-not be late: announcements, heartbeats, votes, acks. The bulk link is for record batches, so that
-nothing of the former waits behind megabytes. A broker is up when its control link is.
+A broker opens two one-way connections, called links, to each other broker. The control link carries
+small, urgent messages: gossip, heartbeats, votes and acks. The bulk link carries record batches, so
+that they do not delay the control messages. A broker counts as up when the control link to it is
+up.
 
-Invariants:
-    LK1 Nothing here waits, and no event comes from inside a call.
-    LK2 What is sent on one link arrives in that order, whole, once, or not at all; between the two
-        links of a pair there is no order.
+No method blocks, and events are never delivered from inside a method call. Messages on one link
+arrive in order, complete and at most once. There is no ordering between the two links.
 """
 
 from collections.abc import Callable, Sequence
@@ -23,100 +21,100 @@ from ringlog.storage.types import Buffer
 
 
 class Clock(Protocol):
-    """What is asked of `broker.runtime.interface.Shell`."""
+    """The subset of `broker.runtime.interface.Runtime` that provides time and timers."""
 
     def monotonic_ms(self) -> int:
-        """Monotonic clock, milliseconds."""
+        """Return the monotonic time in milliseconds."""
 
     def call_at(self, monotonic_ms: int, callback: Callable[[], None]) -> Timer:
-        """Call back once `monotonic_ms()` has reached the time given, never inside this call."""
+        """Schedule `callback` for the given monotonic time. It never runs inside this call."""
 
 
 class PeerEvents(Protocol):
-    """Who hears of the sockets: `broker.peers.gossip.Mesh`."""
+    """The receiver of transport events, implemented by `broker.peers.gossip.Gossip`."""
 
     def on_up(self, broker_id: int) -> None:
-        """The control link can be written to, and nothing was sent on it yet."""
+        """Handle a newly connected control link, on which nothing has been sent yet."""
 
     def on_down(self, broker_id: int, reason: str) -> None:
-        """The control link has ended, or could not be made; it is dialled again."""
+        """Handle a control link that closed or failed to connect. The transport reconnects it."""
 
     def on_bulk_up(self, broker_id: int) -> None:
-        """As `on_up`, of the bulk link."""
+        """Handle a newly connected bulk link, on which nothing has been sent yet."""
 
     def on_bulk_down(self, broker_id: int) -> None:
-        """As `on_down`, of the bulk link."""
+        """Handle a bulk link that closed or failed to connect. The transport reconnects it."""
 
     def on_message(self, connection: bytes, frames: Sequence[Buffer]) -> bool:
-        """A message came on a connection that somebody has made to this broker.
+        """Handle a message from an incoming connection.
 
-        Without frames: it had more, or larger ones, than are kept.
+        `frames` is empty if the message exceeded the size limits and was discarded.
 
         Returns:
-            Whether the connection is one of a listed broker, and spoke sense.
+            True if the message was valid and came from a registered broker.
         """
 
 
 class PeerLinks(Protocol):
-    """The links that this broker has dialled. Nothing here waits."""
+    """The outgoing links to other brokers. No method blocks."""
 
     def dial(self, broker_id: int, endpoint: str) -> None:
-        """Make both links to `host:port` and go on trying; tells `PeerEvents`."""
+        """Open both links to `host:port`, retrying forever and reporting to `PeerEvents`."""
 
     def hang_up(self, broker_id: int) -> None:
-        """End both links and no longer try. No event follows."""
+        """Close both links and stop reconnecting, without reporting an event."""
 
     def send(self, broker_id: int, frames: Sequence[Buffer]) -> bool:
-        """Send one message on the control link; False: it is down or takes no more now."""
+        """Send a message on the control link. Return False if the link is down or full."""
 
     def send_bulk(self, broker_id: int, frames: Sequence[Buffer]) -> bool:
-        """As `send`, on the bulk link. The frames are not to change any more."""
+        """Like `send`, but on the bulk link. The caller must not modify the frames afterwards."""
 
 
 class Links(PeerLinks, Protocol):
-    """The way to other brokers, and who hears them."""
+    """The whole broker-to-broker transport: outgoing links and incoming events."""
 
     def attach(self, events: PeerEvents) -> None:
-        """Hand everything that comes to `events`. Called once."""
+        """Start delivering link events and incoming messages to `events`. Called once."""
 
 
 class NoPeers:
-    """The links of a broker that stands alone (`Links`)."""
+    """The `Links` implementation of a standalone broker, which has no peers."""
 
     def dial(self, broker_id: int, endpoint: str) -> None:
-        """Nobody is there."""
+        """Do nothing."""
 
     def hang_up(self, broker_id: int) -> None:
-        """Nobody is there."""
+        """Do nothing."""
 
     def send(self, broker_id: int, frames: Sequence[Buffer]) -> bool:
-        """Nobody is there."""
+        """Discard the message and return False."""
         del broker_id, frames
         return False
 
     def send_bulk(self, broker_id: int, frames: Sequence[Buffer]) -> bool:
-        """Nobody is there."""
+        """Discard the message and return False."""
         del broker_id, frames
         return False
 
     def attach(self, events: PeerEvents) -> None:
-        """Nobody is there."""
+        """Do nothing."""
 
 
 class ReplicaEvents(Protocol):
-    """Who hears what replicas of other brokers say: `broker.peers.raft_transport.ReplicaLinks`."""
+    """The receiver of Raft traffic, implemented by `broker.peers.raft_transport.RaftTransport`."""
 
     def on_up(self, broker_id: int) -> None:
-        """The control link is up, and this broker has said on it who it is."""
+        """Handle a control link that has connected and on which the Hello has been sent."""
 
     def on_down(self, broker_id: int) -> None:
-        """The control link is no more, after `on_up`."""
+        """Handle the loss of a control link that was reported by `on_up`."""
 
     def on_bulk_up(self, broker_id: int) -> None:
-        """As `on_up`, of the bulk link."""
+        """Handle a bulk link that has connected and on which the Hello has been sent."""
 
     def on_bulk_down(self, broker_id: int) -> None:
-        """As `on_down`, of the bulk link."""
+        """Handle the loss of a bulk link that was reported by `on_bulk_up`."""
 
     def on_frames(self, broker_id: int, directory_id: str, frames: Sequence[Buffer]) -> None:
-        """A message of replicas of a listed broker, from its listed data directory."""
+        """Handle Raft messages from a broker whose ID and data directory match the registry."""

@@ -1,11 +1,4 @@
-"""Values that took long to find, kept as long as what they were found from is the same.
-
-Owns the comparison, and how many are kept. Must not know what the values are.
-
-Invariants:
-    KP1 What is given was made on grounds equal to those given now, never on others.
-    KP2 At most `MOST` are kept; the one that was asked for longest ago goes first.
-"""
+"""A small LRU cache for values that are expensive to compute."""
 
 from collections.abc import Callable
 from typing import Generic, TypeVar
@@ -17,7 +10,10 @@ V = TypeVar("V")
 
 
 class Kept(Generic[G, V]):
-    """See the module. Grounds and values are never changed by anybody."""
+    """An LRU cache of up to `MAX_ENTRIES` values, each stored with the inputs it was computed from.
+
+    Callers must not mutate the inputs or the values.
+    """
 
     __slots__ = ("_rows",)
 
@@ -25,7 +21,7 @@ class Kept(Generic[G, V]):
         self._rows: dict[str, tuple[G, V]] = {}
 
     def get(self, name: str, grounds: G, make: Callable[[], V]) -> V:
-        """The value of `name`, which is what `make` gives on these grounds."""
+        """Return the cached value of `name`, or call `make` if it is absent or `inputs` differ."""
         row = self._rows.pop(name, None)
         if row is None or row[0] != grounds:
             row = grounds, make()

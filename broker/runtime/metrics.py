@@ -1,37 +1,34 @@
-"""What the core has done since it started, as plain counters.
-
-Owns the names. Must not know who reads them: they are exported elsewhere.
-"""
+"""Counters and gauges of the broker core."""
 
 import msgspec
 
 
 class CoreMetrics(msgspec.Struct):
-    """Counters only grow; gauges are named `_now`."""
+    """Metrics since startup. Fields that end in `_now` are gauges, and the others are counters."""
 
     produce_requests: int = 0
     produced_batches: int = 0
     produced_bytes: int = 0
     duplicate_batches: int = 0
     refused_batches: int = 0
-    """Batches answered with an error before anything was appended."""
+    """Batches that were rejected without being appended."""
     produce_timeouts: int = 0
     fetch_requests: int = 0
     fetched_bytes: int = 0
     cold_reads: int = 0
-    """Fetches that had to wait for a disk."""
+    """Fetches that had to read from disk because the data was not in the page cache."""
     fetch_waits_now: int = 0
     unstored_bytes_now: int = 0
-    """Bytes of batches appended and not yet stored."""
+    """Bytes of batches that are appended in memory but not yet stored."""
     damaged_partitions: int = 0
     mended_segments: int = 0
-    """Closed segments that lost bytes and have them again, from other brokers."""
+    """Damaged closed segments that were repaired from other replicas."""
     renewed_replicas: int = 0
-    """Replicas given up because of damage, to be fetched anew from their leaders."""
+    """Replicas that were discarded because of damage, to be re-replicated from the leader."""
     disk_full_refusals: int = 0
     disk_full_retries: int = 0
     scrubbed_bytes: int = 0
-    """Bytes of closed segments read because nobody else reads them."""
+    """Bytes of closed segments that the scrubber has verified."""
     scrub_rounds: int = 0
     scrub_damage: int = 0
-    """Segments in which that found damage."""
+    """Segments in which the scrubber found damage."""

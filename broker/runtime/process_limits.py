@@ -1,13 +1,11 @@
-"""What the process may take: open files, connections that fit below them, memory, time to end.
+"""Process-wide setup: file and connection limits, malloc arenas, signals and forced exit.
 
-Owns the arithmetic and the calls that set the limits. Must not know peers or logs.
+The connection limit leaves enough file descriptors for log files and the broker's own sockets.
+ZeroMQ accepts connections before the broker can count them, however, so a burst can briefly use up
+all descriptors. Opening a file then waits (see `storage.fs.descriptors`), and connections to other
+brokers are retried.
 
-Invariants:
-    PL1 The connections that are kept leave descriptors for log files, threads and the broker's own
-        sockets. ZeroMQ accepts before anybody counts, so a burst can take all for a moment: then
-        files wait (FD7 of `storage.fs.descriptors`) and links to brokers are dialled again.
-    PL2 Signals are heard, and an end is forced, without the main thread and without a reader of
-        standard error.
+Signal handling and the forced exit work even if the main thread is stuck or nothing reads stderr.
 """
 
 import contextlib
@@ -26,22 +24,22 @@ from ringlog.broker.runtime import stdio
 from ringlog.storage.fs import libc
 
 RESERVED_FILES = 128
-"""Descriptors for sockets, pipes, directories, state files and connections over the cap."""
+"""File descriptors reserved for sockets, pipes, directories, state files and excess connections."""
 
 PEER_FILES = 192
-"""The same for other brokers, up to 64: a connection from each, one to it and its monitor."""
+"""File descriptors reserved for the connections and socket monitors of up to 64 other brokers."""
 
 ARENAS = 2
-_M_ARENA_MAX = -8  # of malloc.h
+_M_ARENA_MAX = -8  # from malloc.h
 _STANDARD_ERROR = 2
 
 
 def limit_arenas() -> None:
-    """Let all threads share `ARENAS` places from which malloc gives memory (mallopt(3)).
+    """Limit glibc's malloc to `ARENAS` arenas (see mallopt(3)). Call this before starting threads.
 
-    glibc otherwise keeps one for each thread, and what is free in one serves no other. Measured
-    over ten minutes of mixed load: 1.07 times the memory without this, 0.99 times with it. Call
-    it before threads start. Without glibc nothing happens.
+    By default each thread gets its own arena, and memory freed in one cannot be reused by another.
+    Over ten minutes of mixed load, memory use changed by a factor of 1.07 without this limit and
+    0.99 with it. Without glibc, this function does nothing.
     """
     mallopt = libc.function("mallopt")
     if mallopt is not None:
@@ -49,20 +47,21 @@ def limit_arenas() -> None:
 
 
 def hear_signals(numbers: Collection[int], hear: Callable[[int], None]) -> None:
-    """From now on call `hear` with each of these signals, on a thread of its own.
+    """Start a thread that calls `handler` whenever one of the given signals arrives.
 
-    A handler would run on the main thread, which may be in a call that does not return.
+    An ordinary signal handler would run on the main thread, which may be stuck in a system call.
     """
     heard, told = socket.socketpair()
 
     def listen() -> None:
         while came := heard.recv(64):
-            # The same twice at once is one, as for a handler: `timeout` sends it so.
+            # Merge duplicates that arrive together, as Python does for ordinary handlers. The
+            # `timeout` command sends its signal twice.
             for number in dict.fromkeys(came):
                 if number in numbers:
                     hear(number)
 
-    told.settimeout(0)  # a signal waits for nobody
+    told.settimeout(0)  # the wakeup descriptor must be non-blocking
     signal.set_wakeup_fd(told.detach(), warn_on_full_buffer=False)
     for number in numbers:
         signal.signal(number, lambda *_: None)
@@ -70,16 +69,16 @@ def hear_signals(numbers: Collection[int], hear: Callable[[int], None]) -> None:
 
 
 def end_process_in(wait_s: float, last_words: Callable[[], None] = lambda: None) -> None:
-    """End this process if it is still there after `wait_s`: with exit code 1, or by SIGALRM."""
+    """Terminate the process after `wait_s` seconds, with exit code 1 or, failing that, SIGALRM."""
     timer = threading.Timer(wait_s, lambda: _end_by_force(last_words))
     timer.daemon = True
     late_s = wait_s + stdio.LAST_WORDS_S + 0.5
-    # The last resort needs nothing of this process.
+    # SIGALRM is the last resort, because it needs no cooperation from this process.
     signal.alarm(math.ceil(late_s + 0.5))
-    with contextlib.suppress(RuntimeError):  # no thread is to be had
+    with contextlib.suppress(RuntimeError):  # raised if no thread can be started
         timer.start()
-        # The timer needs the interpreter, which a call into C may keep. This does not, but it
-        # first writes where each thread is, and so needs a standard error that takes it.
+        # The timer needs the GIL, which a C call may hold. faulthandler does not need it, but
+        # prints all stacks before exiting, so it blocks if stderr does.
         faulthandler.dump_traceback_later(late_s, exit=True, file=_STANDARD_ERROR)
 
 
@@ -91,27 +90,27 @@ def _end_by_force(last_words: Callable[[], None]) -> None:
 
 
 def raise_file_limit() -> int:
-    """Raise this process's limit on open files as far as allowed; gives the limit in force."""
+    """Raise the soft limit on open files to the hard limit, and return the resulting limit."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == hard:
         return soft
     try:
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     except (OSError, ValueError):
-        return soft  # not allowed here: the cap on connections follows the lower limit
+        return soft  # not permitted, so the connection limit is derived from the soft limit
     return hard
 
 
 def open_files_limit() -> int:
-    """The limit on open files in force."""
+    """Return the current soft limit on open files."""
     return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
 
 
 def connection_cap(config: BrokerConfig, open_files_limit: int) -> int:
-    """Connections this broker keeps: `max_connections`, or what the file limit leaves.
+    """Return `max_connections`, lowered if necessary to fit the limit on open files.
 
     Raises:
-        ConfigError: the limit leaves too few.
+        ConfigError: The limit leaves fewer than `MIN_CONNECTIONS` file descriptors.
     """
     left = open_files_limit - config.max_open_files - RESERVED_FILES
     if config.zookeeper:
@@ -120,8 +119,8 @@ def connection_cap(config: BrokerConfig, open_files_limit: int) -> int:
         return config.max_connections
     if left < MIN_CONNECTIONS:
         raise ConfigError(
-            f"the limit of {open_files_limit} open files leaves no room for connections beside "
-            f"max_open_files = {config.max_open_files}",
-            hint="raise it (ulimit -n 4096), or lower max_open_files",
+            f"the limit of {open_files_limit} open files leaves too few for "
+            f"connections, with max_open_files = {config.max_open_files}",
+            hint="raise the limit (ulimit -n 4096), or lower max_open_files",
         )
     return left

@@ -1,9 +1,6 @@
-"""The file that tells whoever started the broker that it serves, and where.
+"""The file that tells a launcher that the broker is ready, and at which address.
 
-Owns its content and moments. Must not know the broker.
-
-Invariants:
-    RF1 The file exists only while requests are served (or after a crash), and is whole.
+The file is created atomically. It exists only while the broker serves requests, or after a crash.
 """
 
 from collections.abc import Callable
@@ -12,16 +9,16 @@ from ringlog.storage.fs.local import RealDirectory
 
 
 class ReadyFile:
-    """One path, or none at all when it is empty."""
+    """The ready file at `path`. If `path` is empty, the methods do nothing."""
 
     def __init__(self, path: str, keep_trying: Callable[[], bool] = lambda: False) -> None:
         folder, _, self._name = path.rpartition("/")
-        # "/ready" lies in the root, "ready" in the working directory.
+        # "/ready" is in the root directory, and "ready" in the working directory.
         folder = folder or ("/" if path.startswith("/") else ".")
         self._directory = RealDirectory(folder, keep_trying=keep_trying)
 
     def announce(self, text: str) -> None:
-        """Make the file, with one line. Raises StorageError."""
+        """Create the file with `text` as its only line. May raise StorageError."""
         if not self._name:
             return
         temporary = f"{self._name}.tmp"
@@ -34,6 +31,6 @@ class ReadyFile:
         self._directory.rename(temporary, self._name)
 
     def withdraw(self) -> None:
-        """Remove the file; no error when it is absent. Raises StorageError."""
+        """Remove the file if it exists. May raise StorageError."""
         if self._name:
             self._directory.unlink(self._name)

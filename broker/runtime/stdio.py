@@ -1,17 +1,14 @@
-"""Standard output and standard error of a broker's process, written by threads of their own.
+"""Non-blocking stdout and stderr for the broker process, written by background threads.
 
-Owns what waits for a reader, and the wait for it at the end. Must not know what is told.
+The streams themselves are replaced, and not just the log handler, so that warnings and thread
+tracebacks are covered too. The background threads also hold no handler or buffer lock that
+interpreter shutdown would wait for.
 
-The streams are replaced, not the handler of the log: warnings and the tracebacks of threads come
-this way too. And who writes holds no lock of a handler or a buffer, for which the end of the
-interpreter would wait.
-
-Invariants:
-    OU1 Who writes or flushes never waits for a reader, and hears of no error.
-    OU2 What leaves keeps its order, also over both streams where they are one file.
-    OU3 Of more than `MAX_BYTES` that wait the oldest are dropped, so that last words stay. Lines
-        that were dropped, or that the file refused, are counted in their place.
-    OU4 The end of the process waits for what is left, `LAST_WORDS_S` at most.
+- Writing and flushing never block and never report an I/O error.
+- Output stays in order, also across the two streams if they are the same file.
+- When more than `MAX_BYTES` are buffered, the oldest output is dropped, so that the final error
+  message survives. Lines that were dropped or could not be written are replaced by a count.
+- At exit, the process waits up to `DRAIN_TIMEOUT_S` for the remaining output.
 """
 
 import atexit
@@ -29,21 +26,21 @@ LAST_WORDS_S = 1.0
 
 
 class Outlet(io.TextIOBase):
-    """Stands for a stream as long as the process lives. Any thread."""
+    """A thread-safe replacement for a text stream, used for the rest of the process's life."""
 
     def __init__(self, stream: TextIO) -> None:
-        self._stream = stream  # kept: its end would free the descriptor for a file of data
+        self._stream = stream  # keep it open, or a data file could reuse its descriptor
         self._fd = stream.fileno()
         self._waiting: collections.deque[bytes] = collections.deque()
         self._waiting_bytes = 0
         self._dropped = 0
         self._is_writing = False
-        # Reentrant: the garbage collector may have something to tell amid all of this.
+        # Reentrant, because the garbage collector may print a warning while the lock is held.
         self._changed = threading.Condition(threading.RLock())
         threading.Thread(target=self._run, name="ringlog-outlet", daemon=True).start()
 
     def write(self, text: str) -> int:
-        """Take the text for later."""
+        """Buffer `text` for the background thread."""
         data = text.encode(self._stream.encoding, "backslashreplace")
         with self._changed:
             self._waiting.append(data)
@@ -54,7 +51,7 @@ class Outlet(io.TextIOBase):
         return len(text)
 
     def wait(self, timeout_s: float) -> bool:
-        """Until nothing is left to write, `timeout_s` at most; whether that is so."""
+        """Wait until all output is written. Return False if `timeout_s` passes first."""
         with self._changed:
             return self._changed.wait_for(
                 lambda: not (self._waiting or self._is_writing), timeout_s
@@ -75,20 +72,20 @@ class Outlet(io.TextIOBase):
                 self._is_writing = True
                 lost, self._dropped = lost + self._dropped, 0
                 data = self._take()
-                # Many at once, to keep up with a busy reactor; but no more than a pipe takes in
-                # one piece, for others may write to it too.
+                # Combine writes to keep up with a busy reactor, but stay within PIPE_BUF so that
+                # the write is atomic on a pipe shared with other processes.
                 while self._waiting and len(data) + len(self._waiting[0]) <= select.PIPE_BUF:
                     data += self._take()
-            if lost and not self._send(b"ringlog broker: %d lines are lost here\n" % lost):
+            if lost and not self._send(b"ringlog broker: %d log lines were dropped\n" % lost):
                 lost = 0
             lost += self._send(data).count(b"\n")
 
     def _send(self, data: bytes) -> bytes:
-        """Write, however long it takes; gives what was refused."""
+        """Write `data`, blocking if necessary. Return the part that could not be written."""
         while data:
             try:
                 data = data[os.write(self._fd, data) :]
-            except BlockingIOError:  # whoever shares it has made it so
+            except BlockingIOError:  # another process made the shared file non-blocking
                 select.select([], [self._fd], [])
             except OSError:  # the reader is gone, or the disk is full
                 break
@@ -96,7 +93,7 @@ class Outlet(io.TextIOBase):
 
 
 def divert() -> None:
-    """Put outlets in the place of `sys.stdout` and `sys.stderr`, for good."""
+    """Permanently replace `sys.stdout` and `sys.stderr` with non-blocking streams."""
     is_one_file = os.path.sameopenfile(sys.stdout.fileno(), sys.stderr.fileno())
     sys.stderr = Outlet(sys.stderr)
     sys.stdout = sys.stderr if is_one_file else Outlet(sys.stdout)
@@ -104,8 +101,8 @@ def divert() -> None:
 
 
 def drain(timeout_s: float = LAST_WORDS_S) -> None:
-    """Wait until both have written all, `timeout_s` at most. Call it before `os._exit`."""
-    end_s = time.monotonic() + timeout_s  # noqa: TID251  the process ends by the real clock
+    """Wait up to `timeout_s` for buffered output to be written. Call this before `os._exit`."""
+    end_s = time.monotonic() + timeout_s  # noqa: TID251  process exit uses the real clock
     for stream in (sys.stderr, sys.stdout):
         if isinstance(stream, Outlet):
             stream.wait(end_s - time.monotonic())  # noqa: TID251  as above

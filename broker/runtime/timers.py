@@ -6,7 +6,7 @@ HeapTimer = TimedCall
 
 
 class TimerHeap(CallHeap[()]):
-    """Pending calls by deadline, in milliseconds of the monotonic clock."""
+    """Scheduled callbacks, ordered by their deadline in monotonic milliseconds."""
 
     call_at = CallHeap[()].at
     next_deadline_ms = CallHeap[()].next_ms

@@ -1,13 +1,7 @@
-"""Work for thousands of partitions, done so that nobody waits behind all of it.
+"""Scheduling of worker jobs for topics with thousands of partitions.
 
-Owns how much of it the workers have at a time: their pool is first in, first out. Must not know
-what a job does.
-
-Invariants:
-    BLK1 `TopicTurns` has `JOBS_PER_THREAD` jobs for each thread at the workers, at most.
-    BLK2 Jobs of one topic begin in their order. Between two of them every other topic that waits
-         gets a turn.
-    BLK3 `run_in_slices` has one job at the workers, of `SLICE` items; the first error ends it.
+The worker pool is first in, first out, so submitting a job for every partition at once would delay
+all other work. These helpers limit how many jobs are in the pool at a time.
 """
 
 from collections import OrderedDict, deque
@@ -21,13 +15,17 @@ from ringlog.broker.runtime.interface import Shell
 T = TypeVar("T")
 
 SLICE = 16
-"""Partitions that go in one job. Each takes a few flushes."""
+"""Number of partitions per worker job. Each partition needs a few flushes."""
 
 _OnDone = Callable[[Any, Exception | None], None]
 
 
 class TopicTurns:
-    """For jobs that may run side by side. One per broker, on the reactor thread."""
+    """Round-robin queues, one per topic, for jobs that may run in parallel. Reactor thread only.
+
+    At most `JOBS_PER_THREAD` jobs per thread are in the pool. A topic's jobs start in order, and
+    between two of them every other waiting topic gets to start one.
+    """
 
     def __init__(self, shell: Shell, *, threads: int) -> None:
         self._shell = shell
@@ -37,7 +35,7 @@ class TopicTurns:
     def run(
         self, topic: str, fn: Callable[[], T], on_done: Callable[[T | None, Exception | None], None]
     ) -> None:
-        """As `Shell.run`, once it is the turn of `topic`."""
+        """Like `Runtime.run`, but wait in the queue of `topic` first."""
         self._line.setdefault(topic, deque()).append((fn, on_done))
         self._begin()
 
@@ -63,7 +61,10 @@ def run_in_slices(
     on_done: Callable[[None, Exception | None], None],
     first: int = 0,
 ) -> None:
-    """Call `fn` on a worker for one item after the other, from `first` on; then `on_done`."""
+    """Call `fn` on a worker for each item from index `first` on, then call `on_done`.
+
+    One job of `SLICE` items is in the pool at a time. The first error stops the iteration.
+    """
     end = first + SLICE
 
     def work() -> None:

@@ -1,10 +1,7 @@
-"""A few threads for what may wait: cold reads, opening, removing, registry changes.
+"""The thread pool for blocking work: disk reads, opening and removing logs, registry updates.
 
-Owns the pool. Must not know what runs on it.
-
-Invariants:
-    WK1 `on_done` is posted exactly once for each `run`, with a result or an error.
-    WK2 After `close` began, nothing new starts; what waits is answered with `WorkersClosed`.
+`on_done` is posted exactly once for each `run`. Once `close` is called, jobs that have not started
+fail with `WorkersClosed`.
 """
 
 import concurrent.futures
@@ -14,15 +11,15 @@ from typing import TypeVar
 T = TypeVar("T")
 
 Post = Callable[[Callable[[], None]], None]
-"""Runs a call on the reactor thread."""
+"""A function that schedules a callback on the reactor thread."""
 
 
 class WorkersClosed(Exception):
-    """The broker is ending; the call was not made."""
+    """The job was not run because the broker is shutting down."""
 
 
 class Workers:
-    """The pool of one broker. `run` from the reactor thread."""
+    """The broker's worker threads. Call `run` on the reactor thread."""
 
     def __init__(self, post: Post, *, threads: int) -> None:
         self._post = post
@@ -36,11 +33,11 @@ class Workers:
 
         def work() -> None:
             if self._closing:
-                self._post(lambda: on_done(None, WorkersClosed("the broker is ending")))
+                self._post(lambda: on_done(None, WorkersClosed("the broker is shutting down")))
                 return
             try:
                 result = fn()
-            # Whatever it is, it belongs to whoever asked; a worker outlives it.
+            # Pass any exception to the job's callback. The worker keeps running.
             except Exception as error:  # noqa: BLE001
                 failure = error
                 self._post(lambda: on_done(None, failure))
@@ -50,9 +47,9 @@ class Workers:
         try:
             self._pool.submit(work)
         except RuntimeError:  # the pool is shut down
-            self._post(lambda: on_done(None, WorkersClosed("the broker is ending")))
+            self._post(lambda: on_done(None, WorkersClosed("the broker is shutting down")))
 
     def close(self) -> None:
-        """Start nothing new and wait for the calls under way. Idempotent."""
+        """Stop starting jobs and wait for the running ones. Idempotent."""
         self._closing = True
         self._pool.shutdown(wait=True)

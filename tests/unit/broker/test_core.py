@@ -1,4 +1,4 @@
-"""The core as a whole: start, stop, abandon, retention rounds, measuring free space."""
+"""Tests for the broker core's startup, shutdown, retention passes and disk space checks."""
 
 import errno
 import random
@@ -31,12 +31,12 @@ from tests.unit.broker.groups.group_bench import PREPARE, prepared
 HOUR_MS = 3_600_000
 
 
-def test_every_api_but_versions_has_a_handler() -> None:
+def test_every_api_except_versions_has_a_handler() -> None:
     assert set(Bench().handlers) == set(APIS) - {ApiKey.VERSIONS}
     assert set(APIS) > WRITING_APIS
 
 
-def test_a_restart_keeps_everything() -> None:
+def test_restart_preserves_all_state() -> None:
     bench = Bench()
     uuid = bench.create(partitions=2, retention_ms="5000")
     bench.produce(batch(b"a"), batch(b"b"))
@@ -50,7 +50,7 @@ def test_a_restart_keeps_everything() -> None:
         assert bench.describe().partitions[0].leader_epoch == epoch
 
 
-def test_a_clean_stop_flushes_and_answers_what_waits() -> None:
+def test_clean_stop_flushes_and_responds_to_pending_requests() -> None:
     bench = Bench()
     bench.create()
     bench.create("w", flush_policy="os")
@@ -58,12 +58,12 @@ def test_a_clean_stop_flushes_and_answers_what_waits() -> None:
     reply = bench.send_produce(batch())
     bench.stop()
     assert reply.result(m.ProduceResponse).results[0].base_offset == 0
-    after = bench.crashed()  # the worst that can follow a stop
+    after = bench.crashed()  # a power loss right after the stop
     assert after.fetch() == [0]
     assert after.fetch(topic="w") == [0]
 
 
-def test_a_clean_stop_leaves_nothing_to_recover(caplog: pytest.LogCaptureFixture) -> None:
+def test_clean_stop_needs_no_recovery(caplog: pytest.LogCaptureFixture) -> None:
     bench = Bench()
     bench.create()
     bench.produce(batch())
@@ -72,11 +72,11 @@ def test_a_clean_stop_leaves_nothing_to_recover(caplog: pytest.LogCaptureFixture
     assert "not closed in order" not in caplog.text
 
 
-def test_a_stop_waits_for_an_operation_under_way() -> None:
+def test_stop_waits_for_a_running_topic_operation() -> None:
     bench = Bench()
     bench.hold_flushes = True
     reply = bench.send(ApiKey.CREATE_TOPIC, m.CreateTopicRequest("t", 1, -1, {}, b"", 1000))
-    bench.settle()  # its directory is there, its first entry is not
+    bench.settle()  # the directory exists, but the first log entry is not written yet
     stopped: list[bool] = []
     bench.core.stop(lambda: stopped.append(True))
     bench.settle()
@@ -90,7 +90,7 @@ def test_a_stop_waits_for_an_operation_under_way() -> None:
     assert bench.crashed().produce(batch()) == [0]
 
 
-def test_no_timer_outlives_a_stop() -> None:
+def test_stop_cancels_all_timers() -> None:
     bench = Bench()
     bench.create()
     bench.stop()
@@ -98,7 +98,7 @@ def test_no_timer_outlives_a_stop() -> None:
     assert bench.timers.next_deadline_ms() is None
 
 
-def test_abandon_answers_every_waiter_at_once() -> None:
+def test_abandon_fails_all_pending_requests_immediately() -> None:
     bench = Bench()
     bench.create()
     bench.produce(batch())
@@ -117,12 +117,12 @@ def test_abandon_answers_every_waiter_at_once() -> None:
 
 
 def fill(bench: Bench, count: int, topic: str = "t") -> None:
-    """Segments of one batch each."""
+    """Produce batches that each fill one segment."""
     for _ in range(count):
         bench.produce(sized(10_000, at_ms=bench.wall_ms), topic=topic)
 
 
-def test_retention_by_time_drops_closed_segments_that_are_old() -> None:
+def test_time_retention_deletes_old_closed_segments() -> None:
     bench = Bench()
     bench.create(segment_bytes="16384", retention_ms=str(HOUR_MS))
     fill(bench, 3)
@@ -130,7 +130,7 @@ def test_retention_by_time_drops_closed_segments_that_are_old() -> None:
     fill(bench, 2)
     assert bench.offset_at(m.EARLIEST) == 0
     bench.advance(HOUR_MS // 2 + 100_000)
-    # The third was closed only when the fourth came: from then on its hour counts.
+    # The third segment was only closed by the fourth batch, so its hour starts then.
     assert bench.offset_at(m.EARLIEST) == 2
     bench.advance(HOUR_MS // 2)
     assert bench.offset_at(m.EARLIEST) == 4
@@ -139,7 +139,7 @@ def test_retention_by_time_drops_closed_segments_that_are_old() -> None:
     assert bench.crashed().offset_at(m.EARLIEST) == 4
 
 
-def test_retention_by_size_drops_the_oldest_segments() -> None:
+def test_size_retention_deletes_the_oldest_segments() -> None:
     bench = Bench()
     bench.create(segment_bytes="16384", retention_bytes="30000")
     fill(bench, 6)
@@ -149,7 +149,7 @@ def test_retention_by_size_drops_the_oldest_segments() -> None:
     assert bench.produce(batch()) == [6]
 
 
-def test_records_of_an_idle_topic_go_too() -> None:
+def test_retention_deletes_records_of_an_idle_topic() -> None:
     bench = Bench(disk_check_interval_ms=600_000)
     bench.create(retention_ms=str(HOUR_MS))
     bench.produce(batch())
@@ -159,7 +159,7 @@ def test_records_of_an_idle_topic_go_too() -> None:
     assert bench.crashed().produce(batch()) == [1]
 
 
-def test_retention_is_off_when_told() -> None:
+def test_retention_can_be_disabled() -> None:
     bench = Bench(disk_check_interval_ms=600_000)
     bench.create(segment_bytes="16384", retention_ms="-1")
     fill(bench, 4)
@@ -181,7 +181,7 @@ def test_retention_never_passes_the_high_watermark() -> None:
     assert bench.failure is None
 
 
-def test_a_round_of_retention_is_cut_into_slices() -> None:
+def test_retention_pass_is_split_into_slices() -> None:
     bench = Bench(retention_check_interval_ms=1000)
     bench.create(partitions=RETENTION_SLICE + 10)
     looked_at: list[int] = []
@@ -201,7 +201,7 @@ def test_a_round_of_retention_is_cut_into_slices() -> None:
 # -- free space --------------------------------------------------------------------------------
 
 
-def test_free_space_is_measured_again_and_again() -> None:
+def test_free_space_is_measured_periodically() -> None:
     bench = Bench(disk_check_interval_ms=100)
     first = bench.core._space.free_bytes
     bench.disk.take(1 << 20)
@@ -212,7 +212,7 @@ def test_free_space_is_measured_again_and_again() -> None:
     assert bench.core._space.free_bytes == first
 
 
-def test_inodes_are_measured_kept_and_told_of() -> None:
+def test_inodes_are_measured_reserved_and_reported() -> None:
     with mock.patch.object(SimulatedDirectory, "inodes", return_value=Inodes(115, 800)) as inodes:
         bench = Bench(disk_check_interval_ms=100, disk_reserve_bytes=8 << 20)
         with pytest.raises(DiskFull, match="20 are needed"):
@@ -229,7 +229,7 @@ def test_inodes_are_measured_kept_and_told_of() -> None:
     assert "of inodes 99, and it keeps 100" in said.cause
 
 
-def test_a_start_that_fails_says_why() -> None:
+def test_failed_start_reports_its_error() -> None:
     bench = Bench()
     bench.create()
     bench.stop()
@@ -240,7 +240,7 @@ def test_a_start_that_fails_says_why() -> None:
     assert not after.started
 
 
-def test_a_start_that_cannot_recover_a_log_fails() -> None:
+def test_start_fails_if_a_log_cannot_be_recovered() -> None:
     bench = Bench()
     bench.create()
     bench.produce(batch())
@@ -251,7 +251,7 @@ def test_a_start_that_cannot_recover_a_log_fails() -> None:
     assert after.start_error is after.failure
 
 
-def test_a_stop_ends_coordination_before_leadership_is_handed_over() -> None:
+def test_stop_shuts_down_coordinators_before_transferring_leadership() -> None:
     cluster = ClusterBench(2)
     reply = cluster.controller.send(ApiKey.PREPARE_GROUP, PREPARE)
     cluster.advance(3000)
@@ -265,7 +265,7 @@ def test_a_stop_ends_coordination_before_leadership_is_handed_over() -> None:
 
 
 @pytest.mark.parametrize("ends", ["stop", "abandon"])
-def test_the_client_of_coordinators_ends_with_the_broker(
+def test_internal_client_is_closed_with_the_broker(
     ends: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     bench = prepared(Bench())
@@ -278,11 +278,11 @@ def test_the_client_of_coordinators_ends_with_the_broker(
     assert closed == [True]
 
 
-def test_a_broker_that_has_done_nothing_has_counted_nothing() -> None:
+def test_metrics_start_at_zero() -> None:
     assert not any(msgspec.structs.astuple(Bench().core.metrics))
 
 
-def test_an_abandoned_core_measures_its_disk_no_more() -> None:
+def test_abandoned_core_stops_measuring_free_space() -> None:
     bench = Bench()
     bench.core.abandon(BrokerStopping("the disk failed"))
     with mock.patch.object(SimulatedDirectory, "free_bytes", return_value=1 << 30) as measure:
@@ -290,7 +290,7 @@ def test_an_abandoned_core_measures_its_disk_no_more() -> None:
     assert not measure.called
 
 
-def test_a_stream_of_batches_is_flushed_once_an_interval() -> None:
+def test_interval_policy_flushes_once_per_interval() -> None:
     bench = Bench()
     bench.create(flush_policy="interval", flush_interval_ms="1000")
     with mock.patch.object(bench, "flush", wraps=bench.flush) as flush:

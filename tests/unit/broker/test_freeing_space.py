@@ -1,4 +1,4 @@
-"""Deletes and retention by size give space back, also that of the active segment."""
+"""Deleting records and size-based retention free disk space, including the active segment."""
 
 from unittest import mock
 
@@ -32,7 +32,7 @@ def delete(cluster: Replicated, before_offset: int) -> None:
     assert wait.ends == [None]
 
 
-def test_a_segment_goes_on_every_replica_with_its_last_record() -> None:
+def test_deleting_the_last_record_removes_the_segment_on_every_replica() -> None:
     cluster = Replicated()
     cluster.produce(b"a", b"b")
     delete(cluster, 1)
@@ -45,7 +45,7 @@ def test_a_segment_goes_on_every_replica_with_its_last_record() -> None:
 
 
 @pytest.mark.parametrize("is_closed", [False, True])
-def test_deleted_records_that_a_start_finds_go(is_closed: bool) -> None:
+def test_restart_removes_leftover_segments_of_deleted_records(is_closed: bool) -> None:
     cluster = Replicated()
     cluster.produce(b"a")
     with mock.patch.object(PartitionLog, "drop_deleted"):
@@ -59,8 +59,8 @@ def test_deleted_records_that_a_start_finds_go(is_closed: bool) -> None:
     assert sizes(cluster) == [0, 0, 0]
 
 
-def test_the_base_waits_for_the_commit_position() -> None:
-    """After a restart or a reset the log start is ahead of what is known to be committed."""
+def test_log_base_never_passes_the_commit_position() -> None:
+    """After a restart or a reset, the log start can be ahead of the known commit position."""
     bench = Bench()
     bench.create()
     opened = bench.partition().log.end
@@ -74,7 +74,7 @@ def test_the_base_waits_for_the_commit_position() -> None:
     assert partition.log.base <= driver.committed
 
 
-def test_a_round_closes_the_segment_that_has_all_that_is_kept() -> None:
+def test_retention_closes_the_active_segment_when_it_reaches_retention_bytes() -> None:
     bench = Bench()
     bench.create(retention_bytes="25000")
     starts = []
@@ -86,7 +86,7 @@ def test_a_round_closes_the_segment_that_has_all_that_is_kept() -> None:
     assert starts == [0, 0, 0, 0, 0, 3, 3]
 
 
-def test_a_burst_between_two_rounds_is_cut_into_segments_that_can_go(
+def test_burst_between_retention_passes_is_split_into_deletable_segments(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(retention, "SMALLEST_ROLL_BYTES", 35_000)
@@ -100,8 +100,8 @@ def test_a_burst_between_two_rounds_is_cut_into_segments_that_can_go(
 
 
 @pytest.mark.parametrize("by_delete", [False, True])
-def test_the_hints_at_the_memory_cap_are_true(by_delete: bool) -> None:
-    """With batches so small that the index of the one segment is as large as it gets."""
+def test_following_the_memory_limit_hint_frees_space(by_delete: bool) -> None:
+    """Use tiny batches, so that the single segment's index reaches its maximum size."""
     bench = Bench(max_memory_topic_bytes=20 << 20)
     bench.create(storage="memory")
     small = sized(4_100)

@@ -1,8 +1,7 @@
-"""Numbers in requests: the largest that is taken, and those beyond it, to a whole broker core.
+"""Boundary tests for the numbers in requests, run against a whole broker core.
 
-Each refusal names the limit or what is wrong; larger numbers than 63 bits do not get this far
-(`client.protocol.struct`). Sizes of batches and frames have their tests beside the codec and the
-reactor.
+Each error must name the limit or the problem. Numbers over 63 bits are rejected earlier, by
+`client.protocol.struct`. Batch and frame sizes are tested with the codec and the reactor.
 """
 
 from collections.abc import Callable
@@ -28,11 +27,11 @@ BEYOND = [2**31 - 1, 2**31, 2**62, 2**63 - 1]
 
 
 class Limit(NamedTuple):
-    """`ask` sends a request with a number, and raises what the broker answers."""
+    """The valid range of a field. `ask` sends a request with a value and raises any error."""
 
     ask: Callable[[int], object]
     least: int | None
-    """None: below there is nothing to ask, or it has a meaning of its own."""
+    """The minimum, or None if lower values are impossible or have a special meaning."""
     most: int
 
 
@@ -127,7 +126,7 @@ LIMITS = [
 
 
 @pytest.mark.parametrize("limit", LIMITS, ids=lambda limit: limit.ask.__name__)
-def test_what_is_within_is_taken_and_what_is_beyond_is_refused(limit: Limit) -> None:
+def test_values_within_limits_are_accepted_and_others_rejected(limit: Limit) -> None:
     limit.ask(limit.most)
     beyond = [limit.most + 1, *BEYOND]
     if limit.least is not None:
@@ -139,7 +138,7 @@ def test_what_is_within_is_taken_and_what_is_beyond_is_refused(limit: Limit) -> 
 
 
 @pytest.mark.parametrize("number", BEYOND)
-def test_waits_and_sizes_beyond_all_bounds_are_cut_to_the_brokers_own(number: int) -> None:
+def test_huge_waits_and_sizes_are_clamped_to_the_broker_limits(number: int) -> None:
     bench = Bench(fetch_max_wait_ms=1000, fetch_max_bytes=1 << 20)
     bench.create("t")
     for _ in range(3):

@@ -1,4 +1,4 @@
-"""The order of start and stop, around a core that does what the test says."""
+"""Tests for the server's startup and shutdown sequence, with a fake core."""
 
 import errno
 import logging
@@ -24,7 +24,7 @@ from tests.unit.broker.socket_bench import PATIENCE_S, is_ended
 
 
 class Life:
-    """A server that runs on the test's thread; `then` is called once it serves."""
+    """A server that runs on the test's thread and calls `then` once it is ready."""
 
     def __init__(self, folder: Path, stop_timeout_ms: int = 20_000) -> None:
         self.ready = folder / "ready"
@@ -61,7 +61,7 @@ def nothing_is_left() -> Iterator[None]:
     assert descriptors() <= before
 
 
-def test_files_that_the_core_leaves_open_are_closed_with_the_server(tmp_path: Path) -> None:
+def test_server_closes_files_that_the_core_left_open(tmp_path: Path) -> None:
     def serving() -> None:
         assert life.server._data is not None
         life.server._data.directory.open("segment", create=True)
@@ -73,7 +73,7 @@ def test_files_that_the_core_leaves_open_are_closed_with_the_server(tmp_path: Pa
     assert not any(path.is_relative_to(tmp_path) for path in descriptors())
 
 
-def test_it_is_announced_while_it_serves_and_stopped_once(
+def test_server_announces_readiness_and_stops_the_core_once(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     def serving() -> None:
@@ -100,14 +100,14 @@ def test_it_is_announced_while_it_serves_and_stopped_once(
     assert (life.core.stop.call_count, life.core.abandon.call_count) == (1, 0)
 
 
-def test_a_start_that_ends_during_the_stop_announces_nothing(tmp_path: Path) -> None:
+def test_startup_that_finishes_during_shutdown_announces_nothing(tmp_path: Path) -> None:
     life = Life(tmp_path)
     life.core.start.side_effect = lambda _: life.server.request_stop()
     life.core.stop.side_effect = lambda done: (life.core.start.call_args.args[0](None), done())
     assert (life.server.serve(), life.lines) == (0, [])
 
 
-def test_a_core_that_cannot_start_is_the_failure_of_the_start(tmp_path: Path) -> None:
+def test_core_startup_error_becomes_the_server_failure(tmp_path: Path) -> None:
     life = Life(tmp_path)
     life.core.start.side_effect = lambda on_done: on_done(KeyError("bug"))
     with pytest.raises(KeyError):
@@ -115,7 +115,7 @@ def test_a_core_that_cannot_start_is_the_failure_of_the_start(tmp_path: Path) ->
     assert (life.server.wait(), life.lines, life.core.abandon.call_count) == (1, [], 0)
 
 
-def test_the_directory_is_locked_until_the_end(tmp_path: Path) -> None:
+def test_data_directory_stays_locked_until_shutdown(tmp_path: Path) -> None:
     life = Life(tmp_path)
     life.then = lambda: None
     assert life.server.start() == life.server.endpoint
@@ -131,7 +131,7 @@ def test_the_directory_is_locked_until_the_end(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("error", [KeyError("bug"), StorageFailed("no disk", hint="get one")])
-def test_the_first_fatal_error_is_told_to_all_who_wait(
+def test_first_fatal_error_fails_all_pending_requests(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, error: Exception
 ) -> None:
     def fail() -> None:
@@ -148,14 +148,14 @@ def test_the_first_fatal_error_is_told_to_all_who_wait(
     assert ("please report it" in caplog.text) == isinstance(error, KeyError)
 
 
-def test_a_core_that_breaks_twice_still_ends(tmp_path: Path) -> None:
+def test_server_exits_after_a_second_core_failure(tmp_path: Path) -> None:
     life = Life(tmp_path)
     life.core.stop.side_effect, life.core.abandon.side_effect = None, KeyError("again")
     life.then = lambda: life.server.fatal(ValueError("first"))
     assert (life.server.serve(), str(life.server.failure)) == (1, "first")
 
 
-def test_a_stop_that_does_not_end_is_cut_short(tmp_path: Path) -> None:
+def test_hung_shutdown_is_aborted(tmp_path: Path) -> None:
     life = Life(tmp_path, stop_timeout_ms=100)
     life.core.stop.side_effect = None
     assert life.server.serve() == 1
@@ -164,7 +164,7 @@ def test_a_stop_that_does_not_end_is_cut_short(tmp_path: Path) -> None:
 
 
 def refuse_opens(monkeypatch: pytest.MonkeyPatch, name: str, while_: Callable[[], bool]) -> None:
-    """Let files of that name find no descriptor."""
+    """Make opening files with this name fail for lack of file descriptors."""
     real = os.open
 
     def opening(path: str, flags: int, mode: int = 0o777) -> int:
@@ -176,7 +176,7 @@ def refuse_opens(monkeypatch: pytest.MonkeyPatch, name: str, while_: Callable[[]
 
 
 @pytest.mark.parametrize("name", ["durable-marks", "ready.tmp"])
-def test_a_start_without_a_descriptor_ends_connections_over_the_cap_and_goes_on(
+def test_startup_out_of_descriptors_closes_excess_connections_and_continues(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     life = Life(tmp_path)
@@ -194,7 +194,7 @@ def test_a_start_without_a_descriptor_ends_connections_over_the_cap_and_goes_on(
     assert life.server._reactor.connections.refused == 1
 
 
-def test_a_stop_ends_a_start_that_waits_for_a_descriptor(
+def test_stop_aborts_a_startup_waiting_for_a_descriptor(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     life = Life(tmp_path)
@@ -205,7 +205,7 @@ def test_a_stop_ends_a_start_that_waits_for_a_descriptor(
     assert isinstance(life.server.failure, LogDirFailed)
 
 
-def test_a_worker_waits_for_a_descriptor_until_the_broker_ends(
+def test_worker_waits_for_a_descriptor_until_shutdown(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     life = Life(tmp_path)
@@ -232,7 +232,7 @@ def test_a_worker_waits_for_a_descriptor_until_the_broker_ends(
 
 @pytest.fixture
 def process(monkeypatch: pytest.MonkeyPatch) -> mock.Mock:
-    """Stands for all that `run` does to its process."""
+    """Mock every process-wide side effect of `run`."""
     stand_in = mock.Mock()
     for name in (
         "os._exit", "gc.freeze", "sys.setswitchinterval", "logging.basicConfig", "threading.Timer",
@@ -245,7 +245,7 @@ def process(monkeypatch: pytest.MonkeyPatch) -> mock.Mock:
 
 
 @pytest.mark.parametrize(("second", "exits"), [(signal.SIGHUP, []), (signal.SIGINT, [(130,)])])
-def test_a_signal_stops_it_and_a_second_ends_it_unless_that_is_the_terminal(
+def test_first_signal_stops_cleanly_and_second_exits_unless_it_is_sighup(
     tmp_path: Path,
     process: mock.Mock,
     capsys: pytest.CaptureFixture[str],
@@ -275,7 +275,7 @@ def test_a_signal_stops_it_and_a_second_ends_it_unless_that_is_the_terminal(
 
 
 @pytest.mark.parametrize("end", [Server.request_stop, lambda server: server.fatal(KeyError())])
-def test_who_asks_for_an_end_arms_its_force_and_not_the_reactor(
+def test_forced_exit_is_armed_by_the_caller_not_the_reactor(
     tmp_path: Path, end: Callable[[Server], None]
 ) -> None:
     life = Life(tmp_path)
@@ -286,16 +286,14 @@ def test_who_asks_for_an_end_arms_its_force_and_not_the_reactor(
     assert (armed, give_up.call_count) == (1, 1)
 
 
-def test_what_a_run_leaves_is_spared_the_last_collection(
-    tmp_path: Path, process: mock.Mock
-) -> None:
+def test_run_freezes_the_garbage_collector_before_exit(tmp_path: Path, process: mock.Mock) -> None:
     with mock.patch.object(server_module, "Server") as server:
         server().serve, server().failure = process.serve, None
         server_module.run(BrokerConfig(listen="127.0.0.1:0", data_dir=str(tmp_path)))
     assert process.mock_calls[-2:] == [mock.call.serve(), mock.call.freeze()]
 
 
-def test_a_run_that_fails_says_why_in_one_line(
+def test_failed_run_prints_one_error_line(
     tmp_path: Path, process: mock.Mock, capsys: pytest.CaptureFixture[str]
 ) -> None:
     error = StorageFailed("no disk", hint="get one")
@@ -305,7 +303,7 @@ def test_a_run_that_fails_says_why_in_one_line(
 
 
 @pytest.mark.parametrize(("is_stopped", "code"), [(True, 0), (False, 1)])
-def test_a_registry_that_is_away_is_no_failure_of_who_was_asked_to_stop(
+def test_unavailable_registry_is_not_a_failure_after_a_stop_request(
     tmp_path: Path, is_stopped: bool, code: int
 ) -> None:
     life = Life(tmp_path)
@@ -315,7 +313,7 @@ def test_a_registry_that_is_away_is_no_failure_of_who_was_asked_to_stop(
         assert life.server.serve() == code
 
 
-def test_a_callback_that_raises_is_fatal_and_the_registry_is_left(tmp_path: Path) -> None:
+def test_callback_exception_is_fatal_and_closes_the_registry(tmp_path: Path) -> None:
     life = Life(tmp_path)
     life.core.stop.side_effect = KeyError("bug")
     with mock.patch.object(server_module, "open_registry") as open_registry:

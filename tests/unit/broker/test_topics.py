@@ -1,4 +1,4 @@
-"""The life of topics across stops: each step durable before the next, so a start can finish it."""
+"""Topic life cycle across restarts. Each step is durable, so that startup can finish the rest."""
 
 import contextlib
 import errno
@@ -38,9 +38,9 @@ def state_of(bench: Bench) -> TopicState | None:
 
 
 @pytest.mark.parametrize("name", ["t-1", "registry.json"])
-def test_a_create_that_finds_no_space_is_taken_back(name: str) -> None:
+def test_create_on_a_full_disk_is_rolled_back(name: str) -> None:
     bench = Bench()
-    skip = 1 if name == "registry.json" else 0  # the second write: online
+    skip = 1 if name == "registry.json" else 0  # fail the second write, which sets it online
     bench.disk.fail(Call.CREATE, name=name, code=errno.ENOSPC, skip=skip)
     with pytest.raises(DiskFull):
         bench.create(partitions=3)
@@ -50,7 +50,7 @@ def test_a_create_that_finds_no_space_is_taken_back(name: str) -> None:
     assert bench.produce(batch(), partition=1) == [0]
 
 
-def test_a_registry_that_cannot_be_kept_stops_the_broker() -> None:
+def test_failed_registry_write_stops_the_broker() -> None:
     bench = Bench()
     bench.disk.fail(Call.SYNC, name="registry.json")
     with pytest.raises(BrokerError):
@@ -58,12 +58,12 @@ def test_a_registry_that_cannot_be_kept_stops_the_broker() -> None:
     assert isinstance(bench.failure, StorageError)
 
 
-def test_a_directory_of_another_topic_is_never_overwritten() -> None:
+def test_directory_of_another_topic_is_never_overwritten() -> None:
     bench = Bench()
     bench.create()
     bench.produce(batch(b"precious"))
     bench.stop()
-    # Somebody put an old registry back: the topic is unknown, its files are there.
+    # Simulate a restored registry: the topic is unknown, but its files exist.
     write_state(bench.disk.directory(), "registry.json", RegistryState(), format=FORMAT)
     after = bench.next_life(bench.disk.crash(random.Random(0), CrashMode.SURVIVE_ALL))
     with pytest.raises(PartitionDamaged, match="holds partition 0 of topic t"):
@@ -72,7 +72,7 @@ def test_a_directory_of_another_topic_is_never_overwritten() -> None:
     assert state_of(after) is None
 
 
-def test_a_damaged_partition_does_not_keep_the_broker_from_starting() -> None:
+def test_broker_starts_with_a_damaged_partition() -> None:
     bench = Bench()
     bench.create(partitions=2)
     bench.produce(batch(b"bad"))
@@ -86,7 +86,7 @@ def test_a_damaged_partition_does_not_keep_the_broker_from_starting() -> None:
     assert "ringlog log verify" in caught.value.hint
     assert after.fetch(partition=1) == [0]
     assert after.produce(batch(), partition=1) == [1]
-    # It stays as it is, also over a clean stop.
+    # The damaged partition is left unchanged, even by a clean shutdown.
     assert after.restarted().core.partitions.damaged()[0][0] == ("t", 0)
 
 
@@ -102,7 +102,7 @@ def test_a_damaged_topic_can_be_deleted() -> None:
     assert after.produce(batch()) == [0]
 
 
-def test_a_start_that_finds_no_space_opens_the_partition_later() -> None:
+def test_partition_opens_later_if_the_disk_is_full_at_startup() -> None:
     bench = Bench()
     bench.create()
     bench.produce(batch())
@@ -116,7 +116,7 @@ def test_a_start_that_finds_no_space_opens_the_partition_later() -> None:
     assert after.fetch() == [0]
 
 
-def test_a_deleted_topic_whose_job_waits_for_space_goes() -> None:
+def test_topic_can_be_deleted_while_its_write_waits_for_space() -> None:
     bench = Bench()
     bench.create()
     bench.disk.fail(Call.WRITE, name=".log", code=errno.ENOSPC)
@@ -130,7 +130,7 @@ def test_a_deleted_topic_whose_job_waits_for_space_goes() -> None:
         bench.fetch()
 
 
-def test_memory_topics_keep_no_record_and_go_on_at_their_end() -> None:
+def test_memory_topic_loses_records_on_restart_but_continues_its_offsets() -> None:
     bench = Bench()
     bench.create(storage="memory")
     assert bench.produce(batch(b"a"), batch(b"b")) == [0, 1]
@@ -148,7 +148,7 @@ def test_memory_topics_keep_no_record_and_go_on_at_their_end() -> None:
 
 @pytest.mark.parametrize("policy", ["majority", "os"])
 @pytest.mark.parametrize("count", [1, 2 * LEAST_AHEAD])
-def test_a_memory_topic_gives_no_offset_twice_after_a_power_cut(policy: str, count: int) -> None:
+def test_memory_topic_reuses_no_offset_after_a_power_loss(policy: str, count: int) -> None:
     bench = Bench()
     bench.create(storage="memory", flush_policy=policy)
     end = 0
@@ -163,7 +163,7 @@ def test_a_memory_topic_gives_no_offset_twice_after_a_power_cut(policy: str, cou
         assert bench.offset_at(m.LATEST) == end, "a life without records skips nothing"
 
 
-def test_a_memory_topic_seldom_waits_for_the_disk() -> None:
+def test_memory_topic_rarely_waits_for_the_disk() -> None:
     bench = Bench()
     bench.create(storage="memory")
     before = bench.disk.flush_count
@@ -172,7 +172,7 @@ def test_a_memory_topic_seldom_waits_for_the_disk() -> None:
     assert bench.disk.flush_count - before == 3
 
 
-def test_memory_topics_are_bounded_together() -> None:
+def test_memory_topics_share_one_size_limit() -> None:
     bench = Bench(max_memory_topic_bytes=1 << 20)
     bench.create("a", storage="memory", segment_bytes="16384", retention_bytes="0")
     bench.create("b", storage="memory")
@@ -181,7 +181,7 @@ def test_memory_topics_are_bounded_together() -> None:
     with pytest.raises(DiskFull, match="max_memory_topic_bytes"):
         fill(bench, "b", 20)
     assert bench.failure is None
-    # A topic that lets go of its records makes room again.
+    # Removing a topic's records frees memory for new ones.
     bench.advance(100_000)
     bench.produce(sized(20_000), topic="b")
     bench.delete("a")
@@ -196,7 +196,7 @@ def fill(bench: Bench, topic: str, count: int) -> None:
 
 
 def open_below(directory: Path) -> list[Path]:
-    """Files below `directory` that this process has open, removed ones too."""
+    """Return this process's open files under `directory`, including deleted ones."""
     found = []
     for descriptor in Path("/proc/self/fd").iterdir():
         with contextlib.suppress(OSError):
@@ -218,7 +218,7 @@ def test_a_deleted_topic_leaves_no_file_open(tmp_path: Path) -> None:
     bench.stop()
 
 
-def test_memory_and_weak_topics_say_so_at_start(caplog: pytest.LogCaptureFixture) -> None:
+def test_non_durable_topics_log_a_warning_at_startup(caplog: pytest.LogCaptureFixture) -> None:
     bench = Bench()
     bench.create("m", storage="memory")
     bench.create("i", flush_policy="interval")
@@ -234,7 +234,7 @@ def test_memory_and_weak_topics_say_so_at_start(caplog: pytest.LogCaptureFixture
     assert len(described.warnings) == 3
 
 
-def test_the_life_of_a_topic_is_logged(caplog: pytest.LogCaptureFixture) -> None:
+def test_topic_life_cycle_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     for name in ("cluster.controller", "cluster.topic_lifecycle"):
         caplog.set_level(logging.INFO, f"ringlog.broker.{name}")
     bench = Bench()

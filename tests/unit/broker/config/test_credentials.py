@@ -1,4 +1,4 @@
-"""Credentials: read whole or refused, and never in a text."""
+"""Tests for reading credential files without revealing their contents."""
 
 import os
 import traceback
@@ -31,15 +31,15 @@ def put(path: Path, data: bytes, mode: int = 0o600) -> str:
         ("ringlög:pass wörd\n".encode(), ("ringlög", "pass wörd")),
     ],
 )
-def test_one_line_is_read(path: Path, data: bytes, expected: tuple[str, str]) -> None:
+def test_user_and_password_are_read(path: Path, data: bytes, expected: tuple[str, str]) -> None:
     assert read_credentials(put(path, data)) == expected
 
 
-def test_a_file_that_its_owner_may_only_read_is_fine(path: Path) -> None:
+def test_read_only_file_is_accepted(path: Path) -> None:
     assert read_credentials(put(path, b"a:b", 0o400)) == ("a", "b")
 
 
-def test_no_file_no_credentials() -> None:
+def test_empty_path_means_no_credentials() -> None:
     assert read_credentials("") is None
     check_key_file("")
 
@@ -60,7 +60,7 @@ def test_no_file_no_credentials() -> None:
         (b"ringlog:hunter2" * 99, "longer than 1024 bytes"),
     ],
 )
-def test_anything_else_is_refused_without_showing_it(path: Path, data: bytes, why: str) -> None:
+def test_malformed_file_is_rejected_without_quoting_it(path: Path, data: bytes, why: str) -> None:
     with pytest.raises(ConfigError, match=why) as caught:
         read_credentials(put(path, data))
     shown = "".join(traceback.format_exception(caught.value)) + caught.value.hint
@@ -71,7 +71,7 @@ def test_anything_else_is_refused_without_showing_it(path: Path, data: bytes, wh
 
 
 @pytest.mark.parametrize("mode", [0o640, 0o604, 0o620, 0o602, 0o660, 0o644, 0o610])
-def test_a_file_that_others_can_open_is_refused(path: Path, mode: int) -> None:
+def test_file_accessible_to_other_users_is_rejected(path: Path, mode: int) -> None:
     name = put(path, b"ringlog:hunter2\n", mode)
     with pytest.raises(ConfigError, match=f"has mode {mode:04o}: others can open it") as caught:
         read_credentials(name)
@@ -81,25 +81,25 @@ def test_a_file_that_others_can_open_is_refused(path: Path, mode: int) -> None:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root gives files away")
-def test_another_users_file_is_refused(path: Path) -> None:
+def test_file_owned_by_another_user_is_rejected(path: Path) -> None:
     name = put(path, b"ringlog:hunter2\n")
     os.chown(path, 12345, -1)
     with pytest.raises(ConfigError, match="belongs to user 12345"):
         read_credentials(name)
 
 
-def test_a_file_that_is_not_there_is_named(path: Path) -> None:
+def test_error_names_a_missing_file(path: Path) -> None:
     with pytest.raises(ConfigError, match=r"zookeeper_auth_file: .*auth.* does not exist"):
         read_credentials(str(path))
 
 
-def test_a_key_is_not_looked_into_but_must_be_there(path: Path) -> None:
+def test_key_file_must_exist_but_is_not_parsed(path: Path) -> None:
     check_key_file(put(path, b"-----BEGIN PRIVATE KEY-----\n"))
     with pytest.raises(ConfigError, match="is empty"):
         check_key_file(put(path, b"\n"))
 
 
-def test_the_password_is_in_no_text() -> None:
+def test_password_is_hidden_in_repr_and_str() -> None:
     credentials = Credentials("ringlog", "hunter2")
     for text in (repr(credentials), str(credentials), f"{credentials}", repr([credentials])):
         assert "hunter2" not in text

@@ -1,4 +1,4 @@
-"""Addresses of listeners: what parses, who can reach them."""
+"""Tests for parsing listener addresses and ZooKeeper connection strings."""
 
 import re
 
@@ -16,7 +16,7 @@ from ringlog.broker.config.endpoint import Endpoint, parse_endpoint, parse_zooke
         ("0.0.0.0:65535", Endpoint("0.0.0.0", 65535)),
     ],
 )
-def test_listeners_parse_and_print_the_same(text: str, expected: Endpoint) -> None:
+def test_listener_address_round_trips(text: str, expected: Endpoint) -> None:
     assert parse_endpoint(text, listener=True) == expected
     assert str(expected) == text
 
@@ -26,25 +26,25 @@ def test_listeners_parse_and_print_the_same(text: str, expected: Endpoint) -> No
     ["", "5555", ":5555", "127.0.0.1:", "127.0.0.1:x", "127.0.0.1:65536", "127.0.0.1:-1",
      "::1:5555", "127.0.0.1:٣", "broker.example.org:5555", "127.0.0.1:999999999999", "[::1]"],
 )  # fmt: skip
-def test_what_is_no_listener_is_refused(text: str) -> None:
+def test_invalid_listener_address_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match=r".+"):
         parse_endpoint(text, listener=True)
 
 
 @pytest.mark.parametrize("listener", [True, False])
-def test_what_clients_refuse_in_brackets_is_refused_here_too(*, listener: bool) -> None:
+def test_bracketed_host_is_validated_as_in_the_client(*, listener: bool) -> None:
     for text, why in (("[fe80::1]:1", "needs an interface"), ("[zz::1]:1", "no IPv6 address")):
         with pytest.raises(ValueError, match=why):
             parse_endpoint(text, listener=listener)
     assert parse_endpoint("[fe80::1%lo]:1", listener=listener).host == "fe80::1%lo"
 
 
-def test_a_scheme_is_told_as_that() -> None:
-    with pytest.raises(ValueError, match="it has a scheme"):
+def test_url_scheme_gets_a_specific_error() -> None:
+    with pytest.raises(ValueError, match="remove the URL scheme"):
         parse_endpoint("tcp://127.0.0.1:5599", listener=True)
 
 
-def test_advertised_names_are_free_but_need_a_port() -> None:
+def test_advertised_address_allows_a_host_name_but_needs_a_port() -> None:
     name = "broker.example.org:5555"
     assert parse_endpoint(name, listener=False) == Endpoint("broker.example.org", 5555)
     assert parse_endpoint("b" * 253 + ":5555", listener=False).host == "b" * 253
@@ -67,12 +67,12 @@ def test_advertised_names_are_free_but_need_a_port() -> None:
         ("::ffff:10.0.0.1", False, False),
     ],
 )
-def test_who_can_reach_a_listener(host: str, loopback: bool, wildcard: bool) -> None:
+def test_loopback_and_wildcard_detection(host: str, loopback: bool, wildcard: bool) -> None:
     assert Endpoint(host, 1).is_loopback is loopback
     assert Endpoint(host, 1).is_wildcard is wildcard
 
 
-def test_localhost_is_listened_on_by_number() -> None:
+def test_localhost_binds_to_its_ip_address() -> None:
     assert Endpoint("localhost", 1).address == "127.0.0.1"
 
 
@@ -85,7 +85,7 @@ def test_localhost_is_listened_on_by_number() -> None:
         ("zk1:2181,zk2:2181/a/b-1._c", ["zk1:2181", "zk2:2181"], "/a/b-1._c"),
     ],
 )
-def test_zookeepers_address_is_read_and_printed(text: str, servers: list[str], chroot: str) -> None:
+def test_zookeeper_address_round_trips(text: str, servers: list[str], chroot: str) -> None:
     address = parse_zookeeper(text)
     assert [str(server) for server in address.servers] == servers
     assert address.chroot == chroot
@@ -93,7 +93,7 @@ def test_zookeepers_address_is_read_and_printed(text: str, servers: list[str], c
     assert str(address) == text
 
 
-def test_spaces_behind_commas_are_no_part_of_a_name() -> None:
+def test_spaces_after_commas_are_ignored() -> None:
     assert str(parse_zookeeper("zk1:2181, zk2:2181/a")) == "zk1:2181,zk2:2181/a"
 
 
@@ -102,25 +102,25 @@ def test_spaces_behind_commas_are_no_part_of_a_name() -> None:
     [
         ("", "is not HOST:PORT"),
         ("zk1", "server 'zk1' is not HOST:PORT"),
-        ("zk1:0", "outside 1 to 65535"),
+        ("zk1:0", "outside the range 1 to 65535"),
         ("zk1:2181,", "server '' is not HOST:PORT"),
         ("zk1:2181,zk2", "server 'zk2' is not HOST:PORT"),
         ("zk1:2181;zk2:2181", "server 'zk1:2181;zk2:2181'"),
-        ("zk1:2181,zk1:2181", "names a server twice"),
-        ("zk1:2181/a,zk2:2181/a", "is no chroot"),
-        ("zk1:2181/", "is no chroot"),
-        ("zk1:2181/a/", "is no chroot"),
-        ("zk1:2181//a", "is no chroot"),
-        ("zk1:2181/a b", "is no chroot"),
-        ("zk1:2181/ä", "is no chroot"),
-        ("zk1:2181/a/..", "no chroot '/a/..' for others"),
-        ("zk1:2181/.", "no chroot '/.' for others"),
-        ("zk1:2181/zookeeper", "no chroot '/zookeeper' for others"),
-        ("zk1:2181/zookeeper/a", "no chroot '/zookeeper/a' for others"),
+        ("zk1:2181,zk1:2181", "lists a server twice"),
+        ("zk1:2181/a,zk2:2181/a", "is not a valid chroot"),
+        ("zk1:2181/", "is not a valid chroot"),
+        ("zk1:2181/a/", "is not a valid chroot"),
+        ("zk1:2181//a", "is not a valid chroot"),
+        ("zk1:2181/a b", "is not a valid chroot"),
+        ("zk1:2181/ä", "is not a valid chroot"),
+        ("zk1:2181/a/..", "does not allow the chroot '/a/..'"),
+        ("zk1:2181/.", "does not allow the chroot '/.'"),
+        ("zk1:2181/zookeeper", "does not allow the chroot '/zookeeper'"),
+        ("zk1:2181/zookeeper/a", "does not allow the chroot '/zookeeper/a'"),
         ("/ringlog", "is not HOST:PORT"),
     ],
 )
-def test_what_is_no_address_of_zookeeper_is_refused(text: str, why: str) -> None:
+def test_invalid_zookeeper_address_is_rejected(text: str, why: str) -> None:
     with pytest.raises(ValueError, match=re.escape(why)):
         parse_zookeeper(text)
 
@@ -129,5 +129,5 @@ def test_what_is_no_address_of_zookeeper_is_refused(text: str, why: str) -> None
     ("text", "loopback"),
     [("127.0.0.1:1,[::1]:2", True), ("localhost:1", True), ("127.0.0.1:1,zk2:1", False)],
 )
-def test_only_loopback_servers_keep_it_on_this_machine(text: str, loopback: bool) -> None:
+def test_zookeeper_address_is_loopback_only_if_all_servers_are(text: str, loopback: bool) -> None:
     assert parse_zookeeper(text).is_loopback is loopback

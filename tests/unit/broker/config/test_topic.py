@@ -1,4 +1,4 @@
-"""Topic settings: every row parses, has limits, and refuses what is beyond them."""
+"""Tests for parsing and validating topic settings."""
 
 import pytest
 
@@ -16,7 +16,7 @@ from ringlog.client.errors import InvalidConfig
 from ringlog.storage.log.config import LogConfig
 
 
-def test_the_defaults_are_those_of_a_log() -> None:
+def test_defaults_match_the_log_config_defaults() -> None:
     settings = parse_settings({}, replication_factor=1)
     assert settings.log == LogConfig()
     assert not settings.in_memory
@@ -25,7 +25,7 @@ def test_the_defaults_are_those_of_a_log() -> None:
 
 
 @pytest.mark.parametrize("name", [n for n, s in SETTINGS.items() if s.limits])
-def test_numbers_are_taken_up_to_their_limits_and_not_beyond(name: str) -> None:
+def test_numbers_are_accepted_only_within_their_limits(name: str) -> None:
     limits = SETTINGS[name].limits
     assert limits is not None
     for value in limits:
@@ -34,19 +34,19 @@ def test_numbers_are_taken_up_to_their_limits_and_not_beyond(name: str) -> None:
         with pytest.raises(InvalidConfig, match=f"{name}={value} is outside"):
             parse_settings({name: str(value)}, replication_factor=1)
     for text in ("", "x", "1.5", "1e3"):
-        with pytest.raises(InvalidConfig, match="no whole number"):
+        with pytest.raises(InvalidConfig, match="not an integer"):
             parse_settings({name: text}, replication_factor=1)
 
 
 @pytest.mark.parametrize("name", [n for n, s in SETTINGS.items() if s.choices])
-def test_choices_are_taken_and_nothing_else(name: str) -> None:
+def test_only_listed_choices_are_accepted(name: str) -> None:
     for choice in SETTINGS[name].choices:
         assert parse_settings({name: choice}, replication_factor=1).values[name] == choice
-    with pytest.raises(InvalidConfig, match="none of"):
+    with pytest.raises(InvalidConfig, match="valid values"):
         parse_settings({name: "compact"}, replication_factor=1)
 
 
-def test_each_number_reaches_its_field() -> None:
+def test_each_number_sets_its_log_config_field() -> None:
     values = {
         "retention.ms": 1001,
         "retention.bytes": 1002,
@@ -67,15 +67,15 @@ def test_each_number_reaches_its_field() -> None:
     ("wrong", "right"),
     [("retention_ms", "retention.ms"), ("max.mesage.bytes", "max.message.bytes"), ("x", "")],
 )
-def test_an_unknown_name_gets_the_nearest(wrong: str, right: str) -> None:
-    with pytest.raises(InvalidConfig, match=f"nearest is {right}"):
+def test_unknown_name_gets_a_suggestion(wrong: str, right: str) -> None:
+    with pytest.raises(InvalidConfig, match=f"did you mean {right}"):
         parse_settings({wrong: "1"}, replication_factor=1)
 
 
 @pytest.mark.parametrize(
     "overrides", [{"flush.policy": "interval"}, {"flush.policy": "os"}, {"storage": "memory"}]
 )
-def test_weak_topics_need_one_replica_and_say_what_they_may_lose(
+def test_non_durable_topics_need_one_replica_and_have_a_warning(
     overrides: dict[str, str],
 ) -> None:
     settings = parse_settings(overrides, replication_factor=1)
@@ -86,7 +86,7 @@ def test_weak_topics_need_one_replica_and_say_what_they_may_lose(
     assert weakness("t", parse_settings({}, replication_factor=3)) == ""
 
 
-def test_an_alteration_takes_settings_back_with_none() -> None:
+def test_none_resets_a_setting_to_its_default() -> None:
     present = {"retention.ms": "5", "segment.ms": "5000"}
     after = check_alteration(present, {"retention.ms": None}, replication_factor=1)
     assert after.log.retention_ms == LogConfig().retention_ms
@@ -94,16 +94,16 @@ def test_an_alteration_takes_settings_back_with_none() -> None:
 
 
 @pytest.mark.parametrize("name", sorted(FIXED_AT_CREATION))
-def test_what_is_fixed_can_be_named_but_not_changed(name: str) -> None:
+def test_fixed_setting_can_be_repeated_but_not_changed(name: str) -> None:
     default = SETTINGS[name].default
     (other,) = set(SETTINGS[name].choices) - {default}
     check_alteration({}, {name: default}, replication_factor=1)
     check_alteration({name: other}, {name: other}, replication_factor=1)
-    with pytest.raises(InvalidConfig, match="fixed"):
+    with pytest.raises(InvalidConfig, match="cannot be changed"):
         check_alteration({}, {name: other}, replication_factor=1)
-    with pytest.raises(InvalidConfig, match="fixed"):
+    with pytest.raises(InvalidConfig, match="cannot be changed"):
         check_alteration({name: other}, {name: None}, replication_factor=1)
-    with pytest.raises(InvalidConfig, match="fixed"):
+    with pytest.raises(InvalidConfig, match="cannot be changed"):
         check_alteration({}, {name: None}, replication_factor=1)
 
 
@@ -113,7 +113,7 @@ def test_the_table_has_a_row_for_each_setting() -> None:
     assert all(row.count("|") == 5 for row in rows)
 
 
-def test_whose_dead_letters_a_topic_holds_is_read_and_kept_and_never_a_users_to_set() -> None:
+def test_dead_letter_key_is_preserved_but_users_cannot_set_it() -> None:
     owner = f"{'0' * 32}:g"
     present = {DEAD_LETTER_OF: owner}
     assert parse_settings(present, replication_factor=1).values[DEAD_LETTER_OF] == owner
@@ -129,8 +129,8 @@ def test_whose_dead_letters_a_topic_holds_is_read_and_kept_and_never_a_users_to_
     assert DEAD_LETTER_OF not in settings_table()
 
 
-def test_a_setting_of_kafka_that_has_no_place_here_gets_a_word_of_its_own() -> None:
+def test_min_insync_replicas_gets_a_specific_error() -> None:
     with pytest.raises(InvalidConfig) as caught:
         parse_settings({"min.insync.replicas": "2"}, replication_factor=3)
     assert "acks=all is always a majority of the replicas" in caught.value.cause
-    assert "nearest" not in caught.value.hint
+    assert "did you mean" not in caught.value.hint

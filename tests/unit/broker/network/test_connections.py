@@ -1,4 +1,4 @@
-"""Who is hung up on, over plain sockets of loopback."""
+"""Tests for tracking and closing connections, with plain loopback sockets."""
 
 import contextlib
 import logging
@@ -28,7 +28,7 @@ class Listener:
         self.connections.port = self.socket.getsockname()[1]
 
     def accept(self, said: bytes = b"") -> socket.socket:
-        """Our end of a new connection on which `said` has come."""
+        """Return the server side of a new connection on which the client has sent `said`."""
         theirs = self.stack.enter_context(socket.create_connection(self.socket.getsockname()))
         ours = self.stack.enter_context(self.socket.accept()[0])
         theirs.sendall(said)
@@ -47,7 +47,9 @@ def listener(caplog: pytest.LogCaptureFixture) -> Iterator[Listener]:
         yield Listener(stack)
 
 
-def test_who_is_heard_late_takes_nobody_s_place_and_is_not_kept(listener: Listener) -> None:
+def test_late_message_from_a_closed_connection_does_not_displace_the_new_peer(
+    listener: Listener,
+) -> None:
     connections, number = listener.connections, listener.accept().fileno()
     connections.heard(b"old", number)
     connections.closed(number)
@@ -62,12 +64,12 @@ def test_who_is_heard_late_takes_nobody_s_place_and_is_not_kept(listener: Listen
     assert not connections.is_connected(b"old")
 
 
-def test_a_connection_over_the_cap_is_ended_and_a_closed_one_makes_room(
+def test_connection_over_the_limit_is_closed_until_a_slot_is_free(
     listener: Listener, caplog: pytest.LogCaptureFixture
 ) -> None:
     made = [listener.accept() for _ in range(3)]
     assert [is_ended(each) for each in made] == [False, False, True]
-    assert "2 are open (max_connections)" in caplog.text
+    assert "limit of 2 connections is reached (max_connections)" in caplog.text
     for each in made[1:]:
         listener.connections.closed(each.fileno())
     assert not is_ended(listener.accept())
@@ -82,7 +84,7 @@ def test_a_connection_over_the_cap_is_ended_and_a_closed_one_makes_room(
         (lambda of, number: of.end_flooder(number, 9, 8, 0), (0, 0, 1), "the limit is 8"),
     ],
 )
-def test_each_reason_ends_one_connection_and_is_counted_and_told(
+def test_each_close_reason_closes_one_connection_and_is_counted_and_logged(
     listener: Listener,
     caplog: pytest.LogCaptureFixture,
     end: Callable[[Connections, int], None],
@@ -97,9 +99,13 @@ def test_each_reason_ends_one_connection_and_is_counted_and_told(
 
 @pytest.mark.parametrize(
     ("size", "told"),
-    [(0, "nothing was said"), (HANDSHAKE_BYTES, "a handshake"), (HANDSHAKE_BYTES + 1, "--listen")],
+    [
+        (0, "it sent nothing"),
+        (HANDSHAKE_BYTES, "did not finish the handshake"),
+        (HANDSHAKE_BYTES + 1, "--listen"),
+    ],
 )
-def test_a_stranger_is_described_by_what_it_sent(
+def test_log_describes_what_an_unidentified_connection_sent(
     listener: Listener, caplog: pytest.LogCaptureFixture, size: int, told: str
 ) -> None:
     number = listener.accept(bytes(size)).fileno()
@@ -108,7 +114,7 @@ def test_a_stranger_is_described_by_what_it_sent(
     assert told in caplog.text
 
 
-def test_a_connection_is_ended_once_its_silence_has_reached_the_limit(
+def test_silent_connection_is_closed_at_the_timeout(
     listener: Listener, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ours = listener.accept(b"x")
@@ -121,7 +127,7 @@ def test_a_connection_is_ended_once_its_silence_has_reached_the_limit(
     assert "nothing for 600000 ms" in caplog.text
 
 
-def test_a_number_that_is_closed_or_something_elses_by_now_is_left_alone(
+def test_closed_or_reused_descriptor_is_left_alone(
     listener: Listener,
 ) -> None:
     foreign = Listener(listener.stack).accept()
@@ -134,7 +140,7 @@ def test_a_number_that_is_closed_or_something_elses_by_now_is_left_alone(
     assert (is_ended(foreign), listener.counts()) == (False, (0, 0, 0))
 
 
-def test_no_copy_is_kept_of_a_number_that_is_no_socket_by_now(listener: Listener) -> None:
+def test_duplicate_of_a_non_socket_descriptor_is_not_leaked(listener: Listener) -> None:
     reading, writing = os.pipe2(os.O_NONBLOCK)
     listener.stack.callback(os.close, reading)
     listener.connections.end_stranger(writing, 0)
@@ -142,7 +148,7 @@ def test_no_copy_is_kept_of_a_number_that_is_no_socket_by_now(listener: Listener
     assert os.read(reading, 1) == b"", "a pipe ends with its last writer"
 
 
-def test_connections_are_ended_with_no_descriptor_left_and_only_ours(listener: Listener) -> None:
+def test_only_our_connections_are_closed_when_out_of_descriptors(listener: Listener) -> None:
     ours, foreign = listener.accept(), Listener(listener.stack).accept()
     with no_descriptors():
         for each in (ours, foreign):
@@ -153,7 +159,7 @@ def test_connections_are_ended_with_no_descriptor_left_and_only_ours(listener: L
 
 @pytest.fixture
 def full(listener: Listener) -> Listener:
-    """At its cap, with two spare places."""
+    """Return a listener at its connection limit, with two spare slots."""
     listener.connections._spare = 2
     listener.accept()
     listener.accept()
@@ -167,7 +173,7 @@ def greet(listener: Listener, client_id: str | None) -> socket.socket:
     return ours
 
 
-def test_spare_places_are_for_coordinators_and_no_more_than_there_are(full: Listener) -> None:
+def test_spare_slots_are_limited_and_only_for_coordinators(full: Listener) -> None:
     made = [greet(full, one) for one in ("mine", None, *[COORDINATOR_ID] * 3)]
     full.connections.end_trials(GREETING_MS)
     assert [is_ended(one) for one in made] == [True, True, False, False, True]
@@ -175,7 +181,9 @@ def test_spare_places_are_for_coordinators_and_no_more_than_there_are(full: List
     assert not is_ended(greet(full, COORDINATOR_ID))
 
 
-def test_who_says_nothing_keeps_no_coordinator_out_and_does_not_stay(full: Listener) -> None:
+def test_silent_provisional_connection_expires_and_does_not_block_a_coordinator(
+    full: Listener,
+) -> None:
     made = [full.accept(), full.accept(), greet(full, COORDINATOR_ID)]
     full.connections.end_trials(GREETING_MS - 1)
     assert [is_ended(one) for one in made] == [True, False, False]
@@ -183,7 +191,7 @@ def test_who_says_nothing_keeps_no_coordinator_out_and_does_not_stay(full: Liste
     assert [is_ended(one) for one in made] == [True, True, False]
 
 
-def test_a_coordinator_in_a_spare_place_takes_none_of_a_client(full: Listener) -> None:
+def test_coordinator_in_a_spare_slot_does_not_use_a_client_slot(full: Listener) -> None:
     greet(full, COORDINATOR_ID)
     full.connections.closed(next(iter(full.connections._open)))
     assert not is_ended(greet(full, "mine"))

@@ -1,4 +1,4 @@
-"""From header to handler and back: refusals, versions, credit, errors, stopping."""
+"""Tests for request dispatch: validation, versions, flow control, errors and shutdown."""
 
 import logging
 from collections.abc import Sequence
@@ -31,13 +31,13 @@ PRODUCE = ProduceRequest(-1, 1000, [ProducePartition("t", b"", 0)])
 
 
 class Stuck:
-    """A reply that never leaves."""
+    """A response that stays in transit forever."""
 
     done = False
 
 
 class Bench:
-    """A dispatcher whose answers are collected, with one handler for all APIs."""
+    """A dispatcher that has one handler for all APIs and collects the responses."""
 
     def __init__(self, **settings: int) -> None:
         self.sent: list[tuple[framing.ResponseHeader, list[bytes]]] = []
@@ -75,7 +75,7 @@ class Bench:
         self.dispatcher.on_message(PEER, header, [memoryview(frame) for frame in frames])
 
     def refusal(self) -> tuple[ErrorCode, str, str, int]:
-        """The one answer so far, which must be an error: (code, cause, hint, correlation)."""
+        """Return (code, cause, hint, correlation ID) of the only response, an error."""
         ((response, payload),) = self.sent
         self.sent.clear()
         assert payload == []
@@ -88,7 +88,7 @@ def encoded(key: int, body: object, *, version: int = 0, correlation: int = 5) -
     return framing.encode_request(key, version, correlation, body)
 
 
-def test_a_request_reaches_its_handler_typed_and_its_answer_goes_back() -> None:
+def test_handler_gets_the_decoded_request_and_its_response_is_sent() -> None:
     bench = Bench()
     bench.send(encoded(ApiKey.METADATA, METADATA), [b"frame"])
     ((request, frames, reply, now_ms),) = bench.calls
@@ -102,14 +102,14 @@ def test_a_request_reaches_its_handler_typed_and_its_answer_goes_back() -> None:
 
 
 @pytest.mark.parametrize("correlation", [0, -1, 2**63 - 1, -(2**63), 2**64 - 1])
-def test_a_correlation_id_comes_back_as_it_came(correlation: int) -> None:
+def test_correlation_id_is_echoed(correlation: int) -> None:
     bench = Bench()
     bench.send(encoded(ApiKey.METADATA, METADATA, correlation=correlation))
     assert bench.sent[0][0].correlation_id == correlation
 
 
 @pytest.mark.parametrize("key", [12, 999, -1, 2**40])
-def test_an_unknown_api_is_refused_naming_what_there_is(key: int) -> None:
+def test_unknown_api_error_lists_the_supported_apis(key: int) -> None:
     bench = Bench()
     bench.send(encoded(key, METADATA))
     code, cause, _, correlation = bench.refusal()
@@ -119,17 +119,17 @@ def test_an_unknown_api_is_refused_naming_what_there_is(key: int) -> None:
 
 
 @pytest.mark.parametrize("version", [1, 32767, -1])
-def test_an_unknown_version_is_refused_naming_what_there_is(version: int) -> None:
+def test_unknown_version_error_lists_the_supported_versions(version: int) -> None:
     bench = Bench()
     bench.send(encoded(ApiKey.METADATA, METADATA, version=version))
     code, cause, hint, _ = bench.refusal()
     assert code is ErrorCode.UNSUPPORTED_VERSION
-    assert f"METADATA version {version} is unknown; this broker has 0 to 0" in cause
+    assert f"METADATA version {version} is unknown; this broker supports 0 to 0" in cause
     assert "api key 0" in hint
     assert bench.calls == []
 
 
-def test_a_body_of_another_shape_is_refused_with_the_place() -> None:
+def test_malformed_body_error_names_the_field() -> None:
     bench = Bench()
     bench.send(encoded(ApiKey.METADATA, [[1]]))
     code, cause, hint, _ = bench.refusal()
@@ -157,7 +157,7 @@ def test_fields_of_a_newer_client_are_ignored() -> None:
         (bytes(framing.MAX_HEADER_BYTES + 1), framing.UNKNOWN_CORRELATION),
     ],
 )
-def test_a_header_that_does_not_decode_is_answered(header: bytes, correlation: int) -> None:
+def test_undecodable_header_gets_an_error_response(header: bytes, correlation: int) -> None:
     bench = Bench()
     bench.send(header)
     code, cause, _, answered = bench.refusal()
@@ -166,8 +166,8 @@ def test_a_header_that_does_not_decode_is_answered(header: bytes, correlation: i
     assert answered == correlation
 
 
-def test_a_request_that_was_damaged_on_the_way_is_not_carried_out() -> None:
-    """Its own id may be wrong, too: nobody else may get the answer (D4)."""
+def test_request_corrupted_in_transit_is_not_executed() -> None:
+    """The correlation ID may be corrupt too, so the error must not match another request."""
     bench = Bench()
     header = framing.seal(encoded(ApiKey.PRODUCE, PRODUCE), [b"batch"])
     bench.send(header, [b"botch"])
@@ -180,7 +180,7 @@ def test_a_request_that_was_damaged_on_the_way_is_not_carried_out() -> None:
     assert len(bench.sent) == 1 + 8 * len(header)
 
 
-def test_who_sends_a_checksum_gets_one() -> None:
+def test_response_has_a_checksum_if_the_request_has_one() -> None:
     bench = Bench()
     header = encoded(ApiKey.METADATA, METADATA)
     bench.send(header)
@@ -188,14 +188,14 @@ def test_who_sends_a_checksum_gets_one() -> None:
     assert [answer.checksum is not None for answer, _ in bench.sent] == [False, True]
 
 
-def test_a_message_with_too_much_payload_is_answered() -> None:
+def test_oversized_message_gets_an_error_response() -> None:
     bench = Bench()
     header = encoded(ApiKey.PRODUCE, PRODUCE)
     bench.dispatcher.on_oversized(PEER, header, "too many frames", "send fewer")
     assert bench.refusal() == (ErrorCode.INVALID_REQUEST, "too many frames", "send fewer", 5)
 
 
-def test_errors_raised_by_a_handler_become_the_answer() -> None:
+def test_handler_error_becomes_the_response() -> None:
     bench = Bench()
     for error, code in ((Busy("full", hint="wait"), ErrorCode.BUSY),
                         (DiskFull("no space"), ErrorCode.DISK_FULL)):  # fmt: skip
@@ -206,7 +206,7 @@ def test_errors_raised_by_a_handler_become_the_answer() -> None:
     assert len(bench.sessions) == 0
 
 
-def test_a_bug_in_a_handler_is_internal_logged_and_counted(
+def test_handler_bug_is_logged_counted_and_reported_as_internal(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     bench = Bench()
@@ -218,7 +218,7 @@ def test_a_bug_in_a_handler_is_internal_logged_and_counted(
     assert "Traceback" in caplog.text
 
 
-def test_a_bug_after_the_answer_sends_no_second_one() -> None:
+def test_handler_bug_after_responding_sends_no_second_response() -> None:
     bench = Bench()
 
     def answer_and_fail(
@@ -234,7 +234,7 @@ def test_a_bug_after_the_answer_sends_no_second_one() -> None:
     assert len(bench.sent) == 1
 
 
-def test_an_answer_that_comes_later_gives_the_credit_back_once() -> None:
+def test_deferred_response_releases_flow_control_once() -> None:
     bench = Bench(max_session_requests=16)
     bench.answers = False
     header = encoded(ApiKey.PRODUCE, PRODUCE)
@@ -243,20 +243,20 @@ def test_an_answer_that_comes_later_gives_the_credit_back_once() -> None:
     assert bench.refusal()[0] is ErrorCode.BUSY
     reply = bench.calls[0][2]
     reply.send(Done())
-    with pytest.raises(AssertionError, match="B3"):
+    with pytest.raises(AssertionError, match="at most one response"):
         reply.send(Done())
     bench.send(header)
     assert len(bench.calls) == 17
 
 
-def test_while_stopping_what_writes_is_refused_and_what_reads_is_not() -> None:
+def test_shutdown_rejects_writes_but_serves_reads() -> None:
     bench = Bench()
     bench.dispatcher.stopping = True
     bench.send(encoded(ApiKey.DELETE_RECORDS, DeleteRecordsRequest("t", b"", 0, 1, 1000)))
     assert bench.refusal()[0] is ErrorCode.BROKER_STOPPING
     bench.send(encoded(ApiKey.METADATA, METADATA))
     bench.send(encoded(ApiKey.DESCRIBE_TOPIC, DescribeTopicRequest("t")))
-    bench.send(encoded(ApiKey.PRODUCE, PRODUCE))  # which partitions refuse, one by one
+    bench.send(encoded(ApiKey.PRODUCE, PRODUCE))  # each partition rejects produce itself
     assert len(bench.calls) == 3
 
 
@@ -270,14 +270,14 @@ def test_every_api_is_either_reading_or_writing() -> None:
     assert ApiKey.PRODUCE not in reading | WRITING_APIS
 
 
-def test_replies_know_how_much_a_peer_can_take() -> None:
+def test_reply_reports_the_available_buffer_space() -> None:
     bench = Bench()
     bench.answers = False
     bench.send(encoded(ApiKey.PRODUCE, PRODUCE))
     assert bench.calls[0][2].room_bytes == BrokerConfig().max_session_outbound_bytes
 
 
-def test_a_client_that_left_while_its_request_waited_is_no_warning(
+def test_client_disconnect_during_a_request_logs_no_warning(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     bench = Bench()
@@ -290,7 +290,7 @@ def test_a_client_that_left_while_its_request_waited_is_no_warning(
     assert caplog.text == ""
 
 
-def test_a_reply_dropped_because_its_peer_reads_nothing_is_a_warning(
+def test_response_dropped_for_a_stalled_client_logs_a_warning(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     bench = Bench(max_message_bytes=64 * 1024, max_session_outbound_bytes=64 * 1024)

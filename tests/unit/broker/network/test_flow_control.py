@@ -1,4 +1,4 @@
-"""Credit of peers: caps on requests and replies, order, counted drops, nothing left behind."""
+"""Tests for the limits on requests and buffered responses, their order, and drop counters."""
 
 from collections.abc import Sequence
 
@@ -19,7 +19,7 @@ A, B = b"peer-a", b"peer-b"
 
 
 class FakeTransit:
-    """A reply on its way, done when the test says so."""
+    """A response in transit whose completion the test controls."""
 
     def __init__(self) -> None:
         self.finished = False
@@ -30,14 +30,14 @@ class FakeTransit:
 
 
 class Network:
-    """Takes what is sent, or refuses: `blocked` and `gone` hold peers."""
+    """A fake network that accepts responses, except for the peers in `blocked` and `gone`."""
 
     def __init__(self) -> None:
         self.sent: list[tuple[bytes, list[bytes]]] = []
         self.blocked: set[bytes] = set()
         self.gone: set[bytes] = set()
         self.room: int | None = None
-        """How many more it takes, if that is bounded."""
+        """The number of further responses that the network accepts, if it is limited."""
         self.tracked = False
         self.transits: list[FakeTransit] = []
 
@@ -62,16 +62,16 @@ def make(**settings: int) -> tuple[Sessions, Network]:
         max_session_outbound_bytes=MIB, max_outbound_bytes=2 * MIB,
     )  # fmt: skip
     for name, value in settings.items():
-        object.__setattr__(config, name, value)  # below the limits a user may set
+        object.__setattr__(config, name, value)  # bypass validation to allow very low limits
     return Sessions(config, network.transmit), network
 
 
 def make_exact(outbound_bytes: int) -> tuple[Sessions, Network]:
-    """Nothing is kept beyond the cap of a session."""
+    """Create sessions that buffer nothing beyond the per-session limit."""
     return make(max_session_outbound_bytes=outbound_bytes, max_message_bytes=0)
 
 
-def test_what_was_read_since_the_last_sweep_is_not_held_against_the_next_request() -> None:
+def test_responses_sent_since_the_last_sweep_do_not_block_the_next_request() -> None:
     sessions, network = make()
     network.tracked = True
     sessions.send(A, [bytes(MIB)])
@@ -112,7 +112,7 @@ def test_requests_of_all_sessions_are_capped_by_bytes() -> None:
     assert sessions.admit(B, 41) is None
 
 
-def test_a_session_without_work_is_forgotten() -> None:
+def test_idle_session_is_removed() -> None:
     sessions, network = make()
     assert sessions.admit(A, 10) is None
     sessions.finish(A, 10)
@@ -143,7 +143,7 @@ def test_replies_wait_for_a_blocked_peer_and_keep_their_order() -> None:
     assert len(network.sent) == 5
 
 
-def test_what_waits_leaves_as_soon_as_its_peer_takes_more() -> None:
+def test_queued_responses_are_sent_as_soon_as_the_client_unblocks() -> None:
     sessions, network = make()
     network.blocked.add(A)
     for number in range(2):
@@ -157,7 +157,7 @@ def test_what_waits_leaves_as_soon_as_its_peer_takes_more() -> None:
     assert len(sessions) == 0
 
 
-def test_a_peer_that_takes_nothing_is_tried_by_sweeps_alone() -> None:
+def test_stalled_client_is_only_retried_by_sweeps() -> None:
     sessions, network = make()
     network.blocked.add(A)
     for number in range(3):
@@ -194,14 +194,14 @@ def test_one_reply_larger_than_the_cap_is_still_sent() -> None:
     assert not sessions.send(A, [b""])
 
 
-def test_empty_replies_are_not_free() -> None:
+def test_empty_responses_count_towards_the_limit() -> None:
     sessions, network = make_exact(10 * REPLY_OVERHEAD_BYTES)
     network.blocked.add(A)
     kept = [sessions.send(A, [b""]) for _ in range(100)]
     assert sum(kept) == 10
 
 
-def test_a_peer_that_vanishes_loses_what_waits_and_it_is_counted() -> None:
+def test_queued_responses_of_a_disconnected_client_are_dropped_and_counted() -> None:
     sessions, network = make()
     network.blocked.add(A)
     sessions.send(A, [b"one"])
@@ -213,7 +213,7 @@ def test_a_peer_that_vanishes_loses_what_waits_and_it_is_counted() -> None:
     assert len(sessions) == 0
 
 
-def test_moving_replies_count_until_they_have_left() -> None:
+def test_responses_in_transit_count_until_they_are_sent() -> None:
     sessions, network = make_exact(1000)
     network.tracked = True
     assert sessions.send(A, [bytes(2000)])
@@ -228,7 +228,7 @@ def test_moving_replies_count_until_they_have_left() -> None:
     assert not sessions.unsettled
 
 
-def test_a_full_session_makes_room_from_what_has_left_meanwhile() -> None:
+def test_full_session_releases_sent_responses_before_dropping_one() -> None:
     sessions, network = make_exact(1000)
     network.tracked = True
     assert sessions.send(A, [bytes(900)])
@@ -236,7 +236,7 @@ def test_a_full_session_makes_room_from_what_has_left_meanwhile() -> None:
     assert sessions.send(A, [bytes(900)])
 
 
-def test_all_waiting_replies_together_are_capped() -> None:
+def test_total_of_buffered_responses_is_capped() -> None:
     sessions, network = make(max_outbound_bytes=3000)
     network.tracked = True
     for peer in (A, B):
@@ -250,16 +250,16 @@ def test_all_waiting_replies_together_are_capped() -> None:
     assert sessions.room_bytes(b"peer-c") == 0
 
 
-def test_credit_given_back_twice_is_our_bug() -> None:
+def test_finishing_a_request_twice_fails_an_assertion() -> None:
     sessions, _ = make()
     assert sessions.admit(A, 10) is None
     assert sessions.admit(A, 10) is None
     sessions.finish(A, 10)
-    with pytest.raises(AssertionError, match="K1"):
+    with pytest.raises(AssertionError, match="more request bytes were released"):
         sessions.finish(A, 11)
 
 
-def test_those_who_do_not_read_leave_room_for_those_who_do() -> None:
+def test_stalled_clients_leave_buffer_space_for_others() -> None:
     network = Network()
     sessions = Sessions(BrokerConfig(), network.transmit)
     reply = bytes(MIB)
@@ -271,7 +271,7 @@ def test_those_who_do_not_read_leave_room_for_those_who_do() -> None:
     assert sessions.room_bytes(b"slow-4") == 0 < sessions.room_bytes(A)
 
 
-def test_a_reply_that_had_to_wait_counts_until_it_has_left() -> None:
+def test_queued_response_counts_until_it_is_sent() -> None:
     sessions, network = make()
     network.tracked, network.blocked = True, {A}
     sessions.send(A, [bytes(100)])
@@ -283,7 +283,7 @@ def test_a_reply_that_had_to_wait_counts_until_it_has_left() -> None:
     assert sessions.outbound_bytes == 0
 
 
-def test_a_reply_may_take_all_the_room_that_another_has_just_left() -> None:
+def test_response_can_use_all_the_space_just_released() -> None:
     sessions, network = make_exact(2 * (100 + REPLY_OVERHEAD_BYTES))
     network.tracked = True
     assert [sessions.send(A, [bytes(100)]) for _ in range(3)] == [True, True, False]
@@ -291,7 +291,7 @@ def test_a_reply_may_take_all_the_room_that_another_has_just_left() -> None:
     assert sessions.send(A, [bytes(100)])
 
 
-def test_a_peer_whose_replies_have_all_left_by_the_next_is_not_swept() -> None:
+def test_client_whose_responses_are_all_sent_needs_no_sweep() -> None:
     sessions, network = make_exact(100 + REPLY_OVERHEAD_BYTES)
     network.tracked = True
     sessions.send(A, [bytes(100)])
@@ -300,7 +300,7 @@ def test_a_peer_whose_replies_have_all_left_by_the_next_is_not_swept() -> None:
     assert not sessions.unsettled
 
 
-def test_all_connections_together_cannot_take_the_share_of_one_that_reads() -> None:
+def test_other_connections_cannot_use_up_the_share_of_a_reading_client() -> None:
     network, config = Network(), BrokerConfig(max_connections=50)
     network.blocked = {b"%d" % number for number in range(config.max_connections - 1)}
     sessions = Sessions(config, network.transmit)
@@ -312,7 +312,7 @@ def test_all_connections_together_cannot_take_the_share_of_one_that_reads() -> N
     assert sessions.room_bytes(A) > MIB
 
 
-def test_who_has_not_read_is_named_only_while_room_is_short() -> None:
+def test_slow_readers_are_listed_only_when_buffer_space_is_low() -> None:
     sessions, network = make(max_outbound_bytes=4000)
     network.blocked = {A, B}
     sessions.send(A, [bytes(1000)])
@@ -322,7 +322,7 @@ def test_who_has_not_read_is_named_only_while_room_is_short() -> None:
     assert sorted(sessions.in_the_way()) == [A, B]
 
 
-def test_neither_the_batch_that_always_fits_nor_the_answers_behind_it_are_dropped() -> None:
+def test_last_allowed_batch_and_following_responses_are_not_dropped() -> None:
     sessions, network = make(max_outbound_bytes=8 * MIB)
     network.tracked = True
     for size_bytes in (MIB - 1000, MIB):
@@ -333,7 +333,7 @@ def test_neither_the_batch_that_always_fits_nor_the_answers_behind_it_are_droppe
     assert not sessions.send(A, [bytes(MIB)])
 
 
-def test_room_is_short_from_exactly_half_on() -> None:
+def test_buffer_space_is_low_from_exactly_half_of_the_limit() -> None:
     sessions, network = make(max_outbound_bytes=4000)
     network.blocked = {A}
     sessions.send(A, [bytes(2000 - REPLY_OVERHEAD_BYTES)])

@@ -1,4 +1,4 @@
-"""The client inside the broker: started late, answered on the reactor, and closed."""
+"""Tests for the broker's internal client: lazy startup, callbacks and closing."""
 
 from collections.abc import Callable
 from typing import cast
@@ -13,7 +13,7 @@ from ringlog.client.protocol.messages import MetadataRequest
 
 
 class Reactor:
-    """Keeps what is posted."""
+    """A stand-in for the runtime that collects posted callbacks."""
 
     def __init__(self) -> None:
         self.calls: list[Callable[[], None]] = []
@@ -26,7 +26,7 @@ class Reactor:
         return cast("Shell", self)
 
 
-def test_who_can_ask_nobody_answers_so_later() -> None:
+def test_null_client_fails_requests_asynchronously() -> None:
     reactor, answers = Reactor(), list[Answer]()
     courier = NoCourier(reactor.as_shell)
     courier.ask(ANY_BROKER, MetadataRequest(), timeout_ms=10, on_done=answers.append)
@@ -36,7 +36,7 @@ def test_who_can_ask_nobody_answers_so_later() -> None:
     courier.close()
 
 
-def test_a_courier_that_is_closed_answers_so_and_starts_nothing() -> None:
+def test_closed_client_fails_requests_and_starts_nothing() -> None:
     reactor, answers = Reactor(), list[Answer]()
     asked: list[str] = []
 
@@ -64,7 +64,5 @@ def test_a_courier_that_is_closed_answers_so_and_starts_nothing() -> None:
         ("[::]:5", "host:7"),
     ],
 )
-def test_it_dials_the_listener_or_where_that_is_every_address_the_advertised_one(
-    listen: str, found: str
-) -> None:
+def test_own_address_is_the_listener_unless_that_is_a_wildcard(listen: str, found: str) -> None:
     assert own_address(listen, "host:7") == found

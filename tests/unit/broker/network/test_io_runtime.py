@@ -1,4 +1,4 @@
-"""What is asked of the shell comes back on the reactor's thread."""
+"""Tests that the I/O runtime calls back on the reactor thread."""
 
 import threading
 from unittest import mock
@@ -8,7 +8,7 @@ from ringlog.broker.runtime.workers import Workers
 from tests.unit.broker.socket_bench import socket_bench
 
 
-def test_work_is_done_elsewhere_and_told_in_a_turn() -> None:
+def test_job_runs_on_a_worker_and_calls_back_on_the_reactor() -> None:
     with socket_bench() as bench:
         workers = Workers(bench.reactor.post, threads=1)
         bench.stack.callback(workers.close)

@@ -1,4 +1,4 @@
-"""The event loop and the listener for clients, turn by turn."""
+"""Tests for the event loop and the client listener, run one iteration at a time."""
 
 import socket
 import time
@@ -21,7 +21,7 @@ from ringlog.client.protocol.framing import MAX_HEADER_BYTES, MAX_PAYLOAD_FRAMES
 from tests.unit.broker.socket_bench import ANY_PORT, PATIENCE_S, SocketBench, is_ended, socket_bench
 
 LIMIT = 2 << 20
-"""Bytes of a frame, of a session and of all sessions."""
+"""The byte limit for a frame, for a session and for all sessions."""
 
 
 class Loop:
@@ -32,7 +32,7 @@ class Loop:
         self.endpoint = self.reactor.bind(ANY_PORT)
         self.peer = b""
         self.heard: list[tuple[bytes, int | str]] = []
-        """Headers, with the number of frames or the reason why they were not kept."""
+        """Each received header, with its number of frames or the reason for discarding them."""
         self.listen()
         self.dealer = bench.dealer(self.endpoint)
         self.dealer.send(b"hello")
@@ -62,7 +62,7 @@ def loop() -> Iterator[Loop]:
         yield Loop(bench)
 
 
-def test_a_peer_whose_message_comes_before_word_of_its_connection_is_connected(loop: Loop) -> None:
+def test_client_is_connected_even_if_its_message_precedes_the_accept_event(loop: Loop) -> None:
     loop.reactor._poller.unregister(loop.reactor._monitor)
     loop.bench.dealer(loop.endpoint).send(b"hello")
     loop.hear(1)
@@ -83,7 +83,7 @@ def test_too_many_frames_are_refused_and_the_next_message_is_read(loop: Loop, be
     assert loop.hear(3) == [(b"a", most), (b"b", refusal), (b"c", 0)]
 
 
-def test_too_many_bytes_are_refused_and_what_was_read_is_no_flood(loop: Loop) -> None:
+def test_oversized_message_is_rejected_without_counting_as_a_flood(loop: Loop) -> None:
     frame = bytes(LIMIT)
     refusal = f"the message has more than {LIMIT} payload bytes (read {LIMIT + 1})"
     for _ in range(3):
@@ -94,13 +94,13 @@ def test_too_many_bytes_are_refused_and_what_was_read_is_no_flood(loop: Loop) ->
     assert loop.connections.flooders == 0
 
 
-def test_too_large_a_frame_ends_the_connection(loop: Loop) -> None:
+def test_oversized_frame_closes_the_connection(loop: Loop) -> None:
     loop.dealer.send(bytes(LIMIT + 1))
     loop.bench.until(lambda: not loop.connections)
     assert loop.heard == []
 
 
-def test_a_low_limit_on_batches_is_none_on_headers() -> None:
+def test_low_batch_limit_does_not_limit_headers() -> None:
     most_bytes, header = 64 << 10, bytes(MAX_HEADER_BYTES)
     with socket_bench(max_message_bytes=most_bytes) as bench:
         loop = Loop(bench)
@@ -109,7 +109,9 @@ def test_a_low_limit_on_batches_is_none_on_headers() -> None:
         assert loop.hear(2) == [(b"a", f"a batch has more than {most_bytes} bytes"), (header, 1)]
 
 
-def test_a_flooder_is_ended_and_nobody_is_let_in_until_its_rest_is_read(loop: Loop) -> None:
+def test_flooder_is_closed_and_new_connections_refused_until_its_backlog_is_read(
+    loop: Loop,
+) -> None:
     loop.bench.turn(LOOK_MS)
     for _ in range(2):
         loop.reactor.stop_receiving()
@@ -125,7 +127,7 @@ def test_a_flooder_is_ended_and_nobody_is_let_in_until_its_rest_is_read(loop: Lo
     assert (loop.connections.flooders, loop.connections.refused) == (1, 1)
 
 
-def test_connections_are_capped_and_looked_at_for_silence(loop: Loop) -> None:
+def test_connections_are_capped_and_checked_for_silence(loop: Loop) -> None:
     loop.reactor.limit_connections(1)
     second = loop.bench.stranger(loop.endpoint)
     loop.bench.until(lambda: is_ended(second), LOOK_MS)
@@ -135,7 +137,7 @@ def test_connections_are_capped_and_looked_at_for_silence(loop: Loop) -> None:
             end_silent.assert_called_with(loop.bench.now_ms)
 
 
-def test_replies_that_wait_leave_in_order_without_a_timer(loop: Loop) -> None:
+def test_queued_responses_are_sent_in_order_without_a_timer(loop: Loop) -> None:
     sessions = loop.reactor.sessions
     replies = [[b"%d" % number, b"x"] for number in range(50)]
     assert all(sessions.send(loop.peer, reply) for reply in replies)
@@ -143,7 +145,7 @@ def test_replies_that_wait_leave_in_order_without_a_timer(loop: Loop) -> None:
     assert [loop.dealer.recv_multipart() for _ in replies] == replies
 
 
-def test_a_large_reply_counts_until_it_has_left(loop: Loop) -> None:
+def test_large_response_counts_until_it_is_sent(loop: Loop) -> None:
     sessions, reply = loop.reactor.sessions, [b"a", bytes(ZERO_COPY_BYTES)]
     for _ in range(2):
         sessions.send(loop.peer, reply)
@@ -152,12 +154,12 @@ def test_a_large_reply_counts_until_it_has_left(loop: Loop) -> None:
         assert loop.dealer.recv_multipart() == reply
 
 
-def test_a_reply_to_nobody_is_counted(loop: Loop) -> None:
+def test_response_to_an_unknown_client_is_counted_as_dropped(loop: Loop) -> None:
     assert not loop.reactor.sessions.send(b"nobody", [b"a"])
     assert loop.reactor.sessions.drops.vanished == 1
 
 
-def test_a_callback_that_raises_ends_the_run_unless_somebody_hears_of_it(loop: Loop) -> None:
+def test_callback_exception_ends_the_loop_unless_on_broken_handles_it(loop: Loop) -> None:
     bug = mock.Mock(side_effect=KeyError("bug"))
     loop.reactor.call_at(0, bug)
     loop.reactor.call_at(0, loop.reactor.end)
@@ -170,18 +172,18 @@ def test_a_callback_that_raises_ends_the_run_unless_somebody_hears_of_it(loop: L
     assert told == [bug.side_effect]
 
 
-def test_a_port_that_is_taken_is_told_with_the_way_out(loop: Loop) -> None:
+def test_port_in_use_error_has_a_hint(loop: Loop) -> None:
     with socket_bench() as other, pytest.raises(ListenFailed) as caught:
         other.reactor.bind(loop.endpoint)
     assert caught.value.code == "LISTEN_FAILED"
-    assert "another process listens there" in caught.value.hint
-    other.reactor.close()  # a second time
+    assert "another process is listening" in caught.value.hint
+    other.reactor.close()  # closing twice is allowed
 
 
-def test_zeromq_goes_on_however_much_its_monitor_has_to_tell_and_nobody_reads(loop: Loop) -> None:
+def test_unread_monitor_events_do_not_block_zeromq(loop: Loop) -> None:
     address = (loop.endpoint.host, loop.endpoint.port)
     try:
-        for _ in range(1100):  # two events each; by default 2000 may wait
+        for _ in range(1100):  # two events each, which exceeds the default queue of 2000
             with socket.create_connection(address, PATIENCE_S) as stranger:
                 assert stranger.recv(1), "ZeroMQ greets"
     finally:

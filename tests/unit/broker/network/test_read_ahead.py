@@ -1,4 +1,4 @@
-"""What waits of each connection: counted, forgiven, named, forgotten."""
+"""Tests for estimating each connection's backlog and flagging floods."""
 
 import pytest
 
@@ -10,7 +10,7 @@ PEER = b"peer"
 
 
 class World:
-    """Connections whose received bytes a test decides."""
+    """Fake connections whose received byte counts the test controls."""
 
     def __init__(self, *descriptors: int) -> None:
         self.read_ahead = ReadAhead(LIMIT)
@@ -27,11 +27,11 @@ class World:
 
 
 @pytest.mark.parametrize(("size", "wire"), [(0, 2), (255, 257), (256, 265), (1 << 20, 1_048_585)])
-def test_the_length_of_a_frame_takes_one_byte_or_eight(size: int, wire: int) -> None:
+def test_frame_length_is_encoded_in_one_or_eight_bytes(size: int, wire: int) -> None:
     assert wire_bytes(size) == wire
 
 
-def test_what_is_received_and_not_taken_is_named_beyond_the_limit_and_once() -> None:
+def test_backlog_over_the_limit_is_flagged_once() -> None:
     world = World(5, 6)
     world.received = {5: LIMIT, 6: 3 * LIMIT}
     world.took(6, 2 * LIMIT)
@@ -41,7 +41,7 @@ def test_what_is_received_and_not_taken_is_named_beyond_the_limit_and_once() -> 
     assert world.look() == []
 
 
-def test_messages_of_a_named_connection_are_not_kept_before_and_after_its_end() -> None:
+def test_messages_of_a_flagged_connection_are_discarded_even_after_it_closes() -> None:
     world = World(5)
     assert world.took(5, 10)
     world.received = {5: LIMIT + 11}
@@ -54,9 +54,9 @@ def test_messages_of_a_named_connection_are_not_kept_before_and_after_its_end() 
     assert world.took(5, 10)
 
 
-def test_a_connection_gets_no_credit_from_the_one_before_it() -> None:
+def test_reused_descriptor_gets_no_credit_from_the_previous_connection() -> None:
     world = World()
-    world.took(5, 10 * LIMIT)  # late messages of another connection with this number
+    world.took(5, 10 * LIMIT)  # late messages from the descriptor's previous connection
     world.read_ahead.opened(5, 0)
     world.received = {5: 1000}
     assert world.look() == []
@@ -64,7 +64,7 @@ def test_a_connection_gets_no_credit_from_the_one_before_it() -> None:
     assert world.look() == [(5, LIMIT + 1)]
 
 
-def test_what_is_taken_before_its_connection_is_known_counts() -> None:
+def test_bytes_read_before_the_accept_event_are_counted() -> None:
     world = World()
     world.took(5, 1000)
     world.read_ahead.opened(5, 0)
@@ -72,7 +72,7 @@ def test_what_is_taken_before_its_connection_is_known_counts() -> None:
     assert world.look() == []
 
 
-def test_years_of_heartbeats_are_forgiven_and_nothing_is_saved_up() -> None:
+def test_heartbeat_allowance_covers_years_but_does_not_accumulate() -> None:
     world = World(5)
     world.received = {5: 0}
     for _ in range(10_000):
@@ -95,7 +95,7 @@ def test_small_frames_count_more_but_only_after_two_samples() -> None:
     assert world.read_ahead.left_bytes > LIMIT
 
 
-def test_few_small_frames_before_large_ones_say_nothing() -> None:
+def test_few_small_frames_before_large_ones_are_not_flagged() -> None:
     world = World(5)
     world.took(5, SAMPLE_FRAMES * 3, SAMPLE_FRAMES)
     world.received = {5: SAMPLE_FRAMES * 3 + LIMIT}
@@ -106,7 +106,7 @@ def test_few_small_frames_before_large_ones_say_nothing() -> None:
     assert world.look() == []
 
 
-def test_what_ended_connections_left_is_counted_until_it_is_taken() -> None:
+def test_backlog_of_closed_connections_counts_until_it_is_read() -> None:
     world = World(5, 6)
     world.received = {5: 1000, 6: 500}
     world.look()
@@ -119,7 +119,7 @@ def test_what_ended_connections_left_is_counted_until_it_is_taken() -> None:
     assert world.read_ahead.left_bytes == 0
 
 
-def test_many_connections_are_looked_at_in_turns() -> None:
+def test_many_connections_are_checked_round_robin() -> None:
     count = LOOKS + 10
     world = World(*range(count))
     world.received = dict.fromkeys(range(count), LIMIT + 1)

@@ -1,4 +1,4 @@
-"""The mesh: who is believed, what is told when, and what it looks like from the core."""
+"""Tests for gossip between brokers: propagation, resynchronization and sender checks."""
 
 import logging
 
@@ -37,7 +37,7 @@ def row(partition: int, epoch: int = 1, state: HoldingState = HoldingState.LEADI
 
 @pytest.fixture
 def world() -> World:
-    """Three brokers in step."""
+    """Return three brokers whose states are in sync."""
     return joined()
 
 
@@ -45,10 +45,10 @@ def sent(node: Node, kind: type) -> list[object]:
     return [message for _, message in node.sent if isinstance(message, kind)]
 
 
-# -- Rows and versions -------------------------------------------------------------------
+# -- Replica states and versions ---------------------------------------------------------
 
 
-def test_rows_of_all_brokers_are_shown_everywhere(world: World) -> None:
+def test_every_broker_sees_the_states_of_all_brokers(world: World) -> None:
     for node in world.nodes:
         node.hold(row(0, node.broker_id))
     world.settle()
@@ -63,7 +63,7 @@ def test_rows_of_all_brokers_are_shown_everywhere(world: World) -> None:
     assert world.nodes[0].mesh.rows_of(topic(9)) == {}
 
 
-def test_changes_of_one_turn_travel_as_one_message_and_are_told_once(world: World) -> None:
+def test_changes_of_one_iteration_cause_one_message_and_one_callback(world: World) -> None:
     one, other = world.nodes[0], world.nodes[1]
     before = other.changes
     one.sent.clear()
@@ -78,7 +78,7 @@ def test_changes_of_one_turn_travel_as_one_message_and_are_told_once(world: Worl
     assert len(one.sent) == 2
 
 
-def test_own_changes_are_told_to_the_core_on_a_turn_of_their_own(world: World) -> None:
+def test_local_changes_notify_the_core_asynchronously(world: World) -> None:
     node = world.nodes[0]
     before = node.changes
     node.hold(row(1))
@@ -91,7 +91,7 @@ def test_own_changes_are_told_to_the_core_on_a_turn_of_their_own(world: World) -
     assert node.changes == before + 1
 
 
-def test_errors_travel_cut_and_without_redirects(world: World) -> None:
+def test_errors_are_sent_truncated_and_without_redirects(world: World) -> None:
     error = ErrorInfo(9, "no space \udcff" + "x" * 999, "free some", 3, "host:1", 4)
     world.nodes[0].mesh.hold(Holding(topic(1), 0, HoldingState.FAILED, -1, error))
     world.settle()
@@ -101,7 +101,7 @@ def test_errors_travel_cut_and_without_redirects(world: World) -> None:
     assert own.error.endpoint == ""
 
 
-def test_the_version_seen_is_told_at_once(world: World) -> None:
+def test_registry_version_is_announced_immediately(world: World) -> None:
     one, other = world.nodes[0], world.nodes[1]
     assert other.mesh.version_seen(0) == -1
     before = other.changes
@@ -114,8 +114,8 @@ def test_the_version_seen_is_told_at_once(world: World) -> None:
     assert other.mesh.version_seen(99) == -1
 
 
-def test_the_own_version_is_news_to_the_own_core_once(world: World) -> None:
-    """The controller waits until all brokers have seen a version, and may be the last itself."""
+def test_local_registry_version_notifies_the_core_once(world: World) -> None:
+    """The controller waits for all brokers to apply a version, and may itself be the last."""
     one = world.nodes[0]
     before = one.changes
     for _ in range(2):
@@ -127,7 +127,7 @@ def test_the_own_version_is_news_to_the_own_core_once(world: World) -> None:
 # -- Links -------------------------------------------------------------------------------
 
 
-def test_connected_means_up_and_announced(world: World) -> None:
+def test_connected_requires_a_link_and_a_full_announcement(world: World) -> None:
     one = world.nodes[0]
     assert one.mesh.is_connected(0)
     assert one.mesh.is_connected(1)
@@ -137,11 +137,11 @@ def test_connected_means_up_and_announced(world: World) -> None:
     world.connect(0, 1)
     assert not one.mesh.is_connected(1)
     world.settle()
-    # The other's own link was up all the time: it answers our Hello with a digest.
+    # The other broker's link stayed up, so it responds to our Hello with a digest.
     assert one.mesh.is_connected(1)
 
 
-def test_connected_needs_the_other_s_announcement_too() -> None:
+def test_not_connected_until_the_other_broker_announces() -> None:
     world = World(2)
     world.list_all()
     world.connect(0, 1)
@@ -154,7 +154,7 @@ def test_connected_needs_the_other_s_announcement_too() -> None:
     assert world.nodes[1].mesh.is_connected(0)
 
 
-def test_rows_stay_when_the_link_is_down_and_the_core_hears_of_it(world: World) -> None:
+def test_lost_link_keeps_the_states_and_notifies_the_core(world: World) -> None:
     one = world.nodes[0]
     world.nodes[1].hold(row(0))
     world.settle()
@@ -165,7 +165,7 @@ def test_rows_stay_when_the_link_is_down_and_the_core_hears_of_it(world: World) 
     assert one.mesh.leader_of(topic(1), 0) == Leader(1, 1)
 
 
-def test_who_is_not_heard_for_long_is_not_connected_although_our_link_is_up(world: World) -> None:
+def test_silent_broker_is_disconnected_although_the_link_is_up(world: World) -> None:
     one = world.nodes[0]
     world.cut(1, 0)
     world.advance(3 * INTERVAL_MS)
@@ -179,7 +179,7 @@ def test_who_is_not_heard_for_long_is_not_connected_although_our_link_is_up(worl
     assert one.mesh.is_connected(1)
 
 
-def test_what_changed_while_the_link_was_down_is_told_when_it_is_up(world: World) -> None:
+def test_changes_during_an_outage_are_sent_after_reconnecting(world: World) -> None:
     one, other = world.nodes[0], world.nodes[1]
     one.hold(row(0))
     one.hold(row(1))
@@ -192,7 +192,7 @@ def test_what_changed_while_the_link_was_down_is_told_when_it_is_up(world: World
     assert other.shown(0) == one.truth
 
 
-def test_brokers_that_are_not_listed_any_more_are_forgotten(world: World) -> None:
+def test_unregistered_brokers_are_forgotten(world: World) -> None:
     one = world.nodes[0]
     world.nodes[1].hold(row(0))
     world.settle()
@@ -203,32 +203,32 @@ def test_brokers_that_are_not_listed_any_more_are_forgotten(world: World) -> Non
     assert not one.mesh.is_connected(1)
     world.settle()
     assert one.changes == before + 1
-    # The other's link was up all the time, so it does not announce by itself.
+    # The other broker's link stayed up, so it does not start a round by itself.
     world.list_all()
     world.connect_all()
     world.advance(ROUND_PAUSE_MS)
     assert one.mesh.leader_of(topic(1), 0) == Leader(1, 1)
 
 
-def test_a_broker_that_moved_is_dialled_at_its_new_address(world: World) -> None:
+def test_moved_broker_is_reconnected_at_its_new_address(world: World) -> None:
     one, other = world.nodes[0], world.nodes[1]
     moved = BrokerInfo(1, "", peer_endpoint="elsewhere:1", boot_id=other.boot_id)
     one.mesh.set_peers([moved, world.nodes[2].info])
     assert one.dialled == {1: "elsewhere:1", 2: "host-2:1"}
     assert not one.mesh.is_connected(1)
-    one.mesh.set_peers([moved, world.nodes[2].info])  # dials nobody twice
+    one.mesh.set_peers([moved, world.nodes[2].info])  # must not connect twice
     world.connect(0, 1)
     world.settle()
     assert one.mesh.is_connected(1)
 
 
-def test_itself_and_brokers_without_an_address_are_not_dialled() -> None:
+def test_no_link_to_self_or_to_brokers_without_an_address() -> None:
     world = World(1)
     world.nodes[0].mesh.set_peers([world.nodes[0].info, BrokerInfo(5, "host:1")])
     assert world.nodes[0].dialled == {}
 
 
-def test_a_broker_alone_shows_its_own_rows() -> None:
+def test_single_broker_sees_its_own_states() -> None:
     world = World(0)
     wished: list[str] = []
     mesh = Mesh(
@@ -250,10 +250,10 @@ def test_a_broker_alone_shows_its_own_rows() -> None:
     assert wished == ["orders"]
 
 
-# -- Healing -----------------------------------------------------------------------------
+# -- Resynchronization -------------------------------------------------------------------
 
 
-def test_a_lost_message_is_healed_by_the_next_one(world: World) -> None:
+def test_lost_message_is_detected_by_the_next_message(world: World) -> None:
     one, other = world.nodes[0], world.nodes[1]
     world.faults = Faults(loss=1)
     one.hold(row(0))
@@ -264,7 +264,7 @@ def test_a_lost_message_is_healed_by_the_next_one(world: World) -> None:
     assert other.shown(0) == one.truth
 
 
-def test_a_lost_message_is_healed_by_the_next_digest(world: World) -> None:
+def test_lost_message_is_detected_by_the_next_digest(world: World) -> None:
     one, other = world.nodes[0], world.nodes[1]
     world.faults = Faults(loss=1)
     one.release((topic(1), 0))
@@ -275,7 +275,7 @@ def test_a_lost_message_is_healed_by_the_next_digest(world: World) -> None:
     assert other.shown(0) == one.truth
 
 
-def test_a_question_that_is_lost_is_asked_again(world: World) -> None:
+def test_resend_request_is_repeated_if_the_round_is_lost(world: World) -> None:
     one, other = world.nodes[0], world.nodes[1]
     world.faults = Faults(loss=1)
     one.hold(row(0))
@@ -283,14 +283,14 @@ def test_a_question_that_is_lost_is_asked_again(world: World) -> None:
     world.faults = Faults()
     one.hold(row(1))
     world.settle()
-    world.faults = Faults(loss=1)  # what the other has just asked is answered after a pause
+    world.faults = Faults(loss=1)  # lose the requested round, which starts after a pause
     world.advance(ROUND_PAUSE_MS)
     world.faults = Faults()
     world.advance(INTERVAL_MS + ROUND_PAUSE_MS)
     assert other.shown(0) == one.truth
 
 
-def test_two_that_have_missed_each_other_s_hello_find_together(world: World) -> None:
+def test_brokers_that_missed_each_others_hello_recover(world: World) -> None:
     one, other = world.nodes[0], world.nodes[1]
     world.cut_all()
     world.faults = Faults(loss=1)
@@ -306,7 +306,7 @@ def test_two_that_have_missed_each_other_s_hello_find_together(world: World) -> 
     assert other.mesh.is_connected(0)
 
 
-def test_a_restarted_broker_s_old_rows_stay_until_it_has_announced_everything(
+def test_restarted_broker_keeps_its_old_states_until_its_snapshot_is_complete(
     world: World,
 ) -> None:
     other = world.nodes[1]
@@ -322,7 +322,7 @@ def test_a_restarted_broker_s_old_rows_stay_until_it_has_announced_everything(
     assert other.mesh.is_connected(0)
 
 
-def test_rounds_are_not_told_all_the_time_however_often_somebody_asks(world: World) -> None:
+def test_rounds_are_rate_limited(world: World) -> None:
     one = world.nodes[0]
     world.advance(ROUND_PAUSE_MS)
     one.sent.clear()
@@ -333,7 +333,7 @@ def test_rounds_are_not_told_all_the_time_however_often_somebody_asks(world: Wor
     assert 2 <= len(sent(one, Hello)) <= 500 // ROUND_PAUSE_MS + 1
 
 
-def test_a_round_under_way_answers_those_who_asked_before_it(world: World) -> None:
+def test_round_in_progress_satisfies_earlier_resend_requests(world: World) -> None:
     one = world.nodes[0]
     world.cut(0, 1)
     world.connect(0, 1)
@@ -343,7 +343,7 @@ def test_a_round_under_way_answers_those_who_asked_before_it(world: World) -> No
     assert len([1 for who, message in one.sent if who == 1 and isinstance(message, Hello)]) == 1
 
 
-def test_a_full_link_is_tried_again_and_others_are_not_held_up(world: World) -> None:
+def test_full_link_is_retried_without_delaying_others(world: World) -> None:
     one = world.nodes[0]
     world.faults = Faults(full=1)
     one.hold(row(0))
@@ -354,7 +354,7 @@ def test_a_full_link_is_tried_again_and_others_are_not_held_up(world: World) -> 
     assert world.nodes[1].shown(0) == one.truth
 
 
-def test_nothing_but_digests_is_said_when_nothing_happens(world: World) -> None:
+def test_idle_brokers_send_only_digests(world: World) -> None:
     world.advance(ROUND_PAUSE_MS)
     for node in world.nodes:
         node.sent.clear()
@@ -364,10 +364,10 @@ def test_nothing_but_digests_is_said_when_nothing_happens(world: World) -> None:
         assert len(sent(node, Digest)) == 20
 
 
-# -- Wishes ------------------------------------------------------------------------------
+# -- Topic creation requests -------------------------------------------------------------
 
 
-def test_wishes_reach_the_other_broker_or_are_refused_at_once(world: World) -> None:
+def test_topic_request_is_delivered_or_refused_immediately(world: World) -> None:
     one, other = world.nodes[0], world.nodes[1]
     assert one.mesh.wish(1, ["a", "b"])
     world.settle()
@@ -377,7 +377,7 @@ def test_wishes_reach_the_other_broker_or_are_refused_at_once(world: World) -> N
     assert not one.mesh.wish(1, ["c"])
 
 
-# -- Strangers ---------------------------------------------------------------------------
+# -- Invalid senders ---------------------------------------------------------------------
 
 
 def refused(node: Node) -> dict[Refusal, int]:
@@ -408,7 +408,7 @@ ROW_OF_A_STRANGER = encode(Announce(1 << 40, 0, 9, True, [row(66)], []))
         (encode(hello(directory_id="other")), Refusal.OTHER_DIRECTORY, 2),
     ],
 )
-def test_strangers_are_refused_and_counted_and_change_nothing(
+def test_invalid_senders_are_rejected_and_counted(
     world: World, message: bytes, refusal: Refusal, count: int
 ) -> None:
     node = world.nodes[0]
@@ -422,7 +422,7 @@ def test_strangers_are_refused_and_counted_and_change_nothing(
     assert all(node.mesh.is_connected(other) for other in (1, 2))
 
 
-def test_an_earlier_run_of_a_broker_is_refused(world: World) -> None:
+def test_earlier_incarnation_of_a_broker_is_rejected(world: World) -> None:
     old = world.nodes[1].connections[0]
     new = world.restart(1)
     world.list_all()
@@ -434,7 +434,7 @@ def test_an_earlier_run_of_a_broker_is_refused(world: World) -> None:
     assert node.shown(1) == new.truth
 
 
-def test_a_broker_is_believed_from_the_moment_it_is_listed() -> None:
+def test_broker_is_accepted_as_soon_as_it_is_registered() -> None:
     world = World(2)
     one, other = world.nodes
     other.mesh.set_peers([one.info])
@@ -449,7 +449,7 @@ def test_a_broker_is_believed_from_the_moment_it_is_listed() -> None:
     assert one.mesh.is_connected(1)
 
 
-def test_refusals_are_logged_a_few_times_without_the_stranger_s_words(
+def test_rejection_logs_are_rate_limited_and_do_not_quote_the_sender(
     world: World, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.WARNING)
@@ -461,13 +461,13 @@ def test_refusals_are_logged_a_few_times_without_the_stranger_s_words(
     assert len(caplog.records) == 15
     assert "evil" not in caplog.text
     assert "\x1b" not in caplog.text
-    assert "refused a message of an unknown sender, of a newer format: format 2" in caplog.text
+    assert "from an unknown sender (of a newer format): the message has format 2" in caplog.text
 
 
-# -- The end -----------------------------------------------------------------------------
+# -- Closing -----------------------------------------------------------------------------
 
 
-def test_after_close_nothing_happens_any_more(world: World) -> None:
+def test_closed_gossip_does_nothing(world: World) -> None:
     node = world.nodes[0]
     connection = world.nodes[1].connections[0]
     node.mesh.hold(row(1))

@@ -1,4 +1,4 @@
-"""Replicas' words through the mesh: who is told of links when, and whose words are handed on."""
+"""Tests for how gossip forwards link events and Raft messages to the Raft transport."""
 
 import msgspec
 import pytest
@@ -21,12 +21,12 @@ def heard(node: Node) -> list[tuple[int, str, list[Buffer]]]:
     return node.heard.frames
 
 
-def test_what_replicas_say_has_a_mark_that_no_message_of_the_mesh_has() -> None:
+def test_raft_and_gossip_messages_differ_in_their_first_byte() -> None:
     assert bytes(WORDS[0][:1]) == REPLICA_MARK
     assert encode(Hello("c", 1, "boot"))[:1] != REPLICA_MARK
 
 
-def test_replicas_are_told_of_a_link_once_its_hello_is_under_way() -> None:
+def test_link_is_reported_up_after_its_hello_is_sent() -> None:
     world = World(2)
     world.list_all()
     node = world.nodes[0]
@@ -42,7 +42,7 @@ def test_replicas_are_told_of_a_link_once_its_hello_is_under_way() -> None:
     assert node.heard.links[2:] == [("bulk down", 1), ("down", 1)]
 
 
-def test_a_link_that_takes_nothing_is_not_up_for_replicas() -> None:
+def test_full_link_is_not_reported_up() -> None:
     world = World(2)
     world.list_all()
     world.faults = Faults(full=1)
@@ -56,7 +56,7 @@ def test_a_link_that_takes_nothing_is_not_up_for_replicas() -> None:
 
 
 @pytest.mark.parametrize("moves", [True, False])
-def test_a_broker_that_moves_or_goes_takes_its_links_along(moves: bool) -> None:
+def test_links_go_down_when_a_broker_moves_or_leaves(moves: bool) -> None:
     world = joined(2)
     world.connect_bulk(0, 1)
     node, other = world.nodes
@@ -66,7 +66,7 @@ def test_a_broker_that_moves_or_goes_takes_its_links_along(moves: bool) -> None:
     assert sorted(node.heard.links) == [("bulk down", 1), ("down", 1)]
 
 
-def test_words_on_both_links_are_handed_on_with_the_name_of_the_speaker() -> None:
+def test_raft_messages_on_both_links_are_forwarded_with_their_sender() -> None:
     world = joined(2)
     world.connect_bulk(0, 1)
     world.settle()
@@ -78,7 +78,7 @@ def test_words_on_both_links_are_handed_on_with_the_name_of_the_speaker() -> Non
     assert other.mesh.refused == {}
 
 
-def test_words_are_handed_on_in_the_order_in_which_they_came() -> None:
+def test_raft_messages_are_forwarded_in_order() -> None:
     world = joined(2)
     for number in range(5):
         world.nodes[0].send(1, encode_rows([], [bytes([number])]))
@@ -94,7 +94,7 @@ def test_words_are_handed_on_in_the_order_in_which_they_came() -> None:
         (None, Refusal.BEFORE_HELLO),
     ],
 )
-def test_whoever_is_not_proven_is_not_handed_on(
+def test_raft_messages_from_unidentified_senders_are_rejected(
     changes: dict[str, str] | None, refusal: Refusal | None
 ) -> None:
     world = joined(2)
@@ -107,7 +107,7 @@ def test_whoever_is_not_proven_is_not_handed_on(
         assert node.mesh.refused[refusal] > 0
 
 
-def test_an_earlier_run_does_not_speak_for_replicas() -> None:
+def test_raft_messages_from_an_earlier_incarnation_are_rejected() -> None:
     world = joined(2)
     old = world.nodes[1].connections[0]
     world.restart(1)
@@ -121,7 +121,7 @@ def test_an_earlier_run_does_not_speak_for_replicas() -> None:
     assert node.mesh.refused == {Refusal.OTHER_BOOT: 1}
 
 
-def test_who_is_not_listed_is_heard_from_the_moment_it_is() -> None:
+def test_raft_messages_are_accepted_once_the_sender_is_registered() -> None:
     world = World(2)
     node, other = world.nodes
     assert not node.mesh.on_message(b"early", [hello_of(other)])
@@ -134,7 +134,7 @@ def test_who_is_not_listed_is_heard_from_the_moment_it_is() -> None:
     assert node.mesh.refused == {Refusal.UNLISTED: 3}
 
 
-def test_an_idle_bulk_link_that_greeted_before_it_was_listed_is_believed_in_the_end() -> None:
+def test_idle_bulk_link_opened_before_registration_is_eventually_identified() -> None:
     world = World(2)
     starts, other = world.nodes
     starts.mesh.set_peers([other.info])
@@ -149,15 +149,15 @@ def test_an_idle_bulk_link_that_greeted_before_it_was_listed_is_believed_in_the_
     assert {starts.bulk[1], other.bulk[0]} <= world.believed
 
 
-def test_a_message_too_large_to_be_kept_is_refused() -> None:
+def test_oversized_message_is_rejected() -> None:
     world = joined(2)
     node = world.nodes[0]
     assert not node.mesh.on_message(world.nodes[1].connections[0], [])
     assert node.mesh.refused == {Refusal.TOO_LARGE: 1}
 
 
-def test_after_close_replicas_are_heard_on_and_hear_of_links_that_end() -> None:
-    # A broker that stops still has to commit what it has taken.
+def test_raft_messages_and_link_losses_are_still_forwarded_after_close() -> None:
+    # A broker that is shutting down still has to commit the batches it has accepted.
     world = joined(2)
     world.connect_bulk(0, 1)
     world.settle()

@@ -1,4 +1,4 @@
-"""One dialled link: up, down, the pauses between, and names."""
+"""Tests for an outgoing link: connecting, backoff and name resolution."""
 
 import socket
 import threading
@@ -31,7 +31,7 @@ class Dialler:
         return self.told.pop(0)
 
     def turn(self, after_ms: int = 0) -> None:
-        """Let time pass, and take in the names that were looked up by then."""
+        """Advance the clock and process the DNS lookups that have finished."""
         self.bench.turn(after_ms)
         for thread in threading.enumerate():
             if thread.name == "ringlog-resolve-7":
@@ -60,7 +60,7 @@ def dialler(monkeypatch: pytest.MonkeyPatch) -> Iterator[Dialler]:
         yield Dialler(bench)
 
 
-def test_messages_are_taken_while_it_is_up_and_arrive_whole(dialler: Dialler) -> None:
+def test_messages_are_accepted_while_up_and_arrive_intact(dialler: Dialler) -> None:
     dialler.link.dial(f"127.0.0.1:{dialler.port}")
     assert (dialler.link.up, dialler.link.send([b"early"])) == (False, False)
     assert dialler.next() == "up"
@@ -75,17 +75,17 @@ def test_messages_are_taken_while_it_is_up_and_arrive_whole(dialler: Dialler) ->
     assert (dialler.link.up, dialler.link.send([b"late"]), dialler.told) == (False, False, [])
 
 
-def test_a_peer_that_does_not_read_is_not_waited_for(dialler: Dialler) -> None:
+def test_send_does_not_block_on_a_stalled_peer(dialler: Dialler) -> None:
     dialler.link.dial(f"127.0.0.1:{dialler.port}")
     assert dialler.next() == "up"
     frame = bytes(1 << 20)
     assert not all(dialler.link.send([frame]) for _ in range(200))
 
 
-def test_pauses_double_up_to_the_longest_and_end_with_the_link(dialler: Dialler) -> None:
+def test_backoff_doubles_up_to_the_maximum_and_stops_on_close(dialler: Dialler) -> None:
     dialler.link.dial(str(dialler.bench.deaf_port()))
     for attempt in range(6):
-        assert "nothing listens there" in dialler.next()
+        assert "the connection was refused" in dialler.next()
         dialler.dials_after(min(FIRST_PAUSE_MS * 2**attempt, LONGEST_PAUSE_MS))
     dialler.next()
     dialler.link.close()
@@ -93,9 +93,9 @@ def test_pauses_double_up_to_the_longest_and_end_with_the_link(dialler: Dialler)
     assert len(dialler.bench.made) == 7
 
 
-def test_addresses_of_a_name_take_turns_and_a_success_shortens_the_pause(dialler: Dialler) -> None:
+def test_resolved_addresses_rotate_and_success_resets_the_backoff(dialler: Dialler) -> None:
     dialler.link.dial(f"twofold:{dialler.port}")
-    assert "nothing listens there" in dialler.next()
+    assert "the connection was refused" in dialler.next()
     dialler.dials_after(FIRST_PAUSE_MS)
     assert dialler.next() == "up"
     dialler.router.close()
@@ -105,7 +105,7 @@ def test_addresses_of_a_name_take_turns_and_a_success_shortens_the_pause(dialler
 
 
 @pytest.mark.parametrize(("endpoint", "told"), [("unknown:1", "no such name"), ("a:b", "a:b")])
-def test_what_cannot_be_dialled_is_told_after_the_call(
+def test_unusable_endpoint_is_reported_asynchronously(
     dialler: Dialler, endpoint: str, told: str
 ) -> None:
     dialler.link.dial(endpoint)
@@ -114,7 +114,7 @@ def test_what_cannot_be_dialled_is_told_after_the_call(
 
 
 @pytest.mark.parametrize("endpoint", ["twofold:1", "unknown:1", "a:b"])
-def test_nothing_follows_a_close_during_the_look_up(dialler: Dialler, endpoint: str) -> None:
+def test_close_during_a_dns_lookup_causes_no_events(dialler: Dialler, endpoint: str) -> None:
     dialler.link.dial(endpoint)
     dialler.link.close()
     dialler.turn()
@@ -122,7 +122,7 @@ def test_nothing_follows_a_close_during_the_look_up(dialler: Dialler, endpoint: 
 
 
 @pytest.mark.parametrize("sockets", [0, 1], ids=["no dealer", "no monitor"])
-def test_a_link_that_finds_no_descriptor_is_dialled_again(dialler: Dialler, sockets: int) -> None:
+def test_link_retries_when_out_of_descriptors(dialler: Dialler, sockets: int) -> None:
     reactor = dialler.bench.reactor
     ready = [reactor.make_socket(zmq.DEALER) for _ in range(sockets)]
     make = reactor.make_socket
@@ -136,7 +136,7 @@ def test_a_link_that_finds_no_descriptor_is_dialled_again(dialler: Dialler, sock
     assert dialler.next() == "up"
 
 
-def test_an_attempt_of_which_nothing_is_told_is_made_again_and_a_link_that_is_up_stays(
+def test_attempt_without_a_result_is_retried_but_a_connected_link_is_kept(
     dialler: Dialler,
 ) -> None:
     long_ms = 3 * dialler.bench.config.handshake_timeout_ms
@@ -150,7 +150,7 @@ def test_an_attempt_of_which_nothing_is_told_is_made_again_and_a_link_that_is_up
     assert (dialler.link.up, dialler.told) == (True, [])
 
 
-def test_a_link_local_address_of_a_name_keeps_its_interface(dialler: Dialler) -> None:
+def test_resolved_link_local_address_keeps_its_interface(dialler: Dialler) -> None:
     with (
         mock.patch.object(socket, "getaddrinfo", return_value=[(("fe80::1", 7, 0, 3),)]),
         mock.patch.object(zmq.Socket, "connect") as connect,

@@ -1,4 +1,4 @@
-"""Messages between brokers: round trips, bounds, and what is refused."""
+"""Tests for encoding, decoding and validating gossip messages."""
 
 import random
 
@@ -46,12 +46,12 @@ def raw(kind: int, body: object, form: int = FORMAT) -> bytes:
 
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda message: type(message).__name__)
-def test_what_is_encoded_comes_back(message: Message) -> None:
+def test_messages_round_trip(message: Message) -> None:
     assert decode([encode(message)]) == message
     assert decode([memoryview(encode(message))]) == message
 
 
-def test_the_bytes_are_those_written_down() -> None:
+def test_encoding_matches_the_documented_bytes() -> None:
     assert msgspec.msgpack.decode(encode(MESSAGES[0])) == [
         1, 0, ["cluster", 1, "boot", "directory", "1.0"],
     ]  # fmt: skip
@@ -69,7 +69,7 @@ def test_the_bytes_are_those_written_down() -> None:
     assert [msgspec.msgpack.decode(encode(m))[1] for m in MESSAGES] == [0, 1, 2, 3, 4]
 
 
-def test_fields_that_a_later_version_adds_are_passed_over() -> None:
+def test_fields_added_by_a_later_version_are_ignored() -> None:
     assert decode([raw(3, [7, "later"])]) == Resend(7)
     assert decode([raw(0, ["c", 1, "b"])]) == Hello("c", 1, "b")
 
@@ -80,7 +80,7 @@ def test_other_formats_and_kinds_are_refused() -> None:
     assert refusal_of(raw(-1, [])) is Refusal.UNKNOWN_KIND
 
 
-def test_one_frame_of_bounded_size_is_a_message() -> None:
+def test_message_must_be_one_frame_within_the_size_limit() -> None:
     assert refusal_of() is Refusal.TOO_LARGE
     assert refusal_of(encode(Resend(1)), b"") is Refusal.MALFORMED
     assert refusal_of(bytes(MAX_MESSAGE_BYTES + 1)) is Refusal.TOO_LARGE
@@ -128,7 +128,7 @@ def test_values_outside_the_bounds_are_refused(body: tuple[int, object]) -> None
     assert refusal_of(raw(*body)) is Refusal.MALFORMED
 
 
-def test_values_at_the_bounds_are_taken() -> None:
+def test_values_at_the_bounds_are_accepted() -> None:
     error = ErrorInfo(1, "x" * MAX_TEXT, "x" * MAX_TEXT, -1, "x" * MAX_TEXT)
     row = Holding(TOPIC, 2**31 - 1, HoldingState.GONE, MAX_INT, error)
     for message in (
@@ -163,11 +163,11 @@ def test_the_largest_message_fits_the_largest_frame() -> None:
     ],
     ids=lambda frame: frame[:12].hex() or "empty",
 )
-def test_lies_about_lengths_nesting_and_junk_are_refused(frame: bytes) -> None:
+def test_false_lengths_deep_nesting_and_junk_are_rejected(frame: bytes) -> None:
     assert refusal_of(frame) is Refusal.MALFORMED
 
 
-def test_whatever_is_cut_or_flipped_is_refused_or_within_the_bounds() -> None:
+def test_truncated_or_corrupted_message_is_rejected_or_within_bounds() -> None:
     rng = random.Random(1)
     for message in MESSAGES:
         good = encode(message)

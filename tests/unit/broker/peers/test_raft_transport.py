@@ -1,4 +1,4 @@
-"""Replicas' messages between brokers: who hears what, what travels together, what is dropped."""
+"""Tests for routing, batching and dropping Raft messages between brokers."""
 
 import logging
 import sys
@@ -37,7 +37,7 @@ def clock() -> Clock:
 
 @pytest.fixture
 def side(clock: Clock) -> Side:
-    """Broker 1, with links to 2 and 3."""
+    """Return broker 1, with links to brokers 2 and 3."""
     made = Side(ME, clock)
     made.links.set_brokers(listed(ME, PEER, THIRD))
     made.up(PEER, THIRD)
@@ -58,8 +58,10 @@ def arrive(side: Side, *messages: Addressed, sender: int = PEER, of: str | None 
     side.links.on_frames(sender, directory(sender) if of is None else of, frames)
 
 
-def test_who_joins_costs_nobody_else_a_look(side: Side, clock: Clock) -> None:
-    """A broker opens thousands one after another. Counted in calls."""
+def test_cost_of_registering_a_replica_is_independent_of_their_number(
+    side: Side, clock: Clock
+) -> None:
+    """A broker opens thousands of replicas in a row. The cost is measured in function calls."""
 
     def calls_to_join_after(others: int) -> int:
         while len(side.links._replicas) < others:
@@ -83,10 +85,10 @@ def test_who_joins_costs_nobody_else_a_look(side: Side, clock: Clock) -> None:
     assert calls_to_join_after(1_000) == few
 
 
-# -- Out -----------------------------------------------------------------------------------
+# -- Sending -------------------------------------------------------------------------------
 
 
-def test_what_is_said_in_one_turn_to_one_broker_is_one_message(side: Side, clock: Clock) -> None:
+def test_messages_to_one_broker_in_one_iteration_are_combined(side: Side, clock: Clock) -> None:
     for number in range(100):
         side.links.send(directory(PEER), T, number, HEARTBEAT)
         side.links.send(directory(THIRD), T, number, HEARTBEAT)
@@ -105,7 +107,7 @@ def test_what_is_said_in_one_turn_to_one_broker_is_one_message(side: Side, clock
     assert side.wire.attempts == 2
 
 
-def test_very_many_rows_are_several_messages_in_order(side: Side, clock: Clock) -> None:
+def test_many_messages_are_split_and_stay_in_order(side: Side, clock: Clock) -> None:
     for number in range(2 * MESSAGE_ROWS + 1):
         side.links.send(directory(PEER), T, number, HEARTBEAT)
     clock.advance()
@@ -114,7 +116,9 @@ def test_very_many_rows_are_several_messages_in_order(side: Side, clock: Clock) 
     assert [row.partition for part in parts for row in part] == list(range(2 * MESSAGE_ROWS + 1))
 
 
-def test_payload_goes_by_the_bulk_link_and_all_else_by_the_other(side: Side, clock: Clock) -> None:
+def test_payloads_use_the_bulk_link_and_other_messages_the_control_link(
+    side: Side, clock: Clock
+) -> None:
     side.links.send(directory(PEER), T, 0, APPEND, (b"batch",))
     side.links.send(directory(PEER), T, 1, Reset(3), (b"start",))
     side.links.send(directory(PEER), T, 2, APPEND)
@@ -128,7 +132,7 @@ def test_payload_goes_by_the_bulk_link_and_all_else_by_the_other(side: Side, clo
     assert decode(control) == [Addressed(T, 2, APPEND), Addressed(T, 3, TimeoutNow(3))]
 
 
-def test_to_whom_there_is_no_link_nothing_waits(side: Side, clock: Clock) -> None:
+def test_messages_without_a_link_are_not_queued(side: Side, clock: Clock) -> None:
     side.links.on_bulk_down(PEER)
     side.links.send(directory(PEER), T, 0, APPEND, (b"batch",))
     side.down(THIRD)
@@ -141,18 +145,18 @@ def test_to_whom_there_is_no_link_nothing_waits(side: Side, clock: Clock) -> Non
     assert side.links.lost == {Lost.NO_LINK: 4}
 
 
-def test_a_link_without_the_other_one_carries_its_own(side: Side, clock: Clock) -> None:
+def test_control_link_works_alone_but_bulk_link_does_not(side: Side, clock: Clock) -> None:
     side.links.on_bulk_down(PEER)
     side.links.send(directory(PEER), T, 0, HEARTBEAT)
     side.links.on_down(THIRD)
     side.links.send(directory(THIRD), T, 0, APPEND, (b"batch",))
     clock.advance()
     assert len(side.wire.control[PEER]) == 1
-    # A broker is up when its control link is.
+    # A broker only counts as up while its control link is up.
     assert side.links.lost == {Lost.NO_LINK: 1}
 
 
-def test_rows_that_the_control_link_does_not_take_are_dropped(side: Side, clock: Clock) -> None:
+def test_messages_for_a_full_control_link_are_dropped(side: Side, clock: Clock) -> None:
     side.wire.control_room = 1
     for number in range(MESSAGE_ROWS + 5):
         side.links.send(directory(PEER), T, number, HEARTBEAT)
@@ -165,7 +169,7 @@ def test_rows_that_the_control_link_does_not_take_are_dropped(side: Side, clock:
     assert decode(side.wire.control[PEER][-1]) == [Addressed(T, 7, HEARTBEAT)]
 
 
-def test_each_dropped_row_is_counted_once_and_not_as_sent(side: Side, clock: Clock) -> None:
+def test_dropped_message_is_counted_once_and_not_as_sent(side: Side, clock: Clock) -> None:
     side.wire.control_room = 1
     for number in range(2 * MESSAGE_ROWS + 5):
         side.links.send(directory(PEER), T, number, HEARTBEAT)
@@ -174,13 +178,13 @@ def test_each_dropped_row_is_counted_once_and_not_as_sent(side: Side, clock: Clo
     assert side.links.sent == MESSAGE_ROWS
 
 
-def test_payload_waits_for_a_bulk_link_that_takes_no_more(side: Side, clock: Clock) -> None:
+def test_payload_is_queued_while_the_bulk_link_is_full(side: Side, clock: Clock) -> None:
     side.wire.bulk_room = 0
     side.links.send(directory(PEER), T, 0, APPEND, (b"first",))
     clock.advance()
     side.links.send(directory(PEER), T, 1, APPEND, (b"second",))
     clock.advance()
-    assert side.wire.attempts == 1  # not at each turn
+    assert side.wire.attempts == 1  # not retried in every iteration
     clock.advance(10 * RETRY_MS)
     assert side.wire.bulk == {}
     side.wire.bulk_room = 2
@@ -193,7 +197,7 @@ def test_payload_waits_for_a_bulk_link_that_takes_no_more(side: Side, clock: Clo
     assert side.wire.attempts == attempts
 
 
-def test_a_queue_has_a_bound_and_a_full_one_is_of_one_broker(
+def test_bulk_queue_is_bounded_per_broker(
     side: Side, clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(raft_transport, "MAX_QUEUED_BYTES", 1000)
@@ -209,7 +213,7 @@ def test_a_queue_has_a_bound_and_a_full_one_is_of_one_broker(
     assert len(side.wire.bulk[THIRD]) == 1
 
 
-def test_what_waits_is_dropped_with_its_link(side: Side, clock: Clock) -> None:
+def test_queued_messages_are_dropped_when_their_link_goes_down(side: Side, clock: Clock) -> None:
     side.wire.bulk_room = 0
     side.links.send(directory(PEER), T, 0, APPEND, (b"batch",))
     clock.advance()
@@ -223,10 +227,10 @@ def test_what_waits_is_dropped_with_its_link(side: Side, clock: Clock) -> None:
     assert side.wire.bulk == side.wire.control == {}
 
 
-# -- In ------------------------------------------------------------------------------------
+# -- Receiving -----------------------------------------------------------------------------
 
 
-def test_each_row_reaches_the_replica_of_its_partition_only(side: Side, clock: Clock) -> None:
+def test_message_reaches_only_the_replica_of_its_partition(side: Side, clock: Clock) -> None:
     replicas = {(topic, number): RecordingReplica() for topic in (T, OTHER) for number in (0, 1)}
     for (topic, number), replica in replicas.items():
         side.links.join(topic, number, replica)
@@ -252,7 +256,7 @@ def test_each_row_reaches_the_replica_of_its_partition_only(side: Side, clock: C
     ("sender", "of"),
     [(PEER, directory(THIRD)), (PEER, "wiped"), (PEER, ""), (9, directory(9)), (ME, directory(ME))],
 )
-def test_a_directory_that_is_not_listed_for_the_broker_is_not_heard(
+def test_messages_from_an_unregistered_directory_are_dropped(
     side: Side, replica: RecordingReplica, sender: int, of: str
 ) -> None:
     arrive(side, Addressed(T, 0, HEARTBEAT), sender=sender, of=of)
@@ -260,7 +264,7 @@ def test_a_directory_that_is_not_listed_for_the_broker_is_not_heard(
     assert side.links.lost == {Lost.UNLISTED: 1}
 
 
-def test_whoever_is_no_longer_listed_is_neither_heard_nor_told(
+def test_messages_to_and_from_a_removed_broker_are_dropped(
     side: Side, replica: RecordingReplica, clock: Clock
 ) -> None:
     side.links.send(directory(PEER), T, 0, HEARTBEAT)
@@ -275,7 +279,7 @@ def test_whoever_is_no_longer_listed_is_neither_heard_nor_told(
     assert replica.peers[-1] == (directory(PEER), False)
 
 
-def test_bad_messages_are_counted_and_the_rest_is_heard(
+def test_invalid_messages_are_counted_and_the_rest_delivered(
     side: Side, replica: RecordingReplica, caplog: pytest.LogCaptureFixture
 ) -> None:
     other = RecordingReplica()
@@ -288,10 +292,10 @@ def test_bad_messages_are_counted_and_the_rest_is_heard(
     assert other.heard == [(directory(PEER), HEARTBEAT, ())]
     assert side.links.lost == {Lost.BAD: 21}
     assert len(caplog.records) == 5
-    assert "replica on broker 2" in caplog.text
+    assert "Raft message from broker 2" in caplog.text
 
 
-def test_a_replica_may_leave_and_another_join_inside_a_call(side: Side, clock: Clock) -> None:
+def test_replicas_can_register_and_unregister_inside_a_callback(side: Side, clock: Clock) -> None:
     first, second = RecordingReplica(), RecordingReplica()
     side.links.join(T, 0, first)
     clock.advance()
@@ -311,10 +315,12 @@ def test_a_replica_may_leave_and_another_join_inside_a_call(side: Side, clock: C
     assert second.peers == []
 
 
-# -- Who is up -----------------------------------------------------------------------------
+# -- Peer status ---------------------------------------------------------------------------
 
 
-def test_who_joins_hears_on_a_later_turn_of_all_that_are_up(side: Side, clock: Clock) -> None:
+def test_new_replica_is_notified_of_all_reachable_peers_asynchronously(
+    side: Side, clock: Clock
+) -> None:
     side.down(THIRD)
     clock.advance()
     replica = RecordingReplica()
@@ -328,7 +334,7 @@ def test_who_joins_hears_on_a_later_turn_of_all_that_are_up(side: Side, clock: C
     assert replica.peers[1:] == [(directory(PEER), False), (directory(THIRD), True)]
 
 
-def test_who_joins_in_the_turn_of_a_change_hears_of_it_once(side: Side, clock: Clock) -> None:
+def test_replica_registered_during_a_peer_change_is_notified_once(side: Side, clock: Clock) -> None:
     replica = RecordingReplica()
     side.down(PEER)
     side.links.join(T, 0, replica)
@@ -338,7 +344,7 @@ def test_who_joins_in_the_turn_of_a_change_hears_of_it_once(side: Side, clock: C
     assert replica.peers == [(directory(PEER), True)]
 
 
-def test_a_bulk_link_alone_makes_nobody_up(side: Side, clock: Clock) -> None:
+def test_bulk_link_alone_does_not_make_a_broker_reachable(side: Side, clock: Clock) -> None:
     replica = RecordingReplica()
     side.links.on_down(PEER)
     side.links.join(T, 0, replica)
@@ -352,9 +358,7 @@ def test_a_bulk_link_alone_makes_nobody_up(side: Side, clock: Clock) -> None:
     ]
 
 
-def test_a_replica_that_is_closed_by_what_another_hears_hears_nothing(
-    side: Side, clock: Clock
-) -> None:
+def test_replica_closed_by_another_callback_is_not_notified(side: Side, clock: Clock) -> None:
     first, second = RecordingReplica(), RecordingReplica()
     side.links.join(T, 0, first)
     side.links.join(T, 1, second)
@@ -364,7 +368,7 @@ def test_a_replica_that_is_closed_by_what_another_hears_hears_nothing(
     assert second.peers == []
 
 
-def test_a_directory_moves_with_the_list(
+def test_directory_mapping_follows_the_registry(
     side: Side, replica: RecordingReplica, clock: Clock
 ) -> None:
     replica.peers.clear()
@@ -382,7 +386,7 @@ def test_a_directory_moves_with_the_list(
     assert replica.heard == [("wiped", HEARTBEAT, ())]
 
 
-def test_a_directory_that_is_listed_twice_is_of_one_broker(side: Side, clock: Clock) -> None:
+def test_directory_registered_twice_maps_to_one_broker(side: Side, clock: Clock) -> None:
     twins = [BrokerInfo(number, "", directory_id="twin") for number in (THIRD, PEER)]
     own = BrokerInfo(9, "", directory_id=directory(ME))
     side.links.set_brokers([*listed(ME), *twins, own])
@@ -393,7 +397,7 @@ def test_a_directory_that_is_listed_twice_is_of_one_broker(side: Side, clock: Cl
     assert list(side.wire.control) == [PEER]
 
 
-def test_links_may_come_up_before_the_list_names_the_broker(clock: Clock) -> None:
+def test_links_can_come_up_before_the_broker_is_registered(clock: Clock) -> None:
     side, replica = Side(ME, clock), RecordingReplica()
     side.links.join(T, 0, replica)
     side.up(PEER)
@@ -407,7 +411,7 @@ def test_links_may_come_up_before_the_list_names_the_broker(clock: Clock) -> Non
     assert side.links._peers == {}
 
 
-def test_a_broker_alone_has_nobody(clock: Clock) -> None:
+def test_standalone_broker_has_no_peers(clock: Clock) -> None:
     side, replica = Side(ME, clock), RecordingReplica()
     side.links.set_brokers(listed(ME))
     side.links.join(T, 0, replica)

@@ -1,4 +1,4 @@
-"""The table of rows: digests, look-ups, and changes that show all or nothing."""
+"""Tests for the replica state table: digests, lookups and replacement."""
 
 import msgspec
 import pytest
@@ -31,7 +31,7 @@ def row(
     return Holding(topic, partition, state, epoch, error)
 
 
-def test_the_digest_is_that_of_the_rows_whatever_came_before() -> None:
+def test_digest_depends_only_on_the_current_states() -> None:
     rows = RowSet([row(0), row(1), row(2)])
     assert not rows.put(row(1))
     assert rows.put(row(1, epoch=2))
@@ -68,7 +68,7 @@ def test_the_hash_is_the_same_in_every_process_and_version() -> None:
     assert row_hash(row(error=ErrorInfo(1, "cause", "hint"))) == 0x8C9016CD6CD95236
 
 
-def test_rows_are_found_by_topic_partition_and_broker() -> None:
+def test_states_are_indexed_by_topic_partition_and_broker() -> None:
     table = Holdings()
     table.put(1, row(0))
     table.put(2, row(0, HoldingState.READY))
@@ -84,7 +84,7 @@ def test_rows_are_found_by_topic_partition_and_broker() -> None:
     assert not table.drop(7, (TOPIC, 0))
 
 
-def test_the_highest_epoch_leads_and_of_equals_the_lowest_id() -> None:
+def test_leader_has_the_highest_epoch_then_the_lowest_id() -> None:
     table = Holdings()
     assert table.leader_of(TOPIC, 0) is None
     table.put(3, row(0, HoldingState.READY, 9))
@@ -101,7 +101,7 @@ def test_the_highest_epoch_leads_and_of_equals_the_lowest_id() -> None:
     assert table.leader_of(TOPIC, 0) == Leader(1, 4)
 
 
-def test_replacing_drops_what_is_missing_and_leaves_other_brokers_alone() -> None:
+def test_replace_drops_missing_states_and_keeps_other_brokers() -> None:
     table = Holdings()
     table.put(1, row(0))
     table.put(1, row(1))
@@ -111,7 +111,7 @@ def test_replacing_drops_what_is_missing_and_leaves_other_brokers_alone() -> Non
     assert not table.replace(1, RowSet([row(2), row(1, epoch=2)]))
 
 
-def test_a_forgotten_broker_leaves_nothing() -> None:
+def test_forget_removes_all_states_of_a_broker() -> None:
     table = Holdings()
     table.put(1, row(0))
     assert table.forget(1)
@@ -121,7 +121,7 @@ def test_a_forgotten_broker_leaves_nothing() -> None:
     assert not table.forget(2)
 
 
-def test_what_is_announced_is_short_has_no_redirect_and_can_be_encoded() -> None:
+def test_announced_error_is_truncated_encodable_and_without_redirect() -> None:
     plain = row()
     assert announced(plain) is plain
     error = ErrorInfo(7, "bad name \udcff " + "x" * 1000, "h" * 1000, 3, "host:1", 5)
@@ -133,7 +133,7 @@ def test_what_is_announced_is_short_has_no_redirect_and_can_be_encoded() -> None
     msgspec.msgpack.encode(told)
 
 
-def test_a_size_is_told_to_an_eighth_and_travels_outside_of_the_hash() -> None:
+def test_size_is_rounded_to_an_eighth_and_excluded_from_the_hash() -> None:
     rows = RowSet([row()])
     digest = rows.digest
     assert rows.put(msgspec.structs.replace(row(), size_bytes=1 << 20))

@@ -1,4 +1,4 @@
-"""New replicas are filled no faster than they may be, all of them together."""
+"""Tests for the shared rate limit on copying logs to new replicas."""
 
 from collections.abc import Callable
 from functools import partial
@@ -11,7 +11,7 @@ from tests.unit.broker.core_bench import Bench
 
 
 @pytest.mark.parametrize(("named", "taken_ms"), [(0, 3_000), (2_000, 1_500), (500, 6_000)])
-def test_what_is_let_through_is_paid_for_before_the_next(named: int, taken_ms: int) -> None:
+def test_next_read_waits_until_the_previous_one_is_paid_off(named: int, taken_ms: int) -> None:
     bench = Bench()
     begin_ms = bench.monotonic_ms()
     pace = CopyPace(bench, bytes_per_second=1_000)
@@ -29,7 +29,7 @@ def test_what_is_let_through_is_paid_for_before_the_next(named: int, taken_ms: i
     assert taken_ms <= passed[-1][1] <= taken_ms + 200
 
 
-def test_time_that_passes_pays_but_is_not_saved_up() -> None:
+def test_elapsed_time_pays_off_debt_but_earns_no_credit() -> None:
     bench = Bench()
     pace = CopyPace(bench, bytes_per_second=1_000)
     passed: list[int] = []
@@ -44,7 +44,7 @@ def test_time_that_passes_pays_but_is_not_saved_up() -> None:
     assert passed == [1, 2, 3]
 
 
-def test_another_speed_holds_for_what_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_changed_rate_applies_to_waiting_reads(monkeypatch: pytest.MonkeyPatch) -> None:
     bench = Bench()
     asked: list[int] = []
     call_at = bench.call_at
@@ -67,7 +67,7 @@ def test_another_speed_holds_for_what_waits(monkeypatch: pytest.MonkeyPatch) -> 
     assert passed == [0, 1, 2]
 
 
-def test_who_asks_again_from_inside_waits_as_well() -> None:
+def test_request_from_inside_a_callback_is_throttled_too() -> None:
     bench = Bench()
     pace = CopyPace(bench, bytes_per_second=1_000)
     passed: list[str] = []

@@ -1,4 +1,4 @@
-"""The listener for brokers and the pairs of links, turn by turn."""
+"""Tests for the peer listener and the outgoing links, run one iteration at a time."""
 
 from collections.abc import Iterator, Sequence
 from unittest import mock
@@ -16,7 +16,7 @@ from tests.unit.broker.socket_bench import ANY_PORT, SocketBench, is_ended, sock
 
 
 class Node:
-    """Takes whoever says `hello` for a broker."""
+    """A transport that accepts any connection that sends `hello` as a broker."""
 
     def __init__(self, bench: SocketBench) -> None:
         self.bench = bench
@@ -46,7 +46,7 @@ def node() -> Iterator[Node]:
         yield Node(bench)
 
 
-def test_a_broker_is_dialled_twice_and_hung_up_on_without_an_event(node: Node) -> None:
+def test_connect_opens_two_links_and_disconnect_reports_no_event(node: Node) -> None:
     node.peers.dial(7, str(node.endpoint))
     node.bench.until(lambda: len(node.events.mock_calls) == 2)
     node.events.assert_has_calls([mock.call.on_up(7), mock.call.on_bulk_up(7)], any_order=True)
@@ -61,7 +61,7 @@ def test_a_broker_is_dialled_twice_and_hung_up_on_without_an_event(node: Node) -
     assert len(node.events.mock_calls) == 2
 
 
-def test_both_links_are_told_as_down_and_the_close_leaves_nothing_due(node: Node) -> None:
+def test_both_links_report_down_and_close_leaves_no_timers(node: Node) -> None:
     node.peers.dial(7, str(node.bench.deaf_port()))
     node.bench.stranger(node.endpoint)
     node.bench.until(lambda: len(node.events.mock_calls) == 2 and node.connections)
@@ -72,21 +72,23 @@ def test_both_links_are_told_as_down_and_the_close_leaves_nothing_due(node: Node
     assert node.bench.reactor._timers.next_deadline_ms() is None
 
 
-def test_a_port_that_is_taken_names_its_option(node: Node) -> None:
+def test_port_in_use_error_names_the_peer_listen_option(node: Node) -> None:
     with pytest.raises(ListenFailed) as caught:
         node.peers.bind(node.endpoint)
     assert "--peer-listen" in caught.value.hint
 
 
 @pytest.mark.parametrize("beyond", [1, 2 * transport.SKIPPED_FRAMES_PER_TURN + 1])
-def test_too_many_frames_are_not_kept_and_the_next_message_is(node: Node, beyond: int) -> None:
+def test_message_with_too_many_frames_is_discarded_and_the_next_is_read(
+    node: Node, beyond: int
+) -> None:
     dealer, most = node.bench.dealer(node.endpoint), [b"x"] * transport.MAX_FRAMES
     for frames in (most, most + [b"y"] * beyond, [b"next"]):
         dealer.send_multipart(frames)
     assert node.hear(3) == [most, [], [b"next"]]
 
 
-def test_too_many_bytes_are_not_kept(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oversized_message_is_discarded(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transport, "LARGEST_MESSAGE_BYTES", 10)
     dealer = node.bench.dealer(node.endpoint)
     for last in (b"", b"x"):
@@ -94,14 +96,16 @@ def test_too_many_bytes_are_not_kept(node: Node, monkeypatch: pytest.MonkeyPatch
     assert [len(frames) for frames in node.hear(2)] == [3, 0]
 
 
-def test_the_largest_batch_of_any_broker_is_taken_whatever_this_one_allows(node: Node) -> None:
+def test_largest_batch_is_accepted_regardless_of_max_message_bytes(node: Node) -> None:
     largest_bytes = most_of("max_message_bytes")
     assert node.bench.config.max_message_bytes < largest_bytes
     assert node.peers._router.getsockopt(zmq.MAXMSGSIZE) == largest_bytes
     assert largest_bytes + 2 * MESSAGE_BYTES <= transport.LARGEST_MESSAGE_BYTES
 
 
-def test_a_turn_ends_with_its_bytes(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_iteration_stops_reading_at_its_byte_limit(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(transport, "BYTES_PER_TURN", 10)
     node.bench.made[0].bind("inproc://at-once")
     with node.bench.reactor.make_socket(zmq.DEALER) as dealer:
@@ -111,7 +115,7 @@ def test_a_turn_ends_with_its_bytes(node: Node, monkeypatch: pytest.MonkeyPatch)
         assert [len(node.hear(1)) for _ in range(2)] == [2, 1]
 
 
-def test_a_stranger_is_ended_after_its_time_and_a_broker_is_not(node: Node) -> None:
+def test_unidentified_connection_times_out_but_a_broker_does_not(node: Node) -> None:
     stranger = node.bench.stranger(node.endpoint)
     node.bench.dealer(node.endpoint).send(b"hello")
     node.bench.until(lambda: node.heard and len(node.connections) == 2)
@@ -125,10 +129,12 @@ def test_a_stranger_is_ended_after_its_time_and_a_broker_is_not(node: Node) -> N
 
 
 @pytest.mark.parametrize(("greeting", "ended"), [(b"hello", 0), (b"nonsense", 1)])
-def test_only_a_broker_may_send_much(node: Node, greeting: bytes, ended: int) -> None:
+def test_only_identified_brokers_may_send_large_amounts(
+    node: Node, greeting: bytes, ended: int
+) -> None:
     node.bench.dealer(node.endpoint).send(b"hello")
     node.hear(1)
-    node.bench.turn(transport.UNPROVEN_LOOK_MS)  # with nobody left to look at
+    node.bench.turn(transport.UNPROVEN_LOOK_MS)  # no unidentified connection is left to check
     dealer = node.bench.dealer(node.endpoint)
     dealer.send(greeting)
     node.hear(1)
@@ -138,7 +144,7 @@ def test_only_a_broker_may_send_much(node: Node, greeting: bytes, ended: int) ->
     assert node.connections.strangers == ended
 
 
-def test_the_listener_has_heartbeats_and_no_bound_that_libzmq_aborts_at(node: Node) -> None:
+def test_listener_has_heartbeats_and_an_unbounded_receive_queue(node: Node) -> None:
     (router,) = node.bench.made
     assert (router.heartbeat_ivl, router.rcvhwm) == (
         node.bench.config.peer_heartbeat_interval_ms,

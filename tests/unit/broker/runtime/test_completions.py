@@ -1,4 +1,4 @@
-"""The completion queue: order, waking, and what happens around its end."""
+"""Tests for the completion queue's ordering, wakeups and closing."""
 
 import select
 import threading
@@ -12,7 +12,7 @@ def readable(completions: Completions) -> bool:
     return bool(select.select([completions.fileno()], [], [], 0)[0])
 
 
-def test_calls_run_in_order_and_the_descriptor_is_readable_until_then() -> None:
+def test_callbacks_run_in_order_and_the_eventfd_is_readable_until_drained() -> None:
     completions, calls = Completions(), list[int]()
     assert not readable(completions)
     for number in range(3):
@@ -24,7 +24,7 @@ def test_calls_run_in_order_and_the_descriptor_is_readable_until_then() -> None:
     completions.close()
 
 
-def test_a_call_posted_by_a_call_wakes_the_next_drain() -> None:
+def test_callback_posted_by_a_callback_wakes_the_next_drain() -> None:
     completions, calls = Completions(), list[str]()
     completions.post(lambda: completions.post(lambda: calls.append("later")))
     completions.drain()
@@ -35,7 +35,7 @@ def test_a_call_posted_by_a_call_wakes_the_next_drain() -> None:
     completions.close()
 
 
-def test_a_call_that_raises_does_not_lose_the_rest() -> None:
+def test_exception_in_a_callback_does_not_lose_the_others() -> None:
     completions, calls = Completions(), list[str]()
     completions.post(lambda: calls.append(str(1 // 0)))
     completions.post(lambda: calls.append("first"))
@@ -48,7 +48,7 @@ def test_a_call_that_raises_does_not_lose_the_rest() -> None:
     completions.close()
 
 
-def test_every_post_of_many_threads_wakes_the_sleeping_reactor() -> None:
+def test_no_wakeup_is_lost_with_many_posting_threads() -> None:
     completions, calls = Completions(), list[int]()
 
     def post_and_wait_for_each() -> None:
@@ -69,7 +69,7 @@ def test_every_post_of_many_threads_wakes_the_sleeping_reactor() -> None:
     completions.close()
 
 
-def test_a_signal_handler_may_post_while_the_same_thread_posts() -> None:
+def test_signal_handler_can_post_during_a_post() -> None:
     completions, calls = Completions(), list[str]()
     with completions._lock:  # as if the handler had interrupted `post` or `drain`
         completions.post(lambda: calls.append("handler"))
@@ -78,7 +78,7 @@ def test_a_signal_handler_may_post_while_the_same_thread_posts() -> None:
     completions.close()
 
 
-def test_after_close_a_post_is_dropped() -> None:
+def test_post_after_close_is_dropped() -> None:
     completions, calls = Completions(), list[int]()
     completions.close()
     completions.close()

@@ -1,4 +1,4 @@
-"""The one table of errors: every class of the layers below has a row, and texts survive."""
+"""Tests for the mapping from storage and registry errors to wire errors."""
 
 from collections.abc import Iterator
 
@@ -12,10 +12,10 @@ from ringlog.storage.segments.scan import BrokenChain
 from ringlog.storage.types import Offset
 
 AT_START_ONLY = {storage.DirectoryInUse}
-"""Raised before the first request; INTERNAL if ever met later."""
+"""Errors that only occur at startup. They would map to INTERNAL during a request."""
 
 INSIDE_STORAGE = {BrokenChain}
-"""Tells where a walk over batches ends, and becomes DamagedLog before it leaves a read."""
+"""Errors that storage converts to DamagedLog before they can leave a read."""
 
 
 def descendants(root: type[Exception]) -> Iterator[type[Exception]]:
@@ -31,37 +31,37 @@ def leaves() -> list[type[Exception]]:
 
 
 @pytest.mark.parametrize("kind", leaves(), ids=lambda kind: kind.__name__)
-def test_every_error_below_has_its_own_row(kind: type[Exception]) -> None:
+def test_every_storage_and_registry_error_is_mapped(kind: type[Exception]) -> None:
     assert (kind in TABLE) != (kind in AT_START_ONLY | INSIDE_STORAGE)
 
 
-def test_rows_lead_to_errors_with_a_wire_code() -> None:
+def test_mapped_errors_have_a_wire_code() -> None:
     for row in TABLE.values():
         assert row.error_code in wire.ErrorCode
 
 
-def test_the_nearest_class_decides() -> None:
+def test_nearest_base_class_determines_the_mapping() -> None:
     class TornBatch(storage.TooLarge):
-        """Some later error."""
+        """A subclass that is not in the table."""
 
     assert type(broker_error(TornBatch("x"))) is wire.BatchTooLarge
     assert type(broker_error(storage.ProducerFenced("x", expected=1))) is wire.ProducerFenced
     assert type(broker_error(storage.SequenceError("x", expected=1))) is wire.OutOfOrderSequence
 
 
-def test_cause_and_hint_survive() -> None:
+def test_cause_and_hint_are_preserved() -> None:
     error = broker_error(storage.OffsetOutOfRange(Offset(9), Offset(1), Offset(5)))
     assert type(error) is wire.OffsetOutOfRange
     assert error.cause == "offset 9 is outside [1, 5]"
     assert "auto_offset_reset" in error.hint
 
 
-def test_a_wire_error_stays_itself() -> None:
+def test_wire_error_is_returned_unchanged() -> None:
     error = wire.Busy("too much")
     assert broker_error(error) is error
 
 
-def test_our_bugs_are_internal_and_tell_no_detail() -> None:
+def test_unexpected_exception_maps_to_internal_without_details() -> None:
     error = broker_error(KeyError("secret"))
     assert type(error) is wire.InternalError
     assert "secret" not in str(error)

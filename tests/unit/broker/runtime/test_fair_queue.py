@@ -1,4 +1,4 @@
-"""Connections take turns at the workers, and who waits for a turn holds no records."""
+"""Tests for the round-robin scheduling of client requests on the workers."""
 
 import tracemalloc
 from unittest import mock
@@ -41,7 +41,7 @@ def steps_until(bench: Bench, reply: FakeReply) -> int:
 
 
 @pytest.mark.parametrize("body", [SEARCH, FETCH, DIGEST])
-def test_many_requests_of_one_connection_keep_nobody_waiting(bench: Bench, body: m.Message) -> None:
+def test_busy_connection_does_not_starve_others(bench: Bench, body: m.Message) -> None:
     many = [send(bench, body, b"greedy") for _ in range(50)]
     other = send(bench, FETCH, b"other")
     assert steps_until(bench, other) == 2
@@ -51,7 +51,7 @@ def test_many_requests_of_one_connection_keep_nobody_waiting(bench: Bench, body:
     assert not bench.core._turns._waiting
 
 
-def test_many_connections_take_turns_and_leave_the_workers_queue_short(bench: Bench) -> None:
+def test_connections_alternate_and_the_pool_queue_stays_short(bench: Bench) -> None:
     many = [send(bench, SEARCH, b"%d" % (number // 10)) for number in range(50)]
     other = send(bench, FETCH, b"other")
     while not other.done:
@@ -60,7 +60,7 @@ def test_many_connections_take_turns_and_leave_the_workers_queue_short(bench: Be
     assert [number for number, reply in enumerate(many) if reply.done] == [0, 10, 20, 30, 40]
 
 
-def test_nor_does_one_request_with_many_searches_keep_a_worker(bench: Bench) -> None:
+def test_request_with_many_lookups_does_not_monopolize_a_worker(bench: Bench) -> None:
     count = SEARCHES_PER_JOB // 4 + 1
     bench.create("u", count)
     rows = [m.ListOffsetsPartition("u", b"", number % count, 1) for number in range(4 * count)]
@@ -69,7 +69,7 @@ def test_nor_does_one_request_with_many_searches_keep_a_worker(bench: Bench) -> 
     assert len(reply.result(m.ListOffsetsResponse).results) == len(rows)
 
 
-def test_nothing_is_searched_for_a_connection_that_has_ended(bench: Bench) -> None:
+def test_lookups_of_a_closed_connection_are_skipped(bench: Bench) -> None:
     many = [send(bench, SEARCH, b"gone") for _ in range(20)]
     other = [send(bench, SEARCH, b"other") for _ in range(2)]
     for reply in many:
@@ -81,7 +81,7 @@ def test_nothing_is_searched_for_a_connection_that_has_ended(bench: Bench) -> No
     assert all(reply.body is not None for reply in other)
 
 
-def test_fetches_that_wait_for_the_disk_hold_no_records(bench: Bench) -> None:
+def test_fetches_waiting_for_a_worker_hold_no_records(bench: Bench) -> None:
     bench.disk.cold = False
     bench.create("hot")
     bench.produce(sized(200_000), topic="hot")
@@ -105,7 +105,7 @@ def test_fetches_that_wait_for_the_disk_hold_no_records(bench: Bench) -> None:
     assert all(len(reply.frames) == 2 and reply.frames == replies[0].frames for reply in replies)
 
 
-def test_a_fetch_is_judged_by_the_log_and_the_room_that_there_are_at_its_turn(bench: Bench) -> None:
+def test_queued_fetch_uses_the_log_and_buffer_space_at_the_time_it_runs(bench: Bench) -> None:
     send(bench, SEARCH, b"one")
     first = bench.calls.popleft()
     late, full = send(bench, FETCH, b"one"), send(bench, FETCH, b"one")
@@ -117,7 +117,7 @@ def test_a_fetch_is_judged_by_the_log_and_the_room_that_there_are_at_its_turn(be
     assert isinstance(full.error, Busy)
 
 
-def test_an_offset_that_is_behind_the_end_at_its_turn_is_confirmed_like_any(bench: Bench) -> None:
+def test_queued_fetch_past_the_log_end_confirms_leadership_before_failing(bench: Bench) -> None:
     bench.produce(batch())
     send(bench, SEARCH, b"client")
     first = bench.calls.popleft()

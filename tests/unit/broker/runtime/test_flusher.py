@@ -1,4 +1,4 @@
-"""Group commit over a simulated disk: order, one flush for many, failures that end everything."""
+"""Tests for group commit on a simulated disk: ordering, shared flushes and failures."""
 
 import threading
 from collections.abc import Callable, Sequence
@@ -13,7 +13,7 @@ from ringlog.tools.simulator.disk.files import Call, SimulatedDisk
 
 
 class WatchedFile:
-    """A file whose flushes are told."""
+    """A file that records its flushes."""
 
     def __init__(self, file: File, story: list[str]) -> None:
         self._file = file
@@ -35,7 +35,7 @@ class WatchedFile:
 
 
 class WriteJob:
-    """Appends its text to a file; says what happened in `story`."""
+    """A job that appends its text to a file and records each step in `story`."""
 
     def __init__(self, bench: "Bench", name: str, text: bytes) -> None:
         self.bench = bench
@@ -57,7 +57,7 @@ class WriteJob:
         return [self.file]
 
     def mark(self) -> None:
-        # FL1: what a mark speaks of is on the disk already.
+        # The data must be on disk before its durable mark is written.
         assert self.bench.disk.durable_bytes(self.name) == self.bench.content(self.name)
         self.bench.story.append(f"mark {self.name}")
         if self.mark_error is not None:
@@ -65,7 +65,7 @@ class WriteJob:
 
 
 class Bench:
-    """A flusher without its thread: `run_round` is called by the test."""
+    """A flusher without its thread. The test calls `run_round` itself."""
 
     def __init__(self) -> None:
         self.disk = SimulatedDisk()
@@ -107,7 +107,7 @@ class Bench:
         self.flusher.submit(TopicPartition(job.name, 0), job, done, sync=sync)
 
     def round(self) -> list[str]:
-        """Run one round, marks flush included; gives the story since the last."""
+        """Run one round, flush the marks, and return the events since the previous call."""
         self.flusher.run_round()
         if self.flusher.failure is None and self.marks_error is None:
             self.flusher.finish_marks()
@@ -121,7 +121,7 @@ def bench() -> Bench:
     return Bench()
 
 
-def test_a_job_is_done_after_write_flush_and_mark(bench: Bench) -> None:
+def test_job_completes_after_write_flush_and_mark(bench: Bench) -> None:
     bench.submit(WriteJob(bench, "a", b"x"))
     assert [line for line in bench.round() if line != "marks flushed"] == [
         "write a", "flush a", "mark a", "done a",
@@ -141,14 +141,14 @@ def test_many_jobs_share_one_round_and_files_are_flushed_once(bench: Bench) -> N
     assert sum(line.startswith("done") for line in story) == 30
 
 
-def test_jobs_are_written_in_the_order_given(bench: Bench) -> None:
+def test_jobs_are_written_in_submission_order(bench: Bench) -> None:
     for text in (b"1", b"2", b"3"):
         bench.submit(WriteJob(bench, "a", text))
     bench.round()
     assert bench.disk.durable_bytes("a") == b"123"
 
 
-def test_what_comes_during_a_round_waits_for_the_next(bench: Bench) -> None:
+def test_job_submitted_during_a_round_waits_for_the_next(bench: Bench) -> None:
     first = WriteJob(bench, "a", b"1")
     late = WriteJob(bench, "b", b"2")
     first.before_write = lambda: bench.submit(late)
@@ -158,7 +158,7 @@ def test_what_comes_during_a_round_waits_for_the_next(bench: Bench) -> None:
     assert not bench.flusher.run_round()
 
 
-def test_a_job_without_sync_is_written_only(bench: Bench) -> None:
+def test_job_without_sync_is_only_written(bench: Bench) -> None:
     bench.submit(WriteJob(bench, "a", b"x"), sync=False)
     assert bench.round() == ["write a", "done a"]
     assert bench.content("a") == b"x"
@@ -175,7 +175,7 @@ def test_a_failed_write_or_flush_is_fatal_and_nothing_is_acknowledged(
     story = bench.round()
     assert not any(line.startswith(("done", "mark")) for line in story)
     assert isinstance(bench.failures[0], LogDirFailed)
-    # The broker is told before any waiter is.
+    # `on_failure` is called before any job's callback.
     assert story.index("fatal") < story.index("failed a")
     assert [line for line in story if line.startswith("failed")] == [
         "failed a", "failed b", "failed c",
@@ -200,7 +200,7 @@ def test_an_unexpected_error_is_fatal_too(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize("error", [DiskFull("full"), DamagedState("bad", path="a/start-state")])
-def test_a_full_disk_or_damage_fails_one_job_alone(bench: Bench, error: StorageError) -> None:
+def test_full_disk_or_damage_fails_only_that_job(bench: Bench, error: StorageError) -> None:
     unlucky = WriteJob(bench, "a", b"x")
     unlucky.write_error = error
     bench.submit(unlucky)
@@ -212,7 +212,7 @@ def test_a_full_disk_or_damage_fails_one_job_alone(bench: Bench, error: StorageE
     ]  # fmt: skip
 
 
-def test_a_mark_that_meets_a_full_disk_fails_its_job_alone(bench: Bench) -> None:
+def test_full_disk_during_mark_fails_only_that_job(bench: Bench) -> None:
     unlucky = WriteJob(bench, "a", b"x")
     unlucky.mark_error = DiskFull("no room for a new slot")
     bench.submit(unlucky)
@@ -223,7 +223,7 @@ def test_a_mark_that_meets_a_full_disk_fails_its_job_alone(bench: Bench) -> None
     ]  # fmt: skip
 
 
-def test_marks_of_a_round_are_flushed_before_the_next_are_put(bench: Bench) -> None:
+def test_marks_are_flushed_before_the_next_round_writes_its_marks(bench: Bench) -> None:
     for _ in range(3):
         bench.submit(WriteJob(bench, "a", b"x"))
         bench.flusher.run_round()
@@ -232,7 +232,7 @@ def test_marks_of_a_round_are_flushed_before_the_next_are_put(bench: Bench) -> N
     assert steps == ["mark a", "marks flushed"] * 3
 
 
-def test_marks_are_flushed_after_the_answers_when_nothing_waits(bench: Bench) -> None:
+def test_marks_are_flushed_after_completions_when_the_queue_is_empty(bench: Bench) -> None:
     threads: list[int] = []
     flush_marks = bench.flusher._flush_marks
 
@@ -247,7 +247,7 @@ def test_marks_are_flushed_after_the_answers_when_nothing_waits(bench: Bench) ->
     assert threads == [threading.get_ident()], "another thread was woken while the reactor answers"
 
 
-def test_marks_are_flushed_beside_the_next_round_when_it_waits_already(bench: Bench) -> None:
+def test_marks_are_flushed_in_the_background_when_jobs_are_queued(bench: Bench) -> None:
     first = WriteJob(bench, "a", b"1")
     first.before_write = lambda: bench.submit(WriteJob(bench, "b", b"2"))
     bench.submit(first)
@@ -261,7 +261,7 @@ def test_marks_are_flushed_beside_the_next_round_when_it_waits_already(bench: Be
     assert bench.story.index("marks flushed") < bench.story.index("mark b")
 
 
-def test_a_failed_flush_of_the_marks_is_fatal_at_once_when_nothing_waits(bench: Bench) -> None:
+def test_failed_marks_flush_is_fatal_immediately_when_the_queue_is_empty(bench: Bench) -> None:
     bench.marks_error = LogDirFailed("durable-marks: EIO")
     bench.submit(WriteJob(bench, "a", b"x"))
     assert bench.round()[-2:] == ["done a", "fatal"]
@@ -269,7 +269,7 @@ def test_a_failed_flush_of_the_marks_is_fatal_at_once_when_nothing_waits(bench: 
     assert bench.round() == ["failed a"]
 
 
-def test_a_failed_flush_of_the_marks_is_fatal_in_the_next_round(bench: Bench) -> None:
+def test_failed_background_marks_flush_is_fatal_in_the_next_round(bench: Bench) -> None:
     bench.marks_error = LogDirFailed("durable-marks: EIO")
     first = WriteJob(bench, "a", b"x")
     first.before_write = lambda: bench.submit(WriteJob(bench, "a", b"y"))
@@ -280,7 +280,7 @@ def test_a_failed_flush_of_the_marks_is_fatal_in_the_next_round(bench: Bench) ->
     assert "failed a" in story
 
 
-def test_close_finishes_what_runs_and_what_waits_and_flushes_the_last_marks(bench: Bench) -> None:
+def test_close_finishes_all_jobs_and_flushes_the_last_marks(bench: Bench) -> None:
     under_way = threading.Event()
     running, waiting = WriteJob(bench, "a", b"x"), WriteJob(bench, "b", b"x")
 
@@ -302,7 +302,7 @@ def test_close_finishes_what_runs_and_what_waits_and_flushes_the_last_marks(benc
     assert bench.story[-1] == "failed c"
 
 
-def test_a_failed_flush_of_the_last_marks_is_heard_of_at_close(bench: Bench) -> None:
+def test_close_reports_a_failed_flush_of_the_last_marks(bench: Bench) -> None:
     bench.marks_error = LogDirFailed("durable-marks: EIO")
     bench.submit(WriteJob(bench, "a", b"x"))
     bench.flusher.start()
@@ -310,7 +310,7 @@ def test_a_failed_flush_of_the_last_marks_is_heard_of_at_close(bench: Bench) -> 
     assert bench.flusher.failure is bench.marks_error
 
 
-def test_it_is_heard_of_too_when_close_came_during_the_last_round(bench: Bench) -> None:
+def test_close_during_the_last_round_reports_a_failed_marks_flush(bench: Bench) -> None:
     bench.marks_error = LogDirFailed("durable-marks: EIO")
     last = WriteJob(bench, "a", b"x")
     last.before_write = lambda: bench.flusher._entries.put(None)  # as `close` does

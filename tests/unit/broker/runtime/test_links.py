@@ -1,9 +1,9 @@
-"""The links of a broker that stands alone."""
+"""Tests for the links of a standalone broker."""
 
 from ringlog.broker.runtime.links import NoPeers
 
 
-def test_nobody_is_there() -> None:
+def test_standalone_links_send_nothing() -> None:
     links = NoPeers()
     links.dial(1, "host:1")
     assert not links.send(1, [b"x"])

@@ -1,10 +1,10 @@
-"""What was found once is told again on equal grounds, and on no others."""
+"""Tests for the LRU cache of computed values."""
 
 from ringlog.broker.runtime.memo import MOST, Kept
 
 
 class Finder:
-    """Gives the number of times it was asked."""
+    """A computation that returns the number of times it has been called."""
 
     def __init__(self) -> None:
         self.asked = 0
@@ -14,15 +14,15 @@ class Finder:
         return self.asked
 
 
-def test_equal_grounds_give_what_was_found_before_and_others_do_not() -> None:
+def test_value_is_reused_only_for_equal_inputs() -> None:
     kept: Kept[tuple[int, str], int] = Kept()
     finder = Finder()
     given = [kept.get("t", grounds, finder.find) for grounds in ((1, "a"), (1, "a"), (2, "a"))]
     assert given == [1, 1, 2]
-    assert kept.get("t", (1, "a"), finder.find) == 3  # what came between has taken its place
+    assert kept.get("t", (1, "a"), finder.find) == 3  # the call in between replaced the entry
 
 
-def test_what_was_asked_for_longest_ago_goes_first() -> None:
+def test_least_recently_used_entry_is_evicted() -> None:
     kept: Kept[int, int] = Kept()
     finder = Finder()
     for number in range(MOST):

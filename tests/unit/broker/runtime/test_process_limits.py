@@ -1,4 +1,4 @@
-"""Connections get what the limit on open files leaves, and never all of it."""
+"""Tests for the open-file limit, the connection limit derived from it, and malloc arenas."""
 
 import resource
 import subprocess
@@ -16,31 +16,31 @@ from ringlog.broker.runtime.process_limits import (
 )
 
 
-def test_a_high_limit_allows_what_is_configured() -> None:
+def test_high_file_limit_allows_max_connections() -> None:
     config = BrokerConfig(max_connections=1000, max_open_files=512)
     assert connection_cap(config, 1000 + 512 + RESERVED_FILES) == 1000
     assert connection_cap(config, resource.RLIM_INFINITY) == 1000
 
 
-def test_a_low_limit_lowers_the_cap_and_keeps_the_reserve() -> None:
+def test_low_file_limit_lowers_the_connection_limit() -> None:
     config = BrokerConfig(max_connections=1000, max_open_files=512)
     assert connection_cap(config, 1024) == 1024 - 512 - RESERVED_FILES
     assert connection_cap(config, 512 + RESERVED_FILES + 2) == 2
 
 
-def test_in_a_cluster_other_brokers_have_their_own() -> None:
+def test_cluster_reserves_descriptors_for_other_brokers() -> None:
     config = BrokerConfig(max_open_files=512, zookeeper="127.0.0.1:2181", broker_id=1)
     assert connection_cap(config, 1024) == 1024 - 512 - RESERVED_FILES - PEER_FILES
 
 
-def test_a_limit_that_leaves_too_little_is_refused() -> None:
+def test_too_low_file_limit_is_rejected() -> None:
     with pytest.raises(ConfigError, match="641 open files") as caught:
         connection_cap(BrokerConfig(max_open_files=512), 512 + RESERVED_FILES + 1)
     assert "ulimit -n" in caught.value.hint
 
 
 @pytest.mark.parametrize(("refused", "expected"), [(None, 4096), (ValueError("not allowed"), 1024)])
-def test_the_limit_is_raised_as_far_as_allowed(
+def test_soft_limit_is_raised_to_the_hard_limit(
     monkeypatch: pytest.MonkeyPatch, refused: Exception | None, expected: int
 ) -> None:
     asked = []
@@ -56,13 +56,13 @@ def test_the_limit_is_raised_as_far_as_allowed(
     assert asked == [(4096, 4096)]
 
 
-def test_a_limit_that_is_at_its_highest_is_left_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_soft_limit_at_the_hard_limit_is_unchanged(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(resource, "getrlimit", lambda _which: (4096, 4096))
     monkeypatch.setattr(resource, "setrlimit", None)
     assert raise_file_limit() == 4096
 
 
-def test_threads_share_the_places_for_memory() -> None:
+def test_malloc_arenas_are_limited() -> None:
     program = """
 import ctypes, threading
 from ringlog.broker.runtime.process_limits import limit_arenas

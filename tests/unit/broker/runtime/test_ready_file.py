@@ -1,4 +1,4 @@
-"""The ready file: whole, replaced, withdrawn."""
+"""Tests for creating, replacing and removing the ready file."""
 
 from pathlib import Path
 
@@ -7,7 +7,7 @@ import pytest
 from ringlog.broker.runtime.ready_file import ReadyFile
 
 
-def test_it_holds_the_address_and_goes_away(tmp_path: Path) -> None:
+def test_file_contains_the_address_until_it_is_removed(tmp_path: Path) -> None:
     path = tmp_path / "ready"
     ready = ReadyFile(str(path))
     ready.withdraw()
@@ -21,7 +21,7 @@ def test_it_holds_the_address_and_goes_away(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_relative_path_lies_in_the_working_directory(
+def test_relative_path_is_in_the_working_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -29,7 +29,7 @@ def test_a_relative_path_lies_in_the_working_directory(
     assert (tmp_path / "ready").exists()
 
 
-def test_without_a_path_nothing_is_made(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_empty_path_creates_no_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     ready = ReadyFile("")
     ready.announce("x")

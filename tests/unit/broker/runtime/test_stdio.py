@@ -1,4 +1,4 @@
-"""Output waits for its reader in bounded memory, and nobody waits with it."""
+"""Tests that output never blocks the writer and is buffered in bounded memory."""
 
 import contextlib
 import errno
@@ -21,7 +21,7 @@ PATIENCE_S = 20
 
 @contextlib.contextmanager
 def full_pipe() -> Iterator[tuple[TextIO, TextIO]]:
-    """Both ends of a pipe that is full of empty lines."""
+    """Return both ends of a pipe that has been filled with newlines."""
     out, into = os.pipe()
     with os.fdopen(out) as reader, os.fdopen(into, "w") as writer:
         os.set_blocking(into, False)
@@ -33,7 +33,7 @@ def full_pipe() -> Iterator[tuple[TextIO, TextIO]]:
 
 
 @pytest.mark.parametrize("is_blocking", [True, False])
-def test_the_oldest_lines_give_way_and_are_counted_in_their_place(
+def test_oldest_lines_are_dropped_and_replaced_by_a_count(
     monkeypatch: pytest.MonkeyPatch, is_blocking: bool
 ) -> None:
     monkeypatch.setattr(stdio, "MAX_BYTES", 1000)
@@ -47,7 +47,7 @@ def test_the_oldest_lines_give_way_and_are_counted_in_their_place(
         due, read, line = 0, 0, ""
         while due < 1000:
             line = reader.readline().strip()
-            if lost := re.search(r"(\d+) lines are lost", line):
+            if lost := re.search(r"(\d+) log lines were dropped", line):
                 due += int(lost[1])
             elif line:
                 assert int(line) == due
@@ -55,7 +55,7 @@ def test_the_oldest_lines_give_way_and_are_counted_in_their_place(
         assert (line, read < 100, outlet.wait(PATIENCE_S)) == ("999", True, True)
 
 
-def test_lines_that_a_full_disk_refused_are_counted_once_it_takes_more(tmp_path: Path) -> None:
+def test_lines_lost_to_a_full_disk_are_reported_when_writing_resumes(tmp_path: Path) -> None:
     with (tmp_path / "log").open("w", encoding="ascii") as file:
         outlet = Outlet(file)
         with mock.patch("os.write", side_effect=OSError(errno.ENOSPC, "full")):
@@ -65,7 +65,7 @@ def test_lines_that_a_full_disk_refused_are_counted_once_it_takes_more(tmp_path:
         for text in ("é\n", "f\n"):
             outlet.write(text)
             assert outlet.wait(PATIENCE_S)
-    assert (tmp_path / "log").read_text() == "ringlog broker: 3 lines are lost here\n\\xe9\nf\n"
+    assert (tmp_path / "log").read_text() == "ringlog broker: 3 log lines were dropped\n\\xe9\nf\n"
 
 
 def program(text: str) -> list[str]:
@@ -73,7 +73,7 @@ def program(text: str) -> list[str]:
     return [sys.executable, "-c", begin + text]
 
 
-def test_one_file_gets_both_streams_in_order_and_the_last_words() -> None:
+def test_shared_file_gets_both_streams_in_order_up_to_exit() -> None:
     text = """
 import os, time
 os.write = lambda *given, write=os.write: time.sleep(0.01) or write(*given)
@@ -87,7 +87,7 @@ for number in range(100): print(number, file=(sys.stdout, sys.stderr)[number % 2
     assert lines[-1].startswith("ZeroDivisionError")
 
 
-def test_a_stream_that_nobody_reads_holds_up_neither_the_other_nor_the_end() -> None:
+def test_unread_stream_blocks_neither_the_other_stream_nor_exit() -> None:
     text = "import logging; logging.error('unread'); print('read'); sys.exit(7)"
     with full_pipe() as (_, unread):
         done = subprocess.run(

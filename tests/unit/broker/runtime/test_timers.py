@@ -1,10 +1,10 @@
-"""The timer heap: order, cancelling, and that cancelled timers do not pile up."""
+"""Tests for the timer heap's ordering and cancellation."""
 
 from ringlog.broker.runtime.timers import TimerHeap
 from ringlog.client.runtime.timers import MIN_SWEEP
 
 
-def test_calls_come_in_order_of_time_then_of_registration() -> None:
+def test_timers_fire_by_deadline_then_registration_order() -> None:
     heap, calls = TimerHeap(), []
     for deadline_ms, name in ((20, "b"), (10, "a"), (20, "c"), (30, "d")):
         heap.call_at(deadline_ms, lambda name=name: calls.append(name))  # type: ignore[misc]  # a bound loop variable
@@ -13,7 +13,7 @@ def test_calls_come_in_order_of_time_then_of_registration() -> None:
     assert heap.next_deadline_ms() == 30
 
 
-def test_nothing_is_called_before_its_time() -> None:
+def test_timer_does_not_fire_early() -> None:
     heap, calls = TimerHeap(), list[int]()
     heap.call_at(10, lambda: calls.append(1))
     heap.run_due(9)
@@ -23,7 +23,7 @@ def test_nothing_is_called_before_its_time() -> None:
     assert calls == [1]
 
 
-def test_a_cancelled_timer_never_calls_and_is_no_deadline() -> None:
+def test_cancelled_timer_never_fires_and_sets_no_deadline() -> None:
     heap, calls = TimerHeap(), list[int]()
     timer = heap.call_at(10, lambda: calls.append(1))
     heap.call_at(20, lambda: calls.append(2))
@@ -36,7 +36,7 @@ def test_a_cancelled_timer_never_calls_and_is_no_deadline() -> None:
     assert heap.next_deadline_ms() is None
 
 
-def test_a_call_registered_by_a_call_waits_for_the_next_run() -> None:
+def test_timer_added_by_a_callback_waits_for_the_next_run() -> None:
     heap, calls = TimerHeap(), list[str]()
 
     def again() -> None:

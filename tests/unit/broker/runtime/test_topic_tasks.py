@@ -1,4 +1,4 @@
-"""A topic of many partitions holds up nobody else at the workers."""
+"""Tests that a topic with many partitions does not monopolize the workers."""
 
 from functools import partial
 from unittest import mock
@@ -18,7 +18,7 @@ def send_create(bench: Bench, name: str, partitions: int) -> FakeReply:
     return bench.send(m.ApiKey.CREATE_TOPIC, body)
 
 
-def test_topics_take_turns_and_a_failed_job_gives_its_place_back() -> None:
+def test_topics_alternate_and_a_failed_job_frees_its_slot() -> None:
     bench, ran, ended = Bench(), list[str](), mock.Mock()
     turns = TopicTurns(bench, threads=1)
     for _ in range(JOBS_PER_THREAD):
@@ -32,7 +32,7 @@ def test_topics_take_turns_and_a_failed_job_gives_its_place_back() -> None:
 
 
 @pytest.mark.parametrize("count", [0, SLICE, MANY])
-def test_slices_leave_out_nothing(count: int) -> None:
+def test_slices_cover_every_item(count: int) -> None:
     bench, ran, ended = Bench(), list[int](), mock.Mock()
     run_in_slices(bench, range(count), ran.append, ended)
     bench.settle()
@@ -40,7 +40,7 @@ def test_slices_leave_out_nothing(count: int) -> None:
     ended.assert_called_once_with(None, None)
 
 
-def test_the_first_error_ends_the_slices() -> None:
+def test_first_error_stops_the_slices() -> None:
     bench, ended, error = Bench(), mock.Mock(), KeyError()
     fn = mock.Mock(side_effect=[None, error])
     run_in_slices(bench, range(MANY), fn, ended)
@@ -49,7 +49,7 @@ def test_the_first_error_ends_the_slices() -> None:
     ended.assert_called_once_with(None, error)
 
 
-def test_a_small_topic_is_made_while_a_large_one_is() -> None:
+def test_small_topic_is_created_while_a_large_one_is_in_progress() -> None:
     bench = Bench(worker_threads=1)
     files = bench.core.partitions.files
     with mock.patch.object(files, "create", wraps=files.create) as create:
@@ -70,7 +70,7 @@ def test_a_small_topic_is_made_while_a_large_one_is() -> None:
 
 
 @pytest.mark.parametrize("name", ["put_aside", "remove_aside"])
-def test_a_large_topic_that_is_deleted_keeps_no_worker_for_long(name: str) -> None:
+def test_deleting_a_large_topic_does_not_occupy_a_worker_for_long(name: str) -> None:
     bench = Bench()
     bench.create("t", MANY)
     files = bench.core.partitions.files

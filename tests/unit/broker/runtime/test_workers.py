@@ -1,4 +1,4 @@
-"""The pool: each call is answered once, with its result or its error."""
+"""Tests that the worker pool reports each job's result or error exactly once."""
 
 import queue
 import threading
@@ -10,7 +10,7 @@ Answer = tuple[object, Exception | None]
 
 
 class Inbox:
-    """Where the reactor would be: posted calls, run by the test."""
+    """A stand-in for the reactor that collects posted callbacks for the test to run."""
 
     def __init__(self) -> None:
         self.calls: queue.Queue[Callable[[], None]] = queue.Queue()
@@ -24,7 +24,7 @@ class Inbox:
         return self.answers[-1]
 
 
-def test_a_result_and_an_error_come_back_through_post() -> None:
+def test_results_and_errors_are_posted() -> None:
     inbox = Inbox()
     workers = Workers(inbox.calls.put, threads=1)
     workers.run(lambda: 42, inbox.on_done)
@@ -36,7 +36,7 @@ def test_a_result_and_an_error_come_back_through_post() -> None:
     workers.close()
 
 
-def test_a_call_runs_on_another_thread() -> None:
+def test_job_runs_on_another_thread() -> None:
     inbox = Inbox()
     workers = Workers(inbox.calls.put, threads=1)
     workers.run(threading.get_ident, inbox.on_done)
@@ -44,7 +44,7 @@ def test_a_call_runs_on_another_thread() -> None:
     workers.close()
 
 
-def test_close_waits_for_what_runs_and_answers_what_waits() -> None:
+def test_close_waits_for_running_jobs_and_fails_queued_ones() -> None:
     inbox = Inbox()
     workers = Workers(inbox.calls.put, threads=1)
     running, may_end = threading.Event(), threading.Event()

@@ -1,4 +1,4 @@
-"""What waits for a bulk link: order, bound, and what travels together."""
+"""Tests for the bulk queue's ordering, size limit and batching."""
 
 import pytest
 
@@ -22,7 +22,7 @@ def row(partition: int) -> Row:
 
 
 def taken(queue: BulkQueue) -> list[list[Addressed]]:
-    """Everything, message by message."""
+    """Drain the queue and return its bulk messages."""
     messages = []
     while (frames := queue.head()) is not None:
         messages.append(decode(frames))
@@ -38,18 +38,18 @@ def filled(*sizes: int) -> BulkQueue:
     return queue
 
 
-def test_small_ones_travel_together_and_a_large_one_alone() -> None:
+def test_small_messages_are_combined_and_a_large_one_is_sent_alone() -> None:
     half = MESSAGE_BYTES // 2
     queue = filled(half, half, 1, 10 * MESSAGE_BYTES, 1, 1)
     assert [[m.partition for m in part] for part in taken(queue)] == [[0, 1], [2], [3], [4, 5]]
 
 
-def test_rows_of_a_message_are_bounded() -> None:
+def test_number_of_combined_messages_is_limited() -> None:
     queue = filled(*[1] * (BULK_MESSAGE_ROWS + 1))
     assert [len(part) for part in taken(queue)] == [BULK_MESSAGE_ROWS, 1]
 
 
-def test_the_head_stays_as_it_is_until_it_is_sent() -> None:
+def test_head_is_unchanged_until_it_is_sent() -> None:
     queue = filled(1)
     head = queue.head()
     assert queue.put(row(1), (b"x",))
@@ -58,7 +58,7 @@ def test_the_head_stays_as_it_is_until_it_is_sent() -> None:
     assert [m.partition for part in taken(queue) for m in part] == [1]
 
 
-def test_the_bound_is_of_bytes_and_the_head_counts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_limit_is_in_bytes_and_includes_the_head(monkeypatch: pytest.MonkeyPatch) -> None:
     assert MAX_QUEUED_BYTES == 64 << 20
     monkeypatch.setattr(raft_transport, "MAX_QUEUED_BYTES", 10)
     queue = filled(6)
@@ -70,14 +70,16 @@ def test_the_bound_is_of_bytes_and_the_head_counts(monkeypatch: pytest.MonkeyPat
     assert [m.partition for part in taken(queue) for m in part] == [2, 3]
 
 
-def test_one_that_is_larger_than_the_bound_is_taken_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_message_over_the_limit_is_accepted_by_an_empty_queue(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(raft_transport, "MAX_QUEUED_BYTES", 10)
     queue = filled(11)
     assert not queue.put(row(1), (b"x",))
     assert len(taken(queue)) == 1
 
 
-def test_what_is_cleared_is_counted_and_gone() -> None:
+def test_clear_empties_the_queue_and_returns_the_count() -> None:
     queue = filled(1, 1, MESSAGE_BYTES)
     assert queue.clear() == 3
     queue = filled(1, 1, MESSAGE_BYTES)

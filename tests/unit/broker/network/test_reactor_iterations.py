@@ -1,4 +1,4 @@
-"""Clients get their share of a turn and no more, by a clock that only requests move."""
+"""Tests for the limits on client work in one event-loop iteration."""
 
 from contextlib import closing
 
@@ -9,7 +9,7 @@ from ringlog.broker.config.broker import BrokerConfig
 from ringlog.broker.network.reactor import Reactor
 
 
-def test_costly_requests_do_not_keep_timers_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_expensive_requests_do_not_starve_timers(monkeypatch: pytest.MonkeyPatch) -> None:
     handled: list[object] = []
     turns: list[tuple[int, int]] = []
     monkeypatch.setattr(Reactor, "monotonic_ms", staticmethod(lambda: 50 * len(handled)))
@@ -19,7 +19,7 @@ def test_costly_requests_do_not_keep_timers_waiting(monkeypatch: pytest.MonkeyPa
         reactor.call_at(0, beat if len(handled) < 7 else reactor.end)
 
     with closing(Reactor(BrokerConfig())) as reactor, reactor.make_socket(zmq.DEALER) as client:
-        # Within the process, so that all of them wait before the first turn.
+        # Use inproc, so that all requests are queued before the first iteration.
         reactor._socket.bind("inproc://clients")
         client.connect("inproc://clients")
         for _ in range(7):
@@ -30,7 +30,7 @@ def test_costly_requests_do_not_keep_timers_waiting(monkeypatch: pytest.MonkeyPa
     assert turns == [(2, 100), (4, 200), (6, 300), (7, 0)]
 
 
-def test_a_reply_of_many_small_frames_counts_while_it_is_not_read() -> None:
+def test_response_of_many_small_frames_counts_until_it_is_read() -> None:
     with closing(Reactor(BrokerConfig())) as reactor, reactor.make_socket(zmq.DEALER) as client:
         reactor._socket.bind("inproc://clients")
         client.connect("inproc://clients")

@@ -1,4 +1,4 @@
-"""A value against the declaration of its field."""
+"""Tests for validating a value against its field's declaration."""
 
 import dataclasses
 
@@ -13,7 +13,7 @@ class Example:
 
 
 @pytest.mark.parametrize(("good", "bad"), [(2, 1), (4, 5), (3, "3")])
-def test_limits_are_inclusive_and_the_refusal_names_the_setting(good: int, bad: object) -> None:
+def test_limits_are_inclusive_and_the_error_names_the_setting(good: int, bad: object) -> None:
     (field,) = dataclasses.fields(Example)
     check_field(field, good)
     with pytest.raises(ConfigError, match="size"):

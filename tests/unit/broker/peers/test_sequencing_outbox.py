@@ -1,4 +1,4 @@
-"""What another broker is told, in which order, and what happens when its link takes no more."""
+"""Tests for the gossip outbox: message order and behaviour on a full link."""
 
 import pytest
 
@@ -24,7 +24,7 @@ def row(partition: int, epoch: int = 1) -> Holding:
 
 
 class Told:
-    """An outbox, this broker's rows, and a link with room for so many messages."""
+    """An outbox, the local replica states, and a link that accepts a set number of messages."""
 
     def __init__(self, partitions: int = 0) -> None:
         self.rows = RowSet(row(number) for number in range(partitions))
@@ -34,7 +34,7 @@ class Told:
         self.flow = Flow.IDLE
 
     def flush(self) -> list[Message]:
-        """What a flush sends."""
+        """Flush the outbox and return the messages sent."""
         sent: list[Message] = []
 
         def send(message: Message) -> bool:
@@ -57,18 +57,18 @@ class Told:
 
 @pytest.fixture
 def told() -> Told:
-    """Partitions 0 and 1 are told in round 1; the next number is 1."""
+    """Return an outbox that has sent partitions 0 and 1 in round 1. Its next number is 1."""
     told = Told(2)
     told.outbox.begin_round(1)
     told.flush()
     return told
 
 
-def test_nothing_is_told_before_a_round_begins() -> None:
+def test_nothing_is_sent_before_the_first_round() -> None:
     assert Told(3).flush() == []
 
 
-def test_a_round_is_hello_and_all_rows_and_its_last_message_is_marked() -> None:
+def test_round_sends_hello_and_all_states_and_marks_the_last_message() -> None:
     told = Told(MAX_ROWS + 1)
     told.version = 4
     told.outbox.begin_round(9)
@@ -91,7 +91,7 @@ def test_small_rounds_are_one_message(partitions: int, messages: int) -> None:
     assert [message.last for message in announced if isinstance(message, Announce)] == [True]
 
 
-def test_changes_of_one_turn_are_one_message(told: Told) -> None:
+def test_changes_of_one_iteration_are_one_message(told: Told) -> None:
     told.put(row(0, 5))
     told.put(row(7))
     told.put(row(7, 2))
@@ -107,13 +107,13 @@ def test_many_changes_are_several_messages(told: Told) -> None:
     assert sizes == [MAX_ROWS, 5]
 
 
-def test_a_version_is_told_at_once_and_once(told: Told) -> None:
+def test_new_version_is_sent_immediately_and_once(told: Told) -> None:
     told.version = 8
     assert told.flush() == [Announce(1, 1, 8, False, [], [])]
     assert told.flush() == []
 
 
-def test_a_digest_counts_what_was_told_and_comes_last(told: Told) -> None:
+def test_digest_is_sent_last_and_covers_what_was_sent(told: Told) -> None:
     told.outbox.digest_due = True
     told.put(row(9))
     change, digest = told.flush()
@@ -122,13 +122,13 @@ def test_a_digest_counts_what_was_told_and_comes_last(told: Told) -> None:
     assert told.flush() == []
 
 
-def test_asking_says_hello_first(told: Told) -> None:
+def test_resend_request_is_preceded_by_hello(told: Told) -> None:
     told.outbox.ask(6)
     assert told.flush() == [HELLO, Resend(6)]
     assert told.flush() == []
 
 
-def test_wishes_are_told_once_each_and_bounded(told: Told) -> None:
+def test_topic_requests_are_sent_once_and_bounded(told: Told) -> None:
     names = [f"topic-{number}" for number in range(MAX_WISHES)]
     assert told.outbox.wish(names[:MAX_NAMES] + names[: MAX_NAMES + 1])
     assert told.flush() == [Wish(names[:MAX_NAMES]), Wish([names[MAX_NAMES]])]
@@ -140,7 +140,7 @@ def test_wishes_are_told_once_each_and_bounded(told: Told) -> None:
     ] == names
 
 
-def test_a_full_link_is_told_the_same_place_again_with_what_is_so_by_then(told: Told) -> None:
+def test_blocked_message_is_rebuilt_from_the_current_states(told: Told) -> None:
     told.room = 0
     told.put(row(0, 2))
     assert told.flush() == []
@@ -151,7 +151,7 @@ def test_a_full_link_is_told_the_same_place_again_with_what_is_so_by_then(told: 
     assert told.flow.name == "IDLE"
 
 
-def test_a_round_goes_on_where_the_link_was_full() -> None:
+def test_round_resumes_where_the_link_blocked() -> None:
     told = Told(3 * MAX_ROWS)
     told.outbox.begin_round(1)
     told.room = 2
@@ -164,7 +164,7 @@ def test_a_round_goes_on_where_the_link_was_full() -> None:
     assert [row for message in announced for row in message.rows] == list(told.rows.rows.values())
 
 
-def test_rows_that_change_during_a_round_are_told_again_behind_it() -> None:
+def test_states_changed_during_a_snapshot_are_resent_after_it() -> None:
     told = Told(2 * MAX_ROWS)
     told.outbox.begin_round(1)
     told.room = 2
@@ -183,7 +183,7 @@ def test_rows_that_change_during_a_round_are_told_again_behind_it() -> None:
     assert change.removed == [(TOPIC, 2 * MAX_ROWS - 1), (TOPIC, 1)]
 
 
-def test_a_round_begun_anew_starts_over(told: Told) -> None:
+def test_new_round_restarts_the_snapshot(told: Told) -> None:
     told.put(row(5))
     told.outbox.begin_round(2)
     assert told.flush() == [HELLO, Announce(2, 0, -1, True, [row(0), row(1), row(5)], [])]

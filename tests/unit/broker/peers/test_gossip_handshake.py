@@ -1,4 +1,4 @@
-"""Hello first, then replicas: on both links to one broker."""
+"""Tests that a Hello precedes all Raft traffic on both links to a broker."""
 
 import pytest
 
@@ -29,9 +29,7 @@ def greetings(wire: Wire, heard: Heard, clock: Clock) -> PeerGreetings:
     return PeerGreetings(2, HELLO, links=wire, replicas=heard, clock=clock)
 
 
-def test_each_change_of_the_control_link_is_told_once(
-    greetings: PeerGreetings, heard: Heard
-) -> None:
+def test_each_control_link_change_is_reported_once(greetings: PeerGreetings, heard: Heard) -> None:
     greetings.lost()
     for _ in range(2):
         greetings.greeted()
@@ -41,7 +39,7 @@ def test_each_change_of_the_control_link_is_told_once(
     assert heard.links == [("up", 2), ("down", 2)] * 2
 
 
-def test_the_bulk_link_is_greeted_before_it_is_told(
+def test_bulk_link_is_reported_up_after_its_hello(
     greetings: PeerGreetings, wire: Wire, heard: Heard
 ) -> None:
     greetings.bulk_lost()
@@ -53,7 +51,7 @@ def test_the_bulk_link_is_greeted_before_it_is_told(
     assert wire.control == {}
 
 
-def test_a_bulk_link_that_takes_no_hello_yet_is_greeted_later(
+def test_hello_is_retried_on_a_full_bulk_link(
     greetings: PeerGreetings, wire: Wire, heard: Heard, clock: Clock
 ) -> None:
     wire.bulk_room = 0
@@ -67,7 +65,7 @@ def test_a_bulk_link_that_takes_no_hello_yet_is_greeted_later(
     assert len(wire.bulk[2]) == 1
 
 
-def test_a_bulk_link_that_ended_before_its_hello_is_not_told(
+def test_bulk_link_lost_before_its_hello_is_not_reported(
     greetings: PeerGreetings, wire: Wire, heard: Heard, clock: Clock
 ) -> None:
     wire.bulk_room = 0
@@ -79,7 +77,7 @@ def test_a_bulk_link_that_ended_before_its_hello_is_not_told(
     assert wire.bulk == {}
 
 
-def test_the_bulk_link_is_greeted_once_more_after_the_other_broker_has_greeted(
+def test_bulk_hello_is_repeated_after_the_other_broker_sends_its_hello(
     greetings: PeerGreetings, wire: Wire, heard: Heard
 ) -> None:
     greetings.heard()

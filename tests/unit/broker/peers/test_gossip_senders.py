@@ -1,4 +1,4 @@
-"""Who is believed: connections, and the runs of one broker."""
+"""Tests for identifying the broker and the incarnation behind a connection."""
 
 import pytest
 
@@ -27,12 +27,12 @@ def refusal_of(speakers: Speakers, connection: bytes, message: Hello | Resend) -
     return caught.value.refusal
 
 
-def test_a_connection_stands_for_who_said_hello_on_it(speakers: Speakers) -> None:
+def test_hello_identifies_its_connection(speakers: Speakers) -> None:
     assert refusal_of(speakers, b"a", Resend(1)) is Refusal.BEFORE_HELLO
-    assert speakers.name(b"a") == "of an unknown sender"
+    assert speakers.name(b"a") == "from an unknown sender"
     assert speakers.speaker(b"a", hello()) == hello()
     assert speakers.speaker(b"a", Resend(1)) == hello()
-    assert speakers.name(b"a") == "of broker 2"
+    assert speakers.name(b"a") == "from broker 2"
     assert refusal_of(speakers, b"b", Resend(1)) is Refusal.BEFORE_HELLO
 
 
@@ -43,7 +43,7 @@ def test_a_connection_stands_for_who_said_hello_on_it(speakers: Speakers) -> Non
         (hello(broker_id=1), Refusal.OWN_ID),
     ],
 )
-def test_a_hello_that_does_not_belong_here_ends_what_was_before(
+def test_rejected_hello_clears_the_previous_identity(
     speakers: Speakers, message: Hello, refusal: Refusal
 ) -> None:
     speakers.speaker(b"a", hello())
@@ -51,7 +51,7 @@ def test_a_hello_that_does_not_belong_here_ends_what_was_before(
     assert refusal_of(speakers, b"a", Resend(1)) is Refusal.BEFORE_HELLO
 
 
-def test_the_connections_silent_longest_are_forgotten(speakers: Speakers) -> None:
+def test_least_recently_active_connections_are_forgotten(speakers: Speakers) -> None:
     for number in range(MAX_CONNECTIONS):
         speakers.speaker(number.to_bytes(4, "big"), hello())
     first, second = (number.to_bytes(4, "big") for number in (0, 1))
@@ -62,7 +62,7 @@ def test_the_connections_silent_longest_are_forgotten(speakers: Speakers) -> Non
     assert len(speakers._hellos) == MAX_CONNECTIONS
 
 
-def test_another_data_directory_is_refused_where_the_list_names_one() -> None:
+def test_data_directory_must_match_the_registry_if_it_lists_one() -> None:
     check_directory(hello(), info())
     check_directory(hello(), info(directory_id=""))
     with pytest.raises(RefusedMessage) as caught:
@@ -73,7 +73,7 @@ def test_another_data_directory_is_refused_where_the_list_names_one() -> None:
 def take(
     runs: Runs, boot_id: str, *, is_hello: bool = True, silent: bool = False, listed: str = ""
 ) -> bool | None:
-    """Whether a run has taken over; None: it is refused."""
+    """Return whether the incarnation took over, or None if it was rejected."""
     try:
         return runs.take_over(
             hello(boot_id=boot_id), info(listed), is_hello=is_hello, silent=silent
@@ -82,7 +82,7 @@ def take(
         return None
 
 
-def test_a_run_that_is_refused_is_said_to_be_another() -> None:
+def test_replaced_incarnation_is_rejected_as_other_boot() -> None:
     runs = Runs()
     take(runs, "boot-1")
     with pytest.raises(RefusedMessage) as caught:
@@ -90,7 +90,7 @@ def test_a_run_that_is_refused_is_said_to_be_another() -> None:
     assert caught.value.refusal is Refusal.OTHER_BOOT
 
 
-def test_the_first_run_speaks_and_goes_on_speaking() -> None:
+def test_first_incarnation_is_accepted_and_stays_current() -> None:
     runs = Runs()
     assert runs.present == ""
     assert take(runs, "boot-1", is_hello=False) is True
@@ -99,7 +99,7 @@ def test_the_first_run_speaks_and_goes_on_speaking() -> None:
     assert runs.present == "boot-1"
 
 
-def test_a_new_run_takes_over_by_its_hello_although_the_list_is_out_of_date() -> None:
+def test_new_incarnation_takes_over_with_a_hello_despite_a_stale_registry() -> None:
     runs = Runs()
     take(runs, "boot-1")
     assert take(runs, "boot-2", is_hello=False, listed="boot-1") is None
@@ -107,7 +107,7 @@ def test_a_new_run_takes_over_by_its_hello_although_the_list_is_out_of_date() ->
     assert runs.present == "boot-2"
 
 
-def test_an_earlier_run_does_not_come_back() -> None:
+def test_earlier_incarnation_cannot_return() -> None:
     runs = Runs()
     take(runs, "boot-1")
     take(runs, "boot-2")
@@ -116,15 +116,15 @@ def test_an_earlier_run_does_not_come_back() -> None:
     assert runs.present == "boot-2"
 
 
-def test_unless_it_is_the_listed_one_or_the_other_has_fallen_silent() -> None:
+def test_earlier_incarnation_returns_if_registered_or_the_current_one_is_silent() -> None:
     runs = Runs()
     take(runs, "boot-2")
-    take(runs, "boot-1")  # its Hello was late
+    take(runs, "boot-1")  # this Hello arrives late
     assert take(runs, "boot-2", is_hello=False, listed="boot-2") is True
     assert take(runs, "boot-1", is_hello=False, silent=True) is True
 
 
-def test_runs_long_gone_are_forgotten() -> None:
+def test_old_incarnations_are_forgotten() -> None:
     runs = Runs()
     for number in range(gossip.RUNS_REMEMBERED + 1):
         take(runs, f"boot-{number}")
@@ -132,7 +132,7 @@ def test_runs_long_gone_are_forgotten() -> None:
     assert take(runs, "boot-0") is True
 
 
-def test_two_runs_that_take_turns_do_not_make_an_old_one_new() -> None:
+def test_two_alternating_incarnations_do_not_evict_an_old_one_from_the_history() -> None:
     runs = Runs()
     for boot_id in ["old", *["a", "b"] * gossip.RUNS_REMEMBERED]:
         assert runs.take_over(hello(boot_id=boot_id), info(), is_hello=True, silent=True)

@@ -1,4 +1,4 @@
-"""Announcements as they are heard: the table of the module, state by state."""
+"""Tests for the gossip inbox, following the state table in `broker.peers.sequencing`."""
 
 from collections.abc import Sequence
 from unittest.mock import patch
@@ -35,7 +35,7 @@ def digest(place: tuple[int, int], *rows: Holding, version: int = 5) -> Digest:
 
 
 class Heard:
-    """An inbox and what it shows."""
+    """An inbox and the table that it updates."""
 
     def __init__(self) -> None:
         self.holdings = Holdings()
@@ -43,7 +43,7 @@ class Heard:
 
     @property
     def shown(self) -> dict[int, int]:
-        """Partition -> epoch."""
+        """Return the visible leader epoch of each partition."""
         return {key[1]: row.leader_epoch for key, row in self.holdings.of(PEER).rows.items()}
 
 
@@ -54,14 +54,14 @@ def heard() -> Heard:
 
 @pytest.fixture
 def in_step() -> Heard:
-    """Round 1 is complete: partitions 0 and 1; the next number is 2."""
+    """Return an inbox that has partitions 0 and 1 from round 1 and expects number 2."""
     heard = Heard()
     heard.inbox.on_announce(announce((1, 0), [row(0)]))
     heard.inbox.on_announce(announce((1, 1), [row(1)], last=True))
     return heard
 
 
-def test_a_round_shows_only_when_it_is_whole(heard: Heard) -> None:
+def test_snapshot_is_visible_only_when_complete(heard: Heard) -> None:
     inbox = heard.inbox
     assert inbox.lost
     assert not inbox.on_announce(announce((3, 0), [row(0)]))
@@ -70,12 +70,12 @@ def test_a_round_shows_only_when_it_is_whole(heard: Heard) -> None:
     assert (heard.shown, inbox.confirmed, inbox.version) == ({0: 1, 1: 1}, True, 5)
 
 
-def test_an_empty_round_confirms_that_there_is_nothing(heard: Heard) -> None:
+def test_empty_snapshot_confirms_that_there_are_no_states(heard: Heard) -> None:
     assert heard.inbox.on_announce(announce((1, 0), last=True))
     assert heard.inbox.confirmed
 
 
-def test_changes_follow_in_order(in_step: Heard) -> None:
+def test_changes_are_applied_in_order(in_step: Heard) -> None:
     change = announce((1, 2), [row(1, 4), row(2)], removed=[(TOPIC, 0)], version=6)
     assert in_step.inbox.on_announce(change)
     assert (in_step.shown, in_step.inbox.version) == ({1: 4, 2: 1}, 6)
@@ -85,7 +85,7 @@ def test_changes_follow_in_order(in_step: Heard) -> None:
 
 
 @pytest.mark.parametrize("place", [(1, 0), (1, 1), (0, 2), (0, 9)])
-def test_old_news_changes_nothing(in_step: Heard, place: tuple[int, int]) -> None:
+def test_stale_messages_are_ignored(in_step: Heard, place: tuple[int, int]) -> None:
     assert not in_step.inbox.on_announce(announce(place, [row(9)], version=99))
     assert not in_step.inbox.on_digest(digest(place, version=99))
     assert (in_step.shown, in_step.inbox.version) == ({0: 1, 1: 1}, 5)
@@ -93,7 +93,7 @@ def test_old_news_changes_nothing(in_step: Heard, place: tuple[int, int]) -> Non
 
 
 @pytest.mark.parametrize("place", [(1, 3), (2, 1)])
-def test_a_gap_shows_nothing_new_until_the_next_round(
+def test_changes_after_a_gap_are_ignored_until_the_next_round(
     in_step: Heard, place: tuple[int, int]
 ) -> None:
     inbox = in_step.inbox
@@ -105,7 +105,7 @@ def test_a_gap_shows_nothing_new_until_the_next_round(
     assert (inbox.lost, inbox.asked, in_step.shown) == (False, False, {4: 1})
 
 
-def test_a_message_that_was_late_fills_the_gap_but_a_round_is_wanted_all_the_same(
+def test_late_message_fills_the_gap_but_a_new_round_is_still_needed(
     in_step: Heard,
 ) -> None:
     inbox = in_step.inbox
@@ -115,7 +115,7 @@ def test_a_message_that_was_late_fills_the_gap_but_a_round_is_wanted_all_the_sam
     assert 9 not in in_step.shown
 
 
-def test_a_new_round_hides_nothing_while_it_is_on_its_way(in_step: Heard) -> None:
+def test_old_states_stay_visible_during_a_new_snapshot(in_step: Heard) -> None:
     inbox = in_step.inbox
     assert not inbox.on_announce(announce((2, 0), [row(5)], version=9))
     assert (in_step.shown, inbox.version, inbox.confirmed) == ({0: 1, 1: 1}, 5, True)
@@ -123,13 +123,13 @@ def test_a_new_round_hides_nothing_while_it_is_on_its_way(in_step: Heard) -> Non
     assert (in_step.shown, inbox.version) == ({5: 1, 6: 1}, 9)
 
 
-def test_a_round_that_breaks_off_is_dropped_for_the_next(in_step: Heard) -> None:
+def test_incomplete_snapshot_is_discarded_for_the_next_round(in_step: Heard) -> None:
     in_step.inbox.on_announce(announce((2, 0), [row(5)]))
     in_step.inbox.on_announce(announce((3, 0), [row(6)], last=True))
     assert in_step.shown == {6: 1}
 
 
-def test_a_digest_that_agrees_confirms(in_step: Heard) -> None:
+def test_matching_digest_confirms_the_states(in_step: Heard) -> None:
     inbox = in_step.inbox
     inbox.confirmed = False
     assert inbox.on_digest(digest((1, 2), row(0), row(1)))
@@ -149,14 +149,14 @@ def test_a_digest_that_agrees_confirms(in_step: Heard) -> None:
         Digest(1, 2, 5, 3, RowSet([row(0), row(1)]).digest),
     ],
 )
-def test_a_digest_that_differs_is_a_loss(in_step: Heard, message: Digest) -> None:
+def test_differing_digest_marks_the_inbox_as_lost(in_step: Heard, message: Digest) -> None:
     in_step.inbox.confirmed = False
     assert not in_step.inbox.on_digest(message)
     assert in_step.inbox.lost
     assert not in_step.inbox.confirmed
 
 
-def test_a_digest_is_no_help_to_whoever_has_missed_something(in_step: Heard) -> None:
+def test_digest_does_not_recover_a_lost_inbox(in_step: Heard) -> None:
     inbox = in_step.inbox
     inbox.on_announce(announce((1, 3)))
     inbox.confirmed = False
@@ -164,26 +164,26 @@ def test_a_digest_is_no_help_to_whoever_has_missed_something(in_step: Heard) -> 
     assert inbox.lost
 
 
-def test_a_digest_in_the_middle_of_a_round_is_a_loss(in_step: Heard) -> None:
+def test_digest_during_a_snapshot_marks_the_inbox_as_lost(in_step: Heard) -> None:
     in_step.inbox.on_announce(announce((2, 0), [row(0), row(1)]))
     assert not in_step.inbox.on_digest(digest((2, 1), row(0), row(1)))
     assert in_step.inbox.lost
 
 
-def test_what_another_run_held_stays_until_a_round_of_the_new_one_is_whole(
+def test_states_of_the_previous_incarnation_stay_until_the_new_snapshot_is_complete(
     in_step: Heard,
 ) -> None:
     inbox = in_step.inbox
     inbox.begin_run()
     assert (in_step.shown, inbox.lost, inbox.confirmed) == ({0: 1, 1: 1}, True, False)
-    # Rounds of the new run count from 1 again.
+    # The new incarnation numbers its rounds from 1 again.
     inbox.on_announce(announce((1, 0), [row(5)]))
     assert in_step.shown == {0: 1, 1: 1}
     inbox.on_announce(announce((1, 1), [row(6)], last=True))
     assert in_step.shown == {5: 1, 6: 1}
 
 
-def test_more_rows_than_are_kept_are_refused(heard: Heard) -> None:
+def test_too_many_states_are_rejected(heard: Heard) -> None:
     with patch.object(sequencing, "MAX_KEPT_ROWS", 3):
         heard.inbox.on_announce(announce((1, 0), [row(0), row(1)]))
         with pytest.raises(RefusedMessage) as caught:
