@@ -74,7 +74,7 @@ def main(number: int, first: int, count: int) -> None:
         try:
             run(seed)
         except Broken as error:
-            sys.stdout.write(f"{seed} {error.rule} {error}\n")
+            sys.stdout.write(f"{seed} {error}\n")
             return
     sys.stdout.write("survived\n")
 

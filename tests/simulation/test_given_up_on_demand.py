@@ -14,9 +14,8 @@ from ringlog.client.errors import BrokerError
 from ringlog.tools.simulator.raft.faults import may_vote
 from ringlog.tools.simulator.raft.options import Fault, draw
 from ringlog.tools.simulator.raft.replica import Replica
-from ringlog.tools.simulator.raft.scheduler import stream
 from ringlog.tools.simulator.raft.violation import Broken
-from ringlog.tools.simulator.raft.world import Group, Options, World
+from ringlog.tools.simulator.raft.world import Group, Options, World, stream
 
 SEEDS = 60
 
@@ -34,7 +33,7 @@ class Operator:
         world, rng = self._world, self._rng
         if world.is_calm:
             return
-        world.schedule.after(rng.randint(20, 500), self.look)
+        world.schedule.after_ms(rng.randint(20, 500), self.look)
         group = rng.choice(world.groups)
         leader = world.leader_of(group.number)
         if leader is None:

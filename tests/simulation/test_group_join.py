@@ -9,7 +9,7 @@ from ringlog.client.network.requests import AtLeader, Request
 from ringlog.client.protocol.messages import ACKS_ALL, ProducePartition, ProduceRequest
 from ringlog.storage.records.codec import encode_batch
 from ringlog.tools.simulator.cluster.client_process import ClientProcess
-from ringlog.tools.simulator.cluster.scheduler import Kind
+from ringlog.tools.simulator.cluster.events import Kind
 from ringlog.tools.simulator.cluster.world import silence
 from tests.simulation.calm_groups import TOPIC, CalmWorld
 

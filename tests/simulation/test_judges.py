@@ -14,10 +14,10 @@ from ringlog.storage.log.partition_log import PartitionLog
 from ringlog.storage.state.producer_state import ProducerTable
 from ringlog.storage.state.raft_state import RaftState
 from ringlog.storage.types import Position
-from ringlog.tools.simulator.cluster.invariants import Broken
 from ringlog.tools.simulator.cluster.options import Topic, draw_options
 from ringlog.tools.simulator.cluster.runs import Result, run_seed, shrink
 from ringlog.tools.simulator.cluster.world import ClusterWorld
+from ringlog.tools.simulator.raft.violation import Broken
 
 STEPS = 3_000
 BUDGET = 40

@@ -4,12 +4,10 @@ The gate tries those that are known to be found soon; the long test tries all of
 the table that `docs/testing.md` shows to `RINGLOG_MUTANT_TABLE`, if that is set.
 """
 
-import os
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
-from typing import NamedTuple
+from itertools import compress
 
 import pytest
 
@@ -20,37 +18,21 @@ MOST_SEEDS = 400
 TRIAL_S = 900
 
 
-class Trial(NamedTuple):
-    mutant: Mutant
-    seeds: int
-    """How many were needed; 0: it was not caught."""
-    rule: str
-    text: str
-
-
-def trial(number: int, count: int) -> Trial:
-    """Try one mutant in a process of its own."""
-    command = [sys.executable, "-m", "tests.simulation.mutant_trial", str(number), "0", str(count)]
+def survives(number: int, seeds: int) -> bool:
+    """Run one mutant in a subprocess and return True if no seed detects it."""
+    command = [sys.executable, "-m", "tests.simulation.mutant_trial", str(number), "0", str(seeds)]
     done = subprocess.run(
         command, cwd=ROOT, capture_output=True, text=True, timeout=TRIAL_S, check=True
     )
-    said = done.stdout.strip()
-    if said == "survived":
-        return Trial(MUTANTS[number], 0, "", "")
-    seed, rule, text = said.split("\n", 1)[0].split(" ", 2)
-    return Trial(MUTANTS[number], int(seed) + 1, rule, text)
+    assert done.stdout, "the trial printed no result"
+    return done.stdout.strip() == "survived"
 
 
-def trials(numbers: list[int], count: int) -> list[Trial]:
-    """Try several, two at a time."""
+def survivors(numbers: list[int], seeds: int) -> list[str]:
+    """Run the mutants, two at a time, and return the names of those that were not detected."""
     with ThreadPoolExecutor(2) as pool:
-        return list(pool.map(lambda number: trial(number, count), numbers))
-
-
-def survivors(tried: list[Trial]) -> str:
-    return "\n".join(
-        f"not caught: {t.mutant.name} ({t.mutant.module})" for t in tried if not t.seeds
-    )
+        survived = list(pool.map(lambda number: survives(number, seeds), numbers))
+    return [MUTANTS[number].name for number in compress(numbers, survived)]
 
 
 def test_the_table_fits_the_sources() -> None:
@@ -66,18 +48,10 @@ def test_a_mutant_whose_text_is_gone_is_an_error() -> None:
 
 
 def test_mutants_known_to_be_found_soon_are_found() -> None:
-    tried = trials([n for n, mutant in enumerate(MUTANTS) if mutant.is_quick], FEW_SEEDS)
-    assert not survivors(tried), survivors(tried)
+    quick = [number for number, mutant in enumerate(MUTANTS) if mutant.is_quick]
+    assert survivors(quick, FEW_SEEDS) == []
 
 
 @pytest.mark.long
 def test_every_mutant_is_found_within_its_seeds() -> None:
-    tried = trials(list(range(len(MUTANTS))), MOST_SEEDS)
-    if path := os.environ.get("RINGLOG_MUTANT_TABLE"):
-        rows = [f"| {t.mutant.name} | `{t.mutant.module}` | {t.seeds} | {t.rule} |" for t in tried]
-        head = [
-            "| what was done instead | module | seeds | invariant that fired |",
-            "|---|---|---|---|",
-        ]
-        Path(path).write_text("\n".join(head + rows) + "\n")
-    assert not survivors(tried), survivors(tried)
+    assert survivors(list(range(len(MUTANTS))), MOST_SEEDS) == []

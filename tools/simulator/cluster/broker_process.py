@@ -26,18 +26,20 @@ from ringlog.client.protocol.messages import ApiKey
 from ringlog.registry.model import BrokerInfo
 from ringlog.storage.state.durable_marks import DurableMarks
 from ringlog.storage.types import BrokerId, Buffer
+from ringlog.tools.simulator.clock import Clock
 from ringlog.tools.simulator.cluster.client_network import ClientNet
 from ringlog.tools.simulator.cluster.client_process import ClientProcess
+from ringlog.tools.simulator.cluster.events import EventLoop, Kind
 from ringlog.tools.simulator.cluster.internal_client import SimulatedCourier
 from ringlog.tools.simulator.cluster.model_registry import ModelRegistry
 from ringlog.tools.simulator.cluster.network import Frames
 from ringlog.tools.simulator.cluster.peer_network import BrokerNet, BrokerWires
 from ringlog.tools.simulator.cluster.process import Process
 from ringlog.tools.simulator.cluster.registry_service import RegistryService
-from ringlog.tools.simulator.cluster.scheduler import Action, Events, Kind, NodeClock
 from ringlog.tools.simulator.cluster.virtual_runtime import DiskSpeed, VirtualShell
 from ringlog.tools.simulator.disk.crash_images import CrashMode
 from ringlog.tools.simulator.disk.files import SimulatedCrash, SimulatedDisk
+from ringlog.tools.simulator.scheduler import Action
 
 LAST_WORDS_US = 3_000
 """From a fatal error, or the end of a graceful stop, to the end of the process."""
@@ -78,8 +80,8 @@ class BrokerProcess(Process):
     def __init__(
         self,
         number: int,
-        events: Events,
-        clock: NodeClock,
+        events: EventLoop,
+        clock: Clock,
         *,
         peers: BrokerNet,
         clients: ClientNet,

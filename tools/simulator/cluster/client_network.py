@@ -13,9 +13,10 @@ from typing import Protocol
 
 from ringlog.broker.network.flow_control import PeerBlocked, PeerGone
 from ringlog.storage.types import Buffer
+from ringlog.tools.simulator.cluster.events import Kind
 from ringlog.tools.simulator.cluster.network import Frames, Pipe, Weather
 from ringlog.tools.simulator.cluster.process import Process
-from ringlog.tools.simulator.cluster.scheduler import Action, Kind
+from ringlog.tools.simulator.scheduler import Action
 
 SILENCE_US = (1_500_000, 4_000_000)
 """Silence after which a client gives a connection up."""

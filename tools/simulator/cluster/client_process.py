@@ -21,10 +21,12 @@ from ringlog.client.network.pool import Answered, Close, Effect, Open, Send
 from ringlog.client.network.requests import Request
 from ringlog.client.runtime.config import ClientConfig
 from ringlog.storage.types import Buffer
+from ringlog.tools.simulator.clock import Clock
 from ringlog.tools.simulator.cluster.client_network import ClientNet, Connection
+from ringlog.tools.simulator.cluster.events import EventLoop, Kind
 from ringlog.tools.simulator.cluster.network import Frames
 from ringlog.tools.simulator.cluster.process import Process
-from ringlog.tools.simulator.cluster.scheduler import Action, Events, Kind, NodeClock
+from ringlog.tools.simulator.scheduler import Action
 
 REQUEST_TIMEOUT_MS = 6_000
 
@@ -42,8 +44,8 @@ class ClientProcess(Process):
     def __init__(
         self,
         place: str,
-        events: Events,
-        clock: NodeClock,
+        events: EventLoop,
+        clock: Clock,
         *,
         net: ClientNet,
         rng: random.Random,
@@ -113,7 +115,7 @@ class ClientProcess(Process):
             self._watcher.on_client_bug(self, error)
             return
         if due_ms is not None:
-            due_us = self.clock.world_us(due_ms)
+            due_us = self.clock.due_us(due_ms)
             if self._wake_us < 0 or due_us < self._wake_us:
                 self._wake_us = due_us
                 self.later_at(due_us, Kind.TIMER, self._wake, due_us)

@@ -255,7 +255,7 @@ class Troubles:
 
     def _wall_clock(self, rng: random.Random) -> None:
         clock = self._some(rng).clock
-        clock.wall_offset_ms += rng.choice((-3_600_000, -1_000, 1_000, 3_600_000))
+        clock.wall_skew_ms += rng.choice((-3_600_000, -1_000, 1_000, 3_600_000))
 
     # -- registry ----------------------------------------------------------------------------
 

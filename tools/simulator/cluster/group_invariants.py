@@ -28,7 +28,8 @@ from ringlog.storage.types import LOG_BEGIN, Position
 from ringlog.tools.simulator.cluster.broker_process import BrokerProcess
 from ringlog.tools.simulator.cluster.group_model import Key, Ledger, Twin, flat, is_end, settings_of
 from ringlog.tools.simulator.cluster.introspection import coordinators_of
-from ringlog.tools.simulator.cluster.invariants import Broken, Golden, batch_of
+from ringlog.tools.simulator.cluster.invariants import Golden, batch_of
+from ringlog.tools.simulator.raft.violation import Broken
 
 
 class Place(Protocol):
@@ -85,7 +86,9 @@ class GroupJudge:
         ledger = twin.ledger(key) if twin is not None else Ledger()
         stands = max(ledger.committed, ledger.highest)
         if committed > stands:
-            raise Broken(f"GR8 group {group_id} was told {committed} of {key[1]}, it is {stands}")
+            raise Broken(
+                "GR8", f"group {group_id} was told {committed} of {key[1]}, it is {stands}"
+            )
 
     # -- asked by twins ----------------------------------------------------------------------
 
@@ -177,7 +180,7 @@ class GroupJudge:
         if twin is None:
             settings = settings_of(commands)
             if settings is None:
-                raise Broken(f"GR7 group {group_id} has commands and was not made")
+                raise Broken("GR7", f"group {group_id} has commands and was not made")
             twin = self.twins[group_id] = Twin(group_id, settings, self, number)
             commands = commands[1:]
         if any(is_end(command) for command in commands):
@@ -191,13 +194,13 @@ class GroupJudge:
         self.counts["group states compared"] += 1
         wanted = {name for name, twin in self.twins.items() if twin.number == number}
         if set(groups) != wanted:
-            raise Broken(f"GR7 {who} has groups {list(groups)}, not {sorted(wanted)}")
+            raise Broken("GR7", f"{who} has groups {list(groups)}, not {sorted(wanted)}")
         for group_id in groups:
             group = groups.get(group_id)
             assert group is not None
             for name, has, should in _differences(group, self.twins[group_id]):
                 if has != should:
-                    raise Broken(f"GR7 {who} of {group_id}: {name} is {has}, not {should}")
+                    raise Broken("GR7", f"{who} of {group_id}: {name} is {has}, not {should}")
 
     # -- the end -----------------------------------------------------------------------------
 

@@ -30,10 +30,10 @@ from ringlog.client.record import Record
 from ringlog.client.runtime.backoff import Backoff
 from ringlog.storage.types import TopicPartition
 from ringlog.tools.simulator.cluster.client_process import ClientProcess
+from ringlog.tools.simulator.cluster.events import Kind
 from ringlog.tools.simulator.cluster.group_invariants import GroupJudge
 from ringlog.tools.simulator.cluster.group_model import Key
-from ringlog.tools.simulator.cluster.invariants import Broken
-from ringlog.tools.simulator.cluster.scheduler import Kind
+from ringlog.tools.simulator.raft.violation import Broken
 
 GOODBYE_US = 6_000_000
 POLL_RECORDS = 20
@@ -260,7 +260,7 @@ class GroupMember:
         lost, fetcher.lost = fetcher.lost, []
         for event in lost:
             if isinstance(event, BehindEnd):
-                raise Broken(f"GR8 {self.client.place} was sent back: {event}")
+                raise Broken("GR8", f"{self.client.place} was sent back: {event}")
         if fetcher.take_error() is not None:
             # What a person would do: look at it, and start again.
             self.client.later(200_000, Kind.CALL, lambda _: self.close())
@@ -316,5 +316,5 @@ class GroupMember:
         for offset in range(start, end):
             seen_ms = self._seen.get((*partition, offset))
             if seen_ms is None or self._now_ms() < seen_ms + timeout_ms:
-                raise Broken(f"GR3 {partition}@{offset} timed out, it was seen at {seen_ms}")
+                raise Broken("GR3", f"{partition}@{offset} timed out, it was seen at {seen_ms}")
             self._judge.note_failed(key, offset, self.core.member.member_id)

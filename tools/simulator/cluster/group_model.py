@@ -50,7 +50,7 @@ from ringlog.broker.groups.state.commands import (
     TopicNamed,
 )
 from ringlog.broker.groups.state.settings import Settings
-from ringlog.tools.simulator.cluster.invariants import Broken
+from ringlog.tools.simulator.raft.violation import Broken
 
 Key = tuple[bytes, int]
 """(topic UUID, partition)."""
@@ -183,7 +183,7 @@ class Twin:
 
     def broken(self, rule: str, text: str) -> Broken:
         """The error to be raised."""
-        return Broken(f"{rule} group {self.group_id}: {text}")
+        return Broken(rule, f"group {self.group_id}: {text}")
 
     # -- members -----------------------------------------------------------------------------
 

@@ -19,8 +19,8 @@ from ringlog.client.protocol.messages import Message
 from ringlog.storage.types import Buffer
 from ringlog.tools.simulator.cluster.client_network import ClientNet
 from ringlog.tools.simulator.cluster.client_process import BugWatcher, ClientProcess
+from ringlog.tools.simulator.cluster.events import Kind
 from ringlog.tools.simulator.cluster.process import Process
-from ringlog.tools.simulator.cluster.scheduler import Kind
 
 HAND_OVER_US = 20
 """From one thread of a broker to another."""

@@ -42,14 +42,11 @@ from ringlog.tools.simulator.cluster.introspection import (
     seed_of,
 )
 from ringlog.tools.simulator.disk.files import SimulatedDisk
+from ringlog.tools.simulator.raft.violation import Broken
 
 DAMAGE_MET = "damage met by the judge"
 _SKIPPED_BYTES = 17
 _CHUNK_BYTES = 1 << 16
-
-
-class Broken(AssertionError):
-    """An invariant does not hold. The text begins with its number."""
 
 
 class Entry(NamedTuple):
@@ -152,7 +149,7 @@ class Judge:
         golden = self._golden(key, partition)
         spoken = self._spoken.get((broker.directory_id, key), 0)
         if raft.term < spoken:
-            raise Broken(f"GO1 {_name(partition)} spoke in term {spoken}, has {raft.term}")
+            raise Broken("GO1", f"{_name(partition)} spoke in term {spoken}, has {raft.term}")
         log = partition.log
         return _Seen(
             group, partition, raft, golden, log.base, raft.term, RoleName.FOLLOWER, log.log_start
@@ -171,16 +168,16 @@ class Judge:
             self._on_commit(partition, seen, commit)
         log = partition.log
         if log.end < commit:
-            raise Broken(f"GO4 {_name(partition)} ends at {log.end}, below its commit {commit}")
+            raise Broken("GO4", f"{_name(partition)} ends at {log.end}, below its commit {commit}")
         if log.log_start != seen.log_start:
             if log.log_start < seen.log_start and not log.is_blank:
-                raise Broken(f"GO4 the log start of {_name(partition)} went back")
+                raise Broken("GO4", f"the log start of {_name(partition)} went back")
             seen.log_start = log.log_start
             if raft.role is RoleName.LEADER and log.log_start > commit.offset:
-                raise Broken(f"GO4 {_name(partition)} begins above its commit position")
+                raise Broken("GO4", f"{_name(partition)} begins above its commit position")
         if raft.role is not seen.role or raft.term != seen.term:
             if raft.term < seen.term:
-                raise Broken(f"GO1 {_name(partition)} went back to term {raft.term}")
+                raise Broken("GO1", f"{_name(partition)} went back to term {raft.term}")
             seen.role, seen.term = raft.role, raft.term
             if seen.role is RoleName.LEADER:
                 self._on_elected(partition, seen)
@@ -189,7 +186,9 @@ class Judge:
         golden, raft, log = seen.golden, seen.raft, partition.log
         other = golden.leaders.setdefault(raft.term, raft.me)
         if other != raft.me:
-            raise Broken(f"GO1 {other} and {raft.me} both lead {golden.name} in term {raft.term}")
+            raise Broken(
+                "GO1", f"{other} and {raft.me} both lead {golden.name} in term {raft.term}"
+            )
         self.counts["election"] += 1
         # Votes may come late: what a later term has committed meanwhile it cannot know.
         needed = [begin for begin, term in golden.terms.items() if term < raft.term]
@@ -201,11 +200,11 @@ class Judge:
             return
         holds = log.raft_log.holds(entry.end, log.end)
         if not holds or log.raft_log.term_before(entry.end) != entry.term:
-            raise Broken(f"GO3 {raft.me} leads {golden.name} without the entry at {last}")
+            raise Broken("GO3", f"{raft.me} leads {golden.name} without the entry at {last}")
 
     def _on_commit(self, partition: Partition, seen: _Seen, commit: Position) -> None:
         if commit < seen.commit:
-            raise Broken(f"GO4 commit of {_name(partition)} went back to {commit}")
+            raise Broken("GO4", f"commit of {_name(partition)} went back to {commit}")
         golden, begin = seen.golden, max(seen.commit, partition.log.base)
         try:
             entries = entries_between(partition, seen.raft, begin, commit)
@@ -219,16 +218,16 @@ class Judge:
             known = golden.committed.get(position)
             if known is None:
                 if position != golden.end:
-                    raise Broken(f"GO2 {_name(partition)} commits {position}, not {golden.end}")
+                    raise Broken("GO2", f"{_name(partition)} commits {position}, not {golden.end}")
                 self._check_durable(partition, seen, position, entry)
                 golden.committed[position] = entry
                 golden.terms[position] = seen.raft.term
                 golden.end = entry.end
                 self.counts["entry"] += 1
             elif known != entry:
-                raise Broken(f"GO2 {_name(partition)} commits another entry at {position}")
+                raise Broken("GO2", f"{_name(partition)} commits another entry at {position}")
         if commit > golden.end:
-            raise Broken(f"GO2 {_name(partition)} commits {commit}, not {golden.end}")
+            raise Broken("GO2", f"{_name(partition)} commits {commit}, not {golden.end}")
 
     def _check_durable(
         self, partition: Partition, seen: _Seen, begin: Position, entry: Entry
@@ -252,7 +251,7 @@ class Judge:
                 holders += self.view.holds_batch(disk, name, begin.offset, entry.content)
         if 2 * holders <= len(voters) and self._is_kept(partition.topic_uuid):
             raise Broken(
-                f"GO2 {_name(partition)} commits {begin}, durable on {holders} of {len(voters)}"
+                "GO2", f"{_name(partition)} commits {begin}, durable on {holders} of {len(voters)}"
             )
 
     # -- messages ----------------------------------------------------------------------------
@@ -275,7 +274,9 @@ class Judge:
         # What waited for the bulk link may leave late, as it may arrive late.
         is_late = isinstance(message, VoteAnswer) or addressed.payload
         if message.term < spoken and not is_late:
-            raise Broken(f"GO1 {broker.place} speaks in term {message.term} again, after {spoken}")
+            raise Broken(
+                "GO1", f"{broker.place} speaks in term {message.term} again, after {spoken}"
+            )
         if message.term > spoken:
             self._spoken[place] = message.term
 
@@ -288,12 +289,12 @@ class Judge:
             return  # it was said in the turn in which the replica left; its files may be gone
         golden = self._golden(key, partition_of(group))
         if other != candidate:
-            raise Broken(f"GO1 {voter} votes for {other} and {candidate} in term {term}")
+            raise Broken("GO1", f"{voter} votes for {other} and {candidate} in term {term}")
         state = durable_state(broker.disk, golden.name)
         if state is None or state.term < term:
-            raise Broken(f"GO1 {voter} votes in term {term} of {golden.name}, durable: {state}")
+            raise Broken("GO1", f"{voter} votes in term {term} of {golden.name}, durable: {state}")
         if state.term == term and state.voted_for != candidate:
-            raise Broken(f"GO1 {voter} votes for {candidate}, durable is {state}")
+            raise Broken("GO1", f"{voter} votes for {candidate}, durable is {state}")
 
 
 def entries_between(
@@ -348,7 +349,7 @@ def _batches(
             limit = min(end, log.written.offset)
             result = log.read(offset, _CHUNK_BYTES, end=limit, from_base=True)
             if result is None or not result.data:
-                raise Broken(f"GO2 {_name(partition)} cannot read {offset} up to {limit}")
+                raise Broken("GO2", f"{_name(partition)} cannot read {offset} up to {limit}")
             frames = [result.data]
         for frame in frames:
             for at, header in iter_batches(frame):

@@ -21,7 +21,7 @@ def is_settled(world: "ClusterWorld") -> bool:
 
 def unsettled(world: "ClusterWorld") -> str:
     """What is still waited for, in a line."""
-    return "LIVE not at rest: " + "; ".join(_reasons(world)[:6])
+    return "not at rest: " + "; ".join(_reasons(world)[:6])
 
 
 def replicas_of(world: "ClusterWorld", partition: TopicPartition) -> list[Partition]:

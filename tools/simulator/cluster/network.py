@@ -14,7 +14,7 @@ import random
 from collections.abc import Callable, Sequence
 
 from ringlog.storage.types import Buffer
-from ringlog.tools.simulator.cluster.scheduler import Events
+from ringlog.tools.simulator.cluster.events import EventLoop
 
 Frames = list[Buffer]
 Way = tuple[str, str]
@@ -28,7 +28,7 @@ class Weather:
         clogs: way -> how many times slower it is.
     """
 
-    def __init__(self, events: Events, rng: random.Random, latency_us: int) -> None:
+    def __init__(self, events: EventLoop, rng: random.Random, latency_us: int) -> None:
         self.events = events
         self._rng = rng
         self.latency_us = latency_us

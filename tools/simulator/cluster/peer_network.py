@@ -17,9 +17,10 @@ from ringlog.broker.peers.link import FIRST_PAUSE_MS, LONGEST_PAUSE_MS
 from ringlog.broker.peers.transport import BULK_SEND_QUEUE, SEND_QUEUE
 from ringlog.broker.runtime.links import PeerEvents
 from ringlog.storage.types import Buffer
+from ringlog.tools.simulator.cluster.events import Kind
 from ringlog.tools.simulator.cluster.network import Frames, Pipe, Weather
 from ringlog.tools.simulator.cluster.process import Process
-from ringlog.tools.simulator.cluster.scheduler import Action, Kind
+from ringlog.tools.simulator.scheduler import Action
 
 HEARTBEATS_US = (1_000_000, 1_500_000)
 """Silence after which a connection between brokers counts as dead."""

@@ -11,7 +11,9 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from ringlog.tools.simulator.cluster.scheduler import Action, Events, Kind, NodeClock
+from ringlog.tools.simulator.clock import Clock
+from ringlog.tools.simulator.cluster.events import EventLoop, Kind
+from ringlog.tools.simulator.scheduler import Action
 
 
 class _Entry(NamedTuple):
@@ -30,7 +32,7 @@ class Process(ABC):
         paused_us: since when it is paused; -1: it is not.
     """
 
-    def __init__(self, place: str, events: Events, clock: NodeClock) -> None:
+    def __init__(self, place: str, events: EventLoop, clock: Clock) -> None:
         self.place = place
         self.events = events
         self.clock = clock

@@ -14,9 +14,9 @@ from functools import partial
 import msgspec
 
 from ringlog.registry.model import BrokerInfo
+from ringlog.tools.simulator.cluster.events import EventLoop, Kind
 from ringlog.tools.simulator.cluster.model_registry import ModelRegistry, SharedRegistry
 from ringlog.tools.simulator.cluster.process import Process
-from ringlog.tools.simulator.cluster.scheduler import Events, Kind
 
 SESSION_US = 6_000_000
 
@@ -36,7 +36,7 @@ class RegistryService:
         lag_us: longest time until a broker sees a change.
     """
 
-    def __init__(self, events: Events, rng: random.Random) -> None:
+    def __init__(self, events: EventLoop, rng: random.Random) -> None:
         self._events = events
         self._rng = rng
         self._members: dict[int, _Member] = {}

@@ -13,9 +13,9 @@ from collections.abc import Callable, Iterable
 
 import msgspec
 
-from ringlog.tools.simulator.cluster.invariants import Broken
 from ringlog.tools.simulator.cluster.options import Options
 from ringlog.tools.simulator.cluster.world import ClusterWorld
+from ringlog.tools.simulator.raft.violation import Broken
 
 
 class Result(msgspec.Struct, frozen=True, kw_only=True):

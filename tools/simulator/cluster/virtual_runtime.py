@@ -24,8 +24,8 @@ from ringlog.broker.runtime.timers import HeapTimer, TimerHeap
 from ringlog.storage.errors import DamagedLog, DamagedState, DiskFull, ReadFailed, StorageError
 from ringlog.storage.state.durable_marks import DurableMarks
 from ringlog.storage.types import TopicPartition
+from ringlog.tools.simulator.cluster.events import Kind
 from ringlog.tools.simulator.cluster.process import Process
-from ringlog.tools.simulator.cluster.scheduler import Kind
 
 T = TypeVar("T")
 
@@ -120,7 +120,7 @@ class VirtualShell:
             due_ms = self._timers.next_deadline_ms()
             if due_ms is None:
                 return
-            due_us = process.clock.world_us(due_ms)
+            due_us = process.clock.due_us(due_ms)
         if self._wake_us < 0 or due_us < self._wake_us:
             self._wake_us = due_us
             process.later_at(due_us, Kind.TIMER, self.turn, due_us)

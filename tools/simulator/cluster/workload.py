@@ -36,7 +36,7 @@ from ringlog.client.runtime.backoff import Backoff
 from ringlog.storage.types import NO_TIMESTAMP, TopicPartition
 from ringlog.tools.history.checker import History
 from ringlog.tools.simulator.cluster.client_process import ClientProcess
-from ringlog.tools.simulator.cluster.scheduler import Kind
+from ringlog.tools.simulator.cluster.events import Kind
 
 ACKS: dict[int, Literal[0, 1, "all"]] = {0: 0, 1: 1, -1: "all"}
 DELIVERY_MS = 20_000

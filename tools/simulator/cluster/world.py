@@ -28,25 +28,27 @@ from ringlog.storage.integrity.verify import verify_data_directory
 from ringlog.storage.state.raft_log import EntryKind
 from ringlog.storage.types import Buffer, TopicPartition
 from ringlog.tools.history.checker import NO_LIMIT, Final, History
+from ringlog.tools.simulator.clock import Clock
 from ringlog.tools.simulator.cluster.admin_workload import Administrator
 from ringlog.tools.simulator.cluster.broker_process import BrokerProcess
 from ringlog.tools.simulator.cluster.client_network import ClientNet
 from ringlog.tools.simulator.cluster.client_process import ClientProcess
+from ringlog.tools.simulator.cluster.events import EventLoop
 from ringlog.tools.simulator.cluster.group_invariants import GroupJudge
 from ringlog.tools.simulator.cluster.group_model import Key
 from ringlog.tools.simulator.cluster.group_workload import GROUP_ID, Fleet
-from ringlog.tools.simulator.cluster.invariants import DAMAGE_MET, Broken, Golden, Judge
+from ringlog.tools.simulator.cluster.invariants import DAMAGE_MET, Golden, Judge
 from ringlog.tools.simulator.cluster.liveness import is_settled, unsettled
 from ringlog.tools.simulator.cluster.network import Weather
 from ringlog.tools.simulator.cluster.options import Options, draw_options
 from ringlog.tools.simulator.cluster.peer_network import BrokerNet
 from ringlog.tools.simulator.cluster.process import Process
 from ringlog.tools.simulator.cluster.registry_service import RegistryService
-from ringlog.tools.simulator.cluster.scheduler import Events, NodeClock
 from ringlog.tools.simulator.cluster.virtual_runtime import DiskSpeed
 from ringlog.tools.simulator.cluster.workload import Looker, Producer, Reader
 from ringlog.tools.simulator.disk.crash_images import CrashMode
 from ringlog.tools.simulator.disk.files import SimulatedDisk
+from ringlog.tools.simulator.raft.violation import Broken
 
 if TYPE_CHECKING:
     from ringlog.tools.simulator.cluster.faults import Troubles
@@ -82,7 +84,7 @@ class ClusterWorld:
     ) -> None:
         self.seed = seed
         self.options = options = options or draw_options(seed, without)
-        self.events = Events(self.stream("schedule"), trace)
+        self.events = EventLoop(self.stream("schedule"), trace)
         self.weather = Weather(self.events, self.stream("network"), options.latency_us)
         self.peers = BrokerNet(self.weather, self.stream("links"))
         self.peers.on_sent = self._sent
@@ -108,7 +110,6 @@ class ClusterWorld:
         self.fleet: Fleet | None = None
         self._log_starts: dict[Key, tuple[int, int]] = {}
         """(entries looked at, the highest log start in them)."""
-        self._broken: Broken | None = None
         self._restarts = self.stream("restarts")
 
     def stream(self, name: str) -> random.Random:
@@ -176,7 +177,7 @@ class ClusterWorld:
 
     def _broker(self, number: int, rate: int) -> BrokerProcess:
         rng = self.stream(f"broker {number}")
-        clock = NodeClock(self.events, rate, rng.randrange(1, 1_000_000_000))
+        clock = Clock(self.events, rate, rng.randrange(1, 1_000_000_000))
         return BrokerProcess(
             number,
             self.events,
@@ -194,7 +195,7 @@ class ClusterWorld:
         client = ClientProcess(
             place,
             self.events,
-            NodeClock(self.events, 1_000, 0),
+            Clock(self.events, 1_000, 0),
             net=self.clients,
             rng=self.stream(f"client {place}"),
             watcher=self,
@@ -232,11 +233,11 @@ class ClusterWorld:
         """A broker did what it never should."""
         if isinstance(error, Broken):
             raise error
-        raise Broken(f"BP3 {broker.place}: {error!r}") from error
+        raise Broken("BP3", f"{broker.place}: {error!r}") from error
 
     def on_client_bug(self, client: ClientProcess, error: Exception) -> None:
         """A client did what it never should."""
-        raise Broken(f"CP {client.place}: {error!r}") from error
+        raise Broken("CP", f"{client.place}: {error!r}") from error
 
     def _sent(self, sender: Process, to: int, frames: Sequence[Buffer]) -> None:
         assert isinstance(sender, BrokerProcess)
@@ -275,7 +276,8 @@ class ClusterWorld:
                 and all(broker.is_serving for broker in self.brokers.values())
             ),
             BOOT_US,
-            lambda: "BOOT not all brokers serve",
+            lambda: "not all brokers serve",
+            "BOOT",
         )
         for topic in self.options.topics:
             if self.options.acks == 0 or (self.options.acks == 1 and topic.replication_factor > 1):
@@ -284,7 +286,7 @@ class ClusterWorld:
             if "retention.bytes" in topic.config:
                 for number in range(topic.partitions):
                     self.history.may_delete(TopicPartition(topic.name, number), NO_LIMIT)
-        self._until(self._topics_exist, BOOT_US, lambda: "BOOT not all topics exist")
+        self._until(self._topics_exist, BOOT_US, lambda: "not all topics exist", "BOOT")
         self._begin_load()
         self.troubles = Troubles(self)
 
@@ -352,7 +354,7 @@ class ClusterWorld:
         while self.events.now_us < end_us and self.events.step():
             pass
         if (moves, members) != (twin.moves, set(twin.members)):
-            raise Broken(f"GR10 the group moved in calm: {moves} {members}, {twin.moves} "
+            raise Broken("GR10", f"the group moved in calm: {moves} {members}, {twin.moves} "
                          f"{set(twin.members)}")  # fmt: skip
 
     def _take_leave(self) -> None:
@@ -373,7 +375,7 @@ class ClusterWorld:
                     continue  # half of it may be gone; nobody may have met it yet
                 for finding in verdict.findings:
                     if finding.severity is Severity.DAMAGE:
-                        raise Broken(f"FILES {broker.place} {verdict.path}: {finding}")
+                        raise Broken("FILES", f"{broker.place} {verdict.path}: {finding}")
 
     def _read_all(self) -> None:
         """Read everything that is there, as a client, and judge what clients were told."""
@@ -384,7 +386,7 @@ class ClusterWorld:
             lambda: all(reader.position(p) >= end for p, end in ends.items()),
             CALM_US,
             lambda: (
-                f"LIVE the last reading stands at "
+                f"the last reading stands at "
                 f"{[reader.position(p) for p in partitions]} of {list(ends.values())}: "
                 f"{reader.errors[-1:]}"
             ),
@@ -394,7 +396,7 @@ class ClusterWorld:
             self.history.told_start(partition, found.log_start)
         anomalies = self.history.judge(final)
         if anomalies:
-            raise Broken(f"HISTORY {anomalies[0]} (and {len(anomalies) - 1} more)")
+            raise Broken("HISTORY", f"{anomalies[0]} (and {len(anomalies) - 1} more)")
 
     def log_start(self, partition: TopicPartition) -> int:
         """The log start of a partition, as its leader has it."""
@@ -408,7 +410,9 @@ class ClusterWorld:
         ]
         return max(starts, default=0)
 
-    def _until(self, holds: Callable[[], bool], wait_us: int, why: Callable[[], str]) -> None:
+    def _until(
+        self, holds: Callable[[], bool], wait_us: int, why: Callable[[], str], rule: str = "LIVE"
+    ) -> None:
         """Run until something holds; it has to, within a time."""
         end_us = self.events.now_us + wait_us
         look_us = self.events.now_us
@@ -422,9 +426,9 @@ class ClusterWorld:
                     settled = self.fleet.settled
                     end_us = self.events.now_us + wait_us
             if self.events.now_us >= end_us:
-                raise Broken(why())
+                raise Broken(rule, why())
             if not self.events.step():
-                raise Broken(f"LIVE nothing happens any more: {why()}")
+                raise Broken("LIVE", f"nothing happens any more: {why()}")
 
     def summary(self) -> dict[str, int]:
         """What the run was worth."""

@@ -21,12 +21,12 @@ from ringlog.storage.errors import OffsetOutOfRange, StorageError
 from ringlog.storage.records.batch import iter_batches
 from ringlog.storage.records.codec import decode_records, encode_batch
 from ringlog.storage.types import Offset, Position
+from ringlog.tools.simulator.clock import EPOCH_MS
 from ringlog.tools.simulator.raft.client_history import Told
-from ringlog.tools.simulator.raft.clock import EPOCH_MS
 from ringlog.tools.simulator.raft.invariants import Judge
 from ringlog.tools.simulator.raft.replica import Replica
-from ringlog.tools.simulator.raft.scheduler import Schedule
 from ringlog.tools.simulator.raft.violation import Broken
+from ringlog.tools.simulator.scheduler import Scheduler
 
 TIMEOUT_MS = 1_500
 MAX_BATCHES = 3
@@ -38,7 +38,7 @@ Failed = Callable[[BrokerError], None]
 class Place(Protocol):
     """The world as clients see it."""
 
-    schedule: Schedule
+    schedule: Scheduler
 
     def replicas_of(self, number: int) -> list[Replica]:
         """All of one partition, up or not."""
@@ -149,7 +149,7 @@ class Clients:
             to = self.rng.choice(self.place.replicas_of(self.number))
         if not self.place.is_lost():
             arrived = partial(self._arrived, to, kind, request, failed)
-            self.place.schedule.after(self.rng.randint(1, 10), arrived)
+            self.place.schedule.after_ms(self.rng.randint(1, 10), arrived)
 
     def _arrived(
         self,
@@ -178,7 +178,7 @@ class Clients:
     def answer(self, answered: Callable[[], None]) -> None:
         """Send an answer on its way back."""
         if not self.place.is_lost():
-            self.place.schedule.after(self.rng.randint(1, 10), answered)
+            self.place.schedule.after_ms(self.rng.randint(1, 10), answered)
 
     # -- readers and askers
 
@@ -297,7 +297,7 @@ class Producer:
             lambda replica: self._arrived(replica, attempt, batches),
             lambda error: self._refused(attempt, error),
         )
-        clients.place.schedule.after(TIMEOUT_MS, lambda: self._unknown(attempt))
+        clients.place.schedule.after_ms(TIMEOUT_MS, lambda: self._unknown(attempt))
 
     def _arrived(self, replica: Replica, attempt: int, batches: list[bytes]) -> None:
         bases: list[int] = []
@@ -345,7 +345,7 @@ class Producer:
             self._batches = []
             return
         clients = self._clients
-        clients.place.schedule.after(
+        clients.place.schedule.after_ms(
             clients.rng.randint(20, 200),
             lambda: self._try() if attempt == self._attempt else None,
         )

@@ -61,7 +61,7 @@ class Faults:
         if self._world.is_calm:
             return
         rng, world = self._rng, self._world
-        world.schedule.after(rng.randint(30, self._plan.fault_ms), self.begin)
+        world.schedule.after_ms(rng.randint(30, self._plan.fault_ms), self.begin)
         kind = rng.choices(self._kinds, self._weights)[0]
         group = rng.choice(world.groups)
         leader = world.leader_of(group.number)
@@ -121,7 +121,7 @@ class Faults:
             self.flip(victim)
             # What was on its way to it before meets a log that is fetched again.
             soon_ms = self._rng.randint(1, 40)
-            self._world.schedule.after(soon_ms, partial(self._world.restart, victim))
+            self._world.schedule.after_ms(soon_ms, partial(self._world.restart, victim))
 
     def _stop(self, node: Node) -> None:
         if node.is_up and not node.is_paused and not node.is_stopping:
@@ -144,7 +144,7 @@ class Faults:
         used_bytes = disk.capacity_bytes - disk.free_bytes()
         disk.capacity_bytes = used_bytes + self._rng.choice((0, 100, 700))
         node.may_fail = True
-        self._world.schedule.after(self._rng.randint(100, 2_000), partial(self._empty, node))
+        self._world.schedule.after_ms(self._rng.randint(100, 2_000), partial(self._empty, node))
 
     @staticmethod
     def _empty(node: Node) -> None:
@@ -152,7 +152,7 @@ class Faults:
 
     def _slow(self, node: Node) -> None:
         node.times.slow = self._rng.choice((0.3, 0.9))
-        self._world.schedule.after(
+        self._world.schedule.after_ms(
             self._rng.randint(300, 3_000), lambda: setattr(node.times, "slow", self._usual_slow())
         )
 
@@ -208,7 +208,7 @@ class Faults:
         if not world.is_calm:
             world.network.split(side, world.nodes)
             world.counts["split"] += 1
-            world.schedule.after(self._rng.randint(200, 3_000), world.network.cuts.clear)
+            world.schedule.after_ms(self._rng.randint(200, 3_000), world.network.cuts.clear)
 
     def _cut(self, node: Node) -> None:
         rng, names, network = self._rng, list(self._world.nodes), self._world.network
@@ -222,7 +222,7 @@ class Faults:
         else:
             network.split({node.name} | set(rng.sample(names, rng.randint(0, 1))), names)
         heal_ms = rng.randint(200, 1_800) if rng.random() < 0.6 else rng.randint(1_500, 5_000)
-        self._world.schedule.after(heal_ms, network.cuts.clear)
+        self._world.schedule.after_ms(heal_ms, network.cuts.clear)
 
     def _block(self, node: Node) -> None:
         rng, network = self._rng, self._world.network
@@ -231,7 +231,7 @@ class Faults:
                 network.block(node.name, other)
             if rng.random() < 0.3:
                 network.block(other, node.name)
-        self._world.schedule.after(rng.randint(100, 2_500), network.free)
+        self._world.schedule.after_ms(rng.randint(100, 2_500), network.free)
 
     # -- groups
 

@@ -16,7 +16,7 @@ import msgspec
 
 from ringlog.replication.messages import Addressed, Message, Payload, encode
 from ringlog.storage.types import Buffer
-from ringlog.tools.simulator.raft.scheduler import Schedule
+from ringlog.tools.simulator.scheduler import Scheduler
 
 Deliver = Callable[[str, str, Sequence[Buffer]], None]
 
@@ -38,7 +38,7 @@ class Network:
     """
 
     def __init__(
-        self, rng: random.Random, schedule: Schedule, faults: NetworkFaults, deliver: Deliver
+        self, rng: random.Random, schedule: Scheduler, faults: NetworkFaults, deliver: Deliver
     ) -> None:
         self._rng = rng
         self._schedule = schedule
@@ -57,7 +57,7 @@ class Network:
             if rng.random() >= faults.loss:
                 slow = rng.random() < faults.slow
                 delay_ms = rng.randint(15, 900) if slow else rng.randint(1, 15)
-                self._schedule.after(delay_ms, lambda: self._arrive(sender, to, list(frames)))
+                self._schedule.after_ms(delay_ms, lambda: self._arrive(sender, to, list(frames)))
 
     def split(self, side: Iterable[str], everybody: Iterable[str]) -> None:
         """Cut those of `side` off from the others, both ways."""

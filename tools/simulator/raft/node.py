@@ -24,13 +24,13 @@ from ringlog.replication.messages import Message, Payload, decode
 from ringlog.storage.errors import DiskFull, LogDirFailed, StorageError
 from ringlog.storage.state.durable_marks import DurableMarks
 from ringlog.storage.types import Buffer, Position
+from ringlog.tools.simulator.clock import Clock
 from ringlog.tools.simulator.disk.crash_images import CrashMode
 from ringlog.tools.simulator.disk.files import SimulatedCrash, SimulatedDisk
-from ringlog.tools.simulator.raft.clock import Clock
 from ringlog.tools.simulator.raft.flush_rounds import FlushRounds
 from ringlog.tools.simulator.raft.replica import Replica
-from ringlog.tools.simulator.raft.scheduler import Schedule
 from ringlog.tools.simulator.raft.trace import MESSAGE, Trace
+from ringlog.tools.simulator.scheduler import Scheduler
 
 
 class Watcher(Protocol):
@@ -75,7 +75,7 @@ class Node:
     """
 
     def __init__(
-        self, name: str, *, rng: random.Random, schedule: Schedule, trace: Trace, clock: Clock,
+        self, name: str, *, rng: random.Random, schedule: Scheduler, trace: Trace, clock: Clock,
         watcher: Watcher,
     ) -> None:  # fmt: skip
         self.name = name
@@ -151,7 +151,7 @@ class Node:
             return
         self.is_paused = True
         life = self.life
-        self.schedule.after(pause_ms, lambda: self.resume() if life == self.life else None)
+        self.schedule.after_ms(pause_ms, lambda: self.resume() if life == self.life else None)
 
     def resume(self) -> None:
         """Go on with what has waited."""
@@ -216,7 +216,7 @@ class Node:
             if life == self.life:
                 self.run(kind, event, replica=replica)
 
-        self.schedule.after(delay_ms, due)
+        self.schedule.after_ms(delay_ms, due)
 
     def receive(self, sender: str, frames: Sequence[Buffer]) -> None:
         """A message has arrived, as the bytes of its link."""

@@ -365,7 +365,7 @@ class ReplicaShell:
             if timer.is_pending and life == node.life:
                 node.run("timer", call, replica=replica)
 
-        node.schedule.after(node.clock.delay_until(monotonic_ms), due)
+        node.schedule.after_ms(node.clock.delay_ms(monotonic_ms), due)
         return timer
 
     def post(self, callback: Callable[[], None]) -> None:

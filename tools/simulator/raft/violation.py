@@ -1,9 +1,13 @@
-"""What a judge raises when something does not hold that must."""
+"""The exception that the invariant checkers of both simulators raise."""
 
 
 class Broken(AssertionError):
-    """An invariant does not hold. `rule` is its name."""
+    """An invariant was violated.
+
+    Attributes:
+        rule: The invariant's identifier, such as `JU2`. It is also the first word of the message.
+    """
 
     def __init__(self, rule: str, text: str) -> None:
-        super().__init__(f"{rule}: {text}")
+        super().__init__(f"{rule} {text}")
         self.rule = rule

@@ -24,8 +24,8 @@ from ringlog.replication.state import RoleName
 from ringlog.storage.errors import StorageError
 from ringlog.storage.log.config import LogConfig
 from ringlog.storage.types import Buffer, Position
+from ringlog.tools.simulator.clock import Clock
 from ringlog.tools.simulator.raft.clients import Clients
-from ringlog.tools.simulator.raft.clock import Clock
 from ringlog.tools.simulator.raft.faults import Faults
 from ringlog.tools.simulator.raft.invariants import Judge
 from ringlog.tools.simulator.raft.liveness import Calm
@@ -33,9 +33,9 @@ from ringlog.tools.simulator.raft.network import Network
 from ringlog.tools.simulator.raft.node import Node
 from ringlog.tools.simulator.raft.options import SETTINGS, Plan, draw
 from ringlog.tools.simulator.raft.replica import Replica
-from ringlog.tools.simulator.raft.scheduler import Schedule, stream
 from ringlog.tools.simulator.raft.trace import Trace
 from ringlog.tools.simulator.raft.violation import Broken
+from ringlog.tools.simulator.scheduler import Scheduler
 
 MOST_SAID = 2_000
 """Messages that one event may send."""
@@ -77,6 +77,12 @@ class Group(msgspec.Struct):
     lifted: int = 0
 
 
+def stream(seed: int, name: str) -> random.Random:
+    """Return the run's random generator called `name`, which is independent of the others."""
+    # A string seed is hashed with a fixed function, so PYTHONHASHSEED has no effect.
+    return random.Random(f"{seed}/{name}")  # noqa: S311 a simulation must be repeatable
+
+
 def run(seed: int, ms: int = 10_000, options: Options | None = None) -> Report:
     """Run one seed: `ms` of faults, then calm.
 
@@ -104,7 +110,7 @@ class World:
         self._seed = seed
         self.plan: Plan = options.plan or draw(self._stream("plan"), options.profile)
         self.counts: Counter[str] = Counter()
-        self.schedule = Schedule(self._stream("schedule"))
+        self.schedule = Scheduler(self._stream("schedule"))
         self.trace = Trace(options.line)
         network_faults = self.plan.network
         self.network = Network(
@@ -136,7 +142,7 @@ class World:
             rng=rng,
             schedule=self.schedule,
             trace=self.trace,
-            clock=Clock(self.schedule, rate, rng.randint(0, 100_000)),
+            clock=Clock(self.schedule, rate * 1000, rng.randint(0, 100_000)),
             watcher=self,
         )
         node.times.slow = self.plan.slow_disk
@@ -189,14 +195,16 @@ class World:
     def _load(self) -> None:
         if self.is_calm:
             return
-        self.schedule.after(self._load_rng.randint(1, 2 * self.plan.load_ms), self._load)
+        self.schedule.after_ms(self._load_rng.randint(1, 2 * self.plan.load_ms), self._load)
         for group in self.groups:
             group.clients.send()
 
     def _fill_disks(self, rng: random.Random, every_ms: int) -> None:
         if self.is_calm:
             return
-        self.schedule.after(rng.randint(1, 2 * every_ms), lambda: self._fill_disks(rng, every_ms))
+        self.schedule.after_ms(
+            rng.randint(1, 2 * every_ms), lambda: self._fill_disks(rng, every_ms)
+        )
         for node in self.node_list:
             node.has_room = rng.random() > 0.3
             self.counts["no room"] += not node.has_room
@@ -205,7 +213,7 @@ class World:
         if self.is_calm:
             return
         rng = self._look_rng
-        self.schedule.after(rng.randint(1, 2 * self.plan.look_ms), self._look)
+        self.schedule.after_ms(rng.randint(1, 2 * self.plan.look_ms), self._look)
         clients = rng.choice(self.groups).clients
         clients.look()
         if self.plan.log_starts and rng.random() < 0.2:
@@ -265,7 +273,7 @@ class World:
         if group.judge.elections > group.elections:
             group.elections = group.judge.elections
             self.faults.trouble_leader(replica)
-            self.schedule.after(self._look_rng.randint(20, 400), group.clients.ask_leaders)
+            self.schedule.after_ms(self._look_rng.randint(20, 400), group.clients.ask_leaders)
 
         if group.judge.lives.lifted > group.lifted:
             group.lifted = group.judge.lives.lifted
@@ -290,7 +298,7 @@ class World:
         for other in self.node_list:
             if other is not node and other.is_up and rng.random() < 0.7:
                 other.later(rng.randint(1, 100), "death", self._death_of(node, other))
-        self.schedule.after(rng.randint(20, 900), lambda: self.restart(node))
+        self.schedule.after_ms(rng.randint(20, 900), lambda: self.restart(node))
 
     def _death_of(self, node: Node, other: Node) -> Callable[[], None]:
         def noticed() -> None:
@@ -305,7 +313,7 @@ class World:
         if node.is_up:
             return
         node.start()
-        self.schedule.after(self._life_rng.randint(1, 60), self.note_links)
+        self.schedule.after_ms(self._life_rng.randint(1, 60), self.note_links)
 
     def _deliver(self, sender: str, to: str, frames: Sequence[Buffer]) -> None:
         self.nodes[to].receive(sender, frames)

@@ -2,15 +2,15 @@
 
 import random
 
+from ringlog.tools.simulator.cluster.events import EventLoop
 from ringlog.tools.simulator.cluster.network import Frames, Pipe, Weather
-from ringlog.tools.simulator.cluster.scheduler import Events
 
 
 class Net:
     """A pipe from a to b and what has arrived on it."""
 
     def __init__(self, seed: int = 0) -> None:
-        self.events = Events(random.Random(seed))
+        self.events = EventLoop(random.Random(seed))
         self.weather = Weather(self.events, random.Random(seed), latency_us=1_000)
         self.arrived: list[bytes] = []
         self.pipe = self.make()

@@ -2,23 +2,25 @@
 
 import random
 
+from ringlog.tools.simulator.clock import Clock
+from ringlog.tools.simulator.cluster.events import EventLoop, Kind
 from ringlog.tools.simulator.cluster.process import Process
-from ringlog.tools.simulator.cluster.scheduler import Action, Events, Kind, NodeClock
+from ringlog.tools.simulator.scheduler import Action
 
 
 class Recorder(Process):
     """Writes down what happens to it."""
 
-    def __init__(self, events: Events) -> None:
-        super().__init__("p", events, NodeClock(events, 1_000, 0))
+    def __init__(self, events: EventLoop) -> None:
+        super().__init__("p", events, Clock(events, 1_000, 0))
         self.seen: list[tuple[int, object]] = []
 
     def happen(self, kind: Kind, action: Action, argument: object) -> None:
         self.seen.append((self.events.now_us, argument))
 
 
-def make() -> tuple[Events, Recorder]:
-    events = Events(random.Random(1))
+def make() -> tuple[EventLoop, Recorder]:
+    events = EventLoop(random.Random(1))
     return events, Recorder(events)
 
 
@@ -26,7 +28,7 @@ def nothing(_: object) -> None:
     """An action."""
 
 
-def run(events: Events) -> None:
+def run(events: EventLoop) -> None:
     while events.step():
         pass
 
@@ -62,20 +64,20 @@ def test_a_death_in_a_pause_forgets_what_waited() -> None:
 
 def test_a_clock_of_another_rate_reaches_a_deadline_never_early() -> None:
     for rate in (500, 633, 1_000, 1_999):
-        events = Events(random.Random(0))
-        clock = NodeClock(events, rate, 12_345)
+        events = EventLoop(random.Random(0))
+        clock = Clock(events, rate, 12_345)
         for due_ms in (12_346, 12_400, 13_000, 99_999):
-            events.now_us = clock.world_us(due_ms)
+            events.now_us = clock.due_us(due_ms)
             assert clock.monotonic_ms() == due_ms
             events.now_us -= 1
             assert clock.monotonic_ms() == due_ms - 1
 
 
 def test_a_wall_clock_jumps_and_the_monotonic_one_does_not() -> None:
-    events = Events(random.Random(0))
-    clock = NodeClock(events, 1_000, 5)
+    events = EventLoop(random.Random(0))
+    clock = Clock(events, 1_000, 5)
     before = clock.wall_ms()
-    clock.wall_offset_ms -= 3_600_000
+    clock.wall_skew_ms -= 3_600_000
     assert clock.wall_ms() == before - 3_600_000
     assert clock.monotonic_ms() == 5
 
@@ -84,7 +86,7 @@ def test_events_of_one_moment_are_shuffled_by_the_seed_alone() -> None:
     orders = set()
     for seed in range(10):
         for _ in range(2):
-            events, seen = Events(random.Random(seed)), list[object]()
+            events, seen = EventLoop(random.Random(seed)), list[object]()
             for number in range(5):
                 events.at(7, seen.append, number)
             run(events)
@@ -102,7 +104,7 @@ def test_the_checksum_covers_time_place_kind_and_effect() -> None:
         (1, Kind.DISK, "b2", b"x"),
         (1, Kind.DISK, "b1", b"y"),
     ):
-        events = Events(random.Random(0))
+        events = EventLoop(random.Random(0))
         events.now_us = time_us
         events.note(kind, place)
         events.effect(data)

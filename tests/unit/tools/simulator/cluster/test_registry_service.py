@@ -3,23 +3,25 @@
 import random
 
 from ringlog.registry.model import BrokerInfo
+from ringlog.tools.simulator.clock import Clock
+from ringlog.tools.simulator.cluster.events import EventLoop, Kind
 from ringlog.tools.simulator.cluster.process import Process
 from ringlog.tools.simulator.cluster.registry_service import SESSION_US, RegistryService
-from ringlog.tools.simulator.cluster.scheduler import Action, Events, Kind, NodeClock
+from ringlog.tools.simulator.scheduler import Action
 
 
 class Broker(Process):
     """A process that does what it is told."""
 
-    def __init__(self, events: Events) -> None:
-        super().__init__("b1", events, NodeClock(events, 1_000, 0))
+    def __init__(self, events: EventLoop) -> None:
+        super().__init__("b1", events, Clock(events, 1_000, 0))
 
     def happen(self, kind: Kind, action: Action, argument: object) -> None:
         del kind
         action(argument)
 
 
-def run_for(events: Events, time_us: int) -> None:
+def run_for(events: EventLoop, time_us: int) -> None:
     end = [False]
     events.after(time_us, lambda _: end.__setitem__(0, True), None)
     while not end[0] and events.step():
@@ -32,7 +34,7 @@ def info(life: int) -> BrokerInfo:
 
 def test_who_was_cut_off_while_its_last_session_ran_out_is_registered_again() -> None:
     for seed in range(20):
-        events = Events(random.Random(seed))
+        events = EventLoop(random.Random(seed))
         service, broker = RegistryService(events, random.Random(seed)), Broker(events)
         service.join(broker, info(1))
         run_for(events, 50_000)
